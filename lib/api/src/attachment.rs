@@ -3,19 +3,19 @@
 
 use sha2::{Digest, Sha256};
 
-/// A volume, as a node's status lists it among those attached and in use.
+/// A volume's name in a Node's `volumesAttached` and `volumesInUse`.
 #[must_use]
 pub fn volume_name(driver: &str, handle: &str) -> String {
     format!("kubernetes.io/csi/{driver}^{handle}")
 }
 
-/// The VolumeAttachment of a volume and a node.
+/// The name of the VolumeAttachment for a volume and a node.
 #[must_use]
 pub fn attachment_name(driver: &str, handle: &str, node: &str) -> String {
     format!("csi-{}", hex::encode(Sha256::digest(format!("{handle}{driver}{node}"))))
 }
 
-/// Whether a VolumeAttachment has such a name. One that somebody made by hand has another, and is theirs.
+/// Whether a name has the format of `attachment_name`. VolumeAttachments with other names are managed by users.
 #[must_use]
 pub fn is_attachment_name(name: &str) -> bool {
     let digest = name.strip_prefix("csi-").unwrap_or_default();
@@ -27,7 +27,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_kubernetes() {
+    fn volume_and_attachment_names_match_kubernetes() {
         assert_eq!(volume_name("d.example", "h"), "kubernetes.io/csi/d.example^h");
         assert!(is_attachment_name(&attachment_name("d.example", "h", "n")) && !is_attachment_name("csi-mine"));
         // `printf 'hd.examplen' | sha256sum`

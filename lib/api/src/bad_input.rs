@@ -18,7 +18,7 @@ fn pods() -> &'static Resource {
     registry::find("", "v1", "pods").unwrap()
 }
 
-/// JSON of the shapes that patches and objects are made of, directives included.
+/// Generates JSON shaped like objects and patches, including patch directives.
 fn any_json() -> impl Strategy<Value = Value> {
     let leaf = prop_oneof![
         Just(Value::Null),
@@ -73,7 +73,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
-    fn texts(text in "\\PC{0,80}", bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+    fn parsers_do_not_panic_on_arbitrary_input(text in "\\PC{0,80}", bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
         let expected = Expected::of(pods()).unwrap();
         let _ = LabelSelector::parse(&text);
         let _ = FieldSelector::parse(&text);
@@ -89,7 +89,7 @@ proptest! {
     }
 
     #[test]
-    fn selectors_of_every_operator(keys in proptest::collection::vec("[a-z(),=!<> ]{0,8}", 0..6)) {
+    fn parsed_label_selectors_round_trip(keys in proptest::collection::vec("[a-z(),=!<> ]{0,8}", 0..6)) {
         let text = keys.join(",");
         if let Ok(selector) = LabelSelector::parse(&text) {
             prop_assert_eq!(LabelSelector::parse(&selector.to_string()).unwrap().to_string(), selector.to_string());
@@ -97,7 +97,7 @@ proptest! {
     }
 
     #[test]
-    fn objects_and_patches(object in any_json(), patch in any_json(), operations in proptest::collection::vec(any_operation(), 0..6)) {
+    fn arbitrary_objects_and_patches_do_not_panic(object in any_json(), patch in any_json(), operations in proptest::collection::vec(any_operation(), 0..6)) {
         let (object, type_) = (json!({"kind": "Pod", "apiVersion": "v1", "spec": object["spec"], "metadata": object["metadata"]}), pods().type_().unwrap());
         let _ = decode::decode(object.to_string().as_bytes(), Expected::of(pods()).unwrap(), FieldValidation::Warn);
         for (kind, body) in [
@@ -114,7 +114,7 @@ proptest! {
     }
 
     #[test]
-    fn applied_configurations(live in any_json(), config in any_json()) {
+    fn arbitrary_apply_configurations_do_not_panic(live in any_json(), config in any_json()) {
         use crate::managed::{Application, OneVersion, Owned, Writer, apply};
         let pod = |value: &Value| json!({"kind": "Pod", "apiVersion": "v1", "spec": value["spec"], "metadata": {"name": "x"}});
         let (live, config, none) = (pod(&live), pod(&config), FieldSet::default());
@@ -125,15 +125,15 @@ proptest! {
     }
 }
 
-/// Nanoseconds that a processor has worked for this thread: what else a machine has to do does not count.
+/// This thread's CPU time in nanoseconds, which excludes other load on the machine.
 fn worked() -> u64 {
-    // The count is exact only for a thread that has just been through the scheduler; otherwise it lacks up to some milliseconds.
+    // Yield so that the scheduler updates the counter, which otherwise lags by up to a few milliseconds.
     std::thread::yield_now();
     let all = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap();
     all.split(' ').next().unwrap().parse().unwrap()
 }
 
-/// What may be as long as somebody likes: how it is made of that many parts, and who reads it.
+/// An input of unbounded size: its description, a generator that takes the size, and its consumer.
 type Long = (&'static str, fn(usize) -> Vec<u8>, fn(&[u8]));
 
 const LONG: [Long; 9] = [
@@ -205,7 +205,7 @@ fn many_fields(count: usize) -> Vec<u8> {
     format!("{{{fields}\"kind\":\"Pod\",\"apiVersion\":\"v1\"}}").into_bytes()
 }
 
-/// Written from the innermost on, and so from the end.
+/// Nested protobuf messages, built backwards from the innermost one.
 fn messages(depth: usize) -> Vec<u8> {
     let mut backwards = Vec::new();
     for _ in 0..depth {
@@ -223,7 +223,7 @@ fn messages(depth: usize) -> Vec<u8> {
 }
 
 fn read_deep(body: &[u8]) {
-    // What lies below a field that the type does not have is skipped, however deep.
+    // The value of an unknown field is skipped, regardless of its depth.
     if let Err(status) = decode::decode(body, Expected::of(pods()).unwrap(), FieldValidation::Warn) {
         assert_eq!(status.code, 400);
     }
@@ -233,9 +233,9 @@ fn read_deep(body: &[u8]) {
     }
 }
 
-/// Sixteen times as much is about sixteen times the work; were it the square, it would be 256 times as much.
+/// A 16 times larger input should take about 16 times as long; a quadratic algorithm would take 256 times as long.
 #[test]
-fn depth_and_length_cost_little() {
+fn cpu_time_scales_linearly_with_input_depth_and_length() {
     const MANY: usize = 100_000;
     for (what, make, read) in LONG {
         let [few, many] = [MANY / 16, MANY].map(|size| {
@@ -244,7 +244,7 @@ fn depth_and_length_cost_little() {
             read(&input);
             worked() - before
         });
-        // Less than a millisecond is mostly chance.
+        // Measurements below a millisecond are mostly noise.
         assert!(many < 100 * few.max(1_000_000), "{what}: {few} ns, then {many} ns");
     }
 }

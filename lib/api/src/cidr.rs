@@ -7,14 +7,14 @@ use std::{
 
 use crate::kinds::{check::At, kind::Errors};
 
-/// Refusals that came later than the fields: what an object already has may stay.
+/// Errors of the strict validation, which is newer than the fields. An object's existing values are exempt.
 const NEWER_WORDS: [&str; 3] = [
     "must not have leading 0s in IP or prefix length",
     "must not have an IPv4-mapped IPv6 address",
     "must not have bits set beyond the prefix length",
 ];
 
-/// An address range; written, it is that of its network, without what was odd about how a user wrote it.
+/// An address range. `Display` prints the canonical network address, regardless of how the input was written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Cidr {
     address: IpAddr,
@@ -22,7 +22,7 @@ pub struct Cidr {
 }
 
 impl Cidr {
-    /// Reads `10.0.0.0/8`, and `010.0.0.0/08` too, as objects from before these were refused may have it.
+    /// Parses `10.0.0.0/8`. Also accepts `010.0.0.0/08`, which objects that predate strict validation may contain.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let (address, length) = text.split_once('/')?;
@@ -57,20 +57,20 @@ impl Cidr {
         self.with_bits(self.bits() & self.mask())
     }
 
-    /// Number of bits behind the prefix: the range has that power of two addresses.
+    /// Number of bits after the prefix. The range has 2^n addresses.
     #[must_use]
     pub fn host_bits(self) -> u8 {
         self.width() - self.length
     }
 
-    /// The address at a place of the range, from 0 on; `None` behind its end.
+    /// The address at a zero-based offset; `None` if that is out of range.
     #[must_use]
     pub fn address(self, place: u128) -> Option<IpAddr> {
         let is_inside = self.host_bits() == 128 || place >> self.host_bits() == 0;
         is_inside.then(|| self.with_bits((self.bits() & self.mask()) | (place << (128 - self.width()))))
     }
 
-    /// The place of an address in the range; `None` if it lies outside.
+    /// The offset of an address; `None` if it is out of range.
     #[must_use]
     pub fn place(self, address: IpAddr) -> Option<u128> {
         let other = Self { address, length: self.length };
@@ -78,7 +78,7 @@ impl Cidr {
         is_inside.then(|| (other.bits() & !self.mask()) >> (128 - self.width()))
     }
 
-    /// The address of the range's family that has these bits.
+    /// Converts left-aligned bits to an address of this range's family.
     fn with_bits(self, bits: u128) -> IpAddr {
         match self.address {
             IpAddr::V4(_) => Ipv4Addr::from(u32::try_from(bits >> 96).unwrap_or_default()).into(),
@@ -86,19 +86,18 @@ impl Cidr {
         }
     }
 
-    /// Whether it is of version 6.
     #[must_use]
     pub fn is_v6(self) -> bool {
         self.address.is_ipv6()
     }
 
-    /// Whether `other` lies in it and is smaller.
+    /// Whether `other` is a strict subset of this range.
     #[must_use]
     pub fn strictly_contains(self, other: Self) -> bool {
         self.is_v6() == other.is_v6() && self.length < other.length && (self.bits() ^ other.bits()) & self.mask() == 0
     }
 
-    /// Whether no bit behind the prefix is set.
+    /// Whether all host bits are zero.
     fn is_network(self) -> bool {
         self.bits() & !self.mask() == 0
     }
@@ -110,18 +109,18 @@ impl fmt::Display for Cidr {
     }
 }
 
-/// Digits alone: Rust takes a sign too.
+/// Parses digits only; `str::parse` would also accept a sign.
 fn number(text: &str) -> Option<u8> {
     text.bytes().all(|byte| byte.is_ascii_digit()).then(|| text.parse().ok())?
 }
 
-/// An address of version 4 whose parts are decimal whatever they begin with.
+/// Parses an IPv4 address, treating octets with leading zeros as decimal.
 pub(crate) fn decimal(text: &str) -> Option<IpAddr> {
     let parts: Vec<u8> = text.split('.').map(number).collect::<Option<_>>()?;
     Some(IpAddr::from(<[u8; 4]>::try_from(parts).ok()?))
 }
 
-/// Why a new object may not have this text as an address range.
+/// The strict validation error for a CIDR, if any.
 #[must_use]
 pub fn cidr_error(text: &str) -> Option<&'static str> {
     let Some(cidr) = Cidr::parse(text) else {
@@ -137,7 +136,7 @@ pub fn cidr_error(text: &str) -> Option<&'static str> {
     }
 }
 
-/// Why a new object may not have this text as an address: all programs have to read it alike.
+/// The strict validation error for an IP address, if any. Forms that parsers interpret differently are rejected.
 #[must_use]
 pub fn address_error(text: &str) -> Option<&'static str> {
     match text.parse::<IpAddr>() {
@@ -148,18 +147,18 @@ pub fn address_error(text: &str) -> Option<&'static str> {
     }
 }
 
-/// An address must be one.
+/// Validates an IP address field.
 pub(crate) fn check_address(at: &At<'_>, errors: &mut Errors) {
     address_error(at.text()).into_iter().for_each(|mistake| at.quote_text(mistake, errors));
 }
 
-/// Takes back the refusals of ranges that the object had before.
+/// Drops the strict validation errors for CIDRs that the old object already had.
 pub fn ratchet<'a>(errors: &mut Errors, had: impl Iterator<Item = &'a str>) {
     let had: Vec<String> = had.map(|text| format!("{text:?}")).collect();
     errors.retain(|error| !NEWER_WORDS.contains(&error.detail.as_str()) || !had.contains(&error.value));
 }
 
-/// The same for an address that may be written in one way only.
+/// Like `address_error`, but also requires the canonical form.
 #[must_use]
 pub fn canonical_address_error(text: &str) -> Option<String> {
     let other = || text.parse::<IpAddr>().ok().map(|address| address.to_string()).filter(|usual| usual != text);
@@ -167,7 +166,7 @@ pub fn canonical_address_error(text: &str) -> Option<String> {
     address_error(text).map(str::to_owned).or_else(is_odd)
 }
 
-/// A range must be one. What was refused for how it is written is returned all the same, to be compared with others.
+/// Validates a CIDR field. A parsable CIDR is returned even if strict validation fails, so that it can be compared with others.
 pub(crate) fn check(at: &At<'_>, errors: &mut Errors) -> Option<Cidr> {
     if let Some(mistake) = cidr_error(at.text()) {
         at.invalid(mistake, errors);
@@ -181,7 +180,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_contain_smaller_ones() {
+    fn cidr_strictly_contains_only_smaller_subnets() {
         let cidr = |text: &str| Cidr::parse(text).unwrap();
         assert!(cidr("10.0.0.0/8").strictly_contains(cidr("10.1.0.0/16")));
         assert!(!cidr("10.0.0.0/8").strictly_contains(cidr("10.0.0.0/8")));
@@ -192,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_have_places_in_their_range() {
+    fn addresses_and_offsets_round_trip() {
         for (range, place, address) in [("10.244.0.0/16", 258, "10.244.1.2"), ("fd00:1::/64", 0x1_0002, "fd00:1::1:2")] {
             let (range, address) = (Cidr::parse(range).unwrap(), address.parse().unwrap());
             assert_eq!((range.address(place), range.place(address)), (Some(address), Some(place)));
@@ -201,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_is_written_as_that_of_its_network() {
+    fn cidr_displays_as_canonical_network() {
         for (text, network) in [
             ("10.0.0.0/08", "10.0.0.0/8"),
             ("010.1.2.3/016", "10.1.0.0/16"),
@@ -214,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn new_addresses_are_read_alike_by_all() {
+    fn strict_validation_rejects_ambiguous_addresses() {
         for (text, word) in
             [("10.0.0.010", "leading 0s"), ("::ffff:10.0.0.1", "mapped"), ("10.0.0", "valid IP"), ("", "valid IP")]
         {
@@ -224,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn new_ranges_are_written_plainly() {
+    fn strict_validation_rejects_ambiguous_cidrs() {
         for (text, word) in
             [("10.0.0.0/08", "leading"), ("010.0.0.0/8", "leading"), ("::ffff:10.0.0.0/104", "mapped"), ("10.0.0.1/8", "bits")]
         {

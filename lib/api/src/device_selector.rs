@@ -12,38 +12,34 @@ use serde::Deserialize;
 
 use crate::expressions::{CompileError, compile};
 
-/// What asking about one device may cost.
+/// CEL cost limit for evaluating a selector against one device.
 const COST_MAX: u64 = 1_000_000;
 const DEVICE: &str = "device";
 const QUANTITY: &str = "kubernetes.Quantity";
 
-/// What is known of a device under one name: one of these.
+/// The value of a device attribute. Exactly one field should be set.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Attribute {
-    /// A number.
     pub int: Option<i64>,
-    /// Yes or no.
     pub bool: Option<bool>,
-    /// Text.
     pub string: Option<String>,
     /// A semantic version.
     pub version: Option<String>,
 }
 
-/// A device, as expressions see it.
+/// The data exposed to expressions as the `device` variable.
 pub struct Device<'a> {
-    /// Name of its driver.
     pub driver: &'a str,
-    /// Whether several claims may have it at the same time.
+    /// Whether the device can be allocated to several claims at once (`allowMultipleAllocations`).
     pub is_shared: bool,
-    /// What is known of it. A name without a domain is in the driver's.
+    /// Attributes by name. An unqualified name belongs to the driver's domain.
     pub attributes: &'a BTreeMap<String, Attribute>,
-    /// What it has, as quantities.
+    /// Capacities by name, as quantity strings.
     pub capacity: BTreeMap<&'a str, &'a str>,
 }
 
-/// An expression about a device.
+/// A compiled device selector expression, or its compile error.
 #[derive(Clone, Debug)]
 pub struct Selector(Result<Program, CompileError>);
 
@@ -59,7 +55,7 @@ static ENVIRONMENT: LazyLock<Environment> = LazyLock::new(|| {
     Environment::new(Arc::new(table)).with(DEVICE, Type::object(DEVICE)).with_bindings()
 });
 
-/// How large what is known of a device may be: letters of a driver's name and of an attribute, names a device may have.
+/// Size bounds for cost estimation: the lengths of the driver name and of attribute values, and the number of map entries.
 static EXTENT: LazyLock<Extent> = LazyLock::new(|| {
     let sized = |size: u64| Extent { size, ..Extent::default() };
     let map = |items: Extent| Extent { items: Some(Box::new(items)), ..sized(32) };
@@ -74,7 +70,7 @@ static EXTENT: LazyLock<Extent> = LazyLock::new(|| {
 });
 
 impl Selector {
-    /// Compiles an expression. One with mistakes tells them when it is asked.
+    /// Compiles an expression. A compile error is stored and returned on evaluation.
     #[must_use]
     pub fn new(expression: &str) -> Self {
         Self(compile(expression, &ENVIRONMENT, |type_| match type_ {
@@ -83,27 +79,26 @@ impl Selector {
         }))
     }
 
-    /// Why it is no expression about a device, if it is none.
     #[must_use]
     pub fn compile_error(&self) -> Option<&CompileError> {
         self.0.as_ref().err()
     }
 
-    /// Whether asking it about one device may cost more than it may.
+    /// Whether the estimated cost for one device exceeds the cost limit.
     #[must_use]
     pub fn is_too_complex(&self) -> bool {
         self.cost() > COST_MAX
     }
 
-    /// Units that asking about one device may cost at most, as kube-apiserver estimates it.
+    /// Worst-case cost of evaluation against one device, as kube-apiserver estimates it.
     fn cost(&self) -> u64 {
         self.0.as_ref().map_or(0, |program| program.cost(&ENVIRONMENT, Sizes::Named(&EXTENT)))
     }
 
-    /// Whether it chooses a device. Adds what asking has cost to `spent`.
+    /// Returns whether the selector matches `device`, and adds the evaluation cost to `spent`.
     ///
     /// # Errors
-    /// It has a mistake, or asks for what the device does not have.
+    /// The expression did not compile or fails at run time, for example on a missing attribute.
     pub fn matches(&self, device: &Device<'_>, spent: &mut u64) -> Result<bool, String> {
         let program = self.0.as_ref().map_err(|mistake| format!("CEL compile error: {mistake}"))?;
         let variables = BTreeMap::from([(DEVICE.to_owned(), device.value())]);
@@ -139,7 +134,7 @@ impl Attribute {
     }
 }
 
-/// What is known by domain. A domain of which nothing is known is empty, not a mistake.
+/// Attributes or capacities grouped by domain. Indexing an unknown domain yields an empty map instead of an error.
 #[derive(Debug)]
 struct Domains(BTreeMap<Key, BTreeMap<Key, Value>>);
 
@@ -179,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_device_is_chosen_by_what_is_known_of_it() {
+    fn selector_matches_on_driver_attributes_and_capacity() {
         let known = json!({
             "model": {"string": "a100"}, "example.com/numa": {"int": 1}, "fast": {"bool": true}, "version": {"version": "1.2.3"},
         });
@@ -212,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn costs_are_estimated_as_by_kubernetes() {
+    fn cost_estimates_match_kubernetes() {
         let loops = (0..7).fold("int('1'.find('[0-9]*')) < 9".to_owned(), |inner, depth| {
             format!("[1, 2, 3, 4, 5, 6, 7, 8, 9, 0].all(x{depth}, {inner})")
         });

@@ -12,7 +12,7 @@ use sha2::{Digest, Sha256, Sha512};
 
 use crate::registry::{self, Resource, Subresource};
 
-/// What is served, in the order of discovery: see [`registry::with_custom`].
+/// The served resources, in discovery order: see [`registry::with_custom`].
 pub type Served<'a> = &'a [&'static Resource];
 
 /// Versions of the aggregated form.
@@ -46,8 +46,8 @@ pub fn api_group(served: Served<'_>, group: &str) -> Option<Value> {
     Some(document)
 }
 
-/// `/api/v1` or `/apis/GROUP/VERSION`. Its fields stand in the order in which Kubernetes writes them, for scripts look for pieces
-/// of the text.
+/// `/api/v1` or `/apis/GROUP/VERSION`. Fields are serialized in the same order as in Kubernetes, because scripts match substrings
+/// of the response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ResourceList {
@@ -106,14 +106,13 @@ pub fn aggregated(served: Served<'_>, core: bool, form: &str) -> Value {
     })
 }
 
-/// What tells a document from others. In quotes it is its `ETag`: clients send that back in `If-None-Match` and get 304 if nothing
-/// changed.
+/// Hashes a document. The quoted hash is its `ETag`: clients send it in `If-None-Match` and get 304 if nothing changed.
 #[must_use]
 pub fn hash(document: &[u8]) -> String {
     Sha512::digest(document).iter().map(|byte| format!("{byte:02X}")).collect()
 }
 
-/// Groups in the order of discovery.
+/// Group names in discovery order.
 fn group_names(served: Served<'_>) -> Vec<&'static str> {
     let mut groups: Vec<_> = registry::group_versions_of(served).into_iter().map(|(group, _)| group).collect();
     groups.dedup();
@@ -144,7 +143,7 @@ fn put_words(entry: &mut Value, field: &str, words: &[&str]) {
     }
 }
 
-/// Tells clients whether two servers store a resource in the same version; empty where that is not served.
+/// Hash that lets clients compare a resource's storage version between servers. Empty if there is no served storage version.
 fn storage_version_hash(resource: &Resource) -> String {
     let key = resource.stored_as;
     let version = match resource.strategy.custom() {
@@ -155,7 +154,7 @@ fn storage_version_hash(resource: &Resource) -> String {
     version.map(hash).unwrap_or_default()
 }
 
-/// What may be done to objects of a resource; none is added to a definition that is going.
+/// The supported verbs. A terminating CRD allows only reads and deletes.
 fn verbs(resource: &Resource) -> &'static [&'static str] {
     let is_going = resource.strategy.custom().is_some_and(|served| served.definition.is_terminating);
     if is_going { &["delete", "deletecollection", "get", "list", "watch"] } else { resource.verbs }
@@ -206,7 +205,7 @@ fn aggregated_group(served: Served<'_>, group: &'static str) -> Value {
 }
 
 fn aggregated_resource(resource: &Resource) -> Value {
-    // Of built-in resources Kubernetes leaves out what the document says above.
+    // For built-in resources, Kubernetes leaves group and version empty if they equal those of the enclosing entry.
     let own = resource.strategy.custom().map(|_| (resource.key.group, resource.key.version));
     let kind = |kind: &str, other: Option<(&str, &str)>| {
         let (group, version) = other.or(own).unwrap_or_default();
@@ -286,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_stand_in_kubernetes_order() {
+    fn fields_are_serialized_in_kubernetes_order() {
         let text = serde_json::to_string(&api_resource_list(&registry::with_custom(&[]), "", "v1")).unwrap();
         let begin = r#"{"name":"configmaps","singularName":"configmap","namespaced":true,"kind":"ConfigMap","verbs":["create","#;
         assert!(text.contains(begin) && text.contains(r#"],"shortNames":["cm"],"storageVersionHash":""#), "{text}");
@@ -323,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn custom_resources_are_told_of_as_by_kubernetes() {
+    fn custom_resource_discovery_matches_kubernetes() {
         let version = |name: &str, storage: bool| {
             json!({"name": name, "served": true, "storage": storage,
                 "subresources": {"status": {}, "scale": {"specReplicasPath": ".spec.size", "statusReplicasPath": ".status.size"}}})
@@ -353,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn every_group_is_listed_once_and_core_apart() {
+    fn groups_are_listed_once_and_core_separately() {
         let groups = api_group_list(&registry::with_custom(&[]));
         let names: Vec<_> = groups["groups"].as_array().unwrap().iter().map(|group| group["name"].as_str().unwrap()).collect();
         let mut distinct = names.clone();

@@ -2,8 +2,7 @@
 
 use jiff::Timestamp;
 
-/// `5s`, `3m4s`, `17m`, `2h5m`, `4d`, ... as client-go's `HumanDuration`; negative spans are 0s,
-/// and those further off are not known.
+/// Formats like client-go's `HumanDuration`: `5s`, `3m4s`, `17m`, `2h5m`, `4d`. -1 gives `0s`; anything lower gives `<invalid>`.
 #[must_use]
 pub fn human_seconds(seconds: i64) -> String {
     if seconds < -1 {
@@ -27,7 +26,7 @@ pub fn human_seconds(seconds: i64) -> String {
     }
 }
 
-/// Time since an RFC 3339 text; `<unknown>` where there is none.
+/// Formats the time elapsed since an RFC 3339 timestamp, or returns `<unknown>` if `text` does not parse.
 #[must_use]
 pub fn since(text: &str, now: Timestamp) -> String {
     match text.parse::<Timestamp>() {
@@ -41,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn spans_are_printed_as_kubectl_does() {
+    fn durations_are_formatted_like_kubectl() {
         for (seconds, text) in [
             (-5, "<invalid>"),
             (0, "0s"),

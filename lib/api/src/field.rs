@@ -4,7 +4,7 @@ use std::fmt;
 
 use crate::internal;
 
-/// Kind of mistake; the name is the `reason` of a Status cause.
+/// The type of a validation error. Determines the `reason` of a Status cause.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ErrorType {
     /// A required value is missing.
@@ -17,7 +17,7 @@ pub enum ErrorType {
     Forbidden,
     /// The value occurs twice where it must be unique.
     Duplicate,
-    /// What the value refers to does not exist.
+    /// The referenced item does not exist.
     NotFound,
     /// The value is longer than allowed.
     TooLong,
@@ -25,7 +25,7 @@ pub enum ErrorType {
     TooMany,
     /// The value has the wrong type.
     TypeInvalid,
-    /// The mistake is the server's.
+    /// A server error that is unrelated to the input.
     Internal,
 }
 
@@ -62,16 +62,15 @@ impl ErrorType {
     }
 }
 
-/// One mistake: which field, which value, what is wrong with it.
+/// A validation error for one field.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FieldError {
-    /// Kind of mistake.
     pub type_: ErrorType,
     /// Path of the field, such as `spec.containers[0].name`.
     pub field: String,
-    /// The value as Kubernetes prints it, quoted if it is text; empty where none is printed.
+    /// The value as Kubernetes prints it, with strings quoted. Empty if the message omits the value.
     pub value: String,
-    /// What is wrong; may be empty.
+    /// Explanation of the error; may be empty.
     pub detail: String,
 }
 
@@ -88,7 +87,7 @@ impl FieldError {
         Self { type_: ErrorType::Invalid, field: field.into(), value: print(value), detail: detail.into() }
     }
 
-    /// The same for a structure that Kubernetes quotes as its own types have it: see [`internal`].
+    /// Like `invalid`, for a struct that Kubernetes prints as its internal type: see [`internal`].
     #[must_use]
     pub fn invalid_as(shape: &str, field: impl Into<String>, value: &serde_json::Value, detail: impl Into<String>) -> Self {
         Self { value: internal::quote(shape, value), ..Self::invalid(field, &serde_json::Value::Null, detail) }
@@ -118,7 +117,7 @@ impl FieldError {
         Self { type_: ErrorType::Duplicate, field: field.into(), value: print(value), detail: String::new() }
     }
 
-    /// Text of more than `limit` bytes.
+    /// A string longer than `limit` bytes.
     #[must_use]
     pub fn too_long(field: impl Into<String>, limit: usize) -> Self {
         Self {
@@ -129,7 +128,7 @@ impl FieldError {
         }
     }
 
-    /// What a Status cause carries: the message without the field.
+    /// The message without the field path, as used in a Status cause.
     #[must_use]
     pub fn message(&self) -> String {
         let mut text = self.type_.text().to_owned();

@@ -36,18 +36,18 @@ pub enum Error {
     NotAMap,
 }
 
-/// Reads a file by its path as written in the kubeconfig. Relative paths are the function's to resolve.
+/// Reads a file by its path as written in the kubeconfig. The function must resolve relative paths.
 pub type ReadFile<'a> = &'a dyn Fn(&Path) -> io::Result<Vec<u8>>;
 
 /// A parsed kubeconfig. Here and in its entries, a field that is absent is empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case", default)]
 pub struct Kubeconfig {
-    /// In the order of the file.
+    /// In file order.
     pub clusters: Vec<NamedCluster>,
-    /// In the order of the file.
+    /// In file order.
     pub users: Vec<NamedUser>,
-    /// In the order of the file.
+    /// In file order.
     pub contexts: Vec<NamedContext>,
     /// Name of the context that is used by default.
     pub current_context: String,
@@ -57,9 +57,8 @@ pub struct Kubeconfig {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NamedCluster {
-    /// The name by which contexts refer to it.
+    /// Referenced by contexts.
     pub name: String,
-    /// Its address and TLS settings.
     pub cluster: Cluster,
 }
 
@@ -67,9 +66,8 @@ pub struct NamedCluster {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NamedUser {
-    /// The name by which contexts refer to it.
+    /// Referenced by contexts.
     pub name: String,
-    /// Its credentials.
     pub user: User,
 }
 
@@ -77,9 +75,8 @@ pub struct NamedUser {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NamedContext {
-    /// The name by which `current-context` refers to it.
+    /// Referenced by `current-context`.
     pub name: String,
-    /// The cluster and the user that it selects.
     pub context: Context,
 }
 
@@ -390,7 +387,7 @@ users: [{{name: a, user: {{token: A}}}}, {{name: b, user: {{token: 123, exec: {{
     }
 
     #[test]
-    fn nothing_is_inserted_into_a_scalar() {
+    fn insert_into_scalar_document_fails() {
         assert!(matches!(insert(&mut Document::parse("text").unwrap()), Err(Error::NotAMap)));
     }
 

@@ -6,7 +6,7 @@ const DNS_LABEL_MAX: usize = 63;
 const DNS_SUBDOMAIN_MAX: usize = 253;
 const QUALIFIED_NAME_MAX: usize = 63;
 
-/// RFC 1123 subdomain: what most objects are named by.
+/// RFC 1123 subdomain, the name format of most objects.
 #[must_use]
 pub fn dns_subdomain(name: &str) -> Vec<String> {
     let mut errors = too_long(name, DNS_SUBDOMAIN_MAX);
@@ -21,7 +21,7 @@ pub fn dns_subdomain(name: &str) -> Vec<String> {
     errors
 }
 
-/// As [`dns_subdomain`], with underscores: domains of resolvers have them.
+/// Like [`dns_subdomain`], but allows underscores, which DNS search domains may contain.
 #[must_use]
 pub fn dns_subdomain_with_underscores(name: &str) -> Vec<String> {
     let mut errors = too_long(name, DNS_SUBDOMAIN_MAX);
@@ -42,7 +42,7 @@ pub fn dns_subdomain_with_underscores(name: &str) -> Vec<String> {
     errors
 }
 
-/// RFC 1123 label: namespaces, containers, volumes.
+/// RFC 1123 label, the name format of namespaces, containers and volumes.
 #[must_use]
 pub fn dns_label(name: &str) -> Vec<String> {
     let mut errors = too_long(name, DNS_LABEL_MAX);
@@ -58,7 +58,7 @@ pub fn dns_label(name: &str) -> Vec<String> {
     errors
 }
 
-/// RFC 1035 label.
+/// RFC 1035 label: an RFC 1123 label that starts with a letter.
 #[must_use]
 pub fn dns_1035_label(name: &str) -> Vec<String> {
     let mut errors = too_long(name, DNS_LABEL_MAX);
@@ -72,7 +72,7 @@ pub fn dns_1035_label(name: &str) -> Vec<String> {
     errors
 }
 
-/// Names that stand in a path but follow no DNS rule, such as those of roles.
+/// A name that only has to be a valid URL path segment, such as an RBAC role name.
 #[must_use]
 pub fn path_segment(name: &str) -> Vec<String> {
     let mut errors = Vec::new();
@@ -87,7 +87,7 @@ pub fn path_segment(name: &str) -> Vec<String> {
     errors
 }
 
-/// A subdomain whose first label is a star, as hosts of certificates and ingresses have.
+/// A DNS subdomain prefixed with `*.`, as used for TLS and Ingress hosts.
 #[must_use]
 pub fn wildcard_dns_subdomain(name: &str) -> Vec<String> {
     let mut errors = too_long(name, DNS_SUBDOMAIN_MAX);
@@ -102,7 +102,7 @@ pub fn wildcard_dns_subdomain(name: &str) -> Vec<String> {
     errors
 }
 
-/// Name of a port.
+/// An IANA service name, the format of named ports.
 #[must_use]
 pub fn port_name(name: &str) -> Vec<String> {
     const LENGTH_MAX: usize = 15;
@@ -162,7 +162,6 @@ pub fn qualified_name(key: &str) -> Vec<String> {
     errors
 }
 
-/// Value of a label.
 #[must_use]
 pub fn label_value(value: &str) -> Vec<String> {
     let mut errors = Vec::new();
@@ -180,7 +179,6 @@ pub fn label_value(value: &str) -> Vec<String> {
     errors
 }
 
-/// An identifier of the language C.
 #[must_use]
 pub fn c_identifier(name: &str) -> Vec<String> {
     let letter = |byte: u8| byte.is_ascii_alphabetic() || byte == b'_';
@@ -190,7 +188,7 @@ pub fn c_identifier(name: &str) -> Vec<String> {
     vec!["a valid C identifier must start with alphabetic character or '_', followed by a string of alphanumeric characters or '_' (e.g. 'my_name',  or 'MY_NAME',  or 'MyName', regex used for validation is '[A-Za-z_][A-Za-z0-9_]*')".to_owned()]
 }
 
-/// Name of an environment variable, as programs may have it.
+/// An environment variable name: any printable ASCII characters except `=`.
 #[must_use]
 pub fn environment_variable(name: &str) -> Vec<String> {
     if !name.contains('=') && name.bytes().all(|byte| (0x20..0x7f).contains(&byte)) {
@@ -260,7 +258,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_judged_as_kubernetes_does() {
+    fn name_validation_matches_kubernetes() {
         for (rule, good, bad) in [
             (dns_subdomain as fn(&str) -> Vec<String>, "a.b-1", "A"),
             (dns_label, "1a", "a.b"),

@@ -12,10 +12,10 @@ use crate::{
     selector::{LabelSelector, LabelSource, Requirement},
 };
 
-/// The only field of a node that a term can speak of.
+/// The only node field supported in `matchFields`.
 const NAME: &str = "metadata.name";
 
-/// A term about a node. One without any expression fits none.
+/// A parsed node selector term. An empty term matches no nodes.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct NodeSelectorTerm {
     labels: Vec<Requirement>,
@@ -24,7 +24,7 @@ pub struct NodeSelectorTerm {
 }
 
 impl NodeSelectorTerm {
-    /// Reads a `NodeSelectorTerm`.
+    /// Parses a term. One invalid requirement makes the term match no nodes.
     #[must_use]
     pub fn parse(term: &Value) -> Self {
         let read = |name: &str| -> Option<Vec<Requirement>> { list(&term[name]).map(requirement).collect() };
@@ -34,7 +34,7 @@ impl NodeSelectorTerm {
         Self { impossible: unknown || labels.is_empty() && fields.is_empty(), labels, fields }
     }
 
-    /// Whether a node fits.
+    /// Whether the node satisfies every requirement.
     #[must_use]
     pub fn matches(&self, name: &str, labels: &impl LabelSource) -> bool {
         !self.impossible
@@ -42,7 +42,8 @@ impl NodeSelectorTerm {
             && LabelSelector::matches_all(&self.fields, &Field { name })
     }
 
-    /// Names that the term is bound to, if it is; none where it wants several at once.
+    /// The node names that the term is restricted to, or `None` if it is unrestricted. Empty if the name requirements contradict
+    /// each other.
     fn names(&self) -> Option<BTreeSet<&str>> {
         let bound = self.fields.iter().filter_map(|field| match field {
             Requirement::In(key, values) if key == NAME => Some(values.iter().map(String::as_str).collect()),
@@ -81,28 +82,28 @@ fn requirement(expression: &Value) -> Option<Requirement> {
     })
 }
 
-/// Terms of which a node must fit one.
+/// A parsed node selector, whose terms are ORed.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct NodeSelector {
     terms: Vec<NodeSelectorTerm>,
 }
 
 impl NodeSelector {
-    /// Reads a `NodeSelector`; `None` where there is none.
+    /// Returns `None` if `nodeSelectorTerms` is absent.
     #[must_use]
     pub fn parse(selector: &Value) -> Option<Self> {
         let terms = selector.get("nodeSelectorTerms")?;
         Some(Self { terms: list(terms).map(NodeSelectorTerm::parse).collect() })
     }
 
-    /// Whether a node fits.
+    /// Whether the node matches at least one term.
     #[must_use]
     pub fn matches(&self, name: &str, labels: &impl LabelSource) -> bool {
         self.terms.iter().any(|term| term.matches(name, labels))
     }
 }
 
-/// What a pod requires of its node's name and labels, by its node selector and its node affinity.
+/// A pod's `nodeSelector` and required node affinity.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct RequiredNodeAffinity {
     labels: Vec<Requirement>,
@@ -110,7 +111,7 @@ pub struct RequiredNodeAffinity {
 }
 
 impl RequiredNodeAffinity {
-    /// Reads a pod's `spec`.
+    /// Parses the constraints from a pod spec.
     #[must_use]
     pub fn of(spec: &Value) -> Self {
         let wanted =
@@ -122,14 +123,14 @@ impl RequiredNodeAffinity {
         }
     }
 
-    /// Whether a node is such a one.
+    /// Whether the node matches both the node selector and the affinity.
     #[must_use]
     pub fn matches(&self, name: &str, labels: &impl LabelSource) -> bool {
         LabelSelector::matches_all(&self.labels, labels)
             && self.affinity.as_ref().is_none_or(|selector| selector.matches(name, labels))
     }
 
-    /// Names of the only nodes that can fit, where every term of the affinity is bound to names.
+    /// The candidate node names, if every affinity term restricts `metadata.name`.
     #[must_use]
     pub fn names(&self) -> Option<BTreeSet<&str>> {
         let terms = &self.affinity.as_ref()?.terms;
@@ -155,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_asks_for_nodes_by_labels_and_names() {
+    fn node_selector_and_affinity_match_labels_and_names() {
         let label = |key: &str, operator: &str, values: &[&str]| {
             affinity(&json!([{"matchExpressions": [{"key": key, "operator": operator, "values": values}]}]))
         };
@@ -184,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_known_where_every_term_has_them() {
+    fn candidate_names_are_returned_only_if_every_term_restricts_names() {
         let term = |names: &[&str]| json!({"matchFields": [{"key": NAME, "operator": "In", "values": names}]});
         let free = json!({"matchExpressions": [{"key": "disk", "operator": "Exists"}]});
         let both = json!({"matchFields": [term(&["a"])["matchFields"][0], term(&["b"])["matchFields"][0]]});

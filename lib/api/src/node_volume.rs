@@ -68,7 +68,6 @@ pub struct NodeVolume {
     pub name: String,
     /// `NAMESPACE/NAME` of the claim that is or was bound to it.
     pub claim: Option<String>,
-    /// Where its data is.
     pub placement: Placement,
 }
 
@@ -85,7 +84,7 @@ impl NodeVolume {
         })
     }
 
-    /// Those of `volumes` that the node `name` may store. `node` is its Node, if that exists.
+    /// Returns the volumes whose data may be stored on the node `name`. `node` is its Node object, if that exists.
     pub fn on_node<'a>(volumes: impl IntoIterator<Item = &'a Value>, name: &str, node: Option<&Value>) -> Vec<Self> {
         let labels = node.map_or_else(|| json!({}), |node| node["metadata"]["labels"].clone());
         volumes.into_iter().filter_map(Self::of).filter(|volume| volume.placement.includes(name, &labels)).collect()

@@ -4,24 +4,24 @@
 
 use std::fmt;
 
-/// The way from an object to one of its parts.
+/// A field path, linked from the last segment to the root.
 #[derive(Clone, Copy)]
 pub(crate) enum Path<'a> {
-    /// Where the walk began, as text; empty at the object itself.
+    /// The formatted path at which the traversal started; empty at the object's root.
     Start(&'a str),
-    /// A field of a structure.
+    /// A struct field, formatted as `.name`.
     Field(&'a Self, &'a str),
-    /// A member of a map.
+    /// A map entry, formatted as `[key]`.
     Key(&'a Self, &'a str),
-    /// An item of a list.
+    /// A list item, formatted as `[index]`.
     Index(&'a Self, usize),
 }
 
 impl Path<'_> {
-    /// The object itself.
+    /// The empty path.
     pub(crate) const ROOT: Path<'static> = Path::Start("");
 
-    /// Whether it says nothing.
+    /// Whether the path formats as the empty string.
     pub(crate) fn is_empty(&self) -> bool {
         match self {
             Self::Start(text) => text.is_empty(),
@@ -49,7 +49,7 @@ impl From<&Path<'_>> for String {
     }
 }
 
-/// In quotes.
+/// Formats the path as a quoted string.
 impl fmt::Debug for Path<'_> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Debug::fmt(&self.to_string(), formatter)
@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn steps_are_written_as_kubernetes_writes_them() {
+    fn path_format_matches_kubernetes() {
         let spec = Path::Field(&Path::ROOT, "spec");
         let path = Path::Field(&Path::Key(&Path::Index(&spec, 2), "a.b"), "name").to_string();
         assert_eq!(path, "spec[2][a.b].name");

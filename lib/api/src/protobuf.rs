@@ -22,25 +22,24 @@ mod wire;
 
 use wire::{Parts, Wire};
 
-/// Media type of the encoding.
 pub const MEDIA_TYPE: &str = "application/vnd.kubernetes.protobuf";
 const MAGIC: &[u8] = b"k8s\0";
-/// Messages within messages.
+/// Maximum message nesting depth.
 const DEPTH_MAX: usize = 64;
 
-/// Why bytes are no object.
+/// An error from decoding a protobuf object.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProtobufError {
-    /// There are no bytes.
+    /// The input is empty.
     #[error("empty data")]
     Empty,
-    /// They do not begin as they should.
+    /// The magic prefix is missing.
     #[error("provided data does not appear to be a protobuf message, expected prefix 6b 38 73 00")]
     Magic,
-    /// They end in the middle, or a length leads out of them.
+    /// The input ends inside a field, or a length exceeds the remaining bytes.
     #[error("unexpected end of the protobuf message")]
     Truncated,
-    /// A part is not what its field holds.
+    /// A value is invalid for its field.
     #[error("illegal protobuf value for {0}")]
     Illegal(String),
     /// The kind is not served.
@@ -52,18 +51,18 @@ fn text(bytes: &[u8]) -> Result<String, ProtobufError> {
     String::from_utf8(bytes.to_vec()).map_err(|_| ProtobufError::Illegal("text".to_owned()))
 }
 
-/// Whether bytes begin as an object in this encoding does.
+/// Whether the bytes start with the Kubernetes protobuf magic prefix.
 #[must_use]
 pub fn is_protobuf(bytes: &[u8]) -> bool {
     bytes.starts_with(MAGIC)
 }
 
-/// Reads an object.
+/// Decodes an object of a served kind into JSON.
 pub fn decode(bytes: &[u8]) -> Result<Value, ProtobufError> {
     decode_stored(bytes, |_, _| None)
 }
 
-/// Reads an object; `older` knows the types of versions that are served no more, by version and kind.
+/// Like `decode`, for stored objects. `older` resolves the types of removed API versions by version and kind.
 pub fn decode_stored(bytes: &[u8], older: impl Fn(&str, &str) -> Option<&'static Type>) -> Result<Value, ProtobufError> {
     let unknown = bytes.strip_prefix(MAGIC).ok_or(if bytes.is_empty() { ProtobufError::Empty } else { ProtobufError::Magic })?;
     let type_meta = Parts::bytes_of(unknown, 1)?;
@@ -79,14 +78,14 @@ pub fn decode_stored(bytes: &[u8], older: impl Fn(&str, &str) -> Option<&'static
     Ok(Value::Object(object))
 }
 
-/// Type of a kind. Options of requests are the same in every group.
+/// Looks up a kind's type. Falls back to `meta/v1`, whose request option types are shared by all groups.
 fn type_of(api_version: &str, kind: &str) -> Option<&'static Type> {
     let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
     let own = schema::find(&schema::type_name(group, version, kind));
     own.or_else(|| schema::find(&format!("io.k8s.apimachinery.pkg.apis.meta.v1.{kind}")))
 }
 
-/// Reads a message of a type into an object; `within` are the numbers of the messages that JSON does not have.
+/// Decodes a message into `object`. `within` holds the field numbers of the enclosing messages that are inlined in JSON.
 fn message(of: &Type, within: &[u32], bytes: &[u8], object: &mut Map<String, Value>, depth: usize) -> Result<(), ProtobufError> {
     if depth > DEPTH_MAX {
         return Err(ProtobufError::Illegal("nesting".to_owned()));
@@ -119,7 +118,7 @@ fn field_value(field: &Field, wire: &Wire<'_>, object: &mut Map<String, Value>, 
             let key = text(Parts::bytes_of(entry, 1)?)?;
             let bytes = Parts::bytes_of(entry, 2)?;
             let value = match item.as_ref() {
-                // A list cannot be a map's value; a message holds it.
+                // A protobuf map value cannot be repeated, so the list is wrapped in a message.
                 Shape::List(inner) => list_in_message(inner, bytes, depth)?,
                 other => value_of(field, other, &Wire::Bytes(bytes), depth)?.unwrap_or_else(|| json!("")),
             };
@@ -148,7 +147,7 @@ fn list_in_message(item: &Shape, bytes: &[u8], depth: usize) -> Result<Value, Pr
     Ok(Value::Array(list))
 }
 
-/// A value of a field, or of an item of it.
+/// Decodes a field's value or one of its items, including the union types of CRD schemas.
 fn value_of(field: &Field, shape: &Shape, wire: &Wire<'_>, depth: usize) -> Result<Option<Value>, ProtobufError> {
     match (shape, wire) {
         (Shape::Any, Wire::Bytes(bytes)) if let Some(alternative) = alternatives::Alternative::of(field.any) => {
@@ -158,7 +157,7 @@ fn value_of(field: &Field, shape: &Shape, wire: &Wire<'_>, depth: usize) -> Resu
     }
 }
 
-/// One value; none for a time that is not set.
+/// Decodes one value. Returns `None` for an unset time or an empty RawExtension.
 fn value(shape: &Shape, wire: &Wire<'_>, depth: usize) -> Result<Option<Value>, ProtobufError> {
     let illegal = |what: &str| ProtobufError::Illegal(what.to_owned());
     Ok(Some(match (shape, wire) {
@@ -168,7 +167,7 @@ fn value(shape: &Shape, wire: &Wire<'_>, depth: usize) -> Result<Option<Value>, 
             message(of, &[], bytes, &mut object, depth + 1)?;
             Value::Object(object)
         }
-        // An extension: the first field holds JSON.
+        // RawExtension: field 1 holds JSON.
         (Shape::Any, Wire::Bytes(bytes)) => {
             let raw = Parts::bytes_of(bytes, 1)?;
             if raw.is_empty() {
@@ -181,7 +180,7 @@ fn value(shape: &Shape, wire: &Wire<'_>, depth: usize) -> Result<Option<Value>, 
         (Shape::Scalar(Scalar::Quantity), Wire::Bytes(bytes)) => text(Parts::bytes_of(bytes, 1)?)?.into(),
         (Shape::Scalar(Scalar::IntOrString), Wire::Bytes(bytes)) => int_or_string(bytes)?,
         (Shape::Scalar(scalar @ (Scalar::Time | Scalar::MicroTime)), Wire::Bytes(bytes)) => return time(*scalar, bytes),
-        // Negative numbers of 32 bits are written with 64.
+        // Negative int32 values are sign-extended to 64 bits on the wire.
         (Shape::Scalar(Scalar::Int32 | Scalar::Int64), Wire::Number(number)) => json!(number.cast_signed()),
         (Shape::Scalar(Scalar::Boolean), Wire::Number(number)) => json!(*number != 0),
         (Shape::Scalar(Scalar::Double), Wire::Number(number)) => json!(f64::from_bits(*number)),
@@ -213,7 +212,7 @@ fn time(scalar: Scalar, bytes: &[u8]) -> Result<Option<Value>, ProtobufError> {
             _ => {}
         }
     }
-    // No time at all, or Go's zero time: the first second of year 1.
+    // An unset time, or Go's zero time (the start of year 1).
     if (seconds, nanoseconds) == (0, 0) || seconds <= -62_135_596_800 {
         return Ok(None);
     }
@@ -240,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_config_map() {
+    fn config_map_is_decoded() {
         let metadata = bytes(1, &[bytes(1, b"settings"), bytes(8, b"")].concat());
         let entry = bytes(2, &[bytes(1, b"color"), bytes(2, b"blue")].concat());
         let object = decode(&envelope("v1", "ConfigMap", &[metadata, entry].concat())).unwrap();
@@ -250,19 +249,19 @@ mod tests {
     }
 
     #[test]
-    fn messages_that_json_does_not_have_vanish() {
-        // A volume's source lies in a message of its own: field 2, of which 2 is emptyDir.
+    fn embedded_messages_are_inlined_in_json() {
+        // The volume source is an embedded message in field 2, and its field 2 is emptyDir.
         let volume = [bytes(1, b"tmp"), bytes(2, &bytes(2, b""))].concat();
         let object = decode(&envelope("v1", "Pod", &bytes(2, &bytes(1, &volume)))).unwrap();
         assert_eq!(object["spec"]["volumes"], json!([{"name": "tmp", "emptyDir": {}}]));
     }
 
     #[test]
-    fn zero_counts_only_where_it_means_something() {
+    fn zero_values_are_kept_for_pointer_fields_only() {
         // Deployment.spec is field 2; replicas is 1, paused is 7.
         let object = decode(&envelope("apps/v1", "Deployment", &bytes(2, &[1 << 3, 0, 7 << 3, 0]))).unwrap();
         assert_eq!(object["spec"], json!({"replicas": 0}));
-        // strategy.rollingUpdate.maxUnavailable, as Go writes a number or text.
+        // strategy.rollingUpdate.maxUnavailable, as Go encodes a zero IntOrString.
         let none = bytes(1, &[1 << 3, 0, 2 << 3, 0, 3 << 3 | 2, 0]);
         let strategy = bytes(4, &bytes(2, &none));
         let object = decode(&envelope("apps/v1", "Deployment", &bytes(2, &strategy))).unwrap();
@@ -270,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_object_is_refused() {
+    fn bad_magic_unknown_kind_and_truncated_input_are_rejected() {
         assert_eq!(decode(b"{}"), Err(ProtobufError::Magic));
         assert_eq!(decode(&envelope("v1", "Nothing", b"")), Err(ProtobufError::Kind("v1".into(), "Nothing".into())));
         assert_eq!(decode(b"k8s\0\x0a\xff"), Err(ProtobufError::Truncated));
@@ -278,7 +277,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_bytes_do_harm(raw in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn decode_does_not_panic_on_arbitrary_bytes(raw in proptest::collection::vec(any::<u8>(), 0..200)) {
             let short = &raw[..raw.len().min(100)];
             let _ = decode(&envelope("v1", "Pod", short));
             let _ = decode(&raw);

@@ -9,18 +9,18 @@ use std::{
     str::FromStr,
 };
 
-/// Why a text is no quantity.
+/// An error from parsing a quantity.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum QuantityError {
-    /// It has another form.
+    /// The string does not match the quantity syntax.
     #[error("quantities must match the regular expression '^([+-]?[0-9.]+)([eEinumkKMGTP]*[-+]?[0-9]*)$'")]
     Format,
-    /// It cannot be held.
+    /// The suffix is invalid, or the number has too many digits.
     #[error("unable to parse quantity's suffix")]
     Suffix,
 }
 
-/// An amount, exact to a billionth; finer ones are rounded up, as Kubernetes does.
+/// A fixed-point quantity with nano precision. Finer values are rounded up, as in Kubernetes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Quantity {
     nano: i128,
@@ -29,31 +29,31 @@ pub struct Quantity {
 const NANO: i128 = 1_000_000_000;
 
 impl Quantity {
-    /// That many thousandths.
     #[must_use]
     pub fn from_milli(milli: i64) -> Self {
         Self { nano: i128::from(milli) * (NANO / 1000) }
     }
 
-    /// A whole number.
+    /// Converts an integer number of units.
     #[must_use]
     pub fn from_whole(whole: i64) -> Self {
         Self { nano: i128::from(whole) * NANO }
     }
 
-    /// Thousandths, rounded up.
+    /// The value in milli-units, rounded away from zero and clamped to `i64`.
     #[must_use]
     pub fn milli(self) -> i64 {
         clamp(ceiling(self.nano, NANO / 1000))
     }
 
-    /// Whole number, rounded up.
+    /// The value as an integer, rounded away from zero and clamped to `i64`.
     #[must_use]
     pub fn whole(self) -> i64 {
         clamp(ceiling(self.nano, NANO))
     }
 
-    /// With the largest binary suffix that leaves a whole number; decimal where it is small or no whole number.
+    /// Formats with the largest binary suffix that gives an integer. Falls back to decimal for fractions and magnitudes below
+    /// 1024.
     #[must_use]
     pub fn to_binary(self) -> String {
         const SUFFIXES: [&str; 7] = ["", "Ki", "Mi", "Gi", "Ti", "Pi", "Ei"];
@@ -68,13 +68,11 @@ impl Quantity {
         format!("{number}{}", SUFFIXES[index])
     }
 
-    /// Whether it is less than nothing.
     #[must_use]
     pub fn is_negative(self) -> bool {
         self.nano < 0
     }
 
-    /// Whether it is nothing.
     #[must_use]
     pub fn is_zero(self) -> bool {
         self.nano == 0
@@ -113,7 +111,7 @@ fn clamp(number: i128) -> i64 {
     i64::try_from(number).unwrap_or(if number < 0 { i64::MIN } else { i64::MAX })
 }
 
-/// Division that rounds away from zero, so that no amount becomes smaller by being held.
+/// Divides, rounding away from zero, so that loss of precision never reduces the magnitude.
 fn ceiling(number: i128, by: i128) -> i128 {
     let quotient = number / by;
     if number % by == 0 { quotient } else { quotient + number.signum() }
@@ -178,18 +176,18 @@ fn scale(suffix: &str) -> Result<(i128, i32), QuantityError> {
     })
 }
 
-/// Letters of suffixes and an exponent may be no suffix together; anything else is no quantity at all.
+/// Classifies an invalid suffix: `Suffix` if it matches the quantity syntax, otherwise `Format`.
 fn refuse_suffix(suffix: &str) -> QuantityError {
     let exponent = suffix.trim_start_matches(|letter| "eEinumkKMGTP".contains(letter));
     let exponent = exponent.strip_prefix(['+', '-']).unwrap_or(exponent);
     if exponent.bytes().all(|digit| digit.is_ascii_digit()) { QuantityError::Suffix } else { QuantityError::Format }
 }
 
-/// The text that Kubernetes stores for a quantity: the same amount in the form it was given in (binary, decimal or
-/// exponent), with the largest suffix that leaves a whole number.
+/// Returns the canonical string that Kubernetes stores: the same value in its original format (binary, decimal or exponent), with
+/// the largest suffix that gives an integer.
 ///
 /// # Errors
-/// The text is no quantity.
+/// `text` is not a valid quantity.
 pub fn canonical(text: &str) -> Result<String, QuantityError> {
     let quantity: Quantity = text.parse()?;
     if text.ends_with('i') {
@@ -207,7 +205,7 @@ pub fn canonical(text: &str) -> Result<String, QuantityError> {
     Ok(quantity.to_string())
 }
 
-/// Decimal, with the largest suffix that leaves a whole number.
+/// Formats with the largest decimal suffix that gives an integer.
 impl fmt::Display for Quantity {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (mut number, mut index) = (self.nano, 0);
@@ -230,7 +228,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn quantities_are_read_exactly() {
+    fn quantities_are_parsed_exactly() {
         for (text, milli) in
             [("500m", 500), ("0.5", 500), ("1", 1000), ("1k", 1_000_000), (".1", 100), ("1e3", 1_000_000), ("100u", 1)]
         {
@@ -244,14 +242,14 @@ mod tests {
     }
 
     #[test]
-    fn no_exponent_turns_much_into_little_or_nothing_into_much() {
+    fn extreme_exponents_saturate_and_zero_stays_zero() {
         for (text, whole) in [("1e2147483647", i64::MAX), ("0.0000000001e-2147483648", 1), ("0e40", 0)] {
             assert_eq!(text.parse::<Quantity>().unwrap().whole(), whole, "{text}");
         }
     }
 
     #[test]
-    fn canonical_texts_are_those_of_kubernetes() {
+    fn canonical_form_matches_kubernetes() {
         for (text, expected) in [
             ("1000m", "1"),
             ("0.5", "500m"),
@@ -275,13 +273,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_printed_reads_as_the_same_amount(milli in any::<i64>()) {
+        fn display_and_parse_round_trip(milli in any::<i64>()) {
             let quantity = Quantity::from_milli(milli);
             prop_assert_eq!(quantity.to_string().parse::<Quantity>().unwrap(), quantity);
         }
 
         #[test]
-        fn adding_keeps_the_order(a in any::<i32>(), b in any::<i32>(), c in any::<i32>()) {
+        fn addition_preserves_ordering(a in any::<i32>(), b in any::<i32>(), c in any::<i32>()) {
             let [a, b, c] = [a, b, c].map(|number| Quantity::from_milli(number.into()));
             prop_assert_eq!(a < b, a + c < b + c);
         }

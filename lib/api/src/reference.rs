@@ -14,12 +14,12 @@ fn read(part: &str, file: &str) -> Value {
     serde_json::from_str(&text).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
-/// A discovery document.
+/// Reads a discovery document.
 pub(crate) fn discovery(file: &str) -> Value {
     read("discovery", file)
 }
 
-/// An OpenAPI v3 document.
+/// Reads an OpenAPI v3 document.
 pub(crate) fn openapi(file: &str) -> Value {
     read("openapi-v3", file)
 }

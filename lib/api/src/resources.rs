@@ -2,18 +2,17 @@
 //!
 //! A [`ResourceKey`] has what a client needs to build a URL path. Strategies and schemas are in the registry.
 
-/// Where a resource is served: group, version, plural, and whether it lies in namespaces.
+/// Identifies a resource by group, version, plural, kind and scope.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ResourceKey {
     /// API group; empty for the core group.
     pub group: &'static str,
     /// Version within the group, such as `v1`.
     pub version: &'static str,
-    /// Lower-case plural that stands in paths, such as `pods`.
+    /// Lower-case plural used in URL paths, such as `pods`.
     pub plural: &'static str,
     /// Kind of one object, such as `Pod`.
     pub kind: &'static str,
-    /// Whether objects lie in a namespace.
     pub namespaced: bool,
 }
 
@@ -28,7 +27,7 @@ impl ResourceKey {
         if self.group.is_empty() { self.version.to_owned() } else { format!("{}/{}", self.group, self.version) }
     }
 
-    /// Path of a collection or object: `namespace` and `name` are left out where empty.
+    /// Returns the URL path of a collection or object. An empty `namespace` or `name` is omitted.
     #[must_use]
     pub fn path(&self, namespace: &str, name: &str) -> String {
         let mut path = if self.group.is_empty() {

@@ -13,9 +13,8 @@ mod text;
 
 pub use fields::{FieldSelector, FieldTerm};
 
-/// Where a selector finds the values of labels.
+/// A set of labels that a selector can be matched against.
 pub trait LabelSource {
-    /// Value of a label.
     fn label(&self, key: &str) -> Option<&str>;
 }
 
@@ -45,9 +44,7 @@ pub enum Requirement {
     In(String, Vec<String>),
     /// The label is absent or has none of these values.
     NotIn(String, Vec<String>),
-    /// The label is there.
     Exists(String),
-    /// The label is not there.
     DoesNotExist(String),
     /// The label is a number greater than this.
     GreaterThan(String, i64),
@@ -70,7 +67,7 @@ impl Requirement {
     }
 }
 
-/// All requirements must hold; none of them selects everything.
+/// A conjunction of requirements. An empty selector matches everything.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LabelSelector {
     requirements: Vec<Requirement>,
@@ -80,12 +77,12 @@ impl LabelSelector {
     /// Parses the text form: `a=b,c!=d,e in (f,g),h notin (i),j,!k`.
     ///
     /// # Errors
-    /// What is wrong with it, in Kubernetes' words.
+    /// Returns Kubernetes' error message if the selector is invalid.
     pub fn parse(text: &str) -> Result<Self, String> {
         text::parse(text).map(|requirements| Self { requirements })
     }
 
-    /// Reads a `LabelSelector` object, or a plain map as a Service's selector is.
+    /// Reads a `LabelSelector` object, or a plain map such as a Service's selector.
     #[must_use]
     pub fn from_value(value: &Value) -> Self {
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
@@ -107,45 +104,41 @@ impl LabelSelector {
         Self { requirements }
     }
 
-    /// A selector of these requirements.
     #[must_use]
     pub fn new(requirements: Vec<Requirement>) -> Self {
         Self { requirements }
     }
 
-    /// The same with further requirements.
+    /// Adds requirements to the selector.
     #[must_use]
     pub fn and(mut self, requirements: impl IntoIterator<Item = Requirement>) -> Self {
         self.requirements.extend(requirements);
         self
     }
 
-    /// The requirements.
     #[must_use]
     pub fn requirements(&self) -> &[Requirement] {
         &self.requirements
     }
 
-    /// Whether everything is selected.
+    /// Whether the selector has no requirements, and so matches everything.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.requirements.is_empty()
     }
 
-    /// Whether labels are selected.
     #[must_use]
     pub fn matches(&self, labels: &impl LabelSource) -> bool {
         Self::matches_all(&self.requirements, labels)
     }
 
-    /// Whether labels meet all of these.
     #[must_use]
     pub fn matches_all(requirements: &[Requirement], labels: &impl LabelSource) -> bool {
         requirements.iter().all(|requirement| requirement.matches(labels))
     }
 }
 
-/// The text form, by key.
+/// Formats the text form, sorted by key.
 impl fmt::Display for LabelSelector {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let text = |requirement: &Requirement| match requirement {
@@ -168,7 +161,7 @@ fn in_order(values: &[String]) -> String {
     values.iter().map(String::as_str).collect::<std::collections::BTreeSet<_>>().into_iter().collect::<Vec<_>>().join(",")
 }
 
-/// A `LabelSelector` as programs in Go print it, which some messages and columns show.
+/// Formats a `LabelSelector` like Go's `String()` method, for the messages and columns that use that form.
 #[must_use]
 pub fn quoted(selector: &Value) -> String {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
@@ -216,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_selector_and_a_label_selector_read_alike() {
+    fn plain_map_and_match_labels_parse_to_the_same_selector() {
         let plain = LabelSelector::from_value(&json!({"app": "nginx"}));
         let structured = LabelSelector::from_value(&json!({"matchLabels": {"app": "nginx"}}));
         assert_eq!(plain, structured);

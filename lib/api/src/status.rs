@@ -22,20 +22,19 @@ pub struct Status {
     /// `Success` or `Failure`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub status: String,
-    /// What happened, for a person.
+    /// Human-readable description.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub message: String,
-    /// What happened, for a program.
+    /// Machine-readable reason, such as `NotFound`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub reason: String,
-    /// Which object, and what about it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub details: Option<StatusDetails>,
     /// HTTP status code.
     pub code: u16,
 }
 
-/// Which object a [`Status`] speaks of.
+/// The object that a [`Status`] refers to, and the causes of the failure.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct StatusDetails {
@@ -45,28 +44,28 @@ pub struct StatusDetails {
     /// API group of the resource.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub group: String,
-    /// Resource, or the kind where the request was about an object's content.
+    /// The resource name, or the kind for a validation error.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub kind: String,
     /// `metadata.uid` of the object.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub uid: String,
-    /// Single mistakes.
+    /// Individual errors, such as one per invalid field.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub causes: Vec<StatusCause>,
-    /// Seconds after which a retry is worth while.
+    /// Seconds that the client should wait before retrying.
     #[serde(skip_serializing_if = "is_zero")]
     pub retry_after_seconds: u32,
 }
 
-/// One mistake in a request.
+/// One cause of a failed request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StatusCause {
-    /// Kind of mistake, such as `FieldValueInvalid`.
+    /// Machine-readable error type, such as `FieldValueInvalid`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub reason: String,
-    /// The mistake, for a person.
+    /// Human-readable description.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub message: String,
     /// Path of the field.
@@ -79,7 +78,7 @@ fn is_zero(number: &u32) -> bool {
     *number == 0
 }
 
-/// `pods` or `deployments.apps`, as messages name a resource.
+/// Returns the group-qualified name used in messages, such as `pods` or `deployments.apps`.
 fn qualified(group: &str, resource: &str) -> String {
     if group.is_empty() { resource.to_owned() } else { format!("{resource}.{group}") }
 }
@@ -104,7 +103,7 @@ impl Status {
         }
     }
 
-    /// The answer to a deletion that left nothing behind.
+    /// 200: the object was deleted.
     #[must_use]
     pub fn success(group: &str, resource: &str, name: &str, uid: &str) -> Self {
         let mut details = details(group, resource, name);
@@ -141,7 +140,7 @@ impl Status {
         Self::failure(409, "AlreadyExists", message).about(group, resource, name)
     }
 
-    /// Says of a name that is taken that the server made it up, or could have.
+    /// Marks an `AlreadyExists` error as a `generateName` collision, which the client can retry.
     #[must_use]
     pub fn of_generated_name(mut self) -> Self {
         if self.reason == "AlreadyExists" {
@@ -167,10 +166,10 @@ impl Status {
         Self::conflict(group, resource, name, why)
     }
 
-    /// 422: the object breaks rules.
+    /// 422: the object failed validation.
     #[must_use]
     pub fn invalid(group: &str, kind: &str, name: &str, errors: &[FieldError]) -> Self {
-        // What was found several times is said once.
+        // Deduplicate errors in the message.
         let mut said = std::collections::HashSet::new();
         let texts: Vec<String> = errors.iter().map(ToString::to_string).filter(|text| said.insert(text.clone())).collect();
         let list = match texts.as_slice() {
@@ -193,7 +192,7 @@ impl Status {
         status
     }
 
-    /// 403: what the user may not do. `why` follows the object's name.
+    /// 403: the request is not permitted. `why` is appended to the message.
     #[must_use]
     pub fn forbidden(group: &str, resource: &str, name: &str, why: &str) -> Self {
         let object = qualified(group, resource);
@@ -205,19 +204,19 @@ impl Status {
         Self::failure(403, "Forbidden", message).about(group, resource, name)
     }
 
-    /// 401: who is asking is not known.
+    /// 401: the client is not authenticated.
     #[must_use]
     pub fn unauthorized() -> Self {
         Self::failure(401, "Unauthorized", "Unauthorized")
     }
 
-    /// 400: the request cannot be understood.
+    /// 400: the request is malformed.
     #[must_use]
     pub fn bad_request(message: impl Into<String>) -> Self {
         Self::failure(400, "BadRequest", message)
     }
 
-    /// 405: the resource does not know the verb.
+    /// 405: the method is not allowed on this path.
     #[must_use]
     pub fn method_not_allowed() -> Self {
         let mut status =
@@ -226,7 +225,7 @@ impl Status {
         status
     }
 
-    /// 405: the resource is there and does not support the verb.
+    /// 405: the resource exists but does not support the verb.
     #[must_use]
     pub fn method_not_supported(group: &str, resource: &str, verb: &str) -> Self {
         let message = format!("{verb} is not supported on resources of kind {:?}", qualified(group, resource));
@@ -240,7 +239,7 @@ impl Status {
         Self::failure(406, "NotAcceptable", message)
     }
 
-    /// 415: an encoding that this server does not read.
+    /// 415: the request's media type is not supported.
     #[must_use]
     pub fn unsupported_media_type(accepted: &[&str]) -> Self {
         let message =
@@ -290,13 +289,13 @@ impl Status {
         status
     }
 
-    /// 503: the server cannot answer now.
+    /// 503: the server is temporarily unavailable.
     #[must_use]
     pub fn service_unavailable(message: impl Into<String>) -> Self {
         Self::failure(503, "ServiceUnavailable", message)
     }
 
-    /// 500: the server's own mistake.
+    /// 500: an internal server error.
     #[must_use]
     pub fn internal_error(message: impl Into<String>) -> Self {
         let message = message.into();
@@ -306,7 +305,7 @@ impl Status {
         status
     }
 
-    /// Tells clients to ask again so many seconds later; most of them do so by themselves.
+    /// Sets `retryAfterSeconds`. Most clients retry automatically after that delay.
     #[must_use]
     pub fn with_retry_after(mut self, seconds: u32) -> Self {
         self.details.get_or_insert_default().retry_after_seconds = seconds;
@@ -336,7 +335,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn messages_are_kubernetes() {
+    fn messages_match_kubernetes() {
         let replicas = FieldError::invalid("spec.replicas", &json!(-1), "must be greater than or equal to 0");
         let cases = [
             (Status::not_found("", "pods", "x"), "pods \"x\" not found"),

@@ -20,20 +20,19 @@ pub struct Column {
     pub format: &'static str,
     /// 0 is always shown, 1 only with `-o wide`.
     pub priority: i32,
-    /// One line that says what the column shows.
     pub description: &'static str,
 }
 
-/// Metadata that no writer of a status changes. The UID is not here: whoever sends one means that object alone, and is told where
-/// another has its name by now.
+/// Metadata that a status update cannot change. The UID is not listed because it is a precondition: the update must fail if the
+/// name belongs to a different object.
 const SYSTEM_METADATA: [&str; 6] =
     ["name", "namespace", "creationTimestamp", "deletionTimestamp", "deletionGracePeriodSeconds", "generation"];
-/// What kinds keep whose status update changes no metadata at all.
+/// User-editable metadata, preserved by kinds whose status updates cannot change any metadata.
 pub const USERS_METADATA: &[&str] = &["labels", "annotations", "finalizers", "ownerReferences"];
 
 /// Behaviour of one kind.
 pub trait Strategy: Send + Sync + 'static {
-    /// What a CustomResourceDefinition says of this kind now; `None` for built-in kinds.
+    /// The kind's current CRD configuration; `None` for built-in kinds.
     fn custom(&self) -> Option<std::sync::Arc<crate::custom::strategy::Served>> {
         None
     }
@@ -41,20 +40,20 @@ pub trait Strategy: Send + Sync + 'static {
     /// Fills in the fields that a user may leave out, as v1.36 does on decoding.
     fn set_defaults(&self, _object: &mut Value) {}
 
-    /// Clears what a client may not set at creation (status) and sets what creation begins with.
+    /// Clears fields that a client may not set on create (status) and sets initial values.
     fn prepare_for_create(&self, _object: &mut Value, _now: Timestamp) {}
 
-    /// Errors that refuse a creation. Metadata common to all kinds is checked elsewhere.
+    /// Validates a new object. Metadata common to all kinds is checked elsewhere.
     fn validate(&self, object: &Value) -> Vec<FieldError>;
 
-    /// Restores what an update through the main resource may not touch (status).
+    /// Restores fields that an update through the main resource may not change (status).
     fn prepare_for_update(&self, _new: &mut Value, _old: &Value) {}
 
-    /// Errors that refuse an update, immutability included.
+    /// Validates an update, including immutable fields.
     fn validate_update(&self, new: &Value, old: &Value) -> Vec<FieldError>;
 
-    /// As [`Strategy::validate_update`], but for what was wrong with the object before. Rules may be younger than an object, and
-    /// something else in it can change all the same, if only to let it go.
+    /// Like [`Strategy::validate_update`], but ignores errors that the old object already had (ratcheting). An object that
+    /// predates a rule must stay updatable, if only to remove its finalizers.
     fn validate_change(&self, new: &Value, old: &Value) -> Vec<FieldError> {
         let mut errors = self.validate_update(new, old);
         if !errors.is_empty() && self.custom().is_none() {
@@ -64,12 +63,12 @@ pub trait Strategy: Send + Sync + 'static {
         errors
     }
 
-    /// Fields of metadata that an update through `/status` may not change. Most kinds let it change what any update may.
+    /// Additional metadata fields that an update through `/status` may not change. Empty for most kinds.
     fn metadata_kept_by_status(&self) -> &'static [&'static str] {
         &[]
     }
 
-    /// Restores what an update through `/status` may not touch: everything but status and most metadata.
+    /// Restores fields that an update through `/status` may not change: everything but status and most metadata.
     fn prepare_for_status_update(&self, new: &mut Value, old: &Value) {
         let metadata = new["metadata"].take();
         if let Some((new, old)) = new.as_object_mut().zip(old.as_object()) {
@@ -89,54 +88,53 @@ pub trait Strategy: Send + Sync + 'static {
         new["metadata"] = Value::Object(metadata);
     }
 
-    /// Fills in what a sent status leaves out: new, old.
+    /// Fills in fields that a status update omits.
     fn complete_status(&self, _new: &mut Value, _old: &Value, _now: Timestamp) {}
 
-    /// Errors that refuse a status update.
     fn validate_status_update(&self, _new: &Value, _old: &Value) -> Vec<FieldError> {
         Vec::new()
     }
 
-    /// Restores what an update through another subresource may not touch.
+    /// Restores fields that an update through a subresource other than `/status` may not change.
     fn prepare_for_part_update(&self, _part: &str, new: &mut Value, old: &Value) {
         *new = old.clone();
     }
 
-    /// Fills in what an update leaves out, but for that of a status: the subresource's name, new, old.
+    /// Fills in fields that a non-status update omits. `_part` is the subresource name.
     fn complete_update(&self, _part: &str, _new: &mut Value, _old: &Value, _now: Timestamp) {}
 
-    /// Errors that refuse an update through another subresource.
+    /// Validates an update through a subresource other than `/status`.
     fn validate_part_update(&self, _part: &str, _new: &Value, _old: &Value) -> Vec<FieldError> {
         Vec::new()
     }
 
-    /// Whether `metadata.generation` counts changes of everything but metadata and status.
+    /// Whether changes outside metadata and status increment `metadata.generation`.
     fn has_generation(&self) -> bool {
         false
     }
 
-    /// The field of the metadata whose changes it counts as well.
+    /// A metadata field whose changes also increment `metadata.generation`.
     fn counted_metadata(&self) -> Option<&'static str> {
         None
     }
 
-    /// Whether a name is a valid name of this kind: a reason per violated rule.
+    /// Validates an object name. Returns one message per violated rule.
     fn validate_name(&self, name: &str) -> Vec<String> {
         crate::names::dns_subdomain(name)
     }
 
-    /// Seconds of grace that a deletion begins with, where the kind is deleted gracefully.
-    /// `None`: objects of this kind go at once. `requested` is what DeleteOptions asked for.
+    /// Returns the deletion grace period, or `None` if objects of this kind are deleted immediately. `requested` comes from
+    /// DeleteOptions.
     fn grace_period_seconds(&self, _object: &Value, _requested: Option<i64>) -> Option<i64> {
         None
     }
 
-    /// Paths that a field selector may name beside `metadata.name` and `metadata.namespace`.
+    /// Paths that a field selector may use in addition to `metadata.name` and `metadata.namespace`.
     fn selectable_fields(&self) -> &'static [&'static str] {
         &[]
     }
 
-    /// Paths of all that [`Strategy::field_value`] looks at: no more than these are decoded for it.
+    /// Paths that [`Strategy::field_value`] reads. Only these are decoded for it.
     fn selected_parts(&self) -> &'static [&'static str] {
         self.selectable_fields()
     }
@@ -152,27 +150,27 @@ pub trait Strategy: Send + Sync + 'static {
     /// One row: as many cells as there are [`Strategy::columns`].
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value>;
 
-    /// Paths of all that a row looks at, for kinds whose objects are many and large: no more than these are decoded for it.
+    /// Paths that a table row reads, for kinds with many large objects. Only these are decoded; `None` means no restriction.
     fn shown_parts(&self) -> Option<&'static [&'static str]> {
         None
     }
 
-    /// What rows of a table are ordered by before their names.
+    /// Primary sort key of table rows. Ties are ordered by name.
     fn row_rank(&self, _object: &Value) -> i64 {
         0
     }
 
-    /// What a row of a table says beside its cells: `conditions` of a `TableRow`.
+    /// The `conditions` of the object's `TableRow`.
     fn row_conditions(&self, _object: &Value) -> Option<Value> {
         None
     }
 
-    /// Further checks that only writes through this version are put to: the object as it will be stored, and as it was.
+    /// Extra validation for writes through this API version only. Both objects are in the storage version.
     fn validate_version(&self, _new: &Value, _old: Option<&Value>) -> Vec<FieldError> {
         Vec::new()
     }
 
-    /// `Warning:` headers that a write of this object deserves.
+    /// Returns the `Warning:` headers for a write of this object.
     fn warnings(&self, _object: &Value, _old: Option<&Value>) -> Vec<String> {
         Vec::new()
     }

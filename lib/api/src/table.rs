@@ -14,25 +14,22 @@ mod stored;
 
 pub use stored::{Row, partial_chunks, partial_json, table_chunks};
 
-/// Kind of an object without anything but its metadata.
+/// Kind of a metadata-only object.
 pub const PARTIAL: &str = "PartialObjectMetadata";
-/// Kind of a list of those.
+/// Kind of a list of metadata-only objects.
 pub const PARTIAL_LIST: &str = "PartialObjectMetadataList";
 
 /// How much of an object a row carries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum IncludeObject {
-    /// Nothing.
     None,
-    /// Its metadata.
     #[default]
     Metadata,
-    /// All of it.
     Object,
 }
 
 impl IncludeObject {
-    /// Reads the query parameter `includeObject`; `None` for a word it does not know.
+    /// Parses the `includeObject` query parameter. Returns `None` for an unknown value.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         match text {
@@ -44,7 +41,7 @@ impl IncludeObject {
     }
 }
 
-/// Columns, as the field `columnDefinitions` holds them.
+/// Returns the `columnDefinitions` of a resource's table.
 #[must_use]
 pub fn column_definitions(resource: &Resource) -> Value {
     if let Some(served) = resource.strategy.custom() {
@@ -66,7 +63,7 @@ fn definitions(columns: &[Column]) -> Value {
     definitions.collect()
 }
 
-/// One row. `group_version` is `meta.k8s.io/v1` or another version that the client asked for.
+/// Builds one row. `group_version` is the version that the client requested, such as `meta.k8s.io/v1`.
 #[must_use]
 pub fn row(resource: &Resource, object: &Value, now: Timestamp, include: IncludeObject, group_version: &str) -> Value {
     let object_of_row = match include {
@@ -80,7 +77,7 @@ pub fn row(resource: &Resource, object: &Value, now: Timestamp, include: Include
     row.into()
 }
 
-/// A whole table. `metadata` is the list's. In a watch, only the first event's table has columns.
+/// Builds a table with the given list `metadata`. In a watch, only the first event's table has columns.
 #[must_use]
 pub fn table<'a>(
     resource: &Resource,
@@ -103,7 +100,7 @@ pub fn table<'a>(
     })
 }
 
-/// A table of one object that is no resource of its own, such as a `Scale`.
+/// Builds a one-row table for a subresource object, such as a `Scale`.
 #[must_use]
 pub fn of_part(columns: &[Column], cells: Vec<Value>, object: &Value, include: IncludeObject, group_version: &str) -> Value {
     let object_of_row = match include {
@@ -120,7 +117,6 @@ pub fn of_part(columns: &[Column], cells: Vec<Value>, object: &Value, include: I
     })
 }
 
-/// An object without anything but its metadata.
 #[must_use]
 pub fn partial_object_metadata(object: &Value, group_version: &str) -> Value {
     json!({ "kind": PARTIAL, "apiVersion": group_version, "metadata": object["metadata"] })
@@ -144,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn flow_schemas_stand_in_the_order_in_which_they_are_tried() {
+    fn flow_schema_rows_are_sorted_by_matching_precedence() {
         let schemas = registry::of(&resources::FLOW_SCHEMAS).unwrap();
         let named = |name: &str, rank: i64| json!({"metadata": {"name": name}, "spec": {"matchingPrecedence": rank}});
         let objects = [named("a", 9000), named("b", 1), named("c", 9000), named("d", 100)];
@@ -154,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn tables_carry_metadata_unless_told_otherwise() {
+    fn rows_include_object_metadata_by_default() {
         let pods = registry::of(&resources::PODS).unwrap();
         let pod = json!({"kind": "Pod", "metadata": {"name": "a"}, "spec": {}, "status": {}});
         let mut metadata = Map::new();

@@ -5,23 +5,20 @@
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-/// Keeps pods from being placed.
+/// Prevents scheduling of pods that do not tolerate the taint.
 pub const NO_SCHEDULE: &str = "NoSchedule";
-/// Drives pods away.
+/// Evicts pods that do not tolerate the taint.
 pub const NO_EXECUTE: &str = "NoExecute";
 
-/// What keeps pods, or claims of devices, away that do not tolerate it.
+/// A node or device taint. It repels pods or ResourceClaims that do not tolerate it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Taint {
-    /// Key.
     pub key: String,
-    /// Value.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub value: String,
     /// Such as `NoSchedule`.
     pub effect: String,
-    /// Since when.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub time_added: Option<Timestamp>,
 }
@@ -33,41 +30,38 @@ impl Taint {
         Self { key: key.to_owned(), effect: effect.to_owned(), ..Self::default() }
     }
 
-    /// Whether it is the same taint, whatever its time and value.
+    /// Whether both taints have the same key and effect.
     #[must_use]
     pub fn is_like(&self, other: &Self) -> bool {
         self.key == other.key && self.effect == other.effect
     }
 }
 
-/// What taints do not matter.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Toleration {
-    /// Key; all where empty.
+    /// Empty matches all keys.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub key: String,
-    /// `Equal`, which is also what an empty one means, or `Exists`.
+    /// `Equal` or `Exists`. Empty means `Equal`.
     pub operator: String,
-    /// Value.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub value: String,
-    /// Effect; all where empty.
+    /// Empty matches all effects.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub effect: String,
-    /// How long; for ever where absent.
+    /// `None` tolerates the taint forever.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub toleration_seconds: Option<i64>,
 }
 
 impl Toleration {
-    /// That whatever value a key has is tolerated.
+    /// Creates a toleration for any value of `key`.
     #[must_use]
     pub fn exists(key: &str, effect: &str) -> Self {
         Self { key: key.to_owned(), operator: "Exists".to_owned(), effect: effect.to_owned(), ..Self::default() }
     }
 
-    /// Whether it tolerates a taint.
     #[must_use]
     pub fn tolerates(&self, taint: &Taint) -> bool {
         (self.effect.is_empty() || self.effect == taint.effect)
@@ -80,7 +74,7 @@ impl Toleration {
     }
 }
 
-/// The first taint with one of these effects that nothing tolerates.
+/// Returns the first untolerated taint that has one of `effects`.
 #[must_use]
 pub fn untolerated<'a>(taints: &'a [Taint], tolerations: &[Toleration], effects: &[&str]) -> Option<&'a Taint> {
     let counts = |taint: &&Taint| effects.contains(&taint.effect.as_str());
@@ -92,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_toleration_fits_by_key_value_and_effect() {
+    fn toleration_matches_by_key_value_and_effect() {
         let taint = Taint { value: "v".into(), ..Taint::new("k", NO_SCHEDULE) };
         let toleration = |key: &str, operator: &str, value: &str, effect: &str| Toleration {
             key: key.into(),

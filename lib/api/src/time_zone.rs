@@ -2,7 +2,7 @@
 
 use jiff::tz::{TimeZone, TimeZoneDatabase};
 
-/// The zone of a name, as the machine has it. Older names, such as `US/Pacific`, are missing on some and are known all the same.
+/// Looks up a zone in the system database, then in the bundled one: some systems lack legacy names such as `US/Pacific`.
 #[must_use]
 pub fn find(name: &str) -> Option<TimeZone> {
     TimeZone::get(name).or_else(|_| TimeZoneDatabase::bundled().get(name)).ok()
@@ -13,7 +13,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn older_names_are_known_too() {
+    fn current_and_legacy_zone_names_are_found() {
         for name in ["UTC", "Europe/Berlin", "US/Pacific"] {
             assert_eq!(find(name).as_ref().and_then(TimeZone::iana_name), Some(name));
         }

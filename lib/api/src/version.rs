@@ -1,10 +1,8 @@
 //! The Kubernetes version that this API implements, as reported by `/version`, nodes and metrics.
 
-/// As in `v1.36`: the first number.
 pub const MAJOR: &str = "1";
-/// The second one.
 pub const MINOR: &str = "36";
-/// The second one of the version before: the oldest with which this one gets along.
+/// The previous minor version, which is the minimum compatibility version.
 pub const MINOR_BEFORE: &str = "35";
-/// All of it, and who serves it.
+/// The full version, with build metadata that identifies Kontiki.
 pub const GIT_VERSION: &str = "v1.36.2+kontiki";

@@ -12,38 +12,34 @@ use serde_json::{Value, json};
 
 use crate::{object::meta, status::Status};
 
-/// Encodings that both pages have.
+/// Media types that both endpoints support.
 const OFFERED: [&str; 3] = ["application/json", "application/yaml", "text/plain"];
-/// First parts of paths that are the API itself, not for looking into the component.
+/// First segments of API paths, which `/statusz` omits from its list of debugging paths.
 const OF_THE_API: [&str; 5] = [".well-known", "api", "apis", "openapi", "openid"];
 const WARNING: &str = "This endpoint is not meant to be machine parseable, has no formatting compatibility guarantees and is for debugging purposes only.";
 
-/// A component.
+/// The component that serves the endpoints.
 #[derive(Clone, Copy, Debug)]
 pub struct Component<'a> {
-    /// Its name, such as `kubelet`.
+    /// For example, `kubelet`.
     pub name: &'a str,
-    /// When it was started.
     pub started: Timestamp,
-    /// Its version.
     pub version: &'a str,
 }
 
-/// A page in the form that was asked for.
+/// A response in the negotiated format.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Page {
-    /// Its media type.
     pub media_type: &'static str,
-    /// The page.
     pub body: String,
-    /// Text of a `Warning:` header: the form is one of former times.
+    /// Text of a `Warning:` header, set if the requested version is deprecated.
     pub warning: Option<String>,
 }
 
-/// What the component is, since when it runs, and under which of `paths` there is more to see.
+/// Renders `/statusz`: the component's name, version and uptime, and the debugging endpoints among `paths`.
 ///
 /// # Errors
-/// 406 where the client accepts none of the forms.
+/// 406 if the client accepts none of the supported formats.
 pub fn statusz(component: Component<'_>, paths: &[&str], now: Timestamp, accept: &str) -> Result<Page, Status> {
     let seconds = now.duration_since(component.started).as_secs().max(0);
     let paths: BTreeSet<&str> = paths.iter().filter_map(|path| path.split('/').nth(1)).collect();
@@ -66,10 +62,10 @@ pub fn statusz(component: Component<'_>, paths: &[&str], now: Timestamp, accept:
     page(component, "Statusz", accept, lines, fields)
 }
 
-/// The flags that the component runs with.
+/// Renders `/flagz`: the component's command-line flags.
 ///
 /// # Errors
-/// 406 where the client accepts none of the forms.
+/// 406 if the client accepts none of the supported formats.
 pub fn flagz(component: Component<'_>, flags: &BTreeMap<String, String>, accept: &str) -> Result<Page, Status> {
     let lines = || flags.iter().map(|(name, value)| format!("{name}={value}\n")).collect();
     page(component, "Flagz", accept, lines, || json!({ "flags": flags }))
@@ -101,11 +97,11 @@ fn page(
     }
 }
 
-/// Form of a page.
+/// Response format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Form {
     Text,
-    /// Only for who names kind and version: `application/json;as=Statusz;v=v1beta1;g=config.k8s.io`.
+    /// Requires an explicit kind and version: `application/json;as=Statusz;v=v1beta1;g=config.k8s.io`.
     Object {
         version: &'static str,
         is_yaml: bool,
@@ -113,7 +109,7 @@ enum Form {
 }
 
 impl Form {
-    /// The first that an `Accept` header names and the page has.
+    /// Returns the first supported format in an `Accept` header.
     fn of(accept: &str, kind: &str) -> Option<Self> {
         if accept.trim().is_empty() {
             return Some(Self::Text);
@@ -149,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_component_tells_since_when_it_runs() {
+    fn statusz_reports_start_time_uptime_and_paths() {
         let (now, paths) = ("2026-03-01T11:02:03Z".parse().unwrap(), ["/metrics/slis", "/api/v1", "/healthz", "/metrics"]);
         let text = statusz(component(), &paths, now, "text/html, */*;q=0.8").unwrap();
         assert!(text.body.starts_with("\nkubelet statusz\nWarning: "), "{}", text.body);
@@ -165,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn an_object_is_for_who_names_it() {
+    fn structured_response_requires_kind_and_version_in_accept() {
         let flags = BTreeMap::from([("port".to_owned(), "1".to_owned())]);
         let former = flagz(component(), &flags, "application/yaml;as=Flagz;g=config.k8s.io;v=v1alpha1").unwrap();
         assert!(former.body.contains("flags:\n  port: '1'\n"), "{}", former.body);

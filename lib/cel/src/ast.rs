@@ -2,91 +2,112 @@
 
 use crate::{error::Issue, value::Value};
 
-/// How deep expressions may lie in one another, as in cel-go: a chain of operators or fields is as deep as it is long, and
-/// whoever walks through a tree does so by recursion.
+/// Maximum nesting depth, as in cel-go. It bounds the recursion of tree walks. Each link in a chain of operators or field
+/// selections adds one level.
 const DEPTH_MAX: usize = 250;
 
-/// An expression and where it begins.
+/// An expression and its source position.
 #[derive(Clone, Debug)]
 pub struct Expr {
     /// Byte offset in the source.
     pub at: usize,
-    /// What it is.
     pub kind: Kind,
-    /// How many expressions lie in one another below this one.
+    /// Height of the subtree; 0 for a leaf.
     depth: usize,
 }
 
-/// Kinds of expressions.
 #[derive(Clone, Debug)]
 pub enum Kind {
-    /// A value.
     Literal(Value),
     /// A variable, or the first part of a qualified name.
     Ident(String),
-    /// `operand.field`; `has(operand.field)` where `test`; `operand.?field` where `optional`.
-    Select { operand: Box<Expr>, field: String, test: bool, optional: bool },
+    /// `operand.field`; `has(operand.field)` if `test`; `operand.?field` if `optional`.
+    Select {
+        operand: Box<Expr>,
+        field: String,
+        test: bool,
+        optional: bool,
+    },
     /// `operand[index]`, `operand[?index]`.
-    Index { operand: Box<Expr>, index: Box<Expr>, optional: bool },
+    Index {
+        operand: Box<Expr>,
+        index: Box<Expr>,
+        optional: bool,
+    },
     /// `function(arguments)` and `target.function(arguments)`; operators too, under names such as `_+_`.
-    Call { target: Option<Box<Expr>>, function: String, arguments: Vec<Expr> },
+    Call {
+        target: Option<Box<Expr>>,
+        function: String,
+        arguments: Vec<Expr>,
+    },
     /// `[a, ?b]`.
     List(Vec<(Expr, bool)>),
     /// `{k: v, ?k: v}`.
     Map(Vec<(Expr, Expr, bool)>),
     /// `Name{field: value}`.
-    Object { name: String, fields: Vec<(String, Expr, bool)> },
+    Object {
+        name: String,
+        fields: Vec<(String, Expr, bool)>,
+    },
     /// A loop over a list or map.
     Loop(Box<Loop>),
     /// `cel.bind(name, value, body)`.
-    Bind { name: String, value: Box<Expr>, body: Box<Expr> },
-    /// `optional.optMap(name, body)`; the body makes an optional itself where `flat`.
-    OptionalMap { operand: Box<Expr>, name: String, body: Box<Expr>, flat: bool },
+    Bind {
+        name: String,
+        value: Box<Expr>,
+        body: Box<Expr>,
+    },
+    /// `optional.optMap(name, body)`, or `optFlatMap` if `flat`.
+    OptionalMap {
+        operand: Box<Expr>,
+        name: String,
+        body: Box<Expr>,
+        flat: bool,
+    },
 }
 
-/// What a loop makes.
+/// The macro that a comprehension was expanded from, which determines its result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LoopKind {
-    /// Whether the body holds for all.
+    /// Whether the body is true for every item.
     All,
-    /// Whether it holds for one at least.
+    /// Whether the body is true for at least one item.
     Exists,
-    /// Whether it holds for exactly one.
+    /// Whether the body is true for exactly one item.
     ExistsOne,
-    /// The items for which it holds.
+    /// The items for which the body is true.
     Filter,
     /// A list of the body's values.
     Map,
     /// A map of the body's values under the same keys.
     TransformMap,
-    /// A map of the entries that the body makes.
+    /// A map of the entries that the body returns.
     TransformMapEntry,
     /// The items in the order of the body's values.
     SortBy,
 }
 
-/// A loop.
+/// A comprehension.
 #[derive(Clone, Debug)]
 pub struct Loop {
-    /// What it makes.
     pub kind: LoopKind,
-    /// What it goes over.
+    /// The list or map to iterate over.
     pub range: Expr,
-    /// Variable: the item or key; with a second variable the index or key.
+    /// Loop variable: the item or key, or the index or key if there is a second variable.
     pub first: String,
     /// Second variable: the item or value.
     pub second: Option<String>,
-    /// Only where this holds.
+    /// Items for which this is false are skipped.
     pub filter: Option<Expr>,
-    /// What is computed for each.
+    /// Evaluated for each item.
     pub body: Expr,
 }
 
 impl Expr {
-    /// An expression.
+    /// Creates a node and computes its depth.
     ///
     /// # Errors
-    /// It nests too deep.
+    /// The nesting depth exceeds the limit.
     pub fn new(at: usize, kind: Kind) -> Result<Self, Issue> {
         let mut depth = 0;
         kind.any_part(&mut |part| {
@@ -106,7 +127,7 @@ impl Expr {
 }
 
 impl Kind {
-    /// Whether something holds for one of the expressions that this one is made of.
+    /// Whether `holds` is true for any direct subexpression.
     pub fn any_part(&self, holds: &mut dyn FnMut(&Expr) -> bool) -> bool {
         match self {
             Self::Literal(_) | Self::Ident(_) => false,

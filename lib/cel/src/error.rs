@@ -2,25 +2,23 @@
 
 use std::fmt;
 
-/// One mistake in an expression.
+/// A compile error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Issue {
     /// Byte offset in the source.
     pub at: usize,
-    /// What is wrong.
     pub message: String,
 }
 
-/// All mistakes of an expression, printed as cel-go prints them.
+/// All compile errors of an expression, formatted as in cel-go.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub struct Issues {
     text: String,
-    /// The mistakes.
     pub issues: Vec<Issue>,
 }
 
 impl Issues {
-    /// Mistakes of a source, as they stand there.
+    /// Sorts the issues by source position.
     #[must_use]
     pub fn new(source: &str, mut issues: Vec<Issue>) -> Self {
         issues.sort_by_key(|issue| issue.at);
@@ -48,19 +46,17 @@ impl fmt::Display for Issues {
     }
 }
 
-/// Why an evaluation has no value.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EvalError {
-    /// A rule of the language.
+    /// A runtime error, such as a missing key or an overflow.
     #[error("{0}")]
     Failed(String),
-    /// It would cost more than it may.
+    /// The evaluation exceeded its cost budget.
     #[error("operation cancelled: actual cost limit exceeded")]
     CostExceeded,
 }
 
 impl EvalError {
-    /// An error with a message.
     pub fn new(message: impl Into<String>) -> Self {
         Self::Failed(message.into())
     }

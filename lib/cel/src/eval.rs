@@ -22,7 +22,7 @@ use accumulator::Accumulator;
 
 type Result = std::result::Result<Value, EvalError>;
 
-/// What evaluations may still cost.
+/// A runtime cost budget, shared by one or more evaluations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Budget {
     left: u64,
@@ -30,33 +30,30 @@ pub struct Budget {
 }
 
 impl Budget {
-    /// Kubernetes' bound on one expression.
+    /// Kubernetes' cost limit for one expression.
     pub const PER_CALL: u64 = 1_000_000;
-    /// Kubernetes' bound on all expressions of one object.
+    /// Kubernetes' cost limit for all expressions evaluated on one object.
     pub const PER_OBJECT: u64 = 10_000_000;
 
-    /// A budget.
     #[must_use]
     pub fn new(units: u64) -> Self {
         Self { left: units, spent: 0 }
     }
 
-    /// What was spent so far.
     #[must_use]
     pub fn spent(&self) -> u64 {
         self.spent
     }
 
-    /// Whether nothing is left.
     #[must_use]
     pub fn is_exhausted(&self) -> bool {
         self.left == 0
     }
 
-    /// Spends.
+    /// Charges `units` to the budget.
     ///
     /// # Errors
-    /// There is not enough.
+    /// The remaining budget is insufficient.
     pub fn spend(&mut self, units: u64) -> std::result::Result<(), EvalError> {
         self.spent = self.spent.saturating_add(units);
         match self.left.checked_sub(units) {
@@ -89,7 +86,7 @@ fn no_such_key(key: &Value) -> EvalError {
     EvalError::new(format!("no such key: {key}"))
 }
 
-/// Of what is no place in a list.
+/// The error for a value that cannot be a list index.
 fn no_place(index: &Value) -> EvalError {
     EvalError::new(match index {
         Value::Double(number) => format!("unsupported index value {number} in list"),
@@ -97,7 +94,7 @@ fn no_place(index: &Value) -> EvalError {
     })
 }
 
-/// Whether an evaluation must end: other errors may yet not matter.
+/// Whether an error aborts the evaluation. Other errors can still be absorbed by a logical operator.
 fn is_fatal(error: &EvalError) -> bool {
     *error == EvalError::CostExceeded
 }
@@ -111,8 +108,7 @@ impl Evaluation<'_> {
         self.variables.get(name).or_else(type_)
     }
 
-    /// Expressions lie in one another up to 250 deep, and this calls itself for each: what one kind needs for its work has a
-    /// function of its own, and no room on the stack below all others.
+    /// Recurses up to 250 levels deep. Each kind of expression has its own function, to keep this stack frame small.
     fn value(&mut self, expression: &Expr) -> Result {
         match &expression.kind {
             Kind::Literal(value) => Ok(value.clone()),
@@ -149,7 +145,7 @@ impl Evaluation<'_> {
         for (key, value, optional) in entries {
             let key = self.value(key)?;
             let key = key.as_key().ok_or_else(|| EvalError::new("unsupported key type"))?;
-            // Of a key that is there twice the last entry counts.
+            // For a duplicate key, the last entry wins.
             match self.element(value, *optional)? {
                 Some(value) => values.insert(key, value),
                 None => values.remove(&key),
@@ -231,7 +227,7 @@ impl Evaluation<'_> {
                 hosted.as_ref()
             }
             Value::List(_) => return Err(EvalError::new("unsupported index type 'string' in list")),
-            // What has no fields lacks this one too.
+            // On a type without fields, the field counts as missing.
             _ => None,
         };
         match (found, test, optional) {
@@ -281,7 +277,7 @@ impl Evaluation<'_> {
         }
     }
 
-    /// A function that is called on a value, or whose name has dots.
+    /// Evaluates a call to a member function or a namespaced global function.
     fn member(&mut self, expression: &Expr, target: &Expr, function: &str, arguments: &[Expr]) -> Result {
         if let Some(name) = qualified_name(target).map(|prefix| format!("{prefix}.{function}"))
             && signatures::is_bare(&name)
@@ -341,7 +337,7 @@ impl Evaluation<'_> {
         }
     }
 
-    /// `&&` and `||`: the side that decides hides an error on the other.
+    /// Evaluates `&&` or `||`. An operand that determines the result suppresses an error in the other.
     fn logic(&mut self, left: &Expr, right: &Expr, decisive: bool) -> Result {
         self.budget.spend(1)?;
         let first = self.value(left);
@@ -362,7 +358,7 @@ impl Evaluation<'_> {
 
     fn loop_(&mut self, one: &Loop) -> Result {
         let range = self.value(&one.range)?;
-        // One after the other, as they are paid for: a loop may end at its first item.
+        // Iterate lazily, because cost is charged per item and the loop may exit at the first one.
         let items: Box<dyn Iterator<Item = (Value, Value)>> = match &range {
             Value::List(items) => Box::new(items.iter().enumerate().map(|(at, item)| (Value::Int(at as i64), item.clone()))),
             Value::Map(entries) => Box::new(entries.iter().map(|(key, value)| (key.to_value(), value.clone()))),

@@ -13,15 +13,15 @@ use jiff::{
 };
 
 const EPOCH: DateTime = datetime(1970, 1, 1, 0, 0, 0, 0);
-/// Expressions make no moment before this one.
+/// The earliest timestamp that an expression can compute.
 const FIRST: Instant = Instant(datetime(1, 1, 1, 0, 0, 0, 0));
 
-/// A moment: what clocks show then in UTC.
+/// A timestamp, stored as a civil date and time in UTC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Instant(DateTime);
 
 impl Instant {
-    /// Reads RFC 3339: the moment, and how far from UTC it was written.
+    /// Parses RFC 3339 into the instant and its UTC offset.
     #[must_use]
     pub fn parse(text: &str) -> Option<(Self, Offset)> {
         let pieces = Pieces::parse(text).ok()?;
@@ -30,52 +30,50 @@ impl Instant {
         Some((Self(utc), offset))
     }
 
-    /// The moment at which clocks show this in UTC.
     #[must_use]
     pub fn at(utc: DateTime) -> Self {
         Self(utc)
     }
 
-    /// So many seconds after 1970 began.
+    /// Converts from Unix seconds. Returns `None` if out of range.
     #[must_use]
     pub fn from_second(second: i64) -> Option<Self> {
         EPOCH.checked_add(SignedDuration::from_secs(second)).ok().map(Self).filter(|time| *time >= FIRST)
     }
 
-    /// Whole seconds since 1970 began, rounded down.
+    /// Returns Unix seconds, rounded down.
     #[must_use]
     pub fn as_second(self) -> i64 {
         let since = self.0.duration_since(EPOCH);
         since.as_secs() - i64::from(since.subsec_nanos() < 0)
     }
 
-    /// What clocks show in UTC.
     #[must_use]
     pub fn utc(self) -> DateTime {
         self.0
     }
 
-    /// What clocks show in a zone.
+    /// Returns the local date and time in `zone`.
     #[must_use]
     pub fn in_zone(self, zone: &TimeZone) -> DateTime {
-        // Where rules of zones are not known any more, the last ones hold.
+        // Outside jiff's timestamp range, use the offset at the nearest supported instant.
         let nearest = Offset::UTC.to_timestamp(self.0).unwrap_or(if self.0 < EPOCH { Timestamp::MIN } else { Timestamp::MAX });
         self.0.checked_add(seconds(zone.to_offset(nearest))).unwrap_or(self.0)
     }
 
-    /// A moment that much later.
+    /// Adds a duration. Returns `None` if the result is out of range.
     #[must_use]
     pub fn plus(self, duration: SignedDuration) -> Option<Self> {
         self.0.checked_add(duration).ok().map(Self).filter(|time| *time >= FIRST)
     }
 
-    /// How much later it is than another.
+    /// Returns `self - other`.
     #[must_use]
     pub fn since(self, other: Self) -> SignedDuration {
         self.0.duration_since(other.0)
     }
 
-    /// As RFC 3339 writes it, that far from UTC.
+    /// Formats as RFC 3339 with the given UTC offset.
     #[must_use]
     pub fn written(self, offset: Offset) -> String {
         if offset == Offset::UTC {
@@ -103,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn never_is_the_end_of_the_year_9999() {
+    fn last_second_of_year_9999_is_supported() {
         let (never, offset) = Instant::parse("9999-12-31T23:59:59Z").unwrap();
         assert_eq!((never.to_string().as_str(), offset), ("9999-12-31T23:59:59Z", Offset::UTC));
         assert_eq!(never.as_second(), 253_402_300_799);
@@ -113,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn a_moment_is_written_as_it_was_read() {
+    fn timestamps_round_trip_with_their_offset() {
         for text in ["2026-01-02T03:04:05.5+02:00", "2026-01-02T03:04:05-05:30", "0001-01-01T00:00:00Z", "1969-12-31T23:59:59.5Z"]
         {
             let (moment, offset) = Instant::parse(text).unwrap();

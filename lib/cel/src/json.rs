@@ -13,7 +13,7 @@ use crate::{
     value::{Key, Value, duration_text},
 };
 
-/// A value of that type.
+/// Converts JSON to a CEL value, interpreting it as `type_`.
 #[must_use]
 pub fn from_json(json: &Json, type_: &Type, types: &dyn Types) -> Value {
     match (json, type_) {
@@ -22,7 +22,7 @@ pub fn from_json(json: &Json, type_: &Type, types: &dyn Types) -> Value {
         (Json::Number(number), Type::Double) => Value::Double(number.as_f64().unwrap_or_default()),
         (Json::Number(number), _) => match (number.as_i64(), number.as_f64()) {
             (Some(value), _) => Value::Int(value),
-            // An integer that JSON wrote with a fraction of zero.
+            // An integer written as a float, such as `1.0`.
             (None, Some(value)) if *type_ == Type::Int => Value::Int(value as i64),
             (None, value) => Value::Double(value.unwrap_or_default()),
         },
@@ -43,7 +43,7 @@ pub fn from_json(json: &Json, type_: &Type, types: &dyn Types) -> Value {
             Value::List(Arc::new(List::new(items, list_type)))
         }
         (Json::Object(members), type_) => {
-            // A field that is null is as good as none, an entry of a map is a value.
+            // A null object field counts as absent, but a null map entry is kept.
             let is_there = |json: &Json| !json.is_null() || !matches!(type_, Type::Object(_));
             let entries = members.iter().filter(|(_, json)| is_there(json)).map(|(name, json)| {
                 let value = match type_ {
@@ -61,7 +61,7 @@ pub fn from_json(json: &Json, type_: &Type, types: &dyn Types) -> Value {
     }
 }
 
-/// JSON of a value; `None` for one that JSON does not have.
+/// Converts a value to JSON. Returns `None` if it has no JSON representation.
 #[must_use]
 pub fn to_json(value: &Value) -> Option<Json> {
     Some(match value {

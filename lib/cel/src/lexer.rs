@@ -4,21 +4,17 @@ use std::sync::Arc;
 
 use crate::{error::Issue, value::Value};
 
-/// A token and where it begins.
+/// A token and its source position.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Spanned {
     /// Byte offset.
     pub at: usize,
-    /// The token.
     pub token: Token,
 }
 
-/// Tokens.
 #[derive(Clone, Debug)]
 pub enum Token {
-    /// Identifier.
     Ident(String),
-    /// Literal.
     Literal(Value),
     /// Operator or punctuation.
     Sign(&'static str),
@@ -34,7 +30,7 @@ impl PartialEq for Token {
 }
 
 impl Token {
-    /// As messages quote it.
+    /// Returns the token as quoted in error messages.
     pub fn text(&self) -> String {
         match self {
             Self::Ident(name) => name.clone(),
@@ -50,7 +46,7 @@ const SIGNS: [&str; 28] = [
     "]", "{", "}", "=", "|",
 ];
 
-/// Tokens of a source.
+/// Tokenizes `source`. The last token is always `End`.
 pub fn tokens(source: &str) -> Result<Vec<Spanned>, Issue> {
     let mut lexer = Lexer { source, at: 0 };
     let mut tokens = Vec::new();
@@ -112,7 +108,7 @@ impl<'a> Lexer<'a> {
                 name => Token::Ident(name.to_owned()),
             });
         }
-        // Other users of the language may quote names of fields.
+        // Backtick-quoted field names are an optional CEL feature that is not enabled here.
         if first == '`' && rest[1..].contains('`') {
             return Err(self.issue(self.at, "unsupported syntax: '`'"));
         }
@@ -167,7 +163,7 @@ impl<'a> Lexer<'a> {
             self.at += 1;
             return Ok(Token::Literal(Value::Uint(value)));
         }
-        // The largest magnitude belongs to a negative number only; the parser negates it.
+        // 2^63 is valid only after a minus sign, which the parser handles.
         if value == 1 << 63 {
             return Ok(Token::Literal(Value::Int(i64::MIN)));
         }
@@ -211,7 +207,7 @@ impl<'a> Lexer<'a> {
     }
 }
 
-/// Length of the letters before a string's quote, whether it is raw, whether it is bytes.
+/// If a string literal starts here, returns its prefix length and whether the prefix has `r` (raw) and `b` (bytes).
 fn string_prefix(rest: &str) -> Option<(usize, bool, bool)> {
     let quoted = |text: &str| text.starts_with(['"', '\'']);
     let mut letters = rest.char_indices();

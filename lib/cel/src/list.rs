@@ -16,19 +16,19 @@ use crate::{
     value::{Key, Value},
 };
 
-/// How the items of a list are told apart: `x-kubernetes-list-type`.
+/// `x-kubernetes-list-type`, which determines the identity of list items.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum ListType {
-    /// By their places.
+    /// Items are identified by index.
     #[default]
     Atomic,
-    /// By their values.
+    /// Items are identified by value.
     Set,
-    /// By the values of these fields.
+    /// Items are identified by these key fields.
     Map(Arc<[String]>),
 }
 
-/// Items in their order.
+/// A CEL list with its Kubernetes list type.
 #[derive(Clone, Debug, Default)]
 pub struct List {
     items: Vec<Value>,
@@ -44,13 +44,12 @@ impl Deref for List {
 }
 
 impl List {
-    /// A list.
     #[must_use]
     pub fn new(items: Vec<Value>, type_: ListType) -> Self {
         Self { items, type_ }
     }
 
-    /// Whether another list is equal to this one, which says whether the order counts.
+    /// Compares two lists. The list type of `self` determines whether order matters.
     pub(crate) fn equals(&self, other: &Self) -> bool {
         if self.len() != other.len() {
             return false;
@@ -63,8 +62,8 @@ impl List {
         other.iter().all(|item| places.get(&self.identity(item)).is_some_and(|at| equal(&self[*at], item)))
     }
 
-    /// This list and the items of another. Where items are told apart, one that is in both stands once: in its place here, as it
-    /// is there.
+    /// Concatenates two lists. Set and map lists are merged: an item in both keeps its position in `self` and takes its value
+    /// from `other`.
     pub(crate) fn plus(&self, other: &Self) -> Self {
         let mut items = self.items.clone();
         if self.type_ == ListType::Atomic {
@@ -88,7 +87,7 @@ impl List {
         self.iter().enumerate().map(|(at, item)| (self.identity(item), at)).collect()
     }
 
-    /// What tells an item from the others.
+    /// Returns the key that identifies an item in a set or map list.
     fn identity(&self, item: &Value) -> String {
         let whole = |item: &Value| to_json(item).unwrap_or_default();
         let identity = match (&self.type_, item) {

@@ -6,7 +6,7 @@ use crate::{
     parser::qualified_name,
 };
 
-/// A call, or what a macro of that name makes of it.
+/// Builds a call node, or expands the call if it matches a macro.
 pub fn call(at: usize, target: Option<Expr>, function: String, arguments: Vec<Expr>) -> Result<Expr, Issue> {
     let Some(target) = target else {
         if function == "has" && arguments.len() == 1 {
@@ -32,7 +32,7 @@ pub fn call(at: usize, target: Option<Expr>, function: String, arguments: Vec<Ex
         ("sortBy", 2) => LoopKind::SortBy,
         _ => return Expr::new(at, Kind::Call { target: Some(Box::new(target)), function, arguments }),
     };
-    // Which arguments are variables: the last is the body, the one before it a filter where there is one too many.
+    // The arguments are one or two loop variables, an optional filter, and the body.
     let two = matches!(shape, ("all" | "exists" | "exists_one" | "existsOne", 3)) || function.starts_with("transform");
     let variables = if two { 2 } else { 1 };
     let mut arguments = arguments.into_iter();
@@ -65,12 +65,12 @@ fn has(at: usize, arguments: Vec<Expr>) -> Result<Expr, Issue> {
     }
 }
 
-/// Whether a call gives a value a name.
+/// Whether a call is the `cel.bind` macro.
 pub fn is_bind(target: &Expr, function: &str, arguments: &[Expr]) -> bool {
     function == "bind" && arguments.len() == 3 && matches!(&target.kind, Kind::Ident(name) if name == "cel")
 }
 
-/// `cel.bind`.
+/// Expands `cel.bind`.
 pub fn bind(at: usize, arguments: Vec<Expr>) -> Result<Expr, Issue> {
     let [variable, value, body] = take(arguments, at)?;
     let name = qualified_name(&variable).filter(|name| !name.contains('.'));

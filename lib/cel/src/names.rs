@@ -2,11 +2,11 @@
 //!
 //! <https://github.com/google/cel-spec/blob/master/doc/langdef.md#syntax>
 
-/// How letters that names may not have are written.
+/// Escape sequences for property names.
 const ESCAPES: [(&str, &str); 4] = [("__", "__underscores__"), (".", "__dot__"), ("-", "__dash__"), ("/", "__slash__")];
-/// Words of the language.
+/// CEL keywords.
 const WORDS: [&str; 4] = ["true", "false", "null", "in"];
-/// Words that name nothing.
+/// Reserved words, which cannot be used as identifiers.
 const RESERVED: [&str; 17] = [
     "as",
     "break",
@@ -27,7 +27,6 @@ const RESERVED: [&str; 17] = [
     "while",
 ];
 
-/// Whether a word names nothing, though it looks like a name.
 pub(crate) fn is_reserved(name: &str) -> bool {
     RESERVED.contains(&name)
 }
@@ -44,13 +43,13 @@ fn is_plain(letter: char) -> bool {
     letter.is_ascii_alphanumeric() || letter == '_'
 }
 
-/// Whether a name can stand in an expression as it is.
+/// Whether a name can be used in an expression without escaping.
 #[must_use]
 pub fn is_identifier(name: &str) -> bool {
     begins(name) && name.chars().all(is_plain) && !is_keyword(name)
 }
 
-/// A property's name as expressions write it; `None` for one that they cannot.
+/// Escapes a property name for use in expressions. Returns `None` if it cannot be escaped.
 #[must_use]
 pub fn escape(name: &str) -> Option<String> {
     if is_keyword(name) {
@@ -62,12 +61,12 @@ pub fn escape(name: &str) -> Option<String> {
     Some(ESCAPES.iter().fold(name.to_owned(), |name, (plain, escaped)| name.replace(plain, escaped)))
 }
 
-/// The name under which a type has a field that an expression calls by a reserved word.
+/// Returns the escaped name of a field if it is a reserved word.
 pub fn escape_reserved(field: &str) -> Option<String> {
     is_reserved(field).then(|| format!("__{field}__"))
 }
 
-/// The property that an expression means.
+/// Converts an escaped identifier back to the property name.
 #[must_use]
 pub fn unescape(name: &str) -> String {
     if !name.contains("__") {
@@ -100,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_of_the_language_are_no_names() {
+    fn keywords_and_malformed_names_are_not_identifiers() {
         for (name, is) in [("a", true), ("_b2", true), ("2", false), ("a-b", false), ("", false), ("in", false), ("loop", false)]
         {
             assert_eq!(is_identifier(name), is, "{name}");
@@ -108,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_escaped_and_come_back() {
+    fn escaped_names_round_trip() {
         for (name, escaped) in [
             ("plain", "plain"),
             ("a-b", "a__dash__b"),

@@ -12,7 +12,7 @@ fn overflow(kind: &str) -> EvalError {
     EvalError::new(format!("{kind} overflow"))
 }
 
-/// A duration, which has to be a number of nanoseconds that an `int` holds.
+/// Wraps a duration, or returns an overflow error if its nanoseconds do not fit in an `int`.
 fn duration(duration: Option<SignedDuration>) -> Result {
     let duration = duration.filter(|duration| i64::try_from(duration.as_nanos()).is_ok());
     duration.map(Value::Duration).ok_or_else(|| overflow("integer"))
@@ -45,7 +45,7 @@ pub fn equal(left: &Value, right: &Value) -> bool {
     }
 }
 
-/// Order of two values; `None` where they have none.
+/// Compares two values. Returns `None` if they are not comparable.
 #[must_use]
 pub fn compare(left: &Value, right: &Value) -> Option<Ordering> {
     match (left, right) {

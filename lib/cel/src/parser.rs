@@ -10,16 +10,16 @@ use crate::{
     value::Value,
 };
 
-/// How deep brackets and signs may nest, as in cel-go.
+/// Maximum nesting depth of brackets and unary operators, as in cel-go.
 const DEPTH_MAX: usize = 250;
-/// Operators by how tightly they bind, with their functions.
+/// Binary operators and their function names, from lowest to highest precedence.
 const OPERATORS: [&[(&str, &str)]; 3] = [
     &[("==", "_==_"), ("!=", "_!=_"), ("<=", "_<=_"), (">=", "_>=_"), ("<", "_<_"), (">", "_>_"), ("in", "@in")],
     &[("+", "_+_"), ("-", "_-_")],
     &[("*", "_*_"), ("/", "_/_"), ("%", "_%_")],
 ];
 
-/// Parses a source; `binds` says whether it knows `cel.bind`.
+/// Parses an expression. `binds` enables the `cel.bind` macro.
 pub fn parse(source: &str, binds: bool) -> Result<Expr, Issue> {
     let mut parser = Parser { tokens: lexer::tokens(source)?, next: 0, depth: 0, binds };
     let expression = parser.expression()?;
@@ -66,14 +66,14 @@ impl Parser {
     }
 
     fn unexpected(&self, token: &Token, expected: &str) -> Issue {
-        // The grammar's own parser would go on without the token if what it expects came next.
+        // cel-go's ANTLR parser reports "extraneous" if the expected token follows the unexpected one.
         let is_last = self.next + 2 == self.tokens.len();
         let kind = if expected == "<EOF>" && is_last { "extraneous" } else { "mismatched" };
         let message = format!("Syntax error: {kind} input '{}' expecting {expected}", token.text());
         Issue { at: self.at(), message }
     }
 
-    /// One more bracket or sign around what comes next. Each costs stack: what lies between two of them does little itself.
+    /// Enters a bracket or unary operator. Each level uses stack space, so the functions on the recursive path are kept small.
     fn nest(&mut self) -> Result<(), Issue> {
         self.depth += 1;
         if self.depth <= DEPTH_MAX {
@@ -124,7 +124,7 @@ impl Parser {
         }
     }
 
-    /// Other operators, of those that bind as tightly as a level or more so; all of them associate to the left.
+    /// Parses left-associative binary operators of precedence `least` or higher.
     fn binary(&mut self, least: usize) -> Result<Expr, Issue> {
         let mut left = self.unary()?;
         while let Some((level, function)) = self.operator(least) {
@@ -133,7 +133,7 @@ impl Parser {
         Ok(left)
     }
 
-    /// The operator that comes next, if it binds as tightly as a level.
+    /// Peeks at the next operator, if its precedence is `least` or higher.
     fn operator(&self, least: usize) -> Option<(usize, &'static str)> {
         let Token::Sign(sign) = self.peek() else { return None };
         let of_level = |(level, operators): (usize, &&[(&str, &'static str)])| {
@@ -171,7 +171,7 @@ impl Parser {
         call(at, function, vec![operand])
     }
 
-    /// A number with its sign, if one comes next.
+    /// Parses a negative number literal, if one comes next.
     fn negative(&mut self) -> Option<Result<Expr, Issue>> {
         let at = self.at();
         let value = match &self.tokens.get(self.next + 1)?.token {
@@ -207,7 +207,7 @@ impl Parser {
         }
     }
 
-    /// Whether arguments follow a dot and a name.
+    /// Whether the next tokens are `.name(`.
     fn is_called(&self) -> bool {
         self.tokens.get(self.next + 2).is_some_and(|next| matches!(next.token, Token::Sign("(")))
     }
@@ -289,7 +289,7 @@ impl Parser {
             Token::Literal(value) => Expr::new(at, Kind::Literal(value)),
             Token::Sign(open @ ("[" | "[?")) => self.list(at, open == "[?"),
             Token::Sign("{") => self.map(at),
-            // A leading dot names what lies outside of every container; there is none.
+            // A leading dot selects the root scope. It has no effect, because no CEL container is set.
             Token::Sign(".") => {
                 let name = self.field()?;
                 self.named(at, name)
@@ -349,14 +349,15 @@ fn call(at: usize, function: &str, arguments: Vec<Expr>) -> Result<Expr, Issue> 
     Expr::new(at, Kind::Call { target: None, function: function.to_owned(), arguments })
 }
 
-/// Terms, each but the first with the place of the operator before it, as a tree as flat as it can be: there may be thousands.
+/// Joins terms into a balanced tree, since there may be thousands. `more` pairs each term with the position of the preceding
+/// operator.
 fn balanced(function: &str, first: Expr, mut more: Vec<(usize, Expr)>) -> Result<Expr, Issue> {
     let mut after = more.split_off(more.len() / 2).into_iter();
     let Some((at, middle)) = after.next() else { return Ok(first) };
     call(at, function, vec![balanced(function, first, more)?, balanced(function, middle, after.collect())?])
 }
 
-/// `a.b.c` of selections alone.
+/// Returns the dotted name of an expression that consists only of field selections, such as `a.b.c`.
 pub fn qualified_name(expression: &Expr) -> Option<String> {
     match &expression.kind {
         Kind::Ident(name) => Some(name.clone()),

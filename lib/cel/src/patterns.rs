@@ -12,18 +12,18 @@ use crate::{
     value::Value,
 };
 
-/// Expressions that an evaluation keeps.
+/// Capacity of the per-evaluation cache.
 const OWN_MAX: usize = 8;
-/// Expressions that are kept for the next evaluation, and how large one of them may be.
+/// Capacity of the shared cache, and (below) the maximum size of one entry.
 const KEPT_MAX: usize = 64;
 const KEPT_SIZE_MAX: usize = 4 << 10;
 
-/// Expressions of an evaluation, with what is wrong with them.
+/// The per-evaluation cache. It also caches compile errors.
 #[derive(Default)]
 pub struct Patterns(Vec<(Arc<str>, Result<Expression, String>)>);
 
 impl Patterns {
-    /// A compiled expression.
+    /// Returns the compiled pattern, compiling it on a cache miss.
     ///
     /// # Errors
     /// As [`compile_expression`].
@@ -40,10 +40,10 @@ impl Patterns {
     }
 }
 
-/// Whether what an expression makes of its constants can be made: patterns, and values of another type.
+/// Checks that constant patterns compile and that type conversions of constants succeed.
 ///
 /// # Errors
-/// Why not, of the first; what is evaluated first comes first.
+/// Returns the first error in evaluation order.
 pub fn check(expression: &Expr) -> Result<(), String> {
     let mut found = Ok(());
     expression.kind.any_part(&mut |part| {
@@ -65,7 +65,7 @@ pub fn check(expression: &Expr) -> Result<(), String> {
     }
 }
 
-/// Expressions of all evaluations, the last used first.
+/// The shared LRU cache, most recently used first.
 struct Kept(Mutex<Vec<(Arc<str>, Expression)>>);
 
 static KEPT: Kept = Kept(Mutex::new(Vec::new()));
@@ -75,7 +75,7 @@ impl Kept {
         if let Some(known) = self.find(pattern) {
             return Ok(known);
         }
-        // Others find theirs meanwhile.
+        // Compile without holding the lock, so that other lookups are not blocked.
         let made = compile_expression(pattern)?;
         if made.size() <= KEPT_SIZE_MAX {
             let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -100,7 +100,7 @@ mod tests {
     use crate::Program;
 
     #[test]
-    fn what_is_no_pattern_is_told_before_an_evaluation() {
+    fn invalid_constant_patterns_and_conversions_fail_before_evaluation() {
         for (source, told) in [
             ("s.find(')') == ''", Err("unexpected ): `)`")),
             ("l.all(x, s.findAll('(', 1) == [])", Err("missing closing ): `(`")),
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_used_again_and_again_is_compiled_once() {
+    fn frequently_used_pattern_stays_cached() {
         let kept = Kept(Mutex::default());
         let constant = Arc::from("^a+$");
         for number in 0..3 * KEPT_MAX {

@@ -13,10 +13,9 @@ use crate::{
     value::Value,
 };
 
-/// Longest source.
 const SOURCE_BYTES_MAX: usize = 64 << 10;
 
-/// What expressions may refer to.
+/// The variables and types that expressions can refer to.
 #[derive(Clone)]
 pub struct Environment {
     variables: Vec<(String, Type)>,
@@ -26,7 +25,7 @@ pub struct Environment {
 
 /// Values of variables.
 pub trait Variables {
-    /// Value of a variable; `None` where there is no such one.
+    /// Returns the value of a variable, or `None` if it is undefined.
     fn get(&self, name: &str) -> Option<Result<Value, EvalError>>;
 }
 
@@ -43,7 +42,7 @@ impl Environment {
         Self { variables: Vec::new(), types, binds: false }
     }
 
-    /// Lets expressions give values names by `cel.bind`, which Kubernetes knows for devices alone.
+    /// Enables the `cel.bind` macro, which Kubernetes allows only in device selectors.
     #[must_use]
     pub fn with_bindings(self) -> Self {
         Self { binds: true, ..self }
@@ -66,12 +65,12 @@ pub struct Program {
 }
 
 impl Program {
-    /// Parses and checks a source.
+    /// Parses and type-checks an expression.
     ///
     /// # Errors
-    /// Its mistakes.
+    /// Returns the syntax or type errors.
     pub fn compile(source: &str, environment: &Environment) -> Result<Self, Issues> {
-        // Where its parts lie is their name: they are not moved afterwards.
+        // Nodes are identified by address, so the tree must not move after this.
         let expression = Arc::new(Self::read(source, environment.binds)?);
         match check::check(&expression, &environment.variables, environment.types.as_ref()) {
             Ok(checked) => Ok(Self { expression, type_: checked.type_, zeros: checked.zeros.into() }),
@@ -79,10 +78,10 @@ impl Program {
         }
     }
 
-    /// Parses a source and keeps it also where its types do not fit: they may when it is evaluated.
+    /// Parses an expression without type checking. Type errors surface during evaluation.
     ///
     /// # Errors
-    /// It is no expression.
+    /// Returns the syntax error.
     pub fn parse(source: &str) -> Result<Self, Issues> {
         let expression = Self::read(source, false)?;
         Ok(Self { expression: expression.into(), type_: Type::Dyn, zeros: Arc::default() })
@@ -96,15 +95,15 @@ impl Program {
         parser::parse(source, binds).map_err(|issue| Issues::new(source, vec![issue]))
     }
 
-    /// Whether it can be evaluated at all, which Kubernetes asks last: a pattern that stands in it may be none.
+    /// Validates constant patterns and conversions, as Kubernetes does in its final step, program instantiation.
     ///
     /// # Errors
-    /// What is wrong with the first such pattern, in Go's words.
+    /// Returns Go's message for the first invalid constant.
     pub fn instantiate(&self) -> Result<(), String> {
         patterns::check(&self.expression)
     }
 
-    /// Type of the value.
+    /// Result type of the expression.
     #[must_use]
     pub fn type_(&self) -> &Type {
         &self.type_
@@ -116,17 +115,17 @@ impl Program {
         self.expression.uses(name)
     }
 
-    /// What an evaluation may cost at most where the variables are as large as that.
+    /// Estimates the worst-case evaluation cost for variables bounded by `sizes`.
     #[must_use]
     pub fn cost(&self, environment: &Environment, sizes: Sizes<'_>) -> u64 {
         let checked = check::check(&self.expression, &environment.variables, environment.types.as_ref());
         cost::estimate(&self.expression, &checked.map(Checked::into_parts).unwrap_or_default(), sizes)
     }
 
-    /// Evaluates.
+    /// Evaluates the expression, charging its cost to `budget`.
     ///
     /// # Errors
-    /// The language's rules, or the budget.
+    /// A runtime error occurred or the budget was exceeded.
     pub fn evaluate(&self, variables: &dyn Variables, budget: &mut Budget) -> Result<Value, EvalError> {
         eval::evaluate(&self.expression, &self.zeros, variables, budget)
     }
@@ -166,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn the_language() {
+    fn operators_and_literals_are_evaluated() {
         check("1 + 2 * 3 == 7 && !(1 > 2)", json!(true));
         check("self.spec.replicas >= 3 ? 'many' : 'few'", json!("many"));
         check("-5 / 2", json!(-2));
@@ -186,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn loops() {
+    fn comprehension_macros_are_evaluated() {
         check("[1, 2, 3].all(x, x > 0)", json!(true));
         check("[1, 2, 3].exists(x, x == 2)", json!(true));
         check("[1, 2, 2].exists_one(x, x == 2)", json!(false));
@@ -203,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn libraries() {
+    fn library_functions_are_evaluated() {
         check("'a,b'.split(',')", json!(["a", "b"]));
         check("['a', 'b'].join('-')", json!("a-b"));
         check("'hello'.substring(1, 3) + 'Abc'.lowerAscii()", json!("elabc"));
@@ -245,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_no_fields_lacks_them() {
+    fn fields_of_null_and_scalar_values_are_absent() {
         check("[dyn(null), dyn({'f': 1})].all(x, !has(x.f) || x.f == 1)", json!(true));
         check("dyn(null).?f.hasValue() || dyn(1)[?'f'].hasValue() || has(dyn('a').f)", json!(false));
         let fails = |source: &str| {
@@ -258,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn macros_are_those_that_kubernetes_knows_there() {
+    fn only_macros_enabled_in_kubernetes_are_available() {
         let issues = Program::compile("cel.bind(x, 2, x * x)", &Environment::new(Arc::new(NoTypes))).unwrap_err();
         assert_eq!(issues.issues[0].message, "undeclared reference to 'cel' (in container '')");
         refuse("[1].existsOne(x, x == 1)", "undeclared reference to 'existsOne' (in container '')");
@@ -266,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_told_as_cel_go_tells_them() {
+    fn compile_errors_match_cel_go() {
         refuse("self.z == 100", "undefined field 'z'");
         refuse("nothing", "undeclared reference to 'nothing' (in container '')");
         refuse("self.spec.replicas > '1'", "found no matching overload for '_>_' applied to '(int, string)'");
@@ -304,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn an_evaluation_ends_when_its_budget_does() {
+    fn evaluation_fails_when_budget_is_exceeded() {
         let source = "[1,2,3,4,5,6,7,8].all(x, [1,2,3,4,5,6,7,8].all(y, [1,2,3,4,5,6,7,8].all(z, x + y + z > 0)))";
         let program = Program::compile(source, &environment()).unwrap();
         let variables: BTreeMap<String, Value> = BTreeMap::new();
@@ -313,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn a_call_is_paid_for_before_it_is_made() {
+    fn call_cost_is_charged_before_execution() {
         let list = format!("[{}]", (0..1000).map(|item| item.to_string()).collect::<Vec<_>>().join(","));
         let spent = |source: &str| {
             let variables: BTreeMap<String, Value> = BTreeMap::new();
@@ -332,24 +331,24 @@ mod tests {
         ] {
             assert_eq!(spent(source).1, Some(EvalError::CostExceeded), "{source}");
         }
-        // How many items there are is known without a look at them.
+        // `size()` has constant cost, because it does not traverse the list.
         assert_eq!(spent("cel.bind(l, lists.range(20000), l.all(x, l.size() > x))").1, None);
-        // An expression is compiled once, not at each step.
+        // The pattern is compiled once, not in every iteration.
         assert_eq!(spent("lists.range(20000).all(x, 'a'.matches('^(\\\\pL{100}|a)$'))").1, None);
     }
 
     #[test]
-    fn a_loop_that_ends_at_its_first_item_costs_no_more() {
+    fn loop_that_exits_early_does_not_copy_its_range() {
         let program = Program::compile("l.all(x, l.exists(y, true))", &environment().with("l", Type::list(Type::Int))).unwrap();
         let variables = BTreeMap::from([("l".to_owned(), Value::list(vec![Value::Int(1); 50_000]))]);
         let begun = std::time::Instant::now();
         assert!(matches!(program.evaluate(&variables, &mut Budget::new(Budget::PER_OBJECT)), Ok(Value::Bool(true))));
-        // To copy the list for each of its items takes minutes.
+        // Copying the list once per item would take minutes.
         assert!(begun.elapsed().as_secs() < 30, "{:?}", begun.elapsed());
     }
 
     #[test]
-    fn numbers_texts_and_times_are_those_of_go() {
+    fn numbers_strings_and_times_behave_as_in_go() {
         check("[1e6, 1e-5, 123456.5, 1.0 / 0.0].map(x, string(x))", json!(["1e+06", "1e-05", "123456.5", "+Inf"]));
         check("'%.3e'.format([12345.678])", json!("1.234568×10⁰⁴"));
         check(
@@ -366,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn sums_of_nothing_are_of_their_type() {
+    fn sum_of_empty_list_is_zero_of_the_item_type() {
         check("[duration('1h')].filter(x, false).sum() < duration('1s')", json!(true));
         check("[1.5].filter(x, false).sum() + 0.5", json!(0.5));
         check("[1].filter(x, false).sum() + 1", json!(1));
@@ -374,14 +373,14 @@ mod tests {
     }
 
     #[test]
-    fn items_are_shown_as_expressions_write_them() {
+    fn format_prints_collection_items_as_literals() {
         check("'%s'.format([['a', 'b']])", json!("[\"a\", \"b\"]"));
         check("'%s'.format([{'a': [1, 0.5]}])", json!("{\"a\":[1, 0.500000]}"));
         check("'%s %s'.format(['a', duration('1s')])", json!("a 1s"));
     }
 
     #[test]
-    fn places_in_texts_are_counted_in_letters() {
+    fn string_indexes_count_code_points() {
         check("['éaéa'.indexOf('a'), 'éaéa'.indexOf('a', 2), 'éa'.indexOf('x'), 'éa'.indexOf('', 2)]", json!([1, 3, -1, 2]));
         check("['abc'.indexOf('c', 9), 'abc'.lastIndexOf('a', 3), 'abc'.lastIndexOf('a', 2)]", json!([-1, -1, 0]));
         check(

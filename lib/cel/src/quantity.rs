@@ -2,7 +2,7 @@
 
 use std::{cmp::Ordering, fmt};
 
-/// Digits after the point that are kept: nano.
+/// Number of decimal places kept (nano precision).
 const SCALE: u32 = 9;
 const ONE: i128 = 1_000_000_000;
 
@@ -14,7 +14,7 @@ pub struct Quantity {
 }
 
 impl Quantity {
-    /// Reads a quantity.
+    /// Parses a quantity. Returns `None` if it is invalid or out of range.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let digits = text.find(|c: char| !c.is_ascii_digit() && !matches!(c, '.' | '+' | '-')).unwrap_or(text.len());
@@ -53,7 +53,7 @@ impl Quantity {
             scaled.checked_mul(10i128.checked_pow(shift.unsigned_abs())?)?
         } else {
             let divisor = 10i128.checked_pow(shift.unsigned_abs())?;
-            // What is finer than a billionth is rounded away from zero.
+            // Precision beyond nine decimal places is rounded away from zero.
             (scaled + divisor - 1) / divisor
         };
         Some(Self { nanos: sign * nanos, text: text.to_owned() })
@@ -70,19 +70,18 @@ impl Quantity {
         Self { nanos, text }
     }
 
-    /// The sum.
+    /// Returns `None` on overflow.
     #[must_use]
     pub fn plus(&self, other: &Self) -> Option<Self> {
         self.nanos.checked_add(other.nanos).map(Self::of)
     }
 
-    /// The difference.
+    /// Returns `None` on overflow.
     #[must_use]
     pub fn minus(&self, other: &Self) -> Option<Self> {
         self.nanos.checked_sub(other.nanos).map(Self::of)
     }
 
-    /// A quantity of an integer.
     #[must_use]
     pub fn from_int(number: i64) -> Self {
         Self::of(i128::from(number) * ONE)
@@ -94,19 +93,18 @@ impl Quantity {
         i64::try_from(self.nanos.signum()).unwrap_or(0)
     }
 
-    /// The integer that it is, if it is one.
+    /// Returns the value if it is an integer that fits in an `i64`.
     #[must_use]
     pub fn as_integer(&self) -> Option<i64> {
         if self.nanos % ONE == 0 { i64::try_from(self.nanos / ONE).ok() } else { None }
     }
 
-    /// As a floating-point number.
     #[must_use]
     pub fn as_float(&self) -> f64 {
         self.nanos as f64 / ONE as f64
     }
 
-    /// Order by value.
+    /// Compares by numeric value, ignoring the suffix used.
     #[must_use]
     pub fn compare(&self, other: &Self) -> Ordering {
         self.nanos.cmp(&other.nanos)

@@ -10,11 +10,11 @@ use regex::{Regex, RegexBuilder};
 
 use crate::nfa::Nfa;
 
-/// Most that one repetition may ask for.
+/// Maximum count of a single repetition.
 const REPEAT_MAX: u32 = 1000;
-/// What the engine may make of an expression; it does so within milliseconds. Larger ones are searched letter by letter.
+/// Compiled size limit for the `regex` crate, which keeps compilation to milliseconds. Larger expressions use the code point NFA.
 const ENGINE_BYTES_MAX: usize = 256 << 10;
-/// What it may remember of searches with one, in each thread: expressions and texts can be written so that it is all that it may.
+/// DFA cache limit per expression and thread. A crafted pattern and input can fill it completely.
 const SEARCH_BYTES_MAX: usize = 256 << 10;
 
 /// A compiled expression. Cheap to clone.
@@ -28,7 +28,7 @@ enum Engine {
 }
 
 impl Expression {
-    /// Whether it matches somewhere.
+    /// Whether the expression matches anywhere in `text`.
     #[must_use]
     pub fn is_match(&self, text: &str) -> bool {
         match &*self.0 {
@@ -37,7 +37,7 @@ impl Expression {
         }
     }
 
-    /// What it matches, from the left, up to so many parts of the text.
+    /// Returns up to `most` matches, from left to right.
     #[must_use]
     pub fn find<'t>(&self, text: &'t str, most: usize) -> Vec<&'t str> {
         match &*self.0 {
@@ -46,7 +46,7 @@ impl Expression {
         }
     }
 
-    /// Of how many bytes or steps it is made.
+    /// Returns the pattern length in bytes, or the number of instructions for the NFA.
     #[must_use]
     pub fn size(&self) -> usize {
         match &*self.0 {
@@ -56,10 +56,10 @@ impl Expression {
     }
 }
 
-/// Compiles an expression.
+/// Compiles a pattern in RE2 syntax.
 ///
 /// # Errors
-/// What is wrong, in Go's words.
+/// Returns Go's error message if the pattern is invalid.
 pub fn compile_expression(pattern: &str) -> Result<Expression, String> {
     let mut translation =
         Translation { rest: pattern, out: String::with_capacity(pattern.len() + 8), open: 0, is_repeatable: false };
@@ -82,9 +82,9 @@ fn mistake(what: &str, shown: &str) -> String {
 struct Translation<'a> {
     rest: &'a str,
     out: String,
-    /// Groups that are open.
+    /// Number of unclosed groups.
     open: usize,
-    /// Whether something stands before that can be repeated.
+    /// Whether a repetition operator is valid at this position.
     is_repeatable: bool,
 }
 
@@ -135,7 +135,7 @@ impl<'a> Translation<'a> {
         self.is_repeatable = true;
     }
 
-    /// A repetition of `length` bytes, lazy or not; no other may follow.
+    /// Copies a repetition operator of `length` bytes and its optional lazy `?`. Rejects a second operator after it.
     fn repeat(&mut self, before: &str, length: usize) -> Result<(), String> {
         if !self.is_repeatable {
             return Err(mistake("missing argument to repetition operator", &before[..length]));
@@ -191,7 +191,7 @@ impl<'a> Translation<'a> {
         match letter {
             'A' | 'z' | 'B' => self.copy(2),
             'b' => {
-                // Letters of a word are ASCII's.
+                // Word boundaries are ASCII-only in RE2.
                 self.out.push_str(r"(?-u:\b)");
                 self.rest = &self.rest[2..];
             }
@@ -214,7 +214,7 @@ impl<'a> Translation<'a> {
         Ok(())
     }
 
-    /// A class in brackets. Inside them the engine knows more operators than RE2, so that each letter is escaped.
+    /// Translates a bracketed class. Each character is escaped, because the engine supports class operators that RE2 lacks.
     fn class(&mut self) -> Result<(), String> {
         let all = self.rest;
         let mut rest = &all[1..];
@@ -262,7 +262,7 @@ impl<'a> Translation<'a> {
     }
 }
 
-/// Length and counts of `{2}`, `{2,}` or `{2,5}`; anything else in braces is text.
+/// Parses `{2}`, `{2,}` or `{2,5}` into its length and counts. Anything else in braces is literal text.
 fn counted(text: &str) -> Option<(usize, RangeInclusive<u32>)> {
     let end = text.find('}')?;
     let inside = &text[1..end];
@@ -278,7 +278,7 @@ fn counted(text: &str) -> Option<(usize, RangeInclusive<u32>)> {
     Some((end + 1, counts))
 }
 
-/// `\d` and its like, whose letters are ASCII's, and `\p{Greek}`, with the length of the escape.
+/// Translates an ASCII-only Perl class such as `\d`, or a Unicode class such as `\p{Greek}`. Also returns the escape's length.
 fn escaped_class(text: &str) -> Result<Option<(String, usize)>, String> {
     let mut letters = text.chars();
     let (Some('\\'), Some(letter)) = (letters.next(), letters.next()) else { return Ok(None) };
@@ -310,7 +310,7 @@ fn escaped_class(text: &str) -> Result<Option<(String, usize)>, String> {
     Ok(Some((class.to_owned(), 2)))
 }
 
-/// A letter of a class, escaped or not, and its length.
+/// Parses one possibly escaped character in a class. Also returns its source length.
 fn class_letter(text: &str) -> Result<(char, usize), String> {
     match text.chars().next() {
         Some('\\') => escaped_letter(text),
@@ -319,7 +319,7 @@ fn class_letter(text: &str) -> Result<(char, usize), String> {
     }
 }
 
-/// The letter that an escape stands for, and the length of the escape.
+/// Decodes an escape sequence into its character and source length.
 fn escaped_letter(text: &str) -> Result<(char, usize), String> {
     let escaped = &text[1..];
     let Some(letter) = escaped.chars().next() else { return Err("trailing backslash at end of expression: ``".into()) };
@@ -342,7 +342,7 @@ fn escaped_letter(text: &str) -> Result<(char, usize), String> {
                 None => Ok((code(escaped.get(1..3).ok_or_else(invalid)?, 16)?, 4)),
             };
         }
-        // One digit from 1 to 7 would refer to a group, which RE2 has not.
+        // A single digit from 1 to 7 would be a backreference, which RE2 does not support.
         '0'..='7' if letter == '0' || escaped.as_bytes().get(1).is_some_and(is_octal) => {
             let digits = escaped.bytes().take(3).take_while(is_octal).count();
             return Ok((code(&escaped[..digits], 8)?, 1 + digits));
@@ -358,7 +358,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_re2_reads_otherwise_is_translated() {
+    fn re2_specific_syntax_is_translated() {
         for (pattern, fits, fails) in [
             (r"^[\w-.]+$", "a-b.c", "a b"),
             (r"^[[a]+$", "[a", "b"),
@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn large_expressions_are_no_work() {
+    fn large_expressions_fall_back_to_the_nfa() {
         let label = r"^\p{L}([\p{L}\p{N}-]{0,62}\.){1,5}\p{L}{0,62}$";
         let expression = compile_expression(label).unwrap_or_else(|error| panic!("{error}"));
         assert!(matches!(*expression.0, Engine::Nfa(_)));
@@ -395,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_told_in_gos_words() {
+    fn syntax_error_messages_match_go() {
         for (pattern, told) in [
             ("(", "missing closing ): `(`"),
             ("a)", "unexpected ): `a)`"),

@@ -2,27 +2,23 @@
 
 use std::{cmp::Ordering, fmt};
 
-/// A version.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Semver {
-    /// First number.
     pub major: u64,
-    /// Second number.
     pub minor: u64,
-    /// Third number.
     pub patch: u64,
     pre: Vec<String>,
     build: String,
 }
 
-/// Whether text is a semantic version as <https://semver.org> writes them.
+/// Whether `text` is a valid semantic version according to <https://semver.org>.
 #[must_use]
 pub fn is_version(text: &str) -> bool {
     Semver::parse(text, false).is_some()
 }
 
 impl Semver {
-    /// Reads a version; a lenient reading takes a leading `v`, missing numbers and leading zeros.
+    /// Parses a version. `lenient` allows a leading `v`, missing components and leading zeros.
     #[must_use]
     pub fn parse(text: &str, lenient: bool) -> Option<Self> {
         let text = if lenient { text.strip_prefix('v').unwrap_or(text) } else { text };
@@ -47,7 +43,7 @@ impl Semver {
         fits.then(|| Self { major, minor, patch, pre, build: build.to_owned() })
     }
 
-    /// Order of versions; build data does not count.
+    /// Compares by precedence, ignoring build metadata.
     #[must_use]
     pub fn compare(&self, other: &Self) -> Ordering {
         let numbers = |version: &Self| (version.major, version.minor, version.patch);

@@ -7,18 +7,16 @@ use std::{collections::HashMap, sync::LazyLock};
 
 use crate::types::Type;
 
-/// One way to call a function.
+/// One overload of a function.
 #[derive(Debug)]
 pub struct Signature {
-    /// Type of the value that it is called on.
+    /// `None` for a global function.
     pub receiver: Option<Type>,
-    /// Types of the arguments.
     pub arguments: Vec<Type>,
-    /// Type of the result.
     pub result: Type,
 }
 
-/// Namespaces of bare functions.
+/// Namespaces of global functions.
 const NAMESPACES: [&str; 8] = ["strings", "sets", "lists", "optional", "format", "ip", "jsonpatch", "math"];
 
 static TABLE: LazyLock<HashMap<&'static str, Vec<Signature>>> = LazyLock::new(|| {
@@ -34,13 +32,13 @@ static TABLE: LazyLock<HashMap<&'static str, Vec<Signature>>> = LazyLock::new(||
     table
 });
 
-/// Every way to call a function; on values a function has its own name, elsewhere its full one.
+/// Returns all overloads of a function. Methods are keyed by simple name, global functions by qualified name.
 #[must_use]
 pub fn of(function: &str) -> &'static [Signature] {
     TABLE.get(function).map_or(&[], Vec::as_slice)
 }
 
-/// Whether a qualified name is a function's.
+/// Whether a global function has this qualified name.
 #[must_use]
 pub fn is_bare(function: &str) -> bool {
     of(function).iter().any(|signature| signature.receiver.is_none())
@@ -57,7 +55,7 @@ fn receiver(name: &'static str) -> (Option<Type>, &'static str) {
     }
 }
 
-/// Splits at commas that lie in no brackets.
+/// Splits at commas outside angle brackets.
 fn split(text: &str) -> Vec<&str> {
     let (mut depth, mut start, mut parts) = (0, 0, Vec::new());
     for (at, letter) in text.char_indices() {

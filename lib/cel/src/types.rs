@@ -4,71 +4,61 @@ use std::{collections::BTreeMap, fmt, sync::Arc};
 
 use crate::{list::ListType, names::escape_reserved};
 
-/// A type.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Type {
-    /// Known only when the value is there.
+    /// A type that is known only at run time.
     Dyn,
-    /// null.
     Null,
-    /// bool.
     Bool,
-    /// int.
     Int,
-    /// uint.
     Uint,
-    /// double.
     Double,
-    /// string.
     String,
-    /// bytes.
     Bytes,
     /// `google.protobuf.Timestamp`.
     Timestamp,
     /// `google.protobuf.Duration`.
     Duration,
-    /// A type itself.
+    /// The type of type values, such as the result of `type(x)`.
     Type,
-    /// list, and how its items are told apart; to the checker that makes no difference.
+    /// Item type and Kubernetes list type. The checker ignores the list type.
     List(Arc<Type>, ListType),
-    /// map.
+    /// Key type and value type.
     Map(Arc<Type>, Arc<Type>),
-    /// An object with fields, known by its name.
+    /// A named object type.
     Object(Arc<str>),
     /// A value that may be absent.
     Optional(Arc<Type>),
-    /// A type of a library or of the host.
+    /// A type defined by a library or by the host.
     Opaque(Arc<str>),
-    /// A parameter of a function's signature.
+    /// A type parameter in a function signature.
     Parameter(char),
 }
 
 impl Type {
-    /// A list whose order counts.
+    /// An atomic (ordered) list type.
     #[must_use]
     pub fn list(item: Self) -> Self {
         Self::List(Arc::new(item), ListType::Atomic)
     }
 
-    /// A map from strings.
+    /// A map type with string keys.
     #[must_use]
     pub fn map(value: Self) -> Self {
         Self::Map(Arc::new(Self::String), Arc::new(value))
     }
 
-    /// An object.
     #[must_use]
     pub fn object(name: &str) -> Self {
         Self::Object(Arc::from(name))
     }
 
-    /// A type of the host.
     #[must_use]
     pub fn opaque(name: &str) -> Self {
         Self::Opaque(Arc::from(name))
     }
 
-    /// What an evaluation calls it: of lists and maps nothing is said but that they are some.
+    /// Returns the runtime type name, which omits the element types of lists and maps.
     #[must_use]
     pub fn name(&self) -> String {
         match self {
@@ -85,7 +75,7 @@ impl Type {
 
 const TIMESTAMP: &str = "google.protobuf.Timestamp";
 const DURATION: &str = "google.protobuf.Duration";
-/// Types that expressions name, as in `type(x) == int`.
+/// Type names that are valid identifiers in expressions, as in `type(x) == int`.
 const NAMES: [&str; 15] = [
     "bool",
     "int",
@@ -104,7 +94,7 @@ const NAMES: [&str; 15] = [
     DURATION,
 ];
 
-/// Whether a name is a type's.
+/// Whether an identifier is a type name.
 pub fn is_name(name: &str) -> bool {
     NAMES.contains(&name)
 }
@@ -132,16 +122,16 @@ impl fmt::Display for Type {
     }
 }
 
-/// Who knows the objects' fields.
+/// Provides the field types of objects to the type checker.
 pub trait Types: Send + Sync {
-    /// Type of a field, under the name that expressions use; `None` where the object has no such field.
+    /// Returns the type of a field by its escaped name, or `None` if the object has no such field.
     fn field(&self, object: &str, field: &str) -> Option<Type>;
 
     /// Whether there is an object type of that name.
     fn contains(&self, object: &str) -> bool;
 }
 
-/// No objects at all.
+/// A type provider with no object types.
 pub struct NoTypes;
 
 impl Types for NoTypes {
@@ -154,7 +144,7 @@ impl Types for NoTypes {
     }
 }
 
-/// Objects in a table.
+/// A type provider backed by a map.
 #[derive(Clone, Debug, Default)]
 pub struct TypeTable {
     objects: BTreeMap<String, BTreeMap<String, Type>>,

@@ -18,9 +18,9 @@ pub struct Url {
     query: String,
 }
 
-/// ASCII that a name of a host may hold beside letters and digits.
+/// Non-alphanumeric ASCII characters allowed in a host.
 const IN_HOST: &str = "!$&'()*+,;=:[]<>\"-_.~%";
-/// ASCII that is escaped in a path; an escape stays one.
+/// ASCII characters that are percent-encoded in a path. Existing escapes are preserved.
 const ESCAPED_IN_PATH: AsciiSet = CONTROLS
     .add(b' ')
     .add(b'"')
@@ -36,11 +36,10 @@ const ESCAPED_IN_PATH: AsciiSet = CONTROLS
     .add(b'}');
 
 impl Url {
-    /// Reads a URL.
+    /// Parses a URL.
     ///
     /// # Errors
-    ///
-    /// Why it is none, in Go's words.
+    /// Returns Go's error message if the URL is invalid.
     pub fn parse(text: &str) -> Result<Self, String> {
         if text.is_empty() {
             return Err("empty url".into());
@@ -59,7 +58,7 @@ impl Url {
                 let end = rest.find('/').unwrap_or(rest.len());
                 (host(&rest[..end])?, &rest[end..])
             }
-            // What follows a scheme without a slash, such as an address of mail, is no path.
+            // An opaque URL, such as `mailto:a@b.c`, has no path.
             None if !rest.starts_with('/') => (String::new(), ""),
             None => (String::new(), rest),
         };
@@ -73,13 +72,13 @@ impl Url {
         })
     }
 
-    /// As it was written.
+    /// Returns the original text.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.text
     }
 
-    /// Scheme in small letters; empty for a path.
+    /// The lower-case scheme; empty for a bare path.
     #[must_use]
     pub fn scheme(&self) -> &str {
         &self.scheme
@@ -101,20 +100,20 @@ impl Url {
         name.strip_prefix('[').and_then(|name| name.strip_suffix(']')).unwrap_or(name)
     }
 
-    /// The port; empty where none is given.
+    /// Empty if the URL has no explicit port.
     #[must_use]
     pub fn port(&self) -> &str {
         let after = self.host.rfind(']').map_or(0, |at| at + 1);
         self.host[after..].rsplit_once(':').map_or("", |(_, port)| port)
     }
 
-    /// The path, escaped where it has to be.
+    /// The percent-encoded path.
     #[must_use]
     pub fn path(&self) -> &str {
         &self.path
     }
 
-    /// Values of the query by their names; what is none is left out.
+    /// Returns the query parameters by name, skipping malformed ones.
     #[must_use]
     pub fn query(&self) -> BTreeMap<String, Vec<String>> {
         let mut found: BTreeMap<String, Vec<String>> = BTreeMap::new();
@@ -141,7 +140,7 @@ fn scheme(text: &str) -> Result<(String, &str), String> {
     Ok((String::new(), text))
 }
 
-/// The host in what stands before the path: without the user.
+/// Extracts and validates the host and port of a URL authority, dropping the userinfo.
 fn host(authority: &str) -> Result<String, String> {
     let host = authority.rsplit_once('@').map_or(authority, |(_, host)| host);
     let port = match host.strip_prefix('[') {
@@ -173,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_are_as_they_were_written() {
+    fn url_components_are_not_normalized() {
         let parts = |text: &str| {
             Url::parse(text)
                 .map(|url| [url.scheme(), url.host(), url.hostname(), url.port(), url.path()].map(str::to_owned).join("|"))
@@ -206,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_in_a_query_may_have_many_values() {
+    fn query_parameter_can_have_multiple_values() {
         let query = Url::parse("https://a/?k=a&k=b+c&l&m=1;n=2&o=%zz").map(|url| url.query()).unwrap_or_default();
         let words = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
         assert_eq!(query, BTreeMap::from([("k".to_owned(), words(&["a", "b c"])), ("l".to_owned(), words(&[""]))]));

@@ -13,34 +13,25 @@ use crate::{
     url::Url,
 };
 
-/// A value.
 #[derive(Clone, Debug)]
 pub enum Value {
-    /// null.
     Null,
-    /// bool.
     Bool(bool),
-    /// int.
     Int(i64),
-    /// uint.
     Uint(u64),
-    /// double.
     Double(f64),
-    /// string.
     String(Arc<str>),
-    /// bytes.
     Bytes(Arc<[u8]>),
-    /// list.
     List(Arc<List>),
-    /// map, and objects with fields.
+    /// A map or an object.
     Map(Arc<BTreeMap<Key, Value>>),
-    /// `google.protobuf.Timestamp`, and how far from UTC it is written.
+    /// `google.protobuf.Timestamp`, and the UTC offset used to format it.
     Timestamp(Instant, Offset),
     /// `google.protobuf.Duration`.
     Duration(SignedDuration),
     /// A value that may be absent.
     Optional(Option<Box<Value>>),
-    /// A type.
+    /// A type value, by name.
     Type(Arc<str>),
     /// `kubernetes.Quantity`.
     Quantity(Quantity),
@@ -54,87 +45,80 @@ pub enum Value {
     Format(&'static str),
     /// `kubernetes.Semver`.
     Semver(Arc<Semver>),
-    /// A value whose functions the host answers.
+    /// A value whose methods the host application implements.
     Host(Arc<dyn Host>),
 }
 
 /// Key of a map.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Key {
-    /// bool.
     Bool(bool),
-    /// int, and every uint that is one.
+    /// An `int`, or a `uint` that fits in one.
     Int(i64),
-    /// string.
     String(Arc<str>),
 }
 
-/// A value of the host, such as an authorizer.
+/// A value implemented by the host application, such as an authorizer.
 pub trait Host: fmt::Debug + Send + Sync {
-    /// Name of its type.
     fn type_name(&self) -> &'static str;
 
-    /// Answers a call of one of its functions.
+    /// Calls a method on the value.
     ///
     /// # Errors
-    /// There is no such function, or it failed.
+    /// The method does not exist, or it failed.
     fn call(&self, function: &str, arguments: &[Value]) -> Result<Value, EvalError>;
 
-    /// What `value[key]` is, where the value is like a map.
+    /// Implements `value[key]` for map-like values.
     fn entry(&self, _key: &Key) -> Option<Value> {
         None
     }
 
-    /// Whether `key in value`.
+    /// Implements `key in value`.
     fn contains(&self, _key: &Key) -> bool {
         false
     }
 }
 
 impl Value {
-    /// A string.
     #[must_use]
     pub fn text(text: &str) -> Self {
         Self::String(Arc::from(text))
     }
 
-    /// A quantity, such as `1Gi`.
+    /// Parses a quantity, such as `1Gi`.
     #[must_use]
     pub fn quantity(text: &str) -> Option<Self> {
         Quantity::parse(text).map(Self::Quantity)
     }
 
-    /// A semantic version.
+    /// Parses a semantic version strictly.
     #[must_use]
     pub fn semver(text: &str) -> Option<Self> {
         Semver::parse(text, false).map(|version| Self::Semver(Arc::new(version)))
     }
 
-    /// A list whose order counts.
+    /// Creates an atomic (ordered) list.
     #[must_use]
     pub fn list(items: Vec<Self>) -> Self {
         Self::List(Arc::new(List::new(items, ListType::Atomic)))
     }
 
-    /// A map.
     #[must_use]
     pub fn map(entries: BTreeMap<Key, Self>) -> Self {
         Self::Map(Arc::new(entries))
     }
 
-    /// A value that is there.
+    /// Wraps a value in an optional.
     #[must_use]
     pub fn some(value: Self) -> Self {
         Self::Optional(Some(Box::new(value)))
     }
 
-    /// The text of a string.
     #[must_use]
     pub fn as_text(&self) -> Option<&str> {
         if let Self::String(text) = self { Some(text) } else { None }
     }
 
-    /// Name of the type.
     #[must_use]
     pub fn type_name(&self) -> &'static str {
         match self {
@@ -161,7 +145,7 @@ impl Value {
         }
     }
 
-    /// How large it is, for costs: letters, items, entries.
+    /// Size for cost accounting: the number of bytes, items or entries, or 1 for other types.
     #[must_use]
     pub fn size(&self) -> u64 {
         match self {
@@ -173,7 +157,7 @@ impl Value {
         }
     }
 
-    /// As the key of a map.
+    /// Converts to a map key. Returns `None` if the value cannot be one.
     #[must_use]
     pub fn as_key(&self) -> Option<Key> {
         Some(match self {
@@ -188,7 +172,6 @@ impl Value {
 }
 
 impl Key {
-    /// As a value.
     #[must_use]
     pub fn to_value(&self) -> Value {
         match self {
@@ -198,7 +181,6 @@ impl Key {
         }
     }
 
-    /// A key of text.
     #[must_use]
     pub fn text(text: &str) -> Self {
         Self::String(Arc::from(text))
@@ -245,7 +227,7 @@ impl fmt::Display for Value {
     }
 }
 
-/// A double as Go's `%g` writes it: large and small ones as a power of ten.
+/// Formats a double like Go's `%g`, with an exponent for very large and very small values.
 fn double_text(value: f64) -> String {
     let text = format!("{value:e}");
     let Some((digits, power)) = text.split_once('e') else {
@@ -257,7 +239,7 @@ fn double_text(value: f64) -> String {
     }
 }
 
-/// Seconds with an `s`, as a duration becomes text.
+/// Formats a duration in seconds, such as `1.5s`.
 pub fn duration_text(duration: SignedDuration) -> String {
     let (seconds, nanos) = (duration.as_secs(), duration.subsec_nanos().unsigned_abs());
     if nanos == 0 {

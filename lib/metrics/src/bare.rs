@@ -7,12 +7,11 @@ use prometheus_client::{
     metrics::{MetricType, TypedMetric, counter::Counter},
 };
 
-/// A counter that is served under the name with which it was registered, and no ending.
+/// A counter that is exposed under its registered name, without the `_total` suffix.
 #[derive(Clone, Debug, Default)]
 pub struct BareCounter(Counter);
 
 impl BareCounter {
-    /// Counts one more.
     pub fn inc(&self) {
         self.0.inc();
     }
@@ -24,7 +23,7 @@ impl TypedMetric for BareCounter {
 
 impl EncodeMetric for BareCounter {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> Result<(), Error> {
-        // The library puts the ending on whatever it writes as a counter.
+        // Encode as a gauge, because prometheus-client appends `_total` to every counter sample.
         encoder.encode_gauge(&self.0.get())
     }
 

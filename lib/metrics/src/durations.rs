@@ -16,7 +16,7 @@ pub struct Durations(Arc<Shared>);
 struct Shared {
     /// The first upper bound, in nanoseconds.
     first: u64,
-    /// How many durations lie within each bound and beyond the one before; the last one has no bound.
+    /// Non-cumulative count per bucket. The last bucket is `+Inf`.
     counts: Box<[AtomicU64]>,
     nanoseconds: AtomicU64,
 }
@@ -26,17 +26,16 @@ fn nanoseconds(duration: Duration) -> u64 {
 }
 
 impl Durations {
-    /// Upper bounds of which each is twice the one before: `first`, and as many in all as `count` says.
+    /// Creates a histogram with `count` exponential buckets, starting at `first` with a factor of 2.
     #[must_use]
     pub fn doubling(first: Duration, count: u16) -> Self {
         let counts = (0..=count).map(|_| AtomicU64::new(0)).collect();
         Self(Arc::new(Shared { first: nanoseconds(first).max(1), counts, nanoseconds: AtomicU64::new(0) }))
     }
 
-    /// Notes one.
     pub fn observe(&self, duration: Duration) {
         let (shared, taken) = (&*self.0, nanoseconds(duration));
-        // How often the first bound has to be doubled to reach it.
+        // The bucket index is the number of doublings from the first bound to the duration.
         let doublings = taken.div_ceil(shared.first).max(1).next_power_of_two().trailing_zeros() as usize;
         if let Some(count) = shared.counts.get(doublings.min(shared.counts.len() - 1)) {
             count.fetch_add(1, Ordering::Relaxed);
@@ -76,7 +75,7 @@ mod tests {
     use crate::doubling;
 
     #[test]
-    fn a_page_shows_them_as_the_librarys() {
+    fn encoding_matches_prometheus_client_histogram() {
         let (ours, theirs) = (Durations::doubling(Duration::from_micros(100), 5), doubling(0.0001, 5));
         for microseconds in [0, 1, 99, 100, 101, 200, 300, 1600, 1601, 5_000_000] {
             let duration = Duration::from_micros(microseconds);

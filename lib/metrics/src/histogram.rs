@@ -7,19 +7,19 @@ use prometheus_client::metrics::{
     histogram::{Histogram, exponential_buckets},
 };
 
-/// Histograms that labels tell apart; `new` makes one when its labels are first seen.
+/// Creates a labeled histogram family. `new` is called on the first use of each label set.
 #[must_use]
 pub fn histograms<L: Clone + Eq + Hash>(new: fn() -> Histogram) -> Family<L, Histogram> {
     Family::new_with_constructor(new)
 }
 
-/// Upper bounds of which each is twice the one before: `first`, and as many in all as `count` says.
+/// Creates a histogram with `count` exponential buckets, starting at `first` with a factor of 2.
 #[must_use]
 pub fn doubling(first: f64, count: u16) -> Histogram {
     Histogram::new(exponential_buckets(first, 2.0, count))
 }
 
-/// The upper bounds of Prometheus' Go client, in seconds: what a histogram has where its program names none.
+/// Creates a histogram with the default buckets of the Prometheus Go client, in seconds.
 #[must_use]
 pub fn usual() -> Histogram {
     Histogram::new([0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0])
@@ -31,7 +31,7 @@ mod tests {
 
     use super::*;
 
-    /// The upper bounds as a page tells them.
+    /// Returns the `le` label values in the encoded output.
     fn bounds(histogram: Histogram) -> Vec<String> {
         let mut registry = Registry::default();
         registry.register("seconds", "Seconds", histogram);
@@ -41,7 +41,7 @@ mod tests {
     }
 
     #[test]
-    fn bounds_are_written_as_go_writes_them() {
+    fn bucket_bounds_are_encoded_as_decimals() {
         assert_eq!(bounds(doubling(0.001, 5)), ["0.001", "0.002", "0.004", "0.008", "0.016", "+Inf"]);
         assert_eq!(bounds(usual())[..3], ["0.005", "0.01", "0.025"]);
         assert_eq!(bounds(usual())[8..], ["2.5", "5.0", "10.0", "+Inf"]);

@@ -14,13 +14,13 @@ use prometheus_client::registry::Registry;
 
 use crate::runtime::Runtime;
 
-/// Adds to a page what its process tells of itself, under the names of Go's runtime too.
+/// Registers the process and Go runtime collectors.
 pub fn register(registry: &mut Registry) {
     registry.register_collector(Box::new(Process));
     registry.register_collector(Box::new(Runtime));
 }
 
-/// Looks at this process whenever somebody asks.
+/// Collects the `process_*` metrics on each scrape.
 #[derive(Debug)]
 struct Process;
 
@@ -41,7 +41,7 @@ struct Stats {
 }
 
 impl Stats {
-    /// Reads `/proc/self/stat` and, for the time at which the machine started, `/proc/stat`.
+    /// Parses the contents of `/proc/self/stat` and, for the boot time, `/proc/stat`.
     fn read(own: &str, machine: &str, ticks: f64, page_bytes: f64) -> Option<Self> {
         let fields: Vec<f64> =
             own.rsplit_once(')')?.1.split_whitespace().map(|field| field.parse().unwrap_or_default()).collect();
@@ -62,7 +62,7 @@ impl Stats {
     }
 }
 
-/// Bytes that came and went over IP, from `/proc/self/net/netstat`: of all in the process's network, as Go's client tells them.
+/// Parses IP bytes received and sent from `/proc/self/net/netstat`. As in the Go client, they cover the whole network namespace.
 fn network_bytes(netstat: &str) -> (f64, f64) {
     let mut lines = netstat.lines().filter_map(|line| line.strip_prefix("IpExt:"));
     let (names, values) = (lines.next().unwrap_or_default(), lines.next().unwrap_or_default());
@@ -95,7 +95,7 @@ impl Collector for Process {
             ("process_resident_memory_bytes", "Resident memory size in bytes", stats.resident_bytes),
             ("process_open_fds", "Number of open file descriptors", open),
             ("process_max_fds", "Maximum number of open file descriptors", most),
-            // etcd's own names of the same.
+            // etcd's names for the same two metrics.
             ("os_fd_used", "Number of open file descriptors", open),
             ("os_fd_limit", "Maximum number of open file descriptors", most),
         ] {
@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_is_read_as_the_kernel_tells_it() {
+    fn process_stats_are_parsed_from_proc_stat() {
         let own = "7 (a (b) c) S 1 7 7 0 -1 4194560 100 0 0 0 250 50 0 0 20 0 9 0 1000 4096000 300 1844 1 1";
         let stats = Stats::read(own, "cpu 1 2 3\nbtime 1700000000\n", 100.0, 4096.0);
         let expected = Stats {
@@ -125,14 +125,14 @@ mod tests {
     }
 
     #[test]
-    fn bytes_of_the_network_are_found_by_their_name() {
+    fn network_bytes_are_parsed_by_column_name() {
         let netstat = "TcpExt: InOctets\nTcpExt: 1\nIpExt: InNoRoutes InOctets OutOctets\nIpExt: 0 25 200\n";
         assert_eq!(network_bytes(netstat), (25.0, 200.0));
         assert_eq!(network_bytes(""), (0.0, 0.0));
     }
 
     #[test]
-    fn names_are_those_of_other_processes() {
+    fn process_metrics_have_the_standard_names() {
         let mut registry = Registry::default();
         register(&mut registry);
         let text = crate::text(&registry).expect("a page");

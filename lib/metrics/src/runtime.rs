@@ -14,30 +14,31 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 
-/// The version of Go that programs are asked for.
+/// Placeholder for fields that report a Go version.
 pub const GO_VERSION: &str = "none";
 
-/// What runs tasks in this process.
+/// Statistics of the async runtime.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Tasks {
-    /// Tasks that have begun and not ended.
+    /// Number of spawned tasks that have not finished.
     pub alive: usize,
-    /// Threads that run them.
+    /// Number of worker threads.
     pub workers: usize,
 }
 
 static TASKS: OnceLock<fn() -> Tasks> = OnceLock::new();
 
-/// Says how this process counts its tasks, which is for its `main` to know; the first to say so is heard. Without it there are none.
+/// Sets the function that provides task statistics. Call it from `main`; only the first call has an effect. Without it, the
+/// counts are zero.
 pub fn count_tasks_by(count: fn() -> Tasks) {
     TASKS.get_or_init(|| count);
 }
 
-/// Looks at this process whenever somebody asks.
+/// Collects the `go_*` metrics on each scrape.
 #[derive(Debug)]
 pub struct Runtime;
 
-/// Of a garbage collector and of an allocator that counts: zero for ever.
+/// Garbage collector and allocator gauges that are always zero.
 const NEVER: [(&str, &str); 17] = [
     ("go_gc_duration_seconds_count", "Always 0: there is no garbage collector"),
     ("go_gc_duration_seconds_sum", "Always 0: there is no garbage collector"),
@@ -58,18 +59,18 @@ const NEVER: [(&str, &str); 17] = [
     ("go_memstats_stack_sys_bytes", "Always 0: stacks are counted with the heap"),
 ];
 
-/// The same, of what only grows.
+/// Allocator counters that are always zero.
 const NEVER_COUNTED: [(&str, &str); 3] = [
     ("go_memstats_alloc_bytes", "Always 0: allocated bytes are not counted"),
     ("go_memstats_frees", "Always 0: frees are not counted"),
     ("go_memstats_mallocs", "Always 0: allocations are not counted"),
 ];
 
-/// What `/proc/self/status` says; what it does not say is zero.
+/// Values from `/proc/self/status`. Missing ones are zero.
 #[derive(Debug, Default, PartialEq)]
 struct Held {
     threads: u64,
-    /// Memory that belongs to no file, swapped out or not.
+    /// Anonymous memory, including swap.
     bytes: u64,
 }
 
@@ -101,7 +102,7 @@ impl Collector for Runtime {
             ("go_memstats_heap_inuse_bytes", "Anonymous memory of the process in bytes", bytes),
             ("go_memstats_heap_sys_bytes", "Anonymous memory of the process in bytes", bytes),
             ("go_memstats_sys_bytes", "Anonymous memory of the process in bytes", bytes),
-            // As Go says that there is no limit.
+            // Go reports `i64::MAX` if there is no limit.
             ("go_gc_gomemlimit_bytes", "Heap limit: always unlimited", i64::MAX as f64),
         ] {
             gauge(&mut encoder, name, help, value)?;
@@ -130,14 +131,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_of_files_is_not_the_process_own() {
+    fn memory_usage_excludes_file_backed_pages() {
         let status = "Name:\ta\nVmRSS:\t  900 kB\nRssAnon:\t     300 kB\nRssFile:\t 600 kB\nVmSwap:\t  20 kB\nThreads:\t7\n";
         assert_eq!(Held::read(status), Held { threads: 7, bytes: 320 * 1024 });
         assert_eq!(Held::read(""), Held::default());
     }
 
     #[test]
-    fn tasks_are_told_as_the_process_counts_them() {
+    fn task_metrics_come_from_the_registered_callback() {
         let mut registry = Registry::default();
         registry.register_collector(Box::new(Runtime));
         count_tasks_by(|| Tasks { alive: 12, workers: 3 });

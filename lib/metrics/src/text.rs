@@ -5,21 +5,21 @@ use std::fmt::Error;
 
 use prometheus_client::{encoding, registry::Registry};
 
-/// What a page of metrics is.
+/// `Content-Type` of a metrics response.
 pub const MEDIA_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// A registry's metrics as a page.
+/// Encodes a registry in the Prometheus text format.
 ///
 /// # Errors
-/// A collector cannot tell its own.
+/// A collector failed to encode its metrics.
 pub fn text(registry: &Registry) -> Result<String, Error> {
     let mut open = String::new();
     encoding::text::encode(&mut open, registry)?;
     Ok(plain(&open))
 }
 
-/// In OpenMetrics a counter's name lacks the ending that its samples have; here both have it, or neither
-/// ([`BareCounter`](crate::BareCounter)).
+/// Converts OpenMetrics to the Prometheus text format. In OpenMetrics a counter's name lacks the `_total` suffix of its samples;
+/// here both have it, or neither ([`BareCounter`](crate::BareCounter)).
 fn plain(open: &str) -> String {
     let mut text = String::with_capacity(open.len());
     let mut help = None;
@@ -54,7 +54,7 @@ mod tests {
     use crate::BareCounter;
 
     #[test]
-    fn a_counter_has_the_name_of_its_samples() {
+    fn counter_metadata_uses_the_sample_name() {
         let mut registry = Registry::default();
         let counter: Counter = Counter::default();
         counter.inc();

@@ -19,7 +19,6 @@ pub enum Resource {
 }
 
 impl Resource {
-    /// Both resources.
     pub const ALL: [Self; 2] = [Self::Cpu, Self::Memory];
 
     /// The key in a resource list.

@@ -12,7 +12,6 @@ use crate::amounts::{Amounts, Resource};
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Autoscaler {
-    /// Identity and version.
     pub metadata: Metadata,
     /// The target and the policies.
     pub spec: Spec,
@@ -23,7 +22,6 @@ pub struct Autoscaler {
 /// The metadata that the autoscaler reads.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-#[expect(missing_docs, reason = "the fields of ObjectMeta")]
 pub struct Metadata {
     pub name: String,
     pub namespace: String,
@@ -52,7 +50,6 @@ pub struct Spec {
 /// An object in the autoscaler's namespace.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-#[expect(missing_docs, reason = "the fields of CrossVersionObjectReference")]
 pub struct Reference {
     pub api_version: String,
     pub kind: String,
@@ -97,7 +94,6 @@ pub enum UpdateMode {
 pub struct EvictionRequirement {
     /// Resource names.
     pub resources: Vec<String>,
-    /// The direction.
     pub change_requirement: ChangeRequirement,
 }
 
@@ -150,7 +146,6 @@ pub struct ContainerPolicy {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Recommendation {
-    /// The container.
     pub container_name: String,
     /// The requests to set.
     pub target: Amounts,

@@ -36,10 +36,8 @@ pub struct Container {
     pub resize_policy: Vec<Value>,
 }
 
-/// Requests and limits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
-#[expect(missing_docs, reason = "the fields of ResourceRequirements")]
 pub struct Requirements {
     pub requests: Amounts,
     pub limits: Amounts,

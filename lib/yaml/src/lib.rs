@@ -18,23 +18,22 @@ pub use source::to_utf8;
 pub use typed::{Error, from_slice, from_slice_strict};
 pub use write::encode;
 
-/// Duplicate keys that are reported: each costs another pass over the document.
+/// Maximum number of duplicate keys reported. Each costs another pass over the document.
 pub const REPEATED_MAX: usize = 10;
-/// What may be read again for them, beyond one pass, in bytes.
+/// Bytes that may be reparsed to locate duplicate keys, in addition to one full pass.
 const READ_AGAIN_MAX: usize = 1 << 20;
-/// Nesting of flow collections from which a document is rejected without being parsed.
+/// Maximum nesting depth of flow collections. A deeper document is rejected without being parsed.
 const DEPTH_MAX: usize = 1000;
 
 /// A decoded document.
 #[derive(Debug, PartialEq)]
 pub struct Document {
-    /// Its content.
     pub value: Value,
-    /// The first keys that are given twice, each with its line, in the words of Kubernetes.
+    /// Kubernetes' messages for the first duplicate keys, with line numbers.
     pub repeated: Vec<String>,
 }
 
-/// The words for keys that are given twice, where they are one error.
+/// Combines duplicate key messages into one error message.
 #[must_use]
 pub fn unmarshal_error(repeated: &[String]) -> String {
     format!("yaml: unmarshal errors:\n  {}", repeated.join("\n  "))
@@ -43,7 +42,7 @@ pub fn unmarshal_error(repeated: &[String]) -> String {
 /// Decodes the first document of a body and ignores the others; JSON is YAML. An empty document is null.
 ///
 /// # Errors
-/// The parser's message, or that the document expands to too much.
+/// The syntax is invalid, or the document exceeds the nesting or alias expansion limit.
 pub fn decode(body: &[u8]) -> Result<Document, String> {
     let text = source::to_utf8(body)?;
     let source = Source::first_document(&text);
@@ -105,13 +104,13 @@ fn locate_duplicates(pass: &Pass<'_>, fail: impl Fn(&Pass<'_>) -> Option<(usize,
     (1..=count).filter_map(|number| fail(&pass.again(Some(number)))).filter_map(describe).collect()
 }
 
-/// Whether lists and maps stand in one another more often than anybody needs. The parser would notice last, having looked at all that
-/// are open with each word.
+/// Whether flow collections nest deeper than `DEPTH_MAX`. The parser would detect this too late, after scanning all open
+/// collections for every token.
 fn is_deep(text: &[u8]) -> bool {
     let (mut depth, mut before) = (0_usize, b'\n');
     text.iter().any(|byte| {
         match byte {
-            // Elsewhere it is a letter of some text.
+            // After any other character, the bracket is part of a scalar.
             b'[' | b'{' if b"[{,:-?\n".contains(&before) => depth += 1,
             b']' | b'}' => depth = depth.saturating_sub(1),
             _ => {}
@@ -145,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn words_without_quotes_are_those_of_yaml_1_1() {
+    fn unquoted_scalars_follow_yaml_1_1() {
         let text =
             "mode: 0644\non: yes\ntexts: ['yes', \"0644\", !!str no, !!str 010, 2026-01-02, 10.0.0.1]\nfew: 2.0\n\"<<\": a\n";
         let texts = json!(["yes", "0644", "no", "010", "2026-01-02", "10.0.0.1"]);
@@ -155,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_first_document_is_read_however_it_is_saved() {
+    fn only_the_first_document_is_read_in_any_encoding() {
         let utf16 = |order: fn(u16) -> [u8; 2]| "\u{feff}a: é\r\n---\r\n".encode_utf16().flat_map(order).collect::<Vec<_>>();
         let texts = [
             "a: é\n---",
@@ -210,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn maps_are_merged_into_others() {
+    fn merge_keys_are_applied() {
         let text = "one: &one {a: 1, b: 1}\nother: &other {b: 2, c: 2}\nall:\n  <<: [*one, *other]\n  c: 3\n";
         let found = decode(text.as_bytes()).unwrap();
         assert_eq!(found.value["all"], json!({"a": 1, "b": 1, "c": 3}));
@@ -219,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_that_stand_twice_are_named_with_their_lines() {
+    fn duplicate_keys_are_reported_with_line_numbers() {
         let text = "\napiVersion: v1\nspec:\n  foo: 1\n  bar: 2\n  foo: 3\napiVersion: v2\n";
         let found = decode(text.as_bytes()).unwrap();
         assert_eq!(found.value["spec"]["foo"], 3);
@@ -233,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn aliases_do_not_become_gigabytes() {
+    fn alias_expansion_and_nesting_depth_are_limited() {
         let mut bomb = String::from("a0: &a0 [x, x, x, x, x, x, x, x, x]\n");
         for level in 1..12 {
             let before = format!("*a{}", level - 1);

@@ -45,7 +45,7 @@ impl<'t> Pass<'t> {
         }
     }
 
-    /// A further pass that knows the tagged scalars of this one.
+    /// Starts another pass, reusing the tagged scalars that this one found.
     pub fn again(&self, stop_at: Option<usize>) -> Self {
         Self { stop_at, tagged_scalars: self.tagged_scalars.clone(), ..Self::new(self.text) }
     }

@@ -51,7 +51,7 @@ pub fn float_key(value: f64) -> String {
     }
 }
 
-/// What a word stands for that is no text in YAML 1.1.
+/// Resolves a plain scalar to a null, boolean or number by YAML 1.1. Returns `None` for a string.
 #[must_use]
 pub fn read(word: &str) -> Option<Value> {
     match word {
@@ -76,7 +76,7 @@ fn is_fraction(word: &str) -> bool {
     matches!(word.as_bytes(), [b'.', b'0'..=b'9', ..])
 }
 
-/// An integer, whose first letters may say in which base it is written.
+/// Parses an integer with an optional sign and base prefix.
 fn integer(digits: &str) -> Option<i128> {
     let (sign, digits) = match digits.strip_prefix('-') {
         Some(digits) => (-1, digits),
@@ -92,7 +92,7 @@ fn integer(digits: &str) -> Option<i128> {
     i128::from_str_radix(digits, base).ok().filter(|_| !is_signed).map(|number| sign * number)
 }
 
-/// A number with a point: a whole one is an integer to whoever reads it as JSON.
+/// Converts a float to JSON. A whole number becomes an integer, as it does when Kubernetes decodes the JSON.
 #[must_use]
 pub fn number(value: f64) -> Value {
     let whole = (value.fract() == 0.0).then(|| value.to_string().parse::<i64>().ok());
@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_are_read_as_in_yaml_1_1() {
+    fn plain_scalars_resolve_as_in_yaml_1_1() {
         for (word, value) in [
             ("yes", json!(true)),
             ("Off", json!(false)),

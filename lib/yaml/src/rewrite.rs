@@ -65,7 +65,7 @@ pub fn rename_redefined_anchors(text: &mut Cow<'_, [u8]>) -> Result<(), String> 
     Ok(())
 }
 
-/// By offset, the names of all `&name` and `*name` where the first occurs more than once and the second at all.
+/// Maps the offset of each `&name` and `*name` to the name, for anchors that are defined more than once and have an alias.
 fn candidates(text: &[u8]) -> BTreeMap<usize, &[u8]> {
     let mut by_name = BTreeMap::<_, Vec<_>>::new();
     let may_start_token = |at: usize| text[..at].last().is_none_or(|byte| byte.is_ascii_whitespace() || b"[{,:".contains(byte));

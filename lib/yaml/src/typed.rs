@@ -58,7 +58,7 @@ pub fn from_slice<T: DeserializeOwned>(text: &[u8]) -> Result<T, Error> {
 /// Like [`from_slice`], for the files that Kubernetes decodes strictly.
 ///
 /// # Errors
-/// Those of [`from_slice`], and duplicate keys.
+/// Fails like [`from_slice`], and also on duplicate keys.
 pub fn from_slice_strict<T: DeserializeOwned>(text: &[u8]) -> Result<T, Error> {
     let document = decode(text)?;
     if !document.repeated.is_empty() {

@@ -19,7 +19,7 @@ pub fn encode(value: &Value) -> String {
     text
 }
 
-/// Lines of a map; the first one goes on where the text ends.
+/// Writes a block mapping. The first entry continues the current line.
 fn write_members(text: &mut String, members: &serde_json::Map<String, Value>, indent: usize) {
     for (at, (name, value)) in members.iter().enumerate() {
         if at > 0 {
@@ -33,7 +33,7 @@ fn write_members(text: &mut String, members: &serde_json::Map<String, Value>, in
                 start_line(text, indent + 2);
                 write_members(text, members, indent + 2);
             }
-            // Lists stand as far left as the map that has them.
+            // A sequence has the same indentation as its parent mapping.
             Value::Array(items) if !items.is_empty() => {
                 text.push('\n');
                 start_line(text, indent);
@@ -47,7 +47,7 @@ fn write_members(text: &mut String, members: &serde_json::Map<String, Value>, in
     }
 }
 
-/// Lines of a list; the first one goes on where the text ends.
+/// Writes a block sequence. The first item continues the current line.
 fn write_items(text: &mut String, items: &[Value], indent: usize) {
     for (at, item) in items.iter().enumerate() {
         if at > 0 {
@@ -66,7 +66,7 @@ fn start_line(text: &mut String, indent: usize) {
     text.extend(std::iter::repeat_n(' ', indent));
 }
 
-/// What stands on one line, or is a text of several.
+/// Writes a scalar or an empty collection.
 fn write_leaf(text: &mut String, value: &Value, indent: usize) {
     match value {
         Value::String(words) if is_block(words) => return write_block(text, words, indent),
@@ -77,7 +77,7 @@ fn write_leaf(text: &mut String, value: &Value, indent: usize) {
     text.push('\n');
 }
 
-/// Whether a text of several lines can stand as it is.
+/// Whether a multi-line string can be written as a literal block scalar.
 fn is_block(text: &str) -> bool {
     let is_seen = |letter: char| matches!(letter, '\n' | '\t') || is_printable(letter);
     text.contains('\n') && !text.starts_with([' ', '\t', '\n']) && text.chars().all(is_seen)
@@ -99,7 +99,7 @@ fn write_block(text: &mut String, words: &str, indent: usize) {
     }
 }
 
-/// A text on one line.
+/// Writes a string on one line, quoting it if necessary.
 fn write_word(text: &mut String, word: &str) {
     if is_plain(word) {
         return text.push_str(word);
@@ -123,14 +123,14 @@ fn is_printable(letter: char) -> bool {
     !letter.is_control() && !matches!(letter, '\u{2028}' | '\u{2029}' | '\u{feff}' | '\u{fffe}' | '\u{ffff}')
 }
 
-/// Whether every reader takes a text without quotes for that text.
+/// Whether every YAML parser reads the unquoted string back unchanged.
 fn is_plain(word: &str) -> bool {
     let is_begun = word.starts_with(|first: char| first.is_alphanumeric() || matches!(first, '/' | '_' | '$' | '('));
     let is_harmless = |letter: char| letter.is_alphanumeric() || " /_.$()+-:;=@%~^*?!<>|".contains(letter);
     is_begun && word.chars().all(is_harmless) && !word.ends_with([' ', ':']) && !word.contains(": ") && !is_something_else(word)
 }
 
-/// Whether a word without quotes is a truth value, nothing, a number or a time.
+/// Whether the unquoted string would resolve to a boolean, null, number or timestamp.
 fn is_something_else(word: &str) -> bool {
     let digits = word.replace('_', "");
     let is_clock = || {
@@ -158,7 +158,7 @@ mod tests {
     use crate::decode;
 
     #[test]
-    fn what_is_written_is_read_as_the_same() {
+    fn encoded_values_round_trip() {
         let words = [
             "yes",
             "No",
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn quotes_stand_where_somebody_would_read_something_else() {
+    fn only_ambiguous_strings_are_quoted() {
         let map = json!({"a": "yes", "b": "1_000", "c": "nginx:1.25", "d": "10.0.0.1", "e": "2026-01-02T03:04:05Z", "f": "x\ny\n", "g": {"l": ["z"]}});
         let written = "a: \"yes\"\nb: \"1_000\"\nc: nginx:1.25\nd: 10.0.0.1\ne: \"2026-01-02T03:04:05Z\"\nf: |\n  x\n  y\ng:\n  l:\n  - z\n";
         assert_eq!(encode(&map), written);

@@ -21,10 +21,10 @@ const ROUND_TRIP: [&str; 6] = [
     "autoscaling.alpha.kubernetes.io/scale-down-tolerance",
     "autoscaling.alpha.kubernetes.io/scale-up-tolerance",
 ];
-/// Utilization that is aimed at where no metric is named.
+/// Target CPU utilization in percent if no metric is specified.
 const DEFAULT_UTILIZATION: i64 = 80;
 
-/// A member of a metric: path in v2, name in v1.
+/// A metric's field: its path in v2 and its name in v1.
 type Pair = (&'static str, &'static str);
 
 const RESOURCE: &[Pair] = &[
@@ -58,11 +58,11 @@ const EXTERNAL: &[Pair] = &[
     ("/current/value", "currentValue"),
     ("/current/averageValue", "currentAverageValue"),
 ];
-/// Where a metric comes from: member of the metric, members below it.
+/// Each metric source's field name, with its field mappings.
 const SOURCES: [(&str, &[Pair]); 5] =
     [("resource", RESOURCE), ("containerResource", RESOURCE), ("pods", PODS), ("object", OBJECT), ("external", EXTERNAL)];
 
-/// Which half of an autoscaler a metric belongs to: what is aimed at, or what was seen.
+/// Whether a metric is from the spec (target) or the status (current).
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Half {
     Target,
@@ -76,7 +76,6 @@ impl Half {
     }
 }
 
-/// HorizontalPodAutoscaler.
 pub struct AutoscalerConversion;
 
 impl Conversion for AutoscalerConversion {
@@ -159,7 +158,7 @@ fn take(object: &mut Value, part: &str, field: &str) -> Option<Value> {
     object.get_mut(part)?.as_object_mut()?.remove(field)
 }
 
-/// JSON in an annotation; one that holds something else is as good as absent.
+/// Parses a JSON annotation. Invalid JSON is treated as absent.
 fn annotation(object: &Value, name: &str) -> Option<Value> {
     serde_json::from_str(object["metadata"]["annotations"][name].as_str()?).ok()
 }
@@ -200,7 +199,7 @@ fn to_v1(metric: &Value, half: Half) -> Value {
                 to.insert((*v1).to_owned(), value.clone());
             }
         }
-        // Quantities that v1 cannot leave out.
+        // Quantities that are required in v1.
         for field in always_written(source, half) {
             to.entry(*field).or_insert_with(|| "0".into());
         }
@@ -237,7 +236,7 @@ fn to_v2(metric: &Value, half: Half) -> Value {
     converted
 }
 
-/// v1 says what kind of target there is by which members it has.
+/// Sets v2's `target.type`, which in v1 is implied by the fields that are present.
 fn set_target_type(source: &str, target: &mut Value) {
     let has = |field: &str| target.get(field).is_some();
     let type_ = match source {
@@ -260,7 +259,7 @@ fn put(object: &mut Value, pointer: &str, value: &Value) {
     *place = value.clone();
 }
 
-/// The first letter of every member's name in another case: behaviour is saved under Go's names.
+/// Recursively changes the case of each key's first character. The behavior annotation uses Go field names.
 fn rename_members(value: &Value, case: fn(&str) -> String) -> Value {
     match value {
         Value::Object(members) => {
@@ -295,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn what_v1_does_not_know_survives_in_annotations() {
+    fn v2_only_fields_round_trip_through_annotations() {
         let v1 = AutoscalerConversion.to_served(v2());
         assert_eq!(v1["spec"]["targetCPUUtilizationPercentage"], 60);
         assert_eq!(v1["status"]["currentCPUUtilizationPercentage"], 9);
@@ -307,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bare_v1_aims_at_eighty_percent() {
+    fn v1_without_metrics_defaults_to_80_percent_cpu() {
         let v1 = json!({"apiVersion": "autoscaling/v1", "metadata": {"name": "a"}, "spec": {"maxReplicas": 5}});
         let stored = AutoscalerConversion.to_stored(v1);
         assert_eq!(stored["spec"]["metrics"], json!([cpu_target(json!(80))]));

@@ -6,22 +6,22 @@ use serde_json::{Map, Value, json};
 
 use super::rename;
 
-/// Fields that may stand beside the versions, and their names within one.
+/// Top-level spec fields in v1beta1, with their per-version names in v1.
 const SHARED: [(&str, &str); 4] = [
     ("validation", "schema"),
     ("subresources", "subresources"),
     ("additionalPrinterColumns", "additionalPrinterColumns"),
     ("selectableFields", "selectableFields"),
 ];
-/// Fields of a conversion by a webhook, and their names within `webhook`.
+/// Conversion webhook fields in v1beta1, with their names under `webhook` in v1.
 const WEBHOOK: [(&str, &str); 2] =
     [("webhookClientConfig", "clientConfig"), ("conversionReviewVersions", "conversionReviewVersions")];
 
-/// A definition in v1.
+/// Converts a v1beta1 CRD to v1.
 pub fn from_v1beta1(mut definition: Value) -> Value {
     definition["apiVersion"] = "apiextensions.k8s.io/v1".into();
     let Some(spec) = definition.get_mut("spec").and_then(Value::as_object_mut) else { return definition };
-    // Where it is left out it is true there, and false in v1: what objects have beside their schema would be lost.
+    // It defaults to true in v1beta1 but false in v1, which would prune the objects' unknown fields.
     match spec.get("preserveUnknownFields") {
         Some(Value::Bool(false)) => drop(spec.remove("preserveUnknownFields")),
         Some(_) => {}
@@ -48,7 +48,7 @@ pub fn from_v1beta1(mut definition: Value) -> Value {
     definition
 }
 
-/// The objects of a list.
+/// The objects in the array field `list`.
 fn members<'v>(object: &'v mut Map<String, Value>, list: &str) -> impl Iterator<Item = &'v mut Map<String, Value>> {
     object.get_mut(list).and_then(Value::as_array_mut).into_iter().flatten().filter_map(Value::as_object_mut)
 }
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_versions_share_is_in_each_of_them() {
+    fn top_level_fields_are_copied_into_each_version() {
         let schema = json!({"openAPIV3Schema": {"type": "object"}});
         let old = json!({"kind": "CustomResourceDefinition", "apiVersion": "apiextensions.k8s.io/v1beta1", "spec": {
             "group": "a.io", "version": "v1", "preserveUnknownFields": false, "validation": schema, "subresources": {"status": {}},
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn a_definition_from_before_there_were_lists_of_versions_has_one() {
+    fn single_version_field_becomes_versions_list() {
         let old = json!({"spec": {"version": "v1alpha1", "additionalPrinterColumns": [{"name": "A", "JSONPath": ".a"}]}});
         let columns = json!([{"name": "A", "jsonPath": ".a"}]);
         let versions = json!([{"name": "v1alpha1", "served": true, "storage": true, "additionalPrinterColumns": columns}]);

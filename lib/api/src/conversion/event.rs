@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use super::{Conversion, rename};
 
-/// Names in `events.k8s.io/v1`, names in the core group.
+/// Pairs of field names: `events.k8s.io/v1`, then the core group.
 const FIELDS: [(&str, &str); 7] = [
     ("regarding", "involvedObject"),
     ("note", "message"),
@@ -15,7 +15,7 @@ const FIELDS: [(&str, &str); 7] = [
     ("deprecatedCount", "count"),
 ];
 
-/// Names in selectors.
+/// Pairs of field selector names: `events.k8s.io/v1`, then the core group.
 const SELECTABLE: [(&str, &str); 10] = [
     ("reason", "reason"),
     ("regarding.kind", "involvedObject.kind"),
@@ -29,7 +29,6 @@ const SELECTABLE: [(&str, &str); 10] = [
     ("type", "type"),
 ];
 
-/// Event.
 pub struct EventConversion;
 
 impl Conversion for EventConversion {
@@ -60,7 +59,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn an_event_keeps_everything_on_its_way_there_and_back() {
+    fn event_round_trips_between_api_groups() {
         let served = json!({"kind": "Event", "apiVersion": "events.k8s.io/v1", "metadata": {"name": "x"}, "note": "n",
             "regarding": {"kind": "Pod", "name": "a"}, "reportingController": "c", "reportingInstance": "i", "action": "Do",
             "series": {"count": 2, "lastObservedTime": "2026-01-01T00:00:00.000000Z"}, "deprecatedCount": 3});

@@ -9,20 +9,19 @@ pub mod event;
 
 use serde_json::{Map, Value};
 
-/// Between a served version and the stored one.
+/// Converts between a served version and the storage version.
 pub trait Conversion: Send + Sync + 'static {
-    /// A served object, defaulted, as it is stored.
+    /// Converts a defaulted object to the storage version.
     fn to_stored(&self, served: Value) -> Value;
 
-    /// A stored object as it is served.
+    /// Converts a stored object to the served version.
     fn to_served(&self, stored: Value) -> Value;
 
-    /// The stored version's name of a field that a selector names in the served version; `None` if
-    /// that version knows no such field.
+    /// Maps a field selector name from the served to the storage version; `None` if the served version has no such field.
     fn stored_field(&self, served: &str) -> Option<&'static str>;
 }
 
-/// Moves a member to another name; one that is absent stays absent.
+/// Renames a key if it is present.
 fn rename(object: &mut Map<String, Value>, from: &str, to: &str) {
     if let Some(value) = object.remove(from) {
         object.insert(to.to_owned(), value);

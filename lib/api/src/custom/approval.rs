@@ -7,26 +7,26 @@ use serde_json::Value;
 
 use crate::object::{meta, set_condition, text};
 
-/// The annotation.
+/// The annotation's key.
 pub const APPROVAL: &str = "api-approved.kubernetes.io";
 const CONDITION: &str = "KubernetesAPIApprovalPolicyConformant";
 const SEE: &str = "see https://github.com/kubernetes/enhancements/pull/1111";
 
-/// What the annotation of a definition in a protected group says, in words.
+/// The approval state of a CRD in a protected group. Each variant holds the condition's message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Approval {
-    /// Where it was approved.
+    /// The annotation is the URL of the approval.
     Given(String),
-    /// It was not, and somebody goes on all the same.
+    /// The annotation starts with `unapproved`.
     Bypassed(String),
-    /// Nothing.
+    /// The annotation is absent or empty.
     Missing(String),
-    /// Neither of these.
+    /// The annotation has any other value.
     Invalid(String),
 }
 
 impl Approval {
-    /// That of a definition; none where its group is its owner's.
+    /// The CRD's approval state; `None` if its group is not protected.
     #[must_use]
     pub fn of(definition: &Value) -> Option<Self> {
         let group = text(definition, "/spec/group");
@@ -48,7 +48,7 @@ impl Approval {
     }
 }
 
-/// Tells it in the definition's status.
+/// Sets the `KubernetesAPIApprovalPolicyConformant` condition of a CRD in a protected group.
 pub fn set_approval_condition(definition: &mut Value, now: Timestamp) {
     let (status, reason, message) = match Approval::of(definition) {
         None => return,
@@ -66,7 +66,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn protected_groups_say_who_has_approved_them() {
+    fn approval_condition_reflects_annotation_in_protected_groups() {
         let condition = |group: &str, said: &str| {
             let mut definition = json!({ "metadata": { "annotations": { APPROVAL: said } }, "spec": { "group": group } });
             set_approval_condition(&mut definition, Timestamp::UNIX_EPOCH);

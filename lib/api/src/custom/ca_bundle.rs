@@ -12,7 +12,7 @@ const BEGIN: &str = "-----BEGIN ";
 const END: &str = "-----END ";
 const DASHES: &str = "-----";
 
-/// What is wrong with the authority in a `spec.conversion`; without one there is nothing wrong.
+/// The error for an invalid CA bundle in `spec.conversion`. An absent bundle is valid.
 #[must_use]
 pub fn problem(conversion: &Value) -> Option<String> {
     let bundle = conversion.at("/webhook/clientConfig/caBundle")?.as_str().filter(|bundle| !bundle.is_empty())?;
@@ -36,8 +36,8 @@ pub fn problem(conversion: &Value) -> Option<String> {
     Some(format!("unable to load root certificates: {problem}"))
 }
 
-/// Label and contents of the next block of PEM, and what follows it. Text around blocks means nothing, nor does a block that ends as
-/// another one.
+/// The label and contents of the next PEM block, and the remaining text. Skips text between blocks, and blocks with a mismatched
+/// END label.
 fn next_block(text: &str) -> Option<(&str, &str, &str)> {
     let mut rest = text;
     loop {
@@ -56,8 +56,8 @@ fn next_block(text: &str) -> Option<(&str, &str, &str)> {
     }
 }
 
-/// Whether base64 has the outline of a certificate: a sequence that begins with another and has nothing behind it. What stands in it is
-/// judged by whoever verifies a connection by it.
+/// Whether the base64 has a certificate's outer structure: a single DER SEQUENCE that starts with another. The TLS client
+/// validates the contents.
 fn is_certificate(contents: &str) -> bool {
     let letters: String = contents.split_ascii_whitespace().collect();
     let bytes = BASE64_STANDARD.decode(letters).unwrap_or_default();
@@ -67,13 +67,13 @@ fn is_certificate(contents: &str) -> bool {
     }
 }
 
-/// Contents of the sequence that DER begins with, and what is behind it.
+/// Splits DER into the contents of its leading SEQUENCE and the remaining bytes.
 fn sequence(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     const SEQUENCE: u8 = 0x30;
     let [SEQUENCE, length, rest @ ..] = bytes else { return None };
     let (length, rest) = match length {
         0..=0x7f => (usize::from(*length), rest),
-        // So many bytes of a length follow.
+        // Long form: the low bits give the number of length bytes.
         0x81..=0x84 => {
             let (digits, rest) = rest.split_at_checked(usize::from(length - 0x80))?;
             (digits.iter().fold(0, |sum, digit| (sum << 8) | usize::from(*digit)), rest)
@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_authority_has_a_certificate() {
+    fn ca_bundle_must_contain_a_certificate() {
         let pem = |label: &str, der: &[u8]| {
             format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", BASE64_STANDARD.encode(der))
         };

@@ -66,7 +66,7 @@ mod tests {
     use crate::custom::definition::Definition;
 
     #[test]
-    fn cells_are_what_the_paths_lead_to() {
+    fn cells_are_evaluated_from_json_paths() {
         let definition = Definition::parse(&json!({"spec": {"group": "g", "names": {"kind": "K"}, "versions": [{"name": "v1",
             "additionalPrinterColumns": [
                 {"name": "Spec", "type": "string", "jsonPath": ".spec.cron"},

@@ -17,18 +17,18 @@ use super::{
 };
 use crate::field::FieldError;
 
-/// Limits of one rule and of a schema's rules together.
+/// Cost limits per rule and per schema.
 const RULE_MAX: u64 = 10_000_000;
 const SCHEMA_MAX: u64 = 100_000_000;
-/// Bytes of the largest request.
+/// The maximum request size.
 const REQUEST_BYTES: u64 = 3 << 20;
-/// Rules that are named where all together cost too much: the dearest, if they matter.
+/// Maximum number of the most expensive rules reported when the total exceeds the limit.
 const NAMED_MAX: usize = 4;
 const SHARE: &str = "contributed to estimated rule cost total exceeding cost limit for entire OpenAPIv3 schema";
 const ADVICE: &str =
     "(try simplifying the rule, or adding maxItems, maxProperties, and maxLength where arrays, maps, and strings are declared)";
 
-/// Rules that cost too much. The schema is structural, and its rules compile.
+/// Returns errors for the rules that exceed the cost limits. The schema must be structural, and its rules must compile.
 #[must_use]
 pub fn check(schema: &Schema, path: &str) -> Vec<FieldError> {
     let Some((extent, _)) = extent(schema, true) else { return Vec::new() };
@@ -39,7 +39,7 @@ pub fn check(schema: &Schema, path: &str) -> Vec<FieldError> {
     check_limits(costs.found, path)
 }
 
-/// Cost of an expression, where it stands, and what it is called.
+/// An expression's estimated cost, field path and description.
 type Cost = (u64, String, &'static str);
 
 fn check_limits(mut found: Vec<Cost>, path: &str) -> Vec<FieldError> {
@@ -73,7 +73,7 @@ struct Costs {
 }
 
 impl Costs {
-    /// `times`: how often the schema can occur in an object; `None` where only a request's size says so.
+    /// `times` is the node's maximum cardinality in an object; `None` if only the request size bounds it.
     fn node(&mut self, schema: &Schema, name: &str, path: &str, times: Option<u64>, extent: &Extent) {
         if !schema.rules.is_empty()
             && let Some(type_) = declare(schema, name, name == "self" || schema.embedded_resource, &mut TypeTable::default())
@@ -85,7 +85,7 @@ impl Costs {
             let (name, path) = (format!("{name}.{property}"), format!("{path}.properties[{property}]"));
             match escape(property).and_then(|escaped| extent.fields.get(&escaped)) {
                 Some(inner) => self.node(field, &name, &path, times, inner),
-                // What has no name for the rules above it may yet have rules of its own.
+                // A property that its parent's rules cannot access may still have its own rules.
                 None => {
                     if let Some((inner, _)) = self::extent(field, field.embedded_resource) {
                         self.node(field, &name, &path, times, &inner);
@@ -102,7 +102,7 @@ impl Costs {
         }
     }
 
-    /// Rules about values of a type, which can be there that often.
+    /// Estimates the costs of a node's rules, for a cardinality of `times`.
     fn rules(&mut self, schema: &Schema, type_: &Type, path: &str, times: u64, extent: &Extent) {
         for (index, rule) in schema.rules.iter().enumerate() {
             let environment = rules::environment(rule, type_, &self.types);
@@ -119,7 +119,7 @@ impl Costs {
     }
 }
 
-/// How often what is in a value can be there for each time that the value is; `None` where nothing bounds it.
+/// The factor by which a node multiplies its children's cardinality; `None` if unbounded.
 fn multiplied(schema: &Schema) -> Option<u64> {
     match schema.type_.as_str() {
         "object" if !matches!(schema.additional, Additional::Unset) => schema.checks.max_properties,
@@ -132,11 +132,11 @@ fn least_bytes(schema: &Schema) -> u64 {
     extent(schema, false).map_or(0, |(_, bytes)| bytes)
 }
 
-/// How large values of a schema may be, and their least size as JSON; `None` for what expressions do not see.
+/// The maximum sizes of a schema's values and their minimum JSON length; `None` if they are not exposed to CEL.
 fn extent(schema: &Schema, is_resource: bool) -> Option<(Extent, u64)> {
     let sized = |size: u64| Extent { size, ..Extent::default() };
     let checks = &schema.checks;
-    // A character has four bytes at most; two more are the quotes.
+    // A character takes up to four bytes. The 2 subtracted below accounts for the quotes.
     let letters = checks.max_length.map(|max| max.saturating_mul(4));
     if schema.int_or_string {
         return Some((sized(letters.unwrap_or(REQUEST_BYTES - 2)), 1));
@@ -199,7 +199,7 @@ mod tests {
 
     use super::*;
 
-    /// Errors of a schema whose field `f` is this, under a rule on the whole.
+    /// The cost errors of a schema with `field` as property `f` and `rule` at the root.
     fn check_field(field: &Value, rule: &str) -> Vec<String> {
         let rules = json!([{ "rule": rule }]);
         let schema = json!({ "type": "object", "properties": { "f": field }, "x-kubernetes-validations": rules });
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rule_that_may_cost_too_much_is_refused_in_kubernetes_words() {
+    fn expensive_rule_is_rejected_with_kubernetes_message() {
         let items = |max: Value| json!({ "type": "array", "maxItems": max, "items": { "type": "string", "maxLength": 10 } });
         let twice = "self.f.all(x, self.f.all(y, x == y))";
         assert_eq!(check_field(&items(json!(100)), twice), Vec::<String>::new());
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn what_people_write_is_taken() {
+    fn typical_rules_are_within_cost_limit() {
         let text = json!({ "type": "string" });
         let list = json!({ "type": "array", "items": { "type": "object", "properties": { "name": text, "port": { "type": "integer" } } } });
         for (field, rule) in [
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rule_counts_as_often_as_it_can_be_asked() {
+    fn rule_cost_is_multiplied_by_cardinality() {
         let rules = json!([{ "rule": "self.contains('abcdefghijklmnopqrstuvwxyz')" }]);
         let text = |max: u64| json!({ "type": "string", "maxLength": max, "x-kubernetes-validations": rules });
         let list = |max: Value| json!({ "type": "array", "maxItems": max, "items": text(1000) });

@@ -9,7 +9,7 @@ use kontiki_cel::{ListType, Type, TypeTable, escape};
 
 use super::schema::{Additional, Schema};
 
-/// Type of a schema's values, `None` for what expressions do not see; object types go into the table under names that begin with
+/// The CEL type of a schema; `None` if it is not exposed to CEL. Object types are added to `table` under names prefixed with
 /// `name`.
 pub fn declare(schema: &Schema, name: &str, is_resource: bool, table: &mut TypeTable) -> Option<Type> {
     if schema.int_or_string {
@@ -50,7 +50,7 @@ fn object(schema: &Schema, name: &str, is_resource: bool, table: &mut TypeTable)
     }
     let mut fields: BTreeMap<String, Type> = BTreeMap::new();
     for (property, field) in &schema.properties {
-        // What has no name for the rules above it may yet have rules of its own.
+        // A property that its parent's rules cannot access may still have its own rules.
         let type_ = declare(field, &format!("{name}.{property}"), field.embedded_resource, table);
         fields.extend(escape(property).zip(type_));
     }
@@ -73,7 +73,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn types_follow_the_schema() {
+    fn cel_types_are_derived_from_schema() {
         let schema = Schema::parse(&json!({"type": "object", "properties": {
             "spec": {"type": "object", "properties": {
                 "a-b": {"type": "integer"}, "t": {"type": "string", "format": "date-time"},

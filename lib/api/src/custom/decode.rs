@@ -15,23 +15,23 @@ use crate::{
     status::Status,
 };
 
-/// Findings that are collected at most.
+/// Limit on reported unknown and duplicate fields.
 const FINDINGS_MAX: usize = 100;
 const OBJECT_META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
 
-/// What becomes of nulls where the schema has neither room nor a default for them.
+/// How to handle nulls in fields that are neither nullable nor defaulted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Nulls {
-    /// They go.
+    /// Prune them.
     Drop,
-    /// They stay, and are refused.
+    /// Keep them, so that validation rejects them.
     Keep,
 }
 
 /// Decodes the body of a create or update.
 ///
 /// # Errors
-/// 400 BadRequest in the words of Kubernetes' decoder; 422 for another kind.
+/// 400 BadRequest with the message of Kubernetes' decoder; 422 if the kind does not match.
 pub fn decode(
     body: &[u8],
     api_version: &str,
@@ -69,10 +69,10 @@ fn not_json(error: &str) -> String {
     format!("couldn't get version/kind; json parse error: {error}")
 }
 
-/// Kind and version of a body.
+/// The `kind` and `apiVersion` of a body.
 ///
 /// # Errors
-/// It has no kind, or what it has is none.
+/// The body is not an object, `kind` is missing, or either field is not a string.
 fn type_of(object: &Value, body: &[u8]) -> Result<(String, String), String> {
     if !matches!(object, Value::Object(_) | Value::Null) {
         return Err(not_json(&decode::not_an_object(object)));
@@ -91,11 +91,10 @@ fn type_of(object: &Value, body: &[u8]) -> Result<(String, String), String> {
     }
 }
 
-/// Brings an object to the form of its version: unknown fields out, metadata as every object's.
-/// Returns notes on what was unknown, after those that are handed in.
+/// Prunes unknown fields and normalizes metadata. Returns `notes` followed by a warning for each unknown field.
 ///
 /// # Errors
-/// Why its metadata is none.
+/// The metadata or an embedded resource is malformed.
 pub fn clean(object: &mut Value, version: &Version, nulls: Nulls, mut notes: Vec<String>) -> Result<Vec<String>, String> {
     let mut unknown = Vec::new();
     if let Some(metadata) = object.get_mut("metadata") {
@@ -115,7 +114,7 @@ pub fn clean(object: &mut Value, version: &Version, nulls: Nulls, mut notes: Vec
     Ok(notes)
 }
 
-/// Notes on unknown fields of metadata, which is brought to the form that every object's has.
+/// Normalizes metadata as ObjectMeta, and returns the paths of its unknown fields.
 fn clean_metadata(metadata: &mut Value, path: &str) -> Result<Vec<String>, String> {
     let type_: &'static Type = schema::find(OBJECT_META).ok_or("no type for ObjectMeta")?;
     if metadata.is_null() {
@@ -136,7 +135,7 @@ fn clean_metadata(metadata: &mut Value, path: &str) -> Result<Vec<String>, Strin
     Ok(findings.strict.iter().filter_map(strip).collect())
 }
 
-/// What makes an object inside the object one: what it is must be said in words, and its metadata is as every object's.
+/// Checks that an embedded resource's `apiVersion` and `kind` are strings, and normalizes its metadata.
 fn inner_object(object: &mut Map<String, Value>, path: &Path<'_>, unknown: &mut Vec<String>) -> Result<(), String> {
     for name in ["apiVersion", "kind"] {
         if let Some(other) = object.get(name).filter(|said| !said.is_string()) {
@@ -149,7 +148,7 @@ fn inner_object(object: &mut Map<String, Value>, path: &Path<'_>, unknown: &mut 
             Ok(found) => unknown.extend(found),
             Err(error) => {
                 let refusal = FieldError::invalid(path, &sent, error).to_string();
-                // It may be mended yet.
+                // Restore it, so that `repair_embedded` can keep the valid fields.
                 *metadata = sent;
                 return Err(refusal);
             }
@@ -158,7 +157,7 @@ fn inner_object(object: &mut Map<String, Value>, path: &Path<'_>, unknown: &mut 
     Ok(())
 }
 
-/// Objects inside the object.
+/// Checks and normalizes all embedded resources.
 fn embedded(value: &mut Value, schema: &Schema, path: &Path<'_>, unknown: &mut Vec<String>) -> Result<(), String> {
     match value {
         Value::Object(map) => {
@@ -181,9 +180,9 @@ fn embedded(value: &mut Value, schema: &Schema, path: &Path<'_>, unknown: &mut V
     Ok(())
 }
 
-/// Brings the objects inside a value to the form that every object has: what no object has goes.
+/// Normalizes the embedded resources in a value, dropping malformed and unknown metadata fields.
 pub fn clean_embedded(value: &mut Value, schema: &Schema) {
-    // Once mended, nothing is left that could be refused.
+    // The second pass cannot fail after the repair.
     for _ in 0..2 {
         if embedded(value, schema, &Path::ROOT, &mut Vec::new()).is_ok() {
             return;
@@ -192,8 +191,8 @@ pub fn clean_embedded(value: &mut Value, schema: &Schema) {
     }
 }
 
-/// Takes what no object has out of those inside an object. It may be there where that was stored before the definition said that they
-/// are objects; it could neither be read nor changed else.
+/// Drops malformed `apiVersion`, `kind` and metadata fields from embedded resources. These may have been stored before the CRD
+/// declared the embedded resource, and would make the object impossible to read or update.
 pub fn repair_embedded(value: &mut Value, schema: &Schema) {
     match value {
         Value::Object(map) => {
@@ -223,7 +222,7 @@ fn repair(object: &mut Map<String, Value>) {
     }
 }
 
-/// Takes fields out of metadata that are not what they are in any object's.
+/// Drops metadata fields whose values do not match their ObjectMeta types.
 fn repair_metadata(metadata: &mut Map<String, Value>) {
     metadata.retain(|name, value| {
         let mut alone = Value::Object(Map::from_iter([(name.clone(), value.clone())]));
@@ -231,8 +230,8 @@ fn repair_metadata(metadata: &mut Map<String, Value>) {
     });
 }
 
-/// Takes labels and annotations out of an object that are no texts. They may be stored from before anybody looked at them, and the
-/// object could neither be read nor deleted with them.
+/// Drops `labels` and `annotations` that have non-string values. These may have been stored without validation, and would make
+/// the object impossible to read or delete.
 pub fn repair_own_metadata(object: &mut Value) {
     let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) else { return };
     let has_others = |field: &Value| field.as_object().is_some_and(|texts| texts.values().any(|text| !text.is_string()));
@@ -254,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_and_repeated_fields_are_told() {
+    fn unknown_and_duplicate_fields_are_reported() {
         let definition = definition(json!({"type": "object", "properties": {"spec": {"type": "object",
             "properties": {"a": {"type": "string"}, "e": {"type": "object", "x-kubernetes-embedded-resource": true,
             "x-kubernetes-preserve-unknown-fields": true}}}}}));
@@ -275,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn objects_of_old_definitions_keep_what_their_schema_does_not_know() {
+    fn preserve_unknown_fields_disables_pruning() {
         let schema = json!({"openAPIV3Schema": {"type": "object", "properties": {"a": {"type": "string"}}}});
         let mut definition =
             json!({"spec": {"group": "g", "names": {"kind": "K"}, "versions": [{"name": "v1", "schema": schema}]}});
@@ -291,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn an_object_inside_another_must_have_the_form_of_one() {
+    fn malformed_embedded_resource_is_rejected() {
         let inner =
             json!({"type": "object", "x-kubernetes-embedded-resource": true, "x-kubernetes-preserve-unknown-fields": true});
         let several = [json!({"type": "array", "items": inner}), json!({"type": "object", "additionalProperties": inner})];
@@ -322,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_stored_in_an_inner_object_before_it_was_one_can_be_read() {
+    fn malformed_stored_embedded_resource_is_repaired() {
         let inner =
             json!({"type": "object", "x-kubernetes-embedded-resource": true, "x-kubernetes-preserve-unknown-fields": true});
         let definition = definition(json!({"type": "object", "properties": {"e": {"type": "array", "items": inner}}}));
@@ -339,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn whole_numbers_are_written_as_such() {
+    fn integral_floats_are_decoded_as_integers() {
         let definition = definition(json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true}));
         let version = definition.version("v1").unwrap();
         let decoded = decode(
@@ -355,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_object_of_the_kind_is_refused_in_kubernetes_words() {
+    fn malformed_body_or_wrong_kind_is_rejected_with_kubernetes_message() {
         let definition = definition(json!({"type": "object"}));
         let version = definition.version("v1").unwrap();
         let unrecognized = "the object provided is unrecognized (must be of type K): ";

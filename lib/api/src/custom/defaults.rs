@@ -14,10 +14,10 @@ use super::{
 };
 use crate::field::FieldError;
 
-/// What every object says of itself: defaults there may name fields that the schema leaves unsaid.
+/// The implicit fields of every resource. Defaults under them may contain fields that the schema does not declare.
 const OBJECTS_OWN: [&str; 3] = ["apiVersion", "kind", "metadata"];
 
-/// Fills in absent fields, also below defaults, and gives a default in place of a null that is no value.
+/// Applies defaults to absent fields and non-nullable nulls, including within defaulted values.
 pub fn apply(value: &mut Value, schema: &Schema) {
     match value {
         Value::Object(map) => {
@@ -57,13 +57,12 @@ pub fn apply(value: &mut Value, schema: &Schema) {
     }
 }
 
-/// Brings the defaults of a whole object's schema to the form that objects have: fields that nobody knows go, and of metadata all that is
-/// no object's. A definition may name them all the same.
+/// Prunes unknown fields and invalid metadata from the defaults of a root schema. A valid CRD may contain them.
 pub fn clean(root: &mut Schema) {
     clean_below(root, true, None);
 }
 
-/// `within`: the way here from an object's metadata.
+/// `within` is the path from the enclosing `metadata` field, if any.
 fn clean_below(schema: &mut Schema, is_object: bool, within: Option<&[&str]>) {
     if let Some(mut default) = schema.default.take() {
         schema.default = if let Some(way) = within {
@@ -81,7 +80,7 @@ fn clean_below(schema: &mut Schema, is_object: bool, within: Option<&[&str]>) {
         };
         clean_below(field, field.embedded_resource, way.as_deref());
     }
-    // Lists of metadata have no defaults in their items that say what an object's own could not.
+    // Lists and maps inside metadata are skipped: their item defaults need no cleaning.
     if within.is_none() {
         if let Some(items) = &mut schema.items {
             clean_below(items, items.embedded_resource, None);
@@ -92,7 +91,7 @@ fn clean_below(schema: &mut Schema, is_object: bool, within: Option<&[&str]>) {
     }
 }
 
-/// A default of metadata, or of a field in it; `None` for one that no metadata has.
+/// Normalizes the default of `metadata` or of a field in it; `None` if it is not valid in ObjectMeta.
 fn clean_in_metadata(default: Value, way: &[&str]) -> Option<Value> {
     let metadata = way.iter().rev().fold(default, |inner, name| json!({ *name: inner }));
     let mut object = json!({ "metadata": metadata });
@@ -100,8 +99,8 @@ fn clean_in_metadata(default: Value, way: &[&str]) -> Option<Value> {
     way.iter().try_fold(object.get_mut("metadata")?, |outer, name| outer.get_mut(*name)).map(Value::take)
 }
 
-/// Mistakes in the defaults of a whole object's schema: each must be a value of its own. Their rules share one budget, as those of
-/// an object do; the rest is not looked at once it is spent.
+/// Validates each default in a root schema against its own schema. All CEL rules share one per-object budget, and the remaining
+/// defaults are skipped once it is exhausted.
 pub fn check(path: &str, root: &Schema, errors: &mut Vec<FieldError>) {
     let mut found = Found { errors, budget: Budget::new(Budget::PER_OBJECT) };
     if root.default.is_some() {
@@ -147,7 +146,7 @@ impl Found<'_> {
             && let (Some(rules), mistakes) = rules::compile(schema, path)
             && mistakes.is_empty()
         {
-            // Rules about changes are asked as if the default had been there before.
+            // Evaluate transition rules with the default as `oldSelf`.
             found = rules.validate_within(default, Some(default), &mut self.budget);
             if found.is_empty() {
                 found = rules.validate_within(default, None, &mut self.budget);
@@ -163,7 +162,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn defaults_are_values_of_their_schema() {
+    fn defaults_are_validated_against_their_schema() {
         let embedded = |default: Value| {
             json!({"type": "object", "x-kubernetes-embedded-resource": true, "x-kubernetes-preserve-unknown-fields": true,
                 "default": default})
@@ -202,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn defaults_of_objects_inside_an_object_have_only_what_objects_have() {
+    fn unknown_metadata_is_pruned_from_embedded_resource_defaults() {
         let text = |default: &str| json!({"type": "string", "default": default});
         let object = json!({"apiVersion": "v1", "kind": "Foo", "metadata": {"name": "Bar", "unknown": "x"}});
         let inner = |what: &str, said: Value| {

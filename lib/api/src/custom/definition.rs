@@ -26,71 +26,64 @@ use super::{
 };
 use crate::object::{Pointer, meta, text};
 
-/// Finalizer of a definition: its objects go before it does.
+/// The finalizer that keeps a CRD until its custom resources are deleted.
 pub const CLEANUP_FINALIZER: &str = "customresourcecleanup.apiextensions.k8s.io";
 
 static NEXT_SERIAL: AtomicU32 = AtomicU32::new(1);
 
-/// Names under which a kind is known.
+/// The names of a CRD's resource and kind.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Names {
-    /// Plural, in paths.
+    /// Used in URL paths.
     pub plural: String,
-    /// Singular.
     pub singular: String,
-    /// Abbreviations.
     pub short_names: Vec<String>,
-    /// Kind.
     pub kind: String,
-    /// Kind of a list.
     pub list_kind: String,
-    /// Groups such as `all`.
+    /// Resource categories, such as `all`.
     pub categories: Vec<String>,
 }
 
-/// A definition.
+/// A parsed CRD.
 #[derive(Debug)]
 pub struct Definition {
-    /// Name of the object, `PLURAL.GROUP`.
+    /// The CRD's name, `PLURAL.GROUP`.
     pub name: String,
-    /// Identifier of the object: another definition of the same name is another one.
+    /// Distinguishes a recreated CRD with the same name.
     pub uid: String,
-    /// Group.
     pub group: String,
-    /// Names as they were accepted.
+    /// The accepted names, or the requested ones if none are accepted yet.
     pub names: Names,
-    /// Whether objects lie in namespaces.
     pub namespaced: bool,
-    /// Versions in the order of the specification.
+    /// In the order of `spec.versions`.
     pub versions: Arc<[Version]>,
-    /// Counts changes of the specification.
+    /// `metadata.generation`.
     generation: i64,
-    /// `spec.conversion`, where a webhook converts.
+    /// `spec.conversion`, if its strategy is `Webhook`.
     pub webhook: Option<Value>,
-    /// `spec.preserveUnknownFields` of old definitions.
+    /// `spec.preserveUnknownFields` of legacy CRDs.
     pub preserve_unknown_fields: bool,
-    /// Whether names were accepted or the definition is established: it is served.
+    /// Whether the `NamesAccepted` or `Established` condition is true.
     pub is_served: bool,
-    /// Whether it is on its way out: nothing may be created.
+    /// Whether the CRD is being deleted, which blocks the creation of custom resources.
     pub is_terminating: bool,
 }
 
-/// One version.
+/// One version of a CRD.
 #[derive(Debug)]
 pub struct Version {
-    /// Tells it from each other version that this process has read, and from itself before its definition changed; never 0.
+    /// Unique within this process, and reassigned when the CRD's spec changes; never 0.
     pub serial: u32,
     /// Such as `v1`.
     pub name: String,
-    /// Whether it is served.
     pub served: bool,
-    /// Whether objects are stored in it.
+    /// Whether this is the storage version.
     pub storage: bool,
-    /// What a use of it is told, where it is deprecated.
+    /// The warning returned to clients, if the version is deprecated.
     pub deprecation_warning: Option<String>,
-    /// The schema's JSON, compressed because it is most of a CRD and rarely read; empty for old definitions without one.
+    /// The schema's JSON, compressed because it is most of a CRD and rarely read; empty for legacy CRDs without one.
     written_schema: Box<[u8]>,
-    /// Whether the definition is an old one that keeps fields which its schema does not know.
+    /// Whether the CRD has the legacy `spec.preserveUnknownFields`, which disables pruning.
     pub is_open: bool,
     schema: OnceLock<Option<Schema>>,
     rules: OnceLock<Option<Rules>>,
@@ -98,18 +91,18 @@ pub struct Version {
     pub has_status: bool,
     /// Scale subresource.
     pub scale: Option<Scale>,
-    /// Columns beside the name.
+    /// Printer columns in addition to Name.
     pub columns: Vec<Column>,
     /// Fields that a field selector may name, without the leading dot.
     pub selectable_fields: Vec<(String, JsonPath)>,
 }
 
-/// Where the fields of a `Scale` are.
+/// The field paths of the scale subresource.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Scale {
-    /// JSON pointer of the wanted replicas.
+    /// JSON pointer to the desired replica count.
     pub spec_replicas: String,
-    /// JSON pointer of the real replicas.
+    /// JSON pointer to the observed replica count.
     pub status_replicas: String,
     /// JSON pointer of the selector; empty for none.
     pub label_selector: String,
@@ -118,17 +111,14 @@ pub struct Scale {
 /// One printer column.
 #[derive(Clone, Debug)]
 pub struct Column {
-    /// Heading.
     pub name: String,
     /// `string`, `integer`, `number`, `boolean` or `date`.
     pub type_: String,
     /// OpenAPI format.
     pub format: String,
-    /// What it shows.
     pub description: String,
-    /// 0 is always shown.
+    /// Columns with priority 0 are always shown.
     pub priority: i64,
-    /// Where the value is.
     pub path: JsonPath,
 }
 
@@ -138,7 +128,7 @@ fn texts(value: &Value, pointer: &str) -> Vec<String> {
 }
 
 impl Names {
-    /// Names in `spec.names` or `status.acceptedNames`.
+    /// Parses `spec.names` or `status.acceptedNames`.
     #[must_use]
     pub fn parse(names: &Value) -> Self {
         Self {
@@ -151,7 +141,7 @@ impl Names {
         }
     }
 
-    /// As an object carries them.
+    /// Serializes the names, omitting empty optional fields.
     #[must_use]
     pub fn to_value(&self) -> Value {
         let mut names = json!({ "plural": self.plural, "kind": self.kind });
@@ -169,7 +159,7 @@ impl Names {
     }
 }
 
-/// Whether a condition of a definition is true.
+/// Whether a CRD's condition has the status `True`.
 #[must_use]
 pub fn has_condition(object: &Value, type_: &str) -> bool {
     let conditions = object.at("/status/conditions").and_then(Value::as_array).into_iter().flatten();
@@ -177,14 +167,13 @@ pub fn has_condition(object: &Value, type_: &str) -> bool {
 }
 
 impl Definition {
-    /// Reads an object of kind CustomResourceDefinition.
+    /// Parses a CustomResourceDefinition.
     #[must_use]
     pub fn parse(object: &Value) -> Self {
         Self::parse_after(object, None)
     }
 
-    /// The same for one that was known before: where its specification is the same, its versions are too, with all that was
-    /// compiled of them.
+    /// Like `parse`, but reuses the versions of `before`, with their compiled schemas and rules, if the spec is unchanged.
     #[must_use]
     pub fn parse_after(object: &Value, before: Option<&Self>) -> Self {
         let (uid, generation) = (meta::uid(object), meta::generation(object));
@@ -215,13 +204,12 @@ impl Definition {
         }
     }
 
-    /// Whether another state of the definition has the same specification and names.
+    /// Whether another revision of this CRD has the same spec and names.
     #[must_use]
     pub fn has_same_spec_and_names(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.versions, &other.versions) && self.names == other.names
     }
 
-    /// A version by its name.
     #[must_use]
     pub fn version(&self, name: &str) -> Option<&Version> {
         self.versions.iter().find(|version| version.name == name)
@@ -240,7 +228,7 @@ impl Definition {
     }
 }
 
-/// `.spec.replicas` as a JSON pointer. Whatever stands between two dots is the name of a field, brackets included.
+/// Converts a path such as `.spec.replicas` to a JSON pointer. Brackets are treated as part of a field's name.
 fn pointer(path: &str) -> String {
     let path = path.strip_prefix('.').unwrap_or(path);
     if path.is_empty() { String::new() } else { format!("/{}", path.replace('.', "/")) }
@@ -252,20 +240,20 @@ fn compress(schema: &Value) -> Box<[u8]> {
 
 fn read_all(mut reader: impl Read) -> Vec<u8> {
     let mut bytes = Vec::new();
-    // The source is in memory, and this process compressed it.
+    // Cannot fail: the source is in memory, and any compressed data comes from this process.
     let _ = reader.read_to_end(&mut bytes);
     bytes
 }
 
 impl Version {
-    /// The schema as it was written; null where there is none.
+    /// The original `openAPIV3Schema`; null if there is none.
     #[must_use]
     pub fn written_schema(&self) -> Value {
         let json = read_all(DeflateDecoder::new(&*self.written_schema));
         serde_json::from_slice(&json).unwrap_or_default()
     }
 
-    /// The schema; `None` for old definitions without one.
+    /// The schema, parsed on first use; `None` for legacy CRDs without one.
     #[must_use]
     pub fn schema(&self) -> Option<&Schema> {
         let parse = || {
@@ -279,7 +267,7 @@ impl Version {
         self.schema.get_or_init(|| (!self.written_schema.is_empty()).then(parse)).as_ref()
     }
 
-    /// Its rules in CEL, where it has any.
+    /// The CEL rules, if any, compiled on first use.
     #[must_use]
     pub fn rules(&self) -> Option<&Rules> {
         self.rules.get_or_init(|| rules::compile(self.schema()?, "").0).as_ref()
@@ -291,7 +279,7 @@ impl Version {
         self.rules.get().is_some()
     }
 
-    /// `spec`: the definition's. `best`: the version that should be used.
+    /// `spec` is the CRD's spec. `best` is the version that deprecation warnings recommend.
     fn parse(version: &Value, spec: &Value, best: &str) -> Self {
         let (name, group, kind) = (text(version, "/name"), text(spec, "/group"), text(spec, "/names/kind"));
         let schema = version.at("/schema/openAPIV3Schema").filter(|schema| schema.is_object());
@@ -315,7 +303,7 @@ impl Version {
         let age = json!([{ "name": "Age", "type": "date", "description": "Time since the object was created.",
             "jsonPath": ".metadata.creationTimestamp" }]);
         let columns = version["additionalPrinterColumns"].as_array().filter(|columns| !columns.is_empty()).or(age.as_array());
-        // As in Kubernetes, one that cannot be read ends the table.
+        // As in Kubernetes, an invalid column also drops all later ones.
         let columns = columns.into_iter().flatten().map_while(Column::parse).collect();
         Self {
             serial: NEXT_SERIAL.fetch_add(1, Ordering::Relaxed),
@@ -336,7 +324,7 @@ impl Version {
 }
 
 impl Column {
-    /// `None` for a path that is none.
+    /// `None` if the JSONPath is invalid.
     fn parse(column: &Value) -> Option<Self> {
         let (path, told) = (text(column, "/jsonPath"), text(column, "/description"));
         let usual = || format!("Custom resource definition column (in JSONPath format): {path}");
@@ -356,7 +344,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_compiled_of_a_specification_lasts_as_long_as_that() {
+    fn compiled_versions_are_reused_while_spec_is_unchanged() {
         let object = |generation: i64, uid: &str, established: &str| {
             let schema = json!({"openAPIV3Schema": {"type": "object", "description": "d"}});
             json!({"metadata": {"name": "foos.g", "uid": uid, "generation": generation},
@@ -374,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn applies_to_resources_of_old_definitions_may_name_unknown_fields() {
+    fn preserve_unknown_fields_allows_unknown_fields_in_apply() {
         let spec = json!({"type": "object", "properties": {"known": {"type": "string"}}});
         let mut old = json!({"spec": {"versions": [{"schema": {"openAPIV3Schema": {"properties": {"spec": spec}}}}]}});
         let is_open = |object: &Value| {

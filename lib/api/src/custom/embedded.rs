@@ -10,7 +10,7 @@ use crate::{
     path::Path,
 };
 
-/// Mistakes in what makes them objects.
+/// Validates the `apiVersion`, `kind` and metadata of every embedded resource.
 #[must_use]
 pub fn validate_embedded(value: &Value, schema: &Schema) -> Vec<FieldError> {
     let mut errors = Vec::new();
@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_object_inside_another_says_what_it_is() {
+    fn embedded_resource_requires_valid_type_and_metadata() {
         let schema = Schema::parse(&json!({"type": "object", "properties": {"template": {"type": "object",
             "x-kubernetes-embedded-resource": true, "x-kubernetes-preserve-unknown-fields": true}}}));
         let of = |template: Value| -> Vec<String> {

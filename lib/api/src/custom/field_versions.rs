@@ -12,7 +12,7 @@ use crate::managed::{
     shape::{Kind, Node},
 };
 
-/// Calls with a version's schema as ownership of fields sees it.
+/// Invokes `call` with a version's schema in the form that field management uses.
 pub(super) fn with_schema<R>(version: &Version, call: impl FnOnce(&Owned<'_>) -> R) -> R {
     let implicit = Arc::default();
     match version.schema() {
@@ -24,7 +24,7 @@ pub(super) fn with_schema<R>(version: &Version, call: impl FnOnce(&Owned<'_>) ->
     }
 }
 
-/// The versions of a definition; the one that is served is among them.
+/// All versions of a served resource's CRD.
 pub struct Defined<'s>(pub &'s Served);
 
 impl Defined<'_> {
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn who_owned_items_owns_the_list_that_has_become_one_value() {
+    fn item_owner_owns_whole_list_after_it_becomes_atomic() {
         let live = apply_items("map", None, "one", json!([{"k": "a"}])).unwrap();
         let refused = apply_items("atomic", Some(&live), "other", json!([{"k": "b"}])).unwrap_err();
         assert_eq!((refused.code, refused.message.ends_with("conflict with \"one\": .items")), (409, true), "{refused}");

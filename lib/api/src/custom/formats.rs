@@ -6,10 +6,10 @@ use regex::Regex;
 
 use crate::cidr::{self, Cidr};
 
-/// Formats whose text an expression describes; dashes in names don't count.
+/// Formats validated by a regular expression, keyed by name without dashes.
 static EXPRESSIONS: LazyLock<BTreeMap<&str, Regex>> = LazyLock::new(|| {
     const COLOR: &str = r"\s*(0|[1-9][0-9]?|1[0-9]{2}|2[0-4][0-9]|25[0-5])\s*";
-    // A letter of a host's name; how many there may be is counted apart.
+    // The characters of a hostname. Lengths are checked separately.
     const HOST: &str = r"a-zA-Z0-9\p{S}\p{L}";
     const NAME: &str = "[a-z0-9]([-a-z0-9]*[a-z0-9])?";
     let expressions = [
@@ -30,11 +30,11 @@ static EXPRESSIONS: LazyLock<BTreeMap<&str, Regex>> = LazyLock::new(|| {
     expressions.into_iter().filter_map(|(name, text)| Some((name, Regex::new(&text).ok()?))).collect()
 });
 
-/// Formats that are read by hand.
+/// Formats without a regular expression.
 const OTHERS: [&str; 13] =
     ["cidr", "creditcard", "date", "duration", "email", "ipv4", "ipv6", "isbn", "isbn10", "isbn13", "mac", "password", "uri"];
 
-/// Whether Kubernetes checks a format of a type; what it doesn't know it warns of and lets through.
+/// Whether Kubernetes recognizes a format for a type. An unknown format causes only a warning.
 #[must_use]
 pub fn is_known(type_: &str, format: &str) -> bool {
     match type_ {
@@ -48,7 +48,7 @@ pub fn is_known(type_: &str, format: &str) -> bool {
     }
 }
 
-/// Whether text is of a format; every text is of a format that is not known.
+/// Whether `text` matches a format. Unknown formats accept any text.
 #[must_use]
 pub fn is_valid(format: &str, text: &str) -> bool {
     let name = format.replace('-', "");
@@ -83,7 +83,7 @@ fn is_date(text: &str) -> bool {
     text.len() == 10 && text.parse::<jiff::civil::Date>().is_ok()
 }
 
-/// 6, 8 or 20 bytes: in twos of digits after colons or dashes, in fours after dots.
+/// 6, 8 or 20 bytes, as groups of two hex digits separated by colons or dashes, or of four separated by dots.
 fn is_mac(text: &str) -> bool {
     let (separator, digits) = match text {
         text if text.contains('.') => ('.', 4),
@@ -95,7 +95,7 @@ fn is_mac(text: &str) -> bool {
         && parts.iter().all(|part| part.len() == digits && part.bytes().all(|byte| byte.is_ascii_hexdigit()))
 }
 
-/// An address as in a letter's head, with or without a name before it.
+/// An address as in an email header, with an optional display name.
 fn is_email(text: &str) -> bool {
     let address = text.strip_suffix('>').and_then(|text| text.rsplit_once('<')).map_or(text, |(_, address)| address);
     let is_atom = |atom: &str| {
@@ -111,7 +111,7 @@ fn is_email(text: &str) -> bool {
         .is_some_and(|(user, host)| (user.split('.').all(is_atom) || is_quoted(user)) && host.split('.').all(is_atom))
 }
 
-/// What a request may name: a path, or a scheme and anything that is well written.
+/// A request URI: an absolute path, `*`, or a well-formed URI with a scheme.
 fn is_uri(text: &str) -> bool {
     let is_scheme = |scheme: &str| {
         scheme.starts_with(|first: char| first.is_ascii_alphabetic())
@@ -147,7 +147,7 @@ fn is_credit_card(text: &str) -> bool {
     is_issued && digits.iter().rev().enumerate().map(doubled).sum::<u32>() % 10 == 0
 }
 
-/// Digits of a book's number; `X` is ten, at the end.
+/// The digits of an ISBN. A final `X` is 10.
 fn book_number(text: &str) -> Option<Vec<u32>> {
     let digits: String = text.chars().filter(|letter| !letter.is_whitespace() && *letter != '-').collect();
     let last = digits.len().checked_sub(1)?;
@@ -170,7 +170,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn formats_by_example() {
+    fn formats_accept_valid_and_reject_invalid_values() {
         for (format, good, bad) in [
             ("date-time", "2026-01-02T03:04:05Z", "2026-01-02"),
             ("date-time", "2026-01-02t03:04:05.5+01:00", "2026-13-02T03:04:05Z"),
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn formats_belong_to_types() {
+    fn known_formats_depend_on_type() {
         assert!(is_known("integer", "int32") && is_known("number", "double") && is_known("string", "password"));
         assert!(!is_known("integer", "uint32") && !is_known("string", "int32") && !is_known("object", "date"));
     }

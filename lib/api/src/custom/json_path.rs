@@ -6,9 +6,9 @@
 
 use serde_json::Value;
 
-/// Steps of a path at most.
+/// Limit on the steps in a path.
 const STEPS_MAX: usize = 64;
-/// Values that are followed at most.
+/// Limit on the values that one step yields.
 const VALUES_MAX: usize = 10_000;
 
 /// A parsed path.
@@ -45,10 +45,10 @@ enum Comparison {
 }
 
 impl JsonPath {
-    /// Reads a path; braces around it are optional.
+    /// Parses a path, with or without enclosing braces.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// A description of the syntax error.
     pub fn parse(text: &str) -> Result<Self, String> {
         Self::parse_within(text, false)
     }
@@ -68,7 +68,7 @@ impl JsonPath {
         Ok(Self { steps })
     }
 
-    /// Values that the path leads to.
+    /// The values that match the path.
     #[must_use]
     pub fn find<'a>(&self, root: &'a Value) -> Vec<&'a Value> {
         let mut found = vec![root];
@@ -183,7 +183,7 @@ fn unquote(text: &str) -> Option<String> {
 
 fn bracket(inner: &str, is_in_filter: bool) -> Result<Step, String> {
     if let Some(filter) = inner.strip_prefix("?(").and_then(|filter| filter.strip_suffix(')')) {
-        // kubectl's parser ends a filter at the first bracket that closes. Here each one would take its part of the stack.
+        // kubectl's parser does not support nesting either. Here it would allow unbounded recursion.
         return if is_in_filter { Err("nested filters are not supported".to_owned()) } else { filter_step(filter) };
     }
     if inner == "*" {
@@ -316,7 +316,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn paths_lead_where_kubectl_says() {
+    fn json_path_evaluation_matches_kubectl() {
         let object = json!({
             "spec": {"replicas": 3, "ports": [{"port": 80, "name": "a"}, {"port": 81, "name": "b"}]},
             "metadata": {"annotations": {"a.b/c": "x"}},

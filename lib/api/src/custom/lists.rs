@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::{outcome::ERRORS_MAX, schema::Schema};
 use crate::{field::FieldError, path::Path};
 
-/// Duplicates in lists that are sets or maps.
+/// Reports duplicate items in `set` and `map` lists.
 #[must_use]
 pub fn validate_lists(value: &Value, schema: &Schema) -> Vec<FieldError> {
     let mut errors = Vec::new();
@@ -53,27 +53,27 @@ fn unique(items: &[Value], schema: &Schema, path: &Path<'_>, errors: &mut Vec<Fi
     for (index, key) in keys.iter().enumerate() {
         let times = seen.entry(key.to_string()).or_default();
         *times += 1;
-        // Of what is there more often only the second one is told.
+        // Report only the second occurrence.
         if *times == 2 {
             errors.push(FieldError::duplicate(&Path::Index(path, index), key));
         }
     }
 }
 
-/// What tells an item of a list by keys from the others.
+/// The key fields of an item in a `map` list.
 fn identity(item: &Value, keys: &[String]) -> Value {
     let member = |name: &String| item.get(name).map(|value| (name.clone(), value.clone()));
     keys.iter().filter_map(member).collect::<serde_json::Map<_, _>>().into()
 }
 
-/// The items that a list by keys had before, to be found by what they are now: both lists may be long.
+/// The old items of a `map` list, indexed by key because both lists may be long.
 pub struct ItemsBefore<'a> {
     keys: &'a [String],
     items: HashMap<String, &'a Value>,
 }
 
 impl<'a> ItemsBefore<'a> {
-    /// Those of a list.
+    /// Indexes the items of `old`.
     #[must_use]
     pub fn new(old: &'a Value, keys: &'a [String]) -> Self {
         let mut items = HashMap::new();
@@ -83,14 +83,14 @@ impl<'a> ItemsBefore<'a> {
         Self { keys, items }
     }
 
-    /// What an item was.
+    /// The old item with the same keys as `item`.
     #[must_use]
     pub fn find(&self, item: &Value) -> Option<&'a Value> {
         self.items.get(&identity(item, self.keys).to_string()).copied()
     }
 }
 
-/// Whether a value says what it said before. Items that have keys may have changed places.
+/// Whether a value equals its old value, ignoring the order of items in `map` lists.
 #[must_use]
 pub fn is_unchanged(value: &Value, old: &Value, schema: &Schema) -> bool {
     if value == old {

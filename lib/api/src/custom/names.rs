@@ -16,12 +16,12 @@ use crate::object::{Pointer, set_condition};
 pub struct Taken {
     /// Plurals, singulars and short names.
     pub resources: BTreeSet<String>,
-    /// Kinds and kinds of lists.
+    /// Kinds and list kinds.
     pub kinds: BTreeSet<String>,
 }
 
 impl Taken {
-    /// Adds the names that a definition was given.
+    /// Adds a CRD's accepted names.
     pub fn add(&mut self, names: &Names) {
         self.resources.extend([names.plural.clone(), names.singular.clone()].into_iter().chain(names.short_names.clone()));
         self.kinds.extend([names.kind.clone(), names.list_kind.clone()]);
@@ -30,7 +30,7 @@ impl Taken {
     }
 }
 
-/// The names that are accepted, and what is wrong with the others: a reason and a message.
+/// Returns the accepted names, and the reason and message of a conflict, if any.
 fn accept(requested: &Names, accepted: &Names, taken: &Taken) -> (Names, Option<(&'static str, String)>) {
     let mut names = accepted.clone();
     let in_use = |name: &str| format!("{name:?} is already in use");
@@ -41,7 +41,7 @@ fn accept(requested: &Names, accepted: &Names, taken: &Taken) -> (Names, Option<
         requested.clone_into(accepted);
         None
     };
-    // Of several conflicts the last is told.
+    // If there are several conflicts, the last is reported.
     let mut problem = one(&requested.plural, &mut names.plural, &taken.resources, "PluralConflict");
     problem = one(&requested.singular, &mut names.singular, &taken.resources, "SingularConflict").or(problem);
     let conflicts: Vec<String> = requested
@@ -61,7 +61,7 @@ fn accept(requested: &Names, accepted: &Names, taken: &Taken) -> (Names, Option<
     (names, problem)
 }
 
-/// The definition with its status as it should be.
+/// Returns the CRD with its accepted names and conditions updated.
 #[must_use]
 pub fn reconcile(object: &Value, taken: &Taken, now: Timestamp) -> Value {
     let mut next = object.clone();
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn free_names_are_accepted_and_the_definition_established() {
+    fn crd_without_name_conflicts_is_established() {
         let now = Timestamp::UNIX_EPOCH;
         let next = reconcile(&definition(), &Taken::default(), now);
         assert_eq!(next["status"]["acceptedNames"]["shortNames"], json!(["fo"]));
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn a_definition_whose_webhook_nobody_could_verify_is_not_established() {
+    fn crd_with_invalid_ca_bundle_is_not_established() {
         let now = Timestamp::UNIX_EPOCH;
         let mut definition = definition();
         definition["spec"]["conversion"] = json!({"strategy": "Webhook", "webhook": {"clientConfig": {"caBundle": "Cg=="}}});
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn an_old_definition_says_why_it_is_not_structural() {
+    fn legacy_crd_gets_non_structural_schema_condition() {
         let (now, mut old) = (Timestamp::UNIX_EPOCH, definition());
         old["spec"]["preserveUnknownFields"] = json!(true);
         old["spec"]["versions"] = json!([{"name": "v1"}]);
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_of_another_definition_is_refused_and_what_is_accepted_stays() {
+    fn conflicting_name_is_rejected_unless_already_accepted() {
         let now = Timestamp::UNIX_EPOCH;
         let mut taken = Taken::default();
         taken.add(&Names { kind: "Foo".into(), plural: "bars".into(), ..Names::default() });
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_kind_that_is_taken_is_told_rather_than_a_short_name() {
+    fn kind_conflict_takes_precedence_over_short_name_conflict() {
         let mut taken = Taken::default();
         taken.add(&Names { kind: "Foo".into(), short_names: vec!["fo".into()], ..Names::default() });
         let next = reconcile(&definition(), &taken, Timestamp::UNIX_EPOCH);

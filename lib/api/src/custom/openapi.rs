@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 use super::strategy::Served;
 use crate::openapi::describe;
 
-/// Name of a type: `com.example.v1.Foo` of group `example.com`.
+/// The OpenAPI definition name, such as `com.example.v1.Foo` for the group `example.com`.
 #[must_use]
 pub fn type_name(group: &str, version: &str, kind: &str) -> String {
     let mut parts: Vec<&str> = group.split('.').collect();
@@ -16,14 +16,14 @@ pub fn type_name(group: &str, version: &str, kind: &str) -> String {
     format!("{}.{version}.{kind}", parts.join("."))
 }
 
-/// The schema of a version's objects; `reference` refers to ObjectMeta.
+/// The OpenAPI schema of a served version. `reference` is the `$ref` to ObjectMeta.
 #[must_use]
 pub fn schema(served: &Served, reference: &Value, v2: bool) -> Value {
     let version = served.version();
     let definition = &served.definition;
     let preserves = |schema: &Value| schema["x-kubernetes-preserve-unknown-fields"] == true;
     let mut schema = match version.written_schema() {
-        // A schema that names no field but some would make kubectl refuse all others.
+        // Declare no properties: given only some, kubectl would reject all others.
         Value::Null => json!({ "type": "object" }),
         raw if v2 && (preserves(&raw) || definition.preserve_unknown_fields) => json!({ "type": "object" }),
         mut schema => {
@@ -48,7 +48,7 @@ pub fn schema(served: &Served, reference: &Value, v2: bool) -> Value {
     schema
 }
 
-/// Says by which fields a version's objects are selected: in their schema, and in that of their list.
+/// Adds `x-kubernetes-selectable-fields` to the schema of a version's object or list.
 pub fn add_selectable_fields(served: &Served, schema: &mut Value) {
     let version = served.version();
     if !version.selectable_fields.is_empty() {
@@ -64,7 +64,7 @@ fn add_property(schema: &mut Value, name: &str, property: Value) {
     schema["properties"][name] = property;
 }
 
-/// Calls for each schema directly below.
+/// Invokes `call` on each direct child schema.
 fn below(schema: &mut Map<String, Value>, mut call: impl FnMut(&mut Value)) {
     if let Some(properties) = schema.get_mut("properties").and_then(Value::as_object_mut) {
         properties.values_mut().for_each(&mut call);
@@ -76,7 +76,7 @@ fn below(schema: &mut Map<String, Value>, mut call: impl FnMut(&mut Value)) {
     }
 }
 
-/// Leaves out what version 2 does not have.
+/// Removes the constructs that OpenAPI v2 cannot express.
 fn reduce(schema: &mut Value) {
     let Some(map) = schema.as_object_mut() else { return };
     for field in ["allOf", "anyOf", "oneOf", "not", "default"] {
@@ -96,7 +96,7 @@ fn reduce(schema: &mut Value) {
     if is("array") && !map.contains_key("items") || is("object") && preserves {
         map.remove("type");
     }
-    // kubectl takes a null for a field that is missing.
+    // kubectl treats a null as a missing field.
     if map.get("additionalProperties").is_some_and(|values| values["nullable"] == true) {
         map.remove("required");
     }
@@ -117,7 +117,7 @@ fn reduce(schema: &mut Value) {
     below(map, reduce);
 }
 
-/// Says "a number or a text" in OpenAPI's own words too, for tools that know nothing of Kubernetes.
+/// Adds a standard `anyOf` for `x-kubernetes-int-or-string`, for tools that do not support the extension.
 fn spell_out(schema: &mut Value) {
     let Some(map) = schema.as_object_mut() else { return };
     below(map, spell_out);
@@ -136,7 +136,7 @@ fn spell_out(schema: &mut Value) {
     schema["allOf"] = std::iter::once(json!({ "anyOf": either })).chain(others).collect();
 }
 
-/// Gives objects inside the object what every object has.
+/// Adds `apiVersion`, `kind` and `metadata` to the schemas of embedded resources.
 fn embed(schema: &mut Value, reference: &Value, v2: bool) {
     let Some(map) = schema.as_object_mut() else { return };
     below(map, |inner| embed(inner, reference, v2));
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn version_2_says_only_what_it_can() {
+    fn openapi_v2_omits_unsupported_constructs() {
         let raw = json!({"type": "object", "properties": {
             "a": {"x-kubernetes-int-or-string": true, "anyOf": [{"type": "integer"}, {"type": "string"}]},
             "b": {"type": "object", "x-kubernetes-preserve-unknown-fields": true, "properties": {"c": {"type": "string"}}},
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn version_2_has_no_defaults_and_demands_nothing_that_may_be_null() {
+    fn openapi_v2_omits_defaults_and_required_nullable_fields() {
         let raw = json!({"type": "object", "properties": {
             "default": {"type": "integer", "default": 1},
             "m": {"type": "object", "required": ["k"], "additionalProperties": {"type": "string", "nullable": true}}}});
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn version_3_says_once_that_a_field_is_a_number_or_a_text() {
+    fn openapi_v3_adds_int_or_string_any_of_once() {
         let either = json!([{"type": "integer"}, {"type": "string"}]);
         let raw = json!({"type": "object", "properties": {
             "bare": {"x-kubernetes-int-or-string": true},

@@ -7,14 +7,14 @@ use crate::{
     path::Path,
 };
 
-/// Errors that are collected at most.
+/// Limit on collected errors.
 pub(super) const ERRORS_MAX: usize = 100;
 
 pub(super) fn at_root(path: &Path<'_>) -> String {
     if path.is_empty() { "<nil>".to_owned() } else { path.to_string() }
 }
 
-/// The field of a value that was judged by itself, as the object that it lies in names it.
+/// Prefixes the field path of a separately validated value with the value's own `path`.
 pub(super) fn within(path: &str, field: &str) -> String {
     match field {
         "" | "<nil>" => path.to_owned(),
@@ -28,17 +28,17 @@ pub(super) fn error(type_: ErrorType, path: &Path<'_>, value: Value, detail: Str
     FieldError { type_, ..invalid }
 }
 
-/// A mistake that is said of no field.
+/// An error without a field path.
 pub(super) fn general(detail: String) -> FieldError {
     error(ErrorType::Invalid, &Path::ROOT, json!(""), detail)
 }
 
-/// What looking at a value came to.
+/// The result of validating one value.
 #[derive(Debug, Default)]
 pub(super) struct Outcome {
     pub(super) errors: Vec<FieldError>,
-    /// How much of the schema fits: of several schemas of which none does, the one that fits best was probably meant, and its
-    /// errors are told. Counted as kube-openapi counts it.
+    /// The match count, as in kube-openapi. If all alternatives fail, the one with the highest count was probably intended, and
+    /// its errors are reported.
     pub(super) fits: u32,
 }
 
@@ -53,20 +53,20 @@ impl Outcome {
         errors.into_iter().for_each(|error| self.add(error));
     }
 
-    /// The same is said once.
+    /// Adds an error unless it is a duplicate or the limit is reached.
     pub(super) fn add(&mut self, error: FieldError) {
         if self.errors.len() < ERRORS_MAX && !self.errors.contains(&error) {
             self.errors.push(error);
         }
     }
 
-    /// Adds what a part came to.
+    /// Adds the errors and match count of a nested result.
     pub(super) fn merge(&mut self, other: Self) {
         self.fits += other.fits;
         self.add_all(other.errors);
     }
 
-    /// Adds what a check came to that could be made of such a value.
+    /// Merges the result of a validator that applies to the value, and counts it as a match.
     pub(super) fn checked(&mut self, other: Self) {
         self.merge(other);
         self.fits += 1;

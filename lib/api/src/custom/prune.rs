@@ -9,11 +9,11 @@ use serde_json::Value;
 use super::schema::{Additional, Schema};
 use crate::path::Path;
 
-/// Unknown fields that are collected at most.
+/// Limit on reported unknown fields.
 const UNKNOWN_MAX: usize = 100;
 
-/// Prunes a value. `is_resource`: kind, apiVersion and metadata belong to it whatever the schema says.
-/// `unknown` collects the paths of what is taken out, where somebody wants to know.
+/// Prunes a value. With `is_resource`, `kind`, `apiVersion` and `metadata` are kept regardless of the schema. `unknown`, if
+/// given, collects the paths of the removed fields.
 pub fn prune(value: &mut Value, schema: &Schema, is_resource: bool, unknown: Option<&mut Vec<String>>) {
     Walk { unknown }.value(value, Some(schema), &Path::ROOT, is_resource, false);
 }
@@ -23,8 +23,7 @@ struct Walk<'a> {
 }
 
 impl Walk<'_> {
-    /// Without a schema nothing is known of the value: an object loses all of its fields. `is_open`: one that is an item of a
-    /// list of unknown fields keeps them.
+    /// An object without a schema loses all its fields. `is_open` is set for the items of a list that preserves unknown fields.
     fn value(&mut self, value: &mut Value, schema: Option<&Schema>, path: &Path<'_>, is_resource: bool, is_open: bool) {
         let is_open = is_open || schema.is_some_and(|schema| schema.preserve_unknown_fields);
         let is_embedded = |known: Option<&Schema>| known.is_some_and(|known| known.embedded_resource);
@@ -61,7 +60,7 @@ impl Walk<'_> {
     }
 }
 
-/// What is known of a field's values, which may be nothing; `None` for an unknown field.
+/// A field's schema: `Some(None)` if the field is allowed but has no schema, `None` if it is unknown.
 fn values_of<'s>(schema: &'s Schema, name: &str) -> Option<Option<&'s Schema>> {
     match (schema.properties.get(name), &schema.additional) {
         (Some(field), _) => Some(Some(field)),
@@ -71,7 +70,7 @@ fn values_of<'s>(schema: &'s Schema, name: &str) -> Option<Option<&'s Schema>> {
     }
 }
 
-/// Takes out nulls of fields that are not nullable; those that have a default get it later.
+/// Removes nulls from non-nullable fields, except from those that defaulting fills in later.
 pub fn prune_nulls(value: &mut Value, schema: &Schema) {
     match value {
         Value::Object(map) => {
@@ -107,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn only_known_fields_stay() {
+    fn unknown_fields_are_pruned() {
         let list = json!({"type": "array", "items": {"type": "object", "properties": {"x": {"type": "string"}}}});
         check(
             json!({"type": "object", "properties": {"a": {"type": "object", "properties": {"l": list}}}}),
@@ -144,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn nulls_stay_where_they_are_values() {
+    fn nulls_are_pruned_unless_nullable_or_defaulted() {
         let schema = Schema::parse(&json!({"type": "object", "properties": {
             "a": {"type": "string"}, "b": {"type": "string", "nullable": true}, "d": {"type": "string", "default": "x"},
             "any": {"x-kubernetes-preserve-unknown-fields": true}}}));

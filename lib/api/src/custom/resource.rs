@@ -24,14 +24,14 @@ use crate::{
     strategy::{Column, Strategy},
 };
 
-/// Distinct shapes that a server takes in; about a kilobyte each.
+/// Limit on distinct shapes per server. Each takes about a kilobyte.
 pub const SHAPES_MAX: usize = 50_000;
 
-/// In the order in which discovery has them.
+/// In discovery order.
 const VERBS: &[&str] = &["delete", "deletecollection", "get", "list", "patch", "create", "update", "watch"];
 const PART_VERBS: &[&str] = &["get", "patch", "update"];
 
-/// The entries that a server has made.
+/// A server's registry entries, interned by shape.
 #[derive(Default)]
 pub struct Entries {
     known: Mutex<HashMap<Shape, (&'static Resource, &'static CustomStrategy)>>,
@@ -75,8 +75,8 @@ fn leak_all(texts: &[String]) -> &'static [&'static str] {
 }
 
 impl Entries {
-    /// The entries of a definition's served versions, in the order of the specification, their strategies knowing this
-    /// definition. A version beyond the bound on shapes is left out.
+    /// The entries of a CRD's served versions in spec order, with their strategies updated to this CRD. A version that would
+    /// exceed `SHAPES_MAX` is omitted.
     pub fn of(&self, definition: &Arc<Definition>) -> Vec<&'static Resource> {
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         let mut entries = Vec::new();
@@ -96,8 +96,8 @@ impl Entries {
         entries
     }
 
-    /// The entry by which the server itself handles a definition's objects as they lie in the store; `None` beyond the bound on
-    /// shapes.
+    /// The entry for the server's internal access to a CRD's objects in their stored form; `None` if it would exceed
+    /// `SHAPES_MAX`.
     pub fn stored(&self, definition: &Definition) -> Option<&'static Resource> {
         let version = definition.storage_version()?;
         let mut known = self.stored.lock().unwrap_or_else(PoisonError::into_inner);
@@ -113,7 +113,7 @@ impl Entries {
     }
 }
 
-/// The strategy of objects as they lie in the store, of which nothing but metadata is known.
+/// The strategy for objects in their stored form. Only their metadata is interpreted.
 struct AsStored;
 
 impl Strategy for AsStored {
@@ -175,7 +175,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn the_same_shape_is_the_same_entry_with_a_new_definition() {
+    fn crd_update_with_same_shape_reuses_registry_entry() {
         let definition = |description: &str| {
             Arc::new(Definition::parse(
                 &json!({"spec": {"group": "g", "scope": "Cluster", "names": {"plural": "ks", "kind": "K"},

@@ -31,16 +31,16 @@ impl std::fmt::Debug for Rules {
 }
 
 impl Rules {
-    /// Rules that do not hold.
+    /// Returns an error for each rule that fails.
     #[must_use]
     pub fn validate(&self, object: &Value, old: Option<&Value>) -> Vec<FieldError> {
         self.validate_within(object, old, &mut Budget::new(Budget::PER_OBJECT))
     }
 
-    /// The same out of a budget that others share.
+    /// Like `validate`, but with a shared cost budget.
     pub fn validate_within(&self, object: &Value, old: Option<&Value>, budget: &mut Budget) -> Vec<FieldError> {
         let mut run = Run { types: &self.types, budget, errors: Vec::new() };
-        // A path that is out of budget has already said so.
+        // An exhausted budget is already recorded in `errors`.
         let _ = run.node(&self.root, object, Before { value: old, around: None }, "");
         run.errors
     }
@@ -52,24 +52,24 @@ struct Run<'a> {
     errors: Vec<FieldError>,
 }
 
-/// The budget is spent.
+/// The cost budget is exhausted.
 struct Exhausted;
 
-/// What a value was.
+/// The correlated old value, for transition rules and ratcheting.
 #[derive(Clone, Copy)]
 struct Before<'a> {
     value: Option<&'a Value>,
-    /// The nearest value around it that was something: what it is, and what it was.
+    /// The new and old values of the nearest ancestor that has an old value.
     around: Option<(&'a Value, &'a Value)>,
 }
 
 impl<'a> Before<'a> {
-    /// Of something in a value.
+    /// Descends into a child of `outer`. `value` is the child's old value.
     fn inner(self, outer: &'a Value, value: Option<&'a Value>) -> Self {
         Self { value, around: self.value.map(|before| (outer, before)).or(self.around) }
     }
 
-    /// Whether a rule about the state alone may go on being broken: nothing has changed here.
+    /// Whether the value is unchanged, so that the failure of a non-transition rule is ratcheted.
     fn is_kept(self, value: &Value) -> bool {
         self.value.map(|before| (value, before)).or(self.around).is_some_and(|(now, before)| now == before)
     }
@@ -185,7 +185,7 @@ impl Run<'_> {
         let made = compiled.message.as_ref().and_then(|program| {
             let mut budget = Budget::new(Budget::PER_CALL);
             let value = program.evaluate(variables, &mut budget);
-            // Whoever is next hears of it if nothing is left.
+            // The next rule reports an exhausted budget.
             let _ = self.budget.spend(budget.spent());
             let value = value.ok()?;
             sanitize_message(value.as_text()?)
@@ -208,7 +208,7 @@ impl Run<'_> {
             "FieldValueDuplicate" => FieldError::duplicate(path, value),
             _ => FieldError::invalid(path, value, detail),
         };
-        // What is large is not shown.
+        // Omit objects and arrays from the error, since they may be large.
         let is_large = matches!(node.schema_type.as_str(), "object" | "array");
         self.errors.push(if is_large { FieldError { value: String::new(), ..error } } else { error });
     }
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_refuse_in_kubernetes_words() {
+    fn failed_rules_use_kubernetes_messages() {
         let spec = json!({"type": "object", "properties": {"x": {"type": "integer"}, "y": {"type": "integer"}},
             "x-kubernetes-validations": [{"rule": "self.x + self.y > 0"}]});
         check(spec.clone(), json!({"x": 1, "y": 0}), None, &[]);
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn a_field_that_is_null_is_not_there() {
+    fn null_field_is_treated_as_absent() {
         let spec = json!({"type": "object", "properties": {"x": {"type": "integer", "nullable": true},
             "m": {"type": "object", "additionalProperties": {"type": "string", "nullable": true}}},
             "x-kubernetes-validations": [{"rule": "!has(self.x) || self.x > 5"}, {"rule": "'k' in self.m"}]});
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn transitions_are_judged_where_there_was_something() {
+    fn transition_rules_need_old_value_unless_optional_old_self() {
         let spec = json!({"type": "object", "properties": {"x": {"type": "integer", "x-kubernetes-validations": [{"rule": "self >= oldSelf"}]},
             "l": {"type": "array", "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["k"], "items": {"type": "object",
                 "properties": {"k": {"type": "string"}, "v": {"type": "string"}},
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn the_order_of_sets_and_maps_means_nothing() {
+    fn set_and_map_lists_ignore_item_order() {
         let list = |kind: &str, item: Value, rule: &str| {
             json!({"type": "array", "x-kubernetes-list-type": kind, "x-kubernetes-list-map-keys": ["k"], "items": item,
                 "x-kubernetes-validations": [{"rule": rule, "message": "no"}]})
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn dates_and_durations_have_their_types() {
+    fn date_and_duration_formats_map_to_cel_types() {
         let spec = json!({"type": "object", "properties": {
             "until": {"type": "string", "format": "date"}, "wait": {"type": "string", "format": "duration"}},
             "x-kubernetes-validations": [{"rule": "self.until.getFullYear() > 2025 && self.wait > duration('71h')"}]});
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_found_when_the_definition_is_made() {
+    fn invalid_rules_fail_compilation() {
         let (_, errors) = rules(json!({"type": "object", "properties": {"x": {"type": "integer"}},
             "x-kubernetes-validations": [{"rule": "self.z == 100"}, {"rule": "self.x"}, {"rule": "self = 42"}]}));
         assert!(errors[0].contains("undefined field 'z'"), "{errors:?}");
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_are_about_what_the_schema_declares() {
+    fn rules_are_type_checked_against_schema() {
         let mistake = |schema: Value, rule: &str| {
             let (_, errors) =
                 rules(json!({"type": "object", "properties": {"x": schema}, "x-kubernetes-validations": [{"rule": rule}]}));
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_is_asked_for_only_where_it_can_be_found() {
+    fn old_self_is_rejected_in_uncorrelatable_schema() {
         let (_, errors) = rules(json!({"type": "array", "items": {"type": "object", "properties": {"x": {"type": "integer",
             "x-kubernetes-validations": [{"rule": "self >= oldSelf"}, {"rule": "self > 0"}]}}}}));
         let inner = json!({"type": "integer", "x-kubernetes-validations": [{"rule": "self == oldSelf"}]});

@@ -22,7 +22,7 @@ pub(super) fn check_choice(value: &Value, checks: &Checks, path: &Path<'_>) -> O
     Some(FieldError::not_supported(at_root(path), value, &allowed))
 }
 
-/// Equal, where 1 and 1.0 are the same number.
+/// JSON equality that treats 1 and 1.0 as equal.
 fn same(left: &Value, right: &Value) -> bool {
     match (left, right) {
         (Value::Number(left), Value::Number(right)) => left.as_f64() == right.as_f64(),
@@ -30,7 +30,7 @@ fn same(left: &Value, right: &Value) -> bool {
     }
 }
 
-/// The first restriction that a text breaks.
+/// The first length or pattern constraint that a string violates.
 pub(super) fn check_text(text: &str, checks: &Checks, path: &Path<'_>) -> Option<FieldError> {
     let length = text.chars().count() as u64;
     if let Some(max) = checks.max_length.filter(|max| length > *max) {
@@ -88,14 +88,14 @@ pub(super) fn check_number(value: &Value, schema: &Schema, path: &Path<'_>) -> O
     outcome
 }
 
-/// A number of a schema as a value is compared with it, and what is said of one that is no number of the schema's type. Others
-/// lose their fraction beside whole numbers.
+/// Returns the effective bound or factor, and an error if it is invalid for the schema's type. A valid one is truncated when the
+/// value is an integer.
 fn limit(name: &str, limit: f64, value: &Value, schema: &Schema, path: &Path<'_>) -> (f64, Option<FieldError>) {
     let mistake = out_of_range(name, whole(limit), schema, path);
     (if mistake.is_none() && value.is_i64() { limit.trunc() } else { limit }, mistake)
 }
 
-/// Whether a number is a multiple of a factor, as far as the fractions of binary numbers let one say.
+/// Whether a number is a multiple of `factor`, within floating-point tolerance.
 fn is_multiple(value: &Value, factor: f64) -> bool {
     const TOLERANCE: f64 = 1e-9;
     if let (Some(number), true) = (value.as_i64(), factor.fract() == 0.0 && factor >= 1.0) {
@@ -107,12 +107,12 @@ fn is_multiple(value: &Value, factor: f64) -> bool {
     times == whole || (times - whole).abs() < TOLERANCE * whole.abs()
 }
 
-/// A number that has no fraction.
+/// The number as an integer, if it has no fractional part.
 fn whole(number: f64) -> Option<i128> {
     (number.fract() == 0.0).then_some(number as i128)
 }
 
-/// What is said of an integer that is none, or too large.
+/// The error for a number that is fractional or out of range in an integer schema.
 fn out_of_range(name: &str, whole: Option<i128>, schema: &Schema, path: &Path<'_>) -> Option<FieldError> {
     if schema.type_ != "integer" {
         return None;

@@ -9,13 +9,13 @@ use crate::{
     patch::{go_type, print_go},
 };
 
-/// Mistakes in the wanted replicas.
+/// Validates the desired replica count.
 #[must_use]
 pub fn validate_spec(object: &Value, scale: &Scale) -> Vec<FieldError> {
     replicas(object, &scale.spec_replicas).into_iter().collect()
 }
 
-/// Mistakes in the real replicas and their selector.
+/// Validates the observed replica count and the label selector.
 #[must_use]
 pub fn validate_status(object: &Value, scale: &Scale) -> Vec<FieldError> {
     let selector = match find(object, &scale.label_selector) {
@@ -51,10 +51,10 @@ fn mismatch(path: &str, found: &Value, wanted: &str) -> String {
     format!("{path} accessor error: {} is of the type {}, expected {wanted}", print_go(found), go_type(found))
 }
 
-/// The value at a pointer.
+/// The value at a JSON pointer.
 ///
 /// # Errors
-/// Something on the way to it has no fields.
+/// An intermediate value is not an object.
 fn find<'v>(object: &'v Value, pointer: &str) -> Result<Option<&'v Value>, String> {
     let (mut here, mut path) = (object, String::new());
     for name in pointer.split('/').skip(1) {
@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mistakes_have_kubernetes_words() {
+    fn scale_errors_match_kubernetes_messages() {
         let scale = Scale {
             spec_replicas: "/spec/replicas".into(),
             status_replicas: "/status/replicas".into(),

@@ -11,24 +11,20 @@ use serde_json::{Map, Value, json};
 use super::formats;
 use crate::{internal, path::Path};
 
-/// One level of a schema.
+/// A schema node.
 #[derive(Clone, Debug, Default)]
 pub struct Schema {
     /// `object`, `array`, `string`, `integer`, `number`, `boolean` or empty.
     pub type_: String,
-    /// Sentence for `kubectl explain`.
+    /// Shown by `kubectl explain`.
     pub description: String,
-    /// Title.
     pub title: String,
-    /// Fields.
     pub properties: BTreeMap<String, Schema>,
-    /// Values of a map.
+    /// `additionalProperties`.
     pub additional: Additional,
-    /// Items of a list.
+    /// The schema of an array's items.
     pub items: Option<Box<Schema>>,
-    /// Whether null is a value.
     pub nullable: bool,
-    /// Value of an absent field.
     pub default: Option<Value>,
     /// `x-kubernetes-preserve-unknown-fields`.
     pub preserve_unknown_fields: bool,
@@ -42,89 +38,74 @@ pub struct Schema {
     pub list_map_keys: Vec<String>,
     /// `x-kubernetes-map-type`.
     pub map_type: String,
-    /// Restrictions on the value.
+    /// Validation constraints.
     pub checks: Checks,
     /// `x-kubernetes-validations`.
     pub rules: Vec<Rule>,
-    /// Whether a configuration that is applied may name fields that the schema does not know: it, or one around it, preserves them.
+    /// Whether server-side apply accepts undeclared fields, because this node or an ancestor preserves unknown fields.
     pub is_open_to_applies: bool,
 }
 
-/// What a map may hold beside its properties.
+/// The value of `additionalProperties`.
 #[derive(Clone, Debug, Default)]
 pub enum Additional {
-    /// Nothing is said.
     #[default]
     Unset,
-    /// Anything, or nothing.
+    /// The boolean form.
     Any(bool),
-    /// Values of this schema.
+    /// The schema of a map's values.
     Schema(Box<Schema>),
 }
 
-/// Restrictions on a value.
+/// The OpenAPI validation constraints of a schema node.
 #[derive(Clone, Debug, Default)]
 pub struct Checks {
     /// Such as `date-time`.
     pub format: String,
-    /// Largest number.
     pub maximum: Option<f64>,
-    /// Whether the largest itself is excluded.
     pub exclusive_maximum: bool,
-    /// Smallest number.
     pub minimum: Option<f64>,
-    /// Whether the smallest itself is excluded.
     pub exclusive_minimum: bool,
-    /// Factor of every number.
     pub multiple_of: Option<f64>,
-    /// Most characters.
+    /// In code points.
     pub max_length: Option<u64>,
-    /// Fewest characters.
+    /// In code points.
     pub min_length: Option<u64>,
-    /// Regular expression, as written.
+    /// The source of the regular expression.
     pub pattern: String,
-    /// The same, compiled; `None` where it is empty or malformed.
+    /// The compiled `pattern`; `None` if it is empty or malformed.
     pub expression: Option<Expression>,
-    /// Most items.
     pub max_items: Option<u64>,
-    /// Fewest items.
     pub min_items: Option<u64>,
-    /// Most members.
     pub max_properties: Option<u64>,
-    /// Fewest members.
     pub min_properties: Option<u64>,
-    /// Fields that must be there.
     pub required: Vec<String>,
-    /// Every value that is allowed.
+    /// The allowed values; empty if unrestricted.
     pub enum_: Vec<Value>,
-    /// All of these.
     pub all_of: Vec<Schema>,
-    /// At least one of these.
     pub any_of: Vec<Schema>,
-    /// Exactly one of these.
     pub one_of: Vec<Schema>,
-    /// Not this.
     pub not: Option<Box<Schema>>,
 }
 
-/// One of `x-kubernetes-validations`.
+/// An entry of `x-kubernetes-validations`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rule {
-    /// The expression.
+    /// The CEL expression.
     pub rule: String,
-    /// What is said when it is false.
+    /// The error message if the rule fails.
     pub message: String,
-    /// An expression that makes what is said.
+    /// A CEL expression that computes the error message.
     pub message_expression: String,
-    /// Reason of the cause: `FieldValueInvalid` and others.
+    /// The reason in the Status cause, such as `FieldValueInvalid`.
     pub reason: String,
-    /// Field below that is named in the error.
+    /// Relative path of the field that the error is reported on.
     pub field_path: String,
-    /// Whether `oldSelf` is an optional value and the rule also judges creations.
+    /// Whether `oldSelf` is a CEL optional, so that the rule also runs on create.
     pub optional_old_self: Option<bool>,
 }
 
-/// As Kubernetes quotes it in errors.
+/// Formats the rule as Kubernetes does in errors.
 impl fmt::Display for Rule {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let reason = Some(&self.reason).filter(|reason| !reason.is_empty());
@@ -150,7 +131,7 @@ fn words(map: &Map<String, Value>, name: &str) -> Vec<String> {
 }
 
 impl Schema {
-    /// Reads a schema.
+    /// Parses a schema. Malformed keywords are treated as unset.
     #[must_use]
     pub fn parse(value: &Value) -> Self {
         let Some(map) = value.as_object() else { return Self::default() };
@@ -184,7 +165,7 @@ impl Schema {
         schema
     }
 
-    /// Lets whoever applies own fields that are not in it, at any depth.
+    /// Lets server-side apply manage undeclared fields, at any depth.
     pub(super) fn open_to_applies(&mut self) {
         self.is_open_to_applies = true;
         self.properties.values_mut().for_each(Self::open_to_applies);
@@ -194,7 +175,7 @@ impl Schema {
         }
     }
 
-    /// The way to a field: a property, or one of the map's values.
+    /// Extends `path` by `name`, as a property or as a map key.
     pub(super) fn step<'a>(&self, path: &'a Path<'a>, name: &'a str) -> Path<'a> {
         if self.properties.contains_key(name) { Path::Field(path, name) } else { Path::Key(path, name) }
     }
@@ -208,14 +189,14 @@ impl Schema {
         })
     }
 
-    /// The format that values are held to: one that is not known of the type counts as none.
+    /// The enforced format; empty if the format is unknown for the type.
     #[must_use]
     pub fn format(&self) -> &str {
         let format = self.checks.format.as_str();
         if !format.is_empty() && formats::is_known(&self.type_, format) { format } else { "" }
     }
 
-    /// Schemas below this one, combinations included.
+    /// The direct child schemas, including those in `allOf`, `anyOf`, `oneOf` and `not`.
     pub fn children(&self) -> impl Iterator<Item = &Self> {
         let additional = match &self.additional {
             Additional::Schema(schema) => Some(schema.as_ref()),
@@ -261,7 +242,6 @@ impl Checks {
 }
 
 impl Rule {
-    /// Reads one rule.
     fn parse(value: &Value) -> Self {
         let part = |name: &str| value.get(name).and_then(Value::as_str).unwrap_or_default().to_owned();
         Self {

@@ -10,7 +10,7 @@ use crate::{
 
 const OBJECT_META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
 
-/// The node of a whole object: a schema says nothing of kind, apiVersion and metadata.
+/// A root schema, extended with the implicit `kind`, `apiVersion` and `metadata`.
 pub struct Root<'s>(pub &'s Schema);
 
 impl ObjectShape for Root<'_> {
@@ -23,7 +23,7 @@ impl ObjectShape for Root<'_> {
     }
 }
 
-/// What every object has.
+/// The nodes of the fields that every resource has implicitly.
 fn implied(name: &str) -> Option<Node<'static>> {
     match name {
         "metadata" => schema::find(OBJECT_META).map(Node::of),
@@ -32,7 +32,7 @@ fn implied(name: &str) -> Option<Node<'static>> {
     }
 }
 
-/// The node of a schema's values.
+/// Converts a schema to a field management node.
 #[must_use]
 pub fn node(schema: &Schema) -> Node<'_> {
     if schema.int_or_string {
@@ -59,7 +59,7 @@ impl ObjectShape for Schema {
         match &self.additional {
             Additional::Schema(values) => Some(node(values)),
             Additional::Any(true) => Some(Node::ANY),
-            // An object of which nothing is said may have anything, as far as applies are concerned; it is pruned afterwards.
+            // Apply accepts any field in an object without declared properties. Unknown fields are pruned afterwards.
             Additional::Unset => (self.is_open_to_applies || self.properties.is_empty()).then_some(Node::ANY),
             Additional::Any(false) => None,
         }
@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn applies_may_name_unknown_fields_of_objects_that_are_open() {
+    fn apply_accepts_unknown_fields_in_open_or_empty_schemas() {
         let typed = json!({"type": "object", "properties": {"x": {"type": "string"}}});
         let open = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true, "properties": {"inner": typed}});
         let schema = json!({"type": "object", "properties": {"open": open, "typed": typed, "empty": {"type": "object"}}});
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn an_object_within_an_object_has_what_every_object_has() {
+    fn embedded_resource_has_implicit_type_and_metadata_fields() {
         let template =
             json!({"type": "object", "x-kubernetes-embedded-resource": true, "x-kubernetes-preserve-unknown-fields": true});
         let schema = json!({"type": "object", "properties": {"template": template, "plain": {"type": "object"}}});

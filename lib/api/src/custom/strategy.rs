@@ -31,26 +31,24 @@ use crate::{
     strategy::{Column, Strategy},
 };
 
-/// One served version of a definition.
+/// One served version of a CRD.
 #[derive(Clone, Debug)]
 pub struct Served {
-    /// The definition.
     pub definition: Arc<Definition>,
     index: usize,
 }
 
 impl Served {
-    /// A version of a definition by its place in the specification; `None` where there is no such place.
+    /// Selects a version by its index in `spec.versions`; `None` if that is out of range.
     #[must_use]
     pub fn new(definition: &Arc<Definition>, index: usize) -> Option<Self> {
         definition.versions.get(index)?;
         Some(Self { definition: Arc::clone(definition), index })
     }
 
-    /// The version.
     #[must_use]
     pub fn version(&self) -> &Version {
-        // `new` has looked.
+        // `new` checked the index.
         &self.definition.versions[self.index]
     }
 
@@ -68,7 +66,7 @@ impl Served {
         decode::decode(body, &self.api_version(), &self.definition.names.kind, self.version(), validation)
     }
 
-    /// The answer to a body with fields that are unknown or given twice, where nobody wants them.
+    /// The error for unknown or duplicate fields under `fieldValidation=Strict`.
     #[must_use]
     pub fn refuse_strictly(&self, findings: &[String]) -> Status {
         let kind = &self.definition.names.kind;
@@ -78,7 +76,7 @@ impl Served {
     /// Applies a patch.
     ///
     /// # Errors
-    /// 415 for a strategic one, which needs a schema that a definition does not have; else as for built-in kinds.
+    /// 415 for a strategic merge patch, which needs patch metadata that CRDs lack; otherwise as for built-in kinds.
     pub fn patch(
         &self,
         patch_type: PatchType,
@@ -89,7 +87,7 @@ impl Served {
         let mut patched = patch::apply_untyped(patch_type, object, body)?;
         patch::check_custom(&patched, object)?;
         let notes = patch::notes(patch_type, body, validation);
-        // The result is made once more for messages, which show it as it was.
+        // Reapply the patch on failure, because the message quotes the unpruned result.
         let refused = |error: String| match patch::apply_untyped(patch_type, object, body) {
             Ok(patched) => patch::refuse(&patched.to_string(), error),
             Err(status) => status,
@@ -102,12 +100,12 @@ impl Served {
         }
     }
 
-    /// Calls with the schema as ownership of fields sees it.
+    /// Invokes `call` with the schema in the form that field management uses.
     pub fn owned<R>(&self, call: impl FnOnce(&Owned<'_>) -> R) -> R {
         field_versions::with_schema(self.version(), call)
     }
 
-    /// Top-level fields but status: what a write of the status does not set.
+    /// The top-level fields other than `status`, which a status update ignores.
     #[must_use]
     pub fn fields_beside_status(&self) -> FieldSet {
         let known = self.version().schema().into_iter().flat_map(|schema| schema.properties.keys());
@@ -116,28 +114,28 @@ impl Served {
         FieldSet::of(&others.iter().map(<[&str; 1]>::as_slice).collect::<Vec<_>>())
     }
 
-    /// Takes out of an object what the schema does not know; notes on each field that it does not.
+    /// Prunes unknown fields and returns a warning for each.
     ///
     /// # Errors
-    /// Its metadata is none.
+    /// The metadata is malformed.
     pub fn prune(&self, object: &mut Value) -> Result<Vec<String>, Status> {
         decode::clean(object, self.version(), Nulls::Drop, Vec::new()).map_err(Status::bad_request)
     }
 
-    /// What an object is after something has changed it: pruned and defaulted.
+    /// Prunes and defaults an object after a mutation.
     ///
     /// # Errors
-    /// Its metadata is none.
+    /// The metadata is malformed.
     pub fn clean(&self, object: &mut Value) -> Result<Vec<String>, Status> {
         let notes = self.prune(object)?;
         self.set_defaults(object);
         Ok(notes)
     }
 
-    /// The same of an object as it was stored, maybe by an older definition.
+    /// Repairs, prunes and defaults a stored object, which may predate the current CRD.
     ///
     /// # Errors
-    /// Its metadata is none.
+    /// The metadata is malformed.
     pub fn clean_stored(&self, object: &mut Value) -> Result<(), Status> {
         decode::repair_own_metadata(object);
         if self.prune(object).is_err() {
@@ -146,7 +144,7 @@ impl Served {
             }
             self.prune(object)?;
         }
-        // What was stored before specifications were counted has had one.
+        // Objects stored without a generation start at 1.
         if meta::generation(object) == 0 {
             meta::set(object, "generation", 1);
         }
@@ -154,10 +152,10 @@ impl Served {
         Ok(())
     }
 
-    /// The same of what was applied to an object: a null that is no value there is left to be refused.
+    /// Prunes and defaults the result of a server-side apply. Disallowed nulls are kept, so that validation rejects them.
     ///
     /// # Errors
-    /// Its metadata is none.
+    /// The metadata is malformed.
     pub fn clean_applied(&self, object: &mut Value) -> Result<(), Status> {
         decode::clean(object, self.version(), Nulls::Keep, Vec::new()).map_err(Status::bad_request)?;
         self.set_defaults(object);
@@ -170,7 +168,7 @@ impl Served {
         }
     }
 
-    /// Mistakes of an object; what it already had may stay.
+    /// Validates an object, ratcheting errors in values that are unchanged from `old`.
     fn validate(&self, object: &Value, old: Option<&Value>, part: Part) -> Vec<FieldError> {
         let Some(schema) = self.version().schema() else { return Vec::new() };
         let mut errors = match part {
@@ -200,7 +198,7 @@ impl Served {
         errors
     }
 
-    /// Value of a field that a selector names; `None` for one that it may not name.
+    /// The value of a selectable field; `None` if `path` is not selectable.
     #[must_use]
     pub fn selectable_value(&self, object: &Value, path: &str) -> Option<String> {
         let (_, selectable) = self.version().selectable_fields.iter().find(|(known, _)| known == path)?;
@@ -211,21 +209,21 @@ impl Served {
         })
     }
 
-    /// Columns of a table.
+    /// The `columnDefinitions` of a Table.
     #[must_use]
     pub fn column_definitions(&self) -> Value {
         columns::definitions(self.version())
     }
 }
 
-/// What a write is about.
+/// Whether a write targets the main resource or the status subresource.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Part {
     Whole,
     Status,
 }
 
-/// Mistakes of a status by itself: whoever writes it can mend nothing else.
+/// Validates only the status, since a status update cannot fix other fields.
 fn validate_status(object: &Value, old: Option<&Value>, schema: &Schema) -> Vec<FieldError> {
     let (Some(status), Some(schema)) = (object.get("status"), schema.properties.get("status")) else { return Vec::new() };
     let mut errors = validate::validate(status, old.and_then(|old| old.get("status")), schema);
@@ -233,7 +231,7 @@ fn validate_status(object: &Value, old: Option<&Value>, schema: &Schema) -> Vec<
     errors
 }
 
-/// What is said of a finalizer whose owner its name does not tell.
+/// Warnings for a finalizer name that is invalid or not domain-qualified.
 fn finalizer_warnings(name: &str) -> Vec<String> {
     let told = |why: &str| format!("metadata.finalizers: {name:?}: {why}");
     let mut warnings: Vec<String> = names::qualified_name(name).iter().map(|why| told(why)).collect();
@@ -253,19 +251,18 @@ pub struct CustomStrategy {
 }
 
 impl CustomStrategy {
-    /// A strategy that knows a definition.
     #[must_use]
     pub fn new(served: Arc<Served>) -> Self {
         Self { current: RwLock::new(served) }
     }
 
-    /// What it knows now.
+    /// A snapshot of the current CRD version.
     #[must_use]
     pub fn current(&self) -> Arc<Served> {
         Arc::clone(&self.current.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Makes it know another definition.
+    /// Replaces the CRD version after the CRD changes.
     pub fn swap(&self, served: Arc<Served>) {
         *self.current.write().unwrap_or_else(PoisonError::into_inner) = served;
     }
@@ -288,7 +285,7 @@ impl Strategy for CustomStrategy {
         if let Some(object) = object.as_object_mut() {
             object.remove("status");
         }
-        // What a definition says of a status that nobody has written yet.
+        // Apply the schema's default for the cleared status.
         current.set_defaults(object);
     }
 
@@ -309,7 +306,7 @@ impl Strategy for CustomStrategy {
     }
 
     fn metadata_kept_by_status(&self) -> &'static [&'static str] {
-        // All of it: another UID is ignored, too.
+        // A status update ignores all metadata changes, even a different UID.
         &["uid", "labels", "annotations", "finalizers", "ownerReferences"]
     }
 
@@ -351,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn status_is_written_through_its_own_path_where_there_is_one() {
+    fn main_resource_ignores_status_if_subresource_is_enabled() {
         let schema = json!({"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}});
         let strategy = served(json!({"name": "v1", "schema": schema, "subresources": {"status": {}}}));
         let mut object = json!({"spec": {"a": 1}, "status": {"b": 1}});
@@ -367,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn a_status_begins_as_the_definition_says() {
+    fn status_is_reset_to_schema_default_on_create() {
         let waiting = json!({"type": "object", "default": {"phase": "Waiting"}, "properties": {"phase": {"type": "string"}}});
         let schema = json!({"openAPIV3Schema": {"type": "object", "properties": {"status": waiting}}});
         let strategy = served(json!({"name": "v1", "schema": schema, "subresources": {"status": {}}}));
@@ -377,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn new_finalizers_should_say_whose_they_are() {
+    fn new_unqualified_finalizers_cause_warnings() {
         let strategy = served(json!({"name": "v1"}));
         let object = |names: &[&str]| json!({"metadata": {"finalizers": names}});
         let new = object(&["a.example/b", "orphan", "mine", "a.example"]);
@@ -395,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_was_wrong_before_may_stay() {
+    fn unchanged_invalid_value_is_ratcheted() {
         let schema = json!({"openAPIV3Schema": {"type": "object", "properties": {"a": {"type": "string", "maxLength": 1}, "b": {"type": "string"}}}});
         let strategy = served(json!({"name": "v1", "schema": schema}));
         assert_eq!(strategy.validate_update(&json!({"a": "xx", "b": "2"}), &json!({"a": "xx", "b": "1"})), []);
@@ -404,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_a_key_may_stay_wrong_while_others_change() {
+    fn unchanged_values_in_maps_and_map_lists_are_ratcheted() {
         let a = json!({"type": "string", "maxLength": 2, "x-kubernetes-validations": [{"rule": "self == 'ok'"}]});
         let item = json!({"type": "object", "properties": {"k": {"type": "string"}, "a": a, "b": {"type": "string"}}});
         let list = |kind: &str| json!({"type": "array", "x-kubernetes-list-type": kind, "x-kubernetes-list-map-keys": ["k"], "items": item});
@@ -427,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn items_of_long_lists_are_found_by_their_keys() {
+    fn long_map_lists_are_correlated_efficiently() {
         let name = json!({"type": "string", "x-kubernetes-validations": [{"rule": "self == oldSelf"}]});
         let item = json!({"type": "object", "properties": {"k": {"type": "string"}, "a": name}});
         let list = json!({"type": "array", "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["k"], "items": item});
@@ -440,7 +437,7 @@ mod tests {
         let begun = std::time::Instant::now();
         assert_eq!(strategy.validate_update(&object(100_000, json!("")), &object(0, json!(""))), []);
         assert_eq!(strategy.validate_update(&object(100_000, json!(1)), &object(0, json!(""))).len(), 2);
-        // To compare each item with each takes minutes.
+        // A quadratic comparison would take minutes.
         assert!(begun.elapsed().as_secs() < 30, "{:?}", begun.elapsed());
     }
 }

@@ -17,7 +17,7 @@ enum Level {
     Field,
 }
 
-/// Rules that the schema breaks.
+/// Returns the schema's violations of the structural rules, sorted.
 #[must_use]
 pub fn validate(path: &str, schema: &Schema) -> Vec<FieldError> {
     let mut errors = Vec::new();
@@ -124,14 +124,14 @@ fn check_metadata(metadata: &Schema, required: bool, level: Level, path: &str, e
     }
 }
 
-/// The one combination that may name types: an integer or a string.
+/// Whether this is the int-or-string `anyOf`, the only one that may specify types.
 fn is_int_or_string(any_of: &[Schema]) -> bool {
     let bare = |schema: &Schema, type_: &str| schema.type_ == type_ && schema.checks.is_empty() && schema.properties.is_empty();
     matches!(any_of, [first, second] if bare(first, "integer") && bare(second, "string"))
 }
 
 impl Checks {
-    /// Whether nothing is restricted.
+    /// Whether there are no constraints.
     fn is_empty(&self) -> bool {
         let numbers = [self.maximum, self.minimum, self.multiple_of];
         let counts = [self.max_length, self.min_length, self.max_items, self.min_items, self.max_properties, self.min_properties];
@@ -171,7 +171,7 @@ fn values(checks: &Checks, skip_any_of: bool, skip_first_all_of: bool, path: &st
     }
 }
 
-/// A schema inside a combination restricts and says nothing of its own.
+/// A schema inside `allOf`, `anyOf`, `oneOf` or `not` may only add constraints, not declare structure.
 fn nested(schema: &Schema, skip_any_of: bool, path: &str, errors: &mut Vec<FieldError>) {
     values(&schema.checks, skip_any_of, false, path, errors);
     if let Some(items) = &schema.items {
@@ -205,7 +205,8 @@ fn nested(schema: &Schema, skip_any_of: bool, path: &str, errors: &mut Vec<Field
     }
 }
 
-/// What a combination at the root restricts must also be stated outside of it; of others nobody asks that.
+/// Checks that each field constrained inside `allOf`, `anyOf`, `oneOf` or `not` is also declared outside. This is enforced only
+/// for those keywords at the root.
 fn completeness(checks: &Checks, skeleton: &Schema, from: &str, to: &str, errors: &mut Vec<FieldError>) {
     if let Some(schema) = &checks.not {
         complete_nested(schema, Some(skeleton), &format!("{from}.not"), to, errors);
@@ -231,7 +232,7 @@ fn complete_nested(schema: &Schema, skeleton: Option<&Schema>, from: &str, to: &
     }
 }
 
-/// The condition `NonStructuralSchema` of a stored definition by its specification; `None` where all schemas are structural.
+/// The message of a stored CRD's `NonStructuralSchema` condition; `None` if all its schemas are structural.
 #[must_use]
 pub fn condition_message(spec: &Value) -> Option<String> {
     let mut errors = Vec::new();
@@ -261,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_of_structural_schemas_one_by_one() {
+    fn each_structural_violation_is_reported() {
         check(json!({"type": "object", "properties": {"spec": {"type": "object"}, "metadata": {"type": "object"}}}), &[]);
         check(json!({}), &["s.type: Required value: must not be empty at the root"]);
         check(json!({"type": "string"}), &["s.type: Invalid value: \"string\": must be object at the root"]);

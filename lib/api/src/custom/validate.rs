@@ -15,10 +15,10 @@ use crate::{
     path::Path,
 };
 
-/// The largest whole number after which floating-point numbers leave some out.
+/// The largest integer that an `f64` represents unambiguously, 2^53 - 1.
 const WHOLE_MAX: f64 = 9_007_199_254_740_991.0;
 
-/// JSON's name of a value's type.
+/// The JSON Schema type name of a value.
 #[must_use]
 pub fn type_of(value: &Value) -> &'static str {
     match value {
@@ -32,7 +32,8 @@ pub fn type_of(value: &Value) -> &'static str {
     }
 }
 
-/// Restrictions that the value breaks. What is as it was under `old` may stay so, however narrow the schema has become.
+/// Returns the violated constraints. Errors in values that are unchanged from `old` are ratcheted, even if the schema has become
+/// stricter.
 #[must_use]
 pub fn validate(value: &Value, old: Option<&Value>, schema: &Schema) -> Vec<FieldError> {
     let errors = check(value, None, schema, &Path::ROOT).errors;
@@ -91,7 +92,7 @@ fn check_type(value: &Value, schema: &Schema, path: &Path<'_>) -> Option<FieldEr
         ("", found) => format.is_empty() || matches!(found, "string" | "array"),
         (wanted, found) => wanted == found,
     };
-    // Where there is a format, the formats of numbers are told, and that others have none.
+    // With a format, the message names formats instead of types. Booleans and objects have an empty format.
     let (wanted, found) = match value {
         Value::Number(number) if !format.is_empty() => (format, if number.is_f64() { "float64" } else { "int64" }),
         Value::Bool(_) | Value::Object(_) if !format.is_empty() => (format, ""),
@@ -102,7 +103,7 @@ fn check_type(value: &Value, schema: &Schema, path: &Path<'_>) -> Option<FieldEr
     (!fits).then(|| error(ErrorType::TypeInvalid, path, found.into(), detail()))
 }
 
-/// Whether a floating-point number is an integer: larger ones are none, for they stand for many.
+/// Whether a float counts as an integer. Those above `WHOLE_MAX` do not, because they are imprecise.
 fn is_whole(value: &Value) -> bool {
     value.as_f64().is_some_and(|number| number.fract() == 0.0 && number.abs() <= WHOLE_MAX)
 }
@@ -144,7 +145,7 @@ fn check_object(map: &serde_json::Map<String, Value>, old: Option<&Value>, schem
         outcome.add(too_many(path, count, max));
     }
     for (name, value) in map {
-        // What an object is follows the request: that it was the same before says nothing.
+        // `apiVersion` and `kind` are determined by the request, so they are never ratcheted.
         let is_type = path.is_empty() && matches!(name.as_str(), "apiVersion" | "kind");
         let old = old.filter(|_| !is_type).and_then(|old| old.get(name));
         match (schema.properties.get(name), &schema.additional) {
@@ -159,7 +160,7 @@ fn check_object(map: &serde_json::Map<String, Value>, old: Option<&Value>, schem
     outcome
 }
 
-/// Of schemas of which none fits, the errors of the one that fits best.
+/// The failed alternative with the highest match count.
 fn best(failures: Vec<Outcome>) -> Outcome {
     let first_of_best = |best: Outcome, next: Outcome| if next.fits > best.fits { next } else { best };
     failures.into_iter().reduce(first_of_best).unwrap_or_default()
@@ -228,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn each_restriction_has_kubernetes_words() {
+    fn constraint_errors_match_kubernetes_messages() {
         check(json!({"type": "string"}), json!("x"), &[]);
         check(
             json!({"type": "string"}),
@@ -341,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn whole_numbers_are_compared_with_whole_ones() {
+    fn fractional_bounds_are_truncated_for_integer_values() {
         check(json!({"type": "number", "minimum": 0.5}), json!(0), &[]);
         check(
             json!({"type": "number", "maximum": 1.5, "exclusiveMaximum": true}),
@@ -361,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_large_for_an_integer_is_none() {
+    fn number_beyond_int64_is_not_an_integer() {
         for large in [json!(1_u64 << 63), json!(1e20)] {
             check(
                 json!({"type": "integer"}),
@@ -375,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn combinations_are_judged_as_a_whole() {
+    fn one_of_any_of_all_of_and_not_are_validated() {
         let one_of = json!({"type": "object", "oneOf": [{"required": ["x"]}, {"required": ["y"]}]});
         check(one_of.clone(), json!({"x": 1}), &[]);
         check(
@@ -397,7 +398,7 @@ mod tests {
             &["<nil>: Invalid value: \"\": \"a\" must not validate the schema (not)"],
         );
         check(json!({"type": "integer", "anyOf": [{"minimum": 5}, {"maximum": 1}]}), json!(6), &[]);
-        // The schema that says more of the value was probably meant.
+        // The errors of the best-matching alternative are reported.
         check(
             json!({"type": "object", "oneOf": [
                 {"properties": {"t": {"not": {"enum": ["ip"]}}}},

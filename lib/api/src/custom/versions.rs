@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-/// What a version sorts by, the preferred one first.
+/// The sort key of a version. Preferred versions sort first.
 #[must_use]
 pub fn rank(version: &str) -> (u8, Reverse<u64>, Reverse<u64>, String) {
     let digits = |text: &str| text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
@@ -24,7 +24,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_sort_as_kubernetes_documents() {
+    fn versions_sort_in_kubernetes_priority_order() {
         let sorted = ["v10", "v2", "v1", "v11beta2", "v10beta3", "v3beta1", "v12alpha1", "v11alpha2", "foo1", "foo10", "v2beta"];
         let mut versions = sorted;
         versions.sort_unstable();

@@ -7,15 +7,15 @@ use serde_json::{Map, Number, Value, map::Entry};
 
 use crate::path::Path;
 
-/// Findings that are collected at most.
+/// Limit on reported duplicate fields.
 const FINDINGS_MAX: usize = 100;
-/// Up to here each whole number has a floating-point number of its own.
+/// 2^53, up to which an `f64` represents every integer exactly.
 const WHOLE_MAX: f64 = 9_007_199_254_740_992.0;
 
-/// Reads a text; of a field that is given twice the last value counts, and the note is in Kubernetes' words.
+/// Parses JSON. For a duplicate field the last value wins, and a warning in Kubernetes' format is returned.
 ///
 /// # Errors
-/// The text is no JSON.
+/// The text is not valid JSON.
 pub(crate) fn parse(text: &[u8]) -> serde_json::Result<(Value, Vec<String>)> {
     let mut duplicates = Vec::new();
     let mut parser = serde_json::Deserializer::from_slice(text);
@@ -60,7 +60,7 @@ impl<'de> Visitor<'de> for Walk<'_> {
         Ok(value.into())
     }
 
-    /// Whole numbers are written as such, also where somebody wrote `1.0`.
+    /// Converts integral floats such as `1.0` to integers.
     fn visit_f64<E>(self, value: f64) -> Result<Value, E> {
         if value.fract() == 0.0 && value.abs() < WHOLE_MAX {
             return Ok((value as i64).into());

@@ -4,8 +4,7 @@ use serde_json::Value;
 
 use crate::schema::{Scalar, Shape};
 
-/// Structures that Kubernetes' types have inside one another, and that its decoder names in paths: type, name, and the fields
-/// that are not in it, or only those that are.
+/// Embedded Go structs, whose names appear in the paths of Kubernetes' decoder errors: outer type, embedded type, and its fields.
 const EMBEDDED: [(&str, &str, Fields); 4] = [
     ("Volume", "VolumeSource", Fields::AllBut(&["name"])),
     ("EphemeralContainer", "EphemeralContainerCommon", Fields::AllBut(&["targetContainerName"])),
@@ -32,7 +31,7 @@ enum Fields {
     AllBut(&'static [&'static str]),
 }
 
-/// The inner structure that a field is in.
+/// The embedded struct that contains a field, if any.
 pub(super) fn embedded(owner: &str, field: &str) -> Option<&'static str> {
     let (_, name, fields) = EMBEDDED.iter().find(|(outer, ..)| *outer == owner)?;
     let is_in = match fields {
@@ -42,14 +41,14 @@ pub(super) fn embedded(owner: &str, field: &str) -> Option<&'static str> {
     is_in.then_some(*name)
 }
 
-/// What is said of a value in whose place an object with a kind is read.
+/// The error message for a body that is not a JSON object.
 #[must_use]
 pub fn not_an_object(value: &Value) -> String {
     const WANTED: &str = r#"struct { APIVersion string "json:\"apiVersion,omitempty\""; Kind string "json:\"kind,omitempty\"" }"#;
     format!("json: cannot unmarshal {} into Go value of type {WANTED}", go_value(value))
 }
 
-/// A value in the words of Go's decoder.
+/// The name of a value's JSON type in Go's decoder errors.
 pub(crate) fn go_value(value: &Value) -> String {
     match value {
         Value::Null => "null".to_owned(),
@@ -61,7 +60,7 @@ pub(crate) fn go_value(value: &Value) -> String {
     }
 }
 
-/// As [`go_value`], with the digits where an integer was wanted and the number is none or too large.
+/// Like [`go_value`], but includes the number if it is fractional or out of range for an integer field.
 pub(super) fn go_number(value: &Value, shape: &Shape) -> String {
     match (value, shape) {
         (Value::Number(number), Shape::Scalar(Scalar::Int32 | Scalar::Int64)) => format!("number {number}"),
@@ -69,7 +68,7 @@ pub(super) fn go_number(value: &Value, shape: &Shape) -> String {
     }
 }
 
-/// The type of a field as Go names it: two lists of schemas have names of their own.
+/// The Go type name of a field. Two list fields of CRD schemas need special names.
 pub(super) fn go_type_of_field(field: Option<&&str>, shape: &Shape) -> String {
     match (field, shape) {
         (Some(&"x-kubernetes-validations"), Shape::List(_)) => "v1.ValidationRules".to_owned(),

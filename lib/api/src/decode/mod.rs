@@ -28,23 +28,23 @@ pub use walk::Dialect;
 use walk::Findings;
 pub(crate) use walk::{walk_changes, walk_text, walk_value};
 
-/// Where Kubernetes looks for the kind of a deletion's options, as it says where it finds another.
+/// The scheme name in Kubernetes' error for a delete body that is not DeleteOptions.
 const OPTIONS_SCHEME: &str = "k8s.io/apimachinery/pkg/apis/meta/internalversion/scheme/register.go:27";
 
-/// What a request wants done about fields that its kind does not have.
+/// How a request handles unknown and duplicate fields.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum FieldValidation {
     /// Drop them silently.
     Ignore,
-    /// Drop them and send a warning for each: what happens unless asked otherwise.
+    /// Drop them and return a warning for each. The default.
     #[default]
     Warn,
-    /// Refuse the request.
+    /// Reject the request.
     Strict,
 }
 
 impl FieldValidation {
-    /// Reads the query parameter `fieldValidation`; `None` for a word it does not know.
+    /// Parses the `fieldValidation` query parameter; `None` for an invalid value.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         match text {
@@ -56,28 +56,26 @@ impl FieldValidation {
     }
 }
 
-/// The type of object that an endpoint takes.
+/// The object type that an endpoint accepts.
 #[derive(Clone, Copy, Debug)]
 pub struct Expected<'a> {
-    /// Group; empty for the core group.
+    /// Empty for the core group.
     pub group: &'a str,
-    /// Version within the group.
     pub version: &'a str,
-    /// Kind.
     pub kind: &'a str,
     /// Type in the schema table.
     pub type_: &'static Type,
 }
 
 impl Expected<'static> {
-    /// What a resource's own paths take.
+    /// The type accepted by a resource's main endpoints.
     #[must_use]
     pub fn of(resource: &Resource) -> Option<Self> {
         let key = resource.key;
         Some(Self { group: key.group, version: key.version, kind: key.kind, type_: resource.type_()? })
     }
 
-    /// What a subresource's path takes.
+    /// The type accepted by a subresource's endpoint.
     #[must_use]
     pub fn of_subresource(resource: &Resource, part: &Subresource) -> Option<Self> {
         let (group, version) = part.group_version.unwrap_or((resource.key.group, resource.key.version));
@@ -94,7 +92,7 @@ impl Expected<'_> {
 /// A decoded request body.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Decoded {
-    /// The object, kind and apiVersion filled in.
+    /// Always has `kind` and `apiVersion`.
     pub object: Value,
     /// Texts of `Warning:` headers.
     pub warnings: Vec<String>,
@@ -103,8 +101,8 @@ pub struct Decoded {
 /// Decodes the body of a create or update.
 ///
 /// # Errors
-/// 400 BadRequest: no JSON, another kind, a field of the wrong type, or, if that is asked for, a
-/// field that is unknown or given twice.
+/// 400 BadRequest for invalid JSON, a different kind, a field of the wrong type or, in strict mode, an unknown or duplicate
+/// field.
 pub fn decode(body: &[u8], expected: Expected<'_>, validation: FieldValidation) -> Result<Decoded, Status> {
     match walk_text(body, expected.type_) {
         Ok(walked) => into_decoded(walked, expected, validation),
@@ -114,10 +112,10 @@ pub fn decode(body: &[u8], expected: Expected<'_>, validation: FieldValidation) 
     }
 }
 
-/// The same for a body that was an object in another encoding.
+/// Decodes a body that was already parsed from another encoding.
 ///
 /// # Errors
-/// As [`decode`].
+/// See [`decode`].
 pub fn decode_object(object: Map<String, Value>, expected: Expected<'_>, validation: FieldValidation) -> Result<Decoded, Status> {
     into_decoded(walk_value(object.into(), expected.type_, Dialect::Json), expected, validation)
 }
@@ -142,15 +140,15 @@ fn into_decoded(
     Ok(Decoded { object, warnings })
 }
 
-/// Refuses a body for fields that are unknown or given twice.
+/// The error for unknown or duplicate fields in strict mode.
 pub(crate) fn refuse_strictly(expected: Expected<'_>, findings: &[String]) -> Status {
     cannot_be_handled(&Value::Null, expected, &strict_error(findings))
 }
 
-/// Decodes the body of a delete; an empty body asks for nothing in particular.
+/// Decodes the body of a delete. An empty body yields the default options.
 ///
 /// # Errors
-/// 400 BadRequest, as [`decode`].
+/// 400 BadRequest, as for [`decode`].
 pub fn decode_delete_options(body: &[u8]) -> Result<Value, Status> {
     let Some(type_) = schema::find("io.k8s.apimachinery.pkg.apis.meta.v1.DeleteOptions") else {
         return Err(Status::internal_error("no type for DeleteOptions"));
@@ -166,7 +164,7 @@ pub fn decode_delete_options(body: &[u8]) -> Result<Value, Status> {
     if let Some(error) = findings.error {
         return Err(Status::bad_request(error));
     }
-    // An object in place of the options is no order to delete one.
+    // Reject other kinds, so that an object sent by mistake does not trigger a deletion.
     let kind = text(&object, "/kind");
     if matches!(kind, "" | "DeleteOptions") {
         return Ok(object);
@@ -175,7 +173,7 @@ pub fn decode_delete_options(body: &[u8]) -> Result<Value, Status> {
     Err(Status::bad_request(format!("no kind {kind:?} is registered for version {version:?} in scheme {OPTIONS_SCHEME:?}")))
 }
 
-/// The words for a list of strict findings.
+/// Formats strict decoding errors as one message.
 #[must_use]
 pub fn strict_error(findings: &[String]) -> String {
     format!("strict decoding error: {}", findings.join(", "))
@@ -187,7 +185,7 @@ fn cannot_be_handled(object: &Value, expected: Expected<'_>, error: &str) -> Sta
     unhandled((kind, version), expected.kind, error)
 }
 
-/// Refuses an object, whose kind and version it says, for what is in it.
+/// The error for a body with a known kind and version but invalid contents.
 pub(crate) fn unhandled((kind, version): (&str, &str), expected: &str, error: &str) -> Status {
     let version = version.rsplit('/').next().unwrap_or(version);
     Status::bad_request(format!("{kind} in version {version:?} cannot be handled as a {expected}: {error}"))
@@ -206,7 +204,7 @@ pub fn unrecognized(expected: &str, body: &[u8], error: &str) -> Status {
     Status::bad_request(format!("the object provided is unrecognized (must be of type {expected}): {error} ({summary})"))
 }
 
-/// Fills in kind and apiVersion where they are left out, and refuses others than the endpoint's.
+/// Fills in a missing `kind` or `apiVersion`, and rejects values that do not match the endpoint.
 fn check_kind(object: &mut Value, expected: Expected<'_>) -> Result<(), Status> {
     let wanted = expected.api_version();
     for (field, value) in [("kind", expected.kind), ("apiVersion", wanted.as_str())] {
@@ -214,7 +212,7 @@ fn check_kind(object: &mut Value, expected: Expected<'_>) -> Result<(), Status> 
             object[field] = value.into();
         }
     }
-    // Clients that join group and version write the core group's with a slash before it.
+    // Clients that join group and version send `/v1` for the core group.
     if let Some(version) = object["apiVersion"].as_str().and_then(|version| version.strip_prefix('/')) {
         object["apiVersion"] = version.to_owned().into();
     }
@@ -239,7 +237,7 @@ fn check_kind(object: &mut Value, expected: Expected<'_>) -> Result<(), Status> 
     Err(cannot_be_handled(object, expected, &error))
 }
 
-/// The beginning of a body, as messages quote it: text if it may be an object, else hexadecimal.
+/// The start of a body for error messages: as text if it begins with `{`, otherwise as hexadecimal.
 fn summarize(body: &[u8]) -> String {
     const LENGTH_MAX: usize = 30;
     let start = &body[..body.len().min(LENGTH_MAX)];

@@ -13,9 +13,9 @@ use super::mismatch::{go_number, go_value};
 use crate::schema::{self, Scalar, Shape};
 
 pub(super) enum ScalarError {
-    /// Another JSON type.
+    /// The wrong JSON type.
     Mismatch(Value),
-    /// The right JSON type with a malformed content.
+    /// A malformed value, with the complete error message.
     Text(String),
 }
 
@@ -35,7 +35,7 @@ pub(super) fn convert(scalar: Scalar, value: Value) -> Result<Value, ScalarError
             let got = go_number(other, &Shape::Scalar(Scalar::Int32));
             Err(ScalarError::Text(format!("json: cannot unmarshal {got} into Go value of type int32")))
         }
-        // A quantity given as a number is text from here on.
+        // A numeric quantity is normalized to a string.
         (Scalar::Quantity, Value::Number(number)) => quantity(&number.to_string()),
         (Scalar::Quantity, Value::String(text)) => quantity(text),
         (Scalar::Quantity, _) => quantity("?"),
@@ -60,7 +60,7 @@ pub(super) fn quantity(text: &str) -> Result<Value, ScalarError> {
     }
 }
 
-/// Base64 as Go reads it: lines may be broken, and the last letter may say more than its bits.
+/// Decodes base64 as Go does, allowing line breaks and non-zero trailing bits.
 #[must_use]
 pub fn read_base64(text: &str) -> Option<Vec<u8>> {
     let lenient = GeneralPurpose::new(&STANDARD, GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true));
@@ -74,7 +74,7 @@ fn bytes(text: &str) -> Result<Value, ScalarError> {
     }
 }
 
-/// Where Go stops reading what is no base64: at a strange letter, or at the group of four that is not whole.
+/// The offset that Go reports for invalid base64: an invalid character, or an incomplete group of four.
 fn illegal_byte(text: &[u8]) -> usize {
     let is_break = |at: usize| matches!(text.get(at), Some(b'\r' | b'\n'));
     let (mut at, mut letters) = (0, 0);
@@ -98,10 +98,10 @@ fn illegal_byte(text: &[u8]) -> usize {
     at - letters
 }
 
-/// RFC 3339, brought to UTC and to whole seconds, or to microseconds where `micro`.
+/// Parses an RFC 3339 time and normalizes it to UTC, in whole seconds or, with `micro`, in microseconds.
 ///
 /// # Errors
-/// Why it is none, in Go's words.
+/// The time is invalid. The message matches Go's.
 pub fn read_time(text: &str, micro: bool) -> Result<String, String> {
     let layout = if micro { "2006-01-02T15:04:05.000000Z07:00" } else { "2006-01-02T15:04:05Z07:00" };
     let Some((time, _)) = Instant::parse(text) else {
@@ -117,7 +117,7 @@ pub fn read_time(text: &str, micro: bool) -> Result<String, String> {
         return Err(format!("parsing time {text:?} as {layout:?}: cannot parse {rest:?} as \"T\""));
     }
     if !(0..=9999).contains(&time.utc().year()) {
-        // It could be written, and never be read again.
+        // Such a time could be stored but not parsed again.
         return Err(format!("parsing time {text:?}: year outside of range [0,9999] in UTC"));
     }
     let format = if micro { "%Y-%m-%dT%H:%M:%S.%6fZ" } else { "%Y-%m-%dT%H:%M:%SZ" };
@@ -134,7 +134,7 @@ pub(crate) fn is_zero(value: &Value) -> bool {
     }
 }
 
-/// What Go leaves where null stands in a list or map.
+/// The Go zero value of a shape, which replaces a null in a list or map.
 pub(super) fn zero(shape: &Shape) -> Value {
     match shape {
         Shape::Scalar(Scalar::Int32 | Scalar::Int64 | Scalar::Double | Scalar::IntOrString) => 0.into(),

@@ -2,7 +2,7 @@
 
 use serde_json::error::Category;
 
-/// Translates a syntax error; anything else keeps its own words.
+/// Translates a syntax error to Go's message. Other errors keep serde's.
 #[must_use]
 pub fn go_syntax_error(error: &serde_json::Error, body: &[u8]) -> String {
     let text = error.to_string();
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mistakes_read_as_in_go() {
+    fn syntax_errors_match_go_messages() {
         for (body, expected) in [
             (r#"{"a":1"#, "unexpected end of JSON input"),
             ("", "unexpected end of JSON input"),

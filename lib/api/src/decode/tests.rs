@@ -19,7 +19,7 @@ fn clean(kind: &str, body: &Value) -> Value {
 }
 
 #[test]
-fn strict_decoding_names_every_field() {
+fn strict_decoding_reports_all_unknown_and_duplicate_fields() {
     let body = r#"{"spec":{"replicas":1,"foo":2,"replicas":3,"template":{"spec":{"containers":[{"name":"a"},{"name":"b","imagee":"x"}]}}},"bar":1}"#;
     assert_eq!(
         refusal("Deployment", body),
@@ -37,13 +37,13 @@ fn strict_decoding_names_every_field() {
 }
 
 #[test]
-fn the_last_second_of_the_year_9999_is_a_time() {
+fn last_second_of_year_9999_is_accepted() {
     let spec = json!({"spec": {"renewTime": "9999-12-31T23:59:59.000000Z"}});
     assert_eq!(clean("Lease", &spec)["spec"], spec["spec"]);
 }
 
 #[test]
-fn schemas_within_schemas_have_known_keywords_alone() {
+fn nested_crd_schemas_are_pruned_and_type_checked() {
     let inner = |kept: &Value, more: &Value| {
         let mut schema = kept.clone();
         schema.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
@@ -69,13 +69,13 @@ fn schemas_within_schemas_have_known_keywords_alone() {
 }
 
 #[test]
-fn repeated_map_keys_are_found_too() {
+fn duplicate_map_keys_are_reported() {
     let body = r#"{"data":{"a":"1","a":"2"}}"#;
     assert!(refusal("ConfigMap", body).ends_with("strict decoding error: duplicate field \"data.a\""));
 }
 
 #[test]
-fn type_errors_read_as_in_go() {
+fn type_errors_match_go_messages() {
     for (kind, body, tail) in [
         (
             "Deployment",
@@ -139,7 +139,7 @@ fn type_errors_read_as_in_go() {
 }
 
 #[test]
-fn other_kinds_and_no_json_are_refused() {
+fn wrong_kind_and_invalid_json_are_rejected() {
     for (body, message) in [
         (
             "",
@@ -167,7 +167,7 @@ fn other_kinds_and_no_json_are_refused() {
 }
 
 #[test]
-fn values_take_the_form_they_are_served_in() {
+fn values_are_normalized_to_their_served_form() {
     let pod = clean(
         "Pod",
         &json!({
@@ -201,14 +201,14 @@ fn values_take_the_form_they_are_served_in() {
 }
 
 #[test]
-fn managed_fields_are_not_looked_into() {
+fn managed_fields_are_passed_through_unchanged() {
     let fields = json!({"f:metadata": {"f:labels": {".": {}}}, "x": null});
     let pod = clean("Pod", &json!({"metadata": {"managedFields": [{"fieldsV1": fields}]}}));
     assert_eq!(pod["metadata"]["managedFields"][0]["fieldsV1"], fields);
 }
 
 #[test]
-fn cleaning_is_idempotent_over_text_and_values() {
+fn normalization_is_idempotent() {
     let type_ = expected("Pod").type_;
     let pod = clean("Pod", &json!({"spec": {"containers": [{"name": "c", "ports": [{"containerPort": 80}]}]}}));
     let (again, findings) = walk_value(pod.clone(), type_, Dialect::Json);
@@ -220,7 +220,7 @@ fn cleaning_is_idempotent_over_text_and_values() {
 }
 
 #[test]
-fn an_applied_object_is_converted_as_kubernetes_does() {
+fn converter_dialect_truncates_int32_and_wraps_base64_errors() {
     let walked = |kind: &str, object: Value| walk_value(object, expected(kind).type_, Dialect::Converter);
     let (pod, findings) = walked("Pod", json!({"spec": {"priority": 2_147_483_648_i64}}));
     assert_eq!((&pod["spec"]["priority"], findings.error), (&json!(i32::MIN), None), "cut off, for validation to refuse");
@@ -238,14 +238,14 @@ fn delete_options_may_be_empty() {
 }
 
 #[test]
-fn an_object_in_place_of_options_deletes_nothing() {
+fn delete_body_of_another_kind_is_rejected() {
     let refused = decode_delete_options(br#"{"kind":"ConfigMap","apiVersion":"v1","metadata":{"name":"a"}}"#).unwrap_err();
     let message = r#"no kind "ConfigMap" is registered for version "v1" in scheme "k8s.io/apimachinery/pkg/apis/meta/internalversion/scheme/register.go:27""#;
     assert_eq!((refused.code, refused.message.as_str()), (400, message));
 }
 
 #[test]
-fn a_field_whose_gate_is_closed_is_dropped() {
+fn field_with_disabled_feature_gate_is_dropped() {
     let container = json!({"name": "a", "lifecycle": {"stopSignal": "SIGUSR1"}, "tty": false});
     let spec = json!({"containers": [container], "schedulingGroup": {"podGroupName": "g"}, "hostNetwork": false});
     assert_eq!(clean("Pod", &json!({"spec": spec}))["spec"], json!({"containers": [{"name": "a"}]}));

@@ -21,10 +21,10 @@ use crate::{
     schema::{self, Field, Scalar, Shape, Type},
 };
 
-/// More findings than this are not collected.
+/// Limit on reported unknown and duplicate fields.
 const FINDINGS_MAX: usize = 100;
 
-/// Whose words a type error uses: Kubernetes has two decoders.
+/// Selects which of Kubernetes' two decoders to match in type errors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Dialect {
     /// The JSON decoder, for bodies.
@@ -33,30 +33,30 @@ pub enum Dialect {
     Converter,
 }
 
-/// What a walk noted.
+/// The problems found during a walk.
 #[derive(Debug, Default)]
 pub(crate) struct Findings {
-    /// Unknown and repeated fields, each in a sentence of its own.
+    /// One message for each unknown or duplicate field.
     pub strict: Vec<String>,
-    /// The first value of a wrong type.
+    /// The first type error.
     pub error: Option<String>,
 }
 
 struct Context {
     dialect: Dialect,
     findings: Findings,
-    /// The fields on the way, for type errors.
+    /// The current field path, for type errors.
     fields: Vec<&'static str>,
     /// The innermost type, for type errors.
     owner: &'static str,
-    /// Whether unknown and repeated fields are not noted: Kubernetes reads such parts by themselves and does not ask.
+    /// Suppresses reports of unknown and duplicate fields in subtrees that Kubernetes decodes separately and non-strictly.
     quiet: bool,
 }
 
-/// Decodes text as a type.
+/// Decodes JSON text as `type_`.
 ///
 /// # Errors
-/// The text is no JSON object; the words of Go's decoder.
+/// The text is not a JSON object. The message matches Go's decoder.
 pub(crate) fn walk_text(text: &[u8], type_: &'static Type) -> Result<(Value, Findings), String> {
     let mut parser = serde_json::Deserializer::from_slice(text);
     let mut context = Context::new(Dialect::Json, type_);
@@ -73,9 +73,9 @@ pub(crate) fn walk_text(text: &[u8], type_: &'static Type) -> Result<(Value, Fin
     }
 }
 
-/// Checks and cleans a value that was decoded before: an object, or its metadata.
+/// Type-checks and normalizes an already parsed object or its metadata.
 pub(crate) fn walk_value(mut value: Value, type_: &'static Type, dialect: Dialect) -> (Value, Findings) {
-    // Sets of owned fields stay as they are, and are half of many an object: they are spared the walk, which builds everything anew.
+    // Keep `fieldsV1` out of the walk, which rebuilds every value: it needs no normalization and is often half of the object.
     let pointer = if type_.field("managedFields").is_some() { "/managedFields" } else { "/metadata/managedFields" };
     let spared: Vec<_> = owned_sets(&mut value, pointer).map(std::mem::take).collect();
     let (mut value, findings) = walk_whole(value, type_, dialect);
@@ -107,8 +107,8 @@ fn walk_whole(value: Value, type_: &'static Type, dialect: Dialect) -> (Value, F
     }
 }
 
-/// The same for what a patch has made of an object that was checked and cleaned when it was stored: what is as it was is spared the
-/// walk too. Most patches change a status or a label.
+/// Like `walk_value` for a patched object, but skips the subtrees that equal those in `before`, which was normalized when stored.
+/// Most patches change only the status or a label.
 pub(crate) fn walk_changes(mut value: Value, before: &Value, type_: &'static Type, dialect: Dialect) -> (Value, Findings) {
     let unchanged = take_unchanged(&mut value, before);
     let unchanged_metadata = value.get_mut("metadata").map(|metadata| take_unchanged(metadata, &before["metadata"]));
@@ -122,7 +122,7 @@ pub(crate) fn walk_changes(mut value: Value, before: &Value, type_: &'static Typ
     (value, findings)
 }
 
-/// Takes the members out of an object that have parts and are as they were.
+/// Removes and returns the object and array fields that equal those in `before`.
 fn take_unchanged(value: &mut Value, before: &Value) -> Vec<(String, Value)> {
     let mut unchanged = Vec::new();
     if let Some(members) = value.as_object_mut() {
@@ -158,7 +158,7 @@ impl Context {
         }
     }
 
-    /// A value of a wrong type: `got` in JSON's words, `value` where numbers are quoted.
+    /// Records a type error for the value `got`, which should have the given shape.
     fn mismatch(&mut self, got: &Value, shape: &Shape) {
         self.error(|context| match context.dialect {
             Dialect::Json => format!(
@@ -177,14 +177,14 @@ struct Walk<'c> {
     context: &'c mut Context,
     path: Path<'c>,
     shape: &'c Shape,
-    /// The type of the whole object, at its root only.
+    /// The object's type; set only at the root.
     root: Option<&'static Type>,
-    /// What an object is where the shape says nothing, and it may also be something else.
+    /// The type for decoding JSON objects in a union field, whose shape is `Any`.
     objects: Option<&'static Type>,
 }
 
 impl<'de> DeserializeSeed<'de> for Walk<'_> {
-    /// `None`: the value is left out.
+    /// `None` if the value is omitted.
     type Value = Option<Value>;
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Self::Value, D::Error> {
@@ -212,7 +212,7 @@ impl Walk<'_> {
         match convert(*scalar, value) {
             Ok(value) => Some(value),
             Err(ScalarError::Mismatch(value)) => match (self.context.dialect, scalar, value.as_i64()) {
-                // The converter cuts off what does not fit, and validation sees what is left.
+                // The converter truncates to 32 bits, and validation runs on the truncated value.
                 (Dialect::Converter, Scalar::Int32, Some(number)) => Some((number as i32).into()),
                 _ => {
                     self.context.mismatch(&value, self.shape);
@@ -294,7 +294,7 @@ impl<'de> Visitor<'de> for Walk<'_> {
             (None, other) => {
                 while map.next_entry::<IgnoredAny, IgnoredAny>()?.is_some() {}
                 let object = Value::Object(Map::new());
-                // A quantity or time refuses an object in its own words.
+                // Quantities and times have their own error messages for an object.
                 let _ = Walk { shape: other, root: None, objects: None, ..self }.scalar(object);
                 return Ok(None);
             }
@@ -362,14 +362,14 @@ fn walk_struct<'de, A: MapAccess<'de>>(
             Some(value) => {
                 members.insert(name, value);
             }
-            // The last of a repeated field counts, also where it says nothing.
+            // The last occurrence of a duplicate field wins, even if it is empty.
             None => {
                 members.remove(&name);
             }
         }
     }
     context.owner = owner;
-    // What only held a field that does not count does not count either.
+    // Drop a struct that contained only fields with disabled feature gates.
     if dropped && members.is_empty() {
         return Ok(None);
     }
@@ -381,14 +381,14 @@ fn walk_struct<'de, A: MapAccess<'de>>(
     Ok(Some(Value::Object(members)))
 }
 
-/// Whether a value says more than its absence.
+/// Whether a value is kept, because it is not equivalent to an absent field.
 fn is_kept(field: &Field, value: &Value) -> bool {
     match (&field.shape, value) {
         (_, Value::Null) => false,
-        // Their Go types are structures, which are never left out.
+        // These are Go structs, which `omitempty` never omits.
         (Shape::Scalar(Scalar::IntOrString | Scalar::Quantity), _) => true,
         (Shape::Scalar(_), value) => field.pointer || field.always || !is_zero(value),
-        // An empty list here takes all ownership away.
+        // An empty list is significant here: it clears all field ownership.
         (Shape::List(_), Value::Array(_)) if field.name == "managedFields" => true,
         (Shape::List(_), Value::Array(items)) => field.required || field.pointer || field.null || !items.is_empty(),
         (Shape::Map(_), Value::Object(members)) => field.required || field.null || !members.is_empty(),

@@ -12,12 +12,12 @@ use crate::{
 
 const OBJECT_META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
 
-/// The type of a kind's objects; the types of its fields go into the table. `None` where nothing is known of them.
+/// Returns the CEL type of a resource's objects and adds the nested types to `table`. `None` if there is no usable schema.
 pub fn of(resource: &Resource, table: &mut TypeTable) -> Option<Type> {
     let Some(served) = resource.strategy.custom() else { return resource.type_().map(|type_| built_in(type_, table)) };
     let name = format!("{}.{}", resource.key.api_version(), resource.key.kind);
     let type_ = declare(served.version().schema()?, &name, true, table)?;
-    // Rules of definitions see two fields of it, policies see all.
+    // CRD validation rules can access only two metadata fields, but admission policies can access all of them.
     let metadata = fields(schema::find(OBJECT_META)?, table);
     table.insert(format!("{name}.metadata"), metadata);
     Some(type_)
@@ -25,7 +25,7 @@ pub fn of(resource: &Resource, table: &mut TypeTable) -> Option<Type> {
 
 fn built_in(type_: &'static schema::Type, table: &mut TypeTable) -> Type {
     if !table.contains(type_.name) {
-        // Some types contain themselves.
+        // Insert a placeholder first, because some types are recursive.
         table.insert(type_.name, BTreeMap::new());
         let fields = fields(type_, table);
         table.insert(type_.name, fields);

@@ -21,30 +21,28 @@ const REQUEST: &str = "kubernetes.AdmissionRequest";
 const NAMESPACE: &str = "kubernetes.Namespace";
 /// Object type of `variables`.
 const VARIABLES: &str = "kubernetes.variables";
-/// Longest message that an expression may make.
+/// Maximum length of the result of a `messageExpression`.
 const MESSAGE_BYTES_MAX: usize = 5 << 10;
 
-/// A message that an expression has made, as it is told; `None` where it is empty, too long, or more than a line.
+/// Trims the result of a `messageExpression`. Returns `None` if it is empty, too long or multi-line.
 #[must_use]
 pub fn sanitize_message(made: &str) -> Option<String> {
     let text = made.trim();
     (!text.is_empty() && text.len() <= MESSAGE_BYTES_MAX && !text.contains('\n')).then(|| text.to_owned())
 }
 
-/// What an expression must evaluate to.
+/// The required result type of an expression.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Returns {
-    /// Anything.
     Any,
-    /// A verdict.
     Bool,
-    /// A message.
+    /// A message string.
     Text,
-    /// The value of an annotation, or none.
+    /// An audit annotation value, or null.
     TextOrNull,
-    /// A configuration that is applied.
+    /// An apply configuration.
     Configuration,
-    /// Operations of a JSON patch.
+    /// A list of JSON Patch operations.
     Patch,
 }
 
@@ -75,24 +73,24 @@ impl Returns {
     }
 }
 
-/// What is declared around an expression.
+/// The variables and types available to an expression.
 #[derive(Clone, Debug)]
 pub struct Scope {
     /// Type of `object` and `oldObject`.
     pub object: Type,
-    /// Type of `params`; `None` where there are none.
+    /// Type of `params`; `None` leaves the variable undeclared.
     pub params: Option<Type>,
-    /// Whether there is an `authorizer`.
+    /// Whether `authorizer` is declared.
     pub authorizer: bool,
-    /// Whether mutations may be constructed.
+    /// Whether the mutation types `Object` and `JSONPatch` can be constructed.
     pub constructs: bool,
-    /// Object types that `object` and `params` lead to.
+    /// Object types reachable from `object` and `params`.
     pub types: TypeTable,
     variables: BTreeMap<String, Type>,
 }
 
 impl Scope {
-    /// A request about an object of unknown type.
+    /// Creates a scope with a dynamically typed `object` and no `params`.
     #[must_use]
     pub fn new() -> Self {
         Self {
@@ -105,7 +103,7 @@ impl Scope {
         }
     }
 
-    /// The same with a variable that later expressions may use.
+    /// Declares `variables.<name>` for subsequent expressions.
     pub fn declare(&mut self, name: &str, type_: Type) {
         self.variables.insert(name.to_owned(), type_);
     }
@@ -132,10 +130,10 @@ impl Scope {
         environment
     }
 
-    /// The type of an expression.
+    /// Compiles an expression and returns its result type.
     ///
     /// # Errors
-    /// Why it is none, or not one that may be returned, in kube-apiserver's words.
+    /// Compilation fails or `returns` does not allow the type. The message matches kube-apiserver's.
     pub fn check(&self, source: &str, returns: Returns) -> Result<Type, CompileError> {
         let judge = |type_: &Type| match returns.allows(type_) {
             true => Ok(()),
@@ -151,7 +149,7 @@ impl Default for Scope {
     }
 }
 
-/// Object types of a table, and what mutations construct.
+/// Type provider for the declared object types and, optionally, the mutation types.
 struct Known {
     table: TypeTable,
     constructs: bool,
@@ -168,7 +166,7 @@ impl Types for Known {
     }
 }
 
-/// What mutations of policies construct: `Object`, the types of its fields, and `JSONPatch`.
+/// The types that policy mutations can construct: `Object`, its field types, and `JSONPatch`.
 pub struct Constructed;
 
 impl Types for Constructed {
@@ -238,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_named_must_be_there_and_of_the_right_type() {
+    fn undeclared_references_and_wrong_result_types_are_rejected() {
         let mut scope = Scope::new();
         for source in [
             "object.metadata.name != 'skip-me'",

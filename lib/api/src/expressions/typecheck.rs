@@ -13,10 +13,10 @@ use crate::{
     registry::Resource,
 };
 
-/// Kinds that are looked at for one rule.
+/// Maximum number of kinds checked per rule.
 const KINDS_MAX: usize = 10;
 
-/// The status of a policy, among the kinds that are served.
+/// Type-checks a policy against the served kinds and returns its status.
 #[must_use]
 pub fn status(policy: &Value, served: &[&'static Resource]) -> Value {
     let warnings = warnings(policy, served);
@@ -31,7 +31,7 @@ fn items<'a>(value: &'a Value, pointer: &str) -> impl Iterator<Item = &'a Value>
     value.at(pointer).and_then(Value::as_array).into_iter().flatten()
 }
 
-/// The kinds that a policy names one by one, in order.
+/// The kinds that a policy matches without wildcards, sorted.
 fn kinds(policy: &Value, served: &[&'static Resource]) -> Vec<&'static Resource> {
     let mut found: BTreeSet<(&str, &str, &str)> = BTreeSet::new();
     for rule in items(policy, "/spec/matchConstraints/resourceRules") {
@@ -53,7 +53,7 @@ fn kinds(policy: &Value, served: &[&'static Resource]) -> Vec<&'static Resource>
     found.into_iter().filter_map(by_kind).collect()
 }
 
-/// What one kind is to the expressions of a policy.
+/// Builds the scope for type-checking a policy's expressions against one kind.
 fn scope(policy: &Value, resource: &Resource, served: &[&'static Resource]) -> Option<Scope> {
     let mut types = TypeTable::default();
     let mut scope = Scope::new();
@@ -67,7 +67,7 @@ fn scope(policy: &Value, resource: &Resource, served: &[&'static Resource]) -> O
     }
     scope.types = types;
     for variable in items(policy, "/spec/variables") {
-        // One that is wrong is told where it is used.
+        // A variable that fails to compile is declared as `dyn`.
         let type_ = scope.check(text(variable, "/expression"), Returns::Any).unwrap_or(Type::Dyn);
         scope.declare(text(variable, "/name"), type_);
     }
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_that_a_kind_does_not_have_are_told() {
+    fn undefined_fields_and_type_mismatches_produce_warnings() {
         let served = registry::with_custom(&[]);
         let good = policy(json!([
             {"expression": "variables.count > 1 && object.metadata.labels['a'] == 'b'"},

@@ -13,14 +13,14 @@ use serde_json::{Map, Value};
 use similar::TextDiff;
 
 const TABLE: &str = include_str!("kubernetes-1.36.txt");
-/// Lines around a difference that are shown with it.
+/// Number of context lines in a diff.
 const CONTEXT: usize = 3;
-/// What clients write beside a pod's security context, and Kubernetes keeps in it.
+/// Fields of the versioned PodSpec that the internal type stores in the pod's security context.
 const HOSTS: [&str; 5] = ["hostNetwork", "hostPID", "hostIPC", "shareProcessNamespace", "hostUsers"];
 
 struct Field {
     name: &'static str,
-    /// What clients call it; empty for a type that is one of several shapes.
+    /// The JSON name in the versioned API. Empty for a member of a union type.
     written: Cow<'static, str>,
     shape: &'static str,
     omit: bool,
@@ -41,7 +41,7 @@ fn field(line: &'static str) -> Option<Field> {
     Some(Field { name, written, shape, omit: words.next().is_some() })
 }
 
-/// A value as Kubernetes has it; unlike JSON's, structures keep the order of their fields.
+/// A value in Kubernetes' internal representation. Unlike JSON objects, structs preserve field order.
 #[derive(Debug, PartialEq)]
 enum Internal {
     Scalar(Value),
@@ -83,7 +83,7 @@ impl Internal {
         }
     }
 
-    /// As Go writes it: with a line for each value, or without any space.
+    /// Serializes as Go's JSON encoder does: indented if `depth` is set, otherwise compact.
     fn write(&self, depth: Option<usize>, text: &mut String) {
         let (open, close) = match self {
             Self::Scalar(value) => return text.push_str(&escape(value)),
@@ -135,7 +135,7 @@ fn members(shape: &str, fields: &[Field], value: &Value) -> Vec<(String, Interna
     let mut members = Vec::with_capacity(fields.len());
     for field in fields {
         if field.name == "+" {
-            // Only what clients call metadata is a structure of its own for them.
+            // ObjectMeta is the only inlined struct that is nested (as `metadata`) in the versioned type.
             let inner = if field.shape == "v1.ObjectMeta" { &value["metadata"] } else { value };
             if let Internal::Structure(inner) = Internal::of(field.shape, inner) {
                 members.extend(inner);
@@ -153,7 +153,7 @@ fn members(shape: &str, fields: &[Field], value: &Value) -> Vec<(String, Interna
     members
 }
 
-/// What clients write as one of several shapes has a field for each in Kubernetes.
+/// Converts one member of a union type. The internal type has a separate field for each alternative.
 fn one_of_several(shape: &str, value: &Value) -> Internal {
     let fits = match shape.as_bytes() {
         [b'*', ..] => value.is_object(),
@@ -174,13 +174,13 @@ fn with_security_context(spec: &Value) -> Value {
     spec
 }
 
-/// JSON as Go writes it, which is safe within HTML.
+/// Serializes to JSON with Go's HTML escaping.
 #[must_use]
 pub fn escape(value: &Value) -> String {
     value.to_string().replace('<', "\\u003c").replace('>', "\\u003e").replace('&', "\\u0026")
 }
 
-/// A value of a shape as the table has them, such as `core.PodSpec` or `[]core.ServicePort`, as messages quote it.
+/// Formats a value for an error message. `shape` is a type from the table, such as `core.PodSpec` or `[]core.ServicePort`.
 #[must_use]
 pub fn quote(shape: &str, value: &Value) -> String {
     let mut text = String::new();
@@ -188,7 +188,7 @@ pub fn quote(shape: &str, value: &Value) -> String {
     text
 }
 
-/// What differs between two values of a shape, in the form of `diff -u` without its head.
+/// Returns a unified diff of two values of type `shape`, without the file header.
 #[must_use]
 pub fn difference(shape: &str, old: &Value, new: &Value) -> String {
     let [old, new] = [old, new].map(|value| {
@@ -206,7 +206,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_shape_is_known() {
+    fn all_referenced_types_are_in_the_table() {
         for field in TYPES.values().flatten() {
             let shape = field.shape.trim_start_matches(['*', '[', ']', '{', '}']);
             assert!(!shape.contains('.') || TYPES.contains_key(shape), "{shape}");
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_structure_is_quoted_as_kubernetes_keeps_it() {
+    fn structs_are_formatted_as_kubernetes_internal_types() {
         let source = json!({"persistentVolumeName": "a<b"});
         assert_eq!(
             quote("storage.VolumeAttachmentSpec", &json!({"attacher": "a.b", "nodeName": "n", "source": source})),
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_difference_is_shown_with_the_lines_around_it() {
+    fn diff_includes_context_lines() {
         let claim = |size: &str| json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": size}}});
         assert_eq!(
             difference("core.PersistentVolumeClaimSpec", &claim("1Gi"), &claim("2Gi")),

@@ -44,16 +44,15 @@ const USAGES: &[&str] = &[
     "signing",
     "timestamping",
 ];
-/// Shortest life of a certificate.
+/// Minimum `expirationSeconds`.
 const SECONDS_MIN: i64 = 600;
 const LEGACY_SIGNER: &str = "kubernetes.io/legacy-unknown";
 const DOMAIN_BYTES_MAX: usize = 253;
-/// A domain, a slash, and a path with room for a label and a subdomain.
+/// The maximum length of a domain, a slash, and a path that consists of a DNS label and a DNS subdomain.
 const SIGNER_BYTES_MAX: usize = DOMAIN_BYTES_MAX + 1 + 253 + 63 + 1;
-/// Conditions that only who approves may set.
+/// Conditions that can be set only through the `approval` subresource.
 const DECISIONS: [&str; 2] = ["Approved", "Denied"];
 
-/// CertificateSigningRequest.
 pub static CERTIFICATE_SIGNING_REQUEST: Kind = Kind {
     name: names::path_segment,
     update: |new, old| keep(new, old, "spec"),
@@ -77,7 +76,7 @@ pub static CERTIFICATE_SIGNING_REQUEST: Kind = Kind {
     validate_status: |new, old, errors| {
         check_conditions(new, errors);
         check_changes(new, old, errors);
-        // Whoever signs does not approve: that is another permission.
+        // Signers must not approve or deny through `/status`: that requires a separate permission.
         for type_ in DECISIONS.into_iter().filter(|type_| of_type(new, type_).count() > of_type(old, type_).count()) {
             let detail = format!("updates may not add a condition of type {type_:?}");
             At::root(new).get("status.conditions").forbidden(detail, errors);
@@ -121,8 +120,8 @@ pub static CERTIFICATE_SIGNING_REQUEST: Kind = Kind {
     ..Kind::WITH_STATUS
 };
 
-/// Whether base64 has one request for a certificate in it, as PEM; text around it, such as that of `openssl req -text`, means nothing.
-/// Readers of PEM choose differently among several blocks, and who approves a request must see the one that is signed.
+/// Whether base64 `text` holds exactly one PEM block, a CSR. Surrounding text, such as from `openssl req -text`, is ignored. PEM
+/// parsers differ in which of several blocks they pick, and the approver must see the one that gets signed.
 fn is_request(text: &str) -> bool {
     const BEGIN: &str = "-----BEGIN ";
     let pem = BASE64_STANDARD.decode(text).unwrap_or_default();
@@ -150,7 +149,7 @@ fn of_type<'a>(object: &'a Value, type_: &str) -> impl Iterator<Item = &'a Value
     items(object, "/status/conditions").filter(move |condition| condition["type"] == *type_)
 }
 
-/// A decision that stands in a status is as it was made, whatever was sent.
+/// Restores the stored `Approved` and `Denied` conditions, so that a status update cannot modify them.
 fn keep_decision(new: &mut Value, old: &Value) {
     for type_ in DECISIONS {
         if of_type(new, type_).count() == of_type(old, type_).count() {
@@ -160,7 +159,7 @@ fn keep_decision(new: &mut Value, old: &Value) {
     }
 }
 
-/// When conditions were said, and since when they hold, where nobody has told.
+/// Fills in missing `lastUpdateTime` and `lastTransitionTime` fields of conditions.
 fn date_conditions(new: &mut Value, old: &Value, now: Timestamp) {
     let now = json!(meta::time(now));
     for condition in items_mut(new, "/status/conditions").filter(|condition| condition.is_object()) {
@@ -186,7 +185,7 @@ fn check_usages(usages: &At<'_>, errors: &mut Errors) {
     usages.each().filter(|usage| !seen.insert(usage.text())).for_each(|usage| usage.duplicate(errors));
 }
 
-/// A signer's name is a domain and a path, each made of parts between dots; the part that is wrong is quoted.
+/// Validates a signer name: a domain and a path, each of dot-separated labels. Errors quote only the invalid part.
 fn check_signer(at: &At<'_>, errors: &mut Errors) {
     let signer = at.text();
     if signer == LEGACY_SIGNER {
@@ -235,7 +234,7 @@ fn check_conditions(object: &Value, errors: &mut Errors) {
     }
 }
 
-/// What was decided is not taken back.
+/// Rejects the removal of `Approved`, `Denied` and `Failed` conditions.
 fn check_changes(new: &Value, old: &Value, errors: &mut Errors) {
     let is_fewer = |type_: &&str| of_type(new, type_).count() < of_type(old, type_).count();
     for type_ in ["Approved", "Denied", "Failed"].into_iter().filter(is_fewer) {
@@ -269,7 +268,7 @@ mod tests {
     use crate::strategy::Strategy;
 
     #[test]
-    fn a_request_is_one_block() {
+    fn request_must_contain_exactly_one_pem_block() {
         let block = |name: &str| format!("-----BEGIN {name}-----\nMIIB\n-----END {name}-----\n");
         let good = block("CERTIFICATE REQUEST");
         for (pem, expected) in [
@@ -299,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn who_signs_does_not_approve() {
+    fn status_update_cannot_add_or_modify_approval() {
         const NOW: &str = "1970-01-01T00:00:00Z";
         let with = |conditions: Value| json!({"status": {"conditions": conditions}});
         let update = |conditions: Value, old: &Value| {
@@ -320,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn a_signer_has_a_domain() {
+    fn signer_name_must_be_a_qualified_domain_and_path() {
         let told = |signer: &str| {
             let mut errors = Vec::new();
             check_signer(&At::new(&json!(signer), "s"), &mut errors);

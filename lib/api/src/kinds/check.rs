@@ -13,78 +13,76 @@ use crate::{
     selector::LabelSelector,
 };
 
-/// A value and where it lies.
+/// A value and its field path.
 #[derive(Clone, Debug)]
 pub struct At<'a> {
-    /// The value; null where it is absent.
+    /// Null if the field is absent.
     pub value: &'a Value,
     /// Path of the field, such as `spec.ports[0]`; empty for the object itself.
     pub path: FieldPath,
 }
 
 impl<'a> At<'a> {
-    /// The object itself.
+    /// Wraps a top-level object, with an empty path.
     #[must_use]
     pub fn root(object: &'a Value) -> Self {
         Self { value: object, path: FieldPath::ROOT }
     }
 
-    /// A value at a path that the caller knows.
     #[must_use]
     pub fn new(value: &'a Value, path: impl Into<FieldPath>) -> Self {
         Self { value, path: path.into() }
     }
 
-    /// A field; steps may be joined by dots.
+    /// Descends into a field. `field` may be a dot-separated path.
     #[must_use]
     pub fn get(&self, field: &str) -> Self {
         Self { value: object::field(self.value, field), path: self.path.field(field) }
     }
 
-    /// Items of the list in a field.
+    /// Iterates over the items of the list in `field`.
     pub fn items(&self, field: &str) -> impl Iterator<Item = Self> + use<'a> {
         self.get(field).each()
     }
 
-    /// Items, this value being a list.
+    /// Iterates over the items of this value, if it is a list.
     pub fn each(&self) -> impl Iterator<Item = Self> + use<'a> {
         let path = self.path.clone();
         let list = self.value.as_array().into_iter().flatten();
         list.enumerate().map(move |(index, value)| Self { value, path: path.index(index) })
     }
 
-    /// Members of the map in a field.
+    /// Iterates over the entries of the map in `field`.
     pub fn members(&self, field: &str) -> impl Iterator<Item = (&'a str, Self)> + use<'a> {
         let at = self.get(field);
         let map = at.value.as_object().into_iter().flatten();
         map.map(move |(key, value)| (key.as_str(), Self { value, path: at.path.key(key) }))
     }
 
-    /// Whether there is nothing.
+    /// Whether the value is missing or null.
     #[must_use]
     pub fn is_absent(&self) -> bool {
         self.value.is_null()
     }
 
-    /// Whether there is something.
+    /// Whether the value is present and not null.
     #[must_use]
     pub fn is_set(&self) -> bool {
         !self.value.is_null()
     }
 
-    /// The text; empty where there is none.
+    /// The value as a string, or the empty string for any other type.
     #[must_use]
     pub fn text(&self) -> &'a str {
         self.value.as_str().unwrap_or_default()
     }
 
-    /// The number.
     #[must_use]
     pub fn number(&self) -> Option<i64> {
         self.value.as_i64()
     }
 
-    /// Number of items or members.
+    /// Number of list items, map entries or string bytes; 0 for other types.
     #[must_use]
     pub fn len(&self) -> usize {
         match self.value {
@@ -95,64 +93,64 @@ impl<'a> At<'a> {
         }
     }
 
-    /// Whether it has no items, members or letters.
+    /// Whether `len` is 0, which includes absent values, numbers and booleans.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The value breaks a rule.
+    /// Reports an `Invalid` error that quotes the value.
     pub fn invalid(&self, detail: impl Into<String>, errors: &mut Errors) {
         errors.push(FieldError::invalid(&self.path, self.value, detail));
     }
 
-    /// The same value, shown at another path: some of Kubernetes' messages name one beside the field.
+    /// Returns the same value under another path, for errors that Kubernetes does not report at the field's real path.
     #[must_use]
     pub fn shown_at(&self, path: impl Into<FieldPath>) -> Self {
         Self { value: self.value, path: path.into() }
     }
 
-    /// Something breaks a rule, and another value than the field's is quoted.
+    /// Reports an `Invalid` error that quotes `value` instead of the field's value.
     pub fn quote(&self, value: &Value, detail: impl Into<String>, errors: &mut Errors) {
         errors.push(FieldError::invalid(&self.path, value, detail));
     }
 
-    /// The text breaks a rule; nothing is quoted as empty text.
+    /// Reports an `Invalid` error for a string. An absent value is quoted as `""`.
     pub fn quote_text(&self, detail: impl Into<String>, errors: &mut Errors) {
         self.quote(&json!(self.text()), detail, errors);
     }
 
-    /// Fields that must be there and not be empty.
+    /// Reports a `Required` error for each of `fields` that is absent or empty.
     pub fn must_have(&self, fields: &[&str], errors: &mut Errors) {
         fields.iter().map(|field| self.get(field)).filter(Self::is_empty).for_each(|field| field.required("", errors));
     }
 
-    /// The value breaks a rule and is not quoted.
+    /// Reports an `Invalid` error that omits the value.
     pub fn invalid_unquoted(&self, detail: impl Into<String>, errors: &mut Errors) {
         errors.push(FieldError { value: String::new(), ..FieldError::invalid(&self.path, self.value, detail) });
     }
 
-    /// The value is missing.
+    /// Reports a `Required` error.
     pub fn required(&self, detail: &str, errors: &mut Errors) {
         errors.push(FieldError::required(&self.path, detail));
     }
 
-    /// The value may not be set.
+    /// Reports a `Forbidden` error.
     pub fn forbidden(&self, detail: impl Into<String>, errors: &mut Errors) {
         errors.push(FieldError::forbidden(&self.path, detail));
     }
 
-    /// The value occurs twice.
+    /// Reports a `Duplicate` error.
     pub fn duplicate(&self, errors: &mut Errors) {
         errors.push(FieldError::duplicate(&self.path, self.value));
     }
 
-    /// What the value names does not exist.
+    /// Reports a `NotFound` error.
     pub fn not_found(&self, errors: &mut Errors) {
         errors.push(FieldError { type_: ErrorType::NotFound, ..FieldError::duplicate(&self.path, self.value) });
     }
 
-    /// There are more items than `limit`.
+    /// Reports a `TooMany` error if there are more than `limit` items.
     pub fn too_many(&self, limit: usize, errors: &mut Errors) {
         if self.len() > limit {
             errors.push(FieldError {
@@ -164,14 +162,14 @@ impl<'a> At<'a> {
         }
     }
 
-    /// Text of at most `limit` bytes.
+    /// Reports a `TooLong` error if the string exceeds `limit` bytes.
     pub fn at_most_bytes(&self, limit: usize, errors: &mut Errors) {
         if self.text().len() > limit {
             errors.push(FieldError::too_long(&self.path, limit));
         }
     }
 
-    /// The value must be there, and not be empty text.
+    /// Reports a `Required` error if the value is absent or the empty string. Returns whether it is set.
     pub fn must_be_set(&self, errors: &mut Errors) -> bool {
         let set = self.is_set() && self.value != "";
         if !set {
@@ -180,61 +178,61 @@ impl<'a> At<'a> {
         set
     }
 
-    /// The value is one of the supported ones, or absent.
+    /// Requires the value, if set, to be one of `supported`.
     pub fn one_of(&self, supported: &[&str], errors: &mut Errors) {
         if self.is_set() && !supported.contains(&self.text()) {
             errors.push(FieldError::not_supported(&self.path, self.value, supported));
         }
     }
 
-    /// The value is there, and one of the supported ones.
+    /// Requires the value to be set and one of `supported`.
     pub fn required_one_of(&self, supported: &[&str], errors: &mut Errors) {
         if self.must_be_set(errors) {
             self.one_of(supported, errors);
         }
     }
 
-    /// A number that counts something, or nothing.
+    /// Requires the value, if set, to be non-negative.
     pub fn not_negative(&self, errors: &mut Errors) {
         if self.number().is_some_and(|number| number < 0) {
             self.invalid(validate::NOT_NEGATIVE, errors);
         }
     }
 
-    /// A number above zero, or nothing.
+    /// Requires the value, if set, to be greater than zero.
     pub fn positive(&self, errors: &mut Errors) {
         if self.number().is_some_and(|number| number <= 0) {
             self.invalid("must be greater than 0", errors);
         }
     }
 
-    /// The text is one of the supported ones; nothing counts as empty text.
+    /// Requires the string to be one of `supported`. An absent value is treated as `""`.
     pub fn text_one_of(&self, supported: &[&str], errors: &mut Errors) {
         if !supported.contains(&self.text()) {
             errors.push(FieldError::not_supported(&self.path, &json!(self.text()), supported));
         }
     }
 
-    /// Reasons why the text is no valid name, also if it is empty.
+    /// Validates the string with a name rule, even if it is empty.
     pub fn validate_with(&self, rule: fn(&str) -> Vec<String>, errors: &mut Errors) {
         rule(self.text()).into_iter().for_each(|reason| self.quote_text(reason, errors));
     }
 
-    /// Reasons why the text is no valid name; none for empty text.
+    /// Validates the string with a name rule, unless it is empty.
     pub fn named(&self, rule: fn(&str) -> Vec<String>, errors: &mut Errors) {
         if !self.text().is_empty() {
             rule(self.text()).into_iter().for_each(|reason| self.invalid(reason, errors));
         }
     }
 
-    /// A name that must be there.
+    /// Requires a non-empty string that satisfies a name rule.
     pub fn must_be_named(&self, rule: fn(&str) -> Vec<String>, errors: &mut Errors) {
         if self.must_be_set(errors) {
             self.named(rule, errors);
         }
     }
 
-    /// A domain and a path behind it, such as `acme.io/foo`. Only the part that is wrong is quoted.
+    /// Requires a domain-prefixed path, such as `acme.io/foo`. Errors quote only the invalid part.
     pub fn domain_path(&self, errors: &mut Errors) {
         if !self.must_be_set(errors) {
             return;
@@ -250,39 +248,39 @@ impl<'a> At<'a> {
         }
     }
 
-    /// A port number.
+    /// Validates a port number.
     pub fn port(&self, errors: &mut Errors) {
         validate::port(self.value, &self.path, errors);
     }
 
-    /// A quantity that is not negative, if it is there.
+    /// Requires the value, if set, to be a non-negative quantity.
     pub fn quantity(&self, errors: &mut Errors) {
         if self.is_set() {
             let _ = validate::quantity(self.value, &self.path, errors);
         }
     }
 
-    /// The value may not change.
+    /// Reports an error if the value differs from `old`.
     pub fn immutable(&self, old: &At<'_>, errors: &mut Errors) {
         if self.value != old.value {
             self.invalid(validate::IMMUTABLE, errors);
         }
     }
 
-    /// The same for a structure that Kubernetes quotes as its own types have it.
+    /// Like `immutable`, but prints the value as the Kubernetes internal type `shape`.
     pub fn immutable_as(&self, shape: &str, old: &At<'_>, errors: &mut Errors) {
         if self.value != old.value {
             errors.push(FieldError::invalid_as(shape, &self.path, self.value, validate::IMMUTABLE));
         }
     }
 
-    /// A structure that occurs twice, quoted as Kubernetes' own types have it.
+    /// Like `duplicate`, but prints the value as the Kubernetes internal type `shape`.
     pub fn duplicate_as(&self, shape: &str, errors: &mut Errors) {
         let value = internal::quote(shape, self.value);
         errors.push(FieldError { value, ..FieldError::duplicate(&self.path, &Value::Null) });
     }
 
-    /// A number that is not negative, or a percentage.
+    /// Requires the value, if set, to be a non-negative integer or a percentage.
     pub fn count_or_percent(&self, errors: &mut Errors) {
         match self.value {
             Value::String(text) if percent(text).is_none() => self.invalid(NO_PERCENT, errors),
@@ -290,7 +288,7 @@ impl<'a> At<'a> {
         }
     }
 
-    /// Whether a count or percentage comes to nothing, as what is neither does.
+    /// Whether an integer or percentage is zero. Absent values and malformed strings count as zero.
     #[must_use]
     pub fn counts_nothing(&self) -> bool {
         match self.value {
@@ -300,21 +298,21 @@ impl<'a> At<'a> {
         }
     }
 
-    /// A percentage above 100.
+    /// Rejects a percentage above 100.
     pub fn at_most_all(&self, errors: &mut Errors) {
         if self.value.as_str().and_then(percent).is_some_and(|percent| percent > 100) {
             self.invalid("must not be greater than 100%", errors);
         }
     }
 
-    /// As [`At::label_selector`]; says whether it is one.
+    /// Like [`At::label_selector`], and returns whether the selector is valid.
     pub fn is_label_selector(&self, errors: &mut Errors) -> bool {
         let before = errors.len();
         self.label_selector(errors);
         errors.len() == before
     }
 
-    /// The selector as a whole breaks a rule; its members are shown in Kubernetes' order.
+    /// Reports an `Invalid` error for the whole selector, printing its fields in Kubernetes' order.
     pub fn invalid_selector(&self, detail: &str, errors: &mut Errors) {
         let members = ["matchLabels", "matchExpressions"].map(|field| (field, self.get(field)));
         let shown = members.iter().filter(|(_, at)| at.is_set()).map(|(field, at)| format!("{field:?}:{}", at.value));
@@ -322,7 +320,7 @@ impl<'a> At<'a> {
         errors.push(FieldError { value, ..FieldError::invalid(&self.path, self.value, detail) });
     }
 
-    /// A label selector; nothing is one too.
+    /// Validates a label selector. An absent selector is valid.
     pub fn label_selector(&self, errors: &mut Errors) {
         validate::labels(self.value.get("matchLabels"), &self.path.field("matchLabels"), errors);
         for expression in self.items("matchExpressions") {
@@ -333,7 +331,7 @@ impl<'a> At<'a> {
         }
     }
 
-    /// A requirement of a selector has values if its operator takes some. Says whether the operator is a known one.
+    /// Checks that a selector requirement has values exactly if its operator takes them. Returns false for an unknown operator.
     pub fn operands(&self, errors: &mut Errors) -> bool {
         let values = self.get("values");
         match self.get("operator").text() {
@@ -349,7 +347,7 @@ impl<'a> At<'a> {
         true
     }
 
-    /// A requirement of a label selector names a label, and values that labels can have.
+    /// Validates the key and values of a label selector requirement.
     pub fn label_and_values(&self, errors: &mut Errors) {
         self.get("key").validate_with(names::qualified_name, errors);
         self.items("values").for_each(|value| value.validate_with(names::label_value, errors));
@@ -358,14 +356,14 @@ impl<'a> At<'a> {
 
 const NO_PERCENT: &str = "a valid percent string must be a numeric string followed by an ending '%' (e.g. '1%',  or '93%', regex used for validation is '[0-9]+%')";
 
-/// The number in a percentage.
+/// Parses a percentage such as `93%`, saturating on overflow.
 fn percent(text: &str) -> Option<u64> {
     let digits = text.strip_suffix('%')?;
     let is_number = !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit());
     is_number.then(|| digits.parse().unwrap_or(u64::MAX))
 }
 
-/// Whether a selector matches labels that stand in an object.
+/// Whether a label selector matches a JSON map of labels.
 #[must_use]
 pub fn selects(selector: &Value, labels: &Value) -> bool {
     let labels = labels.as_object().into_iter().flatten();
@@ -374,7 +372,7 @@ pub fn selects(selector: &Value, labels: &Value) -> bool {
     LabelSelector::from_value(selector).matches(&labels)
 }
 
-/// Whether two objects agree but for the fields of their `spec` that are named.
+/// Whether the specs of two objects are equal, ignoring `fields`.
 #[must_use]
 pub fn same_spec_but(new: &Value, old: &Value, fields: &[&str]) -> bool {
     let rest = |object: &Value| {
@@ -397,7 +395,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_carry_the_path_that_was_walked() {
+    fn errors_include_the_full_field_path() {
         let object = json!({"spec": {"ports": [{"port": 80}, {"port": -1}], "max": "1x%",
             "selector": {"matchExpressions": [{"key": "a b", "operator": "In"}]}}});
         let spec = At::root(&object).get("spec");
@@ -414,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_domain_with_a_path_the_wrong_part_is_quoted() {
+    fn domain_path_error_quotes_only_the_invalid_part() {
         let quoted = |text: &str| {
             let mut errors = Vec::new();
             At::new(&json!(text), "a").domain_path(&mut errors);
@@ -426,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn percentages_are_whole_and_end() {
+    fn percentages_must_be_digits_followed_by_percent_sign() {
         assert_eq!((percent("93%"), percent("93"), percent("-1%"), percent("%")), (Some(93), None, None, None));
         assert_eq!((percent("+1%"), percent("99999999999999999999%")), (None, Some(u64::MAX)));
         let nothing = |value: Value| At::root(&value).counts_nothing();

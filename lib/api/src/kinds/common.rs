@@ -9,7 +9,6 @@ use crate::{
     strategy::Column,
 };
 
-/// Column with the object's name.
 pub const NAME: Column = Column {
     name: "Name",
     type_: "string",
@@ -17,55 +16,54 @@ pub const NAME: Column = Column {
     priority: 0,
     description: "Name of the object, unique within its namespace and kind.",
 };
-/// Column with the object's age.
 pub const AGE: Column = column("Age", "string", 0, "Time since the object was created.");
 
-/// A column.
+/// Defines a table column with no format.
 pub const fn column(name: &'static str, type_: &'static str, priority: i32, description: &'static str) -> Column {
     Column { name, type_, format: "", priority, description }
 }
 
-/// The object's name.
+/// The cell for the Name column.
 pub fn name(object: &Value) -> Value {
     Value::from(text(object, "/metadata/name"))
 }
 
-/// Time since the object was created.
+/// The cell for the Age column.
 pub fn age(object: &Value, now: Timestamp) -> Value {
     Value::from(duration::since(text(object, "/metadata/creationTimestamp"), now))
 }
 
-/// Sets a field that is absent.
+/// Sets a field if it is absent.
 pub fn default(object: &mut Map<String, Value>, field: &str, value: impl Into<Value>) {
     if !object.contains_key(field) {
         object.insert(field.to_owned(), value.into());
     }
 }
 
-/// Sets a text that is absent or empty: some are written even where they say nothing.
+/// Sets a string field if it is absent or empty. Some fields are serialized even when they are empty.
 pub fn default_text(object: &mut Map<String, Value>, field: &str, value: &str) {
     if object.get(field).is_none_or(|text| text == "") {
         object.insert(field.to_owned(), value.into());
     }
 }
 
-/// The map in a field, made if it is absent.
+/// Returns the map in `field`, creating it if it is absent.
 pub fn map_of<'a>(object: &'a mut Value, field: &str) -> Option<&'a mut Map<String, Value>> {
     let object = object.as_object_mut()?;
     object.entry(field).or_insert_with(|| Value::Object(Map::new())).as_object_mut()
 }
 
-/// Items of a list in a field.
+/// Iterates over the list at a JSON pointer. Empty if there is no list.
 pub fn items<'a>(object: &'a Value, pointer: &str) -> impl Iterator<Item = &'a Value> {
     object.at(pointer).and_then(Value::as_array).into_iter().flatten()
 }
 
-/// Items of a list in a field, to change.
+/// Mutable version of `items`.
 pub fn items_mut<'a>(object: &'a mut Value, pointer: &str) -> impl Iterator<Item = &'a mut Value> {
     object.at_mut(pointer).and_then(Value::as_array_mut).into_iter().flatten()
 }
 
-/// Replaces a field of `new` by the one of `old`: what an update may not touch.
+/// Resets a field of `new` to its value in `old`, discarding any change.
 pub fn keep(new: &mut Value, old: &Value, field: &str) {
     let Some(object) = new.as_object_mut() else { return };
     match old.get(field) {
@@ -75,13 +73,13 @@ pub fn keep(new: &mut Value, old: &Value, field: &str) {
     };
 }
 
-/// A list joined with commas; `<none>` where it is empty.
+/// Joins `parts` with commas, or returns `<none>` if the result is empty.
 pub fn joined(parts: impl IntoIterator<Item = String>) -> String {
     let text = parts.into_iter().collect::<Vec<_>>().join(",");
     if text.is_empty() { "<none>".into() } else { text }
 }
 
-/// `a=b,c=d` of a map; `<none>` where it is empty.
+/// Formats a map as `a=b,c=d`, or as `<none>` if it is empty.
 pub fn map_text(value: Option<&Value>) -> String {
     let pair = |(key, value): (&String, &Value)| format!("{key}={}", value.as_str().unwrap_or_default());
     joined(value.and_then(Value::as_object).into_iter().flatten().map(pair))

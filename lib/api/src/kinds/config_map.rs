@@ -13,11 +13,10 @@ use crate::{
     strategy::{Column, Strategy},
 };
 
-/// Largest sum of all values.
+/// Maximum total size of all values.
 pub(super) const BYTES_MAX: usize = 1 << 20;
 const COLUMNS: &[Column] = &[NAME, column("Data", "string", 0, "Number of keys."), AGE];
 
-/// ConfigMap.
 pub struct ConfigMapStrategy;
 
 impl Strategy for ConfigMapStrategy {
@@ -34,7 +33,7 @@ impl Strategy for ConfigMapStrategy {
         );
         let data = object["data"].as_object().into_iter().flatten().filter_map(|(_, value)| value.as_str());
         if data.map(str::len).sum::<usize>() + bytes_of(object, "binaryData") > BYTES_MAX {
-            // The whole is meant: Kubernetes names no field.
+            // The error applies to the whole object, so Kubernetes reports an empty field path.
             errors.push(FieldError::too_long("[]", BYTES_MAX));
         }
         errors
@@ -70,13 +69,13 @@ pub(super) fn count_keys(object: &Value, fields: &[&str]) -> usize {
     fields.iter().map(|field| object[*field].as_object().map_or(0, serde_json::Map::len)).sum()
 }
 
-/// Number of bytes that stand in base64 under all keys of a map.
+/// Total decoded size of the base64 values in a map.
 pub(super) fn bytes_of(object: &Value, field: &str) -> usize {
     let values = object[field].as_object().into_iter().flatten().filter_map(|(_, value)| value.as_str());
     values.map(|text| (text.len() / 4 * 3).saturating_sub(text.bytes().rev().take_while(|byte| *byte == b'=').count())).sum()
 }
 
-/// Keys of a map of values.
+/// Checks that the keys of the map in `field` are valid ConfigMap keys.
 pub(super) fn validate_keys(object: &Value, field: &str, errors: &mut Vec<FieldError>) {
     for (key, _) in object[field].as_object().into_iter().flatten() {
         errors.extend(
@@ -92,8 +91,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_values_together_have_a_mebibyte() {
-        // Three bytes are four letters of base64.
+    fn total_size_is_limited_to_one_mebibyte() {
+        // Four base64 characters encode three bytes.
         let map =
             |text: usize, letters: usize| json!({"data": {"a": "x".repeat(text)}, "binaryData": {"b": "A".repeat(letters)}});
         assert_eq!(ConfigMapStrategy.validate(&map(BYTES_MAX - 3000, 4000)), vec![]);

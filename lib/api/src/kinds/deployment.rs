@@ -26,7 +26,6 @@ const COLUMNS: &[Column] = &[
     column("Selector", "string", 1, "Label selector for the pods."),
 ];
 
-/// Deployment.
 pub struct DeploymentStrategy;
 
 impl Strategy for DeploymentStrategy {
@@ -109,7 +108,7 @@ impl Strategy for DeploymentStrategy {
         true
     }
 
-    // Its ReplicaSets get them too.
+    // Annotation changes increment the generation, because annotations are copied to the ReplicaSets.
     fn counted_metadata(&self) -> Option<&'static str> {
         Some("annotations")
     }
@@ -136,7 +135,7 @@ impl Strategy for DeploymentStrategy {
     }
 }
 
-/// Containers, images and selector of a workload.
+/// The Containers, Images and Selector cells of a workload.
 pub(super) fn template_cells(object: &Value) -> [Value; 3] {
     let containers = |field: &str| {
         let text = items(object, "/spec/template/spec/containers").map(|container| text(container, field).to_owned());
@@ -145,7 +144,7 @@ pub(super) fn template_cells(object: &Value) -> [Value; 3] {
     [containers("/name"), containers("/image"), json!(selector_text(&object["spec"]["selector"]))]
 }
 
-/// A label selector as text, in the order of its keys.
+/// Formats a label selector, sorted by key.
 pub(super) fn selector_text(selector: &Value) -> String {
     let pairs = selector["matchLabels"].as_object().into_iter().flatten();
     let pairs = pairs.map(|(key, value)| (key.as_str(), format!("{key}={}", value.as_str().unwrap_or_default())));
@@ -201,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn defaults_are_those_of_kubernetes() {
+    fn defaults_match_kubernetes() {
         let object = deployment();
         assert_eq!(
             object["spec"]["strategy"],
@@ -213,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_refused_in_kubernetes_words() {
+    fn validation_errors_match_kubernetes() {
         for (pointer, value, message) in [
             ("/spec/replicas", json!(-1), "spec.replicas: Invalid value: -1: must be greater than or equal to 0"),
             (
@@ -237,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_selector_is_written_in_the_order_of_its_keys() {
+    fn formatted_selector_is_sorted_by_key() {
         let selector = json!({"matchLabels": {"app": "web"}, "matchExpressions": [
             {"key": "tier", "operator": "In", "values": ["front", "back"]}, {"key": "a", "operator": "Exists"},
             {"key": "old", "operator": "DoesNotExist"}]});

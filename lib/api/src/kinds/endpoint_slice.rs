@@ -27,18 +27,17 @@ const COLUMNS: &[Column] = &[
     column("Endpoints", "string", 0, "Addresses of the endpoints."),
     AGE,
 ];
-/// Kinds of addresses.
+/// Valid values of `addressType`.
 const KINDS: [&str; 3] = ["FQDN", "IPv4", "IPv6"];
-/// Addresses that the table shows.
+/// Maximum number of addresses or ports listed in a table cell.
 const SHOWN_MAX: usize = 3;
 
-/// What one slice may hold.
+/// Maximum number of endpoints per slice.
 const ENDPOINTS_MAX: usize = 1000;
 const ADDRESSES_MAX: usize = 100;
 const PORTS_MAX: usize = 20_000;
 const HINTS_MAX: usize = 8;
 
-/// EndpointSlice.
 pub struct EndpointSliceStrategy;
 
 fn check_ports(ports: &At<'_>, errors: &mut Errors) {
@@ -64,7 +63,7 @@ fn check_endpoint(endpoint: &At<'_>, kind: &str, errors: &mut Errors) {
     }
     addresses.too_many(ADDRESSES_MAX, errors);
     for address in addresses.each() {
-        // Addresses of version 4 are older than the rule that there is one way only to write them.
+        // IPv4 addresses use the legacy IP validation. IPv6 addresses must be in canonical form.
         let mistake = match kind {
             "IPv4" => cidr::address_error(address.text()).map(str::to_owned),
             "IPv6" => cidr::canonical_address_error(address.text()),
@@ -93,7 +92,7 @@ fn check_endpoint(endpoint: &At<'_>, kind: &str, errors: &mut Errors) {
     check_hints(&endpoint.get("hints.forNodes"), names::dns_subdomain, errors);
 }
 
-/// A domain of at least two parts; it may end in a dot, which is not quoted.
+/// Requires an FQDN with at least two labels. A trailing dot is allowed and is omitted from errors.
 fn check_domain(domain: &At<'_>, errors: &mut Errors) {
     if !domain.must_be_set(errors) {
         return;
@@ -109,7 +108,7 @@ fn check_domain(domain: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Zones or nodes that an endpoint is for.
+/// Validates the `forZones` or `forNodes` topology hints.
 fn check_hints(hints: &At<'_>, rule: fn(&str) -> Vec<String>, errors: &mut Errors) {
     hints.too_many(HINTS_MAX, errors);
     let mut seen = BTreeSet::new();
@@ -121,7 +120,7 @@ fn check_hints(hints: &At<'_>, rule: fn(&str) -> Vec<String>, errors: &mut Error
     }
 }
 
-/// The first of some words, and how many more there are.
+/// Joins the first `SHOWN_MAX` items and appends a count of the rest.
 fn first_few(mut words: impl Iterator<Item = String>) -> String {
     let shown = words.by_ref().take(SHOWN_MAX).collect::<Vec<_>>().join(",");
     match words.count() {
@@ -131,7 +130,7 @@ fn first_few(mut words: impl Iterator<Item = String>) -> String {
     }
 }
 
-/// Only what the first versions of the API have left is kept.
+/// Drops `deprecatedTopology`, which cannot be written through the v1 API.
 fn drop_topology(slice: &mut Value) {
     for endpoint in super::common::items_mut(slice, "/endpoints").filter_map(Value::as_object_mut) {
         endpoint.remove("deprecatedTopology");
@@ -172,7 +171,7 @@ impl Strategy for EndpointSliceStrategy {
 
     fn validate_update(&self, new: &Value, old: &Value) -> Vec<FieldError> {
         let mut errors = self.validate(new);
-        // What older versions took may stay.
+        // Tolerate errors in unchanged endpoints, which may predate stricter validation.
         if !errors.is_empty() && new["endpoints"] == old["endpoints"] {
             errors.retain(|error| !error.field.starts_with("endpoints"));
         }
@@ -212,7 +211,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_of_the_kind_that_the_slice_says() {
+    fn addresses_must_match_address_type() {
         let slice = |kind: &str, address: &str| json!({"addressType": kind, "endpoints": [{"addresses": [address]}]});
         for (kind, address, wanted) in [
             ("IPv4", "10.0.0.1", None),
@@ -236,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_topology_of_old_stays_as_long_as_nobody_changes_the_endpoints() {
+    fn deprecated_topology_is_kept_only_while_endpoints_are_unchanged() {
         let endpoint = |address: &str| json!({"addresses": [address], "deprecatedTopology": {"zone": "a"}});
         let slice = |address: &str| json!({"endpoints": [endpoint(address)]});
         let is_there = |slice: &Value| slice["endpoints"][0].get("deprecatedTopology").is_some();

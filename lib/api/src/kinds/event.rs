@@ -30,14 +30,14 @@ const COLUMNS: &[Column] = &[
     Column { priority: 1, ..NAME },
 ];
 
-/// Letters of an instance, an action or a reason, and of a message.
+/// Maximum length in bytes of `reportingInstance`, `action` and `reason`.
 const SHORT_MAX: usize = 128;
 const MESSAGE_MAX: usize = 1024;
 
-/// Event.
+/// The strategy for core/v1 Events.
 pub struct EventStrategy;
 
-/// An event with a time of its own says who reports it, and what was done.
+/// Additional validation for events with `eventTime`, which require a reporter, an action and a reason.
 fn check_new_form(event: &At<'_>, errors: &mut Errors) {
     event.must_have(&["reportingComponent"], errors);
     event.get("reportingComponent").validate_with(names::qualified_name, errors);
@@ -54,7 +54,7 @@ fn check_new_form(event: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Event of `events.k8s.io`: what it writes is held to more than what the core group writes.
+/// The strategy for `events.k8s.io` Events, which are validated more strictly than core/v1 Events.
 pub static NEW_EVENT: Kind = Kind {
     validate_version: |new, old, errors| match old {
         None => check_created(&At::root(new), errors),
@@ -78,7 +78,7 @@ fn check_created(event: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Only how often it happened may change.
+/// Validates an update. Apart from metadata, only `series` is mutable.
 fn check_changed(event: &At<'_>, old: &At<'_>, errors: &mut Errors) {
     const LASTING: [(&str, &str); 13] = [
         ("involvedObject", "involvedObject"),
@@ -164,7 +164,7 @@ impl Strategy for EventStrategy {
 
     fn field_value(&self, object: &Value, path: &str) -> String {
         match path {
-            // As events.k8s.io writes it, an event has no source but a controller that reports it.
+            // Events written through `events.k8s.io` have a reporting controller instead of a source.
             "source" => [text(object, "/source/component"), text(object, "/reportingComponent")]
                 .into_iter()
                 .find(|component| !component.is_empty())
@@ -179,7 +179,7 @@ impl Strategy for EventStrategy {
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
-        // Events of the newer group have other fields for the same, and a series where something happens again.
+        // `events.k8s.io` events use different fields for time and source, and record repetitions in `series`.
         let either = |fields: [&str; 2]| fields.map(|field| text(object, field)).into_iter().find(|text| !text.is_empty());
         let first = either(["/firstTimestamp", "/eventTime"]).unwrap_or_default();
         let (last, count) = match object.get("series") {
@@ -212,7 +212,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_table_tells_how_often_an_event_of_the_newer_group_happened_and_when_last() {
+    fn table_shows_count_and_last_seen_from_series() {
         let event = json!({"metadata": {"name": "a"}, "eventTime": "2026-01-01T00:00:00.000000Z", "involvedObject": {"kind": "Pod"},
             "reportingComponent": "example.com/watcher", "reportingInstance": "one",
             "series": {"count": 5, "lastObservedTime": "2026-01-01T00:04:00.000000Z"}});
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_of_the_newer_group_changes_only_in_how_often_it_happened() {
+    fn events_api_update_may_change_only_series() {
         let event =
             json!({"metadata": {"name": "a"}, "eventTime": "2026-01-01T00:00:00.000000Z", "type": "Normal", "reason": "x"});
         assert_eq!(NEW_EVENT.validate_version(&event, None), vec![]);

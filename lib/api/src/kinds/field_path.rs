@@ -7,10 +7,10 @@ use std::{fmt, ops::Deref};
 
 use arrayvec::ArrayString;
 
-/// Bytes of a path that are kept in place; the longest that a usual pod is asked about have some ninety.
+/// Inline capacity. The longest paths built while validating a typical pod are about 90 bytes.
 const SHORT_BYTES_MAX: usize = 108;
 
-/// Such as `spec.ports[0].name`; empty for the object itself.
+/// A path such as `spec.ports[0].name`. Empty for the root object.
 #[derive(Clone, Debug)]
 pub struct FieldPath(Text);
 
@@ -21,22 +21,22 @@ enum Text {
 }
 
 impl FieldPath {
-    /// That of the object itself.
+    /// The empty path.
     pub const ROOT: Self = Self(Text::Short(ArrayString::new_const()));
 
-    /// That of a field.
+    /// Returns this path with `.name` appended.
     #[must_use]
     pub fn field(&self, name: &str) -> Self {
         self.followed_by(&[if self.is_empty() { "" } else { "." }, name])
     }
 
-    /// That of a member of a map.
+    /// Returns this path with `[key]` appended.
     #[must_use]
     pub fn key(&self, key: &str) -> Self {
         self.followed_by(&["[", key, "]"])
     }
 
-    /// That of an item of a list.
+    /// Returns this path with `[index]` appended.
     #[must_use]
     pub fn index(&self, index: usize) -> Self {
         self.key(itoa::Buffer::new().format(index))
@@ -107,7 +107,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_path_is_its_steps_however_long_it_gets(steps in prop::collection::vec(("[aä]{1,30}", any::<usize>()), 0..6)) {
+        fn path_equals_concatenated_segments_at_any_length(steps in prop::collection::vec(("[aä]{1,30}", any::<usize>()), 0..6)) {
             let (mut path, mut expected) = (FieldPath::ROOT.field("spec"), "spec".to_owned());
             for (name, index) in steps {
                 path = path.field(&name).index(index).key(&name);

@@ -13,10 +13,10 @@ use crate::{
     strategy::{Column, Strategy, selected_text},
 };
 
-/// Errors that a check has found so far.
+/// Accumulated validation errors.
 pub type Errors = Vec<FieldError>;
 
-/// What is particular about one kind.
+/// The flags and hooks that define a kind's strategy. Hooks that take two objects receive the new one first, then the old one.
 pub struct Kind {
     /// Whether the object has a status that only `/status` changes.
     pub status: bool,
@@ -24,50 +24,47 @@ pub struct Kind {
     pub status_keeps: &'static [&'static str],
     /// Whether `metadata.generation` counts changes.
     pub generation: bool,
-    /// Why a name is no valid name.
+    /// Validates an object name and returns the error messages.
     pub name: fn(&str) -> Vec<String>,
-    /// Fills in what a user may leave out.
     pub defaults: fn(&mut Value),
-    /// What creation sets and clears beside status.
+    /// Prepares an object for creation, after its status has been reset.
     pub create: fn(&mut Value, Timestamp),
-    /// What an update may not touch beside status: new, old.
+    /// Prepares an update, such as by restoring read-only fields. Runs after the old status has been restored.
     pub update: fn(&mut Value, &Value),
-    /// Checks of every write.
+    /// Validation on create and, unless `validated_once` is set, on update.
     pub validate: fn(&Value, &mut Errors),
-    /// Whether only creation is put to `validate`, because nothing that it looks at may change.
+    /// Whether `validate` runs only on create, so that updates run only `validate_update`.
     pub validated_once: bool,
-    /// Further checks of an update: new, old.
+    /// Additional validation on update. Can also remove errors that `validate` reported.
     pub validate_update: fn(&Value, &Value, &mut Errors),
-    /// Fills in what a sent status leaves out: new, old.
+    /// Fills in fields omitted from a status update.
     pub complete_status: fn(&mut Value, &Value, Timestamp),
-    /// Checks of a status update: new, old.
     pub validate_status: fn(&Value, &Value, &mut Errors),
-    /// What an update through another subresource may not touch: its name, new, old.
+    /// Restores the fields that an update through the named subresource (other than status) may not change.
     pub part: fn(&str, &mut Value, &Value),
-    /// Fills in what an update leaves out, but for that of a status: the subresource's name, new, old.
+    /// Fills in fields omitted from a non-status update. The first argument is the subresource name.
     pub complete_update: fn(&str, &mut Value, &Value, Timestamp),
-    /// Checks of an update through another subresource: its name, new, old.
+    /// Validates an update through the named subresource (other than status).
     pub validate_part: fn(&str, &Value, &Value, &mut Errors),
-    /// Fields that selectors may name.
+    /// Kind-specific fields supported in field selectors.
     pub fields: &'static [&'static str],
-    /// Paths that their values are made of, where these are others.
+    /// The object paths that `field_value` reads, if they differ from `fields`.
     pub selected_parts: Option<&'static [&'static str]>,
     /// Value of one of `fields`.
     pub field_value: fn(&Value, &str) -> String,
-    /// Columns.
     pub columns: &'static [Column],
-    /// One row.
+    /// Returns an object's table row, with one cell per column.
     pub cells: fn(&Value, Timestamp) -> Vec<Value>,
-    /// What rows are ordered by before their names.
+    /// Primary sort key of table rows. The name is the secondary key.
     pub rank: fn(&Value) -> i64,
-    /// Warnings that a write deserves: new, old.
+    /// Returns the warnings for a write. The old object is `None` on create.
     pub warnings: fn(&Value, Option<&Value>) -> Vec<String>,
-    /// Checks of what is written through this version alone: the object as it will be stored, and as it was.
+    /// Validation that applies only to writes through this API version. Receives the objects in the storage version.
     pub validate_version: fn(&Value, Option<&Value>, &mut Errors),
 }
 
 impl Kind {
-    /// Nothing particular: name and age, no status.
+    /// The base strategy: Name and Age columns, no status and no generation.
     pub const NEW: Self = Self {
         status: false,
         status_keeps: &[],
@@ -208,7 +205,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn status_is_left_to_its_own_path() {
+    fn create_and_update_ignore_submitted_status() {
         let kind: &dyn Strategy = &Kind::COUNTED_WITH_STATUS;
         let mut object = json!({"metadata": {"name": "a"}, "status": {"phase": "Forged"}});
         kind.prepare_for_create(&mut object, Timestamp::UNIX_EPOCH);
@@ -219,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn selectors_compare_text() {
+    fn field_selector_values_are_converted_to_strings() {
         let object = json!({"spec": {"type": "x", "unschedulable": true, "count": 3}});
         for (path, value) in [("spec.type", "x"), ("spec.unschedulable", "true"), ("spec.count", "3"), ("spec.none", "")] {
             assert_eq!(selected_text(&object, path), value);

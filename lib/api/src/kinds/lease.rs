@@ -12,7 +12,6 @@ use crate::{
 
 const COLUMNS: &[Column] = &[NAME, column("Holder", "string", 0, "Identity of the lease holder."), AGE];
 
-/// Lease.
 pub struct LeaseStrategy;
 
 impl Strategy for LeaseStrategy {

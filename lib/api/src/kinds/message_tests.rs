@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use crate::registry;
 
-/// What is wrong with an object that somebody creates.
+/// Returns the validation errors for creating `object`.
 fn said(version: &str, kind: &str, mut object: Value) -> Vec<String> {
     let strategy = registry::find_kind(version, kind).unwrap().strategy;
     object["metadata"]["name"] = json!("a");
@@ -14,7 +14,7 @@ fn said(version: &str, kind: &str, mut object: Value) -> Vec<String> {
 }
 
 #[test]
-fn each_is_told_in_kubernetes_words() {
+fn validation_messages_match_kube_apiserver() {
     let rbac = "rbac.authorization.k8s.io/v1";
     let role = |name: &str| json!({"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": name});
     let account = |name: &str| json!([{"kind": "ServiceAccount", "namespace": "n", "name": name}]);

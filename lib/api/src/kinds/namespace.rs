@@ -16,7 +16,7 @@ use crate::{
 
 const COLUMNS: &[Column] = &[NAME, column("Status", "string", 0, "Whether the namespace is active or terminating."), AGE];
 
-/// Selectors find a namespace by its name.
+/// Sets the `kubernetes.io/metadata.name` label, so that label selectors can match a namespace by name.
 fn set_name_label(object: &mut Value) {
     let own = json!(text(object, "/metadata/name"));
     if own != "" && object["metadata"]["labels"]["kubernetes.io/metadata.name"] != own {
@@ -35,7 +35,6 @@ fn check_finalizers<'a>(finalizers: impl Iterator<Item = At<'a>>) -> Vec<FieldEr
     errors
 }
 
-/// Namespace.
 pub struct NamespaceStrategy;
 
 impl Strategy for NamespaceStrategy {
@@ -47,7 +46,7 @@ impl Strategy for NamespaceStrategy {
     }
 
     fn prepare_for_create(&self, object: &mut Value, _now: Timestamp) {
-        // A name may just have been made up.
+        // The name may have been generated after defaulting.
         set_name_label(object);
         let mut finalizers: Vec<Value> = items(object, "/spec/finalizers").cloned().collect();
         if !finalizers.iter().any(|name| name == "kubernetes") {
@@ -58,7 +57,7 @@ impl Strategy for NamespaceStrategy {
     }
 
     fn validate(&self, object: &Value) -> Vec<FieldError> {
-        // Kubernetes leaves out here which one it is.
+        // On create, Kubernetes omits the list index from the error path.
         let finalizers = At::root(object).items("spec.finalizers").map(|name| name.shown_at("spec.finalizers"));
         check_finalizers(finalizers)
     }
@@ -114,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn finalizers_have_a_domain_whenever_they_come() {
+    fn unqualified_finalizers_are_rejected_on_create_and_finalize() {
         let namespace = json!({"spec": {"finalizers": ["kubernetes", "example.com/a", "mine"]}});
         let texts = |errors: Vec<FieldError>| errors.iter().map(ToString::to_string).collect::<Vec<_>>();
         let detail = "Invalid value: \"mine\": name is neither a standard finalizer name nor is it fully qualified";

@@ -35,7 +35,6 @@ const COLUMNS: &[Column] = &[
     column("Container-Runtime", "string", 1, "Container runtime and its version."),
 ];
 
-/// Node.
 pub struct NodeStrategy;
 
 impl Strategy for NodeStrategy {
@@ -52,7 +51,7 @@ impl Strategy for NodeStrategy {
     fn validate(&self, object: &Value) -> Vec<FieldError> {
         let (mut errors, mut seen) = (Vec::new(), BTreeSet::new());
         for (index, taint) in items(object, "/spec/taints").enumerate() {
-            // Taints were an annotation once.
+            // Kubernetes reports these errors under `metadata`, because taints originated as an annotation.
             let path = format!("metadata.taints[{index}]");
             let key = text(taint, "/key");
             let wrong = |reason| FieldError::invalid(format!("{path}.key"), &json!(key), reason);
@@ -103,11 +102,11 @@ impl Strategy for NodeStrategy {
 
     fn validate_update(&self, new: &Value, old: &Value) -> Vec<FieldError> {
         let mut errors = self.validate(new);
-        // A node may have had its range before it was looked at so closely.
+        // Tolerate errors in unchanged pod CIDRs, which may predate strict CIDR validation.
         if new["spec"]["podCIDRs"] == old["spec"]["podCIDRs"] {
             errors.retain(|error| !error.field.starts_with("spec.podCIDRs["));
         }
-        // The single range is the first of the others.
+        // `podCIDR` mirrors `podCIDRs[0]`, so the two share one error.
         for (fields, shown, named) in
             [(&["podCIDR", "podCIDRs"][..], "podCIDRs", "podCIDR"), (&["providerID"], "providerID", "providerID")]
         {
@@ -157,8 +156,7 @@ impl Strategy for NodeStrategy {
     }
 }
 
-/// Address ranges of a node's pods: one, or one for each family.
-/// The single range is the first of the others; where both are given and differ, it counts alone.
+/// Keeps `podCIDR` equal to `podCIDRs[0]`. If both are set and differ, `podCIDR` replaces the list.
 fn agree_on_networks(spec: &mut Map<String, Value>) {
     let single = spec.get("podCIDR").filter(|single| *single != "").cloned();
     let first = spec.get("podCIDRs").and_then(|all| all.get(0)).cloned();
@@ -179,7 +177,7 @@ fn check_networks(networks: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Amounts that a node has and gives to pods.
+/// Validates the quantities in `status.capacity` and `status.allocatable`.
 fn check_resources(object: &Value, errors: &mut Errors) {
     for field in ["capacity", "allocatable"] {
         for (name, amount) in At::root(object).get("status").members(field) {
@@ -192,7 +190,7 @@ fn check_resources(object: &Value, errors: &mut Errors) {
     }
 }
 
-/// Features that a node says it has.
+/// Requires `status.declaredFeatures` to be well-formed, sorted and unique.
 fn check_features(object: &Value, errors: &mut Errors) {
     let features: Vec<_> = At::root(object).items("status.declaredFeatures").collect();
     for (index, feature) in features.iter().enumerate() {
@@ -235,7 +233,7 @@ fn status(object: &Value) -> String {
     status
 }
 
-/// The kernel's version, and for which processors it is.
+/// Formats the kernel version and CPU architecture.
 fn kernel(object: &Value) -> String {
     let [version, architecture] =
         ["kernelVersion", "architecture"].map(|field| text(&object["status"]["nodeInfo"], &format!("/{field}")));
@@ -258,7 +256,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cordoned_control_plane_shows_as_such() {
+    fn table_shows_cordoned_status_and_control_plane_role() {
         let node = json!({"metadata": {"labels": {"node-role.kubernetes.io/control-plane": ""}}, "spec": {"unschedulable": true},
             "status": {"conditions": [{"type": "Ready", "status": "True"}]}});
         assert_eq!(status(&node), "Ready,SchedulingDisabled");
@@ -266,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_of_pods_stay_and_features_have_names() {
+    fn pod_cidrs_are_immutable_and_declared_features_are_validated() {
         let node = |range: &str| json!({"metadata": {"name": "a"}, "spec": {"podCIDR": range, "podCIDRs": [range]}});
         let errors = NodeStrategy.validate_update(&node("10.0.1.0/24"), &node("10.0.0.0/24"));
         let expected = "spec.podCIDRs: Forbidden: node updates may not change podCIDR except from \"\" to valid";
@@ -280,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn a_status_says_everything_once_and_in_amounts_that_there_are() {
+    fn status_rejects_duplicate_addresses_and_invalid_quantities() {
         let address = json!({"type": "InternalIP", "address": "10.0.0.1"});
         let capacity = json!({"cpu": "1500m", "pods": "1500m", "memory": "-1"});
         let node = json!({"status": {"addresses": [address, address], "capacity": capacity}});
@@ -297,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn the_single_range_of_pods_is_the_first_of_all() {
+    fn pod_cidr_is_synced_with_first_of_pod_cidrs() {
         let agreed = |spec: Value| {
             let mut node = json!({ "spec": spec });
             NodeStrategy.set_defaults(&mut node);

@@ -25,16 +25,12 @@ const BINDING_COLUMNS: &[Column] = &[
     column("ServiceAccounts", "string", 1, "ServiceAccounts it is granted to."),
 ];
 
-/// Role.
 pub static ROLE: RoleStrategy = RoleStrategy { cluster: false };
-/// ClusterRole.
 pub static CLUSTER_ROLE: RoleStrategy = RoleStrategy { cluster: true };
-/// RoleBinding.
 pub static ROLE_BINDING: BindingStrategy = BindingStrategy { kinds: &["Role", "ClusterRole"] };
-/// ClusterRoleBinding.
 pub static CLUSTER_ROLE_BINDING: BindingStrategy = BindingStrategy { kinds: &["ClusterRole"] };
 
-/// Role and ClusterRole.
+/// The strategy for Role and ClusterRole.
 pub struct RoleStrategy {
     cluster: bool,
 }
@@ -95,7 +91,7 @@ impl Strategy for RoleStrategy {
     }
 }
 
-/// Which roles a cluster role is made of.
+/// Validates a ClusterRole's `aggregationRule`.
 fn check_aggregation(rule: &At<'_>, errors: &mut Vec<FieldError>) {
     if rule.is_absent() {
         return;
@@ -113,7 +109,7 @@ fn check_aggregation(rule: &At<'_>, errors: &mut Vec<FieldError>) {
     }
 }
 
-/// RoleBinding and ClusterRoleBinding.
+/// The strategy for RoleBinding and ClusterRoleBinding.
 pub struct BindingStrategy {
     kinds: &'static [&'static str],
 }
@@ -192,7 +188,7 @@ impl Strategy for BindingStrategy {
         let subjects = |kind: &str| {
             let of_kind = items(object, "/subjects").filter(|subject| subject["kind"] == kind);
             let name = |subject| match text(subject, "/name") {
-                // Of a user or group a namespace says nothing.
+                // Users and groups are not namespaced.
                 name if kind != "ServiceAccount" => name.to_owned(),
                 name => format!("{}/{name}", text(subject, "/namespace")),
             };
@@ -208,8 +204,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_role_is_of_the_group_of_roles() {
-        // So an absent group looks after decoding.
+    fn role_ref_api_group_is_defaulted_and_must_be_rbac() {
+        // An omitted `apiGroup` decodes as the empty string.
         let role = json!({"apiGroup": "", "kind": "ClusterRole", "name": "view"});
         let mut binding = json!({"roleRef": role, "subjects": [{"kind": "User", "name": "jo"}]});
         ROLE_BINDING.set_defaults(&mut binding);
@@ -223,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn roles_that_are_made_of_others_say_which() {
+    fn aggregation_rule_requires_selectors() {
         let role = json!({"rules": null, "aggregationRule": {}});
         assert_eq!(CLUSTER_ROLE.validate(&role)[0].field, "aggregationRule.clusterRoleSelectors");
     }

@@ -28,10 +28,9 @@ const COLUMNS: &[Column] = &[
     column("Selector", "string", 1, "Label selector for the pods."),
 ];
 
-/// ReplicaSet.
 pub struct ReplicaSetStrategy;
 
-/// Numbers of pods, which a ReplicationController counts alike.
+/// Validates the replica counts in the status. Shared with ReplicationController.
 pub(super) fn check_status(object: &Value, errors: &mut Errors) {
     const COUNTS: &[&str] =
         &["replicas", "fullyLabeledReplicas", "readyReplicas", "availableReplicas", "observedGeneration", "terminatingReplicas"];

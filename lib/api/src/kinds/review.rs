@@ -9,7 +9,7 @@ use crate::{
     strategy::{Column, Strategy},
 };
 
-/// Nothing particular.
+/// Performs no defaulting or validation.
 pub struct ReviewStrategy;
 
 impl Strategy for ReviewStrategy {

@@ -13,7 +13,6 @@ use super::{
 };
 use crate::{names, object::text};
 
-/// RuntimeClass.
 pub static RUNTIME_CLASS: Kind = Kind {
     validate: |object, errors| {
         let root = At::root(object);

@@ -9,19 +9,18 @@ use super::{
 };
 use crate::object::{meta, text};
 
-/// Highest value that a user may give out.
+/// Maximum value of a user-defined PriorityClass.
 const USER_VALUE_MAX: i64 = 1_000_000_000;
 const SYSTEM_PREFIX: &str = "system-";
 /// Classes that every cluster has, and their values.
 const SYSTEM: [(&str, i64); 2] = [("system-node-critical", 2_000_001_000), ("system-cluster-critical", 2_000_000_000)];
 
-/// Whether a PriorityClass is the system's own.
+/// Whether `name` is one of the built-in system PriorityClasses.
 #[must_use]
 pub fn is_system(name: &str) -> bool {
     SYSTEM.iter().any(|(known, _)| *known == name)
 }
 
-/// PriorityClass.
 pub static PRIORITY_CLASS: Kind = Kind {
     defaults: |object| {
         if let Some(object) = object.as_object_mut() {
@@ -54,7 +53,7 @@ pub static PRIORITY_CLASS: Kind = Kind {
         }
         root.get("preemptionPolicy").one_of(&["PreemptLowerPriority", "Never"], errors);
     },
-    // It is the first generation for ever.
+    // The generation is set on create and never incremented.
     create: |object, _now| meta::set(object, "generation", 1),
     validated_once: true,
     validate_update: |new, old, errors| {
@@ -89,7 +88,7 @@ mod tests {
     use crate::strategy::Strategy;
 
     #[test]
-    fn the_systems_names_are_the_systems() {
+    fn system_names_and_values_are_reserved_and_value_is_immutable() {
         let class = |name: &str, value: i64| json!({"metadata": {"name": name}, "value": value});
         assert_eq!(PRIORITY_CLASS.validate(&class("high", 1000)), vec![]);
         assert_eq!(PRIORITY_CLASS.validate(&class("system-node-critical", 2_000_001_000)), vec![]);

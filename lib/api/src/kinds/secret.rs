@@ -20,17 +20,17 @@ const COLUMNS: &[Column] =
     &[NAME, column("Type", "string", 0, "Type of the secret."), column("Data", "string", 0, "Number of keys."), AGE];
 
 const TLS: &str = "kubernetes.io/tls";
-/// How a block of PEM begins.
+/// The start marker of a PEM block.
 const PEM: &[u8] = b"-----BEGIN ";
-/// Annotation of a token that says whose it is.
+/// Annotation with the name of the ServiceAccount that a token belongs to.
 const ACCOUNT: &str = "kubernetes.io/service-account.name";
 
-/// What stands under a key.
+/// The decoded value of `data[key]`, or `None` if it is missing or invalid base64.
 fn contents(secret: &Value, key: &str) -> Option<Vec<u8>> {
     BASE64_STANDARD.decode(secret["data"].get(key)?.as_str()?).ok()
 }
 
-/// Each type has something that its users rely on.
+/// Checks the keys and annotations that each built-in Secret type requires.
 /// <https://kubernetes.io/docs/concepts/configuration/secret/#secret-types>
 fn check_type(secret: &Value, errors: &mut Vec<FieldError>) {
     let mut require = |key: &str| errors.push(FieldError::required(format!("data[{key}]"), ""));
@@ -62,14 +62,13 @@ fn check_json(secret: &Value, key: &str, errors: &mut Vec<FieldError>) {
     }
 }
 
-/// Secret.
 pub struct SecretStrategy;
 
 impl Strategy for SecretStrategy {
     fn set_defaults(&self, object: &mut Value) {
         let Some(map) = object.as_object_mut() else { return };
         default(map, "type", "Opaque");
-        // What was written as text joins what was written as base64, and wins.
+        // Merge `stringData` into `data`, overwriting existing keys.
         if let Some(Value::Object(plain)) = map.remove("stringData") {
             let data = map.entry("data").or_insert_with(|| Value::Object(Map::new()));
             for (key, value) in plain {
@@ -143,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn each_type_has_what_its_users_rely_on() {
+    fn built_in_secret_types_require_their_keys() {
         let none: [&str; 0] = [];
         assert_eq!(errors("basic-auth", &[("password", "")]), none);
         assert_eq!(errors("basic-auth", &[]), ["data[username]: Required value", "data[password]: Required value"]);
@@ -160,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_has_a_mebibyte_however_it_is_written() {
+    fn decoded_size_is_limited_to_one_mebibyte() {
         let secret = |bytes: usize| json!({"data": {"release": BASE64_STANDARD.encode("x".repeat(bytes))}});
         assert_eq!(SecretStrategy.validate(&secret(BYTES_MAX)), vec![]);
         let found = SecretStrategy.validate(&secret(BYTES_MAX + 1));
@@ -168,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn certificates_that_are_none_are_told() {
+    fn tls_secret_without_pem_data_produces_warning() {
         let warnings = |certificate: &str| {
             let data = json!({ "tls.crt": BASE64_STANDARD.encode(certificate), "tls.key": "" });
             SecretStrategy.warnings(&json!({ "type": TLS, "data": data }), None)

@@ -16,10 +16,10 @@ use crate::{
 
 const COLUMNS: &[Column] = &[NAME, AGE];
 
-/// Seconds that a token which a volume or a driver asks for is good for, at least and at most.
+/// Minimum and maximum lifetime of a token requested by a projected volume or a CSI driver.
 const TOKEN_SECONDS: (i64, i64) = (600, 1 << 32);
 
-/// Checks how long such a token shall be good for.
+/// Validates a token's `expirationSeconds`.
 pub(super) fn check_token_life(seconds: &At<'_>, errors: &mut Errors) {
     match seconds.number() {
         Some(number) if number < TOKEN_SECONDS.0 => {
@@ -32,10 +32,9 @@ pub(super) fn check_token_life(seconds: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// ServiceAccount.
 pub struct ServiceAccountStrategy;
 
-/// Of the secrets that an account refers to only the names count.
+/// Drops every field except `name` from the Secret references.
 fn keep_names(object: &mut Value) {
     for secret in items_mut(object, "/secrets").filter_map(Value::as_object_mut) {
         secret.retain(|field, _| field == "name");

@@ -11,7 +11,7 @@ const REASON_BYTES_MAX: usize = 1024;
 const MESSAGE_BYTES_MAX: usize = 32 * 1024;
 const REASON: &str = "a condition reason must start with alphabetic character, optionally followed by a string of alphanumeric characters or '_,:', and must end with an alphanumeric character or '_' (e.g. 'my_name',  or 'MY_NAME',  or 'MyName',  or 'ReasonA,ReasonB',  or 'ReasonA:ReasonB', regex used for validation is '[A-Za-z]([A-Za-z0-9_,:]*[A-Za-z0-9_])?')";
 
-/// Numbers of pods: none is negative, and none of `parts` is more than all there are.
+/// Validates replica counts: `counts` must be non-negative, and `parts` must not exceed `replicas`.
 pub(super) fn check_replicas(status: &At<'_>, counts: &[&str], parts: &[&str], errors: &mut Errors) {
     counts.iter().for_each(|field| status.get(field).not_negative(errors));
     let number = |field: &str| status.get(field).number().unwrap_or(0);
@@ -24,7 +24,7 @@ pub(super) fn check_replicas(status: &At<'_>, counts: &[&str], parts: &[&str], e
     }
 }
 
-/// How often a name for a revision was taken already never becomes less.
+/// Rejects a decrease of `status.collisionCount`.
 pub(super) fn check_collisions(new: &Value, old: &Value, errors: &mut Errors) {
     let count = |object: &Value| object["status"]["collisionCount"].as_i64();
     if count(new) < count(old) {
@@ -33,7 +33,7 @@ pub(super) fn check_collisions(new: &Value, old: &Value, errors: &mut Errors) {
     }
 }
 
-/// Conditions of which only the type is looked at: there, and once each.
+/// Checks only that condition types are set and unique.
 pub(super) fn check_condition_types(conditions: &At<'_>, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for type_ in conditions.each().map(|condition| condition.get("type")) {
@@ -46,7 +46,7 @@ pub(super) fn check_condition_types(conditions: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Conditions as most kinds have them: one of each type, with a time and a reason.
+/// Validates standard `metav1.Condition` entries, which need a unique type, a status, a transition time and a reason.
 pub(super) fn check_conditions(conditions: &At<'_>, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for condition in conditions.each() {
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn no_part_is_more_than_the_whole() {
+    fn replica_counts_cannot_exceed_total_replicas() {
         let check = |status: &At<'_>, errors: &mut Errors| check_replicas(status, &["replicas"], &["readyReplicas"], errors);
         assert_eq!(texts(&json!({"replicas": 2, "readyReplicas": 2, "availableReplicas": 1}), check), Vec::<String>::new());
         let wrong = texts(&json!({"replicas": 1, "readyReplicas": 2}), check);
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn a_condition_has_a_time_and_a_reason() {
+    fn condition_requires_valid_status_time_and_reason() {
         let good = json!({"type": "Ready", "status": "True", "reason": "All,Good", "lastTransitionTime": "2026-01-01T00:00:00Z"});
         assert_eq!(texts(&json!([good]), check_conditions), Vec::<String>::new());
         let wrong = texts(&json!([{"type": "Ready", "status": "Yes", "reason": "all good"}]), check_conditions);

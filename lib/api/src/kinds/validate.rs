@@ -11,12 +11,12 @@ use crate::{
     selector::LabelSelector,
 };
 
-/// What numbers that count something must be.
+/// Error detail for a negative value.
 pub const NOT_NEGATIVE: &str = "must be greater than or equal to 0";
-/// What a field says that may not change.
+/// Error detail for a change to an immutable field.
 pub const IMMUTABLE: &str = "field is immutable";
 
-/// A number that may not be negative.
+/// Rejects a negative number at `pointer`.
 pub fn not_negative(object: &Value, pointer: &str, errors: &mut Vec<FieldError>) {
     if let Some(value) = object.at(pointer)
         && value.as_i64().is_some_and(|number| number < 0)
@@ -25,7 +25,7 @@ pub fn not_negative(object: &Value, pointer: &str, errors: &mut Vec<FieldError>)
     }
 }
 
-/// A field that may not change.
+/// Rejects a change to the value at `pointer`.
 pub fn immutable(new: &Value, old: &Value, pointer: &str, errors: &mut Vec<FieldError>) {
     let (before, after) = (old.at(pointer), new.at(pointer));
     if before != after {
@@ -33,13 +33,13 @@ pub fn immutable(new: &Value, old: &Value, pointer: &str, errors: &mut Vec<Field
     }
 }
 
-/// `/spec/replicas` as `spec.replicas`.
+/// Converts a JSON pointer to a field path: `/spec/replicas` becomes `spec.replicas`.
 #[must_use]
 pub fn path(pointer: &str) -> String {
     pointer.trim_start_matches('/').replace('/', ".")
 }
 
-/// Labels: keys and values.
+/// Validates label keys and values.
 pub fn labels(labels: Option<&Value>, field: &str, errors: &mut Vec<FieldError>) {
     for (key, value) in labels.and_then(Value::as_object).into_iter().flatten() {
         for reason in names::qualified_name(key) {
@@ -51,8 +51,8 @@ pub fn labels(labels: Option<&Value>, field: &str, errors: &mut Vec<FieldError>)
     }
 }
 
-/// `spec.selector` of a workload: there, not empty, and matching its template's labels.
-/// `false` where it is none: then nothing is said of the template.
+/// Requires a workload's `spec.selector` to be non-empty and to match the template's labels. Returns `false` if the selector is
+/// malformed, in which case the caller skips template validation.
 pub fn workload_selector(object: &Value, errors: &mut Vec<FieldError>) -> bool {
     let selector = At::root(object).get("spec.selector");
     if selector.is_absent() {
@@ -68,7 +68,7 @@ pub fn workload_selector(object: &Value, errors: &mut Vec<FieldError>) -> bool {
     true
 }
 
-/// A workload's template has the labels that its selector wants; without a selector it never has.
+/// Requires a workload's selector to match its template's labels. A missing selector matches nothing.
 pub fn template_is_selected(spec: &At<'_>, errors: &mut Vec<FieldError>) {
     let labels = spec.get("template.metadata.labels");
     if spec.get("selector").is_absent() || !selects(spec.get("selector").value, labels.value) {
@@ -76,7 +76,7 @@ pub fn template_is_selected(spec: &At<'_>, errors: &mut Vec<FieldError>) {
     }
 }
 
-/// A quantity that parses and is not negative.
+/// Parses a non-negative quantity, or records an error and returns `None`.
 pub fn quantity(value: &Value, field: &str, errors: &mut Vec<FieldError>) -> Option<Quantity> {
     let written = match value {
         Value::String(text) => text.clone(),
@@ -95,20 +95,20 @@ pub fn quantity(value: &Value, field: &str, errors: &mut Vec<FieldError>) -> Opt
     }
 }
 
-/// A port number.
+/// Requires a port number from 1 to 65535.
 pub fn port(value: &Value, field: &str, errors: &mut Vec<FieldError>) {
     if !value.as_i64().is_some_and(|port| (1..=65_535).contains(&port)) {
         errors.push(FieldError::invalid(field, value, "must be between 1 and 65535, inclusive"));
     }
 }
 
-/// A strategy of a type that there is not, quoted as Kubernetes keeps it.
+/// The error for an unsupported update strategy type. The value is printed as Kubernetes' internal type.
 pub fn unknown_strategy(strategy: &At<'_>, supported: &[&str]) -> FieldError {
     let value = internal::quote("apps.DeploymentStrategy", strategy.value);
     FieldError { value, ..FieldError::not_supported(&strategy.path, &Value::Null, supported) }
 }
 
-/// A value out of a list, if it is there.
+/// Requires the string at `pointer`, if it is not empty, to be one of `supported`.
 pub fn one_of(object: &Value, pointer: &str, supported: &[&str], errors: &mut Vec<FieldError>) {
     let value = text(object, pointer);
     if !value.is_empty() && !supported.contains(&value) {

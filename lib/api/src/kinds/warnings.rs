@@ -17,7 +17,7 @@ use crate::{
     quantity::Quantity,
 };
 
-/// Labels of nodes that have another name now.
+/// Deprecated node labels and their warnings.
 const OLD_LABELS: [(&str, &str); 8] = [
     ("beta.kubernetes.io/arch", "deprecated since v1.14; use \"kubernetes.io/arch\" instead"),
     ("beta.kubernetes.io/os", "deprecated since v1.14; use \"kubernetes.io/os\" instead"),
@@ -28,12 +28,12 @@ const OLD_LABELS: [(&str, &str); 8] = [
     ("scheduler.alpha.kubernetes.io/preferAvoidPods", "deprecated since v1.22; use Taints and Tolerations instead"),
     ("node-role.kubernetes.io/master", "use \"node-role.kubernetes.io/control-plane\" instead"),
 ];
-/// Annotations of volumes that are fields now.
+/// Volume annotations superseded by fields, with their warnings.
 const OLD_ANNOTATIONS: [(&str, &str); 2] = [
     ("volume.beta.kubernetes.io/storage-class", "deprecated since v1.8; use \"storageClassName\" attribute instead"),
     ("volume.beta.kubernetes.io/mount-options", "deprecated since v1.31; use \"mountOptions\" attribute instead"),
 ];
-/// Volumes whose time is over: source, name in the sentence, since when.
+/// Deprecated volume sources: the field name, its spelling in the warning, and the deprecation notice.
 pub(super) const OLD_VOLUMES: [(&str, &str, &str); 9] = [
     ("photonPersistentDisk", "photonPersistentDisk", "deprecated in v1.11, non-functional in v1.16+"),
     ("gitRepo", "gitRepo", "deprecated in v1.11, and disabled by default in v1.33+"),
@@ -46,15 +46,16 @@ pub(super) const OLD_VOLUMES: [(&str, &str, &str); 9] = [
     ("rbd", "rbd", "deprecated in v1.28, non-functional in v1.31+"),
 ];
 const MOUNTABLE_SECRETS: &str = "kubernetes.io/enforce-mountable-secrets";
-/// Who writes slices whose addresses are well written.
+/// Controllers that write only canonical addresses. Their EndpointSlices skip the format check.
 const SLICE_WRITERS: [&str; 2] = ["endpointslice-controller.k8s.io", "endpointslicemirroring-controller.k8s.io"];
 
-/// What is said of a label that nodes had once.
+/// The deprecation notice for a node label, if it is deprecated.
 pub(super) fn old_label(key: &str) -> Option<&'static str> {
     OLD_LABELS.iter().find(|(old, _)| *old == key).map(|(_, since)| *since)
 }
 
-/// Expressions about nodes' labels; values are judged where a preference would silently fail.
+/// Warns about deprecated labels in a node selector term, and about invalid values in a preferred term, which would silently
+/// never match.
 pub(super) fn check_node_term(term: &At<'_>, is_preference: bool, found: &mut Vec<String>) {
     for expression in term.items("matchExpressions") {
         let key = expression.get("key");
@@ -66,14 +67,14 @@ pub(super) fn check_node_term(term: &At<'_>, is_preference: bool, found: &mut Ve
     }
 }
 
-/// An amount of bytes that is none.
+/// Warns about a fractional number of bytes.
 pub(super) fn check_whole_bytes(amount: &At<'_>, found: &mut Vec<String>) {
     if amount.text().parse::<Quantity>().is_ok_and(|quantity| quantity.milli() % 1000 != 0) {
         found.push(format!("{}: fractional byte value {:?} is invalid, must be an integer", amount.path, amount.text()));
     }
 }
 
-/// An address or network of version 6 that is written in another way than the usual one.
+/// Warns about an IPv6 address or CIDR that is not in canonical form.
 /// <https://www.rfc-editor.org/rfc/rfc5952>
 pub(super) fn check_form(at: &At<'_>, found: &mut Vec<String>) {
     let written = at.text();
@@ -86,14 +87,13 @@ pub(super) fn check_form(at: &At<'_>, found: &mut Vec<String>) {
     }
 }
 
-/// Annotations that are fields now.
+/// Warns about each deprecated annotation in `old` that the object has.
 pub(super) fn old_annotations(holder: &At<'_>, old: &[(&str, &str)], found: &mut Vec<String>) {
     for (key, since) in old.iter().filter(|(key, _)| meta::annotation(holder.value, key).is_some()) {
         found.push(format!("{}[{key}]: {since}", holder.get("metadata.annotations").path));
     }
 }
 
-/// Of a node.
 pub(super) fn of_node(node: &Value) -> Vec<String> {
     let mut found = Vec::new();
     if !node["spec"]["configSource"].is_null() {
@@ -106,7 +106,6 @@ pub(super) fn of_node(node: &Value) -> Vec<String> {
     found
 }
 
-/// Of a volume.
 pub(super) fn of_persistent_volume(volume: &Value, _old: Option<&Value>) -> Vec<String> {
     let (spec, mut found) = (At::root(volume).get("spec"), Vec::new());
     old_annotations(&At::root(volume), &OLD_ANNOTATIONS, &mut found);
@@ -118,7 +117,7 @@ pub(super) fn of_persistent_volume(volume: &Value, _old: Option<&Value>) -> Vec<
     for term in spec.get("nodeAffinity.required").items("nodeSelectorTerms") {
         check_node_term(&term, false, &mut found);
     }
-    // Of these two Kubernetes warns in pods alone.
+    // Kubernetes warns about these two sources only in pods.
     let told = OLD_VOLUMES.iter().filter(|(source, ..)| !matches!(*source, "flocker" | "quobyte"));
     for (_, shown, since) in told.filter(|(source, ..)| spec.get(source).is_set()) {
         found.push(format!("{}: {since}", spec.get(shown).path));
@@ -126,7 +125,7 @@ pub(super) fn of_persistent_volume(volume: &Value, _old: Option<&Value>) -> Vec<
     found
 }
 
-/// Of a claim's specification.
+/// Warns about fractional storage sizes in a PVC spec.
 pub(super) fn of_claim_spec(spec: &At<'_>) -> Vec<String> {
     let mut found = Vec::new();
     for amounts in ["resources.requests", "resources.limits"] {
@@ -136,7 +135,6 @@ pub(super) fn of_claim_spec(spec: &At<'_>) -> Vec<String> {
     found
 }
 
-/// Of a claim.
 pub(super) fn of_persistent_volume_claim(claim: &Value, _old: Option<&Value>) -> Vec<String> {
     let mut found = Vec::new();
     old_annotations(&At::root(claim), &OLD_ANNOTATIONS[..1], &mut found);
@@ -144,14 +142,14 @@ pub(super) fn of_persistent_volume_claim(claim: &Value, _old: Option<&Value>) ->
     found
 }
 
-/// Of a class of volumes.
+/// Warns about deprecated node labels in `allowedTopologies`.
 pub(super) fn of_storage_class(class: &Value, _old: Option<&Value>) -> Vec<String> {
     let terms = At::root(class).items("allowedTopologies");
     let keys = terms.flat_map(|term| term.items("matchLabelExpressions")).map(|expression| expression.get("key"));
     keys.filter_map(|key| Some(format!("{}: {}", key.path, old_label(key.text())?))).collect()
 }
 
-/// Of what a driver has left.
+/// Warns about deprecated node labels in `nodeTopology`.
 pub(super) fn of_csi_storage_capacity(capacity: &Value, _old: Option<&Value>) -> Vec<String> {
     let (selector, mut found) = (At::root(capacity).get("nodeTopology"), Vec::new());
     check_node_term(&selector, false, &mut found);
@@ -160,7 +158,7 @@ pub(super) fn of_csi_storage_capacity(capacity: &Value, _old: Option<&Value>) ->
     found
 }
 
-/// Of a driver that wants tokens and doesn't say where.
+/// Warns if `tokenRequests` is added or changed while `serviceAccountTokenInSecrets` is unset.
 pub(super) fn of_csi_driver(driver: &Value, old: Option<&Value>) -> Vec<String> {
     let (spec, tokens) = (At::root(driver).get("spec"), &driver["spec"]["tokenRequests"]);
     let is_new = old.is_none_or(|old| old["spec"]["tokenRequests"] != *tokens);
@@ -169,14 +167,14 @@ pub(super) fn of_csi_driver(driver: &Value, old: Option<&Value>) -> Vec<String> 
     is_unsaid.then(|| format!("spec.serviceAccountTokenInSecrets is unset; {detail}")).into_iter().collect()
 }
 
-/// Of a class of pods.
+/// Warns about deprecated node labels in the node selector.
 pub(super) fn of_runtime_class(class: &Value, _old: Option<&Value>) -> Vec<String> {
     let selector = At::root(class).get("scheduling");
     let labels = selector.members("nodeSelector").filter_map(|(key, _)| old_label(key));
     labels.map(|since| format!("scheduling.nodeSelector: {since}")).collect()
 }
 
-/// Of an account that newly asks for what will go.
+/// Warns when the deprecated `enforce-mountable-secrets` annotation is added.
 pub(super) fn of_service_account(account: &Value, old: Option<&Value>) -> Vec<String> {
     let asks = |account: &Value| meta::annotation(account, MOUNTABLE_SECRETS).is_some();
     let detail = "deprecated in v1.32+; prefer separate namespaces to isolate access to mounted secrets";
@@ -184,7 +182,7 @@ pub(super) fn of_service_account(account: &Value, old: Option<&Value>) -> Vec<St
     is_new.then(|| format!("metadata.annotations[{MOUNTABLE_SECRETS}]: {detail}")).into_iter().collect()
 }
 
-/// Of a quota that lets pods ask for more than they may use.
+/// Warns on create if the quota for a resource's requests exceeds the quota for its limits.
 pub(super) fn of_resource_quota(quota: &Value, old: Option<&Value>) -> Vec<String> {
     if old.is_some() {
         return Vec::new();
@@ -199,7 +197,7 @@ pub(super) fn of_resource_quota(quota: &Value, old: Option<&Value>) -> Vec<Strin
     ["cpu", "memory", "storage", "ephemeral-storage"].into_iter().filter_map(compare).collect()
 }
 
-/// Of a policy.
+/// Warns about non-canonical IPv6 CIDRs.
 pub(super) fn of_network_policy(policy: &Value, _old: Option<&Value>) -> Vec<String> {
     let (spec, mut found) = (At::root(policy).get("spec"), Vec::new());
     for (direction, peers) in [("ingress", "from"), ("egress", "to")] {
@@ -211,7 +209,7 @@ pub(super) fn of_network_policy(policy: &Value, _old: Option<&Value>) -> Vec<Str
     found
 }
 
-/// Of endpoints that somebody has written down.
+/// Warns about non-canonical IPv6 addresses, unless the endpoints controller manages the object.
 pub(super) fn of_endpoints(endpoints: &Value, _old: Option<&Value>) -> Vec<String> {
     let (writer, mut found) = (endpoints.at("/metadata/labels/endpoints.kubernetes.io~1managed-by"), Vec::new());
     if writer.is_none_or(|writer| writer != "endpoint-controller") {
@@ -223,7 +221,7 @@ pub(super) fn of_endpoints(endpoints: &Value, _old: Option<&Value>) -> Vec<Strin
     found
 }
 
-/// Of a slice of endpoints.
+/// Warns about the deprecated FQDN address type and non-canonical IPv6 addresses.
 pub(super) fn of_endpoint_slice(slice: &Value, old: Option<&Value>) -> Vec<String> {
     let mut found = Vec::new();
     if old.is_none() && text(slice, "/addressType") == "FQDN" {
@@ -243,7 +241,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn addresses_that_are_written_otherwise() {
+    fn non_canonical_ipv6_addresses_produce_warnings() {
         let told = |written: &str| {
             let mut found = Vec::new();
             check_form(&At::new(&json!(written), "a"), &mut found);
@@ -256,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_old_is_told_once_it_is_asked_for() {
+    fn deprecated_and_risky_settings_produce_warnings() {
         let account = json!({"metadata": {"annotations": {MOUNTABLE_SECRETS: "true"}}});
         assert_eq!(of_service_account(&account, None).len(), 1);
         assert_eq!(of_service_account(&account, Some(&account)).len(), 0);

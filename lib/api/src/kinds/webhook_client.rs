@@ -9,18 +9,18 @@ use serde_json::json;
 use super::{check::At, kind::Errors};
 use crate::names;
 
-/// Versions of a review that this server speaks.
+/// Supported AdmissionReview and ConversionReview versions.
 const REVIEW_VERSIONS: [&str; 2] = ["v1", "v1beta1"];
 const FORM: &str = "; desired format: https://host[/path]";
 
-/// Mistakes in a `clientConfig`.
+/// Validates a `clientConfig`.
 pub fn check(client: &At<'_>, errors: &mut Errors) {
     let (url, service) = (client.get("url"), client.get("service"));
     match (url.is_set(), service.is_set()) {
         (false, false) | (true, true) => client.required("exactly one of url or service is required", errors),
         (true, false) => check_url(&url, errors),
         (false, true) => {
-            // v1.36 says of each that the other is missing.
+            // Kubernetes v1.36 swaps the error paths of these two fields.
             for (field, shown) in [("namespace", "name"), ("name", "namespace")] {
                 service.get(field).shown_at(service.get(shown).path).must_be_set(errors);
             }
@@ -33,7 +33,7 @@ pub fn check(client: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Mistakes in the list of reviews that a webhook understands; `missing` is said where there is none.
+/// Validates the review versions that a webhook accepts. `missing` is the error detail for an empty list.
 pub fn check_versions(versions: &At<'_>, missing: &str, errors: &mut Errors) {
     if versions.is_empty() {
         return versions.required(missing, errors);
@@ -74,7 +74,7 @@ fn check_url(url: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Segments of a path are names, and none is empty but the last.
+/// Requires each path segment to be a DNS subdomain. A trailing slash is allowed.
 fn check_path(path: &At<'_>, errors: &mut Errors) {
     let text = path.text();
     if matches!(text, "" | "/") {
@@ -86,7 +86,7 @@ fn check_path(path: &At<'_>, errors: &mut Errors) {
     if !text.starts_with('/') {
         path.invalid("must start with a '/'", errors);
     }
-    // Also of what does not start with one, the first letter is left out.
+    // The first character is skipped even if it is not a slash.
     let mut letters = text.chars();
     letters.next();
     let rest = letters.as_str();
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_have_no_empty_segments() {
+    fn service_path_rejects_empty_and_invalid_segments() {
         for (path, problems) in
             [("", 0), ("/", 0), ("/a/b", 0), ("/a/", 0), ("a", 2), ("ab", 1), ("//", 1), ("/a//b", 1), ("/a/B", 1)]
         {
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_url_is_a_host_and_a_path() {
+    fn url_must_be_https_without_user_query_or_fragment() {
         assert_eq!(said(check_url, &json!("https://a.example:8443/x")), Vec::<String>::new());
         let wanted = [
             "c: Invalid value: \"http\": 'https' is the only allowed URL scheme; desired format: https://host[/path]",

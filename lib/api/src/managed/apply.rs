@@ -17,31 +17,31 @@ use crate::{
     status::{Status, StatusCause, StatusDetails},
 };
 
-/// A request to apply.
+/// A server-side apply request.
 #[derive(Clone, Copy)]
 pub struct Application<'a> {
-    /// The configuration.
+    /// The applied configuration.
     pub config: &'a Value,
-    /// Who applies it.
+    /// The field manager and request details.
     pub writer: Writer<'a>,
-    /// Kind that the path is about.
+    /// The kind served at the request path.
     pub kind: &'a str,
-    /// Whether fields of others are taken.
+    /// Whether to take ownership of conflicting fields.
     pub force: bool,
-    /// Fields that this path does not set, with all below them.
+    /// Fields that this endpoint cannot set, including their descendants.
     pub ignored: &'a FieldSet,
 }
 
-/// Manager whose applies keep kubectl's annotation true and may take over from it.
+/// The manager whose applies update the last-applied annotation and can take over fields from client-side apply.
 const KUBECTL: &str = "kubectl";
-/// Manager of what was there before the first apply to an object without owners.
+/// The manager assigned to existing fields on the first apply to an object without `managedFields`.
 const BEFORE: &str = "before-first-apply";
 
-/// Applies a configuration to the live object; `None` for one that does not exist.
+/// Applies a configuration to the live object. `live` is `None` if the object does not exist.
 ///
 /// # Errors
-/// 400 for another kind than the path's, 409 for fields of others, 500 for what is not of the type, as Kubernetes
-/// answers it.
+/// As in Kubernetes: 400 if the kind does not match the request path, 409 on a conflict with another manager, and 500 if the
+/// configuration violates the schema.
 pub fn apply(
     owned: &Owned<'_>,
     versions: &dyn Versions,
@@ -58,7 +58,7 @@ pub fn apply(
         let before = Writer { manager: BEFORE, ..application.writer };
         entries.push(before.entry(Operation::Update, fields));
     }
-    // kubectl alone has a second try.
+    // Only kubectl's apply may be retried with force, to migrate from client-side apply.
     let again = (application.writer.manager == KUBECTL).then(|| entries.clone());
     let mut result = run(owned, versions, &base, entries, application, application.force);
     if let Err(conflicts) = &mut result
@@ -81,7 +81,7 @@ pub fn apply(
     Ok(object)
 }
 
-/// A copy of an object without `managedFields`, which may be half of it.
+/// Clones an object without `managedFields`, which can account for half of its size.
 fn without_owners(object: &Value) -> Value {
     let all_but = |object: &Value, left_out: &str| -> Map<String, Value> {
         let kept = object.as_object().into_iter().flatten().filter(|(name, _)| *name != left_out);
@@ -105,7 +105,7 @@ fn check_configuration(owned: &Owned<'_>, application: &Application<'_>) -> Resu
     })
 }
 
-/// An object's version and kind, as messages about applying name them.
+/// Formats an object's group, version and kind for apply errors.
 fn type_of(object: &Value) -> String {
     let (version, kind) = (text(object, "/apiVersion"), text(object, "/kind"));
     let core = if version.contains('/') { "" } else { "/" };
@@ -116,7 +116,7 @@ fn described(object: &Value) -> String {
     format!("{}/{}; {}", meta::namespace(object), meta::name(object), type_of(object))
 }
 
-/// The refusal of a configuration whose result has a value of the wrong form.
+/// The error for an apply whose merged object cannot be decoded as its type.
 #[must_use]
 pub fn refuse_result(config: &Value, error: &str) -> Status {
     let (described, type_) = (described(config), type_of(config));
@@ -140,10 +140,11 @@ fn run(
     let last = entries.iter().position(|entry| entry.is_of(&own)).map(|index| entries.remove(index));
     entries.push(own.clone());
     let object = match &last {
-        // Most who apply name the same fields each time: nothing is to be removed, and finding that out takes longer than all else.
+        // Fast path: most managers apply the same fields every time. There is nothing to prune, and pruning is the most expensive
+        // step.
         Some(last) if last.api_version == own.api_version && last.fields.is_within(&own.fields) => merged,
         Some(last) if is_of_one_version(last, &entries, &own.api_version) => prune(owned, merged, &entries, &last.fields),
-        // What was applied in a version that is none any more cannot be found.
+        // Fields last applied in a removed API version cannot be located, so they are not pruned.
         Some(last) => versions::prune(versions, &merged, &entries, last, &own.api_version).unwrap_or(merged),
         None => merged,
     };
@@ -170,12 +171,12 @@ fn run(
     Ok((object, entries))
 }
 
-/// Whether everybody owns fields of the version that is written.
+/// Whether every entry uses the API version being written.
 fn is_of_one_version(last: &Entry, entries: &[Entry], api_version: &str) -> bool {
     entries.iter().chain([last]).all(|entry| entry.api_version == api_version)
 }
 
-/// Removes what the manager applied last time, does not apply now, and nobody else owns.
+/// Removes the fields that the manager applied last time but omits this time, unless another manager owns them.
 fn prune(owned: &Owned<'_>, merged: Value, entries: &[Entry], last: &FieldSet) -> Value {
     let node = owned.node;
     let last = with_named(node, last);
@@ -185,7 +186,7 @@ fn prune(owned: &Owned<'_>, merged: Value, entries: &[Entry], last: &FieldSet) -
     let claimed = entries.iter().fold(FieldSet::default(), |claimed, entry| claimed.union(&entry.fields));
     let kept = left(&pruned).union(&with_named(node, &claimed));
     let pruned = remove(node, merged.clone(), &all.clone().difference(&kept));
-    // What hangs below a removed item and was never this manager's stays, and its parents with it.
+    // Restore dangling fields that this manager never applied, along with their parents.
     let gone = all.difference(&left(&pruned)).intersection(&last);
     remove(node, merged, &gone)
 }
@@ -237,9 +238,9 @@ mod tests {
     }
 
     proptest! {
-        /// Which is why nobody looks for anything to remove then.
+        /// Justifies the fast path in `run` that skips pruning.
         #[test]
-        fn who_names_all_that_it_named_before_removes_nothing(live in any_pod(), before in any_pod(), more in any_pod()) {
+        fn applying_a_superset_of_previous_fields_prunes_nothing(live in any_pod(), before in any_pod(), more in any_pod()) {
             let owned = Owned::of(schema::find("io.k8s.api.core.v1.Pod").unwrap());
             let merged = |live: &Value, config: &Value| merge(owned.node, Some(live), Some(config)).unwrap();
             let config = merged(&before, &more);

@@ -10,14 +10,11 @@ use super::{
     shape::{Kind, ListShape, Node, item_step},
 };
 
-/// How an object differs from an earlier state. No field is in two of the sets.
+/// The difference between two states of an object. The three sets are disjoint.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Comparison {
-    /// Fields that are gone.
     pub removed: FieldSet,
-    /// Fields with another value.
     pub modified: FieldSet,
-    /// Fields that are new.
     pub added: FieldSet,
 }
 
@@ -28,7 +25,7 @@ impl Comparison {
         self.removed.is_empty() && self.modified.is_empty() && self.added.is_empty()
     }
 
-    /// Leaves out fields and everything below them.
+    /// Excludes `fields` and their descendants.
     #[must_use]
     pub fn without(self, fields: &FieldSet) -> Self {
         if fields.is_empty() || self.is_same() {
@@ -38,26 +35,25 @@ impl Comparison {
         Self { removed: removed.without(fields), modified: modified.without(fields), added: added.without(fields) }
     }
 
-    /// Fields that have a value now that they did not have.
+    /// Returns the added and modified fields.
     #[must_use]
     pub fn into_changed(self) -> FieldSet {
         self.added.union(&self.modified)
     }
 
-    /// Whether nothing differs but those fields.
+    /// Whether all differences are contained in `fields`.
     #[must_use]
     pub fn is_within(&self, fields: &FieldSet) -> bool {
         [&self.removed, &self.modified, &self.added].iter().all(|differing| differing.is_within(fields))
     }
 }
 
-/// Compares two states.
 #[must_use]
 pub fn compare(node: Node<'_>, old: &Value, new: &Value) -> Comparison {
     visit_parts(node, Some(old), Some(new)).unwrap_or_default()
 }
 
-/// What differs of one value: for each set, what it has at and below the value.
+/// The difference for one value: its subtree in each of the three sets.
 #[derive(Default)]
 struct Difference {
     removed: Option<Below>,
@@ -66,7 +62,7 @@ struct Difference {
 }
 
 impl Comparison {
-    /// As the difference of the value whose parts were compared.
+    /// Converts the comparison of a container's children into the difference for the container itself.
     fn of_container(self, old: Option<&Value>, new: Option<&Value>) -> Difference {
         Difference {
             removed: self.removed.below(old.is_some() && new.is_none()),
@@ -82,7 +78,7 @@ impl Comparison {
     }
 }
 
-/// Whether a value is an object, or may stand for an empty one.
+/// Whether the value is an object, null or absent. The latter two count as an empty object.
 fn is_object_or_none(value: Option<&Value>) -> bool {
     value.is_none_or(|value| value.is_object() || value.is_null())
 }
@@ -102,7 +98,7 @@ fn items(value: Option<&Value>) -> &[Value] {
 fn visit(node: Node<'_>, old: Option<&Value>, new: Option<&Value>) -> Difference {
     match visit_parts(node, old, new) {
         Some(parts) => parts.of_container(old, new),
-        // Where nothing says what it is, a value that becomes another kind of value loses its parts, or gets some.
+        // When a schemaless value changes type, its old members count as removed and its new members as added.
         None if matches!(node.kind, Kind::Any) && !node.atomic && old.is_some() && new.is_some() => {
             let parts = visit_members(node, members(old), members(new));
             let (removed, added) = (parts.removed.below(false), parts.added.below(false));
@@ -112,7 +108,7 @@ fn visit(node: Node<'_>, old: Option<&Value>, new: Option<&Value>) -> Difference
     }
 }
 
-/// What differs of a value's parts; `None` for a value that has none.
+/// Compares the children of a value. Returns `None` for a leaf.
 fn visit_parts(node: Node<'_>, old: Option<&Value>, new: Option<&Value>) -> Option<Comparison> {
     if node.is_granular_object() && is_object_or_none(old) && is_object_or_none(new) {
         let (left, right) = (members(old), members(new));
@@ -142,7 +138,7 @@ fn visit_members(node: Node<'_>, old: Option<&Map<String, Value>>, new: Option<&
     let fresh = new.into_iter().flatten().map(|(name, _)| name).filter(|name| !old.is_some_and(|old| old.contains_key(*name)));
     for name in names.chain(fresh) {
         let (old, new) = (old.and_then(|old| old.get(name)), new.and_then(|new| new.get(name)));
-        // Most of what an update sends is as it was.
+        // Skip equal subtrees: most of an updated object is unchanged.
         if old != new {
             found.add(&Step::Field(name), visit(node.member(name).unwrap_or(Node::ANY), old, new));
         }
@@ -163,7 +159,7 @@ fn visit_items(list: &dyn ListShape, old: &[Value], new: &[Value]) -> Comparison
     for (element, (old, new)) in pairs {
         let difference = match (old.as_slice(), new.as_slice()) {
             ([] | [_], [] | [_]) => visit(list.item(), old.first().copied(), new.first().copied()),
-            // An item that is there twice is one value.
+            // Items with a duplicate key are treated as one atomic value.
             ([_, _, ..], [_, _, ..]) if old != new => Difference { modified: whole(), ..Difference::default() },
             ([_, _, ..], [_, _, ..]) => Difference::default(),
             ([_, _, ..], _) => {
@@ -180,7 +176,7 @@ fn visit_items(list: &dyn ListShape, old: &[Value], new: &[Value]) -> Comparison
     found
 }
 
-/// The live object with what a configuration sets.
+/// Merges an applied configuration into the live value.
 #[must_use]
 pub fn merge(node: Node<'_>, live: Option<&Value>, config: Option<&Value>) -> Option<Value> {
     let (Some(_), Some(new)) = (live, config) else { return config.or(live).cloned() };
@@ -211,15 +207,14 @@ fn merge_members(node: Node<'_>, live: Option<&Map<String, Value>>, config: Opti
     Value::Object(merged)
 }
 
-/// The configuration's items in its order; items that only the live list has stay before the shared item that they
-/// stood before.
+/// Merges two lists in the configuration's order. A live-only item stays ahead of the shared item that it preceded.
 fn merge_items(list: &dyn ListShape, live: &[Value], config: &[Value]) -> Vec<Value> {
     let named = |items: &[Value]| -> Vec<Option<Step<'static>>> { items.iter().map(|item| item_step(list, item).ok()).collect() };
     let (live_steps, config_steps) = (named(live), named(config));
     let configured: HashSet<&Step<'_>> = config_steps.iter().flatten().collect();
     let mut live_items: HashMap<&Step<'_>, Option<&Value>> = HashMap::with_capacity(live.len());
     for (step, item) in live_steps.iter().zip(live).filter_map(|(step, item)| Some((step.as_ref()?, item))) {
-        // Of an item that is there twice nothing is kept.
+        // Live items with a duplicate key are replaced instead of merged.
         live_items.entry(step).and_modify(|found| *found = None).or_insert(Some(item));
     }
     let in_config = |step: &Option<Step<'_>>| step.as_ref().is_some_and(|step| configured.contains(step));

@@ -7,12 +7,12 @@ use serde_json::{Map, Value, json};
 use super::fields::FieldSet;
 use crate::object::meta;
 
-/// How a manager sets fields.
+/// The type of write that produced an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Operation {
-    /// By server-side apply.
+    /// Server-side apply.
     Apply,
-    /// By anything else.
+    /// Any other write.
     Update,
 }
 
@@ -25,30 +25,27 @@ impl Operation {
     }
 }
 
-/// One manager's fields.
+/// A `managedFields` entry: the fields that one manager owns.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Entry {
-    /// Name of the manager.
     pub manager: String,
-    /// How it set them.
     pub operation: Operation,
-    /// Version in which the fields are named.
+    /// The API version that the field paths refer to.
     pub api_version: String,
-    /// Subresource through which it set them; empty for the object's own path.
+    /// The subresource that was written; empty for the main resource.
     pub subresource: String,
-    /// When it last did, as RFC 3339.
+    /// Time of the manager's last change, in RFC 3339 format.
     pub time: Option<String>,
-    /// The fields.
     pub fields: FieldSet,
 }
 
-/// Updates beyond so many managers are put together, the oldest first.
+/// Maximum number of Update entries. Beyond this, the oldest are merged.
 const UPDATERS_MAX: usize = 10;
-/// Manager of those.
+/// Manager name of the merged Update entries.
 const ANCIENT: &str = "ancient-changes";
 
 impl Entry {
-    /// Whether both are the same manager's: who applies has one entry whatever the version.
+    /// Whether both entries identify the same manager. The API version is ignored for Apply entries.
     #[must_use]
     pub fn is_of(&self, other: &Self) -> bool {
         self.identity() == other.identity()
@@ -59,7 +56,7 @@ impl Entry {
         (self.operation, self.manager.as_str(), self.subresource.as_str(), version)
     }
 
-    /// The manager as conflicts name it.
+    /// Formats the manager for conflict messages.
     #[must_use]
     pub fn describe(&self) -> String {
         let mut text = format!("{:?}", self.manager);
@@ -72,13 +69,13 @@ impl Entry {
         text
     }
 
-    /// An entry as a client sends it.
+    /// Parses and validates an entry sent by a client.
     fn decode(value: &Value) -> Result<Self, String> {
         let entry = Self::without_fields(value)?;
         Ok(Self { fields: FieldSet::decode(&value["fieldsV1"])?, ..entry })
     }
 
-    /// An entry as this server has stored it.
+    /// Parses a stored entry without revalidating its field set.
     fn trusted(mut value: Value) -> Option<Self> {
         let fields = FieldSet::trusted(value.get_mut("fieldsV1").map(Value::take).unwrap_or_default());
         Some(Self { fields, ..Self::without_fields(&value).ok()? })
@@ -134,7 +131,7 @@ impl Entry {
     }
 }
 
-/// Entries that an object carries; none where they cannot be read.
+/// Returns a stored object's entries, or none if any of them is malformed.
 #[must_use]
 pub fn of_stored(object: &Value) -> Vec<Entry> {
     trusted(meta::get(object, "managedFields").cloned().unwrap_or_default())
@@ -145,9 +142,9 @@ fn trusted(stored: Value) -> Vec<Entry> {
     stored.into_iter().map(Entry::trusted).collect::<Option<_>>().unwrap_or_default()
 }
 
-/// Takes the entries with which a write begins out of what is written: the client's, if it may name some and sends good ones; else
-/// those of the live object. An empty list, or a list of one empty entry, takes all ownership away. Also says whether they are
-/// the client's.
+/// Removes `managedFields` from `new` and returns the initial entries for the write, and whether they came from the client. The
+/// client's entries are used if `may_name` is set and they are valid; otherwise the live object's are used. `[]` or `[{}]` clears
+/// all ownership.
 pub fn take(live: &Value, new: &mut Value, may_name: bool) -> (Vec<Entry>, bool) {
     let sent = meta::remove(new, "managedFields").unwrap_or_default();
     if meta::get(live, "managedFields") == Some(&sent) {
@@ -161,10 +158,10 @@ pub fn take(live: &Value, new: &mut Value, may_name: bool) -> (Vec<Entry>, bool)
     named.map_or_else(|| (of_stored(live), false), |named| (one_each(named), true))
 }
 
-/// Puts back the owners of fields that an object had before somebody made them unreadable.
+/// Restores `managedFields` from `before` if a mutation has made them invalid.
 ///
 /// # Errors
-/// Why they could not be read.
+/// The decoding error, if the entries had to be restored.
 pub fn keep_readable(object: &mut Value, before: &Value) -> Result<(), String> {
     let (now, before) = (meta::get(object, "managedFields"), meta::get(before, "managedFields"));
     if now == before {
@@ -180,7 +177,7 @@ pub fn keep_readable(object: &mut Value, before: &Value) -> Result<(), String> {
     decoded
 }
 
-/// Of a manager who stands twice the last entry counts.
+/// Deduplicates entries, keeping the last one of each manager.
 fn one_each(mut entries: Vec<Entry>) -> Vec<Entry> {
     entries.reverse();
     entries.sort_by(|one, other| one.identity().cmp(&other.identity()));
@@ -188,7 +185,7 @@ fn one_each(mut entries: Vec<Entry>) -> Vec<Entry> {
     entries
 }
 
-/// Writes entries into an object.
+/// Sets `managedFields` to the sorted non-empty entries, or removes it if there are none.
 pub fn set(object: &mut Value, mut entries: Vec<Entry>) {
     entries.retain(|entry| !entry.fields.is_empty());
     if entries.is_empty() {
@@ -199,7 +196,7 @@ pub fn set(object: &mut Value, mut entries: Vec<Entry>) {
     meta::set(object, "managedFields", entries.into_iter().map(Entry::encode).collect::<Vec<_>>());
 }
 
-/// Puts the oldest updates of each version together until there are not too many.
+/// Merges the oldest Update entries of each API version to reduce their number to `UPDATERS_MAX`.
 #[must_use]
 pub fn cap(mut entries: Vec<Entry>) -> Vec<Entry> {
     let is_update = |entry: &Entry| entry.operation == Operation::Update;

@@ -12,20 +12,20 @@ use serde_json::{Map, Value};
 
 const SELF: &str = ".";
 
-/// A set of fields.
+/// A set of field paths.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct FieldSet(Map<String, Value>);
 
-/// What a set has at and below one of its elements.
+/// The subtree of one path element, including whether the element itself is a member.
 #[derive(Debug)]
 pub(super) struct Below(Value);
 
-/// One step of a path.
+/// One element of a field path.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Step<'a> {
-    /// A field or a member of a map.
+    /// A struct field or map key.
     Field(&'a str),
-    /// A list item, by its element as a set spells it: `k:{"name":"x"}` or `v:"x"`.
+    /// A list item, as its serialized path element: `k:{"name":"x"}` or `v:"x"`.
     Item(String),
 }
 
@@ -39,10 +39,10 @@ impl Step<'_> {
 }
 
 impl FieldSet {
-    /// Reads the content of `fieldsV1`; elements of kinds that are not known are left out.
+    /// Parses `fieldsV1`, skipping path elements of unknown type.
     ///
     /// # Errors
-    /// Something that is no set.
+    /// The value is not a valid field set.
     pub fn decode(value: &Value) -> Result<Self, String> {
         match value {
             Value::Null => Ok(Self::default()),
@@ -51,18 +51,18 @@ impl FieldSet {
         }
     }
 
-    /// A set as stored by this server: it was decoded once and is not looked into again.
+    /// Wraps a stored set without validation, because it was validated when it was written.
     pub(super) fn trusted(value: Value) -> Self {
         if let Value::Object(members) = value { Self(members) } else { Self::default() }
     }
 
-    /// The content of `fieldsV1`.
+    /// Returns the `fieldsV1` value.
     #[must_use]
     pub fn encode(self) -> Value {
         Value::Object(self.0)
     }
 
-    /// A set of whole fields, each given by its path of names.
+    /// Builds a set from paths of field names.
     #[must_use]
     pub fn of(paths: &[&[&str]]) -> Self {
         let mut set = Self::default();
@@ -72,30 +72,28 @@ impl FieldSet {
         set
     }
 
-    /// Whether it has no field.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Adds a field.
     pub fn insert(&mut self, path: &[Step<'_>]) {
         tree::insert(&mut self.0, path);
     }
 
-    /// The set as what lies below an element that is itself in the set or not; `None` where neither has a field.
+    /// Converts the set into the subtree of a parent element. Returns `None` if the set is empty and the parent is not a member.
     pub(super) fn below(self, is_member: bool) -> Option<Below> {
         tree::assemble(is_member, self.0).map(Below)
     }
 
-    /// Adds an element that is not in it, with what lies below.
+    /// Adds a top-level element with its subtree. The element must not be present yet.
     pub(super) fn add(&mut self, step: &Step<'_>, below: Option<Below>) {
         if let Some(Below(below)) = below {
             self.0.insert(step.element(), below);
         }
     }
 
-    /// Whether a field is in it.
+    /// Whether the path itself is a member, as opposed to only an ancestor of members.
     #[must_use]
     pub fn has(&self, path: &[Step<'_>]) -> bool {
         let mut at = &self.0;
@@ -108,7 +106,7 @@ impl FieldSet {
         !path.is_empty() && tree::is_member(at)
     }
 
-    /// What lies below an element, and whether the element itself is in the set.
+    /// Returns whether the element is a member, and the set of its descendants.
     #[must_use]
     pub(super) fn descend(&self, step: &Step<'_>) -> (bool, Self) {
         match self.0.get(&step.element()).and_then(tree::node) {
@@ -120,57 +118,55 @@ impl FieldSet {
         }
     }
 
-    /// Fields of either.
     #[must_use]
     pub fn union(mut self, other: &Self) -> Self {
         tree::unite(&mut self.0, &other.0);
         self
     }
 
-    /// Fields that are not in the other.
+    /// Removes the members of `other`, but not their descendants.
     #[must_use]
     pub fn difference(mut self, other: &Self) -> Self {
         tree::subtract(&mut self.0, &other.0, false);
         self
     }
 
-    /// Fields that neither are in the other nor lie below one that is.
+    /// Removes the members of `other` and their descendants.
     #[must_use]
     pub fn without(mut self, other: &Self) -> Self {
         tree::subtract(&mut self.0, &other.0, true);
         self
     }
 
-    /// Whether every field is in the other.
+    /// Whether this is a subset of `other`.
     #[must_use]
     pub fn is_within(&self, other: &Self) -> bool {
         tree::is_within(&self.0, &other.0)
     }
 
-    /// Fields of both.
     #[must_use]
     pub fn intersection(&self, other: &Self) -> Self {
         Self(tree::intersect(&self.0, &other.0))
     }
 
-    /// Whether they have a field in common.
     #[must_use]
     pub fn intersects(&self, other: &Self) -> bool {
         tree::meets(&self.0, &other.0)
     }
 
-    /// The set with those named fields whose parts it has. From a place in a schema `step` tells whether an element is a type's
-    /// field and no map's key, and where it leads.
+    /// Returns the set plus every struct field that has descendants in it. Given a schema node and an element, `step` returns
+    /// whether the element is a struct field (not a map key), and the child node.
     pub(super) fn with_named<P: Copy>(&self, root: P, step: &impl Fn(P, &str) -> (bool, P)) -> Self {
         Self(tree::name_all(&self.0, root, step))
     }
 
-    /// Makes those elements wholes that have parts in it and are one value: `step` tells which are, and where they lead.
+    /// Replaces the descendants of each atomic element with the element itself. `step` returns whether an element is atomic, and
+    /// the child schema node.
     pub(super) fn close_wholes<P: Copy>(&mut self, root: P, step: &impl Fn(P, &str) -> (bool, P)) {
         tree::close(&mut self.0, root, step);
     }
 
-    /// Every field as its path, in the order of messages: first those of a level, then what lies below.
+    /// Formats all paths in the order used in conflict messages: the members of a level, then their descendants.
     #[must_use]
     pub fn paths(&self) -> Vec<String> {
         let mut found = Vec::new();
@@ -210,7 +206,7 @@ fn decode(members: &Map<String, Value>, depth: usize) -> Result<Map<String, Valu
     Ok(set)
 }
 
-/// JSON as it stands in an element: Kubernetes escapes what means something in HTML.
+/// Serializes JSON for a path element, with the HTML escaping that Kubernetes applies.
 pub(super) fn spelled(value: &impl serde::Serialize) -> String {
     let text = serde_json::to_string(value).unwrap_or_default();
     if !text.contains(['<', '>', '&', '\u{2028}', '\u{2029}']) {
@@ -223,7 +219,7 @@ pub(super) fn spelled(value: &impl serde::Serialize) -> String {
     text.chars().map(escape).collect()
 }
 
-/// The one spelling of an element; `None` for a kind of element that is not known.
+/// Returns the canonical form of a path element, or `None` if its type is unknown.
 fn canonical(key: &str) -> Result<Option<String>, String> {
     let Some((kind, content)) = key.split_once(':') else { return Err(format!("missing colon: {key}")) };
     let wrong = |error: serde_json::Error| format!("parsing key {key:?} as path element: {error}");
@@ -236,7 +232,7 @@ fn canonical(key: &str) -> Result<Option<String>, String> {
     })
 }
 
-/// An element as messages print it: `.name`, `[name="x"]`, `[="x"]`.
+/// Formats a path element for messages: `.name`, `[name="x"]`, `[="x"]`.
 pub(super) fn print(element: &str) -> String {
     let (kind, content) = element.split_once(':').unwrap_or(("f", element));
     match kind {
@@ -264,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn an_element_is_in_the_set_if_empty_or_marked() {
+    fn element_is_member_if_leaf_or_marked_with_dot() {
         let mut fields = FieldSet::of(&[&["spec", "replicas"]]);
         assert!(!fields.has(&[Step::Field("spec")]));
         fields.insert(&[Step::Field("spec")]);
@@ -276,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn algebra_keeps_the_wire_form() {
+    fn set_operations_preserve_fields_v1_format() {
         let a = set(json!({"f:a": {".": {}, "f:b": {}}, "f:c": {}}));
         assert_eq!(a.clone().difference(&set(json!({"f:a": {}}))), set(json!({"f:a": {"f:b": {}}, "f:c": {}})));
         assert_eq!(a.clone().without(&set(json!({"f:a": {}}))), set(json!({"f:c": {}})));
@@ -286,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_spellings_are_the_same_element() {
+    fn decode_canonicalizes_elements_and_rejects_malformed_ones() {
         let foreign = set(json!({"k:{\"b\": 1, \"a\":\"\\u003c\"}": {}, "x:unknown": {}}));
         assert_eq!(foreign.encode(), json!({"k:{\"a\":\"\\u003c\",\"b\":1}": {}}));
         for wrong in [json!({"f": {}}), json!({"k:{": {}}), json!({"f:a": 1}), json!([])] {
@@ -308,7 +304,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn sets_are_sets(a in any_set(), b in any_set()) {
+        fn set_operations_match_btree_set(a in any_set(), b in any_set()) {
             let paths = |set: &FieldSet| set.paths().into_iter().collect::<std::collections::BTreeSet<_>>();
             let (left, right) = (paths(&a), paths(&b));
             prop_assert_eq!(paths(&a.clone().union(&b)), &left | &right);
@@ -320,7 +316,7 @@ mod tests {
         }
 
         #[test]
-        fn no_text_does_harm(text in "\\PC{0,40}") {
+        fn decode_does_not_panic_on_arbitrary_keys(text in "\\PC{0,40}") {
             let _ = FieldSet::decode(&json!({ text: {} }));
         }
     }

@@ -14,24 +14,24 @@ use crate::{
     schema::{self, Field, Shape, Type},
 };
 
-/// What an object of a type has before anybody has written anything.
+/// The fields present in the zero value of a type.
 #[derive(Debug, Default)]
 pub struct ImplicitFields {
-    /// Structures, lists and maps whose parts are owned one by one.
+    /// Granular structs, lists and maps, whose children are owned individually.
     containers: FieldSet,
-    /// JSON pointers of what is owned as a whole: it is nobody's as long as it says nothing. Where that is null, an empty
-    /// value says something.
+    /// Atomic values, which are unowned while they have their zero value: the JSON pointer, the field, and whether the zero value
+    /// is null. If it is, an empty value counts as explicitly set.
     values: Vec<(String, FieldSet, bool)>,
 }
 
-/// Those of the built-in types that were written so far, by their names.
+/// Lazily filled cache, keyed by built-in type name.
 static KNOWN: LazyLock<RwLock<HashMap<&'static str, Arc<ImplicitFields>>>> = LazyLock::new(RwLock::default);
 
 impl ImplicitFields {
-    /// Of a built-in type.
+    /// Returns the cached implicit fields of a built-in type.
     #[must_use]
     pub fn of(type_: &'static Type) -> Arc<Self> {
-        // The table is whole whatever happened to whoever held it.
+        // Poisoning is ignored, because a panic cannot leave the map inconsistent.
         if let Some(known) = KNOWN.read().unwrap_or_else(PoisonError::into_inner).get(type_.name) {
             return Arc::clone(known);
         }
@@ -42,7 +42,7 @@ impl ImplicitFields {
         implicit
     }
 
-    /// Structures by value hold no others of their own kind: this ends.
+    /// The recursion terminates because a struct cannot contain itself by value.
     fn add(&mut self, type_: &'static Type, path: &mut Vec<&'static str>) {
         for field in type_.fields.iter().filter(|field| field.by_value || field.null || field.always) {
             path.push(field.name);
@@ -63,7 +63,7 @@ impl ImplicitFields {
         }
     }
 
-    /// What is left of fields that a write has added.
+    /// Removes the implicit fields from the set of fields that a write added.
     #[must_use]
     pub fn taken_from(&self, mut added: FieldSet, new: &Value) -> FieldSet {
         added = added.difference(&self.containers);
@@ -76,7 +76,7 @@ impl ImplicitFields {
     }
 }
 
-/// Whether a field is owned as a whole: a value, not a container.
+/// Whether a field is atomic, as opposed to a granular container.
 fn is_whole(field: &Field) -> bool {
     match &field.shape {
         Shape::Object(name) => field.map_type == "atomic" || schema::find(name).is_some_and(|inner| inner.map_type == "atomic"),

@@ -15,7 +15,7 @@ use crate::object::{Pointer, annotations_fit, meta, text};
 
 const ANNOTATION: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
-/// Fields that were applied by the client and have not changed since.
+/// Fields from the last client-side apply that still have the recorded values.
 pub(super) fn unchanged(owned: &Owned<'_>, live: &Value, api_version: &str) -> Option<FieldSet> {
     let applied: Value = serde_json::from_str(meta::annotation(live, ANNOTATION)?).ok()?;
     if text(&applied, "/apiVersion") != api_version || check(owned.node, &applied).is_err() {
@@ -26,15 +26,16 @@ pub(super) fn unchanged(owned: &Owned<'_>, live: &Value, api_version: &str) -> O
     Some(changed.into_iter().fold(collect(owned.node, &applied), FieldSet::difference))
 }
 
-/// Sets the annotation, where there is one, to what was applied. It goes where that is too long: the way out for objects
-/// that have outgrown client-side apply.
+/// Updates an existing annotation to the applied configuration. Removes it if the annotations would exceed the size limit, so
+/// that objects too large for client-side apply can use server-side apply.
 pub(super) fn follow(object: &mut Value, config: &Value) {
     if meta::annotation(object, ANNOTATION).is_none_or(str::is_empty) {
         return;
     }
     let mut applied = config.clone();
     forget(&mut applied);
-    // It is a precondition of this request, and kubectl would fail to remove it in its next client-side apply.
+    // `resourceVersion` is a precondition of this request. If it were recorded, the next client-side apply would fail trying to
+    // remove it.
     meta::remove(&mut applied, "resourceVersion");
     object["metadata"]["annotations"][ANNOTATION] = format!("{}\n", spelled(&applied)).into();
     if !annotations_fit(object) {

@@ -4,14 +4,14 @@ use serde_json::Value;
 
 use crate::{field::FieldError, object::meta};
 
-/// Longest name, in bytes.
+/// Maximum length of a manager name, in bytes.
 const LENGTH_MAX: usize = 128;
-/// Longest subresource of an entry, in bytes.
+/// Maximum length of an entry's subresource, in bytes.
 const SUBRESOURCE_LENGTH_MAX: usize = 256;
-/// Mistakes in entries that are told: each wrong letter shows its whole name.
+/// Maximum number of reported errors. Each invalid character produces an error that quotes the whole name.
 const TOLD_MAX: usize = 100;
 
-/// The name that a request gives, or the program's name in its `User-Agent`.
+/// Returns the request's `fieldManager`, or else the product name from its `User-Agent`.
 #[must_use]
 pub fn default_manager(named: &str, user_agent: &str) -> String {
     if !named.is_empty() {
@@ -28,10 +28,10 @@ pub fn default_manager(named: &str, user_agent: &str) -> String {
     name
 }
 
-/// Mistakes in a name that a request gives.
+/// Checks that a manager name is printable and within the length limit.
 #[must_use]
 pub fn validate_manager(name: &str, path: &str) -> Vec<FieldError> {
-    // Its letters are not looked at: each wrong one would show all of it.
+    // Skip the character check for an overlong name, because each error would quote all of it.
     if name.len() > LENGTH_MAX {
         return vec![FieldError::too_long(path, LENGTH_MAX)];
     }
@@ -43,7 +43,7 @@ pub fn validate_manager(name: &str, path: &str) -> Vec<FieldError> {
     errors
 }
 
-/// Mistakes in the names that an object's entries have.
+/// Validates the manager and subresource names in an object's `managedFields`.
 pub(super) fn validate_names(object: &Value) -> Vec<FieldError> {
     let entries = meta::get(object, "managedFields").and_then(Value::as_array).into_iter().flatten();
     let mistakes = entries.enumerate().flat_map(|(index, entry)| {
@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_programs_name_is_the_default() {
+    fn manager_defaults_to_user_agent_product() {
         for (named, agent, expected) in [
             ("mine", "kubectl/v1.33", "mine"),
             ("", "kubectl/v1.33 (linux/amd64)", "kubectl"),
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_short_and_printable() {
+    fn overlong_and_unprintable_names_are_rejected() {
         assert!(validate_manager("kubectl client", "fieldManager").is_empty());
         assert_eq!(
             validate_manager(&"x".repeat(129), "fieldManager")[0].to_string(),

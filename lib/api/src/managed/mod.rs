@@ -47,17 +47,17 @@ use shape::Node;
 
 use crate::schema::Type;
 
-/// A schema as ownership sees it.
+/// The schema information that field management needs for one type.
 #[derive(Clone)]
 pub struct Owned<'s> {
-    /// The whole object.
+    /// The root of the schema.
     pub node: Node<'s>,
-    /// What every object of the type has, so that nobody owns it.
+    /// Fields that every object of the type has, which no manager owns.
     pub implicit: Arc<ImplicitFields>,
 }
 
 impl Owned<'static> {
-    /// A built-in type.
+    /// Returns the schema of a built-in type.
     #[must_use]
     pub fn of(type_: &'static Type) -> Self {
         Self { node: Node::of(type_), implicit: ImplicitFields::of(type_) }

@@ -7,7 +7,8 @@ use super::{Owned, compare::merge, shape::Node, walk::check};
 /// Merges a policy's configuration into an object.
 ///
 /// # Errors
-/// In Kubernetes' words: it has what the type has not, or would replace what is one value, with all that others have put there.
+/// The configuration violates the schema, or sets an atomic value, which would overwrite its existing content. Messages match
+/// Kubernetes'.
 pub fn mutate(owned: &Owned<'_>, object: &Value, configuration: &Value) -> Result<Value, String> {
     check(owned.node, configuration).map_err(|error| format!("failed to convert patch object to typed object: {error}"))?;
     let mut wholes = Vec::new();
@@ -19,14 +20,14 @@ pub fn mutate(owned: &Owned<'_>, object: &Value, configuration: &Value) -> Resul
     Ok(merge(owned.node, Some(object), Some(configuration)).unwrap_or_else(|| object.clone()))
 }
 
-/// Paths of the lists, maps and structures that are one value each.
+/// Collects the paths of atomic lists, maps and structs.
 fn find_wholes(node: Node<'_>, value: &Value, path: &str, wholes: &mut Vec<String>) {
     match value {
         Value::Object(members) => {
             if node.atomic {
                 wholes.push(path.to_owned());
             }
-            // Members that are no declared fields are not looked into, by Kubernetes either.
+            // As in Kubernetes, only declared fields are traversed.
             for (name, member) in members.iter().filter(|(name, _)| node.is_field(name)) {
                 find_wholes(node.member(name).unwrap_or(Node::ANY), member, &format!("{path}.{name}"), wholes);
             }
@@ -53,7 +54,7 @@ mod tests {
     use crate::schema;
 
     #[test]
-    fn what_is_one_value_is_not_replaced() {
+    fn mutation_of_atomic_values_is_rejected() {
         let owned = Owned::of(schema::find("io.k8s.api.core.v1.Pod").unwrap());
         let pod = json!({"spec": {"containers": [{"name": "a"}], "tolerations": [{"key": "x"}]}});
         let set = |spec: Value| mutate(&owned, &pod, &json!({ "spec": spec }));

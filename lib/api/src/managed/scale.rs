@@ -20,14 +20,14 @@ fn just(path: &str) -> FieldSet {
     set
 }
 
-/// Gives a `Scale` the owners of its object's replicas, which lie at `path`, such as `spec.replicas`.
+/// Copies the managers of the object's replicas field to its `Scale`. `path` locates the field, such as `spec.replicas`.
 pub fn to_scale(object: &Value, path: &str, scale: &mut Value) {
     let owners = entries::of_stored(object).into_iter().filter(|entry| entry.fields.has(&steps(path)));
     let owners = owners.map(|entry| Entry { api_version: SCALE_VERSION.into(), fields: just("spec.replicas"), ..entry });
     entries::set(scale, owners.collect());
 }
 
-/// Gives an object's replicas the owners of the `Scale` that was written.
+/// Copies ownership of the replicas field from an updated `Scale` back to the parent object.
 pub fn from_scale(scale: &Value, object: &mut Value, path: &str, api_version: &str) {
     let mut scale_owners = entries::of_stored(scale);
     scale_owners.retain(|entry| entry.fields.has(&steps("spec.replicas")));

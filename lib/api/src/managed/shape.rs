@@ -10,65 +10,59 @@ use serde_json::Value;
 use super::fields::{Step, spelled};
 use crate::schema::{self, Field, Shape, Type};
 
-/// A value without parts.
+/// The type of a scalar value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scalar {
-    /// Text.
     String,
-    /// A number.
+    /// An integer or a float.
     Number,
-    /// True or false.
     Boolean,
-    /// Any of them.
+    /// Any scalar, as for IntOrString and Quantity.
     Any,
 }
 
-/// What a value may be.
+/// The type of a schema node.
 #[derive(Clone, Copy)]
 pub enum Kind<'s> {
-    /// A value without parts.
     Scalar(Scalar),
-    /// Fields or members.
+    /// A struct or a map.
     Object(&'s dyn ObjectShape),
-    /// Items.
     List(&'s dyn ListShape),
-    /// Not described: objects have members of the same kind, lists are one value.
+    /// Schemaless: object members are schemaless too, and lists are atomic.
     Any,
 }
 
-/// A value's place in a schema.
+/// The schema of one value.
 #[derive(Clone, Copy)]
 pub struct Node<'s> {
-    /// What it may be.
     pub kind: Kind<'s>,
     /// Whether it is owned as a whole: `x-kubernetes-map-type: atomic`.
     pub atomic: bool,
 }
 
-/// An object with named fields, with members of one kind, or with both.
+/// The schema of an object with declared fields, additional properties, or both.
 pub trait ObjectShape {
-    /// A declared field.
+    /// The schema of a declared field.
     fn field(&self, name: &str) -> Option<Node<'_>>;
-    /// Members that are not declared; `None` where there may be none.
+    /// The schema of additional properties, or `None` if they are not allowed.
     fn member(&self) -> Option<Node<'_>>;
 }
 
-/// How the items of a list are told apart.
+/// How list items are identified: `x-kubernetes-list-type`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ListType {
-    /// Not at all: the list is one value.
+    /// Items have no identity. The list is owned and replaced as a whole.
     Atomic,
-    /// By their values.
+    /// Items are identified by value.
     Set,
-    /// By the fields that [`ListShape::keys`] names.
+    /// Items are identified by the fields in [`ListShape::keys`].
     Map,
 }
 
-/// A list.
+/// The schema of a list.
 pub trait ListShape {
-    /// How its items are told apart.
     fn list_type(&self) -> ListType;
-    /// Its items.
+    /// The schema of the items.
     fn item(&self) -> Node<'_>;
     /// Names of the key fields, sorted.
     fn keys(&self) -> Vec<&str>;
@@ -77,7 +71,7 @@ pub trait ListShape {
 }
 
 impl<'s> Node<'s> {
-    /// A node that nothing is known of.
+    /// A schemaless node.
     pub const ANY: Node<'static> = Node { kind: Kind::Any, atomic: false };
 
     /// The node of an object of a built-in type.
@@ -86,7 +80,7 @@ impl<'s> Node<'s> {
         Node { kind: Kind::Object(type_), atomic: type_.map_type == "atomic" }
     }
 
-    /// The node of a member; `None` for a member that may not be there.
+    /// The schema of a field or map entry, or `None` if the schema does not allow it.
     pub(super) fn member(self, name: &str) -> Option<Self> {
         match self.kind {
             Kind::Object(shape) => shape.field(name).or_else(|| shape.member()),
@@ -95,12 +89,12 @@ impl<'s> Node<'s> {
         }
     }
 
-    /// Whether a member is a declared field, not one key of many.
+    /// Whether `name` is a declared field, as opposed to a map key.
     pub(super) fn is_field(self, name: &str) -> bool {
         matches!(self.kind, Kind::Object(shape) if shape.field(name).is_some())
     }
 
-    /// The list's shape, where its items have owners of their own.
+    /// The list's schema, if its items are owned individually.
     pub(super) fn granular_list(self) -> Option<&'s dyn ListShape> {
         match self.kind {
             Kind::List(shape) if !self.atomic && shape.list_type() != ListType::Atomic => Some(shape),
@@ -108,16 +102,16 @@ impl<'s> Node<'s> {
         }
     }
 
-    /// Whether an object's members have owners of their own.
+    /// Whether the object's members are owned individually.
     pub(super) fn is_granular_object(self) -> bool {
         !self.atomic && matches!(self.kind, Kind::Object(_) | Kind::Any)
     }
 }
 
-/// What an item is called within its list.
+/// Returns the path element that identifies an item in its list.
 ///
 /// # Errors
-/// An item that cannot be told apart, in the words of Kubernetes.
+/// The item has no valid key. The message matches Kubernetes'.
 pub(super) fn item_step(list: &dyn ListShape, item: &Value) -> Result<Step<'static>, String> {
     if list.list_type() == ListType::Set {
         return match item {
@@ -155,7 +149,7 @@ impl ObjectShape for Type {
     }
 }
 
-/// A map; an object whose members all have one shape.
+/// A map, whose values all have the same shape.
 impl ObjectShape for Shape {
     fn field(&self, _name: &str) -> Option<Node<'_>> {
         None
@@ -192,7 +186,7 @@ impl ListShape for Field {
     }
 }
 
-/// A list that is no field of a type (a list in a list or map) is one value.
+/// A list nested directly in a list or map is atomic.
 impl ListShape for Shape {
     fn list_type(&self) -> ListType {
         ListType::Atomic
@@ -219,7 +213,7 @@ fn field_node(field: &Field) -> Node<'_> {
     let atomic = match field.map_type {
         "atomic" => true,
         "granular" => false,
-        // What nothing is known of is one value.
+        // Schemaless fields are atomic by default.
         _ => node.atomic || field.shape == Shape::Any,
     };
     Node { atomic, ..node }

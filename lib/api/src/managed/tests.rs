@@ -42,7 +42,7 @@ fn containers(list: Value) -> Value {
     deployment(json!({"template": {"spec": {"containers": list}}}))
 }
 
-/// `manager operation`: fields, for each entry.
+/// Returns `("<manager> <operation>", fieldsV1)` for each entry.
 fn owners(object: &Value) -> Vec<(String, Value)> {
     let entries = object["metadata"]["managedFields"].as_array().cloned().unwrap_or_default();
     let name = |entry: &Value| format!("{} {}", entry["manager"].as_str().unwrap(), entry["operation"].as_str().unwrap());
@@ -50,7 +50,7 @@ fn owners(object: &Value) -> Vec<(String, Value)> {
 }
 
 #[test]
-fn a_creation_is_owned_as_on_a_real_server() {
+fn managed_fields_after_create_match_kube_apiserver() {
     let mut object = deployment(json!({
         "replicas": 3,
         "selector": {"matchLabels": {"app": "web"}},
@@ -87,7 +87,7 @@ fn a_creation_is_owned_as_on_a_real_server() {
 }
 
 #[test]
-fn an_update_takes_what_it_changes_and_nothing_else() {
+fn update_takes_ownership_of_changed_fields_only() {
     let mut first = deployment(json!({"replicas": 1, "paused": true}));
     created(&owned(DEPLOYMENT), &mut first, &FieldSet::default(), &writer("one", 1));
     let mut second = first.clone();
@@ -98,7 +98,7 @@ fn an_update_takes_what_it_changes_and_nothing_else() {
     let mut same = second.clone();
     update_of(DEPLOYMENT, &second, &mut same, &writer("three", 3));
     assert_eq!(same, second);
-    // A client that does not know of owners takes none away; an empty list takes all.
+    // Omitted or invalid `managedFields` preserve ownership. An empty list clears it.
     for (sent, count) in [(None, 2), (Some(json!([])), 0), (Some(json!([{}])), 0), (Some(json!([{"operation": "?"}])), 2)] {
         let mut new = second.clone();
         crate::object::meta::remove(&mut new, "managedFields");
@@ -111,7 +111,7 @@ fn an_update_takes_what_it_changes_and_nothing_else() {
 }
 
 #[test]
-fn the_oldest_of_many_updaters_are_put_together() {
+fn oldest_update_entries_are_merged_above_the_limit() {
     let owned = owned(CONFIG_MAP);
     let mut object = json!({"metadata": {"name": "x"}, "data": {"k0": ""}});
     created(&owned, &mut object, &FieldSet::default(), &writer("m0", 0));
@@ -128,7 +128,7 @@ fn the_oldest_of_many_updaters_are_put_together() {
 }
 
 #[test]
-fn owners_that_an_object_brings_along_keep_what_the_write_does_not_set() {
+fn submitted_managers_keep_fields_that_create_does_not_set() {
     let mut object = deployment(json!({"replicas": 3}));
     object["status"] = json!({"replicas": 3});
     let brought = |manager: &str, fields: Value| json!({"manager": manager, "operation": "Update", "apiVersion": "apps/v1", "fieldsType": "FieldsV1", "fieldsV1": fields});
@@ -142,7 +142,7 @@ fn owners_that_an_object_brings_along_keep_what_the_write_does_not_set() {
 }
 
 #[test]
-fn an_empty_list_is_owned_where_none_is_null() {
+fn empty_list_is_owned_but_null_list_is_not() {
     let fields = |rules: Value| {
         let mut role = json!({"metadata": {"name": "a"}, "rules": rules});
         created(&owned("io.k8s.api.rbac.v1.ClusterRole"), &mut role, &FieldSet::default(), &writer("me", 1));
@@ -152,7 +152,7 @@ fn an_empty_list_is_owned_where_none_is_null() {
 }
 
 #[test]
-fn an_apply_creates_merges_and_removes_what_it_omits() {
+fn apply_creates_merges_and_prunes_omitted_fields() {
     let config = containers(json!([{"name": "a", "image": "1", "env": [{"name": "X", "value": "1"}]}, {"name": "b"}]));
     let live = applied(None, &config, "me", 1, false).unwrap();
     assert_eq!(live["spec"], config["spec"]);
@@ -164,16 +164,16 @@ fn an_apply_creates_merges_and_removes_what_it_omits() {
     let object = applied(Some(&changed), &less, "me", 3, false).unwrap();
     assert_eq!(object["spec"]["template"]["spec"]["containers"], json!([{"name": "a", "image": "1", "tty": true}]));
     assert_eq!(object["spec"]["replicas"], 4);
-    // Applying the same again changes nothing, not even the time.
+    // A repeated apply is a no-op and keeps the timestamp.
     assert_eq!(applied(Some(&object), &less, "me", 9, false).unwrap(), object);
-    // An item goes with all below it unless somebody else owns the item itself.
+    // An omitted item is pruned with all its fields, unless another manager owns the item itself.
     let none = deployment(json!({"template": {"spec": {"containers": []}}}));
     let object = applied(Some(&object), &none, "me", 4, false).unwrap();
     assert_eq!(object["spec"], json!({"replicas": 4}));
 }
 
 #[test]
-fn a_conflict_names_the_owner_and_force_takes_the_field() {
+fn conflict_reports_owner_and_force_takes_ownership() {
     let live = applied(None, &deployment(json!({"replicas": 1})), "first", 1, false).unwrap();
     let config = deployment(json!({"replicas": 2}));
     let refused = applied(Some(&live), &config, "second", 2, false).unwrap_err();
@@ -186,7 +186,7 @@ fn a_conflict_names_the_owner_and_force_takes_the_field() {
     );
     let forced = applied(Some(&live), &config, "second", 2, true).unwrap();
     assert_eq!(owners(&forced), [("second Apply".to_owned(), json!({"f:spec": {"f:replicas": {}}}))]);
-    // The same value is shared, not fought over.
+    // Applying the same value results in shared ownership instead of a conflict.
     let shared = applied(Some(&live), &deployment(json!({"replicas": 1})), "second", 2, false).unwrap();
     assert_eq!(owners(&shared).len(), 2);
     // Several conflicts are listed by manager.
@@ -212,12 +212,12 @@ fn kubectl_takes_over_from_its_client_side_apply() {
     assert_eq!(taken["spec"]["replicas"], 2);
     let annotation = taken["metadata"]["annotations"]["kubectl.kubernetes.io/last-applied-configuration"].as_str().unwrap();
     assert_eq!(serde_json::from_str::<Value>(annotation).unwrap(), config);
-    // What the annotation does not name stays the other manager's.
+    // Fields that are not in the annotation still conflict.
     assert_eq!(applied(Some(&live), &deployment(json!({"paused": false})), "kubectl", 2, false).unwrap_err().code, 409);
 }
 
 #[test]
-fn items_are_told_apart_by_their_keys_with_defaults() {
+fn list_items_are_identified_by_defaulted_keys() {
     let port = |list: Value| containers(json!([{"name": "a", "ports": list}]));
     let live = applied(None, &port(json!([{"containerPort": 80, "protocol": "TCP"}])), "one", 1, false).unwrap();
     let both =
@@ -234,13 +234,13 @@ fn items_are_told_apart_by_their_keys_with_defaults() {
     );
 }
 
-/// It is for validation to want a name.
+/// Requiring a name is left to validation.
 #[test]
-fn an_item_without_a_name_has_an_empty_one() {
+fn missing_name_key_defaults_to_empty_string() {
     let nameless = applied(None, &containers(json!([{"image": "a"}])), "one", 1, false).unwrap();
     let owned = &nameless["metadata"]["managedFields"][0]["fieldsV1"]["f:spec"]["f:template"]["f:spec"]["f:containers"];
     assert!(owned.get(r#"k:{"name":""}"#).is_some(), "{owned}");
-    // Charts whose users name no secret send this.
+    // Helm charts render this when no pull secret is configured.
     let secrets = deployment(json!({"template": {"spec": {"imagePullSecrets": [{}]}}}));
     let nameless = applied(None, &secrets, "one", 1, false).unwrap();
     let owned = &nameless["metadata"]["managedFields"][0]["fieldsV1"]["f:spec"]["f:template"]["f:spec"]["f:imagePullSecrets"];
@@ -248,7 +248,7 @@ fn an_item_without_a_name_has_an_empty_one() {
 }
 
 #[test]
-fn what_is_no_configuration_is_refused() {
+fn invalid_apply_configurations_are_rejected() {
     let mut other = deployment(json!({}));
     other["kind"] = json!("Pod");
     let mut managed = deployment(json!({}));
@@ -273,7 +273,7 @@ fn what_is_no_configuration_is_refused() {
 }
 
 #[test]
-fn shared_items_follow_the_configuration_and_others_keep_their_place() {
+fn list_merge_uses_applied_order_and_keeps_live_only_items_in_place() {
     let list = |names: &str| -> Value { names.chars().map(|name| json!({"name": name.to_string()})).collect() };
     for (live, config, expected) in [
         ("ab", "c", "abc"),
@@ -292,7 +292,7 @@ fn shared_items_follow_the_configuration_and_others_keep_their_place() {
 }
 
 #[test]
-fn a_scale_has_the_owners_of_the_replicas() {
+fn scale_subresource_shares_ownership_of_replicas() {
     let live = applied(None, &deployment(json!({"replicas": 1, "paused": true})), "me", 1, false).unwrap();
     let mut scale =
         json!({"kind": "Scale", "apiVersion": "autoscaling/v1", "metadata": {"name": "web"}, "spec": {"replicas": 1}});
@@ -317,9 +317,9 @@ fn config_map(data: &Value) -> Value {
 }
 
 proptest! {
-    /// After a forced apply the object has what the configuration says, and lost only what its manager had applied.
+    /// After a forced apply, the object has every applied value and has lost only fields that the same manager applied earlier.
     #[test]
-    fn a_forced_apply_always_holds(before in any_data(), mine in any_data(), then in any_data()) {
+    fn forced_apply_sets_all_values_and_prunes_only_own_fields(before in any_data(), mine in any_data(), then in any_data()) {
         let owned = owned(CONFIG_MAP);
         let none = FieldSet::default();
         let run = |live: Option<&Value>, data: &Value, manager: &'static str| {
@@ -345,7 +345,7 @@ proptest! {
     }
 }
 
-/// An autoscaler's owners in two versions, which call the same wish by different names.
+/// Field ownership across HPA v1 and v2, which represent the CPU target with different fields.
 mod versions {
     use super::*;
     use crate::registry::{self, Resource, versions::BuiltIn};
@@ -382,7 +382,7 @@ mod versions {
     }
 
     #[test]
-    fn who_owns_a_wish_in_one_version_is_in_the_way_of_another() {
+    fn apply_conflicts_with_owner_in_another_version() {
         let live = apply_in("v1", None, "one", &v1(50), false).unwrap();
         assert_eq!(utilization(&live), 50);
         let refused = apply_in("v2", Some(&live), "two", &v2(60), false).unwrap_err();
@@ -398,7 +398,7 @@ mod versions {
     }
 
     #[test]
-    fn an_update_takes_from_owners_in_another_version() {
+    fn update_takes_ownership_from_manager_in_another_version() {
         let live = apply_in("v1", None, "one", &v1(50), false).unwrap();
         let mut new = live.clone();
         new["spec"]["metrics"] = v2(70)["metrics"].clone();
@@ -411,7 +411,7 @@ mod versions {
     }
 
     #[test]
-    fn what_was_applied_in_another_version_goes_when_it_is_wished_for_no_longer() {
+    fn fields_applied_in_another_version_are_pruned_when_omitted() {
         let mut spec = v1(50);
         spec["minReplicas"] = json!(2);
         let live = apply_in("v1", None, "one", &spec, false).unwrap();
@@ -427,7 +427,7 @@ mod versions {
 }
 
 #[test]
-fn a_list_that_is_stored_as_null_is_applied_to() {
+fn apply_replaces_list_stored_as_null() {
     let role = |rules: Value| {
         let (version, metadata) = ("rbac.authorization.k8s.io/v1", json!({"name": "all"}));
         json!({"apiVersion": version, "kind": "ClusterRole", "metadata": metadata, "rules": rules})
@@ -443,7 +443,7 @@ fn a_list_that_is_stored_as_null_is_applied_to() {
 }
 
 #[test]
-fn long_lists_are_applied_in_time_that_grows_with_them() {
+fn apply_of_long_lists_is_not_quadratic() {
     let finalizers = |range: std::ops::Range<usize>| range.map(|index| format!("example.com/{index:06}")).collect::<Vec<_>>();
     let map = |finalizers: &[String]| json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a", "finalizers": finalizers}});
     let owned = owned(CONFIG_MAP);
@@ -454,12 +454,12 @@ fn long_lists_are_applied_in_time_that_grows_with_them() {
     };
     let live = apply(None, &map(&finalizers(0..40_000)), "one");
     let both = apply(Some(&live), &map(&finalizers(20_000..60_000)), "other");
-    // Comparing each with each takes minutes.
+    // A quadratic merge would take minutes.
     assert_eq!(both["metadata"]["finalizers"], json!(finalizers(0..60_000)));
 }
 
 #[test]
-fn what_nothing_is_known_of_may_become_another_kind_of_value() {
+fn compare_handles_type_change_of_schemaless_value() {
     let any = Owned { node: shape::Node::ANY, implicit: Arc::default() };
     let changed = |from: Value, to: Value| {
         let found = any.compare(&json!({ "f": from }), &json!({ "f": to }));

@@ -14,16 +14,16 @@ use super::{
 };
 use crate::{field::FieldError, object::meta};
 
-/// Who writes, and how.
+/// The field manager and context of a write.
 #[derive(Clone, Copy, Debug)]
 pub struct Writer<'w> {
-    /// Name of the manager.
+    /// An empty name is recorded as `unknown`.
     pub manager: &'w str,
-    /// Group and version in which it writes.
+    /// The API group and version of the request.
     pub api_version: &'w str,
-    /// Subresource through which it writes; empty for the object's own path.
+    /// The subresource being written; empty for the main resource.
     pub subresource: &'w str,
-    /// When.
+    /// The timestamp for the manager's entry.
     pub now: Timestamp,
 }
 
@@ -40,7 +40,7 @@ impl Writer<'_> {
     }
 }
 
-/// Fields that nobody owns: they are the server's, or say which object it is.
+/// Fields that no manager can own, because the server sets them or they identify the object.
 pub(super) fn unowned_fields() -> &'static FieldSet {
     static UNOWNED: LazyLock<FieldSet> = LazyLock::new(|| {
         FieldSet::of(&[
@@ -60,26 +60,25 @@ pub(super) fn unowned_fields() -> &'static FieldSet {
     &UNOWNED
 }
 
-/// Sets `managedFields` of an object that is created. Fields below `ignored` belong to nobody. Returns the mistakes in entries
-/// that the object has brought along.
+/// Sets `managedFields` on create. The writer does not get ownership of fields under `ignored`. Returns the validation errors of
+/// client-supplied entries.
 pub fn created(owned: &Owned<'_>, new: &mut Value, ignored: &FieldSet, writer: &Writer<'_>) -> Vec<FieldError> {
     let (mut entries, are_sent) = entries::take(&Value::Null, new, true);
     let own = owned.compare(&json!({}), new).without(ignored).into_changed().difference(unowned_fields());
-    // An object that was written elsewhere brings owners along: they keep what this write does not set.
+    // A copied or restored object may already have managers. They keep the fields that this write does not set.
     entries.iter_mut().for_each(|entry| entry.fields = std::mem::take(&mut entry.fields).difference(&own));
     entries.retain(|entry| !entry.fields.is_empty());
     finish(new, entries::cap(give(entries, own, writer)), are_sent)
 }
 
-/// Writes the entries. Only a client's can have mistakes, and only those count that are left.
+/// Sets `managedFields`, then validates the remaining entries if the client supplied them.
 fn finish(new: &mut Value, entries: Vec<Entry>, are_sent: bool) -> Vec<FieldError> {
     entries::set(new, entries);
     if are_sent { validate_names(new) } else { Vec::new() }
 }
 
-/// Sets `managedFields` of an object that is to be changed from `live` to `new`, both in the writer's version. Fields below
-/// `ignored` stay as they are, and their owners with them, whatever `new` says of them. Returns the mistakes in entries that the
-/// writer has sent.
+/// Sets `managedFields` for an update from `live` to `new`, both in the writer's version. Changes under `ignored` do not affect
+/// ownership. Returns the validation errors of client-supplied entries.
 pub fn update(
     owned: &Owned<'_>,
     versions: &dyn Versions,
@@ -96,7 +95,7 @@ pub fn update(
         return Vec::new();
     }
     let (mut entries, are_sent) = entries::take(live, new, !by_subresource);
-    // An object whose owners were never written down begins to have some with its first apply.
+    // For an object without `managedFields`, tracking starts only with the first apply.
     if is_same || entries.is_empty() {
         return finish(new, entries, are_sent);
     }
@@ -107,7 +106,7 @@ pub fn update(
     finish(new, entries::cap(give(entries, own, writer)), are_sent)
 }
 
-/// Keeps the owners' times of a write that changed nothing else: it is no write.
+/// Restores the old entry timestamps if nothing else changed, so that the write is a no-op.
 pub fn keep_times(old: &Value, new: &mut Value) {
     let untimed = |object: &Value| {
         let mut entries = entries::of_stored(object);
@@ -120,7 +119,7 @@ pub fn keep_times(old: &Value, new: &mut Value) {
     }
 }
 
-/// Whether nothing differs but who owns what. Most writes are seen to change something at once.
+/// Whether the objects are equal apart from `managedFields`. For most writes, this finds a difference early.
 fn is_same_beside_owners(old: &Value, new: &Value) -> bool {
     let is_same = |old: &Value, new: &Value, apart: &str| {
         let members =
@@ -131,7 +130,7 @@ fn is_same_beside_owners(old: &Value, new: &Value) -> bool {
     is_same(old, new, "metadata") && is_same(&old["metadata"], &new["metadata"], "managedFields")
 }
 
-/// Gives the writer what it has changed.
+/// Adds the changed fields to the writer's Update entry.
 fn give(mut entries: Vec<Entry>, own: FieldSet, writer: &Writer<'_>) -> Vec<Entry> {
     if !own.is_empty() {
         let entry = writer.entry(Operation::Update, own);
@@ -146,11 +145,11 @@ fn give(mut entries: Vec<Entry>, own: FieldSet, writer: &Writer<'_>) -> Vec<Entr
     entries
 }
 
-/// Takes what was changed from all owners but one, each in the version in which it owns.
+/// Removes the changed fields from every entry but `except`, comparing in each entry's API version.
 pub(super) fn take(entries: &mut Vec<Entry>, comparisons: &mut Comparisons<'_>, except: Option<&Entry>) {
     for entry in entries.iter_mut().filter(|entry| except.is_none_or(|except| !entry.is_of(except))) {
         let Some(comparison) = comparisons.of(&entry.api_version) else {
-            // Nobody owns fields of a version that is none any more.
+            // Drop entries for a removed API version.
             entry.fields = FieldSet::default();
             continue;
         };

@@ -9,21 +9,21 @@ use serde_json::Value;
 
 use super::{Owned, compare::Comparison, entries::Entry, fields::FieldSet, walk};
 
-/// How objects look in their kind's versions.
+/// The schemas of a kind's API versions, and conversion between them.
 pub trait Versions {
-    /// Calls with a version's schema; not for one that is none any more.
+    /// Invokes `call` with the version's schema. Does nothing for a removed version.
     fn with_schema(&self, api_version: &str, call: &mut dyn FnMut(&Owned<'_>));
 
-    /// An object, whose own `apiVersion` says in which version it is, in another; `None` for one that is none any more.
+    /// Converts an object from its own `apiVersion` to `api_version`. Returns `None` for a removed version.
     fn convert(&self, object: &Value, api_version: &str) -> Option<Value>;
 
-    /// Whether the schemas may be others than when the owners of an object were written down.
+    /// Whether the schemas may have changed since an object's `managedFields` were recorded.
     fn may_have_changed(&self) -> bool {
         false
     }
 }
 
-/// A kind whose versions do not differ but by name.
+/// A kind whose versions all have the same schema.
 pub struct OneVersion<'o>(pub &'o Owned<'o>);
 
 impl Versions for OneVersion<'_> {
@@ -36,14 +36,14 @@ impl Versions for OneVersion<'_> {
     }
 }
 
-/// What `call` makes of a version's schema; `None` for a version that is none any more.
+/// Returns the result of `call` on the version's schema, or `None` for a removed version.
 pub(super) fn in_version<T>(versions: &dyn Versions, api_version: &str, mut call: impl FnMut(&Owned<'_>) -> T) -> Option<T> {
     let mut result = None;
     versions.with_schema(api_version, &mut |owned| result = Some(call(owned)));
     result
 }
 
-/// Brings owners' sets to the schemas as they are now.
+/// Updates the entries' field sets to match the current schemas.
 pub(super) fn reconcile(versions: &dyn Versions, entries: &mut [Entry]) {
     if !versions.may_have_changed() {
         return;
@@ -53,7 +53,7 @@ pub(super) fn reconcile(versions: &dyn Versions, entries: &mut [Entry]) {
     }
 }
 
-/// How one write looks in each version in which fields are owned: compared when it is first asked for.
+/// The comparison of the old and new object in each API version, computed lazily.
 pub(super) struct Comparisons<'c> {
     versions: &'c dyn Versions,
     old: &'c Value,
@@ -63,7 +63,7 @@ pub(super) struct Comparisons<'c> {
 }
 
 impl<'c> Comparisons<'c> {
-    /// Begins with the comparison in the version that is written.
+    /// Seeds the cache with the comparison in the version being written.
     pub fn new(
         versions: &'c dyn Versions,
         (old, new): (&'c Value, &'c Value),
@@ -73,7 +73,7 @@ impl<'c> Comparisons<'c> {
         Self { versions, old, new, ignored, known: BTreeMap::from([(api_version.to_owned(), Some(comparison))]) }
     }
 
-    /// The comparison in a version; `None` for one that is none any more.
+    /// Returns the comparison in `api_version`, or `None` for a removed version.
     pub fn of(&mut self, api_version: &str) -> Option<&Comparison> {
         if !self.known.contains_key(api_version) {
             let comparison = self.compare(api_version);
@@ -88,9 +88,8 @@ impl<'c> Comparisons<'c> {
     }
 }
 
-/// Removes from a merged object what its manager applied last time, does not apply now, and nobody else owns, where that
-/// was or is in other versions than `api_version`, in which the object is and is wanted. `None` where what was applied
-/// last time is in no version that is known.
+/// Prunes across API versions: removes the fields that the manager applied last time but omits this time, unless another manager
+/// owns them. `merged` and the result are in `api_version`. Returns `None` if the last apply used an unknown version.
 pub(super) fn prune(
     versions: &dyn Versions,
     merged: &Value,
@@ -120,7 +119,7 @@ pub(super) fn prune(
             pruned = added;
         }
     }
-    // What hangs below a removed item and was never this manager's stays, and its parents with it.
+    // Restore dangling fields that this manager never applied, along with their parents.
     let pruned = in_version(versions, version, |owned| {
         let (merged, pruned) = (versions.convert(merged, version)?, versions.convert(&pruned, version)?);
         let all = |value: &Value| walk::with_named(owned.node, &walk::collect(owned.node, value));

@@ -16,7 +16,7 @@ pub fn collect(node: Node<'_>, value: &Value) -> FieldSet {
     collect_parts(node, value).unwrap_or_default()
 }
 
-/// `None` for a value that has no parts. The set grows from its leaves: a name may be long, and is spelled once.
+/// Returns `None` for a leaf. Builds the set bottom-up, so that each name, which may be long, is copied only once.
 fn collect_parts(node: Node<'_>, value: &Value) -> Option<FieldSet> {
     let mut set = FieldSet::default();
     match value {
@@ -34,7 +34,7 @@ fn collect_parts(node: Node<'_>, value: &Value) -> Option<FieldSet> {
             steps.iter().flatten().for_each(|step| *counts.entry(step).or_default() += 1);
             for (step, item) in steps.iter().zip(items) {
                 let Some(step) = step else { continue };
-                // The parts of an item that is there twice belong to nobody.
+                // The fields of items with a duplicate key are not owned.
                 let parts = if counts.get(step) == Some(&1) { collect(list.item(), item) } else { FieldSet::default() };
                 set.add(step, parts.below(true));
             }
@@ -44,7 +44,7 @@ fn collect_parts(node: Node<'_>, value: &Value) -> Option<FieldSet> {
     Some(set)
 }
 
-/// The object without those fields. What becomes empty by it stays, empty.
+/// Removes `fields` from the value. Containers that become empty are kept.
 #[must_use]
 pub fn remove(node: Node<'_>, value: Value, fields: &FieldSet) -> Value {
     if fields.is_empty() {
@@ -76,7 +76,7 @@ fn remove_item(list: &dyn ListShape, item: Value, fields: &FieldSet) -> Option<V
     (!gone).then(|| remove(list.item(), item, &below))
 }
 
-/// The node to which an element of a set leads.
+/// The child schema node for a path element.
 fn node_below<'s>(node: Node<'s>, element: &str) -> Option<Node<'s>> {
     match element.strip_prefix("f:") {
         Some(name) => node.member(name),
@@ -84,7 +84,7 @@ fn node_below<'s>(node: Node<'s>, element: &str) -> Option<Node<'s>> {
     }
 }
 
-/// The set with every declared field whose parts it has.
+/// Returns the set plus every declared field that has descendants in it.
 #[must_use]
 pub fn with_named(node: Node<'_>, set: &FieldSet) -> FieldSet {
     let is_field = |node: Option<Node<'_>>, element: &str| {
@@ -93,7 +93,8 @@ pub fn with_named(node: Node<'_>, set: &FieldSet) -> FieldSet {
     set.with_named(Some(node), &|node, element| (is_field(node, element), node.and_then(|node| node_below(node, element))))
 }
 
-/// Brings a set from the time of an earlier schema to this one: of what has become one value since, no parts are owned but the whole.
+/// Updates a set recorded under an older schema: ownership of part of a value that has become atomic turns into ownership of all
+/// of it.
 pub fn close_wholes(node: Node<'_>, set: &mut FieldSet) {
     let is_whole = |node: Node<'_>| match node.kind {
         Kind::List(_) => node.granular_list().is_none(),
@@ -106,10 +107,10 @@ pub fn close_wholes(node: Node<'_>, set: &mut FieldSet) {
     });
 }
 
-/// Mistakes in an applied configuration: what its type does not have, and items that cannot be told apart.
+/// Validates an applied configuration against its schema: undeclared fields, wrong types, and missing or duplicate list keys.
 ///
 /// # Errors
-/// All of them in one text, in the words of Kubernetes.
+/// The violations joined into one message, formatted as in Kubernetes.
 pub fn check(node: Node<'_>, value: &Value) -> Result<(), String> {
     let mut errors = Vec::new();
     check_into(node, value, &mut String::new(), &mut errors);
@@ -120,7 +121,7 @@ pub fn check(node: Node<'_>, value: &Value) -> Result<(), String> {
     }
 }
 
-/// More mistakes than this are not told.
+/// Maximum number of reported errors.
 const MISTAKES_MAX: usize = 100;
 
 fn note(errors: &mut Vec<String>, path: &str, text: &str) {
@@ -129,7 +130,7 @@ fn note(errors: &mut Vec<String>, path: &str, text: &str) {
     }
 }
 
-/// The path is one text that grows and shrinks: it may be too long to be copied for each value.
+/// `path` is a reused buffer, because copying a long path for every value would be too expensive.
 fn check_into(node: Node<'_>, value: &Value, path: &mut String, errors: &mut Vec<String>) {
     match (node.kind, value) {
         (_, Value::Null) => {}

@@ -5,14 +5,14 @@ use serde_json::{Value, json};
 
 use super::{Pointer, meta};
 
-/// The condition of a type.
+/// Finds a condition in `status.conditions` by type.
 #[must_use]
 pub fn condition<'a>(object: &'a Value, type_: &str) -> Option<&'a Value> {
     let conditions = object.at("/status/conditions").and_then(Value::as_array)?;
     conditions.iter().find(|condition| condition["type"] == type_)
 }
 
-/// Sets a condition; the time of transition stays where the status does.
+/// Adds or replaces a condition. `lastTransitionTime` is preserved if the status is unchanged.
 pub fn set_condition(object: &mut Value, type_: &str, status: &str, reason: &str, message: &str, now: Timestamp) {
     let old = condition(object, type_).cloned();
     let since = match old {

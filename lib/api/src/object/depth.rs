@@ -6,11 +6,12 @@ use serde_json::ser::Formatter;
 
 use crate::status::Status;
 
-/// Levels within a field of an object or of its metadata. `serde_json` reads 127: the rest is for the object, and for the list,
-/// event or review in which it travels. That a request could be read is not enough: owners of fields lie deeper than the fields.
+/// Maximum nesting within a top-level or metadata field. `serde_json` parses up to 127 levels; the rest are reserved for the
+/// object and the enclosing list, event or review. A parsable request can still be too deep, because `managedFields` nests deeper
+/// than the fields that it describes.
 const LEVELS_MAX: usize = 120;
 
-/// Writes compact JSON.
+/// A compact JSON formatter that tracks the maximum nesting depth.
 #[derive(Default)]
 pub(super) struct Depth {
     open: usize,
@@ -18,7 +19,7 @@ pub(super) struct Depth {
 }
 
 impl Depth {
-    /// Refuses what was written, if it is too deep.
+    /// Fails if the output exceeded the depth limit.
     pub(super) fn check(&self) -> Result<(), Status> {
         if self.deepest > LEVELS_MAX {
             return Err(Status::bad_request(format!("the object or its managedFields exceeded max depth of {LEVELS_MAX}")));

@@ -12,46 +12,46 @@ const KIND: &[u8] = b"{\"kind\":\"";
 const API_VERSION: &[u8] = b",\"apiVersion\":\"";
 const METADATA: &[u8] = b",\"metadata\":{";
 const VERSION: &[u8] = b"\"resourceVersion\":\"";
-/// Room that most objects fit into.
+/// Initial buffer capacity, which is enough for most objects.
 const USUAL_BYTES: usize = 4096;
 
-/// Why stored bytes cannot be read.
+/// An error from decoding stored bytes.
 #[derive(Debug, Error)]
 pub enum ObjectError {
-    /// They are no JSON object with metadata.
+    /// The bytes are not a JSON object with metadata.
     #[error("not an object: {0}")]
     Malformed(String),
-    /// They are larger than offsets reach; far beyond every limit on requests.
+    /// The object is too large for 32-bit offsets, which is far above any request size limit.
     #[error("object of {0} bytes is too large")]
     TooLarge(usize),
 }
 
-/// One object at one resource version, as clients receive it.
+/// An object at one resource version, encoded as clients receive it.
 ///
-/// Clones share the bytes. Two offsets are remembered, so that a list item (without kind and
-/// apiVersion) is a slice, and another resource version is one copy.
+/// Clones share the bytes. Two stored offsets allow slicing out a list item (without kind and apiVersion) and changing the
+/// resource version with a single copy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Encoded {
-    /// The object, and the line feed after which a person's prompt stands.
+    /// The object's JSON, with a trailing newline for terminal output.
     bytes: Bytes,
-    /// Where `"metadata"` begins.
+    /// Offset of `"metadata"`.
     metadata: u32,
-    /// Where the digits of the resource version begin, and how many there are.
+    /// Offset of the resource version, which is `digits` bytes long.
     version: u32,
     digits: u8,
     resource_version: i64,
 }
 
-/// Bytes for the store: kind, apiVersion and metadata first, no resource version.
+/// Encodes an object for storage: kind, apiVersion and metadata first, and no resource version.
 #[must_use]
 pub fn stored_bytes(object: &Value) -> Bytes {
     write_object(object, &mut Depth::default())
 }
 
-/// The same for an object that is about to be stored.
+/// Like `stored_bytes`, but enforces the depth limit. Use it before a write.
 ///
 /// # Errors
-/// 400 for one that nobody could read again, and so neither change nor delete.
+/// 400 if the object is too deeply nested to be decoded, which would make it impossible to update or delete.
 pub fn readable_bytes(object: &Value) -> Result<Bytes, Status> {
     let mut depth = Depth::default();
     let bytes = write_object(object, &mut depth);
@@ -88,7 +88,7 @@ fn write_object(object: &Value, depth: &mut Depth) -> Bytes {
 }
 
 fn write_member(bytes: &mut Vec<u8>, name: &str, value: &Value, depth: &mut Depth) {
-    // A Value has text keys and finite numbers, and memory takes every byte: this cannot fail.
+    // Infallible: a `Value` has only string keys and finite numbers, and writes to a `Vec` always succeed.
     let _ = serde_json::to_writer(&mut *bytes, name);
     bytes.push(b':');
     write(bytes, value, depth);
@@ -98,15 +98,15 @@ fn write(bytes: &mut Vec<u8>, value: &Value, depth: &mut Depth) {
     let _ = value.serialize(&mut Serializer::with_formatter(bytes, depth));
 }
 
-/// Length of `,"metadata":{`'s start in canonical bytes; `None` for another layout.
+/// Offset of `,"metadata":{`, or `None` if the layout is not canonical.
 fn metadata_offset(stored: &[u8]) -> Option<usize> {
     let after_kind = skip_text(stored, 0, KIND)?;
     let after_version = skip_text(stored, after_kind, API_VERSION)?;
     stored.get(after_version..)?.starts_with(METADATA).then_some(after_version)
 }
 
-/// Whether metadata, which begins at an offset, names a resource version among its first texts. This server stores none; whoever
-/// mends an object in the store by hand writes what a client got.
+/// Whether the leading string fields of the metadata at `at` include `resourceVersion`. The server never stores it, but an object
+/// repaired manually in the store may have been copied from an API response.
 fn names_version(stored: &[u8], mut at: usize) -> bool {
     while !stored.get(at..).is_some_and(|rest| rest.starts_with(VERSION)) {
         let value = skip_text(stored, at, b"\"").and_then(|end| skip_text(stored, end, b":\""));
@@ -118,7 +118,7 @@ fn names_version(stored: &[u8], mut at: usize) -> bool {
     true
 }
 
-/// Whether bytes begin as those of the objects of a version that this server has stored.
+/// Whether the bytes have the canonical prefix with the given API group and version.
 #[must_use]
 pub fn is_of_version(stored: &[u8], group: &str, version: &str) -> bool {
     let named = skip_text(stored, 0, KIND).and_then(|end| stored.get(end..)?.strip_prefix(API_VERSION));
@@ -127,7 +127,7 @@ pub fn is_of_version(stored: &[u8], group: &str, version: &str) -> bool {
     own.and_then(|own| own.strip_prefix(version.as_bytes())).is_some_and(|rest| rest.starts_with(b"\""))
 }
 
-/// Skips `prefix`, then text without escapes, then its closing quote.
+/// Skips `prefix`, a string without escapes and its closing quote. Returns the offset after them.
 fn skip_text(bytes: &[u8], at: usize, prefix: &[u8]) -> Option<usize> {
     let rest = bytes.get(at..)?.strip_prefix(prefix)?;
     let end = rest.iter().position(|byte| matches!(byte, b'"' | b'\\'))?;
@@ -143,7 +143,7 @@ impl Encoded {
         Self::from_stored(&stored_bytes(object), resource_version)
     }
 
-    /// Splices the revision into stored bytes. Bytes of another layout are decoded and encoded anew.
+    /// Splices the revision into stored bytes. Non-canonical bytes are decoded and re-encoded first.
     ///
     /// # Errors
     /// The bytes are not a JSON object.
@@ -192,25 +192,25 @@ impl Encoded {
         }
     }
 
-    /// The whole object, as GET sends it: a line.
+    /// The object with a trailing newline, as GET returns it.
     #[must_use]
     pub fn line(&self) -> Bytes {
         self.bytes.clone()
     }
 
-    /// The whole object, as it stands in an event of a watch.
+    /// The object without the trailing newline, as embedded in a watch event.
     #[must_use]
     pub fn bytes(&self) -> Bytes {
         self.bytes.slice(..self.len())
     }
 
-    /// The object without kind and apiVersion, as LIST sends it, except for the `{` it begins with.
+    /// The object as a LIST item, without kind, apiVersion and the opening `{`.
     #[must_use]
     pub fn item_tail(&self) -> Bytes {
         self.bytes.slice(self.metadata as usize..self.len())
     }
 
-    /// The bytes that the store holds: without the resource version.
+    /// The stored form, without the resource version.
     #[must_use]
     pub fn stored(&self) -> Bytes {
         self.around_version().concat().into()
@@ -222,7 +222,7 @@ impl Encoded {
         [&self.bytes[..self.version as usize - VERSION.len()], after.strip_prefix(b",").unwrap_or(after)]
     }
 
-    /// The same object at another resource version: what a deletion sends.
+    /// Returns a copy with another resource version, as needed for a deletion.
     #[must_use]
     pub fn with_resource_version(&self, resource_version: i64) -> Self {
         let (start, text) = (self.version as usize, resource_version.to_string());
@@ -230,7 +230,7 @@ impl Encoded {
         Self { bytes, digits: text.len() as u8, resource_version, ..*self }
     }
 
-    /// The revision of the store that wrote this object.
+    /// The store revision at which this object was written.
     #[must_use]
     pub fn resource_version(&self) -> i64 {
         self.resource_version
@@ -239,26 +239,26 @@ impl Encoded {
     /// Decodes the whole object, resource version included.
     #[must_use]
     pub fn value(&self) -> Value {
-        // The bytes were stored by a server that had decoded them; null stands for corrupt ones.
+        // The bytes were valid when they were stored, so null indicates corruption.
         str::from_utf8(&self.bytes).ok().and_then(|text| serde_json::from_str(text).ok()).unwrap_or(Value::Null)
     }
 
-    /// Decodes some parts of it.
+    /// Decodes only the selected fields. Returns null on failure.
     #[must_use]
     pub fn parts(&self, parts: Parts<'_>) -> Value {
         parts.decode(&self.bytes).unwrap_or(Value::Null)
     }
 
-    /// Decodes all that it says but who owns its fields, a tree of many small maps: for whoever only looks at it.
+    /// Decodes everything except `managedFields`, whose many small maps are expensive to allocate. For read-only callers.
     #[must_use]
     pub fn value_without_owners(&self) -> Value {
         self.parts(Parts::AllBut("metadata.managedFields"))
     }
 
-    /// The JSON of its metadata.
+    /// The raw JSON of `metadata`.
     #[must_use]
     pub fn metadata(&self) -> Bytes {
-        // The comma before it and the brace after it are not counted.
+        // Exclude the leading comma and the opening brace of `METADATA`.
         let start = self.metadata as usize + METADATA.len() - 2;
         let mut values = serde_json::Deserializer::from_slice(&self.bytes[start..]).into_iter::<IgnoredAny>();
         match values.next() {
@@ -267,7 +267,7 @@ impl Encoded {
         }
     }
 
-    /// Whether the store holds these bytes for it.
+    /// Whether `stored` equals this object's stored form.
     #[must_use]
     pub fn is_stored_as(&self, stored: &[u8]) -> bool {
         let [before, after] = self.around_version();
@@ -277,19 +277,19 @@ impl Encoded {
     /// `GROUP/VERSION`, without decoding anything.
     #[must_use]
     pub fn api_version(&self) -> &str {
-        // It is the last text before the metadata.
+        // `apiVersion` is the last string before the metadata.
         let head = self.bytes.get(..self.metadata as usize).unwrap_or_default();
         let text = head.rsplit(|byte| *byte == b'"').nth(1).unwrap_or_default();
         std::str::from_utf8(text).unwrap_or_default()
     }
 
-    /// The object's UID, without decoding the rest; empty where it has none.
+    /// Decodes only the UID. Empty if the object has none.
     #[must_use]
     pub fn uid(&self) -> String {
         meta::uid(&self.parts(Parts::Only(&[&["metadata.uid"]]))).to_owned()
     }
 
-    /// Number of the object's bytes.
+    /// Size in bytes, excluding the trailing newline.
     #[must_use]
     pub fn len(&self) -> usize {
         self.bytes.len().saturating_sub(1)
@@ -307,10 +307,10 @@ fn is_plain(text: &str) -> bool {
     text.bytes().all(|byte| byte >= b' ' && byte != b'"' && byte != b'\\')
 }
 
-/// The body of a LIST, in pieces that share the cache's bytes.
+/// Returns a LIST response body as chunks that share the cached bytes.
 ///
-/// `continue_` and `remaining` stand in the list's metadata where given. Custom resources say in each item what they are
-/// (`with_kind`), others only in the list.
+/// `continue_` and `remaining` go into the list metadata if they are set. `with_kind` keeps kind and apiVersion in each item, as
+/// custom resources require.
 pub fn list_chunks<'a>(
     api_version: &str,
     list_kind: &str,
@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn splices_agree_with_parsing() {
+    fn spliced_bytes_match_parsed_object() {
         for object in [pod(), json!({"kind": "A", "apiVersion": "b/v1"}), json!({"kind": "A", "metadata": {}})] {
             let encoded = Encoded::from_value(&object, 12).unwrap();
             let mut expected: Value = serde_json::from_slice(&stored_bytes(&object)).unwrap();
@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_layouts_are_decoded() {
+    fn non_canonical_layouts_are_reencoded() {
         let stored = br#"{"metadata":{"name":"x"},"apiVersion":"v1","kind":"Pod"}"#;
         let encoded = Encoded::from_stored(stored, 3).unwrap();
         assert_eq!(encoded.value()["metadata"], json!({"name": "x", "resourceVersion": "3"}));
@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_are_json() {
+    fn list_chunks_form_a_valid_json_list() {
         let pods = [Encoded::from_value(&pod(), 1).unwrap(), Encoded::from_value(&pod(), 2).unwrap()];
         for count in 0..=2 {
             let body = list_chunks("v1", "PodList", count == 1, 9, Some("token"), Some(4), pods[..count].iter());

@@ -1,11 +1,11 @@
 //! Generates names from `generateName`.
 
-/// Letters and digits that form no words and are not mistaken for one another.
+/// Excludes vowels and easily confused digits, so that suffixes do not spell words.
 const ALPHABET: &[u8; 27] = b"bcdfghjklmnpqrstvwxz2456789";
 const LENGTH_MAX: usize = 63;
 const SUFFIX_LENGTH: usize = 5;
 
-/// Appends five random letters to a base, cut so that the name stays a DNS label's length.
+/// Appends five random characters to `base`, truncating it so that the name fits a DNS label.
 #[must_use]
 pub fn generate_name(base: &str, random: [u8; SUFFIX_LENGTH]) -> String {
     let mut name = String::with_capacity(LENGTH_MAX);
@@ -24,7 +24,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_fit_a_label() {
+    fn generated_names_are_truncated_to_dns_label_length() {
         assert_eq!(generate_name("web-", [0, 1, 2, 26, 27]), "web-bcd9b");
         let long = generate_name(&"a".repeat(80), [0; 5]);
         assert_eq!(long.len(), 63);

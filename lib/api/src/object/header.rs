@@ -12,9 +12,8 @@ use super::{ObjectError, Parts};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Header {
-    /// Labels.
     pub labels: Labels,
-    /// Whether somebody has asked for its deletion.
+    /// Whether `deletionTimestamp` is set.
     #[serde(rename = "deletionTimestamp", deserialize_with = "is_there")]
     pub is_deleting: bool,
 }
@@ -23,7 +22,7 @@ fn is_there<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error
     Option::<IgnoredAny>::deserialize(deserializer).map(|value| value.is_some())
 }
 
-/// What ends a key or a value among [`Labels`]. No valid one has it.
+/// Terminates each key and value in [`Labels`]. Valid labels cannot contain it.
 const END: char = '\0';
 
 /// Labels, sorted by key; one allocation for all of them.
@@ -31,7 +30,7 @@ const END: char = '\0';
 pub struct Labels(Box<str>);
 
 impl Labels {
-    /// Value of a label.
+    /// Looks up a label by linear search.
     #[must_use]
     pub fn get(&self, key: &str) -> Option<&str> {
         self.iter().find(|(name, _)| *name == key).map(|(_, value)| value)
@@ -66,7 +65,7 @@ impl<'de> Deserialize<'de> for Labels {
                 labels.sort();
                 let mut all = String::with_capacity(labels.iter().map(|(key, value)| key.len() + value.len() + 2).sum());
                 for word in labels.iter().flat_map(|(key, value)| [key, value]) {
-                    // What was written into the store by hand must not pass for other labels.
+                    // Replace NULs, so that a label written directly to the store cannot be misread as other labels.
                     all.extend(word.chars().map(|letter| if letter == END { char::REPLACEMENT_CHARACTER } else { letter }));
                     all.push(END);
                 }
@@ -78,10 +77,10 @@ impl<'de> Deserialize<'de> for Labels {
 }
 
 impl Header {
-    /// Reads the header out of a whole object's bytes, and with it the parts at some paths (see [`Parts`]).
+    /// Decodes the header and the fields at `paths` (see [`Parts`]) from an object's JSON.
     ///
     /// # Errors
-    /// Not JSON, or metadata of another shape than every object's.
+    /// The bytes are not JSON, or the metadata is malformed.
     pub fn decode(object: &[u8], paths: &[&str]) -> Result<(Self, Value), ObjectError> {
         let mut parts = Parts::Only(&[&["metadata.labels", "metadata.deletionTimestamp"], paths]).decode(object)?;
         let header = parts.get_mut("metadata").map(Value::take).map_or_else(|| Ok(Self::default()), Self::deserialize);
@@ -95,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn selectors_find_in_the_parts_of_an_object_what_they_find_in_the_whole() {
+    fn field_selector_values_match_between_partial_and_full_decode() {
         let spec = serde_json::json!({"nodeName": "n", "restartPolicy": "Never", "schedulerName": "s", "serviceAccountName": "a",
             "hostNetwork": true, "unschedulable": true, "clusterIP": "10.0.0.1", "type": "NodePort", "signerName": "x", "driver": "d"});
         let status =
@@ -108,7 +107,7 @@ mod tests {
             let (_, parts) = Header::decode(object.to_string().as_bytes(), strategy.selected_parts()).unwrap();
             for path in strategy.selectable_fields() {
                 let whole = strategy.field_value(&object, path);
-                // No pod has a text there: Kubernetes takes the selector and finds nothing.
+                // `status.podIPs` is not a string. Kubernetes accepts the selector, but its value is always empty.
                 assert!(!whole.is_empty() || *path == "status.podIPs", "the object lacks {path}");
                 assert_eq!(strategy.field_value(&parts, path), whole, "{path}");
             }
@@ -116,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn labels_keep_apart_whatever_they_say() {
+    fn nul_in_label_value_does_not_create_other_labels() {
         let labels: Labels = serde_json::from_str(r#"{"z": "", "a": "x\u0000b\u0000y", "e": ""}"#).unwrap();
         assert_eq!(["e", "z", "b"].map(|key| labels.get(key)), [Some(""), Some(""), None]);
     }

@@ -13,29 +13,29 @@ use serde_json::{Map, Value};
 
 use super::ObjectError;
 
-/// Which parts of an object are wanted. A path is fields within each other, `spec.nodeName`, and goes on in each item of a
-/// list: `spec.containers.name`.
+/// Selects the fields to decode. A path is dot-separated, such as `spec.nodeName`, and applies to every item of a list, as in
+/// `spec.containers.name`.
 #[derive(Clone, Copy, Debug)]
 pub enum Parts<'a> {
-    /// Those at the paths of some lists.
+    /// Only the fields at these paths, given as several lists.
     Only(&'a [&'a [&'a str]]),
-    /// All but the one at a path.
+    /// Everything except the field at this path.
     AllBut(&'a str),
 }
 
-/// What is wanted of a field.
+/// How much of a field to decode.
 enum Wanted<'a> {
     Whole,
-    /// Some of its fields, whose paths begin so.
+    /// Only the selected subfields, whose paths start with this prefix.
     Partly(&'a str),
     Nothing,
 }
 
 impl<'a> Parts<'a> {
-    /// Decodes them.
+    /// Decodes the selected fields.
     ///
     /// # Errors
-    /// It is no JSON object, or a field of which fields are wanted has none.
+    /// The input is not a JSON object, or a path descends into a scalar.
     pub fn decode(self, object: &[u8]) -> Result<Value, ObjectError> {
         let malformed = |error: &dyn fmt::Display| ObjectError::Malformed(error.to_string());
         let mut parser = serde_json::Deserializer::from_str(str::from_utf8(object).map_err(|error| malformed(&error))?);
@@ -43,7 +43,7 @@ impl<'a> Parts<'a> {
         decoded.and_then(|value| parser.end().map(|()| value)).map_err(|error| malformed(&error))
     }
 
-    /// `within` is what the paths of the fields of some object begin with: nothing, or a path and a dot.
+    /// `within` is the path prefix of the enclosing object: empty at the root, otherwise a path with a trailing dot.
     fn wanted(self, within: &str, name: &str) -> Wanted<'a> {
         let end = within.len() + name.len();
         let named = |path: &'a str| {
@@ -64,11 +64,11 @@ impl<'a> Parts<'a> {
     }
 }
 
-/// The name of a field, which is copied only where it has escapes.
+/// A field name, borrowed unless it contains escapes.
 #[derive(Deserialize)]
 pub(crate) struct Name<'a>(#[serde(borrow)] pub Cow<'a, str>);
 
-/// The fields of an object, or of something within it.
+/// Deserializes the selected fields of the object at the prefix `within`.
 #[derive(Clone, Copy)]
 struct Fields<'a> {
     parts: Parts<'a>,
@@ -128,7 +128,7 @@ mod tests {
     const OBJECT: &[u8] = br#"{"a":{"b":{"c":1},"bc":2,"d":[3]},"ab":4,"b":5,"\u0065":6,"f":null}"#;
 
     #[test]
-    fn what_is_named_is_decoded_and_nothing_else() {
+    fn only_selected_fields_are_decoded() {
         let only = Parts::Only(&[&["a.b", "e"], &["a.d", "f.g", "h.i"]]).decode(OBJECT).unwrap();
         assert_eq!(only, json!({"a": {"b": {"c": 1}, "d": [3]}, "e": 6, "f": null}));
         let rest = Parts::AllBut("a.b").decode(OBJECT).unwrap();
@@ -136,13 +136,13 @@ mod tests {
     }
 
     #[test]
-    fn a_path_goes_on_in_each_item_of_a_list() {
+    fn path_applies_to_every_list_item() {
         let object = br#"{"a":{"b":[{"c":{"d":1,"e":2},"f":3},{"f":4},null]},"x":{"b":[{"c":{"d":5}}]}}"#;
         assert_eq!(Parts::Only(&[&["a.b.c.d"]]).decode(object).unwrap(), json!({"a": {"b": [{"c": {"d": 1}}, {}, null]}}));
     }
 
     #[test]
-    fn what_is_passed_over_has_to_be_json_too() {
+    fn skipped_fields_must_still_be_valid_json() {
         for broken in [&br#"{"x":[1,}"#[..], b"{} {}", b"[]", b"{\"x\":\"\xff\"}", br#"{"a":1}"#] {
             assert!(Parts::Only(&[&["a.b"]]).decode(broken).is_err(), "{}", broken.escape_ascii());
         }

@@ -7,12 +7,12 @@ use std::borrow::Cow;
 
 use serde_json::Value;
 
-/// Finds parts of a value.
+/// JSON pointer lookup that allocates only for pointers with escapes.
 pub trait Pointer {
-    /// The part at a pointer such as `/spec/containers/0`; the whole for an empty one.
+    /// Returns the value at a pointer such as `/spec/containers/0`. The empty pointer selects the root.
     fn at(&self, pointer: &str) -> Option<&Value>;
 
-    /// The same, to change it.
+    /// Mutable version of `at`.
     fn at_mut(&mut self, pointer: &str) -> Option<&mut Value>;
 }
 
@@ -32,7 +32,7 @@ impl Pointer for Value {
     }
 }
 
-/// `None` for what is no pointer.
+/// Splits a pointer into unescaped segments, or returns `None` if it is invalid.
 fn steps(pointer: &str) -> Option<impl Iterator<Item = Cow<'_, str>>> {
     let has_escapes = pointer.contains('~');
     let mut steps = pointer.split('/');
@@ -40,21 +40,21 @@ fn steps(pointer: &str) -> Option<impl Iterator<Item = Cow<'_, str>>> {
     (steps.next() == Some("")).then(|| steps.map(unescaped))
 }
 
-/// An index has one spelling.
+/// Parses an array index, rejecting leading zeros and `+`.
 fn index(step: &str) -> Option<usize> {
     step.parse().ok().filter(|_| step == "0" || !step.starts_with(['0', '+']))
 }
 
-/// Text at a JSON pointer; empty where there is none.
+/// Returns the string at a JSON pointer, or the empty string.
 #[must_use]
 pub fn text<'a>(object: &'a Value, pointer: &str) -> &'a str {
     object.at(pointer).and_then(Value::as_str).unwrap_or_default()
 }
 
-/// The part at a path of fields such as `spec.nodeName`; null where there is none.
+/// Returns the value at a dot-separated path such as `spec.nodeName`, or null if it is absent.
 #[must_use]
 pub fn field<'a>(object: &'a Value, path: &str) -> &'a Value {
-    // Most that checks ask for is absent, and one step away: `split` would take longer to begin than that.
+    // Most validation lookups have one segment and find nothing, so setting up `split` would cost more than the lookup.
     let (mut outer, mut rest) = (object, path);
     while let Value::Object(members) = outer {
         let Some(dot) = rest.bytes().position(|byte| byte == b'.') else { return members.get(rest).unwrap_or(&Value::Null) };
@@ -72,7 +72,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_pointer_finds_what_the_standard_says(pointer in "a?(/(a|b|0|1|01|\\+1|~0|~1|~01|)){0,3}") {
+        fn pointer_lookup_matches_serde_json(pointer in "a?(/(a|b|0|1|01|\\+1|~0|~1|~01|)){0,3}") {
             let mut value = json!({"a": [{"b": 1}, {"": 2}], "b": {"0": 3, "~": 4, "/": 5, "~1": 6}, "": {"a": null}});
             let expected = value.pointer(&pointer).cloned();
             prop_assert_eq!(value.at(&pointer), expected.as_ref());

@@ -10,18 +10,18 @@ use serde_json::Value;
 
 use super::{Pointer, generate_name, meta, text};
 
-/// What clients may not say of a new object.
+/// Metadata fields that clients cannot set on create.
 const SYSTEM_FIELDS: [&str; 6] =
     ["creationTimestamp", "deletionTimestamp", "deletionGracePeriodSeconds", "selfLink", "resourceVersion", "uid"];
 
-/// Takes away what the server decides at creation: whoever admits a new object sees it without.
+/// Clears the server-managed metadata of a new object, so that admission does not receive client-supplied values.
 pub fn forget_system_fields(object: &mut Value) {
     for field in SYSTEM_FIELDS {
         meta::remove(object, field);
     }
 }
 
-/// Sets what the server decides at creation. `random` feeds `generateName`.
+/// Sets the UID, creation timestamp and generated name. `random` provides the suffix for `generateName`.
 pub fn before_create(object: &mut Value, uid: &str, random: [u8; 5], now: Timestamp) {
     forget_system_fields(object);
     let base = meta::text(object, "generateName").to_owned();
@@ -32,7 +32,7 @@ pub fn before_create(object: &mut Value, uid: &str, random: [u8; 5], now: Timest
     meta::set(object, "creationTimestamp", meta::time(now));
 }
 
-/// Takes away owners that stand twice; returns their UIDs.
+/// Removes duplicate owner references and returns their UIDs.
 pub fn dedup_owners(object: &mut Value) -> Vec<String> {
     let Some(owners) = object.at_mut("/metadata/ownerReferences").and_then(Value::as_array_mut) else { return Vec::new() };
     let (mut seen, mut twice) = (HashSet::new(), Vec::new());
@@ -46,14 +46,14 @@ pub fn dedup_owners(object: &mut Value) -> Vec<String> {
     twice
 }
 
-/// Restores what an update may not touch. A uid that the client sends is kept, so that validation
-/// or the caller's precondition can refuse another object's.
+/// Restores the read-only metadata. A client-supplied UID is kept, so that validation or the caller's precondition can reject a
+/// mismatch.
 pub fn before_update(new: &mut Value, old: &Value) {
     for field in ["creationTimestamp", "generation", "selfLink"] {
         meta::copy(new, old, field);
     }
-    // A deletion that was asked for can neither be taken back nor moved. One that an update would begin is refused by validation, and so
-    // is another grace.
+    // An existing deletion timestamp cannot be cleared or changed. Validation rejects an update that adds one or changes the
+    // grace period.
     if meta::is_deleting(old) {
         meta::copy(new, old, "deletionTimestamp");
     }
@@ -67,8 +67,8 @@ pub fn before_update(new: &mut Value, old: &Value) {
     }
 }
 
-/// Counts an update: the generation is one more if anything but metadata changed, or that field of the metadata. A status that has
-/// a subresource of its own is the old one by then.
+/// Increments the generation if anything outside the metadata changed, or if the metadata field `counted` did. For a kind with a
+/// status subresource, the old status has already been restored.
 pub fn count_generation(new: &mut Value, old: &Value, counted: Option<&str>) {
     let members =
         |object: &Value| object.as_object().map_or(0, |object| object.len() - usize::from(object.contains_key("metadata")));
@@ -91,7 +91,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn creation_decides_identity() {
+    fn create_sets_name_uid_and_creation_timestamp() {
         let mut pod =
             json!({"metadata": {"generateName": "web-", "uid": "mine", "deletionTimestamp": "x", "resourceVersion": "1"}});
         before_create(&mut pod, "u", [0; 5], "2026-01-02T03:04:05.6Z".parse().unwrap());
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn owners_stand_once() {
+    fn duplicate_owner_references_are_removed() {
         let owner = |uid: &str, kind: &str| json!({"uid": uid, "kind": kind});
         let mut object =
             json!({"metadata": {"ownerReferences": [owner("a", "A"), owner("b", "B"), owner("a", "A"), owner("a", "X")]}});
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn updates_keep_what_the_server_decided() {
+    fn update_preserves_system_metadata_and_increments_generation() {
         let old = json!({"metadata": {"name": "a", "uid": "u", "creationTimestamp": "t", "generation": 3}, "spec": 1});
         let mut new = json!({"metadata": {"name": "a", "generation": 9}, "spec": 2, "status": 1});
         before_update(&mut new, &old);

@@ -9,17 +9,17 @@ use crate::field::FieldError;
 use crate::names;
 use crate::strategy::Strategy;
 
-/// All annotations of an object together, keys included.
+/// Maximum total size of an object's annotation keys and values.
 const ANNOTATIONS_BYTES_MAX: usize = 256 * 1024;
-/// Refusals of owners that show all of them: of thousands each would be as long as the object.
+/// Maximum number of multiple-controller errors. Each quotes all owner references, so it can be as large as the object.
 const CONTROLLERS_TOLD_MAX: usize = 10;
-/// Groups that never had the rule that a finalizer belongs to a domain; definitions carry one without.
+/// API groups that do not require domain-qualified finalizers. CRDs have an unqualified one.
 const WITHOUT_DOMAINS: [&str; 4] =
     ["admissionregistration.k8s.io", "apiextensions.k8s.io", "apiregistration.k8s.io", "coordination.k8s.io"];
-/// Finalizers that everybody knows.
+/// Built-in finalizers, which need no domain prefix.
 pub(crate) const STANDARD_FINALIZERS: [&str; 3] = ["kubernetes", "orphan", "foregroundDeletion"];
 
-/// Errors in the metadata of an object to be created; names were generated before.
+/// Validates metadata on create. Call it after name generation.
 #[must_use]
 pub fn validate_object_meta(object: &Value, namespaced: bool, strategy: &dyn Strategy) -> Vec<FieldError> {
     let mut errors = validate_generate_name(object, strategy);
@@ -45,12 +45,12 @@ pub fn validate_object_meta(object: &Value, namespaced: bool, strategy: &dyn Str
     errors
 }
 
-/// Errors in what a name is generated from.
+/// Validates `generateName` with the kind's name rule.
 #[must_use]
 pub fn validate_generate_name(object: &Value, strategy: &dyn Strategy) -> Vec<FieldError> {
     let (base, mut errors) = (meta::text(object, "generateName"), Vec::new());
     if !base.is_empty() {
-        // A base may end in a dash, because letters follow it.
+        // The prefix may end in a dash, because a suffix is appended.
         let checked = match base.strip_suffix('-') {
             Some(start) if !start.is_empty() => format!("{start}a"),
             _ => base.to_owned(),
@@ -60,7 +60,6 @@ pub fn validate_generate_name(object: &Value, strategy: &dyn Strategy) -> Vec<Fi
     errors
 }
 
-/// Errors in the metadata of an update.
 #[must_use]
 pub fn validate_object_meta_update(new: &Value, old: &Value, strategy: &dyn Strategy) -> Vec<FieldError> {
     let mut errors = Vec::new();
@@ -106,12 +105,12 @@ fn entries<'a>(object: &'a Value, field: &str) -> impl Iterator<Item = (&'a str,
     map.into_iter().flatten().map(|(key, value)| (key.as_str(), value.as_str().unwrap_or_default()))
 }
 
-/// Whether the annotations together are no more than they may be.
+/// Whether the annotations are within the total size limit.
 pub(crate) fn annotations_fit(object: &Value) -> bool {
     entries(object, "annotations").map(|(key, value)| key.len() + value.len()).sum::<usize>() <= ANNOTATIONS_BYTES_MAX
 }
 
-/// Errors in labels and annotations.
+/// Validates labels, annotations and owner references.
 pub fn validate_maps(object: &Value, errors: &mut Vec<FieldError>) {
     for (key, value) in entries(object, "labels") {
         invalid(errors, "metadata.labels", key, names::qualified_name(key));
@@ -165,7 +164,7 @@ fn validate_owners(object: &Value, errors: &mut Vec<FieldError>) {
     }
 }
 
-/// An owner as Kubernetes prints it: its fields have an order.
+/// Formats an owner reference with Kubernetes' field order.
 fn print_owner(owner: &Value) -> String {
     let fields = ["apiVersion", "kind", "name", "uid", "controller", "blockOwnerDeletion"].into_iter();
     let parts = fields.filter_map(|field| owner.get(field).map(|value| format!("{field:?}:{value}")));
@@ -175,7 +174,7 @@ fn print_owner(owner: &Value) -> String {
 fn validate_finalizers(object: &Value, strategy: &dyn Strategy, errors: &mut Vec<FieldError>) {
     let version = object["apiVersion"].as_str().unwrap_or_default();
     let group = version.split_once('/').map_or("", |(group, _)| group);
-    // Those of custom resources are older than the rule.
+    // Custom resources may have unqualified finalizers for backward compatibility.
     let is_free = strategy.custom().is_some() || WITHOUT_DOMAINS.contains(&group);
     let mut names: Vec<&str> = Vec::new();
     for name in meta::finalizers(object) {
@@ -208,7 +207,7 @@ mod tests {
     use crate::kinds::kind::Kind;
 
     #[test]
-    fn finalizers_belong_to_a_domain_but_in_groups_that_never_asked_for_it() {
+    fn finalizers_require_a_domain_except_in_exempt_groups() {
         let mistakes = |version: &str| {
             let (object, mut errors) = (json!({"apiVersion": version, "metadata": {"finalizers": ["plain"]}}), Vec::new());
             validate_finalizers(&object, &Kind::NEW, &mut errors);
@@ -218,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_thousand_controllers_a_few_are_told() {
+    fn multiple_controller_errors_are_capped() {
         let owner = |number: usize| json!({"apiVersion": "v1", "kind": "K", "name": format!("n{number}"), "uid": "u", "controller": true});
         let (owners, mut errors): (Vec<Value>, _) = ((0..1000).map(owner).collect(), Vec::new());
         validate_maps(&json!({"metadata": {"ownerReferences": owners}}), &mut errors);

@@ -41,7 +41,7 @@ pub(super) fn type_(type_: &Type) -> Option<&'static str> {
     TEXTS.get(format!("{}/{name}", group(type_)).as_str()).or_else(|| TEXTS.get(name)).copied()
 }
 
-/// The group of a type as its full name has it: `core` of `io.k8s.api.core.v1.Pod`.
+/// The group segment of a type's full name: `core` for `io.k8s.api.core.v1.Pod`.
 fn group(type_: &Type) -> &'static str {
     type_.name.rsplit('.').nth(2).unwrap_or_default()
 }
@@ -62,7 +62,7 @@ mod tests {
     use crate::schema::{self, Shape};
 
     #[test]
-    fn every_text_describes_something_that_exists() {
+    fn every_description_refers_to_an_existing_type_or_field() {
         let exists = |name: &&&str| {
             let (of, name) = name.split_once('/').unwrap_or(("", name));
             let (type_, field) = name.split_once('.').unwrap_or((name, ""));
@@ -77,7 +77,7 @@ mod tests {
 
     /// `kubectl explain` prints the description of a field directly above that of its type.
     #[test]
-    fn no_field_repeats_a_sentence_of_its_type() {
+    fn field_descriptions_do_not_repeat_type_descriptions() {
         let sentences = |text: Option<&'static str>| text.into_iter().flat_map(|text| text.trim_end_matches('.').split(". "));
         for owner in schema::all() {
             for member in &owner.fields {
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_that_people_write_is_described() {
+    fn all_non_list_types_and_fields_have_descriptions() {
         for known in schema::all().filter(|known| !known.short_name().ends_with("List")) {
             assert!(type_(known).is_some(), "{}", known.name);
             for of in &known.fields {

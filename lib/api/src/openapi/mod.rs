@@ -17,10 +17,10 @@ use serde_json::{Map, Value, json};
 use crate::registry::{self, Resource};
 use schemas::Style;
 
-/// Version that the documents name.
+/// The Kubernetes version in `info.version`.
 const VERSION: &str = "v1.36.2";
 
-/// `/openapi/v3`: where documents are, of which group, version and hash are given. The address changes with the content.
+/// `/openapi/v3`: the index of documents, each given as `(group, version, hash)`. The URL includes the content hash.
 #[must_use]
 pub fn index<'a>(documents: impl IntoIterator<Item = (&'a str, &'a str, &'a str)>) -> Value {
     let entry = |(group, version, hash): (&str, &str, &str)| {

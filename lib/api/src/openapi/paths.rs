@@ -5,13 +5,13 @@ use serde_json::{Map, Value, json};
 use super::schemas::{Style, group_version_kind, list_type_name, meta_type_name, type_name};
 use crate::registry::{Resource, Subresource};
 
-/// Media types of patches that the server takes. kubectl sends a strategic one wherever it stands here.
+/// Supported patch media types. kubectl uses strategic merge patch wherever it is advertised.
 const PATCHES: [&str; 4] =
     ["application/json-patch+json", "application/merge-patch+json", STRATEGIC, "application/apply-patch+yaml"];
-/// Not of custom resources: their lists have no keys to merge by.
+/// Not supported for custom resources, whose lists have no patch merge keys.
 const STRATEGIC: &str = "application/strategic-merge-patch+json";
 
-/// Query parameter: name, type, one sentence.
+/// A query parameter's name, type and description.
 type Parameter = (&'static str, &'static str, &'static str);
 
 const WRITE: &[Parameter] = &[
@@ -69,14 +69,14 @@ const STREAMS: &[Parameter] = &[
 const PORTS: &[Parameter] = &[("ports", "integer", "Pod ports to forward; repeat the parameter for each.")];
 const PATH: &[Parameter] = &[("path", "string", "URL path to request on the proxy target.")];
 
-/// What a client may do at each kind of path, as verbs.
+/// The verbs available at a collection path.
 const AT_COLLECTION: &[&str] = &["list", "create", "deletecollection"];
 const AT_OBJECT: &[&str] = &["get", "update", "patch", "delete"];
 const AT_PART: &[&str] = &["get", "create", "update", "patch"];
-/// A proxy passes every method on; those that are no verbs go by their own names.
+/// A proxy forwards every HTTP method. Methods without a Kubernetes verb are listed by their HTTP name.
 const AT_PROXY: &[&str] = &["get", "create", "update", "patch", "delete", "head", "options"];
 
-/// Everything that these resources are served at.
+/// Builds the `paths` object for these resources.
 pub(super) fn of(resources: &[&Resource], style: Style) -> Map<String, Value> {
     let mut paths = Map::new();
     for resource in resources {
@@ -109,7 +109,7 @@ struct Place<'a> {
     part: Option<&'a Subresource>,
     style: Style,
     all_namespaces: bool,
-    /// Whether the path goes on behind a proxy.
+    /// Whether this is the `proxy/{path}` variant.
     with_path: bool,
 }
 
@@ -165,7 +165,7 @@ fn typed(style: Style, name: &str, type_: &str, description: &str, place: &str) 
 }
 
 impl Place<'_> {
-    /// Name of the type that is sent and received.
+    /// Name of the request and response type.
     fn type_name(&self) -> Option<String> {
         match self.part {
             Some(part) if part.kind != self.resource.key.kind || self.resource.strategy.custom().is_none() => {
@@ -175,7 +175,7 @@ impl Place<'_> {
         }
     }
 
-    /// Exec and its like are no objects but connections.
+    /// Whether this is a connect subresource, such as exec, attach or proxy.
     fn is_connection(&self) -> bool {
         self.part.is_some_and(|part| part.kind.ends_with("Options"))
     }
@@ -204,7 +204,7 @@ impl Place<'_> {
         all.map(|(name, type_, text)| typed(self.style, name, type_, text, "query")).collect()
     }
 
-    /// Such as `patchAppsV1NamespacedDeploymentStatus`: generated clients name their functions so.
+    /// An ID such as `patchAppsV1NamespacedDeploymentStatus`, from which generated clients derive their method names.
     fn operation_id(&self, verb: &str) -> String {
         let key = self.resource.key;
         let group = capital(&group_words(key.group));
@@ -224,7 +224,7 @@ impl Place<'_> {
     }
 }
 
-/// Name of a group in one word, such as `rbacAuthorization`.
+/// Converts a group name to camel case, such as `rbacAuthorization`.
 fn group_words(group: &str) -> String {
     let mut words = group.strip_suffix(".k8s.io").unwrap_or(group).split('.');
     let first = words.next().filter(|word| !word.is_empty()).unwrap_or("core");

@@ -7,12 +7,12 @@
 
 use serde_json::{Map, Value};
 
-/// Media type that clients ask for.
+/// Media type that clients send in `Accept`.
 pub const MEDIA_TYPE: &str = "application/com.github.proto-openapi.spec.v2@v1.0+protobuf";
-/// Media type of the answer.
+/// `Content-Type` of the response.
 pub const ANSWER_MEDIA_TYPE: &str = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf";
 
-/// How a member is written.
+/// The protobuf encoding of a JSON member.
 #[derive(Clone, Copy)]
 enum Form {
     Text,
@@ -20,28 +20,26 @@ enum Form {
     Boolean,
     Integer,
     Double,
-    /// Anything: its JSON as text.
+    /// An arbitrary value, encoded as JSON text.
     Any,
     Anys,
-    /// A message.
     Message(&'static Table),
     Messages(&'static Table),
-    /// A map, as pairs of a name and a message, in this field of a message of its own.
+    /// A map, encoded as repeated name/message pairs in this field of a wrapper message.
     Pairs(u32, &'static Table),
-    /// A message within messages that JSON does not have: their numbers, outermost first.
+    /// A message inside wrappers that have no JSON equivalent. The field numbers are listed outermost first.
     Within(&'static [u32], &'static Table),
-    /// Text, or several, in a message of its own.
+    /// One or more strings in a wrapper message.
     Words,
-    /// A schema, or a plain yes or no.
     SchemaOrBoolean,
-    /// Scopes of each way to prove who one is.
+    /// Security requirements: the scopes for each authentication scheme.
     Requirements,
 }
 
-/// Names of members, numbers of fields, and how they are written.
+/// Maps a message's JSON member names to field numbers and encodings.
 struct Table {
     fields: &'static [(&'static str, u32, Form)],
-    /// Field of the vendor extensions.
+    /// Field number of the vendor extensions; 0 if the message has none.
     extensions: u32,
 }
 
@@ -57,7 +55,7 @@ static DOCUMENT: Table = Table {
     extensions: 16,
 };
 static INFO: Table = Table { fields: &[("title", 1, Form::Text), ("version", 2, Form::Text)], extensions: 7 };
-/// A definition of type `apiKey`: the second choice of its message.
+/// An `apiKey` security definition, which is field 2 of the oneof.
 static SECURITY: Table = Table { fields: &[("", 2, Form::Message(&API_KEY))], extensions: 0 };
 static API_KEY: Table = Table {
     fields: &[("type", 1, Form::Text), ("name", 2, Form::Text), ("in", 3, Form::Text), ("description", 4, Form::Text)],
@@ -88,7 +86,7 @@ static OPERATION: Table = Table {
     ],
     extensions: 13,
 };
-/// Which of these a parameter is, its member `in` says.
+/// The parameter's `in` member selects the variant.
 static PARAMETER: Table = Table {
     fields: &[
         ("body", 1, Form::Within(&[1], &BODY_PARAMETER)),
@@ -131,7 +129,7 @@ static PATH_PARAMETER: Table = Table {
     ],
     extensions: 22,
 };
-/// A response itself is the first choice of its message.
+/// An inline response, which is field 1 of the oneof.
 static RESPONSE: Table = Table { fields: &[("", 1, Form::Message(&RESPONSE_BODY))], extensions: 0 };
 static RESPONSE_BODY: Table =
     Table { fields: &[("description", 1, Form::Text), ("schema", 2, Form::Within(&[1], &SCHEMA))], extensions: 5 };
@@ -167,7 +165,7 @@ static SCHEMA: Table = Table {
     extensions: 31,
 };
 
-/// The document as a message.
+/// Encodes a JSON document as an `openapi.v2.Document`.
 #[must_use]
 pub fn encode(document: &Value) -> Vec<u8> {
     let mut out = Vec::new();
@@ -179,7 +177,7 @@ fn message(table: &'static Table, value: &Value, out: &mut Vec<u8>) {
     let empty = Map::new();
     let members = value.as_object().unwrap_or(&empty);
     for (name, number, form) in table.fields {
-        // A choice without a name of its own is made of the value itself; a parameter's, by where the parameter stands.
+        // An unnamed oneof variant encodes the value itself. A parameter's variant is selected by its `in` member.
         let member = match (name, form) {
             (&"", _) => Some(value),
             (name, _) if std::ptr::eq(table, &raw const PARAMETER) => Some(value).filter(|value| value["in"] == **name),
@@ -267,7 +265,7 @@ fn nested(number: u32, table: &'static Table, value: &Value, out: &mut Vec<u8>) 
     bytes(number, &inner, out);
 }
 
-/// Anything, as text.
+/// Writes an arbitrary value as JSON text in an `Any` message.
 fn any(number: u32, value: &Value, out: &mut Vec<u8>) {
     let mut inner = Vec::new();
     bytes(2, format!("{value}\n").as_bytes(), &mut inner);
@@ -299,7 +297,7 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    /// Fields of a message that hold bytes: numbers and contents.
+    /// Returns the numbers and contents of a message's length-delimited fields.
     fn fields(mut message: &[u8]) -> Vec<(u64, Vec<u8>)> {
         let mut found = Vec::new();
         let varint = |message: &mut &[u8]| {
@@ -335,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn definitions_and_their_extensions_are_found_again() {
+    fn definitions_paths_and_extensions_use_gnostic_field_numbers() {
         let property = json!({"type": "array", "items": {"$ref": "#/definitions/B"}, "x-kubernetes-list-type": "map"});
         let document = json!({"swagger": "2.0", "paths": {"/a": {"get": {"operationId": "readA", "parameters": [
             {"name": "q", "in": "query", "type": "string"}], "responses": {"200": {"description": "OK", "schema": {"type": "object"}}}}}},
@@ -354,7 +352,7 @@ mod tests {
         assert_eq!(only(&only(&extension, 2), 2), b"\"map\"\n");
         let operation = only(&only(&only(&only(&encoded, 8), 2), 2), 2);
         assert_eq!(only(&operation, 5), b"readA");
-        // A parameter within an item, a choice, and the choice of a query's.
+        // Unwrap ParametersItem, Parameter and NonBodyParameter to reach the query parameter.
         let parameter = only(&only(&only(&operation, 8), 1), 2);
         assert_eq!(only(&only(&parameter, 3), 4), b"q");
         let response = only(&only(&only(&operation, 9), 1), 2);

@@ -12,7 +12,7 @@ use crate::schema::{self, Field, Scalar, Shape, Type};
 
 const META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1";
 
-/// Which version of OpenAPI is written.
+/// The OpenAPI version to generate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Style {
     /// Swagger 2.0.
@@ -22,7 +22,7 @@ pub(super) enum Style {
 }
 
 impl Style {
-    /// A reference to a type.
+    /// A `$ref` to the named type.
     pub(super) fn reference(self, name: &str) -> Value {
         match self {
             Self::V2 => json!({ "$ref": format!("#/definitions/{name}") }),
@@ -30,7 +30,7 @@ impl Style {
         }
     }
 
-    /// A reference that other keywords may stand beside: version 3 ignores those beside `$ref`.
+    /// A reference that allows sibling keywords. OpenAPI v3 ignores siblings of `$ref`, so it needs an `allOf` wrapper.
     fn extensible_reference(self, name: &str) -> Value {
         match self {
             Self::V2 => self.reference(name),
@@ -39,7 +39,7 @@ impl Style {
     }
 }
 
-/// Name of a list's type.
+/// The schema name of a resource's list type.
 pub(super) fn list_type_name(resource: &Resource) -> String {
     if resource.strategy.custom().is_some() {
         return openapi::type_name(resource.key.group, resource.key.version, &resource.list_kind());
@@ -47,7 +47,7 @@ pub(super) fn list_type_name(resource: &Resource) -> String {
     schema::type_name(resource.key.group, resource.key.version, &resource.list_kind())
 }
 
-/// Name of the type of a resource's objects.
+/// The schema name of a resource's object type.
 pub(super) fn type_name(resource: &Resource) -> Option<String> {
     if resource.strategy.custom().is_some() {
         return Some(openapi::type_name(resource.key.group, resource.key.version, resource.key.kind));
@@ -55,12 +55,12 @@ pub(super) fn type_name(resource: &Resource) -> Option<String> {
     resource.type_().map(|type_| type_.name.to_owned())
 }
 
-/// Name of a type that all groups share.
+/// The schema name of a `meta/v1` type.
 pub(super) fn meta_type_name(kind: &str) -> String {
     format!("{META}.{kind}")
 }
 
-/// Types that these resources send and receive, and all that they refer to.
+/// Builds the schemas of these resources' request and response types, and of all types that they reference.
 pub(super) fn of(resources: &[&Resource], style: Style) -> Map<String, Value> {
     let mut kinds: Vec<(&'static Type, Value)> = Vec::new();
     let mut schemas = Map::new();
@@ -117,7 +117,7 @@ pub(super) fn of(resources: &[&Resource], style: Style) -> Map<String, Value> {
     schemas
 }
 
-/// Kinds of types that have paths of their own: other types may refer to them from everywhere.
+/// The GVK of each top-level type, by type name, for types referenced from another group's document.
 static BY_TYPE: LazyLock<HashMap<&'static str, Value>> = LazyLock::new(|| {
     let kind = |resource: &'static Resource| {
         let key = resource.key;
@@ -126,7 +126,7 @@ static BY_TYPE: LazyLock<HashMap<&'static str, Value>> = LazyLock::new(|| {
     registry::all().iter().filter_map(kind).collect()
 });
 
-/// Kinds that a deletion sends and receives.
+/// The request and response types of a delete, `DeleteOptions` and `Status`, with their GVKs.
 fn deletion_kinds(own: (&str, &str)) -> Vec<(&'static Type, Value)> {
     let status = schema::find(&meta_type_name("Status")).map(|type_| (type_, group_version_kind(("", "v1"), "Status")));
     let options = schema::find(&meta_type_name("DeleteOptions"));
@@ -138,7 +138,7 @@ pub(super) fn group_version_kind((group, version): (&str, &str), kind: &str) -> 
     json!({ "group": group, "version": version, "kind": kind })
 }
 
-/// Types that a shape refers to; those without fields are described at once.
+/// Queues the struct types that a shape references in `wanted`, and adds opaque types directly to `schemas`.
 fn collect(shape: &Shape, any: &str, style: Style, wanted: &mut Vec<&'static str>, schemas: &mut Map<String, Value>) {
     match shape {
         Shape::Object(name) => wanted.push(name),
@@ -151,12 +151,12 @@ fn collect(shape: &Shape, any: &str, style: Style, wanted: &mut Vec<&'static str
     }
 }
 
-/// Types without fields that have a name of their own; `any` is the name of one that may hold anything.
+/// The name and schema of a named type without fields, such as Time or Quantity. `any` is the type name for `Shape::Any`.
 fn opaque(shape: &Shape, any: &str, style: Style) -> Option<(String, Value)> {
     let either = |format: Option<&str>, types: [&str; 2]| {
         let mut schema = match style {
             Style::V3 => json!({ "oneOf": types.map(|type_| json!({ "type": type_ })) }),
-            // Version 2 has no alternatives; there both are text.
+            // OpenAPI v2 has no `oneOf`, so these types are declared as strings.
             Style::V2 => json!({ "type": "string" }),
         };
         if let Some(format) = format {
@@ -165,7 +165,7 @@ fn opaque(shape: &Shape, any: &str, style: Style) -> Option<(String, Value)> {
         schema
     };
     Some(match shape {
-        // Parts of JSON schemas may be of any type, extensions are objects.
+        // Values in CRD schemas can have any type. Other schemaless values, such as RawExtension, are objects.
         Shape::Any if any.contains(".apiextensions.") => (any.to_owned(), json!({})),
         Shape::Any => (any.to_owned(), json!({ "type": "object" })),
         Shape::Scalar(Scalar::Time) => (meta_type_name("Time"), json!({ "type": "string", "format": "date-time" })),
@@ -217,7 +217,7 @@ fn property(type_: &Type, field: &Field, style: Style) -> Value {
     if !field.list_keys.is_empty() {
         property["x-kubernetes-list-map-keys"] = json!(field.list_keys);
     }
-    // Version 2 of Kubernetes' document has no defaults.
+    // Kubernetes omits defaults from its OpenAPI v2 document.
     if let (Style::V3, Some(default)) = (style, field.default_value()) {
         property["default"] = default;
     }
@@ -233,7 +233,7 @@ fn property(type_: &Type, field: &Field, style: Style) -> Value {
     property
 }
 
-/// `extended`: other keywords follow.
+/// `extended` indicates that the caller will add sibling keywords.
 fn shape_schema(shape: &Shape, any: &str, style: Style, extended: bool) -> Value {
     let reference = |name: &str| if extended { style.extensible_reference(name) } else { style.reference(name) };
     if let Some((name, _)) = opaque(shape, any, style) {

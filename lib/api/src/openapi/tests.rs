@@ -3,15 +3,15 @@
 use super::*;
 use crate::reference;
 
-/// Removes what we write in our own words or not at all, and writes what means the same alike.
+/// Removes keywords that intentionally differ from Kubernetes' or are not generated, and normalizes equivalent forms.
 fn normalize(value: &mut Value) {
     match value {
         Value::Object(members) => {
             members.remove("description");
             members.remove("x-kubernetes-unions");
-            // Servers tell which words a field takes; the documents that are compared with were made without them.
+            // Live servers publish enums, but the reference documents were generated without them.
             members.remove("enum");
-            // Zero values of Go's types are no defaults that a user could see.
+            // Go zero values are not user-visible defaults.
             members.retain(|name, value| name != "default" || (*value != json!({}) && *value != json!("")));
             members.values_mut().for_each(normalize);
             if let Some(Value::Array(required)) = members.get_mut("required") {
@@ -30,7 +30,7 @@ fn file(group: &str, version: &str) -> String {
     if group.is_empty() { format!("api__{version}_openapi.json") } else { format!("apis__{group}__{version}_openapi.json") }
 }
 
-/// Aim: field by field, our types are those of v1.36. Method: what we render against its documents.
+/// Compares the rendered schemas, field by field, with the v1.36 reference documents.
 #[test]
 #[ignore = "needs the Kubernetes reference documents"]
 fn types_match_the_kubernetes_reference() {
@@ -44,7 +44,7 @@ fn types_match_the_kubernetes_reference() {
             normalize(&mut ours);
             normalize(&mut theirs);
             if name.ends_with(".DeleteOptions") {
-                // One group's document lists the kind of all groups, ours only its own.
+                // Kubernetes lists the GVKs of all groups here, whereas Kontiki lists only the document's own group.
                 theirs["x-kubernetes-group-version-kind"] = ours["x-kubernetes-group-version-kind"].clone();
             }
             if ours != theirs {
@@ -82,7 +82,7 @@ fn operations_match_the_kubernetes_reference() {
     }
 }
 
-/// Paths of theirs that we do not describe, each with its reason.
+/// Kubernetes paths that are intentionally omitted, with the reason.
 const ABSENT: [(&str, &str); 1] = [("/watch/", "deprecated since 1.5: lists take the parameter watch")];
 
 #[test]
@@ -92,7 +92,7 @@ fn paths_and_methods_match_the_kubernetes_reference() {
         let theirs = reference::openapi(&file(group, version));
         let ours = document(&[], group, version).unwrap();
         for (path, item) in theirs["paths"].as_object().unwrap() {
-            // With a slash at the end it is the group version's own discovery document.
+            // A path with a trailing slash is the group version's discovery document.
             if path.ends_with('/') || ABSENT.iter().any(|(part, _)| path.contains(part)) {
                 continue;
             }
@@ -116,7 +116,7 @@ fn references(document: &Value, prefix: &str, schemas: &Value) {
 }
 
 #[test]
-fn every_reference_leads_to_a_type() {
+fn every_ref_resolves_to_a_schema() {
     for (group, version) in registry::group_versions() {
         let document = document(&[], group, version).unwrap();
         references(&document, "#/components/schemas/", &document["components"]["schemas"]);
@@ -127,7 +127,7 @@ fn every_reference_leads_to_a_type() {
 }
 
 #[test]
-fn clients_learn_that_writes_take_field_validation() {
+fn patch_operation_advertises_field_validation() {
     let apps = document(&[], "apps", "v1").unwrap();
     let patch = &apps["paths"]["/apis/apps/v1/namespaces/{namespace}/deployments/{name}"]["patch"];
     assert!(patch["parameters"].as_array().unwrap().iter().any(|parameter| parameter["name"] == "fieldValidation"));
@@ -137,7 +137,7 @@ fn clients_learn_that_writes_take_field_validation() {
 }
 
 #[test]
-fn fields_say_which_words_they_take_and_what_they_are_if_left_out() {
+fn properties_include_enums_and_defaults() {
     let types = &document(&[], "", "v1").unwrap()["components"]["schemas"];
     let policy = &types["io.k8s.api.core.v1.PodSpec"]["properties"]["restartPolicy"];
     assert_eq!(policy["enum"], json!(["Always", "Never", "OnFailure"]));
@@ -151,7 +151,7 @@ fn fields_say_which_words_they_take_and_what_they_are_if_left_out() {
 }
 
 #[test]
-fn the_index_leads_to_every_document() {
+fn index_lists_every_group_version() {
     let index = index(registry::group_versions().into_iter().map(|(group, version)| (group, version, "C0FFEE")));
     let paths = index["paths"].as_object().unwrap();
     assert_eq!(paths.len(), registry::group_versions().len());

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-/// `map[spec:map[replicas:3]]`, `[a b]`, `<nil>`.
+/// Formats like Go's `%v`: `map[spec:map[replicas:3]]`, `[a b]`, `<nil>`.
 pub(crate) fn print(value: &Value) -> String {
     let mut text = String::new();
     write(&mut text, value);
@@ -41,7 +41,7 @@ fn write(text: &mut String, value: &Value) {
     }
 }
 
-/// What Go calls the type of a value of JSON.
+/// The Go type name of a decoded JSON value.
 #[must_use]
 pub fn go_type(value: &Value) -> &'static str {
     match value {

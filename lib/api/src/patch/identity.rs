@@ -11,25 +11,25 @@ use crate::{
     status::Status,
 };
 
-/// Where Kubernetes' server has its list of kinds, as its messages say.
+/// The scheme name that appears in kube-apiserver's error messages.
 const SCHEME: &str = "pkg/api/legacyscheme/scheme.go:30";
 
 fn type_of(object: &Value) -> [&str; 2] {
     ["apiVersion", "kind"].map(|field| object[field].as_str().unwrap_or_default())
 }
 
-/// What a strategic patch says of the kind is not heard.
+/// Discards changes that a strategic merge patch made to `apiVersion` or `kind`.
 pub(super) fn restore(patched: &mut Value, object: &Value) {
     ["apiVersion", "kind"].into_iter().for_each(|field| keep(patched, object, field));
 }
 
-/// Judges what a JSON or merge patch has made of a built-in object; a kind that is gone is the one that it was.
+/// Checks the type of a built-in object after a JSON or merge patch. A removed `kind` is restored.
 ///
 /// # Errors
-/// 400 without a version, 422 with another kind or version.
+/// 400 if `apiVersion` is missing, 422 if the kind or version changed.
 pub(super) fn check(patched: &mut Value, object: &Value) -> Result<(), Status> {
     if !patched.is_object() {
-        // Decoding says what else it is.
+        // The decoder reports this error later.
         return Ok(());
     }
     check_shape(patched)?;
@@ -38,7 +38,7 @@ pub(super) fn check(patched: &mut Value, object: &Value) -> Result<(), Status> {
     }
     let ([version, kind], [own_version, own_kind]) = (type_of(patched), type_of(object));
     if version.is_empty() && !own_version.is_empty() {
-        // Kubernetes reads an object of no version, in which there is no name.
+        // Without a version, Kubernetes decodes an object that has no name and reports that instead.
         return Err(nameless(meta::name(object)));
     }
     if (version, kind) == (own_version, own_kind) {
@@ -56,10 +56,10 @@ pub(super) fn check(patched: &mut Value, object: &Value) -> Result<(), Status> {
     Err(refuse(&patched.to_string(), why))
 }
 
-/// The same for a custom one.
+/// Like `check`, for a custom resource.
 ///
 /// # Errors
-/// 422 without a kind or version, or with another one.
+/// 422 if the kind or version is missing or changed.
 pub(crate) fn check_custom(patched: &Value, object: &Value) -> Result<(), Status> {
     check_shape(patched)?;
     for (field, shown) in [("apiVersion", "apiVersion"), ("kind", "Kind")] {
@@ -94,7 +94,7 @@ fn check_shape(patched: &Value) -> Result<(), Status> {
     Ok(())
 }
 
-/// The answer to an object without a name, where the path has one.
+/// The 400 error for an object without a name, where `name` comes from the request URL.
 #[must_use]
 pub fn nameless(name: &str) -> Status {
     Status::bad_request(format!("the name of the object ({name} based on URL) was undeterminable: name must be provided"))

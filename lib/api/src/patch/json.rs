@@ -7,29 +7,29 @@ use super::reason::reason;
 use crate::decode::{go_syntax_error, go_value};
 use crate::status::Status;
 
-/// More operations than this are refused, as Kubernetes does.
+/// Maximum number of operations in a patch, as in Kubernetes.
 const OPERATIONS_MAX: usize = 10_000;
-/// What `copy` may add to an object all together: a patch of a few bytes must not become gigabytes.
+/// Maximum total size that `copy` operations may add, so that a tiny patch cannot expand to gigabytes.
 const COPIED_BYTES_MAX: usize = 3 * 1024 * 1024;
-/// Items that may be moved all together, up and down in lists or as parts of a value: of a long list each insertion and removal
-/// moves nearly all, and nobody else is served meanwhile.
+/// Limit on the total number of list items shifted and nested values moved. Each insertion or removal in a long list shifts
+/// nearly every item, which blocks other requests.
 const MOVED_ITEMS_MAX: usize = 100_000_000;
-/// How deep maps and lists may lie in one another afterwards. What is deeper could not be read again (`serde_json` ends there),
-/// and a value is copied and dropped by recursion: a few copies into themselves would exhaust the stack.
+/// Maximum nesting depth of the result. `serde_json` cannot parse deeper values. Clone and drop are also recursive, so copying a
+/// value into itself a few times would overflow the stack.
 const DEPTH_MAX: usize = 127;
 
-/// Why a JSON patch is not applied.
+/// An error from applying a JSON patch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum JsonPatchError {
-    /// It cannot be read.
+    /// The patch cannot be decoded.
     Unreadable(String),
-    /// It is more than one may be: what is bounded, and how.
+    /// The patch exceeds a limit, which the string describes.
     TooMuch(String),
-    /// An operation does not fit the object.
+    /// An operation cannot be applied to the object.
     Unfit(String),
 }
 
-/// What is told of a patch that a client sent.
+/// The error response for a client's PATCH request.
 impl From<JsonPatchError> for Status {
     fn from(error: JsonPatchError) -> Self {
         match error {
@@ -43,18 +43,18 @@ impl From<JsonPatchError> for Status {
     }
 }
 
-/// Applies a patch; a `test` that does not hold refuses it like anything else that does not fit.
+/// Applies a JSON patch.
 ///
 /// # Errors
-/// It is not applied.
+/// The patch is malformed, exceeds a limit or has a failing operation, including a failed `test`.
 pub fn json_patch(object: &Value, body: &[u8]) -> Result<Value, JsonPatchError> {
     run(object, body).map_err(|(error, _)| error)
 }
 
-/// Applies a patch; `None` where one of its tests does not hold.
+/// Applies a JSON patch, or returns `None` if a `test` operation fails.
 ///
 /// # Errors
-/// It is not applied for another reason.
+/// The patch fails for any other reason.
 pub fn json_patch_if_tests_hold(object: &Value, body: &[u8]) -> Result<Option<Value>, JsonPatchError> {
     match run(object, body) {
         Ok(patched) => Ok(Some(patched)),
@@ -63,7 +63,7 @@ pub fn json_patch_if_tests_hold(object: &Value, body: &[u8]) -> Result<Option<Va
     }
 }
 
-/// The operations of a patch. Clients leave out a value that says nothing: it is null.
+/// Parses the operations of a patch. A missing `value` is treated as null, because clients omit empty values.
 fn operations(body: &[u8]) -> Result<Vec<Value>, JsonPatchError> {
     let unlike = |value: &Value, wanted: &str| {
         let value = go_value(value);
@@ -84,7 +84,7 @@ fn operations(body: &[u8]) -> Result<Vec<Value>, JsonPatchError> {
     Ok(operations)
 }
 
-/// Applies a patch. An error comes with whether it is a test that did not hold.
+/// Applies a patch. The flag in the error is true for a failed `test` operation.
 fn run(object: &Value, body: &[u8]) -> Result<Value, (JsonPatchError, bool)> {
     let refuse = |error| (error, false);
     let operations = operations(body).map_err(refuse)?;
@@ -94,7 +94,7 @@ fn run(object: &Value, body: &[u8]) -> Result<Value, (JsonPatchError, bool)> {
     });
     let patch: Patch = match serde_json::from_value(Value::Array(operations)) {
         Ok(patch) => patch,
-        // An operation without a known verb or a needed part fails when it is applied.
+        // An unknown `op` or a missing member is reported as a failed operation instead of a decoding error.
         Err(error) => return Err(refuse(JsonPatchError::Unfit(unknown.unwrap_or_else(|| error.to_string())))),
     };
     if patch.len() > OPERATIONS_MAX {
@@ -114,22 +114,22 @@ fn run(object: &Value, body: &[u8]) -> Result<Value, (JsonPatchError, bool)> {
     Ok(patched)
 }
 
-/// Whether an operation looked for a value where one could be, and found another or none.
+/// Whether a failed operation is a `test` whose parent path exists, meaning that the value differs or is missing.
 fn fails_test(document: &Value, operation: &PatchOperation) -> bool {
     let PatchOperation::Test(test) = operation else { return false };
     let parent = test.path.as_str().rsplit_once('/').map_or("", |(parent, _)| parent);
     document.pointer(parent).is_some()
 }
 
-/// What a patch has cost so far beyond its own length.
+/// Tracks the work that the size of the patch does not bound.
 #[derive(Default)]
 struct Work {
     copied_bytes: usize,
     moved_items: usize,
 }
 
-/// Does one operation; `None` where it does not fit. What Kubernetes' clients may rely on goes beyond the RFC: a key that a map
-/// lacks reads as null, and may be replaced; an index below zero counts from a list's end.
+/// Applies one operation, or returns `None` if it fails. Includes Kubernetes' extensions to the RFC: a missing map key reads as
+/// null and can be replaced, and a negative index counts from the end of the list.
 fn change(document: &mut Value, operation: &PatchOperation, work: &mut Work) -> Option<()> {
     match operation {
         PatchOperation::Add(add) => put(document, add.path.as_str(), add.value.clone(), work),
@@ -165,7 +165,7 @@ fn change(document: &mut Value, operation: &PatchOperation, work: &mut Work) -> 
     }
 }
 
-/// The map or list in which a path ends, and the last step there.
+/// Returns the parent map or list of a path, and the last path segment.
 fn find<'a>(document: &'a mut Value, path: &str) -> Option<(&'a mut Value, String)> {
     let mut steps = path.split('/').skip(1).map(|step| step.replace("~1", "/").replace("~0", "~"));
     let (mut here, mut last) = (document, steps.next()?);
@@ -182,7 +182,7 @@ fn find<'a>(document: &'a mut Value, path: &str) -> Option<(&'a mut Value, Strin
     (here.is_object() || here.is_array()).then_some((here, last))
 }
 
-/// The place in a list of so many items that a step means.
+/// Parses a list index. A negative index counts back from `length`.
 fn index(step: &str, length: usize) -> Option<usize> {
     let number: isize = step.parse().ok()?;
     if number < 0 { length.checked_sub(number.unsigned_abs()) } else { usize::try_from(number).ok() }
@@ -195,7 +195,8 @@ fn read<'a>(document: &'a mut Value, path: &str) -> Option<&'a Value> {
     }
 }
 
-/// Whether a value at the end of a path makes nothing that is too deep. All of it is looked at, each time that it is moved.
+/// Whether placing `value` at `path` stays within the depth limit. Traverses the whole value on every move and charges that to
+/// `work`.
 fn is_within_depth(path: &str, value: &Value, work: &mut Work) -> bool {
     fn fits(value: &Value, levels: usize, work: &mut Work) -> bool {
         work.moved_items += 1;
@@ -233,7 +234,7 @@ fn take(document: &mut Value, path: &str, work: &mut Work) -> Option<Value> {
     }
 }
 
-/// 422 in the words for a patch that does not fit the object; they say no more than this.
+/// Kubernetes' generic 422 error for a patch that cannot be applied. It includes no details.
 pub(super) fn unprocessable() -> Status {
     let mut status = Status::failure(422, "Invalid", "the server rejected our request due to an error in our request");
     status.details = Some(crate::status::StatusDetails::default());

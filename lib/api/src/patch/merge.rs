@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-/// Changes a document as a patch says.
+/// Applies a merge patch in place.
 pub(super) fn merge(document: &mut Value, patch: Value) {
     match (document, patch) {
         (Value::Object(members), Value::Object(patch)) => {
@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nulls_take_away_and_are_no_values() {
+    fn null_members_delete_keys_and_are_never_stored() {
         for (document, patch, expected) in [
             (json!({"a": 1, "b": {"c": 2}}), json!({"a": null, "b": {"d": 3}}), json!({"b": {"c": 2, "d": 3}})),
             (json!({}), json!({"a": {"b": null, "c": 1}}), json!({"a": {"c": 1}})),

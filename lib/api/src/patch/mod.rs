@@ -32,7 +32,7 @@ pub use json::{JsonPatchError, json_patch, json_patch_if_tests_hold};
 pub use strategic::strategic_merge;
 pub(crate) use warnings::notes;
 
-/// How a patch is written; the media type says so.
+/// The patch format, determined by the request's media type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PatchType {
     /// `application/json-patch+json`.
@@ -44,7 +44,7 @@ pub enum PatchType {
 }
 
 impl PatchType {
-    /// Reads a media type, parameters ignored; `None` for another one.
+    /// Parses a media type, ignoring parameters. Returns `None` if it is not one of these formats.
     #[must_use]
     pub fn from_media_type(text: &str) -> Option<Self> {
         match text.split(';').next().unwrap_or_default().trim() {
@@ -56,20 +56,18 @@ impl PatchType {
     }
 }
 
-/// A patched object.
+/// The result of applying a patch.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Patched {
-    /// The object after the patch.
     pub object: Value,
-    /// Texts of `Warning:` headers.
+    /// Messages for `Warning:` headers.
     pub warnings: Vec<String>,
 }
 
-/// Applies a patch.
+/// Applies a patch to a built-in object.
 ///
 /// # Errors
-/// 400 for a patch that cannot be read, 422 for one that cannot be applied or whose result is no
-/// object of the type.
+/// 400 if the patch is malformed, 422 if it cannot be applied or the result does not decode as `type_`.
 pub fn apply(
     patch_type: PatchType,
     object: &Value,
@@ -92,7 +90,7 @@ pub fn apply(
         }
     };
     let (mut patched, findings) = walk_changes(patched, object, type_, dialect);
-    // Messages quote what was decoded: the result, which is made once more for them, or the patch alone where it is strategic.
+    // Errors quote a strategic merge patch itself. For other patch types they quote the result, which is recomputed here.
     let refused = |error: String| match &shown {
         Some(patch) => refuse(&go::print(patch), error),
         None => match apply_untyped(patch_type, object, body) {
@@ -114,10 +112,10 @@ pub fn apply(
     }
 }
 
-/// An object that came out of applying a configuration, cleaned of what its type does not keep.
+/// Normalizes the result of a server-side apply and drops the fields that its type does not store.
 ///
 /// # Errors
-/// A value of the wrong form, such as a malformed quantity.
+/// A value cannot be decoded, such as a malformed quantity.
 pub fn clean(object: Value, live: Option<&Value>, type_: &'static Type, config: &Value) -> Result<Value, Status> {
     let (object, findings) = walk_changes(object, live.unwrap_or(&Value::Null), type_, Dialect::Converter);
     match findings.error {
@@ -126,10 +124,10 @@ pub fn clean(object: Value, live: Option<&Value>, type_: &'static Type, config: 
     }
 }
 
-/// Applies a patch that needs no type; the result is not cleaned.
+/// Applies a JSON or merge patch without a schema. Unknown fields are not pruned.
 ///
 /// # Errors
-/// 400 for a patch that cannot be read, 415 for a strategic one, 422 for one that cannot be applied.
+/// 400 if the patch is malformed, 415 for a strategic merge patch, 422 if it cannot be applied.
 pub fn apply_untyped(patch_type: PatchType, object: &Value, body: &[u8]) -> Result<Value, Status> {
     match patch_type {
         PatchType::Json => Ok(json_patch(object, body)?),
@@ -145,7 +143,8 @@ pub fn apply_untyped(patch_type: PatchType, object: &Value, body: &[u8]) -> Resu
     }
 }
 
-/// 415 for a patch that custom resources do not take: a strategic one needs a schema that a definition does not have.
+/// The 415 error for a patch type that custom resources do not support. Strategic merge patch needs merge metadata that CRDs
+/// lack.
 #[must_use]
 pub fn unsupported_for_custom() -> Status {
     Status::unsupported_media_type(&[
@@ -155,7 +154,7 @@ pub fn unsupported_for_custom() -> Status {
     ])
 }
 
-/// 422 for a patch whose result is no object of the kind.
+/// The 422 error for a patch whose result does not decode as the kind.
 pub(crate) fn refuse(shown: &str, error: String) -> Status {
     Status::invalid("", "", "", &[FieldError::invalid("patch", &shown.into(), error)])
 }

@@ -7,7 +7,7 @@ use crate::object::Pointer;
 
 const MISSING: &str = "missing value";
 
-/// What keeps an operation from being done to a document.
+/// Returns the error message for an operation that failed on `document`.
 pub(super) fn reason(document: &Value, operation: &PatchOperation) -> String {
     let lies = |path: &str| parent(document, path).is_some();
     match operation {
@@ -45,7 +45,7 @@ pub(super) fn reason(document: &Value, operation: &PatchOperation) -> String {
     }
 }
 
-/// The map or list in which a path ends.
+/// The parent map or list of a path.
 fn parent<'d>(document: &'d Value, path: &str) -> Option<&'d Value> {
     document.at(path.rsplit_once('/')?.0).filter(|parent| parent.is_object() || parent.is_array())
 }
@@ -54,7 +54,7 @@ fn last(path: &str) -> String {
     path.rsplit('/').next().unwrap_or_default().replace("~1", "/").replace("~0", "~")
 }
 
-/// What is wrong with the last step of a path.
+/// The error message for a path whose last segment is invalid.
 fn at_end(document: &Value, path: &str) -> String {
     let step = last(path);
     if parent(document, path).is_some_and(Value::is_object) {
@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_operation_says_what_it_missed() {
+    fn failed_operation_messages_match_kubernetes() {
         let document = json!({"data": {"a": "1"}, "list": ["x"]});
         for (operation, expected) in [
             (

@@ -1,9 +1,9 @@
-//! Strategic merge patch: lists merge by the keys that the schema table names.
+//! Strategic merge patch: lists are merged by the merge keys in the schema table.
 //!
-//! Directives in a patch: `$patch: delete | replace | merge`, `$retainKeys`, `$setElementOrder/F`,
+//! The supported directives are `$patch: delete | replace | merge`, `$retainKeys`, `$setElementOrder/F` and
 //! `$deleteFromPrimitiveList/F`. Behaviour follows
-//! <https://git.k8s.io/community/contributors/devel/sig-api-machinery/strategic-merge-patch.md> and
-//! what a v1.36 server does where that is silent, order of list items included.
+//! <https://git.k8s.io/community/contributors/devel/sig-api-machinery/strategic-merge-patch.md>. Unspecified cases, including the
+//! order of list items, match a v1.36 server.
 
 use std::collections::HashSet;
 
@@ -19,39 +19,39 @@ const DIRECTIVE: &str = "$patch";
 const RETAIN_KEYS: &str = "$retainKeys";
 const SET_ELEMENT_ORDER: &str = "$setElementOrder";
 const DELETE_FROM_LIST: &str = "$deleteFromPrimitiveList";
-/// Values that may be merged into once more, all together: an item that a patch names again costs its whole size each time.
+/// Limit on the total number of values in repeatedly merged items. Each repetition of a merge key costs the item's full size.
 const MERGED_AGAIN_MAX: usize = 1_000_000;
 
-/// Why a patch cannot be applied.
+/// An error from applying a strategic merge patch.
 #[derive(Debug)]
 enum MergeError {
     /// The patch is malformed: 400.
     Malformed(&'static str),
-    /// The patch asks for something unsupported: 422, without saying what.
+    /// The patch uses an unsupported construct: a generic 422.
     Unsupported,
-    /// The patch names large items too often: 413.
+    /// The patch repeats large items too often: 413.
     TooMuch,
-    /// Anything else: 500, as Kubernetes answers it.
+    /// Any other error: 500, as in Kubernetes.
     Other(String),
 }
 
 type Merged<T> = Result<T, MergeError>;
 
-/// What a patch has cost so far beyond its own length and the object's.
+/// Tracks the work that the sizes of the patch and the object do not bound.
 #[derive(Default)]
 struct Work {
     merged_again: usize,
 }
 
 impl Work {
-    /// Counts an item that the patch has named before.
+    /// Charges for an item whose merge key already appeared in the patch.
     fn merge_again(&mut self, item: &Value) -> Merged<()> {
         self.merged_again += size(item);
         if self.merged_again > MERGED_AGAIN_MAX { Err(MergeError::TooMuch) } else { Ok(()) }
     }
 }
 
-/// How many values something is; a long text counts as several.
+/// Counts the nested values. A long string counts as several.
 fn size(value: &Value) -> usize {
     const BYTES_A_VALUE: usize = 64;
     1 + match value {
@@ -62,10 +62,10 @@ fn size(value: &Value) -> usize {
     }
 }
 
-/// Applies a strategic merge patch to an object of a type.
+/// Applies a strategic merge patch to an object of type `type_`.
 ///
 /// # Errors
-/// 400, 422 or 500 with the words of Kubernetes; 413 for one that would keep everybody else waiting.
+/// 400, 422 or 500 with Kubernetes' messages, or 413 if the patch is expensive enough to block other requests.
 pub fn strategic_merge(object: Value, patch: Value, type_: &'static Type) -> Result<Value, Status> {
     let (Value::Object(object), Value::Object(patch)) = (object, patch) else {
         return Err(Status::bad_request("invalid JSON document"));
@@ -82,18 +82,18 @@ pub fn strategic_merge(object: Value, patch: Value, type_: &'static Type) -> Res
     Ok(Value::Object(merged))
 }
 
-/// What is known of the members of a map.
+/// The schema of a JSON object's members.
 #[derive(Clone, Copy)]
 enum Schema {
-    /// The fields of a type.
+    /// A struct with the fields of this type.
     Type(&'static Type),
-    /// Every member has this shape.
+    /// A map whose values have this shape.
     Members(&'static Shape),
-    /// Nothing.
+    /// No schema is available.
     Unknown,
 }
 
-/// What is known of one member.
+/// The schema and patch metadata of one member.
 #[derive(Clone, Copy)]
 struct Member {
     shape: &'static Shape,
@@ -215,7 +215,7 @@ fn unknown_directive(directive: &Value, patch: &Map<String, Value>) -> MergeErro
     MergeError::Other(format!("unknown patch type: {} in map: {map}", go::print(directive)))
 }
 
-/// `$retainKeys` clears what it does not name; the patch may set only what it names.
+/// Applies `$retainKeys`: removes unlisted keys from the object, and rejects a patch that sets any.
 fn retain_keys(original: &mut Map<String, Value>, patch: &mut Map<String, Value>) -> Merged<()> {
     let Some(directive) = patch.remove(RETAIN_KEYS) else { return Ok(()) };
     let malformed = || MergeError::Malformed("invalid patch format of retainKeys");
@@ -231,7 +231,7 @@ fn retain_keys(original: &mut Map<String, Value>, patch: &mut Map<String, Value>
     Ok(())
 }
 
-/// In what a patch adds, null means nothing.
+/// Recursively drops null members from a value that the patch adds.
 fn discard_nulls(value: &mut Value) {
     match value {
         Value::Object(members) => {
@@ -243,7 +243,7 @@ fn discard_nulls(value: &mut Value) {
     }
 }
 
-/// What a patch adds must not leave directives in the object: a map that carries one goes.
+/// Drops maps with a `$patch` directive from an added value, so that the directive is not stored in the object.
 fn without_directives(value: Value) -> Option<Value> {
     match value {
         Value::Object(members) if members.contains_key(DIRECTIVE) => None,

@@ -41,9 +41,9 @@ fn lists_of_maps_merge_by_key() {
 }
 
 #[test]
-fn new_items_stand_where_kubernetes_puts_them() {
+fn merged_list_order_matches_kubernetes() {
     for (server, patch, expected) in [
-        // Items new to the server come before what it alone has, unless an order says otherwise.
+        // New items precede server-only items, unless `$setElementOrder` specifies otherwise.
         ("ab", json!({"containers": named("c")}), "cab"),
         ("ab", json!({"containers": named("bc")}), "abc"),
         ("ab", json!({"$setElementOrder/containers": [{"name": "b"}, {"name": "a"}]}), "ba"),
@@ -96,7 +96,7 @@ fn lists_without_a_key_are_replaced_and_sets_merge() {
 }
 
 #[test]
-fn long_lists_merge_in_time_that_grows_with_them() {
+fn merging_long_lists_is_not_quadratic() {
     let finalizers = |range: std::ops::Range<usize>| range.map(|index| format!("example.com/{index:06}")).collect::<Vec<_>>();
     let items = |range: std::ops::Range<usize>| range.map(|index| json!({"name": index.to_string()})).collect::<Vec<_>>();
     let server = json!({"kind": "Pod", "apiVersion": "v1", "metadata": {"finalizers": finalizers(0..40_000)}, "spec": {"containers": items(0..20_000)}});
@@ -104,13 +104,13 @@ fn long_lists_merge_in_time_that_grows_with_them() {
     let changes: Vec<Value> = deleted.chain(items(15_000..30_000)).collect();
     let patch = json!({"metadata": {"finalizers": finalizers(20_000..60_000)}, "spec": {"containers": changes}});
     let merged = patched(PatchType::Strategic, &server, &patch).unwrap();
-    // Comparing each with each takes minutes.
+    // A quadratic merge would take minutes.
     assert_eq!(merged["metadata"]["finalizers"], json!(finalizers(0..60_000)));
     assert_eq!(merged["spec"]["containers"].as_array().map(Vec::len), Some(20_000));
 }
 
 #[test]
-fn patches_that_name_a_large_item_again_and_again_are_refused() {
+fn strategic_patch_repeating_a_large_item_is_rejected() {
     let repeat = |arguments: usize| {
         let server = pod(json!([{"name": "a", "args": vec!["x"; arguments]}]));
         let items: Vec<Value> = (0..200).map(|number| json!({"name": "a", "image": number.to_string()})).collect();
@@ -120,9 +120,9 @@ fn patches_that_name_a_large_item_again_and_again_are_refused() {
     assert_eq!(repeat(10_000).err().map(|status| status.code), Some(413));
 }
 
-/// What `kubectl apply` sends when a manifest changes from RollingUpdate to Recreate.
+/// `kubectl apply` sends this patch when a manifest changes from RollingUpdate to Recreate.
 #[test]
-fn retain_keys_clears_the_rest() {
+fn retain_keys_removes_unlisted_keys() {
     let server = json!({"kind": "Deployment", "spec": {"strategy": {"type": "RollingUpdate", "rollingUpdate": {"maxSurge": 1}}}});
     let patch = json!({"spec": {"strategy": {"$retainKeys": ["type"], "type": "Recreate"}}});
     let merged = patched(PatchType::Strategic, &server, &patch).unwrap();
@@ -170,7 +170,7 @@ fn json_patches_follow_the_rfc() {
 }
 
 #[test]
-fn json_patches_go_beyond_the_rfc_as_kubernetes_does() {
+fn json_patch_supports_kubernetes_extensions_to_the_rfc() {
     let server = json!({"data": {"a": "1"}, "list": [1, 2, 3]});
     let patch = |operation: Value| apply_untyped(PatchType::Json, &server, json!([operation]).to_string().as_bytes());
     for (operation, path, expected) in [
@@ -201,7 +201,7 @@ fn json_patches_go_beyond_the_rfc_as_kubernetes_does() {
 }
 
 #[test]
-fn json_patches_may_leave_out_what_says_nothing() {
+fn json_patch_accepts_null_body_and_missing_value() {
     let node = json!({"spec": {"unschedulable": true}});
     let patch = |body: &str| json::json_patch(&node, body.as_bytes());
     assert_eq!(patch("null").unwrap(), node);
@@ -218,10 +218,10 @@ fn json_patches_may_leave_out_what_says_nothing() {
 }
 
 #[test]
-fn no_json_patch_nests_deeper_than_can_be_read() {
+fn json_patch_exceeding_max_depth_is_rejected() {
     let chain = |levels: usize| -> Value { (0..levels).fold(json!(1), |inner, _| json!({ "a": inner })) };
     let patch = |operations: Value| apply_untyped(PatchType::Json, &json!({"data": {}}), operations.to_string().as_bytes());
-    // Each copy into its own deepest place doubles the depth: a dozen would exhaust the stack.
+    // Copying a value into its own deepest leaf doubles the depth. A dozen copies would overflow the stack.
     let mut operations = vec![json!({"op": "add", "path": "/x", "value": chain(100)})];
     for times in 0..12 {
         operations.push(json!({"op": "copy", "from": "/x", "path": format!("/x{}", "/a".repeat(100 << times))}));
@@ -242,7 +242,7 @@ fn no_json_patch_nests_deeper_than_can_be_read() {
 }
 
 #[test]
-fn a_result_of_the_wrong_shape_is_refused_in_kubernetes_words() {
+fn undecodable_result_is_rejected_with_kubernetes_message() {
     for (patch_type, patch, message) in [
         (
             PatchType::Strategic,
@@ -268,7 +268,7 @@ fn a_result_of_the_wrong_shape_is_refused_in_kubernetes_words() {
 }
 
 #[test]
-fn malformed_patches_are_refused() {
+fn malformed_patches_are_rejected() {
     for (patch, code, message) in [
         (json!({"spec": {"containers": [{"image": "x"}]}}), 500, "map: map[image:x] does not contain declared merge key: name"),
         (json!({"spec": {"$patch": "fly"}}), 500, "unknown patch type: fly in map: map[$patch:fly]"),
@@ -302,7 +302,6 @@ fn container_list() -> impl Strategy<Value = Vec<Value>> {
 }
 
 proptest! {
-    /// Applying the same patch twice is applying it once.
     #[test]
     fn strategic_patches_are_idempotent(server in container_list(), patch in container_list()) {
         let patch = json!({"spec": {"containers": patch}});
@@ -311,9 +310,9 @@ proptest! {
         prop_assert_eq!(once, twice);
     }
 
-    /// What kubectl sends (changed items, deletions, order) leads exactly to the wanted list.
+    /// A kubectl-style patch (changed items, deletions and element order) produces exactly the target list.
     #[test]
-    fn a_diff_with_order_leads_to_the_target(server in container_list(), target in container_list()) {
+    fn diff_with_element_order_produces_the_target_list(server in container_list(), target in container_list()) {
         let mut items: Vec<Value> = target.clone();
         for old in &server {
             match target.iter().position(|item| item["name"] == old["name"]) {
@@ -329,7 +328,7 @@ proptest! {
         prop_assert_eq!(&merged["spec"]["containers"], &Value::from(target));
     }
 
-    /// A strategic patch that only sets scalars and maps is a merge patch.
+    /// A strategic merge patch that sets only scalars and maps is equivalent to a JSON merge patch.
     #[test]
     fn without_lists_strategic_and_merge_agree(a in "[a-z]{0,3}", b in proptest::option::of("[a-z]{0,3}")) {
         let server = json!({"kind": "Pod", "metadata": {"labels": {"a": "1", "b": "1"}}});
@@ -339,7 +338,7 @@ proptest! {
 }
 
 #[test]
-fn no_patch_makes_another_kind_of_an_object() {
+fn patch_cannot_change_kind_or_api_version() {
     let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a"}});
     for (patch_type, patch, expected) in [
         (PatchType::Strategic, json!({"kind": "Pod", "apiVersion": null}), Ok(())),
@@ -360,7 +359,7 @@ fn no_patch_makes_another_kind_of_an_object() {
 }
 
 #[test]
-fn patches_that_move_long_lists_again_and_again_are_refused() {
+fn json_patch_repeatedly_shifting_a_long_list_is_rejected() {
     let object = json!({"kind": "Pod", "x": vec![0; 500_000]});
     let patch = |path: &str| Value::from(vec![json!({"op": "add", "path": path, "value": 0}); 9_900]);
     assert_eq!(apply_untyped(PatchType::Json, &object, patch("/x/0").to_string().as_bytes()).unwrap_err().code, 413);
@@ -369,7 +368,7 @@ fn patches_that_move_long_lists_again_and_again_are_refused() {
 }
 
 #[test]
-fn patches_that_move_a_large_value_to_and_fro_are_refused() {
+fn json_patch_repeatedly_moving_a_large_value_is_rejected() {
     let object = json!({"kind": "Pod", "x": vec![0; 500_000]});
     let moves = [("/x", "/y"), ("/y", "/x")].map(|(from, path)| json!({"op": "move", "from": from, "path": path}));
     let patch: Value = moves.iter().cycle().take(300).cloned().collect();

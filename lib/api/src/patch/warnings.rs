@@ -5,15 +5,15 @@ use serde_json::Value;
 use super::PatchType;
 use crate::decode::{self, FieldValidation};
 
-/// Parts of an operation of a JSON patch.
+/// The valid members of a JSON patch operation.
 const PARTS: [&str; 4] = ["op", "path", "from", "value"];
 
-/// Notes on fields that are given twice, and on parts of operations that no operation has; none where nobody asks.
+/// Returns messages for duplicate fields and unknown operation members. Empty if field validation is `Ignore`.
 pub(crate) fn notes(patch_type: PatchType, body: &[u8], validation: FieldValidation) -> Vec<String> {
     if validation == FieldValidation::Ignore {
         return Vec::new();
     }
-    // Whoever applied the patch has refused what is no JSON.
+    // Invalid JSON was already rejected when the patch was applied.
     let Ok((patch, repeated)) = decode::parse(body) else { return Vec::new() };
     let Value::Array(operations) = patch else { return repeated };
     if patch_type != PatchType::Json {
@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_patch_is_told_what_it_says_twice_or_for_nothing() {
+    fn duplicate_and_unknown_patch_fields_are_reported() {
         let patch = br#"[{"op": "add", "path": "/a", "value": 1, "foo": 2}, {"op": "add", "path": "/b", "path": "/c", "value": {"x": 1}}]"#;
         assert_eq!(
             notes(PatchType::Json, patch, FieldValidation::Warn),

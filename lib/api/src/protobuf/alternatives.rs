@@ -7,23 +7,23 @@ use super::{Parts, ProtobufError, Wire, message, transcode, wire};
 use crate::schema::{self, Type};
 
 const SCHEMA: &str = "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSONSchemaProps";
-/// Field of the schema, and of the schemas or texts.
+/// Field number of the first alternative: the boolean in `JSONSchemaPropsOrBool`, otherwise the schema.
 const FIRST: u32 = 1;
 const SECOND: u32 = 2;
 
-/// What else than a schema a value may be.
+/// The non-schema alternative of a union type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Alternative {
-    /// A boolean.
+    /// `JSONSchemaPropsOrBool`.
     Bool,
-    /// A list of schemas.
+    /// `JSONSchemaPropsOrArray`.
     Schemas,
-    /// A list of texts.
+    /// `JSONSchemaPropsOrStringArray`.
     Texts,
 }
 
 impl Alternative {
-    /// The alternatives of a type that the schema table does not look into.
+    /// Identifies a union by the name of a type that the schema table treats as opaque.
     pub(super) fn of(any: &str) -> Option<Self> {
         match any.rsplit('.').next()? {
             "JSONSchemaPropsOrBool" => Some(Self::Bool),
@@ -95,7 +95,7 @@ mod tests {
     use crate::protobuf::{decode, encode};
 
     #[test]
-    fn a_schema_travels_with_all_its_alternatives() {
+    fn crd_schema_unions_round_trip() {
         let schema = json!({
             "type": "object",
             "additionalProperties": {"type": "string"},

@@ -17,10 +17,10 @@ use crate::{
 };
 
 const OBJECT_META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
-/// What an envelope ends with: neither an encoding nor a type of its content.
+/// The envelope's trailer: empty `contentEncoding` and `contentType` fields.
 const END: &[u8] = b"\x1a\0\x22\0";
 
-/// An object in its envelope. Clones share the bytes, which take no more room than they need: caches keep them.
+/// An encoded object in its envelope. Clones share the bytes, which have no spare capacity because caches retain them.
 #[derive(Clone, Debug)]
 pub struct Enveloped {
     bytes: Bytes,
@@ -28,20 +28,20 @@ pub struct Enveloped {
 }
 
 impl Enveloped {
-    /// Puts a message into an envelope.
+    /// Wraps a message in an envelope.
     #[must_use]
     pub fn new(api_version: &str, kind: &str, message: &[u8]) -> Self {
         let bytes = [&beginning(api_version, kind, message.len()), message, END].concat().into();
         Self { bytes, message_length: message.len() }
     }
 
-    /// As GET sends it, and as it stands in an event.
+    /// The object with its envelope, as used in GET responses and watch events.
     #[must_use]
     pub fn whole(&self) -> Bytes {
         self.bytes.clone()
     }
 
-    /// As it stands in a list.
+    /// The message without the envelope, as used for list items.
     #[must_use]
     pub fn message(&self) -> Bytes {
         let end = self.bytes.len() - END.len();
@@ -49,7 +49,7 @@ impl Enveloped {
     }
 }
 
-/// An envelope up to its message, which has that length.
+/// The envelope's prefix for a message of `length` bytes.
 fn beginning(api_version: &str, kind: &str, length: usize) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(api_version.len() + kind.len() + 24);
     bytes.extend_from_slice(MAGIC);
@@ -61,7 +61,7 @@ fn beginning(api_version: &str, kind: &str, length: usize) -> Vec<u8> {
     bytes
 }
 
-/// An object of a type, from its JSON; `None` where that is none.
+/// Encodes an object from its JSON. Returns `None` if `json` is not a valid JSON object.
 #[must_use]
 pub fn object(api_version: &str, kind: &str, type_: &'static Type, json: &[u8]) -> Option<Enveloped> {
     Some(Enveloped::new(api_version, kind, &message(type_, json)?))
@@ -72,7 +72,7 @@ fn message(type_: &'static Type, json: &[u8]) -> Option<Vec<u8>> {
     put_members(&mut bytes, type_, str::from_utf8(json).ok()?).ok().map(|()| bytes)
 }
 
-/// The message of a `PartialObjectMetadata`, from the JSON of an object's metadata; `None` where that is none.
+/// Encodes a `PartialObjectMetadata` message from JSON metadata. Returns `None` if the input is not a valid JSON object.
 #[must_use]
 pub fn partial_message(metadata: &[u8]) -> Option<Bytes> {
     let (metadata, mut head) = (message(schema::find(OBJECT_META)?, metadata)?, Vec::new());
@@ -80,7 +80,8 @@ pub fn partial_message(metadata: &[u8]) -> Option<Bytes> {
     Some([head, metadata].concat().into())
 }
 
-/// Any object or list that names its kind, in its envelope; `None` for a kind that has no protobuf, such as `Table`.
+/// Encodes an object or list with its envelope, according to its `kind`. Returns `None` for a kind without a protobuf encoding,
+/// such as `Table`.
 #[must_use]
 pub fn encode_any(object: &Value) -> Option<Bytes> {
     let text = |name: &str| object.get(name).and_then(Value::as_str).unwrap_or_default();
@@ -92,7 +93,7 @@ pub fn encode_any(object: &Value) -> Option<Bytes> {
         (PARTIAL, _) => return Some(Enveloped::new(version, kind, &partial(object)?).whole()),
         (PARTIAL_LIST, _) => items.map(partial).collect(),
         (_, Some(type_)) => return Some(Enveloped::new(version, kind, &whole(type_, object)?).whole()),
-        // A list has no type of its own.
+        // List kinds are not in the schema table.
         (_, None) => {
             let type_ = super::type_of(version, kind.strip_suffix("List")?)?;
             items.map(|item| whole(type_, item)).collect()
@@ -101,10 +102,10 @@ pub fn encode_any(object: &Value) -> Option<Bytes> {
     Some(list(version, kind, object["metadata"].as_object()?, messages?).concat().into())
 }
 
-/// A list in its envelope, in pieces that share the messages of its items. The first has all that the list says of itself.
+/// Encodes a list as chunks that share the items' bytes. The first chunk holds the envelope prefix and the list metadata.
 #[must_use]
 pub fn list(api_version: &str, kind: &str, metadata: &Map<String, Value>, items: Vec<Bytes>) -> Vec<Bytes> {
-    // What stands before each item, in one allocation for all.
+    // The tag and length prefixes of all items share one allocation.
     let (mut heads, mut ends) = (Vec::new(), Vec::with_capacity(items.len()));
     for item in &items {
         put_head(&mut heads, 2, item.len());
@@ -138,7 +139,7 @@ fn list_metadata(metadata: &Map<String, Value>) -> Vec<u8> {
     bytes
 }
 
-/// Writes a frame of a watch: its length, then the event with the object in its envelope.
+/// Appends a watch frame: a length prefix, then the event with the enveloped object.
 pub fn put_watch_frame(bytes: &mut Vec<u8>, event_type: &str, object: &[u8]) {
     bytes.extend_from_slice(&[0; 4]);
     let start = bytes.len();
@@ -164,7 +165,7 @@ mod tests {
         schema::{Field, Scalar, Shape},
     };
 
-    /// Any value of a shape, as canonical JSON has it; nothing below a depth.
+    /// Generates canonical JSON values of a shape, nested at most `depth` levels.
     fn any_of(field: &'static Field, shape: &'static Shape, depth: usize) -> BoxedStrategy<Value> {
         match shape {
             Shape::Object(name) => any_object(schema::find(name).unwrap(), depth),
@@ -172,7 +173,7 @@ mod tests {
             Shape::Map(item) => {
                 proptest::collection::btree_map("[a-z]{1,3}", any_of(field, item, depth), 1..3).prop_map(|map| json!(map)).boxed()
             }
-            // Two things that protobuf tells apart: one of them is a schema.
+            // For union types, generate the schema alternative.
             Shape::Any if Alternative::of(field.any).is_some() => Just(json!({"type": "string"})).boxed(),
             Shape::Any => prop_oneof![Just(json!({"a": [1, "x"]})), Just(json!({"b": true}))].boxed(),
             Shape::Scalar(scalar) => match scalar {
@@ -200,7 +201,7 @@ mod tests {
         if depth == 0 {
             return Just(json!({})).boxed();
         }
-        // Only types whose every field has a number can travel as protobuf; kind and version stand in the envelope.
+        // Only fields with a protobuf number are encoded. Kind and version are in the envelope.
         let fields: Vec<&'static Field> = type_.fields.iter().filter(|field| !field.numbers.is_empty()).collect();
         let chosen = proptest::sample::subsequence(fields.clone(), 0..=fields.len().min(4));
         let members = chosen.prop_flat_map(move |fields| {
@@ -212,7 +213,7 @@ mod tests {
         members.prop_map(|members| json!(members.into_iter().collect::<BTreeMap<_, _>>())).boxed()
     }
 
-    /// What always stands in JSON, whatever was written.
+    /// Walks the nested objects of a decoded value without changing them.
     fn without_defaults(type_: &'static Type, value: &mut Value) {
         let Some(members) = value.as_object_mut() else { return };
         for (name, member) in members.iter_mut() {
@@ -237,7 +238,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(400))]
         #[test]
-        fn what_is_written_reads_the_same(
+        fn objects_round_trip_through_protobuf(
             (index, object) in (0..resources().len()).prop_flat_map(|index| (Just(index), any_object(resources()[index].type_().unwrap(), 6)))
         ) {
             let resource = resources()[index];
@@ -252,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_is_sent_in_pieces() {
+    fn list_chunks_concatenate_to_an_enveloped_list() {
         let metadata = json!({"resourceVersion": "9", "continue": "t", "remainingItemCount": 3});
         let pieces = list("v1", "KList", metadata.as_object().unwrap(), [&b"one"[..], b"other"].map(Bytes::from_static).into());
         let message = b"\x0a\x08\x12\x019\x1a\x01t\x20\x03\x12\x03one\x12\x05other";
@@ -260,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn the_message_of_an_object_lies_in_its_envelope() {
+    fn enveloped_object_exposes_its_inner_message() {
         let type_ = crate::registry::find("", "v1", "configmaps").unwrap().type_().unwrap();
         let object = object("v1", "ConfigMap", type_, br#"{"kind":"ConfigMap","metadata":{"name":"x"},"unknown":[1]}"#).unwrap();
         assert_eq!(object.message(), &b"\x0a\x03\x0a\x01x"[..]);
@@ -269,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_begins_with_its_length() {
+    fn watch_frame_is_length_prefixed() {
         let mut bytes = b"before".to_vec();
         put_watch_frame(&mut bytes, "ADDED", b"object");
         let frame = bytes.strip_prefix(b"before").unwrap();

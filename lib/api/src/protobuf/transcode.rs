@@ -39,7 +39,7 @@ impl<'de> Visitor<'de> for Members<'_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<(), A::Error> {
-        // Fields that lie in messages of their own, which JSON does not have.
+        // Fields that are inlined in JSON but belong to an embedded message in protobuf.
         let mut inner: Vec<(&'static Field, &RawValue)> = Vec::new();
         while let Some(Name(name)) = members.next_key()? {
             match self.type_.field(&name).map(|field| (field, field.numbers.as_slice())) {
@@ -66,7 +66,7 @@ fn put_inner(bytes: &mut Vec<u8>, fields: &[(&'static Field, &RawValue)], level:
     Ok(())
 }
 
-/// Writes a field's value, or an item of it, under a number.
+/// Writes a field's value, or one of its items, with the given field number.
 struct Put<'b> {
     bytes: &'b mut Vec<u8>,
     number: u32,
@@ -109,14 +109,14 @@ impl<'b> Put<'b> {
         }
     }
 
-    /// Each member of a map is a message of its name and its value.
+    /// Writes each map entry as a key/value message.
     fn entries<'de, A: MapAccess<'de>>(self, shape: &'static Shape, mut members: A) -> Result<(), A::Error> {
         let field = self.field;
         while let Some(Name(name)) = members.next_key()? {
             put_message(self.bytes, self.number, |bytes| {
                 put_bytes(bytes, 1, name.as_bytes());
                 match shape {
-                    // A list cannot be a map's value; a message holds it.
+                    // A protobuf map value cannot be repeated, so the list is wrapped in a message.
                     Shape::List(_) => {
                         put_message(bytes, 2, |bytes| members.next_value_seed(Put { bytes, number: 1, field, shape }))
                     }
@@ -147,7 +147,7 @@ impl<'de> DeserializeSeed<'de> for Put<'_> {
             let value = Value::deserialize(deserializer)?;
             return put_message(self.bytes, self.number, |bytes| alternative.encode(bytes, &value)).map_err(D::Error::custom);
         }
-        // An extension: its first field holds JSON.
+        // RawExtension: field 1 holds JSON.
         let json = <&RawValue>::deserialize(deserializer)?.get();
         if json != "null" {
             put_message(self.bytes, self.number, |bytes| put_bytes(bytes, 1, json.as_bytes()));

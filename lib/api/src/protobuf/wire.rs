@@ -8,13 +8,13 @@ const VARINT: u8 = 0;
 const FIXED64: u8 = 1;
 const LENGTH: u8 = 2;
 
-/// One part of a message.
+/// The raw value of one field.
 pub(super) enum Wire<'a> {
     Number(u64),
     Bytes(&'a [u8]),
 }
 
-/// The parts of a message, with their field numbers.
+/// Reads a message's fields as pairs of field number and value.
 pub(super) struct Parts<'a>(pub &'a [u8]);
 
 impl<'a> Parts<'a> {
@@ -56,7 +56,7 @@ impl<'a> Parts<'a> {
         Ok(Some((number, wire)))
     }
 
-    /// The last bytes of a field; empty where it is absent.
+    /// Returns the last occurrence of a length-delimited field, or an empty slice if it is absent.
     pub(super) fn bytes_of(message: &'a [u8], wanted: u32) -> Result<&'a [u8], ProtobufError> {
         let mut parts = Parts(message);
         let mut found: &[u8] = &[];
@@ -81,7 +81,7 @@ fn put_tag(bytes: &mut Vec<u8>, number: u32, wire: u8) {
     put_varint(bytes, u64::from(number) << 3 | u64::from(wire));
 }
 
-/// Negative numbers of 32 bits are written with 64 too.
+/// Writes a varint field. Negative int32 values are sign-extended to 64 bits.
 pub(super) fn put_number(bytes: &mut Vec<u8>, number: u32, value: i64) {
     put_tag(bytes, number, VARINT);
     put_varint(bytes, value.cast_unsigned());
@@ -92,7 +92,7 @@ pub(super) fn put_double(bytes: &mut Vec<u8>, number: u32, value: f64) {
     bytes.extend_from_slice(&value.to_le_bytes());
 }
 
-/// What stands before so many bytes.
+/// Writes the tag and length of a length-delimited field.
 pub(super) fn put_head(bytes: &mut Vec<u8>, number: u32, length: usize) {
     put_tag(bytes, number, LENGTH);
     put_varint(bytes, length as u64);
@@ -103,7 +103,8 @@ pub(super) fn put_bytes(bytes: &mut Vec<u8>, number: u32, content: &[u8]) {
     bytes.extend_from_slice(content);
 }
 
-/// Writes a message within another. Its length is known only after it was written; most are short, and theirs takes one byte.
+/// Writes an embedded message. Reserves one byte for the length, which suffices for most messages, and shifts the content
+/// afterwards if more are needed.
 pub(super) fn put_message<R>(bytes: &mut Vec<u8>, number: u32, write: impl FnOnce(&mut Vec<u8>) -> R) -> R {
     put_head(bytes, number, 0);
     let start = bytes.len();
@@ -125,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_within_another_says_how_long_it_is() {
+    fn embedded_message_has_correct_length_prefix() {
         for length in [0, 1, 127, 128, 129, 16_383, 16_384, 3 << 20] {
             let content: Vec<u8> = (0..length).map(|place| place as u8).collect();
             let (mut bytes, mut expected) = (vec![7], vec![7]);

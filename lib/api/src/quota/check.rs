@@ -6,16 +6,16 @@ use serde_json::{Value, json};
 use super::{list::List, scope, usage::Evaluator};
 use crate::object::Pointer;
 
-/// A change of an object that is asked for.
+/// A create or update to check against a quota.
 #[derive(Clone, Copy, Debug)]
 pub struct Change<'a> {
-    /// Counts objects of this resource.
+    /// Computes the usage of this resource's objects.
     pub evaluator: Evaluator<'a>,
-    /// The object as it will be.
+    /// The new object.
     pub object: &'a Value,
-    /// The object as it is; null where it is created.
+    /// The existing object; null on create.
     pub old: &'a Value,
-    /// A status is changed: it is charged whether it fits or not.
+    /// Whether this is a status update, which is charged even if it exceeds the quota.
     pub is_status: bool,
 }
 
@@ -27,13 +27,13 @@ fn used(quota: &Value) -> List {
     List::parse(quota.at("/status/used"))
 }
 
-/// Whether an object falls under a quota: it uses something that the quota bounds and has its scopes.
+/// Whether a quota applies to an object: it limits a resource that the evaluator tracks, and its scopes match.
 #[must_use]
 pub fn matches(evaluator: Evaluator<'_>, object: &Value, quota: &Value) -> bool {
     hard(quota).0.keys().any(|name| evaluator.measures(name)) && scope::matches(evaluator, object, quota)
 }
 
-/// What a change adds to a quota's usage; nothing where it does not touch the quota. Otherwise why it does not fit.
+/// Returns the usage that a change adds to a quota (empty if the quota does not apply), or the rejection message.
 pub fn admit(change: &Change<'_>, quota: &Value, now: Timestamp) -> Result<List, String> {
     let Change { evaluator, object, old, is_status } = *change;
     if !matches(evaluator, object, quota) {
@@ -69,14 +69,14 @@ pub fn admit(change: &Change<'_>, quota: &Value, now: Timestamp) -> Result<List,
     Err(format!("exceeded quota: {name}, requested: {exceeded}, used: {used}, limited: {limited}"))
 }
 
-/// What an object uses of a quota, as the controller counts it.
+/// An object's usage as the quota controller counts it. Empty if the quota's scopes do not match.
 #[must_use]
 pub fn object_usage(evaluator: Evaluator<'_>, object: &Value, quota: &Value, now: Timestamp) -> List {
     if scope::matches(evaluator, object, quota) { evaluator.usage(object, now) } else { List::default() }
 }
 
-/// The status of a quota whose objects use this in all, where it differs from what the quota says. `measured` tells
-/// whether a resource is one that somebody counts.
+/// Returns the quota's new status for the usage `total`, or `None` if the status is up to date. `measured` returns whether an
+/// evaluator tracks a resource.
 #[must_use]
 pub fn quota_status(quota: &Value, total: &List, measured: impl Fn(&str) -> bool) -> Option<Value> {
     let hard = List::parse(quota.at("/spec/hard"));
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_fits_or_is_refused_in_kubernetes_words() {
+    fn pod_is_admitted_or_rejected_with_kubernetes_message() {
         let bounds = json!({"pods": "2", "requests.memory": "1Gi", "count/pods": "5"});
         let asks = pod(json!({"memory": "512Mi"}));
         let free = quota(bounds.clone(), json!({"pods": "0", "requests.memory": "0", "count/pods": "0"}));
@@ -130,14 +130,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_only_called_like_pods_has_no_scopes() {
+    fn pod_scopes_do_not_match_custom_resource_named_pods() {
         let mut full = quota(json!({"count/pods.example.com": "0"}), json!({"count/pods.example.com": "0"}));
         full["spec"]["scopes"] = json!(["NotTerminating"]);
         assert_eq!(create(Evaluator::new("example.com", "pods"), &json!({}), &full), Ok(String::new()));
     }
 
     #[test]
-    fn scopes_choose_the_pods() {
+    fn scopes_select_which_pods_are_charged() {
         let scoped = |scope: Value| {
             let mut quota = quota(json!({"pods": "1"}), json!({"pods": "1"}));
             quota["spec"]["scopeSelector"] = json!({"matchExpressions": [scope]});
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn an_update_is_charged_for_what_it_adds() {
+    fn update_is_charged_only_for_increased_usage() {
         let services = Evaluator::new("", "services");
         let quota =
             quota(json!({"services.nodeports": "1", "services": "1"}), json!({"services.nodeports": "0", "services": "1"}));
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_status_is_written_when_it_is_not_true() {
+    fn status_is_returned_only_when_out_of_date() {
         let mut total = List::default();
         total.add("pods", super::super::Amount::of(2));
         let told = quota(json!({"pods": "5", "unknown.io/x": "1"}), json!({"pods": "1"}));
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_whose_grace_never_ends_is_charged() {
+    fn terminating_pod_with_huge_grace_period_is_charged() {
         let usage = |deleted: &str, grace: i64| {
             let pod = json!({"metadata": {"deletionTimestamp": deleted, "deletionGracePeriodSeconds": grace}, "spec": {}});
             PODS.usage(&pod, "2026-01-01T00:00:00Z".parse().unwrap()).to_string()
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_whose_annotation_names_no_class_is_charged_to_none() {
+    fn empty_class_annotation_charges_no_storage_class() {
         let annotations = json!({"volume.beta.kubernetes.io/storage-class": ""});
         let claim = json!({"metadata": {"annotations": annotations}, "spec": {"storageClassName": "gold"}});
         let usage = Evaluator::new("", "persistentvolumeclaims").usage(&claim, Timestamp::UNIX_EPOCH);

@@ -13,26 +13,26 @@ use crate::{
     object::{Pointer, meta, text},
 };
 
-/// Ends the name of what a quota bounds of a class's devices.
+/// Suffix of the quota resource name for a DeviceClass's devices.
 pub const DEVICES: &str = ".deviceclass.resource.k8s.io/devices";
-/// On a claim that the scheduler made for a pod's extended resources.
+/// Annotation on a claim that the scheduler created for a pod's extended resources.
 const MADE_FOR_POD: &str = "resource.kubernetes.io/extended-resource-claim";
 
-/// What must be known to count claims as extended resources.
+/// The cluster state needed to count claims as extended resources.
 #[derive(Clone, Debug, Default)]
 pub struct ExtendedResources {
-    /// Resources by the names of the classes that say that they are the same.
+    /// `extendedResourceName` by DeviceClass name.
     names: BTreeMap<String, String>,
-    /// Claims that were made for pods: the pod's UID, and what tells which was first.
+    /// Scheduler-created claims: the pod's UID, and the claim's creation timestamp and name for ordering.
     claims: Vec<(String, (String, String))>,
     /// Pods by UID.
     pods: BTreeMap<String, Value>,
 }
 
-/// Counts nothing as anything else.
+/// An empty state, with no classes, claims or pods.
 pub static NONE: ExtendedResources = ExtendedResources { names: BTreeMap::new(), claims: Vec::new(), pods: BTreeMap::new() };
 
-/// Name and UID of the pod for whose extended resources a claim was made.
+/// Returns the owning pod's name and UID if the claim was created for its extended resources.
 #[must_use]
 pub fn made_for(claim: &Value) -> Option<(&str, &str)> {
     let owners = meta::get(claim, "ownerReferences").and_then(Value::as_array).into_iter().flatten();
@@ -46,7 +46,7 @@ fn order(claim: &Value) -> (String, String) {
 }
 
 impl ExtendedResources {
-    /// From the cluster's classes, and a namespace's claims with the pods that some of them were made for.
+    /// Builds the state from the cluster's DeviceClasses, a namespace's claims and the pods that own them.
     #[must_use]
     pub fn new(classes: &[Value], claims: &[Value], pods: impl IntoIterator<Item = Value>) -> Self {
         let name = |class: &Value| {
@@ -61,7 +61,7 @@ impl ExtendedResources {
         }
     }
 
-    /// Adds to what a claim uses of devices the extended resources that these are.
+    /// Adds the extended resource equivalents of a claim's device usage, minus the usage already charged to its pod.
     pub(super) fn add(&self, list: &mut List, claim: &Value, now: Timestamp) {
         let mut extended = List::default();
         for (name, amount) in &list.0 {
@@ -75,7 +75,7 @@ impl ExtendedResources {
         list.add_all(&more.filtered(|_, amount: Amount| !amount.quantity.is_zero()));
     }
 
-    /// What is charged already for the pod that a claim was made for. Only one claim counts with each pod.
+    /// The usage already charged to the claim's owning pod. Only one claim per pod gets this deduction.
     fn charged(&self, claim: &Value, now: Timestamp) -> List {
         let Some((_, uid)) = made_for(claim) else { return List::default() };
         let Some(pod) = self.pods.get(uid) else { return List::default() };
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_pod_is_charged_for_its_claim_is_not() {
+    fn usage_charged_to_pod_is_not_charged_again_to_its_claim() {
         let class = json!({"metadata": {"name": "gpu"}, "spec": {"extendedResourceName": "x.com/gpu"}});
         let requests = json!({"x.com/gpu": "2", "deviceclass.resource.kubernetes.io/gpu": "2"});
         let spec = json!({"containers": [{"name": "c", "resources": {"requests": requests}}]});

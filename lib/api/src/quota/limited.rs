@@ -14,33 +14,32 @@ use super::{
     scope,
 };
 
-/// What of a resource is limited.
+/// One `limitedResources` entry of the quota admission configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename_all = "camelCase", deny_unknown_fields)]
 pub struct Limited {
-    /// API group.
     pub api_group: String,
-    /// Plural.
+    /// Plural resource name.
     pub resource: String,
-    /// Parts of the names under which quotas count it.
+    /// Substrings of the quota resource names that are limited.
     pub match_contains: Vec<String>,
-    /// Scopes, as quotas name them.
+    /// Scope selector requirements that are limited.
     pub match_scopes: Vec<Value>,
 }
 
-/// What no quota bounds, in Kubernetes' words.
+/// A limited resource or scope that no quota covers, with Kubernetes' error message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Uncovered {
-    /// Something that is used.
+    /// The object consumes a limited resource.
     Usage(String),
-    /// A scope that the object has.
+    /// The object matches a limited scope.
     Scopes(String),
 }
 
-/// Whether the quotas of its namespace bound all of a change that has to be bounded.
+/// Checks that the namespace's quotas cover every limited resource and scope of a change.
 ///
 /// # Errors
-/// What they do not bound.
+/// Returns the resources or scopes that are not covered.
 pub fn check_covered(limited: &[Limited], change: &Change<'_>, quotas: &[Value], now: Timestamp) -> Result<(), Uncovered> {
     let Change { evaluator, object, old, .. } = *change;
     let usage = evaluator.usage(object, now);
@@ -74,7 +73,7 @@ pub fn check_covered(limited: &[Limited], change: &Change<'_>, quotas: &[Value],
     Err(Uncovered::Scopes(format!("insufficient quota to match these scopes: [{}]", open.join(" "))))
 }
 
-/// A scope as Go shows it.
+/// Formats a scope requirement like Go's `%v`.
 fn shown(scope: &Value) -> String {
     let text = |field: &str| scope[field].as_str().unwrap_or_default();
     let values: Vec<&str> = scope["values"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
@@ -99,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_limited_needs_a_quota_for_each_of_its_names() {
+    fn limited_resource_needs_a_quota_for_each_matching_name() {
         let pods = limited(json!({"resource": "pods", "matchContains": ["pods"]}));
         let pod = json!({"spec": {"containers": [{"name": "c"}]}});
         let quota = |hard: Value| json!({"status": {"hard": hard}});
@@ -113,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_a_limited_scope_needs_a_quota_with_it() {
+    fn object_in_limited_scope_needs_a_quota_with_that_scope() {
         let scope = json!({"scopeName": "PriorityClass", "operator": "In", "values": ["high", "higher"]});
         let high = limited(json!({"resource": "pods", "matchScopes": [scope]}));
         let pod = |class: &str| json!({"spec": {"priorityClassName": class, "containers": [{"name": "c"}]}});

@@ -6,30 +6,29 @@ use serde_json::{Map, Value};
 
 use crate::quantity::Quantity;
 
-/// An amount, and whether it is shown with binary suffixes.
+/// A quantity and its display format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Amount {
-    /// How much.
     pub quantity: Quantity,
-    /// `1Gi` rather than `1073741824`.
+    /// Whether to format with a binary suffix: `1Gi` rather than `1073741824`.
     pub binary: bool,
 }
 
 impl Amount {
-    /// A number of things.
+    /// Creates an amount from an integer count.
     #[must_use]
     pub fn of(number: i64) -> Self {
         Self { quantity: Quantity::from_whole(number), binary: false }
     }
 
-    /// What somebody wrote; nothing if it is no quantity.
+    /// Parses a JSON string or number. An invalid quantity yields zero.
     #[must_use]
     pub fn parse(value: &Value) -> Self {
         let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
         Self { quantity: text.parse().unwrap_or_default(), binary: text.ends_with('i') }
     }
 
-    /// The sum keeps the form of the first that is something.
+    /// The sum keeps the format of the first non-zero operand.
     fn plus(self, other: Self) -> Self {
         let binary = if self.quantity.is_zero() { other.binary } else { self.binary };
         Self { quantity: self.quantity + other.quantity, binary }
@@ -54,14 +53,13 @@ impl List {
         Self(entries.map(|(name, value)| (name.clone(), Amount::parse(value))).collect())
     }
 
-    /// The map of quantities.
+    /// Converts the list to a JSON map of quantities.
     #[must_use]
     pub fn to_value(&self) -> Value {
         let entries = self.0.iter().map(|(name, amount)| (name.clone(), Value::String(amount.to_string())));
         Value::Object(entries.collect::<Map<_, _>>())
     }
 
-    /// Adds an amount.
     pub fn add(&mut self, name: &str, amount: Amount) {
         let sum = self.0.entry(name.to_owned()).or_default();
         *sum = sum.plus(amount);
@@ -72,7 +70,7 @@ impl List {
         other.0.iter().for_each(|(name, amount)| self.add(name, *amount));
     }
 
-    /// What is more here than there; nothing becomes negative.
+    /// Returns `self - other`, with each amount clamped at zero.
     #[must_use]
     pub fn beyond(&self, other: &Self) -> Self {
         let more = self.0.iter().map(|(name, amount)| {
@@ -83,7 +81,7 @@ impl List {
         Self(more.collect())
     }
 
-    /// Less what another list has, down to nothing.
+    /// Subtracts `other` in place, clamping each amount at zero.
     pub fn take_away(&mut self, other: &Self) {
         for (name, amount) in &mut self.0 {
             if let Some(gone) = other.0.get(name) {
@@ -92,20 +90,20 @@ impl List {
         }
     }
 
-    /// The amounts whose names another list has.
+    /// Returns the amounts whose names are also in `names`.
     #[must_use]
     pub fn masked(&self, names: &Self) -> Self {
         self.filtered(|name, _| names.0.contains_key(name))
     }
 
-    /// The amounts that a condition holds for.
+    /// Returns the amounts for which `keep` is true.
     #[must_use]
     pub fn filtered(&self, keep: impl Fn(&str, Amount) -> bool) -> Self {
         let kept = self.0.iter().filter(|(name, amount)| keep(name, **amount));
         Self(kept.map(|(name, amount)| (name.clone(), *amount)).collect())
     }
 
-    /// Whether the amounts are the same, whatever their form.
+    /// Whether the amounts are equal, ignoring their format.
     #[must_use]
     pub fn same(&self, other: &Self) -> bool {
         self.0.len() == other.0.len()
@@ -113,7 +111,7 @@ impl List {
     }
 }
 
-/// `a=1,b=2`.
+/// Formats as `a=1,b=2`.
 impl fmt::Display for List {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let parts: Vec<String> = self.0.iter().map(|(name, amount)| format!("{name}={amount}")).collect();

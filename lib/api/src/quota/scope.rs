@@ -16,12 +16,12 @@ pub(super) fn requirements(quota: &Value) -> Vec<Value> {
     named.chain(selected.cloned()).collect()
 }
 
-/// Whether an object has every scope of a quota. Objects that know no scopes fall under quotas without any.
+/// Whether an object matches every scope of a quota. Kinds without scope support match only unscoped quotas.
 pub(super) fn matches(evaluator: Evaluator<'_>, object: &Value, quota: &Value) -> bool {
     requirements(quota).iter().all(|requirement| has(evaluator, object, requirement))
 }
 
-/// Whether an object has one scope.
+/// Whether an object matches one scope requirement.
 pub(super) fn has(evaluator: Evaluator<'_>, object: &Value, requirement: &Value) -> bool {
     let scope = requirement["scopeName"].as_str().unwrap_or_default();
     match (evaluator.group, evaluator.plural) {

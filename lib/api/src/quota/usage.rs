@@ -16,7 +16,7 @@ use crate::{
 };
 
 const STORAGE_CLASS: &str = ".storageclass.storage.k8s.io/";
-/// Resources that every container must speak of where a quota bounds them.
+/// Resources that every container must specify if a quota limits them.
 const SPOKEN_OF: [&str; 6] = ["cpu", "limits.cpu", "limits.memory", "memory", "requests.cpu", "requests.memory"];
 const POD_RESOURCES: [&str; 10] = [
     "cpu",
@@ -32,39 +32,38 @@ const POD_RESOURCES: [&str; 10] = [
 ];
 const SERVICE_RESOURCES: [&str; 3] = ["services", "services.loadbalancers", "services.nodeports"];
 const CLAIM_RESOURCES: [&str; 2] = ["persistentvolumeclaims", "requests.storage"];
-/// Resources that are counted under their plural too.
+/// Resources that are counted under their plural name as well as `count/PLURAL`.
 const COUNTED_BY_PLURAL: [&str; 4] = ["configmaps", "resourcequotas", "replicationcontrollers", "secrets"];
 
-/// Counts objects of one resource.
+/// Computes quota usage for the objects of one resource.
 #[derive(Clone, Copy, Debug)]
 pub struct Evaluator<'a> {
-    /// API group.
     pub group: &'a str,
-    /// Plural.
+    /// Plural resource name.
     pub plural: &'a str,
     extended: &'a ExtendedResources,
 }
 
 impl<'a> Evaluator<'a> {
-    /// Counts objects of a resource by what they say themselves.
+    /// Creates an evaluator that computes usage from the object alone.
     #[must_use]
     pub const fn new(group: &'a str, plural: &'a str) -> Self {
         Self { group, plural, extended: &extended::NONE }
     }
 
-    /// Counts claims of devices as the extended resources that they are, too.
+    /// Also counts ResourceClaims against the extended resources that they map to.
     #[must_use]
     pub fn with(self, extended: &'a ExtendedResources) -> Self {
         Self { extended, ..self }
     }
 
-    /// Whether claims of devices are counted.
+    /// Whether this evaluator is for ResourceClaims.
     #[must_use]
     pub fn is_of_claims(&self) -> bool {
         (self.group, self.plural) == ("resource.k8s.io", "resourceclaims")
     }
 
-    /// `count/PLURAL.GROUP`.
+    /// Returns the name of the object count quota: `count/PLURAL.GROUP`.
     #[must_use]
     pub fn object_count(&self) -> String {
         if self.group.is_empty() { format!("count/{}", self.plural) } else { format!("count/{}.{}", self.plural, self.group) }
@@ -74,7 +73,7 @@ impl<'a> Evaluator<'a> {
         self.group.is_empty() && self.plural == plural
     }
 
-    /// Whether objects of this resource use a resource of a quota.
+    /// Whether objects of this resource count against the quota resource `name`.
     #[must_use]
     pub fn measures(&self, name: &str) -> bool {
         if name == self.object_count() {
@@ -99,7 +98,7 @@ impl<'a> Evaluator<'a> {
         }
     }
 
-    /// What an object uses.
+    /// Returns the quota usage of an object.
     #[must_use]
     pub fn usage(&self, object: &Value, now: Timestamp) -> List {
         let mut list = List::default();
@@ -119,7 +118,7 @@ impl<'a> Evaluator<'a> {
         list
     }
 
-    /// What containers must say and do not, where a quota bounds these resources.
+    /// Returns an error message if containers omit a CPU or memory request or limit that is in `bounded`.
     #[must_use]
     pub fn missing_resources(&self, object: &Value, bounded: &List) -> Option<String> {
         if !self.is("pods") || object.at("/spec/resources").is_some_and(has_amounts) {
@@ -151,7 +150,7 @@ fn missing(pod: &Value, name: &str) -> Option<String> {
     (!names.is_empty()).then(|| format!("{name} for: {}", names.join(",")))
 }
 
-/// Whether a pod still counts: not once it has ended, nor once its grace is over.
+/// Whether a pod counts against quota. It does not once it is terminal or its deletion grace period has expired.
 #[must_use]
 pub fn is_charged(pod: &Value, now: Timestamp) -> bool {
     if matches!(text(pod, "/status/phase"), "Failed" | "Succeeded") {
@@ -160,7 +159,7 @@ pub fn is_charged(pod: &Value, now: Timestamp) -> bool {
     let deleted = meta::text(pod, "deletionTimestamp").parse::<Timestamp>();
     let grace = meta::get(pod, "deletionGracePeriodSeconds").and_then(Value::as_i64);
     match (deleted, grace) {
-        // An end too far away to be told has not come.
+        // A deadline that overflows has not passed.
         (Ok(deleted), Some(grace)) => !deleted.checked_add(SignedDuration::from_secs(grace)).is_ok_and(|end| now > end),
         _ => true,
     }
@@ -189,7 +188,7 @@ fn add_pod(list: &mut List, pod: &Value) {
     }
 }
 
-/// Whether the pod, or else the first container that says an amount, says it with a binary suffix.
+/// Whether a resource has a binary suffix at pod level, or else in the first container that specifies it.
 #[must_use]
 pub fn is_binary(spec: &Value, field: &str, name: &str) -> bool {
     let lists = ["containers", "initContainers"].into_iter();
@@ -236,7 +235,7 @@ fn add_devices(list: &mut List, claim: &Value) {
     for request in requests {
         let alternatives = request["firstAvailable"].as_array().into_iter().flatten();
         let options: Vec<&Value> = request.get("exactly").into_iter().chain(alternatives).collect();
-        // Of alternatives the one that uses most of a class counts.
+        // For each device class, charge the largest alternative.
         let mut most = List::default();
         for option in options {
             let class = format!("{}{DEVICES}", text(option, "/deviceClassName"));

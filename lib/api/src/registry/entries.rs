@@ -7,7 +7,7 @@ use super::Subresource;
 use super::reviews;
 use crate::resources::{self as r, ResourceKey};
 
-/// What discovery says of a resource beside its key.
+/// Discovery data for one resource.
 #[derive(Clone, Copy)]
 pub(super) struct Entry {
     pub(super) key: ResourceKey,
@@ -68,7 +68,7 @@ impl Entry {
 const ALL: &[&str] = &["all"];
 const EXTENSIONS: &[&str] = &["api-extensions"];
 
-/// Resources whose objects are kept, and component statuses, which are made when they are asked for.
+/// All built-in resources: the stored ones, ComponentStatus (computed per request) and reviews.
 pub(super) const ENTRIES: &[Entry] = &[
     plain(r::COMPONENT_STATUSES).short(&["cs"]).verbs(&["get", "list"]),
     plain(r::CONFIG_MAPS).short(&["cm"]),
@@ -156,7 +156,7 @@ pub(super) const ENTRIES: &[Entry] = &[
     review(reviews::BINDINGS),
 ];
 
-/// A resource that is created, answered and never stored.
+/// A create-only resource that is never stored.
 const fn review(key: ResourceKey) -> Entry {
     plain(key).verbs(CREATE)
 }

@@ -18,7 +18,7 @@ use crate::{
     schema::{self, Type},
 };
 
-/// Versions whose objects have the fields of the one that is stored now, under the same names and numbers.
+/// Older versions with the same field names and protobuf numbers as the storage version.
 const ALIKE: [(&str, &[&str]); 13] = [
     ("admissionregistration.k8s.io", &["v1alpha1", "v1beta1"]),
     ("apps", &["v1beta1", "v1beta2"]),
@@ -35,17 +35,16 @@ const ALIKE: [(&str, &[&str]); 13] = [
     ("storage.k8s.io", &["v1alpha1", "v1beta1"]),
 ];
 
-/// Label by which a budget's selector says of all pods, or of none, what no selector of its version could.
+/// A label that no pod has. It lets a PDB selector match all pods, or none, where an empty selector means the opposite.
 const NO_POD_HAS: &str = "pdb.kubernetes.io/deprecated-v1beta1-empty-selector-match";
 
 impl Resource {
-    /// A value of the store as this server writes it, whoever has written it. What cannot be read stays as it is: whoever
-    /// decodes it says so.
+    /// Converts a stored value to the form that this server writes. An unreadable value is returned unchanged, so that decoding
+    /// it later reports the error.
     #[must_use]
     pub fn to_native_form(&self, value: Bytes) -> Bytes {
         let own = &self.stored_as;
-        // Kubernetes' encoder of JSON ends objects with a line feed, as does whoever writes one by hand. They may be older than
-        // fields that are always there.
+        // A trailing newline marks JSON written by Kubernetes' encoder or by hand. Such an object may predate defaulted fields.
         let is_foreign = value.ends_with(b"\n");
         if self.strategy.custom().is_some() || !is_foreign && is_of_version(&value, own.group, own.version) {
             return value;
@@ -68,7 +67,7 @@ impl Resource {
     }
 }
 
-/// `None` for a version that nobody knows any more.
+/// Converts an object to the storage version. Returns `None` if its version is unsupported.
 fn in_own_version(own: &ResourceKey, mut object: Value) -> Option<Value> {
     let version = text(&object, "/apiVersion");
     if version == own.api_version() {
@@ -89,8 +88,8 @@ fn in_own_version(own: &ResourceKey, mut object: Value) -> Option<Value> {
     })
 }
 
-/// In v1beta1 an empty selector of a budget meant no pod, and one that asks for the absence of a label that nothing has meant
-/// all. In v1 an empty one means all, and who has that label is what nothing is.
+/// Preserves the meaning of a v1beta1 PDB selector. An empty selector matches no pods in v1beta1 but all pods in v1. So empty
+/// becomes `NO_POD_HAS` with `Exists`, and `NO_POD_HAS` with `DoesNotExist` becomes empty.
 fn select_as_before(budget: &mut Value) {
     let Some(selector) = budget.at_mut("/spec/selector").filter(|selector| selector.is_object()) else { return };
     let of_label = |operator: &str| json!({"matchExpressions": [{"key": NO_POD_HAS, "operator": operator}]});
@@ -101,7 +100,7 @@ fn select_as_before(budget: &mut Value) {
     }
 }
 
-/// A claim that is older than `dataSourceRef` has its source there as well.
+/// Copies `dataSource` to `dataSourceRef` in a PVC that predates the latter.
 fn name_source_twice(claim: &mut Value) {
     let Some(spec) = claim.get_mut("spec").and_then(Value::as_object_mut) else { return };
     if let Some(source) = spec.get("dataSource").filter(|_| !spec.contains_key("dataSourceRef")).cloned() {
@@ -111,7 +110,7 @@ fn name_source_twice(claim: &mut Value) {
 
 fn is_alike(own: &ResourceKey, api_version: &str) -> bool {
     let Some((group, version)) = api_version.split_once('/') else { return false };
-    // Workloads and network policies began there. An Ingress named its services in another way.
+    // Workloads and NetworkPolicies originated in `extensions`. A beta Ingress has different backend fields.
     let is_of_group = group == "extensions" || group == own.group;
     is_of_group && own.kind != "Ingress" && ALIKE.iter().any(|(known, old)| *known == own.group && old.contains(&version))
 }
@@ -129,7 +128,7 @@ mod tests {
     use super::*;
     use crate::registry::find;
 
-    /// What a server reads that finds an object in protobuf, in a version.
+    /// Encodes an object as protobuf in `api_version` and reads it back as the server would.
     fn read(resource: &Resource, api_version: &str, object: &Value) -> Value {
         let (type_, json) = (resource.stored().type_().unwrap(), object.to_string());
         let stored = protobuf::encode::object(api_version, resource.key.kind, type_, json.as_bytes()).unwrap().whole();
@@ -137,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn policies_that_v1_36_stores_in_a_beta_version_are_found() {
+    fn admission_policies_stored_as_v1beta1_are_read_as_v1() {
         let policies = find("admissionregistration.k8s.io", "v1", "mutatingadmissionpolicies").unwrap();
         let policy = json!({"metadata": {"name": "a"}, "spec": {"reinvocationPolicy": "Never", "failurePolicy": "Ignore"}});
         let found = read(policies, "admissionregistration.k8s.io/v1beta1", &policy);
@@ -146,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_definition_in_a_beta_version_keeps_its_schema() {
+    fn v1beta1_crd_keeps_its_schema() {
         let definitions = find("apiextensions.k8s.io", "v1", "customresourcedefinitions").unwrap();
         let stored = json!({"kind": "CustomResourceDefinition", "apiVersion": "apiextensions.k8s.io/v1beta1",
             "metadata": {"name": "a.b.io"}, "spec": {"validation": {"openAPIV3Schema": {"type": "object"}}, "version": "v1",
@@ -157,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn what_protobuf_leaves_out_is_there_again() {
+    fn fields_omitted_from_protobuf_are_restored() {
         let sets = find("apps", "v1", "statefulsets").unwrap();
         let set = json!({"metadata": {"name": "a"}, "spec": {"volumeClaimTemplates": [{"metadata": {"name": "data"}}]}});
         let found = read(sets, "apps/v1", &set);
@@ -172,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn json_that_another_server_has_stored_gets_what_it_is_too_old_for() {
+    fn json_stored_by_another_server_is_defaulted() {
         let deployments = find("apps", "v1", "deployments").unwrap();
         let stored = json!({"kind": "Deployment", "apiVersion": "apps/v1", "metadata": {"name": "a"}, "spec": {"replicas": 2}});
         let found: Value = serde_json::from_slice(&deployments.to_native_form(format!("{stored}\n").into())).unwrap();
@@ -181,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_older_than_the_second_name_of_its_source_can_be_changed() {
+    fn old_pvc_gets_data_source_ref_from_data_source() {
         let claims = find("", "v1", "persistentvolumeclaims").unwrap();
         let source = json!({"apiGroup": "snapshot.storage.k8s.io", "kind": "VolumeSnapshot", "name": "a"});
         let found = read(claims, "v1", &json!({"metadata": {"name": "a"}, "spec": {"dataSource": source}}));
@@ -189,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn a_budget_in_a_beta_version_is_about_the_same_pods() {
+    fn converted_v1beta1_pdb_selects_the_same_pods() {
         let budgets = find("policy", "v1", "poddisruptionbudgets").unwrap();
         let of_label = |operator: &str| json!({"matchExpressions": [{"key": NO_POD_HAS, "operator": operator}]});
         let of_app = json!({"matchLabels": {"app": "a"}});
@@ -201,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn another_served_version_is_converted_and_what_nobody_knows_left() {
+    fn served_versions_are_converted_and_unreadable_values_are_unchanged() {
         let scalers = find("autoscaling", "v2", "horizontalpodautoscalers").unwrap();
         let stored = json!({"kind": "HorizontalPodAutoscaler", "apiVersion": "autoscaling/v1", "metadata": {"name": "a"},
             "spec": {"maxReplicas": 3, "targetCPUUtilizationPercentage": 50}});
@@ -217,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn own_values_are_not_even_decoded() {
+    fn native_values_are_not_decoded() {
         let pods = find("", "v1", "pods").unwrap();
         let own = Bytes::from_static(br#"{"kind":"Pod","apiVersion":"v1","metadata":{"name":"a"}}"#);
         assert_eq!(pods.to_native_form(own.clone()).as_ptr(), own.as_ptr());

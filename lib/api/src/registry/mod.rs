@@ -31,7 +31,7 @@ mod stored;
 mod update;
 pub mod versions;
 
-/// One resource.
+/// A resource that the API serves, in one group version.
 pub struct Resource {
     /// Group, version, plural, kind and scope.
     pub key: ResourceKey,
@@ -49,11 +49,11 @@ pub struct Resource {
     pub strategy: &'static dyn Strategy,
     /// Prefix of its objects' keys in the store, with a slash at the end.
     pub prefix: String,
-    /// The resource as it is stored: itself, unless another version is.
+    /// The storage version. Equal to `key` unless another version is stored.
     pub stored_as: ResourceKey,
-    /// From and to what is stored, where that is another version.
+    /// Conversion to and from the storage version, if that differs.
     pub conversion: Option<&'static dyn Conversion>,
-    /// Type of its objects, once it was asked for: not every process needs the schema table.
+    /// Schema type of the objects. Resolved lazily, because not every process needs the schema table.
     pub(crate) type_: OnceLock<Option<&'static Type>>,
 }
 
@@ -68,9 +68,9 @@ impl fmt::Debug for Resource {
 pub struct Subresource {
     /// Last segment of the path, such as `status`.
     pub name: &'static str,
-    /// Kind of what is sent and received.
+    /// Kind of the request and response bodies.
     pub kind: &'static str,
-    /// Group and version of that kind where they are not the resource's own.
+    /// Group and version of `kind`, if they differ from the parent resource.
     pub group_version: Option<(&'static str, &'static str)>,
     /// Verbs, sorted.
     pub verbs: &'static [&'static str],
@@ -78,7 +78,7 @@ pub struct Subresource {
 
 static RESOURCES: LazyLock<Vec<Resource>> = LazyLock::new(|| {
     let mut resources: Vec<Resource> = entries::ENTRIES.iter().map(resource).collect();
-    // The core group has documents of its own, which come first.
+    // The core group has separate discovery documents and sorts first.
     let rank = |resource: &Resource| {
         let (key, (group, version)) = (resource.key, priority::of_served(resource.key.group, resource.key.version));
         (!key.group.is_empty(), Reverse(group), key.group, Reverse(version), key.plural)
@@ -110,24 +110,24 @@ static BY_PATH: LazyLock<HashMap<(&'static str, &'static str, &'static str), usi
     all().iter().enumerate().map(path).collect()
 });
 
-/// The table lives as long as the process, and so may its text.
+/// Leaks the name, because the registry lives as long as the process.
 fn singular(key: &ResourceKey) -> &'static str {
     key.kind.to_lowercase().leak()
 }
 
-/// Every resource, groups in the order of discovery, resources by name.
+/// Returns all built-in resources, sorted by discovery priority and then by name.
 #[must_use]
 pub fn all() -> &'static [Resource] {
     &RESOURCES
 }
 
-/// Built-in resources, then those that definitions have added, in the order of discovery.
+/// Returns the built-in resources followed by the custom ones, in discovery order.
 #[must_use]
 pub fn with_custom(custom: &[&'static Resource]) -> Vec<&'static Resource> {
     all().iter().chain(custom.iter().copied()).collect()
 }
 
-/// The resource that a path names.
+/// Looks up a built-in resource by its URL path segments.
 #[must_use]
 pub fn find(group: &str, version: &str, plural: &str) -> Option<&'static Resource> {
     let by_path: &HashMap<(&str, &str, &str), usize> = &BY_PATH;
@@ -161,7 +161,7 @@ pub fn group_versions_of(resources: &[&'static Resource]) -> Vec<(&'static str, 
     list
 }
 
-/// Resources of v1 that have had their time.
+/// Deprecated core v1 resources and their warnings.
 const DEPRECATED: [(&str, &str); 2] = [
     ("componentstatuses", "v1 ComponentStatus is deprecated in v1.19+"),
     ("endpoints", "v1 Endpoints is deprecated in v1.33+; use discovery.k8s.io/v1 EndpointSlice"),
@@ -171,7 +171,7 @@ impl Resource {
     /// Decodes the body of a create or update.
     ///
     /// # Errors
-    /// 400 BadRequest in the words of Kubernetes' decoder.
+    /// 400 BadRequest, with the same message as Kubernetes' decoder.
     pub fn decode(&self, body: &[u8], validation: FieldValidation) -> Result<Decoded, Status> {
         if let Some(served) = self.strategy.custom() {
             return served.decode(body, validation);
@@ -180,7 +180,7 @@ impl Resource {
         decode::decode(body, expected, validation)
     }
 
-    /// What every answer warns of: that the version of the resource is to be used no longer.
+    /// Returns the warning to add to every response if this version of the resource is deprecated.
     #[must_use]
     pub fn deprecation(&self) -> Option<String> {
         if let Some(served) = self.strategy.custom() {
@@ -190,7 +190,7 @@ impl Resource {
         told.map(|(_, told)| (*told).to_owned())
     }
 
-    /// The answer to a body with fields that are unknown or given twice, where nobody wants them.
+    /// Builds the error for unknown or duplicate fields under strict field validation.
     #[must_use]
     pub fn refuse_strictly(&self, findings: &[String]) -> Status {
         match (self.strategy.custom(), Expected::of(self)) {
@@ -218,10 +218,10 @@ impl Resource {
         patch::apply(patch_type, object, body, type_, validation)
     }
 
-    /// Takes out of an object what its kind does not know, after somebody else has changed it.
+    /// Prunes unknown fields from an object after an external mutation.
     ///
     /// # Errors
-    /// It is no object of the kind.
+    /// The object does not decode as this kind.
     pub fn clean(&self, object: &mut Value) -> Result<(), Status> {
         if let Some(served) = self.strategy.custom() {
             return served.clean(object).map(|_| ());
@@ -235,26 +235,26 @@ impl Resource {
         }
     }
 
-    /// What in an object its kind does not know, in the decoder's words. Custom resources are pruned instead.
+    /// Returns the decoder's messages for an object's unknown fields. Empty for custom resources, which are pruned instead.
     #[must_use]
     pub fn unknown_fields(&self, object: &Value) -> Vec<String> {
         let type_ = self.type_().filter(|_| self.strategy.custom().is_none());
         type_.map(|type_| decode::walk_value(object.clone(), type_, decode::Dialect::Json).1.strict).unwrap_or_default()
     }
 
-    /// Whether objects are kept; reviews are answered and forgotten, component statuses made on request.
+    /// Whether objects are persisted. Reviews and ComponentStatuses are computed per request.
     #[must_use]
     pub fn is_stored(&self) -> bool {
         self.verbs.contains(&"watch")
     }
 
-    /// The resource as it is stored: what validation, columns and selectors know.
+    /// Returns the storage version, on which validation, table columns and selectors operate.
     #[must_use]
     pub fn stored(&self) -> &Self {
         if self.conversion.is_none() { self } else { of(&self.stored_as).unwrap_or(self) }
     }
 
-    /// An object of this resource, defaulted, as it is stored.
+    /// Converts a defaulted object to the storage version.
     #[must_use]
     pub fn to_stored(&self, served: Value) -> Value {
         match self.conversion {
@@ -263,7 +263,7 @@ impl Resource {
         }
     }
 
-    /// As [`Self::to_served`], without a copy where both are the same.
+    /// Like [`Self::to_served`], but borrows if no conversion is needed.
     #[must_use]
     pub fn as_served<'v>(&self, stored: &'v Value) -> Cow<'v, Value> {
         match self.conversion {
@@ -272,7 +272,7 @@ impl Resource {
         }
     }
 
-    /// A stored object as this resource serves it.
+    /// Converts a stored object to this resource's version.
     #[must_use]
     pub fn to_served(&self, stored: Value) -> Value {
         match self.conversion {
@@ -281,7 +281,7 @@ impl Resource {
         }
     }
 
-    /// The stored name of a field that a selector may name beside name and namespace; `None` if it may not.
+    /// Maps a field selector path, other than name and namespace, to the storage version. Returns `None` if it is not selectable.
     #[must_use]
     pub fn selectable_field(&self, path: &str) -> Option<String> {
         if let Some(served) = self.strategy.custom() {
@@ -294,7 +294,7 @@ impl Resource {
         self.stored().strategy.selectable_fields().iter().find(|known| **known == path).map(|known| (*known).to_owned())
     }
 
-    /// `pods` or `deployments.apps`.
+    /// Returns the group-qualified name, such as `pods` or `deployments.apps`.
     #[must_use]
     pub fn qualified(&self) -> String {
         if self.key.group.is_empty() { self.key.plural.to_owned() } else { format!("{}.{}", self.key.plural, self.key.group) }
@@ -309,7 +309,6 @@ impl Resource {
         format!("{}List", self.key.kind)
     }
 
-    /// A subresource by its name.
     #[must_use]
     pub fn subresource(&self, name: &str) -> Option<&'static Subresource> {
         self.subresources.iter().find(|part| part.name == name)
@@ -329,7 +328,7 @@ impl Resource {
 }
 
 impl Subresource {
-    /// Type of what is sent and received; `None` for a kind that the schema does not describe.
+    /// Type of the request and response bodies; `None` for a kind that the schema does not describe.
     #[must_use]
     pub fn type_(&self, resource: &ResourceKey) -> Option<&'static Type> {
         let (group, version) = self.group_version.unwrap_or((resource.group, resource.version));
@@ -353,10 +352,10 @@ mod tests {
         assert!(find("apps", "v1", "pods").is_none());
     }
 
-    /// Paths of v1.36's stable groups that are not ours, each with its reason.
+    /// Paths in v1.36's stable groups that Kontiki does not serve, each with the reason.
     const ABSENT: [(&str, &str); 0] = [];
 
-    /// What a discovery document says of one resource or subresource, in one line.
+    /// Formats the discovery entry of a resource or subresource as one line.
     fn line(entry: &Value) -> String {
         let words = |field: &str| entry[field].as_array().map_or_else(String::new, |list| Value::from(list.clone()).to_string());
         let [name, kind, singular] = ["name", "kind", "singularName"].map(|field| entry[field].as_str().unwrap_or_default());
@@ -365,8 +364,8 @@ mod tests {
         format!("{name} {kind} {singular} {} {group}/{version} {verbs} {short} {categories}", entry["namespaced"])
     }
 
-    /// Aim: kubectl finds what it finds on a real v1.36 server. Method: both directions, our entries
-    /// against its discovery documents of every stable version.
+    /// Compares the entries with v1.36's discovery documents for every stable version, in both directions, so that kubectl
+    /// discovers the same resources.
     #[test]
     #[ignore = "needs the Kubernetes reference documents"]
     fn entries_match_the_kubernetes_reference() {
@@ -402,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn several_versions_are_one_stored_object() {
+    fn served_versions_share_one_storage_version() {
         let (new, old) = (find("events.k8s.io", "v1", "events").unwrap(), find("", "v1", "events").unwrap());
         assert_eq!((new.prefix.as_str(), new.stored().key), (old.prefix.as_str(), old.key));
         assert_eq!(new.selectable_field("regarding.kind"), Some("involvedObject.kind".to_owned()));

@@ -1,15 +1,15 @@
 //! Discovery priority of groups and versions. Clients resolve a short name to the first group that has it, and prefer the first
 //! version of a group.
 
-/// Of a group and of a version within it; the higher one comes first.
+/// Group priority, and version priority within the group. Higher sorts first.
 pub type Priority = (i64, i64);
 
-/// Of custom resources: low, and versions by their names alone.
+/// Priority of custom resources: low, and equal for all versions so that they sort by name.
 pub const OF_CUSTOM: Priority = (1000, 100);
-/// Of the group that APIServices themselves are in: before all others.
+/// Priority of `apiregistration.k8s.io`, the highest.
 const OF_REGISTRATION: Priority = (i64::MAX, 15);
 
-/// kube-apiserver's own.
+/// The priorities that kube-apiserver uses.
 const BUILT_IN: [(&str, &str, Priority); 22] = [
     ("", "v1", (18_000, 1)),
     ("apps", "v1", (17_800, 15)),

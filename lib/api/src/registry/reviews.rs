@@ -9,20 +9,20 @@ const fn review(group: &'static str, plural: &'static str, kind: &'static str, n
 const AUTHENTICATION: &str = "authentication.k8s.io";
 const AUTHORIZATION: &str = "authorization.k8s.io";
 
-/// Who am I.
+/// Returns the caller's identity.
 pub const SELF_SUBJECT_REVIEWS: ResourceKey = review(AUTHENTICATION, "selfsubjectreviews", "SelfSubjectReview", false);
-/// Whose token is this.
+/// Authenticates a token.
 pub const TOKEN_REVIEWS: ResourceKey = review(AUTHENTICATION, "tokenreviews", "TokenReview", false);
-/// May somebody do this in a namespace.
+/// Checks whether a subject may perform an action in a namespace.
 pub const LOCAL_SUBJECT_ACCESS_REVIEWS: ResourceKey =
     review(AUTHORIZATION, "localsubjectaccessreviews", "LocalSubjectAccessReview", true);
-/// May I do this.
+/// Checks whether the caller may perform an action.
 pub const SELF_SUBJECT_ACCESS_REVIEWS: ResourceKey =
     review(AUTHORIZATION, "selfsubjectaccessreviews", "SelfSubjectAccessReview", false);
-/// What may I do in a namespace.
+/// Lists the caller's permissions in a namespace.
 pub const SELF_SUBJECT_RULES_REVIEWS: ResourceKey =
     review(AUTHORIZATION, "selfsubjectrulesreviews", "SelfSubjectRulesReview", false);
-/// Which node shall run this pod: the older path of `pods/binding`.
+/// Binds a pod to a node. The legacy form of `pods/binding`.
 pub const BINDINGS: ResourceKey = review("", "bindings", "Binding", true);
-/// May somebody do this.
+/// Checks whether a subject may perform an action.
 pub const SUBJECT_ACCESS_REVIEWS: ResourceKey = review(AUTHORIZATION, "subjectaccessreviews", "SubjectAccessReview", false);

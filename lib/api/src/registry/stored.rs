@@ -8,15 +8,14 @@
 use crate::conversion::{self, Conversion};
 use crate::resources::{self, ResourceKey};
 
-/// What a served resource is in the store.
+/// The storage version of a served resource.
 pub(super) struct Stored {
-    /// The resource as it is stored.
     pub(super) key: ResourceKey,
-    /// Between the two; `None` where they are the same.
+    /// Converts between the served and storage versions; `None` if they are the same.
     pub(super) conversion: Option<&'static dyn Conversion>,
 }
 
-/// What a served resource is in the store.
+/// Returns the storage version of a served resource.
 pub(super) fn of(key: &ResourceKey) -> Stored {
     match *key {
         resources::EVENTS_V1 => Stored { key: resources::EVENTS, conversion: Some(&conversion::event::EventConversion) },
@@ -27,7 +26,7 @@ pub(super) fn of(key: &ResourceKey) -> Stored {
     }
 }
 
-/// Prefix of a stored resource's keys, between slashes.
+/// Returns the key prefix of a stored resource, with leading and trailing slashes.
 pub(super) fn prefix(key: &ResourceKey) -> String {
     let name = match (key.group, key.plural) {
         ("", "replicationcontrollers") => "controllers",
@@ -35,7 +34,7 @@ pub(super) fn prefix(key: &ResourceKey) -> String {
         ("", "nodes") => "minions",
         ("", "services") => "services/specs",
         ("networking.k8s.io", "ingresses") => "ingress",
-        // Servers of their own within kube-apiserver, which write the group into their keys.
+        // These are separate servers within kube-apiserver, and their keys include the group.
         ("apiextensions.k8s.io" | "apiregistration.k8s.io", plural) => return format!("/registry/{}/{plural}/", key.group),
         (_, plural) => plural,
     };
@@ -47,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_kube_apiservers() {
+    fn key_prefixes_match_kube_apiserver() {
         for (key, wanted) in [
             (resources::PODS, "/registry/pods/"),
             (resources::NODES, "/registry/minions/"),

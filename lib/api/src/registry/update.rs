@@ -2,7 +2,7 @@
 
 use super::Resource;
 
-/// Kinds of which an update creates an object that is not there.
+/// Kinds that allow create on update.
 const CREATED: [&str; 10] = [
     "ClusterRole",
     "ClusterRoleBinding",
@@ -15,7 +15,7 @@ const CREATED: [&str; 10] = [
     "RuntimeClass",
     "Service",
 ];
-/// Kinds whose updates must say which version they change.
+/// Kinds whose updates require a `resourceVersion`.
 const VERSIONED: [&str; 15] = [
     "APIService",
     "CSIDriver",
@@ -34,7 +34,7 @@ const VERSIONED: [&str; 15] = [
     "VolumeAttachment",
 ];
 
-/// Kinds of which a deletion shows the object that went, not only that it went.
+/// Kinds for which a delete returns the deleted object instead of a Status.
 const SHOWN_DELETED: [&str; 17] = [
     "CSIDriver",
     "CSINode",
@@ -56,7 +56,7 @@ const SHOWN_DELETED: [&str; 17] = [
 ];
 
 impl Resource {
-    /// Whether a deletion answers with the object that went.
+    /// Whether a delete returns the deleted object.
     #[must_use]
     pub fn shows_deleted(&self) -> bool {
         SHOWN_DELETED.contains(&self.key.kind)
@@ -68,7 +68,7 @@ impl Resource {
         CREATED.contains(&self.key.kind)
     }
 
-    /// Whether an update must name the version that it changes.
+    /// Whether an update requires a `resourceVersion`.
     #[must_use]
     pub fn needs_version(&self) -> bool {
         self.strategy.custom().is_some() || VERSIONED.contains(&self.key.kind)

@@ -12,7 +12,7 @@ use crate::{
 pub struct BuiltIn<'r>(pub &'r Resource);
 
 impl BuiltIn<'_> {
-    /// The resource in a version. Another group may have it too, as events have two.
+    /// Returns the same resource in `api_version`, which may be in another group, as with Events.
     fn in_version(&self, api_version: &str) -> Option<&'static Resource> {
         let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
         find(group, version, self.0.key.plural).filter(|other| other.stored_as == self.0.stored_as)

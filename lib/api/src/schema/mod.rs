@@ -24,40 +24,32 @@ const TABLES: &[&str] = tables!(
 /// Shape of a value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Shape {
-    /// A value without fields.
     Scalar(Scalar),
-    /// An object of that type.
+    /// An object of the named type.
     Object(&'static str),
-    /// A list.
     List(Box<Shape>),
-    /// A map from strings.
+    /// A map with string keys.
     Map(Box<Shape>),
-    /// Anything; not looked into.
+    /// An opaque value of any shape.
     Any,
 }
 
 /// A value without fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scalar {
-    /// Text.
     String,
-    /// Base64.
+    /// Base64-encoded in JSON.
     Bytes,
     /// RFC 3339 time.
     Time,
     /// RFC 3339 time with microseconds.
     MicroTime,
-    /// 32-bit integer.
     Int32,
-    /// 64-bit integer.
     Int64,
-    /// Floating-point number.
     Double,
-    /// True or false.
     Boolean,
-    /// Integer or text.
     IntOrString,
-    /// Quantity: text or number.
+    /// A string or a number in JSON.
     Quantity,
 }
 
@@ -66,9 +58,8 @@ pub enum Scalar {
 pub struct Field {
     /// Name in JSON.
     pub name: &'static str,
-    /// Shape of its value.
     pub shape: Shape,
-    /// Whether OpenAPI calls it required.
+    /// Whether the field is required in OpenAPI.
     pub required: bool,
     /// Key by which a strategic patch finds list items.
     pub merge_key: Option<&'static str>,
@@ -82,41 +73,40 @@ pub struct Field {
     pub map_type: &'static str,
     /// Default as JSON text; empty for none.
     pub default: &'static str,
-    /// Words that a text, or each of a list's or map's, may be: with commas between them, and `_` for spaces. Empty for any.
+    /// Comma-separated enum values of a string, or of the items of a list or map, with `_` for spaces. Empty if unrestricted.
     words: &'static str,
-    /// Field number in protobuf; several where messages lie in between that JSON does not have. Empty for a
-    /// field that has none.
+    /// Protobuf field number, or a path of numbers through messages that JSON inlines. Empty if the field has none.
     pub numbers: Vec<u32>,
-    /// Whether a zero value means something else than absence.
+    /// Whether the Go field is a pointer, so that zero differs from unset.
     pub pointer: bool,
-    /// Whether Kubernetes writes the value of a scalar also where it is zero.
+    /// Whether Kubernetes serializes the scalar even if it is zero.
     pub always: bool,
-    /// Whether Kubernetes' type holds a structure by value: objects have it also where nobody has written it.
+    /// Whether the Go field is a struct held by value, which is serialized even if unset.
     pub by_value: bool,
-    /// Whether Kubernetes writes null where there is no list, map or structure.
+    /// Whether Kubernetes serializes an unset list, map or struct as null.
     pub null: bool,
-    /// Whether v1.36 drops it, because its feature gate is closed unless somebody opens it.
+    /// Whether v1.36 drops the field because its feature gate is disabled by default.
     pub closed: bool,
     /// Name in OpenAPI of the type behind [`Shape::Any`]; empty for other shapes.
     pub any: &'static str,
 }
 
 impl Field {
-    /// What an object is in a value that may be one of several things: a part of a custom resource's schema is a schema or a list
-    /// of some, a boolean or texts.
+    /// Returns the object type of a union field. In a CRD schema, such a field holds either a schema or a list of schemas, a
+    /// boolean or a list of strings.
     #[must_use]
     pub fn objects(&self) -> Option<&'static Type> {
         const SCHEMA: &str = "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSONSchemaProps";
         self.any.strip_prefix(SCHEMA).filter(|alternative| !alternative.is_empty()).and_then(|_| find(SCHEMA))
     }
 
-    /// Words that a text may be, or each of a list's or map's; none for any.
+    /// Returns the enum values of a string, or of the items of a list or map. Empty if unrestricted.
     #[must_use]
     pub fn words(&self) -> Vec<String> {
         if self.words.is_empty() { Vec::new() } else { self.words.split(',').map(|word| word.replace('_', " ")).collect() }
     }
 
-    /// Default as a client sees it: where Kubernetes always writes a text or a structure, an empty one.
+    /// Returns the client-visible default. Falls back to an empty value for a string or struct that Kubernetes always serializes.
     #[must_use]
     pub fn default_value(&self) -> Option<Value> {
         let is_text = self.always && self.shape == Shape::Scalar(Scalar::String);
@@ -131,7 +121,7 @@ impl Field {
     }
 }
 
-/// One type.
+/// An object type in the schema table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Type {
     /// Full name, such as `io.k8s.api.core.v1.Pod`.
@@ -139,28 +129,27 @@ pub struct Type {
     short_name: &'static str,
     /// Fields, sorted by name.
     pub fields: Vec<Field>,
-    /// Places in `fields` by name.
+    /// Indexes into `fields`, by field name.
     places: HashMap<&'static str, usize>,
-    /// Places in `fields` of those that Kubernetes always writes.
+    /// Indexes of the fields that Kubernetes always serializes.
     always: Vec<usize>,
     /// `x-kubernetes-map-type` of the type itself.
     pub map_type: &'static str,
 }
 
 impl Type {
-    /// Place of a field in `fields`, below 128.
+    /// Returns the index of a field in `fields`, which is always below 128.
     #[must_use]
     pub fn place(&self, name: &str) -> Option<usize> {
         self.places.get(name).copied()
     }
 
-    /// Field of that name.
     #[must_use]
     pub fn field(&self, name: &str) -> Option<&Field> {
         self.place(name).map(|place| &self.fields[place])
     }
 
-    /// Fields that Kubernetes always writes.
+    /// Fields that Kubernetes always serializes.
     pub fn always(&self) -> impl Iterator<Item = &Field> {
         self.always.iter().map(|place| &self.fields[*place])
     }
@@ -174,13 +163,12 @@ impl Type {
 
 static SCHEMA: LazyLock<HashMap<&'static str, Type>> = LazyLock::new(|| TABLES.iter().flat_map(|table| parse(table)).collect());
 
-/// Type of that full name.
+/// Looks up a type by its full name.
 #[must_use]
 pub fn find(name: &str) -> Option<&'static Type> {
     SCHEMA.get(name)
 }
 
-/// All types.
 pub fn all() -> impl Iterator<Item = &'static Type> {
     SCHEMA.values()
 }
@@ -304,7 +292,7 @@ mod tests {
     use crate::resources;
 
     #[test]
-    fn every_resource_has_a_type_and_every_reference_leads_to_one() {
+    fn every_resource_has_a_type_and_all_references_resolve() {
         for key in resources::ALL {
             assert!(of(key).is_some(), "{key:?}");
         }
@@ -322,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn merge_keys_are_those_of_kubernetes() {
+    fn merge_keys_match_kubernetes() {
         let spec = find("io.k8s.api.core.v1.PodSpec").unwrap();
         assert_eq!(spec.field("containers").unwrap().merge_key, Some("name"));
         let container = find("io.k8s.api.core.v1.Container").unwrap();

@@ -7,39 +7,37 @@
 pub struct FieldTerm {
     /// Path, such as `spec.nodeName`.
     pub path: String,
-    /// Whether the field must equal the value, or must not.
+    /// True for `=` and `==`, false for `!=`.
     pub equal: bool,
-    /// Value.
     pub value: String,
 }
 
 impl FieldTerm {
-    /// Asks for the object of a name.
+    /// Returns the term `metadata.name=NAME`.
     #[must_use]
     pub fn named(name: &str) -> Self {
         Self { path: "metadata.name".to_owned(), equal: true, value: name.to_owned() }
     }
 }
 
-/// All terms must hold; none of them selects everything.
+/// A conjunction of terms. An empty selector matches everything.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FieldSelector {
-    /// The terms.
     pub terms: Vec<FieldTerm>,
 }
 
 impl FieldSelector {
-    /// Whether it names fields beside the name and the namespace.
+    /// Whether any term refers to a field other than name and namespace.
     #[must_use]
     pub fn looks_inside(&self) -> bool {
         self.terms.iter().any(|term| !matches!(term.path.as_str(), "metadata.name" | "metadata.namespace"))
     }
 
-    /// Parses the text form: `a=b,c!=d`. In values, `\` stands before each `\`, `,` and `=`. The terms are sorted, so that webhooks are
-    /// asked the same however a client writes it.
+    /// Parses the text form: `a=b,c!=d`. In values, `\` escapes `\`, `,` and `=`. The terms are sorted, so that webhook requests
+    /// do not depend on the client's ordering.
     ///
     /// # Errors
-    /// What is wrong with it, in Kubernetes' words.
+    /// Returns Kubernetes' error message if the selector is invalid.
     pub fn parse(text: &str) -> Result<Self, String> {
         let (mut terms, mut parts) = (Vec::new(), split(text));
         parts.sort_unstable();
@@ -55,19 +53,19 @@ impl FieldSelector {
         Ok(Self { terms })
     }
 
-    /// Whether fields are selected; `value_of` gives the value at a path.
+    /// Whether all terms match. `value_of` returns the value at a path.
     pub fn matches<'a>(&self, value_of: impl Fn(&str) -> &'a str) -> bool {
         self.terms.iter().all(|term| (value_of(&term.path) == term.value) == term.equal)
     }
 
-    /// The value that a field must equal, if the selector says so.
+    /// Returns the value that `path` must equal, if there is an equality term for it.
     #[must_use]
     pub fn required(&self, path: &str) -> Option<&str> {
         self.terms.iter().find(|term| term.equal && term.path == path).map(|term| term.value.as_str())
     }
 }
 
-/// The parts between commas that no `\` stands before.
+/// Splits at unescaped commas.
 fn split(text: &str) -> Vec<&str> {
     let mut is_escaped = false;
     let parts = text.split(|letter| {
@@ -78,7 +76,7 @@ fn split(text: &str) -> Vec<&str> {
     parts.collect()
 }
 
-/// A value without what keeps its letters from being taken for signs.
+/// Unescapes a value.
 fn literal(text: &str) -> Result<String, String> {
     let mut value = String::with_capacity(text.len());
     let mut letters = text.chars();
@@ -113,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn values_may_hold_signs_that_are_escaped() {
+    fn special_characters_in_values_must_be_escaped() {
         let selector = FieldSelector::parse(r"reason=a\,b\=c\\,type==Normal,,count!=").unwrap();
         let texts: Vec<_> = selector.terms.iter().map(|term| (term.path.as_str(), term.equal, term.value.as_str())).collect();
         assert_eq!(texts, [("count", false, ""), ("reason", true, r"a,b=c\"), ("type", true, "Normal")]);

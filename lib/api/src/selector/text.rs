@@ -8,10 +8,10 @@ use super::Requirement;
 use crate::names;
 
 const SPACES: [char; 4] = [' ', '\t', '\r', '\n'];
-/// Longer ones first.
+/// Operators and punctuation, longest first so that `==` is matched before `=`.
 const SIGNS: [&str; 9] = ["==", "!=", "=", "!", "(", ")", ",", ">", "<"];
 
-/// A word, one of the signs, or the end.
+/// A lexical token. `Sign` holds one of `SIGNS`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Token<'a> {
     Word(&'a str),
@@ -27,13 +27,13 @@ impl<'a> Token<'a> {
         }
     }
 
-    /// An error about it.
+    /// Formats an unexpected-token error.
     fn instead_of(self, expected: &str) -> String {
         format!("found '{}', expected: {expected}", self.text())
     }
 }
 
-/// What is not read yet.
+/// A lexer over the remaining input.
 struct Tokens<'a>(&'a str);
 
 impl<'a> Tokens<'a> {
@@ -62,7 +62,7 @@ impl<'a> Tokens<'a> {
     }
 }
 
-/// Reads all requirements.
+/// Parses a selector into its requirements.
 pub(super) fn parse(text: &str) -> Result<Vec<Requirement>, String> {
     let (mut tokens, mut requirements) = (Tokens(text), Vec::new());
     let begins = |token| matches!(token, Token::Word(_) | Token::Sign("!"));
@@ -118,7 +118,7 @@ fn requirement(tokens: &mut Tokens<'_>) -> Result<Requirement, String> {
     })
 }
 
-/// One value; there may be none.
+/// Parses a single value, which may be empty.
 fn one<'a>(tokens: &mut Tokens<'a>) -> Result<&'a str, String> {
     if matches!(tokens.peek(), Token::End | Token::Sign(",")) {
         return Ok("");
@@ -129,7 +129,7 @@ fn one<'a>(tokens: &mut Tokens<'a>) -> Result<&'a str, String> {
     }
 }
 
-/// Values in parentheses; each may be empty.
+/// Parses a parenthesized list of values, each of which may be empty.
 fn several<'a>(tokens: &mut Tokens<'a>) -> Result<BTreeSet<&'a str>, String> {
     match tokens.next() {
         Token::Sign("(") => {}
@@ -169,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_no_selector_is_refused_in_kubernetes_words() {
+    fn invalid_selectors_are_rejected_with_kubernetes_messages() {
         for (text, expected) in [
             ("=a", "found '=', expected: !, identifier, or 'end of string'"),
             ("a=b,,c", "found ',', expected: identifier after ','"),

@@ -15,36 +15,37 @@ use crate::{
     registry::Resource,
 };
 
-/// Seconds for which a row may stay the same, shortest first: ages count in seconds, minutes, hours and days.
+/// Candidate lifetimes of a cached row in seconds, ascending. Ages are printed in seconds, minutes, hours or days, so rows of
+/// older objects change less often.
 const LIVES: [i64; 3] = [10, 120, 3600];
 
-/// What a table says of an object.
+/// A pre-encoded, cacheable table row.
 #[derive(Debug)]
 pub struct Row {
-    /// Its JSON up to where the object stands, which is its last member.
+    /// The row's JSON up to the value of `object`, its last member.
     head: Bytes,
     /// The JSON of the object's metadata.
     metadata: Bytes,
     rank: i64,
-    /// When it is true, in seconds since 1970.
+    /// Validity period, in Unix seconds.
     seconds: RangeInclusive<i64>,
     /// See [`columns_serial`].
     columns: u32,
 }
 
-/// Differs whenever the columns of a kind do, as those of custom resources may.
+/// Returns a number that changes whenever a kind's columns do, which can happen for custom resources.
 fn columns_serial(resource: &Resource) -> u32 {
     resource.strategy.custom().map_or(0, |served| served.version().serial)
 }
 
 impl Row {
-    /// Of an object as it is served.
+    /// Builds the row of an object in its served form.
     #[must_use]
     pub fn of(resource: &Resource, item: &Encoded, now: Timestamp) -> Self {
         let (strategy, columns) = (resource.stored().strategy, columns_serial(resource));
         let object = match strategy.shown_parts() {
             Some(shown) => item.parts(Parts::Only(&[shown])),
-            // A definition's columns may show anything.
+            // A CRD's printer columns can refer to any field.
             None if strategy.custom().is_some() => item.value(),
             None => item.value_without_owners(),
         };
@@ -64,14 +65,14 @@ impl Row {
         }
     }
 
-    /// Whether it is what [`Row::of`] would make of the same object.
+    /// Whether the cached row is still valid: [`Row::of`] would build the same row from the same object.
     #[must_use]
     pub fn is_true(&self, resource: &Resource, now: Timestamp) -> bool {
         self.seconds.contains(&now.as_second()) && self.columns == columns_serial(resource)
     }
 }
 
-/// The JSON of a table of objects with their rows.
+/// Encodes a table as JSON chunks, from objects and their rows.
 pub fn table_chunks<'a>(
     resource: &Resource,
     group_version: &str,
@@ -98,7 +99,7 @@ pub fn table_chunks<'a>(
     })
 }
 
-/// The JSON of a list of the metadata of objects.
+/// Encodes a `PartialObjectMetadataList` as JSON chunks.
 pub fn partial_chunks<'a>(
     group_version: &str,
     metadata: Map<String, Value>,
@@ -109,20 +110,22 @@ pub fn partial_chunks<'a>(
     joined(head, items, |pieces, item| pieces.extend(partial.iter().cloned().chain([item.metadata()])))
 }
 
-/// The JSON of an object without anything but its metadata.
+/// Encodes a `PartialObjectMetadata` as JSON.
 #[must_use]
 pub fn partial_json(object: &Encoded, group_version: &str) -> Bytes {
     let [kind, version] = partial_head(group_version);
     [&kind[..], &version, &object.metadata(), b"}"].concat().into()
 }
 
-/// All of that before the metadata. The long part is the same piece in every answer, so that answers are seen to be the same.
+/// Returns the JSON that precedes the metadata in a `PartialObjectMetadata`. The long chunk is shared by all responses, so that
+/// identical responses can be detected.
 fn partial_head(group_version: &str) -> [Bytes; 2] {
     const KIND: &str = r#"{"kind":"PartialObjectMetadata","apiVersion":""#;
     [Bytes::from_static(KIND.as_bytes()), format!(r#"{group_version}","metadata":"#).into()]
 }
 
-/// An object that ends with a list of objects, from all before the first of them. `write` leaves out the brace that ends each.
+/// Builds a JSON object whose last member is an array of objects. `head` is everything before the first item. `write` omits each
+/// item's closing brace.
 fn joined<T>(head: String, items: impl IntoIterator<Item = T>, write: impl Fn(&mut Vec<Bytes>, T)) -> Vec<Bytes> {
     let mut pieces = vec![Bytes::from(head)];
     for item in items {
@@ -149,7 +152,7 @@ mod tests {
     use crate::{registry, resources};
 
     #[test]
-    fn tables_of_stored_objects_are_those_of_decoded_ones() {
+    fn tables_from_encoded_objects_match_tables_from_decoded_objects() {
         let schemas = registry::of(&resources::FLOW_SCHEMAS).unwrap();
         let named = |name: &str, rank: i64| {
             let metadata = json!({"name": name, "managedFields": [{"manager": "m"}], "annotations": {"a": "}\""}});
@@ -182,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_of_old_objects_last() {
+    fn rows_of_older_objects_stay_valid_longer() {
         let day = 86_400;
         for (second, life) in [(30, 0), (1200, 10), (day + 60, 120), (30 * day + 7200, 3600)] {
             assert_eq!(pod_row(second).seconds, second..=second + life);
@@ -191,7 +194,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_row_that_says_that_it_is_true_is(made in prop_oneof![-5..20_000_i64, 0..1_000_000_i64], later in prop_oneof![-3..130_i64, 0..4000_i64]) {
+        fn valid_cached_row_equals_a_freshly_built_row(made in prop_oneof![-5..20_000_i64, 0..1_000_000_i64], later in prop_oneof![-3..130_i64, 0..4000_i64]) {
             let row = pod_row(made);
             if row.is_true(pods(), Timestamp::from_second(made + later).unwrap()) {
                 prop_assert_eq!(row.head, pod_row(made + later).head);

@@ -8,16 +8,16 @@ use crate::{
     types::Type,
 };
 
-/// What an expression leaves open, such as the type of an empty list's items: any other takes its place.
+/// An unbound type, such as the item type of an empty list. It unifies with any type.
 pub const OPEN: Type = Type::Parameter('_');
 
-/// Types whose values have an order among themselves.
+/// Types that support ordering comparisons.
 const ORDERED: [Type; 8] =
     [Type::Bool, Type::Int, Type::Uint, Type::Double, Type::String, Type::Bytes, Type::Timestamp, Type::Duration];
 const NUMBERS: [Type; 3] = [Type::Int, Type::Uint, Type::Double];
 const COMPARISONS: [&str; 4] = ["_<_", "_<=_", "_>_", "_>=_"];
 
-/// Whether a value of one type may stand where the other is wanted.
+/// Whether the two types are assignable to each other.
 pub fn fits(one: &Type, other: &Type) -> bool {
     match (one, other) {
         (Type::Dyn | Type::Parameter(_), _) | (_, Type::Dyn | Type::Parameter(_)) => true,
@@ -30,7 +30,7 @@ pub fn fits(one: &Type, other: &Type) -> bool {
     }
 }
 
-/// The more general of two types that fit one another; the second where neither is.
+/// Returns the more general of two assignable types, or `other` if neither is more general.
 pub fn general(one: &Type, other: &Type) -> Type {
     match (one, other) {
         (Type::Parameter(_), known) | (known, Type::Parameter(_)) => known.clone(),
@@ -44,7 +44,7 @@ pub fn general(one: &Type, other: &Type) -> Type {
     }
 }
 
-/// The type with `dyn` for what has been left open to the end.
+/// Replaces the remaining unbound type parameters with `dyn`.
 pub fn closed(type_: &Type) -> Type {
     match type_ {
         Type::Parameter(_) => Type::Dyn,
@@ -64,7 +64,7 @@ fn is_open(type_: &Type) -> bool {
     }
 }
 
-/// Parameters of a signature, as far as they are known.
+/// The type parameters of a signature that are bound so far.
 #[derive(Default)]
 struct Parameters(Vec<(char, Type)>);
 
@@ -124,8 +124,8 @@ pub fn is_known(function: &str) -> bool {
     COMPARISONS.contains(&function) || !signatures::of(function).is_empty()
 }
 
-/// The type of a function's value; `None` where it takes no such arguments. What several signatures may answer is known only when
-/// the function is called, if they do not agree.
+/// Returns the result type of a call, or `None` if no overload matches. It is `dyn` if several overloads match and their result
+/// types differ.
 pub fn value_of(function: &str, receiver: Option<&Type>, found: &[Type]) -> Option<Type> {
     if let ([left, right], true) = (found, COMPARISONS.contains(&function)) {
         return is_ordered(left, right).then_some(Type::Bool);

@@ -11,7 +11,7 @@ use crate::{
     value::Value,
 };
 
-/// Adds what is wrong with an expression whose parts are of these types.
+/// Appends the literal errors in an expression to `issues`. `parts` holds the types of its subexpressions.
 pub fn check(expression: &Expr, parts: &Parts, issues: &mut Vec<Issue>) {
     Literals { parts, issues }.visit(expression, false);
 }
@@ -21,7 +21,7 @@ struct Literals<'a> {
     issues: &'a mut Vec<Issue>,
 }
 
-/// Whether literals of these may stand in one list. What was left open has become what the other is.
+/// Whether values of the two types may appear in the same list or map literal. An unbound type matches any type.
 fn agree(one: &Type, other: &Type) -> bool {
     match (one, other) {
         (Type::Parameter(_), _) | (_, Type::Parameter(_)) => true,
@@ -43,7 +43,7 @@ impl<'a> Literals<'a> {
         }
     }
 
-    /// `is_shown`: somewhere around it is a call of `format`, which takes values of all types.
+    /// `is_shown` is true inside a call to `format`, which accepts heterogeneous literals.
     fn visit(&mut self, expression: &Expr, is_shown: bool) {
         match &expression.kind {
             Kind::List(items) if !is_shown => {
@@ -117,7 +117,7 @@ impl<'a> Literals<'a> {
         (seen < values.len()).then(|| Issue { at, message: message() })
     }
 
-    /// The part of a value that a clause cannot show.
+    /// Returns the subexpression of `value` that the clause cannot format, if any.
     fn unfit<'e>(&self, clause: char, value: &'e Expr) -> Option<&'e Expr> {
         if !text_format::shows(clause, self.type_of(value)) {
             return Some(value);

@@ -20,41 +20,40 @@ use crate::{
 };
 use assignability::{OPEN, closed, fits, general, value_of};
 
-/// Sums of nothing, by the addresses of the calls: an empty list does not say of what it is.
+/// The typed zero that each `sum()` call returns for an empty list, by node address. An empty list has no item type at run time.
 pub type Zeros = HashMap<usize, Value>;
 
-/// Types of an expression's parts, by their addresses.
+/// Types of subexpressions, by node address.
 pub type Parts = HashMap<usize, Type>;
 
-/// An expression without mistakes.
+/// The result of a successful type check.
 pub struct Checked {
-    /// Type of its value.
+    /// Result type of the expression.
     pub type_: Type,
-    /// What its sums are where there is nothing to add.
     pub zeros: Zeros,
     parts: Parts,
 }
 
 impl Checked {
-    /// Types of its parts.
+    /// Returns the types of all subexpressions, with unbound types replaced by `dyn`.
     pub fn into_parts(self) -> Parts {
         self.parts.into_iter().map(|(address, type_)| (address, closed(&type_))).collect()
     }
 }
 
-/// Checks an expression.
+/// Type-checks an expression.
 pub fn check(expression: &Expr, variables: &[(String, Type)], types: &dyn Types) -> Result<Checked, Vec<Issue>> {
     let mut checker = Checker { scope: variables.to_vec(), parts: Parts::new(), zeros: Zeros::new(), types, issues: Vec::new() };
     let type_ = closed(&checker.type_of(expression));
     let mut issues = checker.issues;
-    // Of an expression whose types are wrong nothing else is said.
+    // Literals are checked only if there are no type errors.
     if issues.is_empty() {
         literals::check(expression, &checker.parts, &mut issues);
     }
     if issues.is_empty() { Ok(Checked { type_, zeros: checker.zeros, parts: checker.parts }) } else { Err(issues) }
 }
 
-/// Where an expression lies, which is its name while its tree is there.
+/// Returns a node's memory address, which identifies it for the lifetime of the tree.
 pub fn address(expression: &Expr) -> usize {
     std::ptr::from_ref(expression).addr()
 }
@@ -161,7 +160,7 @@ impl Checker<'_> {
         type_
     }
 
-    /// What a literal gets of one of its expressions; an optional one gives it what it holds.
+    /// Returns the type of an element of a list, map or object literal, unwrapping an optional (`?x`) element.
     fn element(&mut self, expression: &Expr, optional: bool) -> Type {
         match (self.type_of(expression), optional) {
             (Type::Optional(inner), true) => inner.as_ref().clone(),
@@ -292,7 +291,7 @@ impl Checker<'_> {
         self.value_of(at, function, receiver.as_ref(), &found)
     }
 
-    /// The type of a function's value, or that there is no such function.
+    /// Returns the result type of a call. Records an issue if no function or overload matches.
     fn value_of(&mut self, at: usize, function: &str, receiver: Option<&Type>, found: &[Type]) -> Type {
         match value_of(function, receiver, found) {
             Some(type_) => type_,
@@ -338,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_told_where_and_as_cel_go_tells_them() {
+    fn error_positions_and_messages_match_cel_go() {
         for (source, at, message) in [
             ("'a'.startsWith(1)", 15, "found no matching overload for 'startsWith' applied to 'string.(int)'"),
             ("size(1)", 5, "found no matching overload for 'size' applied to '(int)'"),
@@ -367,14 +366,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_open_takes_the_type_of_the_rest() {
+    fn unbound_types_are_inferred_from_context() {
         for (source, type_) in [
             ("[[], [1]]", Type::list(Type::list(Type::Int))),
             ("d ? [] : [1]", Type::list(Type::Int)),
             ("optional.none().orValue(true)", Type::Bool),
             ("[]", Type::list(Type::Dyn)),
             ("d.a", Type::Dyn),
-            // What is dyn on one side is so on the whole.
+            // If either branch is dyn, so is the result.
             ("true ? d : true", Type::Dyn),
             ("d.?a.orValue(true)", Type::Dyn),
             ("'%s %d'.format(['a', 1])", Type::String),

@@ -4,16 +4,16 @@
 use super::{Extent, Found, MAKING, Place, Size};
 use crate::types::Type;
 
-/// Cost of a letter that is read, in tenths; of one of a regular expression, in hundredths.
+/// Cost per character: in tenths for string traversal, and (below) in hundredths for a regular expression.
 const LETTER_TENTHS: u64 = 1;
 const PATTERN_HUNDREDTHS: u64 = 25;
-/// Most bytes of an address, which networks are compared by.
+/// Maximum size of an IP address, for the cost of CIDR comparisons.
 const ADDRESS_BYTES: u64 = 16;
-/// Letters of the expressions that named formats are checked by, and of such a format itself.
+/// Assumed length of a named format's regular expression, and (below) assumed size of the format value.
 const FORMAT_LETTERS: u64 = 128;
 const FORMAT_SIZE: u64 = 64;
 
-/// Reading that many letters.
+/// Cost of traversing a string of this many characters.
 pub fn read(letters: u64) -> u64 {
     tenths(letters, LETTER_TENTHS)
 }
@@ -22,7 +22,7 @@ fn tenths(size: u64, factor: u64) -> u64 {
     u64::try_from((u128::from(size) * u128::from(factor)).div_ceil(10)).unwrap_or(u64::MAX)
 }
 
-/// Looking for a regular expression of that many letters, at each letter that is read.
+/// Cost factor of a regular expression of this many characters. It multiplies the cost of traversing the input.
 pub fn pattern(letters: u64) -> u64 {
     u64::try_from((u128::from(letters) * u128::from(PATTERN_HUNDREDTHS)).div_ceil(100)).unwrap_or(u64::MAX)
 }
@@ -31,7 +31,7 @@ fn is_text(type_: &Type) -> bool {
     matches!(type_, Type::String | Type::Bytes | Type::Dyn)
 }
 
-/// Own cost of an operator or of a function that is called bare, and the size of what it makes.
+/// Returns the cost, excluding arguments, and the result size of an operator or global function.
 pub(super) fn bare(function: &str, types: &[&Type], found: &[Found<'_>]) -> (u64, Option<Size>) {
     if let ("_==_", [Type::Opaque(one), Type::Opaque(other)]) = (function, types)
         && one == other
@@ -75,14 +75,14 @@ pub(super) fn bare(function: &str, types: &[&Type], found: &[Found<'_>]) -> (u64
     }
 }
 
-/// Own cost of a function that is called on a value, and the size of what it makes.
+/// Returns the cost, excluding receiver and arguments, and the result size of a member function.
 pub(super) fn member(function: &str, types: &[&Type], found: &[Found<'_>], numbers: &[Option<i64>]) -> (u64, Option<Size>) {
     let sizes: Vec<Size> = found.iter().map(Found::size).collect();
     let (on, arguments) = (sizes[0], &sizes[1..]);
     match (function, arguments) {
         ("startsWith" | "endsWith", [size]) => (read(size.most), None),
         ("contains", [size]) => (read(on.most).saturating_mul(read(size.most)), None),
-        // An empty text costs something too: the expression has to be read.
+        // Add 1 so that the pattern is charged even for an empty string.
         ("matches", [size]) => (read(on.most.saturating_add(1)).saturating_mul(pattern(size.most)), None),
         ("find" | "findAll", [size, ..]) => {
             (read(on.most.saturating_add(1)).saturating_mul(pattern(size.most)), Some(Size { least: 0, ..on }))
@@ -91,7 +91,7 @@ pub(super) fn member(function: &str, types: &[&Type], found: &[Found<'_>], numbe
         ("format", _) if *types[0] == Type::String => (read(on.most), None),
         ("replace", [old, new, ..]) => (tenths(on.most, 2), Some(replaced(on, *old, *new))),
         ("split", _) => {
-            // No limit is written as a negative number, which is read as a very large one.
+            // A negative limit means unlimited, and the cast turns it into a very large number.
             let limit = numbers.get(1).copied().flatten().map(i64::cast_unsigned);
             (tenths(on.most, 2), Some(Size { least: 0, most: limit.unwrap_or(on.most) }))
         }
@@ -119,7 +119,7 @@ pub(super) fn member(function: &str, types: &[&Type], found: &[Found<'_>], numbe
 }
 
 impl Found<'_> {
-    /// Declared size of a list's items; of those of a list that is computed nothing is known.
+    /// Returns the declared size of a list's items, or `u64::MAX` for a computed list.
     fn size_of_items(&self) -> u64 {
         match self.place {
             Place::At(Extent { items: Some(items), .. }) => items.size,
@@ -128,7 +128,7 @@ impl Found<'_> {
     }
 }
 
-/// Own cost of what makes lists of lists, and the size of what it makes; `None` for other functions.
+/// Returns the cost, excluding arguments, and the result size of a list extension function; `None` for other functions.
 pub(super) fn lists(
     function: &str,
     on: Option<&Type>,
@@ -160,13 +160,13 @@ pub(super) fn lists(
     Some((cost.saturating_add(MAKING[0] + 1), Some(size)))
 }
 
-/// Cost of sorting a list of that size by values of a type, and the size of what comes of it.
+/// Returns the cost and result size of sorting a list by keys of type `by`.
 pub(super) fn sorting(size: Size, by: &Type) -> (u64, Size) {
     let cost = tenths(size.squared().most, if is_text(by) { 21 } else { 20 });
     (cost.saturating_add(MAKING[0] + 1), size.squared())
 }
 
-/// The longest text that can come of replacing: the shortest parts by the longest ones, as often as there is room.
+/// Worst-case result size of `replace`: as many of the shortest matches as fit, each with the longest replacement.
 fn replaced(text: Size, old: Size, new: Size) -> Size {
     let most = if old.least == 0 {
         text.most.saturating_add(1).saturating_mul(new.most).saturating_add(text.most)

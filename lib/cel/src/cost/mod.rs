@@ -20,32 +20,32 @@ use crate::{
 use calls::{bare, lists, member, sorting};
 pub use calls::{pattern, read};
 
-/// Cost of making a list, a map, an object.
+/// Base cost of constructing a list, a map and an object.
 const MAKING: [u64; 3] = [10, 30, 40];
 
-/// How large a value may be.
+/// Size bounds of a value and its children.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Extent {
-    /// Letters of a text, items of a list, entries of a map; 0 for what has no size.
+    /// Maximum number of characters, list items or map entries; 0 for types without a size.
     pub size: u64,
     /// Fields of an object, under the names that expressions use.
     pub fields: BTreeMap<String, Extent>,
     /// Items of a list, values of a map.
     pub items: Option<Box<Extent>>,
-    /// Whether a value of a map is known to be one also where it is selected as a field.
+    /// Whether `items` also applies to map values that are accessed by field selection (`map.key`).
     pub has_named_items: bool,
 }
 
-/// How large the variables of an expression may be.
+/// Size bounds of an expression's variables.
 #[derive(Clone, Copy, Debug)]
 pub enum Sizes<'a> {
-    /// All of them this large. So is, by mistake, what begins with a part of something that is computed.
+    /// One bound for all variables. It also applies to children of computed values, which reproduces a Kubernetes quirk.
     Same(&'a Extent),
-    /// Each as large as the field of its name.
+    /// Each variable is bounded by the field of the same name.
     Named(&'a Extent),
 }
 
-/// Keys are never counted.
+/// Map keys have an estimated size of zero.
 static KEY: Extent = Extent { size: 0, fields: BTreeMap::new(), items: None, has_named_items: false };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,7 +80,7 @@ impl Size {
     }
 }
 
-/// Sizes of what a list or map holds that an expression makes.
+/// Key and value sizes of a list or map that the expression constructs.
 #[derive(Clone, Copy, Debug)]
 struct Entries {
     is_list: bool,
@@ -95,17 +95,17 @@ impl Entries {
     }
 }
 
-/// Where the estimate believes a value to lie in what is judged.
+/// The position that the estimator assigns to a value in the tree of declared sizes.
 #[derive(Clone, Copy, Debug)]
 enum Place<'a> {
-    /// It is computed.
+    /// The value is computed.
     Nowhere,
-    /// Nothing is declared there.
+    /// The path has no declared size.
     Undeclared,
     At(&'a Extent),
 }
 
-/// What is known of an expression.
+/// The estimate for a subexpression.
 #[derive(Clone, Copy, Debug)]
 struct Found<'a> {
     cost: u64,
@@ -124,7 +124,7 @@ impl Found<'_> {
     }
 }
 
-/// Cost of an expression; `types` are those of its parts by their addresses.
+/// Estimates the worst-case cost of an expression. `types` holds the types of its subexpressions, by node address.
 pub fn estimate(expression: &Expr, types: &HashMap<usize, Type>, sizes: Sizes<'_>) -> u64 {
     Estimate { types, sizes, scope: Vec::new() }.of(expression).cost
 }
@@ -140,7 +140,7 @@ impl<'a> Estimate<'a> {
         self.types.get(&std::ptr::from_ref(expression).addr()).unwrap_or(&Type::Dyn)
     }
 
-    /// A step from a value to a part of it. From what is computed it leads where variables are.
+    /// Descends to a child of a value. For a computed value, the lookup restarts at the variables.
     fn step(&self, place: Place<'a>, part: impl Fn(&'a Extent) -> Option<&'a Extent>) -> Place<'a> {
         let extent = match (place, self.sizes) {
             (Place::Undeclared, _) => return Place::Undeclared,
@@ -151,18 +151,18 @@ impl<'a> Estimate<'a> {
         part(extent).map_or(Place::Undeclared, Place::At)
     }
 
-    /// A variable that the expression does not declare itself.
+    /// Estimates a free variable.
     fn variable(&self, expression: &Expr, name: &str) -> Found<'a> {
         self.at(expression, 1, self.step(Place::Nowhere, |variables| variables.fields.get(name)))
     }
 
-    /// What lies at a place, with the size that is declared there or that its type has.
+    /// Estimates the value at `place`, using its declared size or else the fixed size of its type.
     fn at(&self, expression: &Expr, cost: u64, place: Place<'a>) -> Found<'a> {
         let found = Found { cost, size: None, entries: None, place };
         Found { size: size_of(self.type_of(expression), &found), ..found }
     }
 
-    /// What a call makes of which nothing is known but its type.
+    /// Estimates a computed value of which only the type is known.
     fn made(&self, expression: &Expr, cost: u64) -> Found<'a> {
         Found::computed(cost, scalar(self.type_of(expression)))
     }
@@ -225,7 +225,7 @@ impl<'a> Estimate<'a> {
                 Found { cost: sum(MAKING[0], &[value, body]), place: Place::Nowhere, ..body }
             }
             Kind::OptionalMap { operand, name, body, flat } => {
-                // Whether there is a value, the value, and an optional around what is made of it.
+                // The macro expands to `hasValue()`, `value()` and, unless flat, `optional.of()`.
                 let operand = self.of(operand);
                 let body = self.scoped(vec![(name.clone(), Found::computed(1, None))], body);
                 let cost = sum(MAKING[0] + if *flat { 2 } else { 3 }, &[operand, operand, body]);
@@ -248,7 +248,7 @@ impl<'a> Estimate<'a> {
         let variable = |of_key: bool| {
             let part = |extent: &'a Extent| match (&extent.items, of_key) {
                 (Some(items), false) => Some(items.as_ref()),
-                // The place of an item is declared nowhere.
+                // A list index has no declared size.
                 (Some(_), true) if !is_list => Some(&KEY),
                 _ => None,
             };
@@ -262,7 +262,7 @@ impl<'a> Estimate<'a> {
         let filter = one.filter.as_ref().map_or(0, |filter| self.scoped(variables.clone(), filter).cost);
         let item = variables[0].1;
         let body = self.scoped(variables, &one.body);
-        // What the loop begins and ends with, and what each step costs beside the body: the steps of cel-go's macros.
+        // Fixed cost and per-iteration overhead, taken from cel-go's macro expansions.
         let (around, step) = match one.kind {
             LoopKind::All => (1, 3),
             LoopKind::Exists => (1, 4),
@@ -288,7 +288,7 @@ impl<'a> Estimate<'a> {
             }
             LoopKind::Map => Found { entries: made(body.size()), ..all },
             LoopKind::TransformMap | LoopKind::TransformMapEntry => all,
-            // The list is bound to a name, and what was computed of its items is compared.
+            // The macro binds the list to a variable and sorts it by the computed keys.
             LoopKind::SortBy => {
                 let (sorting, size) = sorting(range.size(), self.type_of(&one.body));
                 Found::computed(cost.saturating_add(sorting).saturating_add(MAKING[0] + 2), Some(size))
@@ -303,7 +303,7 @@ impl<'a> Estimate<'a> {
         {
             return self.call(expression, None, &qualified, arguments);
         }
-        // A function sees its target before its arguments.
+        // The receiver counts as the first argument.
         let parts: Vec<&Expr> = target.into_iter().chain(arguments).collect();
         let found: Vec<Found<'a>> = parts.iter().map(|part| self.of(part)).collect();
         let types: Vec<&Type> = parts.iter().map(|part| self.type_of(part)).collect();
@@ -337,12 +337,12 @@ fn sum(own: u64, parts: &[Found<'_>]) -> u64 {
     parts.iter().fold(own, |sum, part| sum.saturating_add(part.cost))
 }
 
-/// A number that stands in the expression itself.
+/// Returns the value of an integer literal.
 fn number(argument: &Expr) -> Option<i64> {
     if let Kind::Literal(Value::Int(number)) = argument.kind { Some(number) } else { None }
 }
 
-/// The size of what lies at a place, or that its type has.
+/// Returns the declared size, or else the fixed size of the type, or else the computed size.
 fn size_of(type_: &Type, found: &Found<'_>) -> Option<Size> {
     match found.place {
         Place::At(extent) => Some(Size { least: 0, most: extent.size }),
@@ -350,7 +350,7 @@ fn size_of(type_: &Type, found: &Found<'_>) -> Option<Size> {
     }
 }
 
-/// The range that has the sizes of all.
+/// Returns the union of the size ranges.
 fn all(parts: &[Found<'_>]) -> Size {
     parts.iter().map(Found::size).reduce(Size::or).unwrap_or(Size { least: 0, most: 0 })
 }
@@ -363,7 +363,7 @@ fn literal(value: &Value) -> Option<Size> {
     }
 }
 
-/// The size of a type whose values all have the same.
+/// Returns the size of a fixed-size type.
 fn scalar(type_: &Type) -> Option<Size> {
     match type_ {
         Type::Bool | Type::Double | Type::Duration | Type::Int | Type::Timestamp | Type::Uint => Some(ONE),
@@ -381,7 +381,7 @@ mod tests {
     use crate::{Environment, Program, TypeTable};
 
     #[test]
-    fn estimates_are_those_of_kubernetes() {
+    fn cost_estimates_match_kubernetes() {
         let text = Extent { size: 3_145_726, ..Extent::default() };
         let list = Extent { size: 10, items: Some(Box::new(text.clone())), ..Extent::default() };
         let fields = [("s", text, Type::String), ("n", Extent::default(), Type::Int), ("l", list, Type::list(Type::String))];
@@ -406,7 +406,7 @@ mod tests {
             let program = Program::compile(source, &environment).unwrap();
             assert_eq!(program.cost(&environment, Sizes::Same(&root)), cost, "{source}");
         }
-        // Of what is computed nothing is known but its type.
+        // Only the type of a computed value is known, so its size is unbounded.
         let program = Program::compile("optional.of('a') != optional.of('b')", &environment).unwrap();
         assert!(program.cost(&environment, Sizes::Same(&root)) > 1 << 60);
     }

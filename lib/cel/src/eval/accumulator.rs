@@ -10,7 +10,6 @@ use crate::{
     value::{Key, Value},
 };
 
-/// What a loop has so far.
 pub(super) struct Accumulator {
     kind: LoopKind,
     error: Option<EvalError>,
@@ -25,7 +24,7 @@ impl Accumulator {
         Self { kind, error: None, found: 0, list: Vec::new(), sorted: Vec::new(), map: BTreeMap::new() }
     }
 
-    /// Adds the value of the body for one item; whether the loop has its answer.
+    /// Adds the body's value for one item. Returns true if the loop can exit early.
     pub(super) fn add(&mut self, key: Value, item: Value, body: Result) -> std::result::Result<bool, EvalError> {
         match self.kind {
             LoopKind::All | LoopKind::Exists => {

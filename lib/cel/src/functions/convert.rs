@@ -11,7 +11,7 @@ use crate::{
     value::{Value, duration_text},
 };
 
-/// Calls a function of this library; `None` where it has none.
+/// Calls a function of this library. Returns `None` if it does not handle the call.
 pub fn call(function: &str, target: Option<&Value>, arguments: &[Value]) -> Option<Result> {
     let ([value], None) = (arguments, target) else { return None };
     Some(match function {
@@ -52,7 +52,7 @@ fn to_bool(value: &Value) -> Result {
     }
 }
 
-/// Text that is no value of that type.
+/// The error for a string that cannot be converted to `type_`.
 fn unreadable(type_: &str) -> EvalError {
     EvalError::new(format!("type conversion error from 'string' to '{type_}'"))
 }
@@ -61,7 +61,7 @@ fn range(kind: &str) -> EvalError {
     EvalError::new(format!("{kind} overflow"))
 }
 
-/// Doubles from here on are no `int`.
+/// Doubles at or above this overflow `int`.
 const TWO_TO_63: f64 = 9_223_372_036_854_775_808.0;
 
 fn to_int(value: &Value) -> Result {

@@ -28,7 +28,7 @@ const NAMES: [&str; 13] = [
     "datetime",
 ];
 
-/// Calls a function of this library; `None` where it has none.
+/// Calls a function of this library. Returns `None` if it does not handle the call.
 pub fn call(function: &str, target: Option<&Value>, arguments: &[Value]) -> Option<Result> {
     let known = |name: &str| NAMES.iter().find(|known| **known == name).map(|name| Value::Format(name));
     match (function, target, arguments) {
@@ -58,7 +58,7 @@ fn fits(regex: &LazyLock<Option<Regex>>, text: &str) -> bool {
     regex.as_ref().is_some_and(|regex| regex.is_match(text))
 }
 
-/// What is wrong with a text, in Kubernetes' words.
+/// Validates a string against a format and returns Kubernetes' error messages.
 fn problems(format: &str, text: &str) -> Vec<String> {
     let masked = text.strip_suffix('-').map_or_else(|| text.to_owned(), |text| format!("{text}a"));
     let limit = |max: usize| (text.len() > max).then(|| format!("must be no more than {max} bytes"));

@@ -7,10 +7,10 @@ use crate::{
     value::Value,
 };
 
-/// Longest list that `lists.range` makes.
+/// Maximum length of the result of `lists.range`.
 const RANGE_MAX: i64 = 100_000;
 
-/// Calls a function of this library; `None` where it has none.
+/// Calls a function of this library. Returns `None` if it does not handle the call.
 pub fn call(function: &str, target: Option<&Value>, arguments: &[Value]) -> Option<Result> {
     match (function, target, arguments) {
         ("lists.range", None, [Value::Int(count)]) => {

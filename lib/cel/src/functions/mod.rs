@@ -21,12 +21,12 @@ use crate::{
     value::Value,
 };
 
-/// What it costs to ask an authorizer: an expression may do so twice, as with Kubernetes.
+/// Cost of an authorization check. The per-expression limit allows two, as in Kubernetes.
 const AUTHORIZATION: u64 = 350_000;
 
 type Result = std::result::Result<Value, EvalError>;
 
-/// Calls a function, once it is paid for.
+/// Charges the cost of a call to the budget, then calls the function.
 pub fn call(function: &str, target: Option<&Value>, arguments: &[Value], patterns: &mut Patterns, budget: &mut Budget) -> Result {
     budget.spend(cost(function, &target.into_iter().chain(arguments).collect::<Vec<_>>()))?;
     match (function, target, arguments) {
@@ -51,8 +51,9 @@ pub fn call(function: &str, target: Option<&Value>, arguments: &[Value], pattern
     Err(EvalError::no_such_overload())
 }
 
-/// What a call costs by the sizes of its values, the target first: about as much as cel-go and Kubernetes' libraries count, and text
-/// that may be far longer than what it is made of. Lists and maps cost something where their items are looked at.
+/// Runtime cost of a call, from the sizes of the receiver (first) and arguments. It approximates cel-go and the Kubernetes
+/// libraries, and also charges for output strings that can be far longer than the input. Lists and maps are charged only if the
+/// function traverses them.
 fn cost(function: &str, values: &[&Value]) -> u64 {
     let size = |at: usize| values.get(at).map_or(0, |value| value.size());
     let pairs = |times: u64| size(0).saturating_mul(size(1)).saturating_mul(times).saturating_add(1);

@@ -12,7 +12,7 @@ use crate::{
     value::{Key, Value},
 };
 
-/// Calls a function of this library; `None` where it has none.
+/// Calls a function of this library. Returns `None` if it does not handle the call.
 pub fn call(function: &str, target: Option<&Value>, arguments: &[Value]) -> Option<Result> {
     match (target, arguments) {
         (None, [Value::String(text)]) => Some(match function {
@@ -41,7 +41,7 @@ fn invalid(kind: &str, text: &str) -> EvalError {
     EvalError::new(format!("{kind} {text:?} parse error during conversion from string: ParseAddr({text:?}): unable to parse"))
 }
 
-/// No zones, and no IPv4 addresses in IPv6's clothes.
+/// Rejects zones and IPv4-mapped IPv6 addresses.
 fn parse_ip(text: &str) -> Option<IpAddr> {
     let address: IpAddr = text.parse().ok()?;
     match address {

@@ -3,7 +3,7 @@
 use super::Result;
 use crate::{error::EvalError, value::Value};
 
-/// Calls a function of this library; `None` where it has none.
+/// Calls a function of this library. Returns `None` if it does not handle the call.
 pub fn call(function: &str, target: Option<&Value>, arguments: &[Value]) -> Option<Result> {
     match (function, target, arguments) {
         ("optional.of", None, [value]) => Some(Ok(Value::some(value.clone()))),

@@ -3,7 +3,7 @@
 use super::{Result, text_format};
 use crate::{error::EvalError, patterns::Patterns, value::Value};
 
-/// Calls a function that looks for a regular expression; `None` for all others.
+/// Calls a regular expression function. Returns `None` for any other call.
 pub fn search(function: &str, target: Option<&Value>, arguments: &[Value], patterns: &mut Patterns) -> Option<Result> {
     let (text, pattern, limit) = match (target, arguments) {
         (Some(Value::String(text)), [Value::String(pattern)]) => (text, pattern, -1),
@@ -31,7 +31,7 @@ pub fn search(function: &str, target: Option<&Value>, arguments: &[Value], patte
     }))
 }
 
-/// Calls another function of this library; `None` where it has none.
+/// Calls a string function that takes no regular expression. Returns `None` if no overload matches.
 pub fn call(function: &str, target: Option<&Value>, arguments: &[Value]) -> Option<Result> {
     if let (None, "strings.quote", [Value::String(text)]) = (target, function, arguments) {
         return Some(Ok(Value::text(&format!("{text:?}"))));
@@ -70,7 +70,7 @@ fn out_of_range(at: i64) -> EvalError {
     EvalError::new(format!("index out of range: {at}"))
 }
 
-/// An index of a letter, or of the end.
+/// Checks that `at` is a character index or the end of the string.
 fn within(text: &str, at: i64) -> std::result::Result<usize, EvalError> {
     usize::try_from(at).ok().filter(|at| *at <= text.chars().count()).ok_or_else(|| out_of_range(at))
 }
@@ -80,7 +80,7 @@ fn char_at(text: &str, at: i64) -> Result {
     Ok(Value::text(&text.chars().nth(at).map(String::from).unwrap_or_default()))
 }
 
-/// Byte at which a letter begins; the end for what lies behind it.
+/// Converts a character index to a byte offset, clamped to the end of the string.
 fn byte_of(text: &str, letter: usize) -> usize {
     text.char_indices().nth(letter).map_or(text.len(), |(at, _)| at)
 }
@@ -94,7 +94,7 @@ fn index_of(text: &str, part: &str, from: usize) -> Value {
     letter_at(text, text[from..].find(part).map(|at| from + at))
 }
 
-/// Looks for a part from a letter on, which may lie behind the end: there is nothing then.
+/// Searches for `part` from character index `at`. An index past the end yields -1, unless `part` is empty.
 fn from_place(text: &str, part: &str, at: i64, look: fn(&str, &str, usize) -> Value) -> Result {
     if part.is_empty() {
         return Ok(Value::Int(at));
@@ -126,7 +126,7 @@ fn split(text: &str, separator: &str, limit: i64) -> Value {
     Value::list(parts)
 }
 
-/// Each letter by itself; the last of so many parts is all that is left.
+/// Splits a string into characters, in at most `limit` parts. The last part holds the remainder.
 fn letters(text: &str, limit: usize) -> Vec<Value> {
     let end = byte_of(text, limit.saturating_sub(1));
     let each = text[..end].chars().map(|letter| Value::text(letter.encode_utf8(&mut [0; 4])));

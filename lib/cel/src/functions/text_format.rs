@@ -7,20 +7,20 @@ use crate::{
     value::{Key, Value},
 };
 
-/// Most digits after the point.
+/// Maximum number of decimal places.
 const PRECISION_MAX: usize = 100;
-/// Digits after the point where a template does not say how many.
+/// Default number of decimal places.
 const PRECISION: usize = 6;
 
-/// How a value is shown.
+/// A formatting clause, such as `%.2f`.
 #[derive(Clone, Copy, Debug)]
 pub struct Clause {
-    /// Such as `s`.
+    /// The conversion character, such as `s`.
     pub letter: char,
     precision: Option<usize>,
 }
 
-/// What a template is made of: text, and places for values, or why they are none.
+/// A segment of a format string: literal text, or a clause or its parse error.
 enum Piece<'a> {
     Text(&'a str),
     Place(std::result::Result<Clause, String>),
@@ -44,12 +44,12 @@ fn pieces(template: &str) -> impl Iterator<Item = Piece<'_>> {
     })
 }
 
-/// The places of a template, up to the first that is none.
+/// Returns the clauses of a format string, ending at the first parse error.
 pub fn places(template: &str) -> impl Iterator<Item = std::result::Result<Clause, String>> {
     pieces(template).filter_map(|piece| if let Piece::Place(place) = piece { Some(place) } else { None })
 }
 
-/// What stands behind a `%`, and the rest.
+/// Parses the clause that follows a `%`, and also returns the remaining input.
 fn clause(text: &str) -> (std::result::Result<Clause, String>, &str) {
     let wrong = |why: String| (Err(format!("could not parse formatting clause: {why}")), "");
     let (mut rest, mut precision) = (text, None);
@@ -73,7 +73,7 @@ fn clause(text: &str) -> (std::result::Result<Clause, String>, &str) {
     }
 }
 
-/// Whether a clause shows values of a type.
+/// Whether a clause can format values of a type.
 pub fn shows(clause: char, type_: &Type) -> bool {
     match type_ {
         Type::Dyn | Type::Parameter(_) => true,
@@ -87,7 +87,7 @@ pub fn shows(clause: char, type_: &Type) -> bool {
     }
 }
 
-/// What somebody is told whose value a clause does not show.
+/// Returns the error message for a type that the clause cannot format.
 pub fn refusal(clause: char, type_: &str) -> String {
     let rule = match clause {
         'd' => "decimal clause can only be used on integers",
@@ -103,7 +103,7 @@ pub fn refusal(clause: char, type_: &str) -> String {
     format!("error during formatting: {rule}, was given {type_}")
 }
 
-/// Fills a template.
+/// Substitutes `values` into a format string.
 pub fn format(template: &str, values: &[Value]) -> Result {
     let (mut text, mut values) = (String::new(), values.iter().enumerate());
     let count = values.len();
@@ -160,7 +160,7 @@ fn clause_text(clause: Clause, value: &Value) -> Option<String> {
     })
 }
 
-/// A value as an expression would write it, which is how items of lists and maps are shown; `None` for one that none can write.
+/// Formats a value as a CEL literal, as used for list and map items. Returns `None` if it has no literal form.
 fn literal(value: &Value) -> Option<String> {
     Some(match value {
         Value::String(text) => format!("{text:?}"),
@@ -183,13 +183,13 @@ fn signed(number: i64, digits: impl Fn(u64) -> String) -> String {
     format!("{}{}", if number < 0 { "-" } else { "" }, digits(number.unsigned_abs()))
 }
 
-/// A number that has no digits.
+/// Formats NaN or infinity. Returns `None` for a finite number.
 fn special(number: f64) -> Option<String> {
     let sign = if number < 0.0 { "-" } else { "" };
     if number.is_nan() { Some("NaN".to_owned()) } else { number.is_infinite().then(|| format!("{sign}∞")) }
 }
 
-/// A number with a comma before every three digits of its whole part.
+/// Inserts thousands separators into the integer part.
 fn grouped(number: &str) -> String {
     let whole = number.find('.').unwrap_or(number.len());
     let is_start = |at: usize| {
@@ -198,7 +198,8 @@ fn grouped(number: &str) -> String {
     number.char_indices().flat_map(|(at, letter)| is_start(at).then_some(',').into_iter().chain([letter])).collect()
 }
 
-/// A number as a power of ten, with at least two digits raised. What a template says of its precision is, in Kubernetes, its width.
+/// Formats in scientific notation, with a superscript exponent of at least two digits. The precision is fixed, because Kubernetes
+/// treats the clause's precision as a width.
 fn scientific(number: f64) -> String {
     const RAISED: [char; 10] = ['⁰', '¹', '²', '³', '⁴', '⁵', '⁶', '⁷', '⁸', '⁹'];
     let text = format!("{number:.PRECISION$e}");

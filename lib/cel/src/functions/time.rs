@@ -12,7 +12,7 @@ use regex::Regex;
 use super::Result;
 use crate::{error::EvalError, instant::Instant, value::Value};
 
-/// Calls a function of this library; `None` where it has none.
+/// Calls a function of this library. Returns `None` if it does not handle the call.
 pub fn call(function: &str, target: Option<&Value>, arguments: &[Value]) -> Option<Result> {
     match (target?, arguments) {
         (Value::Duration(duration), []) => {
@@ -50,7 +50,7 @@ fn part(function: &str, time: DateTime) -> Option<Value> {
     })))
 }
 
-/// A zone by its name or as `+01:00`.
+/// Parses a zone name, or an offset such as `+01:00`.
 fn parse_zone(text: &str) -> Option<TimeZone> {
     if let Some((hours, minutes)) = text.split_once(':') {
         let (hours, minutes): (i32, i32) = (hours.parse().ok()?, minutes.parse().ok()?);
@@ -58,18 +58,18 @@ fn parse_zone(text: &str) -> Option<TimeZone> {
         let seconds = hours.abs() * 3600 + minutes * 60;
         return jiff::tz::Offset::from_seconds(sign * seconds).ok().map(TimeZone::fixed);
     }
-    // The machine's own zone is nobody's business.
+    // `Local` means UTC, so that the host's time zone is not exposed.
     if matches!(text, "" | "Local") { Some(TimeZone::UTC) } else { TimeZone::get(text).ok() }
 }
 
-/// A time with its zone, or a date, which begins at midnight in UTC.
+/// Parses a timestamp with an offset, or a date as midnight UTC.
 #[must_use]
 pub fn parse(text: &str) -> Option<Value> {
     let midnight = || Some(Instant::at(text.parse::<Date>().ok()?.at(0, 0, 0, 0)));
     written(text).or_else(|| midnight().map(|time| Value::Timestamp(time, Offset::UTC)))
 }
 
-/// A time as RFC 3339 has it, and nothing that other standards know besides.
+/// Parses an RFC 3339 timestamp, rejecting other ISO 8601 forms.
 #[must_use]
 pub fn parse_with_zone(text: &str) -> Option<Value> {
     static SHAPE: LazyLock<Option<Regex>> = LazyLock::new(|| {
@@ -82,7 +82,7 @@ fn written(text: &str) -> Option<Value> {
     Instant::parse(text).map(|(time, offset)| Value::Timestamp(time, offset))
 }
 
-/// A duration as Go writes it: `1h30m`, `1.5s`, `-3ms`.
+/// Parses a Go duration: `1h30m`, `1.5s`, `-3ms`.
 #[must_use]
 pub fn parse_duration(text: &str) -> Option<SignedDuration> {
     let (negative, mut rest) = match text.strip_prefix('-') {
@@ -127,7 +127,7 @@ pub fn parse_duration(text: &str) -> Option<SignedDuration> {
     Some(SignedDuration::from_nanos(nanos))
 }
 
-/// Units with their short names, how their long ones begin, and their nanoseconds.
+/// Duration units: abbreviations, prefix of the full name, and length in nanoseconds.
 const UNITS: [(&[&str], &str, i64); 8] = [
     (&["ns"], "nano", 1),
     (&["us", "µs", "μs"], "micro", 1_000),
@@ -139,7 +139,7 @@ const UNITS: [(&[&str], &str, i64); 8] = [
     (&["w", "wk"], "week", 604_800_000_000_000),
 ];
 
-/// A duration as fields of that format take it: as Go writes it, or numbers with units in words, such as `3 days`.
+/// Parses a field with `format: duration`: a Go duration, or numbers with spelled-out units, such as `3 days`.
 #[must_use]
 pub fn parse_duration_in_words(text: &str) -> Option<SignedDuration> {
     if let Some(duration) = parse_duration(text) {
@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_in_words() {
+    fn durations_with_spelled_out_units_are_parsed() {
         for (text, hours) in [("3 days", 72), ("1h", 1), ("1 week and 2 Hours", 170), ("60min", 1)] {
             assert_eq!(parse_duration_in_words(text), Some(SignedDuration::from_hours(hours)), "{text}");
         }

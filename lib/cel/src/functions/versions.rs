@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::Result;
 use crate::{error::EvalError, quantity::Quantity, semver::Semver, value::Value};
 
-/// Calls a function of this library; `None` where it has none.
+/// Calls a function of this library. Returns `None` if it does not handle the call.
 pub fn call(function: &str, target: Option<&Value>, arguments: &[Value]) -> Option<Result> {
     match (target, arguments) {
         (None, [Value::String(text)]) => Some(match function {
@@ -25,7 +25,7 @@ pub fn call(function: &str, target: Option<&Value>, arguments: &[Value]) -> Opti
             "isSemver" => Ok(Value::Bool(Semver::parse(text, *lenient).is_some())),
             _ => return None,
         }),
-        // The only one that is not called on its quantity.
+        // Unlike the other operations on quantities, `sign` is a global function.
         (None, [Value::Quantity(quantity)]) if function == "sign" => Some(Ok(Value::Int(quantity.sign()))),
         (Some(Value::Quantity(quantity)), arguments) => of_quantity(function, quantity, arguments),
         (Some(Value::Semver(version)), arguments) => of_semver(function, version, arguments).map(Ok),

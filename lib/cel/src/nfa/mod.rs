@@ -13,16 +13,16 @@ use regex::Regex;
 
 use parse::Node;
 
-/// Most steps of one expression.
+/// Maximum number of NFA instructions per expression.
 const STEPS_MAX: usize = 1 << 20;
 
-/// Letters that one step takes.
+/// A character class.
 #[derive(Clone, Debug)]
 enum Class {
     One(char),
     Any,
     AnyInLine,
-    /// Those that an expression of one letter matches.
+    /// The characters that a single-character regular expression matches.
     Set(Regex),
 }
 
@@ -37,7 +37,7 @@ impl Class {
     }
 }
 
-/// What must be so between two letters.
+/// A zero-width assertion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Place {
     Start,
@@ -64,16 +64,16 @@ impl Place {
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
-    /// Takes a letter of a class.
+    /// Consumes one character of the class with this index.
     Letter(usize),
-    /// Goes on at both, at the first rather.
+    /// Continues at both targets, preferring the first.
     Fork(usize, usize),
     Jump(usize),
     Look(Place),
     Done,
 }
 
-/// An expression, ready to search.
+/// A compiled regular expression.
 #[derive(Clone, Debug)]
 pub struct Nfa {
     classes: Vec<Class>,
@@ -81,10 +81,10 @@ pub struct Nfa {
 }
 
 impl Nfa {
-    /// Reads an expression.
+    /// Compiles an expression.
     ///
     /// # Errors
-    /// It repeats more than RE2 lets it, in Go's words.
+    /// Returns Go's error message if the expression exceeds RE2's repetition limit or is too large.
     pub fn compile(expression: &str) -> Result<Self, String> {
         let (node, classes) = parse::parse(expression)?;
         let mut nfa = Self { classes, steps: Vec::new() };
@@ -93,7 +93,7 @@ impl Nfa {
         Ok(nfa)
     }
 
-    /// How many steps there are.
+    /// Returns the number of instructions.
     #[must_use]
     pub fn steps(&self) -> usize {
         self.steps.len()
@@ -136,7 +136,7 @@ impl Nfa {
         let optional = most.map_or(u32::from(least == 0), |most| most.saturating_sub(least));
         let needed = if most.is_none() { least.saturating_sub(1) } else { least };
         (0..needed).try_for_each(|_| self.add(node))?;
-        // Each of them goes on behind itself or past them all.
+        // Each fork either enters its optional copy or skips all remaining copies.
         let mut forks = Vec::new();
         for _ in 0..optional {
             let fork = self.push(Step::Jump(0))?;
@@ -157,19 +157,19 @@ impl Nfa {
         Ok(())
     }
 
-    /// Whether it matches somewhere.
+    /// Whether the expression matches anywhere in `text`.
     #[must_use]
     pub fn is_match(&self, text: &str) -> bool {
         self.search(text, 0, true).is_some()
     }
 
-    /// Where it matches first, from a byte on.
+    /// Returns the byte range of the first match at or after offset `from`.
     #[must_use]
     pub fn find(&self, text: &str, from: usize) -> Option<(usize, usize)> {
         self.search(text, from, false)
     }
 
-    /// Each match after the one before it. An empty one does not stand where another ended.
+    /// Iterates over non-overlapping matches, skipping an empty match directly after another match.
     pub fn find_each<'t>(&self, text: &'t str) -> impl Iterator<Item = &'t str> {
         let (mut from, mut ended) = (0, None);
         std::iter::from_fn(move || {
@@ -191,7 +191,7 @@ impl Nfa {
     fn search(&self, text: &str, from: usize, any: bool) -> Option<(usize, usize)> {
         let (mut now, mut next) = (Threads::new(self.steps.len()), Threads::new(self.steps.len()));
         let (mut found, mut at) = (None, from);
-        // Whether a class has the letter at a place: most steps of a repetition ask for the same one.
+        // Caches each class's result for the current position, since most instructions of a repetition test the same class.
         let mut known = vec![(usize::MAX, false); self.classes.len()];
         let mut before = text[..from].chars().next_back();
         loop {
@@ -213,7 +213,7 @@ impl Nfa {
                     }
                     (Step::Done, _) => {
                         found = Some((begin, at));
-                        // Whoever stands behind would rather have matched otherwise.
+                        // Drop the remaining threads, which have lower priority than this match.
                         break;
                     }
                     _ => {}
@@ -229,11 +229,11 @@ impl Nfa {
     }
 }
 
-/// Where a search may go on, the preferred way first.
+/// The active NFA threads, in priority order.
 struct Threads {
-    /// Steps that take a letter or are the end, each with where its match began.
+    /// Indexes of `Letter` and `Done` instructions, each with the start offset of its match.
     waiting: Vec<(usize, usize)>,
-    /// In which round a step was last reached.
+    /// The round in which each instruction was last visited.
     seen: Vec<u32>,
     round: u32,
     stack: Vec<usize>,
@@ -253,7 +253,7 @@ impl Threads {
         }
     }
 
-    /// Adds what can be reached from a step without a letter.
+    /// Adds the epsilon closure of instruction `from`: everything reachable without consuming a character.
     fn follow(&mut self, steps: &[Step], from: usize, begin: usize, (before, after): (Option<char>, Option<char>)) {
         self.stack.push(from);
         while let Some(place) = self.stack.pop() {
@@ -277,7 +277,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn matches_are_those_of_the_engine_that_looks_at_bytes() {
+    fn nfa_matches_agree_with_the_byte_based_engine() {
         let texts = ["", "a", "ab", "aab", "xaaby", "AB\nab", "a1_é", "éé", "foo bar", "a.b", "abcabc", "\n", "ab ab"];
         for expression in [
             "a",
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn repetitions_within_repetitions_are_bounded() {
+    fn nested_repetition_counts_are_limited() {
         assert!(Nfa::compile("(a{10}){100}").is_ok());
         assert_eq!(Nfa::compile("(a{10}b){101}").unwrap_err(), "invalid repeat count: `{101}`");
         assert!(Nfa::compile("((a{10}){10}){11}").is_err());

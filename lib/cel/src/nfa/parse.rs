@@ -4,13 +4,13 @@ use regex::Regex;
 
 use super::{Class, Place};
 
-/// Most copies that repetitions may make of what they repeat, one within the other.
+/// Maximum product of nested repetition counts.
 const COPIES_MAX: u32 = 1000;
 
-/// A part of an expression.
+/// A syntax tree node.
 #[derive(Debug)]
 pub(super) enum Node {
-    /// A letter of a class.
+    /// One character of the class with this index.
     Letter(usize),
     Place(Place),
     Sequence(Vec<Node>),
@@ -24,7 +24,7 @@ pub(super) enum Node {
 }
 
 impl Node {
-    /// Copies that are made of the innermost part.
+    /// Returns the largest product of nested repetition counts in this subtree.
     fn copies(&self) -> u32 {
         match self {
             Self::Letter(_) | Self::Place(_) => 1,
@@ -43,7 +43,7 @@ struct Flags {
 }
 
 impl Flags {
-    /// As a group sets them: `i-s`.
+    /// Applies inline flags, such as `i-s`.
     fn set(mut self, letters: &str) -> Self {
         let mut on = true;
         for letter in letters.chars() {
@@ -60,7 +60,7 @@ impl Flags {
     }
 }
 
-/// How often something stands there, and how that was written.
+/// A repetition operator, with its source text for error messages.
 struct Repetition<'a> {
     least: u32,
     most: Option<u32>,
@@ -72,11 +72,11 @@ struct Parser<'a> {
     rest: &'a str,
     flags: Flags,
     classes: Vec<Class>,
-    /// Texts of the classes that are sets, with their places.
+    /// Source text of each `Class::Set`, with its index in `classes`.
     sets: Vec<(String, usize)>,
 }
 
-/// Reads an expression: its parts, and the classes that they name.
+/// Returns the syntax tree of an expression and the character classes that it references.
 pub(super) fn parse(expression: &str) -> Result<(Node, Vec<Class>), String> {
     let mut parser = Parser { rest: expression, flags: Flags::default(), classes: Vec::new(), sets: Vec::new() };
     let node = parser.choice()?;
@@ -90,7 +90,7 @@ impl<'a> Parser<'a> {
         taken
     }
 
-    /// Up to the end of the group. Flags that are set in between hold as far.
+    /// Parses alternatives up to the end of the group, which also ends the scope of inline flags.
     fn choice(&mut self) -> Result<Node, String> {
         let flags = self.flags;
         let (mut choices, mut sequence) = (Vec::new(), Vec::new());
@@ -205,13 +205,13 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// The letters that a part of the expression stands for; each such part is compiled once.
+    /// Returns a node for a character class. Each distinct class is compiled once.
     fn set(&mut self, text: &str) -> Node {
         let whole = format!(r"\A{}(?:{text})\z", if self.flags.ignores_case { "(?i)" } else { "" });
         if let Some((_, known)) = self.sets.iter().find(|(known, _)| *known == whole) {
             return Node::Letter(*known);
         }
-        // It is part of an expression that was found to be sound.
+        // This should not fail, because the whole expression has been validated.
         let Ok(set) = Regex::new(&whole) else { return Node::Sequence(Vec::new()) };
         let node = self.class(Class::Set(set));
         self.sets.push((whole, self.classes.len() - 1));
@@ -225,7 +225,7 @@ fn repeated(node: Node, repetition: &Repetition<'_>) -> Result<Node, String> {
     if repeated.copies() > COPIES_MAX { Err(format!("invalid repeat count: `{text}`")) } else { Ok(repeated) }
 }
 
-/// Length of the class in brackets with which a text begins; others may stand in it.
+/// Returns the length of the bracketed class at the start of `text`, including nested classes.
 fn end_of_set(text: &str) -> usize {
     let (mut depth, mut is_escaped) = (0_usize, false);
     for (at, letter) in text.char_indices() {

@@ -14,11 +14,11 @@ use crate::{
     field::{ErrorType, FieldError},
 };
 
-/// What is said of rules about values of which the schema says nothing.
+/// The error for rules on a schema that has no CEL type.
 const UNTYPED: &str = "internal error: failed to construct type information for x-kubernetes-validations rules: \
                        unable to convert structural schema to CEL declarations";
 
-/// One level of a schema.
+/// The compiled rules of one schema node and its children.
 #[derive(Clone, Default)]
 pub(super) struct Node {
     pub(super) type_: Option<Type>,
@@ -31,7 +31,7 @@ pub(super) struct Node {
     pub(super) is_list_map: bool,
 }
 
-/// A rule, ready to be asked.
+/// A compiled rule and its `messageExpression`.
 #[derive(Clone)]
 pub(super) struct Compiled {
     pub(super) rule: Rule,
@@ -40,7 +40,7 @@ pub(super) struct Compiled {
     pub(super) is_transition: bool,
 }
 
-/// Mistakes in the rules of a schema.
+/// Compiles a schema's rules and returns them with any errors; `None` if there are no rules.
 #[must_use]
 pub fn compile(schema: &Schema, path: &str) -> (Option<Rules>, Vec<FieldError>) {
     let mut errors = Vec::new();
@@ -58,11 +58,11 @@ fn has_rules(schema: &Schema) -> bool {
     !schema.rules.is_empty() || schema.children().any(has_rules)
 }
 
-/// Where a schema stands in its definition.
+/// The location of a schema node in its CRD.
 #[derive(Clone, Copy)]
 struct Place<'a> {
     path: &'a str,
-    /// The outermost list or map around it whose items have nothing by which an older one of them could be found.
+    /// Path of the outermost enclosing list whose items cannot be correlated with their old values.
     within: Option<&'a str>,
 }
 
@@ -138,7 +138,7 @@ fn node(
     }
 }
 
-/// What a rule may refer to on a level of that type.
+/// The CEL environment of a rule, with `self` and `oldSelf` of the given type.
 pub fn environment(rule: &Rule, type_: &Type, types: &Arc<TypeTable>) -> Environment {
     let is_optional = rule.optional_old_self == Some(true);
     let old = if is_optional { Type::Optional(type_.clone().into()) } else { type_.clone() };

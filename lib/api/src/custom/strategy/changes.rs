@@ -7,7 +7,7 @@ use super::tests::served;
 use crate::strategy::Strategy;
 
 #[test]
-fn an_object_keeps_its_name_whose_annotations_were_stored_as_no_texts() {
+fn stored_non_string_annotations_are_dropped_and_other_metadata_kept() {
     let strategy = served(json!({"name": "v1", "schema": {"openAPIV3Schema": {"type": "object"}}}));
     let mut object = json!({"metadata": {"name": "a", "labels": {"b": "c d"}, "annotations": {"b": 1, "c": "d"}}});
     strategy.current().clean_stored(&mut object).unwrap();
@@ -15,7 +15,7 @@ fn an_object_keeps_its_name_whose_annotations_were_stored_as_no_texts() {
 }
 
 #[test]
-fn a_status_is_judged_by_itself() {
+fn status_update_validates_only_status() {
     let number = json!({"type": "object", "properties": {"n": {"type": "integer", "maximum": 1}}});
     let schema = json!({"type": "object", "required": ["spec"], "properties": {"spec": {"type": "object"}, "status": number}});
     let strategy = served(json!({"name": "v1", "schema": {"openAPIV3Schema": schema}}));
@@ -27,7 +27,7 @@ fn a_status_is_judged_by_itself() {
 }
 
 #[test]
-fn what_an_object_is_must_be_allowed_though_it_was_the_same_before() {
+fn api_version_is_not_ratcheted() {
     let only = json!({"type": "string", "pattern": "^g/v1$"});
     let schema = json!({"type": "object", "properties": {"apiVersion": only, "a": only}});
     let strategy = served(json!({"name": "v2", "schema": {"openAPIV3Schema": schema}}));
@@ -37,7 +37,7 @@ fn what_an_object_is_must_be_allowed_though_it_was_the_same_before() {
 }
 
 #[test]
-fn a_list_that_was_too_long_may_be_put_in_another_order() {
+fn reordered_map_list_over_max_items_is_ratcheted() {
     let item = json!({"type": "object", "properties": {"k": {"type": "string"}}});
     let list = |kind: &str| json!({"type": "array", "maxItems": 1, "x-kubernetes-list-type": kind, "x-kubernetes-list-map-keys": ["k"], "items": item});
     let schema = json!({"type": "object", "properties": {"map": list("map"), "whole": list("atomic")}});
@@ -48,7 +48,7 @@ fn a_list_that_was_too_long_may_be_put_in_another_order() {
 }
 
 #[test]
-fn an_object_from_before_its_parts_were_objects_can_be_read() {
+fn stored_object_with_malformed_embedded_resources_is_readable() {
     let inner = json!({"type": "object", "x-kubernetes-embedded-resource": true, "x-kubernetes-preserve-unknown-fields": true});
     let schema = json!({"openAPIV3Schema": {"type": "object", "properties": {"e": inner, "f": inner}}});
     let strategy = served(json!({"name": "v1", "schema": schema}));
@@ -58,7 +58,7 @@ fn an_object_from_before_its_parts_were_objects_can_be_read() {
 }
 
 #[test]
-fn selectable_fields_have_values() {
+fn only_selectable_fields_have_selector_values() {
     let strategy = served(json!({"name": "v1", "selectableFields": [{"jsonPath": ".spec.color"}]}));
     let object = json!({"spec": {"color": "red", "size": 1}});
     assert_eq!(strategy.current().selectable_value(&object, "spec.color").as_deref(), Some("red"));

@@ -17,17 +17,16 @@ use crate::{
 };
 
 const OPERATIONS: &[&str] = &["*", "CONNECT", "CREATE", "DELETE", "UPDATE"];
-/// What there is nothing to change about is left out.
+/// Operations that a mutating policy can match. DELETE has no object to mutate.
 const MUTATED: &[&str] = &["*", "CONNECT", "CREATE", "UPDATE"];
 const CONDITIONS_MAX: usize = 64;
-/// How names of what servers read from files end.
+/// Name suffix reserved for configurations loaded from static manifests.
 const OF_FILES: &str = ".static.k8s.io";
-/// What happens when the one who is asked does not answer.
 pub(super) const FAILURE_POLICIES: &[&str] = &["Fail", "Ignore"];
-/// Whether a rule means other versions of the resource too.
+/// `Equivalent` makes a rule also match other versions of the resource.
 pub(super) const MATCH_POLICIES: &[&str] = &["Equivalent", "Exact"];
 
-/// Warns of names that will be another's one day.
+/// Warns about names with the suffix reserved for static manifests.
 pub(super) fn warnings(object: &Value, _old: Option<&Value>) -> Vec<String> {
     let text = format!(
         "metadata.name: names ending with {OF_FILES:?} are reserved for static manifest-based configurations and cannot be managed \
@@ -36,7 +35,7 @@ pub(super) fn warnings(object: &Value, _old: Option<&Value>) -> Vec<String> {
     meta::name(object).ends_with(OF_FILES).then_some(text).into_iter().collect()
 }
 
-/// What a set of matching resources may leave out.
+/// Applies the defaults of a `MatchResources`.
 pub(super) fn set_defaults(resources: &mut Value) {
     for list in ["/resourceRules", "/excludeResourceRules"] {
         items_mut(resources, list).for_each(set_rule_defaults);
@@ -47,14 +46,13 @@ pub(super) fn set_defaults(resources: &mut Value) {
     default(resources, "objectSelector", json!({}));
 }
 
-/// What a rule may leave out.
 pub(super) fn set_rule_defaults(rule: &mut Value) {
     if let Some(rule) = rule.as_object_mut() {
         default(rule, "scope", "*");
     }
 }
 
-/// A set of matching resources.
+/// Validates a `MatchResources`.
 pub(super) fn check_resources(resources: &At<'_>, errors: &mut Errors) {
     resources.get("matchPolicy").text_one_of(MATCH_POLICIES, errors);
     for selector in ["namespaceSelector", "objectSelector"].map(|field| resources.get(field)) {
@@ -75,7 +73,7 @@ pub(super) fn check_resources(resources: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// One rule: operations on resources.
+/// Validates a `RuleWithOperations`.
 pub(super) fn check_rule(rule: &At<'_>, errors: &mut Errors) {
     let operations = rule.get("operations");
     check_words(&operations, "operations", errors);
@@ -89,7 +87,7 @@ pub(super) fn check_rule(rule: &At<'_>, errors: &mut Errors) {
     rule.get("scope").one_of(&["*", "Cluster", "Namespaced"], errors);
 }
 
-/// Resources and subresources: what a star means need not be said again.
+/// Validates resource and subresource names, rejecting entries that a wildcard already covers.
 fn check_names(resources: &At<'_>, errors: &mut Errors) {
     if resources.is_empty() {
         resources.required("", errors);
@@ -99,7 +97,7 @@ fn check_names(resources: &At<'_>, errors: &mut Errors) {
         let Some((resource, part)) = at.text().split_once('/') else {
             match at.text() {
                 "" => at.required("", errors),
-                // The last of them decides, in Kubernetes too.
+                // As in Kubernetes, only the last entry without a subresource counts.
                 name => is_last_plain = name != "*",
             }
             continue;
@@ -134,19 +132,19 @@ fn check_words(words: &At<'_>, what: &str, errors: &mut Errors) {
     }
 }
 
-/// Operations at which there is something to change.
+/// Rejects operations that a mutating policy cannot match.
 pub(super) fn check_mutated(resources: &At<'_>, errors: &mut Errors) {
     for operation in resources.items("resourceRules").flat_map(|rule| rule.items("operations")) {
         operation.shown_at(format!("{}.resourceRules.operations", resources.path)).one_of(MUTATED, errors);
     }
 }
 
-/// Whether an expression is one, and of the right type.
+/// Compiles and type-checks an expression. Returns its type, or records the error and returns `None`.
 pub(super) fn compiles(expression: &At<'_>, scope: &Scope, returns: Returns, errors: &mut Errors) -> Option<Type> {
     scope.check(expression.text(), returns).map_err(|mistake| mistake.report(expression, errors)).ok()
 }
 
-/// Expressions that a request must fulfil besides.
+/// Validates `matchConditions`.
 pub(super) fn check_conditions(conditions: &At<'_>, scope: &Scope, errors: &mut Errors) {
     conditions.too_many(CONDITIONS_MAX, errors);
     let mut seen = BTreeSet::new();
@@ -171,13 +169,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_of_what_lies_in_files_are_told() {
+    fn static_manifest_name_suffix_produces_warning() {
         let told = |name: &str| warnings(&json!({"metadata": {"name": name}}), None).len();
         assert_eq!((told("a.static.k8s.io"), told("a.example.com")), (1, 0));
     }
 
     #[test]
-    fn what_a_star_means_is_not_said_again() {
+    fn resources_covered_by_a_wildcard_are_rejected() {
         let told = |resources: Value| {
             let mut errors = Vec::new();
             check_names(&At::new(&resources, "r"), &mut errors);

@@ -24,12 +24,11 @@ use crate::{
 
 const REASONS: &[&str] = &["Forbidden", "Invalid", "RequestEntityTooLarge"];
 const AUDIT_ANNOTATIONS_MAX: usize = 20;
-/// Bytes of an annotation's expression.
+/// Maximum length of an audit annotation's `valueExpression`.
 const VALUE_BYTES_MAX: usize = 5 * 1024;
 const NEITHER: &str = "validations or auditAnnotations must contain at least one item";
 const PARAM_KIND: Column = column("ParamKind", "string", 0, "Kind of the policy's parameter objects.");
 
-/// ValidatingAdmissionPolicy.
 pub static VALIDATING_ADMISSION_POLICY: Kind = Kind {
     status_keeps: crate::strategy::USERS_METADATA,
     validate_status: |new, _old, errors| {
@@ -62,7 +61,6 @@ pub static VALIDATING_ADMISSION_POLICY: Kind = Kind {
     ..Kind::COUNTED_WITH_STATUS
 };
 
-/// MutatingAdmissionPolicy.
 pub static MUTATING_ADMISSION_POLICY: Kind = Kind {
     defaults: set_defaults,
     validate: |object, errors| {
@@ -108,7 +106,6 @@ pub static MUTATING_ADMISSION_POLICY: Kind = Kind {
     ..Kind::COUNTED
 };
 
-/// ValidatingAdmissionPolicyBinding.
 pub static VALIDATING_ADMISSION_POLICY_BINDING: Kind = Kind {
     validate: |object, errors| {
         check_binding(object, errors);
@@ -132,7 +129,6 @@ pub static VALIDATING_ADMISSION_POLICY_BINDING: Kind = Kind {
     ..MUTATING_BINDING
 };
 
-/// MutatingAdmissionPolicyBinding.
 pub static MUTATING_ADMISSION_POLICY_BINDING: Kind = Kind {
     validate: |object, errors| {
         check_binding(object, errors);
@@ -168,7 +164,7 @@ fn set_defaults(object: &mut Value) {
     }
 }
 
-/// Checks what both kinds of policies have; what their expressions may name.
+/// Validates the fields shared by both policy kinds and returns the scope for their expressions.
 fn check_common(spec: &At<'_>, errors: &mut Errors) -> Scope {
     spec.get("failurePolicy").text_one_of(FAILURE_POLICIES, errors);
     let kind = spec.get("paramKind");
@@ -215,7 +211,7 @@ fn check_common(spec: &At<'_>, errors: &mut Errors) -> Scope {
         if expression.text().trim().is_empty() {
             expression.required("expression is not specified", errors);
         } else {
-            // One that is wrong is told once, not wherever it is used.
+            // Declare an invalid variable as `dyn`, so that its error is reported once instead of at every use.
             let type_ = compiles(&expression, &scope, Returns::Any, errors).unwrap_or(Type::Dyn);
             scope.declare(name.text(), type_);
         }
@@ -223,7 +219,7 @@ fn check_common(spec: &At<'_>, errors: &mut Errors) -> Scope {
     scope
 }
 
-/// Group or version of a kind; all that is wrong with it is one mistake.
+/// Validates the group or version of an `apiVersion`, joining all violations into one error.
 fn check_part(version: &At<'_>, part: &str, rule: fn(&str) -> Vec<String>, errors: &mut Errors) {
     let reasons = rule(part);
     if !reasons.is_empty() {
@@ -256,7 +252,7 @@ fn check_annotations(annotations: &At<'_>, name: &str, scope: &Scope, errors: &m
     let mut seen = BTreeSet::new();
     for annotation in annotations.each() {
         let (key, value) = (annotation.get("key"), annotation.get("valueExpression"));
-        // With the policy's name before it, it becomes a key of an audit event.
+        // The audit event's annotation key is prefixed with the policy name.
         let whole = format!("{name}/{}", key.text());
         names::qualified_name(&whole).into_iter().for_each(|reason| key.quote(&json!(whole), reason, errors));
         if !seen.insert(key.text().to_owned()) {
@@ -323,7 +319,7 @@ mod tests {
     use crate::strategy::Strategy;
 
     #[test]
-    fn a_policy_says_what_it_is_about_and_what_it_wants() {
+    fn policy_is_defaulted_and_requires_validations_or_audit_annotations() {
         let mut object = json!({"spec": {"validations": [{"expression": "object.spec.replicas < 5"}], "matchConstraints": {"resourceRules": [
             {"operations": ["CREATE"], "apiGroups": ["apps"], "apiVersions": ["v1"], "resources": ["deployments"]}]}}});
         VALIDATING_ADMISSION_POLICY.set_defaults(&mut object);
@@ -335,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn expressions_are_compiled_when_they_are_written_down() {
+    fn validation_reports_expression_compile_errors() {
         let mut object = json!({"metadata": {"name": "odd"}, "spec": {
             "matchConditions": [{"name": "m", "expression": "object.metadata.name.startsWith('a')"}],
             "variables": [{"name": "count", "expression": "size(object.spec.containers)"}, {"name": "odd", "expression": "variables.count % 2 == 1"}],
@@ -363,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn a_binding_does_not_say_the_same_twice() {
+    fn binding_actions_and_param_ref_are_validated() {
         let binding = json!({"spec": {"policyName": "p", "validationActions": ["Deny", "Warn"], "paramRef": {"name": "x"}}});
         let fields: Vec<_> =
             VALIDATING_ADMISSION_POLICY_BINDING.validate(&binding).into_iter().map(|error| error.field).collect();

@@ -20,7 +20,6 @@ use crate::{
 
 const COLUMNS: &[Column] = &[NAME, column("Webhooks", "integer", 0, "Number of webhooks."), AGE];
 
-/// MutatingWebhookConfiguration.
 pub static MUTATING_WEBHOOK_CONFIGURATION: Kind = Kind {
     defaults: |object| {
         set_defaults(object);
@@ -37,7 +36,6 @@ pub static MUTATING_WEBHOOK_CONFIGURATION: Kind = Kind {
     ..VALIDATING
 };
 
-/// ValidatingWebhookConfiguration.
 pub static VALIDATING_WEBHOOK_CONFIGURATION: Kind = VALIDATING;
 
 const VALIDATING: Kind = Kind {
@@ -104,7 +102,7 @@ mod tests {
     use crate::strategy::Strategy;
 
     #[test]
-    fn a_webhook_is_completed_and_checked() {
+    fn webhook_is_defaulted_and_validated() {
         let mut object = json!({"webhooks": [{"name": "a.b.c", "sideEffects": "None", "admissionReviewVersions": ["v1"],
             "clientConfig": {"service": {"name": "s", "namespace": "n"}},
             "rules": [{"operations": ["CREATE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["pods"]}]}]});

@@ -5,7 +5,7 @@ use serde_json::Value;
 use super::super::{check::At, kind::Errors, webhook_client};
 use crate::custom::ca_bundle;
 
-/// Mistakes in `spec.conversion`. Kubernetes names the fields as it keeps them, not as v1 spells them.
+/// Validates `spec.conversion`. As in Kubernetes, errors use the field paths of the internal type instead of the v1 paths.
 pub(super) fn check(conversion: &Value, errors: &mut Errors) {
     let conversion = At::new(conversion, "spec.conversion");
     let client = conversion.get("webhook.clientConfig").shown_at("spec.conversion.webhookClientConfig");
@@ -29,7 +29,7 @@ pub(super) fn check(conversion: &Value, errors: &mut Errors) {
     }
 }
 
-/// A mistake in the authority of the webhook. A new definition may have one, which keeps it from being established.
+/// Validates the conversion webhook's CA bundle. A new CRD may have an invalid bundle, but then does not become established.
 pub(super) fn check_ca_bundle(conversion: &Value, errors: &mut Errors) {
     let bundle = At::new(conversion, "spec.conversion").get("webhook.clientConfig.caBundle");
     if let Some(problem) = ca_bundle::problem(conversion).filter(|_| conversion["strategy"] == "Webhook") {

@@ -16,7 +16,7 @@ use crate::field::FieldError;
 
 const REASONS: [&str; 4] = ["FieldValueDuplicate", "FieldValueForbidden", "FieldValueInvalid", "FieldValueRequired"];
 
-/// Mistakes on this level.
+/// Validates the extensions at one schema level, without recursing.
 pub(super) fn check(here: &Level<'_>, errors: &mut Errors) {
     let preserve = here.at("x-kubernetes-preserve-unknown-fields");
     if here.get("x-kubernetes-preserve-unknown-fields") == Some(&json!(false)) {
@@ -78,7 +78,7 @@ fn list_type(here: &Level<'_>, errors: &mut Errors) {
     }
 }
 
-/// Items of a set are compared as a whole.
+/// Requires the items of a set to be atomic, because they are compared as a whole.
 fn set_item(items: &At<'_>, errors: &mut Errors) {
     let detail = "must be atomic as item of a list with x-kubernetes-list-type=set";
     let (list, map) = (items.get("x-kubernetes-list-type"), items.get("x-kubernetes-map-type"));
@@ -115,7 +115,7 @@ fn list_map(items: &At<'_>, keys: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Every item has each key.
+/// Requires each list map key to be non-nullable and either required or defaulted.
 fn keys_are_there(items: &At<'_>, keys: &At<'_>, errors: &mut Errors) {
     let detail = "this property is in x-kubernetes-list-map-keys, so it";
     let required: BTreeSet<_> = items.items("required").map(|name| name.text()).collect();

@@ -4,11 +4,11 @@ use serde_json::{Map, Value};
 
 type Level = Map<String, Value>;
 
-/// The schema of the field that a path names, and the path in one spelling.
+/// Returns the normalized path and the schema of the field that it refers to.
 ///
 /// # Errors
 ///
-/// Why there is no such field, in Kubernetes' words.
+/// The path is malformed or the field does not exist. The message matches Kubernetes'.
 pub(super) fn resolve<'a>(path: &str, schema: &'a Level, may_quote: bool) -> Result<(String, &'a Level), String> {
     let (mut rest, mut found, mut level) = (path, String::new(), schema);
     while let Some(first) = rest.chars().next() {
@@ -24,7 +24,7 @@ pub(super) fn resolve<'a>(path: &str, schema: &'a Level, may_quote: bool) -> Res
     Ok((found, level))
 }
 
-/// A field, or a value of a map.
+/// Descends into a property or a map value.
 fn step<'a>(found: &str, name: &str, level: &'a Level) -> Option<(String, &'a Level)> {
     let properties = level.get("properties").and_then(Value::as_object).filter(|properties| !properties.is_empty());
     match properties {
@@ -33,13 +33,13 @@ fn step<'a>(found: &str, name: &str, level: &'a Level) -> Option<(String, &'a Le
     }
 }
 
-/// A name up to the next delimiter.
+/// Parses an unquoted name up to the next delimiter.
 fn plain(text: &str) -> Option<(String, &str)> {
     let end = text.find(['.', '[', ']']).unwrap_or(text.len());
     (!text.is_empty()).then(|| (text[..end].to_owned(), &text[end..]))
 }
 
-/// A name between `'` and `']`, in which a backslash stands before what would end it.
+/// Parses a name between `'` and `']`, with backslash escapes.
 fn quoted(text: &str) -> Result<(String, &str), String> {
     let inner = text.strip_prefix('\'').ok_or_else(|| format!("expected single quoted string but got {text}"))?;
     let (mut name, mut letters) = (String::new(), inner.char_indices());
@@ -76,7 +76,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn paths_lead_to_fields_and_to_values_of_maps() {
+    fn paths_resolve_to_fields_and_map_values() {
         let schema = json!({"properties": {"spec": {"properties": {"a-b": {"additionalProperties": {"type": "string"}}}}}});
         let schema = schema.as_object().cloned().unwrap_or_default();
         let type_ = |path: &str, may_quote: bool| {

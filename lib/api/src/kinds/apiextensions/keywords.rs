@@ -9,13 +9,13 @@ use serde_json::{Map, Value};
 use super::{super::kind::Errors, extensions};
 use crate::field::FieldError;
 
-/// Keywords of JSON schemas that no schema of a custom resource may use.
+/// JSON Schema keywords that CRD schemas do not support.
 const UNSUPPORTED: [&str; 6] = ["id", "additionalItems", "patternProperties", "definitions", "dependencies", "$ref"];
 const TYPES: [&str; 6] = ["array", "boolean", "integer", "number", "object", "string"];
-/// What a schema of a whole object says of the object itself.
+/// The TypeMeta and ObjectMeta properties of a root or embedded resource.
 const OBJECTS_OWN: [&str; 3] = ["metadata", "kind", "apiVersion"];
 
-/// One level of a schema, and where it stands.
+/// One level of a schema and its field path.
 pub(super) struct Level<'a> {
     pub map: &'a Map<String, Value>,
     pub path: &'a str,
@@ -27,12 +27,12 @@ impl Level<'_> {
         format!("{}.{keyword}", self.path)
     }
 
-    /// The keyword's value, if it says something.
+    /// The keyword's value, unless it is absent or null.
     pub fn get(&self, keyword: &str) -> Option<&Value> {
         self.map.get(keyword).filter(|value| !value.is_null())
     }
 
-    /// The keyword's text; empty where there is none.
+    /// The keyword's value as a string, or the empty string.
     pub fn text(&self, keyword: &str) -> &str {
         self.get(keyword).and_then(Value::as_str).unwrap_or_default()
     }
@@ -43,21 +43,21 @@ impl Level<'_> {
     }
 }
 
-/// What levels further up say about this one.
+/// Context inherited from the enclosing schema levels.
 #[derive(Clone, Default)]
 struct Above {
     is_root: bool,
     is_inside_metadata: bool,
-    /// Why nothing may have a default.
+    /// If set, defaults are forbidden, and this is the reason given in the error.
     no_defaults: Option<String>,
 }
 
-/// Mistakes in a schema and everything below it.
+/// Validates a schema recursively.
 pub(super) fn check(schema: &Value, path: &str, errors: &mut Errors) {
     level(schema, path, &Above { is_root: true, ..Above::default() }, errors);
 }
 
-/// Whether a schema names the one that it follows itself, which none of a custom resource may.
+/// Whether the schema or a nested schema sets `$schema`, which CRDs do not support.
 pub(super) fn names_its_schema(schema: &Value) -> bool {
     let Some(map) = schema.as_object() else { return false };
     let members = map.get("properties").and_then(Value::as_object).into_iter().flatten().map(|(_, inner)| inner);
@@ -65,7 +65,7 @@ pub(super) fn names_its_schema(schema: &Value) -> bool {
         || members.chain(map.get("items")).chain(map.get("additionalProperties")).any(names_its_schema)
 }
 
-/// Whether the schema has a form of its own in Kubernetes; if not, nothing more can be said about it.
+/// Whether Kubernetes can convert the schema to its structural representation. If not, the structural checks are skipped.
 pub(super) fn is_readable(schema: &Value) -> bool {
     let Some(map) = schema.as_object() else { return true };
     let is_said = |word: &&str| map.get(*word).is_some_and(|value| !is_empty(value));
@@ -122,7 +122,7 @@ fn level(schema: &Value, path: &str, above: &Above, errors: &mut Errors) {
     extensions::check(&here, errors);
 }
 
-/// What one level says without its extensions.
+/// Validates the standard keywords at one level.
 fn plain(here: &Level<'_>, above: &Above, errors: &mut Errors) {
     let type_ = here.text("type");
     if !type_.is_empty() && !TYPES.contains(&type_) {

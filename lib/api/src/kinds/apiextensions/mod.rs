@@ -32,10 +32,10 @@ use crate::{
 
 const COLUMNS: &[Column] = &[NAME, column("Created At", "date", 0, "When the object was created.")];
 
-/// Objects of this group would lie among the servers' own keys in the store: node ports that are taken, namespaces that end.
+/// Reserved group: its storage keys would share a prefix with the server's internal keys, such as node port allocations and
+/// terminating namespace markers.
 const OWN_GROUP: &str = "kontiki.io";
 
-/// CustomResourceDefinition.
 pub const CUSTOM_RESOURCE_DEFINITION: Kind = Kind {
     status_keeps: crate::strategy::USERS_METADATA,
     defaults: set_defaults,
@@ -76,7 +76,7 @@ fn set_defaults(object: &mut Value) {
     }
 }
 
-/// Objects of each storage version that there ever was may be in the store.
+/// Adds the storage version to `status.storedVersions`. The store may hold objects of any past storage version.
 fn remember_storage_version(object: &mut Value) {
     let storage = items(object, "/spec/versions").find(|version| version["storage"] == true);
     let Some(name) = storage.and_then(|version| version["name"].as_str()).map(str::to_owned) else { return };
@@ -89,7 +89,7 @@ fn remember_storage_version(object: &mut Value) {
     }
 }
 
-/// Formats that no value is held to.
+/// Formats in the schemas that are unknown and therefore not enforced.
 fn unrecognized_formats(object: &Value) -> BTreeSet<String> {
     fn collect(schema: &Schema, found: &mut BTreeSet<String>) {
         let format = &schema.checks.format;
@@ -111,7 +111,7 @@ fn validate(object: &Value, errors: &mut Errors) {
     if meta::name(object) != format!("{}.{}", text(object, "/spec/names/plural"), group.text()) {
         root.get("metadata.name").quote_text("must be spec.names.plural+\".\"+spec.group", errors);
     }
-    // Said of the name, which is not judged again: one that is there already can still be changed.
+    // Reported on `metadata.name`, whose errors are ignored on update, so that an existing CRD can still be modified.
     if group.text() == OWN_GROUP {
         root.get("metadata.name").quote_text(format!("the group {OWN_GROUP} is reserved"), errors);
     }
@@ -144,7 +144,7 @@ fn validate(object: &Value, errors: &mut Errors) {
     }
 }
 
-/// Versions that objects are stored in are versions of the definition.
+/// Checks that `status.storedVersions` includes the storage version and lists only versions in the spec.
 fn validate_stored(stored: &At<'_>, versions: &At<'_>, errors: &mut Errors) {
     if stored.is_empty() {
         return stored.quote(&Value::Null, "must have at least one stored version", errors);
@@ -188,7 +188,7 @@ fn validate_names(given: &At<'_>, errors: &mut Errors) {
 }
 
 fn validate_update(new: &Value, old: &Value, errors: &mut Errors) {
-    // Neither the name nor what it is made of may change.
+    // The name is immutable, as are the group and plural that it is derived from.
     errors.retain(|error| error.field != "metadata.name");
     let established = crate::custom::definition::has_condition(old, "Established");
     let mut immutable = vec!["/spec/group", "/spec/names/plural"];
@@ -205,7 +205,7 @@ fn validate_update(new: &Value, old: &Value, errors: &mut Errors) {
     if established && ca_bundle::problem(&old["spec"]["conversion"]).is_none() {
         conversion::check_ca_bundle(&new["spec"]["conversion"], errors);
     }
-    // What was taken once may stay, or nobody could change anything else after an upgrade.
+    // Ratcheting: tolerate existing schema errors, or an upgrade with stricter validation would block unrelated updates.
     if !errors.is_empty() {
         let mut before = Vec::new();
         validate(old, &mut before);
@@ -218,7 +218,7 @@ fn is_same_in_schema(new: &FieldError, old: &FieldError) -> bool {
     in_schema(&new.field).is_some_and(|path| in_schema(&old.field) == Some(path)) && said(new) == said(old)
 }
 
-/// The path below a schema, which lies elsewhere once versions differ in theirs.
+/// Returns the path relative to the schema, whose prefix depends on whether all versions share one schema.
 fn in_schema(path: &str) -> Option<&str> {
     let of_version =
         || path.strip_prefix("spec.versions[")?.split_once("].").map(|(_, rest)| rest.strip_prefix("schema.").unwrap_or(rest));
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn definitions_are_defaulted_and_judged() {
+    fn crd_is_defaulted_and_validated() {
         assert_eq!(
             definition()["spec"]["names"],
             json!({"plural": "foos", "kind": "Foo", "singular": "foo", "listKind": "FooList"})
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn no_definition_has_the_keys_of_the_servers_themselves() {
+    fn crd_in_reserved_group_is_rejected() {
         let rename = |object: &mut Value, group: &str| {
             object["metadata"]["name"] = json!(format!("foos.{group}"));
             object["spec"]["group"] = json!(group);
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn storage_versions_are_remembered() {
+    fn stored_versions_accumulate_across_updates() {
         let mut object = definition();
         CUSTOM_RESOURCE_DEFINITION.prepare_for_create(&mut object, jiff::Timestamp::UNIX_EPOCH);
         assert_eq!(object["status"]["storedVersions"], json!(["v1"]));
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rule_that_costs_too_much_may_stay_and_not_come() {
+    fn over_budget_rule_is_rejected_when_added_but_tolerated_if_unchanged() {
         let created = || {
             let mut object = definition();
             CUSTOM_RESOURCE_DEFINITION.prepare_for_create(&mut object, jiff::Timestamp::UNIX_EPOCH);

@@ -12,7 +12,7 @@ use crate::{
     object::Pointer,
 };
 
-/// What the root may say where objects have a status of their own: each of it also holds for the status alone.
+/// Keywords allowed at the schema root if the status subresource is enabled. They permit validating the status on its own.
 const WITH_STATUS: [&str; 22] = [
     "Description",
     "Type",
@@ -38,7 +38,6 @@ const WITH_STATUS: [&str; 22] = [
     "XValidations",
 ];
 
-/// Mistakes in the schema of a version.
 pub(super) fn check(schema: &At<'_>, version: &Value, errors: &mut Errors) {
     let root = schema.get("openAPIV3Schema");
     if root.is_absent() {

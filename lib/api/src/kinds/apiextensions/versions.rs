@@ -17,7 +17,7 @@ const COLUMN_TYPES: [&str; 5] = ["boolean", "date", "integer", "number", "string
 const COLUMN_FORMATS: [&str; 8] = ["byte", "date", "date-time", "double", "float", "int32", "int64", "password"];
 const SELECTABLE_MAX: usize = 8;
 
-/// Parts that versions may share: the field, what it is called for all of them, and its check.
+/// A setting that versions may share: its per-version field name, its top-level field name and its validator.
 type Part = (&'static str, &'static str, fn(&At<'_>, &Value, &mut Errors));
 const PARTS: [Part; 4] = [
     ("schema", "validation", |schema, version, errors| schema::check(schema, version, errors)),
@@ -28,7 +28,7 @@ const PARTS: [Part; 4] = [
     ("selectableFields", "selectableFields", check_selectable),
 ];
 
-/// Mistakes in `spec.versions`.
+/// Validates `spec.versions`, except for the settings that all versions share.
 pub(super) fn check(versions: &At<'_>, errors: &mut Errors) {
     for version in versions.each() {
         let schema = version.get("schema.openAPIV3Schema");
@@ -55,7 +55,7 @@ pub(super) fn check(versions: &At<'_>, errors: &mut Errors) {
     refuse_name(&first.get("name").shown_at("spec.version"), errors);
 }
 
-/// What all versions share, which Kubernetes looks at after the names.
+/// Validates the settings that all versions share. Kubernetes checks them after `spec.names`.
 pub(super) fn check_shared(versions: &At<'_>, errors: &mut Errors) {
     let Some(first) = versions.each().next() else { return };
     for (field, whole, check) in PARTS.iter().filter(|(field, ..)| are_same(versions, field)) {
@@ -79,7 +79,8 @@ fn refuse_name(name: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Says something of all versions. What they share is not theirs in Kubernetes.
+/// Reports an error on the whole version list. Shared settings are omitted from the printed value, as in Kubernetes' internal
+/// type.
 fn refuse_all(versions: &At<'_>, detail: &str, errors: &mut Errors) {
     let mut own = versions.value.clone();
     for (field, ..) in PARTS.iter().filter(|(field, ..)| are_same(versions, field)) {
@@ -127,7 +128,7 @@ fn check_column(column: &At<'_>, errors: &mut Errors) {
     must_be_path(&path.shown_at(format!("{}.JSONPath", column.path)), errors);
 }
 
-/// A path that is there and starts with a dot; says whether it does.
+/// Requires a JSON path that starts with a dot. Returns whether it is valid.
 fn must_be_path(path: &At<'_>, errors: &mut Errors) -> bool {
     if !path.must_be_set(errors) {
         return false;

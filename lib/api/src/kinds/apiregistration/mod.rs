@@ -12,10 +12,9 @@ use crate::{
     object::{Pointer, meta, set_condition, text},
 };
 
-/// Reason and message of the condition of what the server serves itself.
+/// Reason and message of the `Available` condition of a local APIService.
 pub const LOCAL: (&str, &str) = ("Local", "Local APIServices are always available");
 
-/// APIService.
 pub static API_SERVICE: Kind = Kind {
     name: names::path_segment,
     status_keeps: crate::strategy::USERS_METADATA,
@@ -25,7 +24,7 @@ pub static API_SERVICE: Kind = Kind {
         }
     },
     create: |object, now| {
-        // What the server serves itself it can always serve.
+        // A local APIService is always available.
         if !object["spec"]["service"].is_object() {
             set_condition(object, "Available", "True", LOCAL.0, LOCAL.1, now);
         }

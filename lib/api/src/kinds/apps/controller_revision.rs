@@ -9,7 +9,6 @@ use crate::kinds::{
 };
 use crate::object::text;
 
-/// ControllerRevision.
 pub static CONTROLLER_REVISION: Kind = Kind {
     validate: |object, errors| {
         let root = At::root(object);
@@ -35,7 +34,7 @@ pub static CONTROLLER_REVISION: Kind = Kind {
     ..Kind::NEW
 };
 
-/// `statefulset.apps/web` of the owner that manages an object.
+/// Formats the object's controller reference, such as `statefulset.apps/web`.
 fn controller(object: &Value) -> String {
     let Some(owner) = items(object, "/metadata/ownerReferences").find(|owner| owner["controller"] == true) else {
         return "<none>".to_owned();

@@ -14,16 +14,15 @@ use crate::{
     object::{Pointer, meta},
 };
 
-/// Counts the templates that a set has had; v1 shows it as an annotation.
+/// The annotation through which apps/v1 exposes the pod template's generation.
 const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";
 
-/// DaemonSet.
 pub static DAEMON_SET: Kind = Kind {
     defaults: |object| {
         if let Some(template) = object.at_mut("/spec/template") {
             set_template_defaults(template);
         }
-        // v1 has the annotation from the beginning: whoever writes the set owns it.
+        // Set the annotation during defaulting, so that the writer's field manager owns it, as in Kubernetes.
         if let Some(metadata) = map_of(object, "metadata")
             && let Some(annotations) = metadata.entry("annotations").or_insert_with(|| json!({})).as_object_mut()
         {
@@ -159,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bare_set_is_completed_and_valid() {
+    fn minimal_daemon_set_is_defaulted_and_validated() {
         let mut object = set();
         DAEMON_SET.set_defaults(&mut object);
         assert_eq!(
@@ -176,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_were_taken_stay_counted() {
+    fn collision_count_cannot_decrease() {
         let counted = |count: i64| json!({"status": {"collisionCount": count}});
         let errors = DAEMON_SET.validate_status_update(&counted(1), &counted(2));
         assert_eq!(errors[0].to_string(), "status.collisionCount: Invalid value: 1: cannot be decremented");
@@ -184,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn templates_are_counted() {
+    fn template_generation_increments_on_template_change() {
         let mut old = set();
         DAEMON_SET.prepare_for_create(&mut old, jiff::Timestamp::UNIX_EPOCH);
         let mut new = old.clone();

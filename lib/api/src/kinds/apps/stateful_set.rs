@@ -22,7 +22,7 @@ use crate::{
     object::Pointer,
 };
 
-/// What an update may change.
+/// Spec fields that an update may change.
 const MUTABLE: [&str; 7] = [
     "replicas",
     "ordinals",
@@ -35,7 +35,6 @@ const MUTABLE: [&str; 7] = [
 const FORBIDDEN: &str = "updates to statefulset spec for fields other than 'replicas', 'ordinals', 'template', 'updateStrategy', \
     'revisionHistoryLimit', 'persistentVolumeClaimRetentionPolicy' and 'minReadySeconds' are forbidden";
 
-/// StatefulSet.
 pub static STATEFUL_SET: Kind = Kind {
     name: names::dns_label,
     defaults: set_defaults,
@@ -43,7 +42,7 @@ pub static STATEFUL_SET: Kind = Kind {
     validate: check,
     validate_update: |new, old, errors| {
         errors.retain(applies_to_update);
-        // Templates were not always looked into: a set with a wrong one can still be scaled or mended.
+        // A stored StatefulSet may predate template validation. It must remain possible to scale or fix it.
         if errors.iter().any(is_within_template) {
             let mut before = Vec::new();
             check(old, &mut before);
@@ -82,12 +81,12 @@ pub static STATEFUL_SET: Kind = Kind {
     ..Kind::COUNTED_WITH_STATUS
 };
 
-/// Whether a mistake is one in an update too. These may not change, so what is wrong with new ones does not matter.
+/// Whether an error is reported on update too. Errors in these fields are not, because the fields are immutable.
 fn applies_to_update(error: &FieldError) -> bool {
     !["spec.volumeClaimTemplates", "spec.serviceName"].iter().any(|field| error.field.starts_with(field))
 }
 
-/// Whether a mistake is one of the pods themselves, and not of how the set uses their template.
+/// Whether an error comes from pod spec validation, as opposed to the StatefulSet's own restrictions on the template.
 fn is_within_template(error: &FieldError) -> bool {
     let ends = ["spec.template.spec.restartPolicy", "spec.template.spec.activeDeadlineSeconds"];
     error.field.starts_with("spec.template.spec.") && !ends.contains(&error.field.as_str())
@@ -156,13 +155,14 @@ fn check(object: &Value, errors: &mut Errors) {
             selector.invalid_selector("", errors);
         }
     }
-    // Nothing is said of pods that nothing can select.
+    // Skip template validation if the selector is invalid.
     if is_selector {
         errors.extend(validate_lasting_template(&with_claims(object), "spec.template", "StatefulSet"));
     }
 }
 
-/// The template with a volume for each claim, as its pods will have; they also get names of hosts of their own.
+/// Returns the pod template with a volume for each claim template, and without `hostname` and `subdomain`, which the controller
+/// sets.
 fn with_claims(object: &Value) -> Value {
     let mut template = object["spec"]["template"].clone();
     if let Some(spec) = template.get_mut("spec").and_then(Value::as_object_mut) {
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn a_set_is_completed_and_mounts_its_claims() {
+    fn stateful_set_is_defaulted_and_can_mount_claim_templates() {
         let object = set();
         assert_eq!(STATEFUL_SET.validate(&object), vec![]);
         assert_eq!(object["spec"]["updateStrategy"], json!({"type": "RollingUpdate", "rollingUpdate": {"partition": 0}}));
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn an_update_changes_only_what_it_may() {
+    fn update_rejects_immutable_fields_and_new_template_errors() {
         let old = set();
         let mut new = old.clone();
         new["spec"]["replicas"] = json!(3);
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn a_status_counts_no_more_than_there_is() {
+    fn ready_replicas_cannot_exceed_replicas() {
         let new = json!({"status": {"replicas": 1, "readyReplicas": 2}});
         let errors = STATEFUL_SET.validate_status_update(&new, &json!({}));
         assert_eq!(errors[0].to_string(), "status.readyReplicas: Invalid value: 2: cannot be greater than status.replicas");

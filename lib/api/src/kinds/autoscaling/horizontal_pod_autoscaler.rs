@@ -15,7 +15,7 @@ use crate::{
 const STABILIZATION_SECONDS_MAX: i64 = 3600;
 const PERIOD_SECONDS_MAX: i64 = 1800;
 
-/// v1: only what it leaves out; everything else is judged in v2.
+/// v1 only applies defaults. Validation runs on the v2 object.
 pub static HORIZONTAL_POD_AUTOSCALER_V1: Kind = Kind {
     defaults: |object| {
         if let Some(spec) = map_of(object, "spec") {
@@ -25,7 +25,7 @@ pub static HORIZONTAL_POD_AUTOSCALER_V1: Kind = Kind {
     ..Kind::WITH_STATUS
 };
 
-/// HorizontalPodAutoscaler.
+/// v2, the storage version.
 pub static HORIZONTAL_POD_AUTOSCALER: Kind = Kind {
     defaults: set_defaults,
     create: |object, _now| object["status"] = json!({"desiredReplicas": 0, "currentMetrics": null}),
@@ -87,7 +87,7 @@ fn policy(type_: &str, value: i64) -> Value {
     json!({ "type": type_, "value": value, "periodSeconds": 15 })
 }
 
-/// Checks an object; `old` is what it was, if it was there.
+/// Validates an HPA. `old` is null on create.
 fn check(object: &Value, old: &Value, errors: &mut Errors) {
     let (spec, before) = (At::root(object).get("spec"), At::root(old).get("spec"));
     let (least, most) = (spec.get("minReplicas"), spec.get("maxReplicas"));
@@ -105,12 +105,12 @@ fn check(object: &Value, old: &Value, errors: &mut Errors) {
     }
     let target = spec.get("scaleTargetRef");
     reference::check_names(&target, errors);
-    // What was stored before this was checked may stay.
+    // An unchanged target type is not revalidated, because the stored object may predate this check.
     let known = before.get("scaleTargetRef");
     if known.is_absent() || ["kind", "apiVersion"].iter().any(|field| target.get(field).text() != known.get(field).text()) {
         reference::check_version(&target, errors);
         let group = target.get("apiVersion").text().split_once('/').map_or("", |(group, _)| group);
-        // The only kind without a group that can be scaled.
+        // ReplicationController is the only scalable kind in the core group.
         if group.is_empty() && target.get("kind").text() != "ReplicationController" {
             target.get("apiVersion").quote_text("apiVersion must specify API group", errors);
         }
@@ -164,7 +164,7 @@ mod tests {
     use crate::strategy::Strategy;
 
     #[test]
-    fn a_bare_autoscaler_aims_at_eighty_percent() {
+    fn hpa_is_defaulted_to_80_percent_cpu_and_validated() {
         let mut object = json!({"spec": {"maxReplicas": 3, "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"},
             "behavior": {"scaleDown": {"stabilizationWindowSeconds": 60}}}});
         HORIZONTAL_POD_AUTOSCALER.set_defaults(&mut object);

@@ -10,7 +10,7 @@ use crate::{
     quantity::Quantity,
 };
 
-/// Types of metrics, and the member that each fills, in the order in which Kubernetes looks.
+/// Metric source types and their field names, in the order that Kubernetes checks them.
 const SOURCES: [(&str, &str); 5] = [
     ("Object", "object"),
     ("External", "external"),
@@ -19,10 +19,10 @@ const SOURCES: [(&str, &str); 5] = [
     ("ContainerResource", "containerResource"),
 ];
 const TYPES: &[&str] = &["ContainerResource", "External", "Object", "Pods", "Resource"];
-/// Metrics that a table names before it only counts.
+/// Maximum number of metrics listed in a table cell. The rest appear as a count.
 const SHOWN_MAX: usize = 2;
 
-/// One metric.
+/// Validates a `MetricSpec`.
 pub(super) fn check(metric: &At<'_>, errors: &mut Errors) {
     let type_ = metric.get("type");
     if type_.is_empty() {
@@ -119,7 +119,7 @@ fn check_target(target: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// `cpu: 10%/80%` for each metric.
+/// Formats the Targets column: current and target values, such as `cpu: 10%/80%`.
 pub(super) fn shown(object: &Value) -> String {
     let list: Vec<String> = items(object, "/spec/metrics")
         .enumerate()
@@ -161,7 +161,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_table_shows_what_was_seen_and_what_is_aimed_at() {
+    fn table_shows_current_and_target_values() {
         let cpu = json!({"type": "Resource", "resource": {"name": "cpu", "target": {"averageUtilization": 80}}});
         let pods = json!({"type": "Pods", "pods": {"target": {"averageValue": "10"}}});
         let seen = json!([{"resource": {"current": {"averageUtilization": 9}}}]);
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_metric_has_one_source_and_one_target() {
+    fn metric_requires_exactly_one_source_and_a_target() {
         let metric = json!({"type": "Resource", "pods": {}, "resource": {"name": "cpu", "target": {"type": "Utilization"}}});
         let mut errors = Vec::new();
         check(&At::new(&metric, "m"), &mut errors);

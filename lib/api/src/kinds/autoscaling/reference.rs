@@ -5,7 +5,7 @@ use crate::{
     names,
 };
 
-/// A reference to an object of any kind and version.
+/// Validates a `CrossVersionObjectReference`.
 pub(super) fn check(reference: &At<'_>, errors: &mut Errors) {
     check_names(reference, errors);
     check_version(reference, errors);

@@ -17,10 +17,9 @@ use crate::{
     time_zone,
 };
 
-/// A job's name is its cron job's and eleven letters more.
+/// A Job's name is its CronJob's name plus an 11-character suffix.
 const NAME_LENGTH_MAX: usize = 52;
 
-/// CronJob.
 pub static CRON_JOB: Kind = Kind {
     name: |name| {
         let mut reasons = names::dns_subdomain(name);
@@ -80,7 +79,7 @@ pub static CRON_JOB: Kind = Kind {
     ..Kind::COUNTED_WITH_STATUS
 };
 
-/// A template keeps what its owner left out of the job itself; only the pods' template and the policy are completed.
+/// Defaults only the pod template and the pod failure policy. The other Job fields stay unset in a job template.
 fn set_template_defaults(spec: &mut Value) {
     job::set_policy_defaults(spec);
     if let Some(template) = spec.get_mut("template") {
@@ -91,7 +90,7 @@ fn set_template_defaults(spec: &mut Value) {
 /// `old` is null for a new object.
 fn check(object: &Value, old: &Value, errors: &mut Errors) {
     let spec = At::root(object).get("spec");
-    // Schedules with a zone of their own are older than the field for it.
+    // `TZ` in the schedule predates `spec.timeZone` and is allowed only if the old object already used it.
     check_schedule(object, text(old, "/spec/schedule").contains("TZ"), errors);
     spec.get("startingDeadlineSeconds").not_negative(errors);
     if old.is_null() || *spec.get("timeZone").value != old["spec"]["timeZone"] {
@@ -127,7 +126,7 @@ fn check_schedule(object: &Value, zone_allowed: bool, errors: &mut Errors) {
     }
 }
 
-/// The rules for names of zones; whether there is such a zone only the tables of zones know.
+/// Validates the syntax of a time zone name and checks that it exists in the tz database.
 /// <https://data.iana.org/time-zones/theory.html#naming>
 fn check_time_zone(at: &At<'_>, errors: &mut Errors) {
     if at.is_absent() {
@@ -145,7 +144,7 @@ fn check_time_zone(at: &At<'_>, errors: &mut Errors) {
         let detail = "timeZone must be an explicit time zone as defined in https://www.iana.org/time-zones";
         at.invalid(detail, errors);
     }
-    // Zones are found whatever the size of their letters; Kubernetes knows them by their names alone.
+    // The lookup is case-insensitive, but Kubernetes requires the exact name.
     let is_known = || time_zone::find(zone).is_some_and(|found| found.iana_name() == Some(zone));
     if zone != "Local" && !(is_well_written && is_known()) {
         at.invalid(format!("unknown time zone {zone}"), errors);
@@ -166,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cron_job_is_completed_and_checked() {
+    fn cron_job_is_defaulted_and_validated() {
         let mut object = cron_job("*/5 * * * *");
         assert_eq!(
             (&object["spec"]["concurrencyPolicy"], &object["spec"]["failedJobsHistoryLimit"]),
@@ -186,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn only_old_schedules_have_a_zone_of_their_own() {
+    fn tz_in_schedule_is_allowed_only_if_already_present() {
         let (old, plain) = (cron_job("TZ=UTC 0 0 * * *"), cron_job("0 0 * * *"));
         let refused = "spec.schedule: Invalid value: \"TZ=UTC 0 0 * * *\": cannot use TZ or CRON_TZ in schedule, use timeZone \
                        field instead";
@@ -198,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn names_leave_room_for_the_jobs_letters() {
+    fn name_longer_than_52_characters_is_rejected() {
         assert!(CRON_JOB.validate_name(&"a".repeat(53)).iter().any(|reason| reason.contains("52 characters")));
     }
 }

@@ -15,7 +15,7 @@ const PATTERNS_MAX: usize = 20;
 const ACTIONS: &[&str] = &["Count", "FailIndex", "FailJob", "Ignore"];
 const STATUSES: &[&str] = &["False", "True", "Unknown"];
 
-/// The policies of a job's specification.
+/// Validates the three policies in a Job spec.
 pub(super) fn check(spec: &At<'_>, errors: &mut Errors) {
     let (failure, success, replacement) =
         (spec.get("podFailurePolicy"), spec.get("successPolicy"), spec.get("podReplacementPolicy"));
@@ -131,7 +131,7 @@ fn check_success(spec: &At<'_>, policy: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Number of indexes in text such as `1,3-5`; they must grow and lie below `completions`.
+/// Counts the indexes in a string such as `1,3-5`. They must be strictly increasing and less than `completions`.
 pub(super) fn count_indexes(text: &str, completions: i64) -> Result<i64, String> {
     let (mut total, mut last) = (0, None);
     if text.is_empty() {
@@ -148,7 +148,7 @@ pub(super) fn count_indexes(text: &str, completions: i64) -> Result<i64, String>
     Ok(total)
 }
 
-/// First and last index of text such as `3-5` or `7`.
+/// Parses an interval such as `3-5` or `7` into its first and last index.
 fn interval_of(text: &str, completions: i64) -> Result<(i64, i64), String> {
     let limits: Vec<&str> = text.split('-').collect();
     if limits.len() > 2 {
@@ -168,7 +168,7 @@ fn interval_of(text: &str, completions: i64) -> Result<(i64, i64), String> {
     Ok((first, end))
 }
 
-/// The first index that stands in both texts, whose indexes grow. What cannot be read says nothing.
+/// Returns the lowest index in both sorted index lists. Invalid intervals are skipped.
 pub(super) fn common_index(one: &str, other: &str, completions: i64) -> Option<i64> {
     let intervals = |text: &str| -> Vec<(i64, i64)> {
         text.split(',').filter_map(|interval| interval_of(interval, completions).ok()).collect()
@@ -194,7 +194,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn indexes_grow() {
+    fn index_lists_are_validated_counted_and_intersected() {
         for (text, wanted) in
             [("", Some(0)), ("1,3-5,7", Some(5)), ("3-1", None), ("2,2", None), ("9", None), ("a", None), ("1-2-3", None)]
         {
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rule_looks_at_codes_or_at_conditions() {
+    fn failure_rule_requires_valid_exit_codes_or_pod_conditions() {
         let spec = json!({"template": {"spec": {"containers": [{"name": "main"}]}}, "podFailurePolicy": {"rules": [
             {"action": "FailJob", "onExitCodes": {"containerName": "other", "operator": "In", "values": [0, 3, 2]}},
             {"action": "Ignore"}]}});

@@ -17,7 +17,7 @@ use crate::{
     object::{Pointer, meta, text},
 };
 
-/// Labels that tie pods to their job: older and newer names.
+/// Labels that link pods to their Job: the legacy key and the prefixed key.
 const UID_LABELS: [&str; 2] = ["controller-uid", "batch.kubernetes.io/controller-uid"];
 const NAME_LABELS: [&str; 2] = ["job-name", "batch.kubernetes.io/job-name"];
 /// Limits of indexed jobs.
@@ -26,7 +26,6 @@ const FAILED_INDEXES_MAX: i64 = 100_000;
 const MANY_COMPLETIONS: i64 = 100_000;
 const MANY_COMPLETIONS_MAX: i64 = 10_000;
 
-/// Job.
 pub static JOB: Kind = Kind {
     defaults: |object| {
         let labels = object.at("/spec/template/metadata/labels").filter(|labels| labels.is_object()).cloned();
@@ -34,7 +33,7 @@ pub static JOB: Kind = Kind {
         if let (Some(mut labels), Some(metadata)) = (labels, map_of(object, "metadata"))
             && metadata.get("labels").and_then(Value::as_object).is_none_or(Map::is_empty)
         {
-            // Those that its pods will get are its own too; their values come with its name.
+            // The Job also gets the generated pod labels. Their values are filled in once its name and UID are known.
             if let Some(labels) = labels.as_object_mut().filter(|_| is_generated) {
                 NAME_LABELS.iter().chain(&UID_LABELS).for_each(|label| default(labels, label, ""));
             }
@@ -87,7 +86,6 @@ pub static JOB: Kind = Kind {
     ..Kind::COUNTED_WITH_STATUS
 };
 
-/// What a job, or a template of one, may leave out.
 pub(super) fn set_spec_defaults(spec: &mut Value) {
     if let Some(template) = spec.get_mut("template") {
         set_template_defaults(template);
@@ -105,7 +103,7 @@ pub(super) fn set_spec_defaults(spec: &mut Value) {
     default(spec, "manualSelector", false);
 }
 
-/// A condition that pods are looked at for is one that holds; also in a template of jobs.
+/// Defaults the status of `onPodConditions` patterns to `True`. Also used for job templates.
 pub(super) fn set_policy_defaults(spec: &mut Value) {
     for rule in items_mut(spec, "/podFailurePolicy/rules") {
         let patterns = items_mut(rule, "/onPodConditions").filter_map(Value::as_object_mut);
@@ -113,7 +111,7 @@ pub(super) fn set_policy_defaults(spec: &mut Value) {
     }
 }
 
-/// Unless its owner chose one, a job's selector is its own identity.
+/// Generates the selector and labels from the Job's UID and name, unless `manualSelector` is true.
 fn generate_selector(object: &mut Value) {
     if object["spec"]["manualSelector"] == true {
         return;
@@ -128,7 +126,7 @@ fn generate_selector(object: &mut Value) {
         let own = object.at_mut("/metadata/labels").and_then(|labels| labels.get_mut(label));
         own.filter(|own| **own == "").into_iter().for_each(|own| *own = json!(value));
     }
-    // A job without labels has its pods'.
+    // A Job without labels inherits the pod template's labels.
     if meta::get(object, "labels").and_then(Value::as_object).is_none_or(Map::is_empty) {
         let labels = object["spec"]["template"]["metadata"]["labels"].clone();
         meta::set(object, "labels", labels);
@@ -165,7 +163,7 @@ fn check_generated(object: &Value, errors: &mut Errors) {
     }
 }
 
-/// Checks of a job's specification, also within a template.
+/// Validates a Job spec. Also used for job templates.
 pub(super) fn check_spec(spec: &At<'_>, errors: &mut Errors) {
     for field in [
         "parallelism",
@@ -241,7 +239,7 @@ fn check_indexed(spec: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// The last index stands in the name of the last pod's host.
+/// Checks that the longest pod hostname of an indexed Job, `<name>-<last index>`, is a valid DNS label.
 fn check_host_names(object: &Value, errors: &mut Errors) {
     let spec = &object["spec"];
     if spec["completionMode"] != "Indexed" {
@@ -281,7 +279,7 @@ fn check_update(new: &Value, old: &Value, errors: &mut Errors) {
     }
 }
 
-/// A suspended job that has not run may be given to other nodes and resources; otherwise its template stays.
+/// The pod template is immutable, but a suspended Job without active pods may change its scheduling directives and resources.
 fn check_template(new: &Value, old: &Value, errors: &mut Errors) {
     let (mut compared, template) = (old["spec"]["template"]["spec"].clone(), &new["spec"]["template"]["spec"]);
     let never_ran = old["status"].get("startTime").is_none();
@@ -294,7 +292,7 @@ fn check_template(new: &Value, old: &Value, errors: &mut Errors) {
     for pointer in ["/nodeSelector", "/tolerations", "/schedulingGates", "/affinity/nodeAffinity"] {
         put(&mut compared, pointer, template.at(pointer));
     }
-    // What is left of an affinity without the one for nodes says nothing.
+    // Treat an empty affinity, as left by removing `nodeAffinity`, as equal to an absent one.
     let says_nothing = |affinity: Option<&Value>| affinity.and_then(Value::as_object).is_none_or(Map::is_empty);
     if says_nothing(compared.get("affinity")) && says_nothing(template.get("affinity")) {
         put(&mut compared, "/affinity", template.get("affinity"));
@@ -313,7 +311,7 @@ fn check_template(new: &Value, old: &Value, errors: &mut Errors) {
     At::root(new).get("spec.template.spec").immutable_as("core.PodSpec", &At::new(&compared, ""), errors);
 }
 
-/// Sets or removes a value one or two steps deep.
+/// Sets or removes the value at a JSON pointer of one or two segments.
 fn put(object: &mut Value, pointer: &str, value: Option<&Value>) {
     let Some((parent, field)) = pointer.rsplit_once('/') else { return };
     match value {
@@ -328,7 +326,7 @@ fn put(object: &mut Value, pointer: &str, value: Option<&Value>) {
     }
 }
 
-/// Of a job's specification, also within a template.
+/// Returns the warnings for a Job spec. Also used for job templates.
 pub(super) fn spec_warnings(spec: &At<'_>) -> Vec<String> {
     let is_above = |field: &str, limit: i64| spec.get(field).number().is_some_and(|number| number > limit);
     let has_many = spec.get("completionMode").text() == "Indexed"
@@ -374,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bare_job_selects_its_own_pods() {
+    fn minimal_job_gets_defaults_and_generated_selector() {
         let object = job();
         assert_eq!(object["spec"]["selector"], json!({"matchLabels": {"batch.kubernetes.io/controller-uid": "1-2"}}));
         assert_eq!(object["spec"]["template"]["metadata"]["labels"]["job-name"], "pi");
@@ -383,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn pods_of_a_job_end() {
+    fn restart_policy_always_is_rejected() {
         let mut object = job();
         object["spec"]["template"]["spec"]["restartPolicy"] = json!("Always");
         let error = "spec.template.spec.restartPolicy: Required value: valid values: \"OnFailure\", \"Never\"";
@@ -391,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn a_template_moves_only_while_the_job_is_suspended() {
+    fn scheduling_directives_are_mutable_only_while_suspended() {
         let mut old = job();
         let mut new = old.clone();
         new["spec"]["template"]["spec"]["nodeSelector"] = json!({"zone": "a"});
@@ -410,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn tables_say_where_a_job_stands() {
+    fn table_shows_status_and_completions() {
         let with = |status: Value| json!({"metadata": {}, "spec": {"completions": 3}, "status": status});
         assert_eq!((status(&with(json!({}))), completions(&with(json!({"succeeded": 2})))), ("Running", "2/3".to_owned()));
         assert_eq!(status(&with(json!({"conditions": [{"type": "Failed", "status": "True"}]}))), "Failed");

@@ -11,7 +11,6 @@ use crate::kinds::{
     kind::Errors,
 };
 
-/// Checks of a status update: new, old.
 pub(super) fn check(new: &Value, old: &Value, errors: &mut Errors) {
     let update = Update { new, old, status: At::root(new).get("status") };
     for field in ["active", "succeeded", "failed", "ready", "terminating"] {
@@ -24,8 +23,8 @@ pub(super) fn check(new: &Value, old: &Value, errors: &mut Errors) {
     update.check_indexes(errors);
 }
 
-/// A status update. Most rules look only at what has changed: what was so before may stay, and a status may be behind a spec that
-/// somebody has just changed.
+/// A status update. Most rules apply only to changed fields: existing violations are tolerated, and the status may lag behind a
+/// recent spec change.
 struct Update<'a> {
     new: &'a Value,
     old: &'a Value,
@@ -53,7 +52,7 @@ impl Update<'_> {
         self.is_finished() != (self.was("Complete") || self.was("Failed"))
     }
 
-    /// Whether a field has another value; none counts as zero.
+    /// Whether any of the fields changed. An absent field equals zero.
     fn changes(&self, fields: &[&str]) -> bool {
         let says_nothing = |value: &Value| value.is_null() || *value == 0;
         fields.iter().any(|field| {
@@ -125,7 +124,7 @@ impl Update<'_> {
         if are_new && started.is_set() && completed.is_set() && completed.text() < started.text() {
             completed.invalid("must be equal to or after `startTime`", errors);
         }
-        // A job that wants nothing is done before it may begin.
+        // A suspended Job with zero completions finishes without ever starting.
         let never_began = spec["suspend"] == true && spec["completions"] == 0;
         if started.is_absent() && self.is_finished() && (self.finishes() || self.changes(&["startTime"])) && !never_began {
             started.required("startTime is required for finished job", errors);
@@ -152,7 +151,7 @@ impl Update<'_> {
             self.status.get("ready").invalid("cannot set more ready pods than active", errors);
         }
         let spec = &self.new["spec"];
-        // Such a job may be made smaller.
+        // An elastic indexed Job can be scaled down, which may decrease `succeeded`.
         let shrinks = spec["completionMode"] == "Indexed" && spec["completions"] == spec["parallelism"];
         for field in ["failed", "succeeded"].into_iter().filter(|field| *field == "failed" || !shrinks) {
             if count(field) < self.old["status"][field].as_i64().unwrap_or(0) {
@@ -190,7 +189,7 @@ impl Update<'_> {
     }
 }
 
-/// Whether a condition says that it does not hold: one that is absent says nothing.
+/// Whether the condition is present with status `False`.
 fn is_denied(object: &Value, type_: &str) -> bool {
     items(object, "/status/conditions").any(|condition| condition["type"] == type_ && condition["status"] == "False")
 }
@@ -207,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_final_stays() {
+    fn terminal_condition_cannot_be_removed() {
         let done = json!({"startTime": "2026-01-01T00:00:00Z", "completionTime": "2026-01-01T00:00:01Z", "conditions": [
             {"type": "SuccessCriteriaMet", "status": "True"}, {"type": "Complete", "status": "True"}]});
         assert_eq!(texts(done.clone(), json!({})), Vec::<String>::new());
@@ -219,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn a_status_does_not_contradict_itself() {
+    fn inconsistent_status_is_rejected() {
         let both = json!({"conditions": [{"type": "Complete", "status": "True"}, {"type": "Failed", "status": "True"}]});
         assert!(texts(both, json!({}))[0].contains("cannot set Complete=True and Failed=true conditions"));
         assert_eq!(
@@ -229,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_changes_is_judged() {
+    fn status_validation_applies_only_to_changed_fields() {
         let over = json!({"conditions": [{"type": "SuccessCriteriaMet", "status": "True"}, {"type": "Complete", "status": "True"}],
             "completionTime": "2026-01-01T00:00:00Z"});
         assert_eq!(texts(over.clone(), json!({})), ["status.startTime: Required value: startTime is required for finished job"]);

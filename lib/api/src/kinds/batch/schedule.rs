@@ -4,7 +4,7 @@
 
 use std::num::IntErrorKind;
 
-/// A field: its name for people, its smallest and largest number, words that stand for numbers.
+/// The inclusive bounds of a cron field, and the names that it accepts in place of numbers.
 struct Range {
     min: i64,
     max: i64,
@@ -22,7 +22,7 @@ const RANGES: [Range; 5] = [
 ];
 const DESCRIPTORS: [&str; 7] = ["@yearly", "@annually", "@monthly", "@weekly", "@daily", "@midnight", "@hourly"];
 
-/// What is wrong with a schedule.
+/// Returns the parse error of a schedule, if any.
 pub(super) fn problem(text: &str) -> Option<String> {
     let schedule = match text.strip_prefix("TZ=").or_else(|| text.strip_prefix("CRON_TZ=")) {
         Some(rest) => rest.split_once(' ').map_or("", |(_, rest)| rest).trim(),
@@ -43,7 +43,7 @@ pub(super) fn problem(text: &str) -> Option<String> {
     parts.find_map(|(part, range)| if part.is_empty() { None } else { check(part, range).err() })
 }
 
-/// Why text is no duration as Go writes it.
+/// Returns the error that Go's `time.ParseDuration` gives for `text`, if any.
 fn duration_problem(text: &str) -> Option<String> {
     const UNITS: [&str; 8] = ["ns", "us", "µs", "μs", "ms", "s", "m", "h"];
     if kontiki_cel::parse_duration(text).is_some() {
@@ -70,7 +70,7 @@ fn check(part: &str, range: &Range) -> Result<(), String> {
     let mut slashed = part.split('/');
     let limits: Vec<&str> = slashed.next().unwrap_or_default().split('-').collect();
     let (first, mut last) = match limits.as_slice() {
-        // What follows a star says nothing.
+        // A range end after a wildcard is ignored.
         ["*" | "?", ..] | [] => (range.min, range.max),
         [only] => (number(only, range)?, number(only, range)?),
         [first, last] => (number(first, range)?, number(last, range)?),
@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn schedules_are_crons() {
+    fn schedules_are_validated_with_kubernetes_cron_errors() {
         for good in [
             "* * * * *",
             "*/15 0-6 1,15 jan-MAR sun",

@@ -8,7 +8,6 @@ use crate::kinds::{
 };
 use crate::object::text;
 
-/// ComponentStatus.
 pub static COMPONENT_STATUS: Kind = Kind {
     columns: &[
         NAME,

@@ -16,10 +16,9 @@ use crate::{
     object::text,
 };
 
-/// Endpoints that a table names before it only counts.
+/// Maximum number of endpoints listed in a table cell. The rest appear as a count.
 const SHOWN_MAX: usize = 3;
 
-/// Endpoints.
 pub static ENDPOINTS: Kind = Kind {
     defaults: |object| {
         for subset in items_mut(object, "/subsets") {
@@ -64,12 +63,12 @@ fn check(object: &Value, errors: &mut Errors) {
     }
 }
 
-/// An address that endpoints may have, however it is written.
+/// Rejects malformed, unspecified, loopback and link-local endpoint IPs, including their non-canonical forms.
 pub fn check_address(at: &At<'_>, errors: &mut Errors) {
     let Some(address) = cidr::decimal(at.text()).or_else(|| at.text().parse().ok()) else {
         return at.quote_text("must be a valid IP address", errors);
     };
-    // An IPv4 address may be written as one of IPv6, and leads to the same place.
+    // Treat an IPv4-mapped IPv6 address as the IPv4 address that it reaches.
     let address = address.to_canonical();
     let (link_local, multicast) = match address {
         IpAddr::V4(address) => (address.is_link_local(), address.octets()[..3] == [224, 0, 0]),
@@ -102,7 +101,7 @@ fn shown(object: &Value) -> String {
         }
     }
     match list.len() {
-        // Where there are addresses, and none is ready, nothing is shown.
+        // If there are subsets but no ready addresses, the cell is empty instead of `<none>`.
         0 if items(object, "/subsets").next().is_none() => "<none>".to_owned(),
         count if count > SHOWN_MAX => format!("{} + {} more...", list[..SHOWN_MAX].join(","), count - SHOWN_MAX),
         _ => list.join(","),
@@ -115,7 +114,7 @@ mod tests {
     use crate::strategy::Strategy;
 
     #[test]
-    fn a_table_names_three_and_counts_the_rest() {
+    fn table_lists_three_endpoints_and_counts_the_rest() {
         let addresses: Vec<_> = (1..=4).map(|last| json!({"ip": format!("10.0.0.{last}")})).collect();
         let object = json!({"subsets": [{"addresses": addresses, "ports": [{"port": 80}]}]});
         assert_eq!(shown(&object), "10.0.0.1:80,10.0.0.2:80,10.0.0.3:80 + 1 more...");
@@ -124,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_lead_to_somebody() {
+    fn loopback_ipv4_mapped_and_malformed_addresses_are_rejected() {
         for (ip, good) in [("10.0.0.1", true), ("fd00::1", true), ("127.0.0.1", false), ("::ffff:10.0.0.1", false), ("x", false)]
         {
             let object = json!({"subsets": [{"addresses": [{"ip": ip}]}]});

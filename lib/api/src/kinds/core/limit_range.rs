@@ -18,7 +18,6 @@ use crate::{
 
 const TYPES: [&str; 3] = ["Pod", "Container", "PersistentVolumeClaim"];
 
-/// LimitRange.
 pub static LIMIT_RANGE: Kind = Kind {
     defaults: |object| {
         for limit in items_mut(object, "/spec/limits").filter(|limit| limit["type"] == "Container") {
@@ -41,7 +40,7 @@ pub static LIMIT_RANGE: Kind = Kind {
     ..Kind::NEW
 };
 
-/// Gives `to` the members of `from` that it lacks.
+/// Copies the entries of the map `from` that are missing in the map `to`.
 fn fill(limit: &mut Value, from: &str, to: &str) {
     let members: Map<_, _> = limit[from].as_object().cloned().unwrap_or_default();
     for (name, value) in members {
@@ -95,7 +94,8 @@ fn check_names(limit: &At<'_>, field: &str, errors: &mut Errors) {
     }
 }
 
-/// Pairs of members of which the first may not be more than the second: where the error lies, in which words.
+/// Ordering constraints: the lower field, the upper field, the field that the error is reported on, and the names of the first
+/// two in the message.
 const ORDER: [(&str, &str, &str, &str, &str); 6] = [
     ("min", "max", "min", "min value", "max value"),
     ("min", "defaultRequest", "defaultRequest", "min value", "default request value"),
@@ -119,7 +119,7 @@ fn check_amounts(limit: &At<'_>, errors: &mut Errors) {
                 && small > large
             {
                 let detail = format!("{lesser} {} is greater than {greater} {}", shown(less), shown(more));
-                // Of a default beyond a bound, v1.36 quotes the bound.
+                // For a default outside the bounds, Kubernetes v1.36 quotes the bound instead of the default.
                 let quoted = match (lesser, greater) {
                     ("min value", "default value") => less,
                     ("default value", "max value") => more,
@@ -164,7 +164,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn limits_of_containers_fill_each_other_in() {
+    fn container_defaults_are_derived_from_max_and_min() {
         let mut object = json!({"spec": {"limits": [{"type": "Container", "max": {"cpu": "2"}, "min": {"memory": "1Mi"}}]}});
         LIMIT_RANGE.set_defaults(&mut object);
         let limit = &object["spec"]["limits"][0];
@@ -173,14 +173,14 @@ mod tests {
     }
 
     #[test]
-    fn limits_without_a_name_get_one() {
+    fn missing_name_defaults_to_uid() {
         let mut object = json!({"metadata": {"uid": "0f1e"}, "spec": {"limits": []}});
         LIMIT_RANGE.prepare_for_create(&mut object, jiff::Timestamp::UNIX_EPOCH);
         assert_eq!(meta::name(&object), "0f1e");
     }
 
     #[test]
-    fn less_is_not_more() {
+    fn inconsistent_min_max_default_and_ratio_are_rejected() {
         let object = json!({"spec": {"limits": [{"type": "Pod", "min": {"cpu": "2"}, "max": {"cpu": "1"}}]}});
         let errors = LIMIT_RANGE.validate(&object);
         assert_eq!(

@@ -19,7 +19,7 @@ use crate::{
     object::{Pointer, meta, text},
 };
 
-/// Where the bytes may lie.
+/// The volume source fields of a PersistentVolume spec.
 const SOURCES: [&str; 22] = [
     "hostPath",
     "gcePersistentDisk",
@@ -45,9 +45,9 @@ const SOURCES: [&str; 22] = [
     "csi",
 ];
 
-/// Older way to say how to mount a volume.
+/// Legacy annotation, superseded by `spec.mountOptions`.
 const MOUNT_OPTIONS: &str = "volume.beta.kubernetes.io/mount-options";
-/// Sources that know it.
+/// Volume sources that support the mount options annotation.
 const MOUNTED_WITH_OPTIONS: [&str; 13] = [
     "gcePersistentDisk",
     "awsElasticBlockStore",
@@ -64,7 +64,6 @@ const MOUNTED_WITH_OPTIONS: [&str; 13] = [
     "photonPersistentDisk",
 ];
 
-/// PersistentVolume.
 pub static PERSISTENT_VOLUME: Kind = Kind {
     defaults: |object| {
         if let Some(spec) = map_of(object, "spec") {
@@ -120,7 +119,7 @@ pub static PERSISTENT_VOLUME: Kind = Kind {
     ..Kind::WITH_STATUS
 };
 
-/// When the phase changed, unless whoever changed it says so.
+/// Sets `lastPhaseTransitionTime` on a phase change, unless the client supplied a new value.
 fn date_phase(new: &mut Value, old: &Value, now: Timestamp) {
     const DATED: &str = "lastPhaseTransitionTime";
     let is_same = text(new, "/status/phase") == text(old, "/status/phase");
@@ -187,7 +186,7 @@ fn check_sources(spec: &At<'_>, errors: &mut Errors) {
     if kind == "local" && spec.get("nodeAffinity").is_absent() {
         spec.get("nodeAffinity").required("Local volume requires node affinity", errors);
     }
-    // A driver of the node's own is checked, and stands beside others.
+    // A `flexVolume` after the first source is validated instead of being rejected as a second source.
     for (kind, source) in given {
         if kind == "flexVolume" {
             sources::check(kind, &source, true, errors);
@@ -202,7 +201,7 @@ fn check_sources(spec: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Labels of nodes that were beta once, and their names now.
+/// Beta node labels and their GA replacements.
 const NEWER_LABELS: [(&str, &str); 5] = [
     ("failure-domain.beta.kubernetes.io/zone", "topology.kubernetes.io/zone"),
     ("failure-domain.beta.kubernetes.io/region", "topology.kubernetes.io/region"),
@@ -211,7 +210,7 @@ const NEWER_LABELS: [(&str, &str); 5] = [
     ("beta.kubernetes.io/instance-type", "node.kubernetes.io/instance-type"),
 ];
 
-/// The rules about nodes with the newer names of labels where `changed` has them.
+/// Returns `affinity` with beta label keys replaced wherever `changed` has the GA key at the same position.
 fn with_newer_labels(affinity: &Value, changed: &Value) -> Value {
     const TERMS: &str = "/required/nodeSelectorTerms";
     let mut affinity = affinity.clone();
@@ -260,7 +259,7 @@ mod tests {
     use crate::strategy::Strategy;
 
     #[test]
-    fn a_change_of_phase_is_dated() {
+    fn phase_change_sets_last_phase_transition_time() {
         const NOW: &str = "1970-01-01T00:00:00Z";
         let volume = |phase: &str, at: Option<&str>| json!({"status": {"phase": phase, "lastPhaseTransitionTime": at}});
         let old = volume("Available", Some("1969-01-01T00:00:00Z"));
@@ -277,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_about_nodes_may_take_the_newer_names_of_labels() {
+    fn node_affinity_may_change_only_from_beta_to_ga_labels() {
         let volume = |key: &str, value: &str| {
             let terms = json!([{"matchExpressions": [{"key": key, "operator": "In", "values": [value]}]}]);
             json!({"spec": {"capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteOnce"], "local": {"path": "/data"},
@@ -291,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn mount_options_in_an_annotation_are_for_the_sources_that_know_them() {
+    fn mount_options_annotation_requires_a_supporting_volume_source() {
         let refused = |source: &str, value: Value| {
             let mut volume = json!({"metadata": {"name": "pv", "annotations": {MOUNT_OPTIONS: "ro"}},
                 "spec": {"capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteOnce"]}});
@@ -303,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_lies_in_one_place_and_stays_there() {
+    fn volume_has_exactly_one_immutable_source() {
         let old = json!({"metadata": {"name": "pv"}, "spec": {"capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteOnce"],
             "hostPath": {"path": "/data"}, "persistentVolumeReclaimPolicy": "Retain", "volumeMode": "Filesystem"}});
         assert_eq!(PERSISTENT_VOLUME.validate(&old), vec![]);

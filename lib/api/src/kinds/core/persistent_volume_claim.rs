@@ -18,10 +18,10 @@ use crate::{
     quantity::Quantity,
 };
 
-/// Ways to use a volume, with the letters that tables show.
+/// Access modes and their abbreviations in tables.
 const ACCESS_MODES: [(&str, &str); 4] =
     [("ReadWriteOnce", "RWO"), ("ReadOnlyMany", "ROX"), ("ReadWriteMany", "RWX"), ("ReadWriteOncePod", "RWOP")];
-/// Where the resize of a claim may stand.
+/// Valid values in `status.allocatedResourceStatuses`.
 const RESIZES: [&str; 5] = [
     "ControllerResizeInProgress",
     "ControllerResizeInfeasible",
@@ -29,12 +29,11 @@ const RESIZES: [&str; 5] = [
     "NodeResizeInfeasible",
     "NodeResizePending",
 ];
-/// Older way to name a class.
+/// Legacy annotation, superseded by `spec.storageClassName`.
 const CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
 const IMMUTABLE_SPEC: &str =
     "spec is immutable after creation except resources.requests and volumeAttributesClassName for bound claims";
 
-/// PersistentVolumeClaim.
 pub static PERSISTENT_VOLUME_CLAIM: Kind = Kind {
     defaults: |object| {
         set_defaults(object);
@@ -83,17 +82,17 @@ pub static PERSISTENT_VOLUME_CLAIM: Kind = Kind {
     ..Kind::WITH_STATUS
 };
 
-/// What a claim, or a template of one, may leave out.
+/// Applies the spec defaults of a PVC or a claim template.
 pub fn set_defaults(claim: &mut Value) {
     if let Some(spec) = map_of(claim, "spec") {
         default(spec, "volumeMode", "Filesystem");
     }
 }
 
-/// The older and the newer way to name a source say the same. What the older one never knew is taken out of a claim without
-/// the newer one, as it always was, unless the claim had a source before.
+/// Mirrors `dataSource` and `dataSourceRef` if only one is set. For backward compatibility, a `dataSource` that is neither a PVC
+/// nor a VolumeSnapshot is dropped, unless `dataSourceRef` is set or the old claim had a data source.
 fn normalize_data_source(claim: &mut Value, old: Option<&Value>) {
-    // A source in another namespace is behind a gate that is closed.
+    // The CrossNamespaceVolumeDataSource feature gate is disabled.
     let is_elsewhere = !text(claim, "/spec/dataSourceRef/namespace").is_empty();
     if is_elsewhere && old.is_none_or(|old| old["spec"].get("dataSourceRef").is_none()) {
         claim["spec"].as_object_mut().into_iter().for_each(|spec| drop(spec.remove("dataSourceRef")));
@@ -152,7 +151,8 @@ fn check_update(new: &Value, old: &Value, errors: &mut Errors) {
     }
 }
 
-/// A class may be given to a claim that was made before there was a default; one that is an annotation may become the field.
+/// Returns whether the update may set `storageClassName`: to assign a default class retroactively, or to migrate the legacy
+/// annotation to the field. Reports any other change to the annotation.
 fn takes_class(new: &Value, old: &Value, errors: &mut Errors) -> bool {
     let [said, before] = [new, old].map(|claim| meta::annotation(claim, CLASS_ANNOTATION));
     let class = new["spec"].get("storageClassName").and_then(Value::as_str);
@@ -165,7 +165,7 @@ fn takes_class(new: &Value, old: &Value, errors: &mut Errors) -> bool {
     is_first && (before.is_none() || class == before)
 }
 
-/// What a driver and a node say of a claim's size.
+/// Validates the capacity and resize fields of a PVC's status.
 fn check_status(status: &At<'_>, errors: &mut Errors) {
     status.members("capacity").for_each(|(_, quantity)| claim::check_capacity(&quantity, errors));
     let statuses = status.get("allocatedResourceStatuses");
@@ -182,7 +182,7 @@ fn check_status(status: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// A claim has storage, and what drivers name by a domain of their own.
+/// Requires a resource name to be `storage` or to have a third-party domain prefix. Returns whether it is valid.
 fn check_resource(name: &str, at: &At<'_>, errors: &mut Errors) -> bool {
     let before = errors.len();
     names::qualified_name(name).into_iter().for_each(|reason| at.quote(&json!(name), reason, errors));
@@ -199,19 +199,19 @@ fn copy(to: &mut Value, from: &Value, field: &str) {
     }
 }
 
-/// Phase, or that the object is going away.
+/// The Status cell: the phase, or `Terminating` during deletion.
 pub(super) fn phase(object: &Value) -> Value {
     json!(if meta::is_deleting(object) { "Terminating" } else { text(object, "/status/phase") })
 }
 
-/// `RWO,ROX`.
+/// Abbreviates a list of access modes, such as `RWO,ROX`.
 pub(super) fn access_modes(object: &Value, pointer: &str) -> String {
     let has = |mode: &str| items(object, pointer).any(|item| item == mode);
     let letters = ACCESS_MODES.iter().filter(|(mode, _)| has(mode)).map(|(_, letters)| *letters);
     letters.collect::<Vec<_>>().join(",")
 }
 
-/// The class that a claim or volume names, in the older or the newer way.
+/// The StorageClass name of a PVC or PV. The legacy annotation takes precedence over the field.
 pub(super) fn class(object: &Value) -> &str {
     meta::annotation(object, CLASS_ANNOTATION).unwrap_or_else(|| text(object, "/spec/storageClassName"))
 }
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_says_how_much_and_how() {
+    fn claim_requires_valid_access_modes_and_storage_request() {
         assert_eq!(PERSISTENT_VOLUME_CLAIM.validate(&claim()), vec![]);
         let errors = PERSISTENT_VOLUME_CLAIM.validate(&json!({"spec": {"accessModes": ["ReadWrite", "ReadWriteOncePod"]}}));
         let texts: Vec<_> = errors.iter().map(ToString::to_string).collect();
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_has_one_source() {
+    fn data_source_must_match_data_source_ref() {
         let source = |name: &str| json!({"kind": "PersistentVolumeClaim", "name": name});
         let mut object = claim();
         object["spec"]["dataSource"] = source("a");
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn a_class_that_is_an_annotation_stays_or_becomes_the_field() {
+    fn storage_class_annotation_is_immutable_but_can_migrate_to_field() {
         let with = |annotation: Option<&str>, class: Option<&str>| {
             let mut claim = claim();
             claim["spec"].as_object_mut().into_iter().for_each(|spec| drop(spec.remove("storageClassName")));
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn a_status_speaks_of_storage() {
+    fn status_rejects_invalid_capacity_and_allocated_resources() {
         let status = json!({"capacity": {"storage": "-1"}, "allocatedResources": {"cpu": "1", "example.com/x": "1"},
             "allocatedResourceStatuses": {"storage": "Growing"}});
         let errors = PERSISTENT_VOLUME_CLAIM.validate_status_update(&json!({ "status": status }), &claim());
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_grows_once_it_is_bound_and_changes_in_nothing_else() {
+    fn storage_request_can_grow_only_when_bound() {
         let old = claim();
         let mut new = claim();
         new["spec"]["volumeName"] = json!("pv");

@@ -10,7 +10,6 @@ use crate::kinds::{
 };
 use crate::object::{Pointer, text};
 
-/// PodTemplate.
 pub static POD_TEMPLATE: Kind = Kind {
     defaults: |object| {
         if let Some(template) = object.get_mut("template") {

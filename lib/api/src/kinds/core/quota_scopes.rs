@@ -12,10 +12,10 @@ const STANDARD: [&str; 7] = [
     "VolumeAttributesClass",
 ];
 const CONFLICTS: [[&str; 2]; 2] = [["BestEffort", "NotBestEffort"], ["Terminating", "NotTerminating"]];
-/// What is counted of pods beside their number.
+/// Compute resources that pod scopes can track in addition to the pod count.
 const COMPUTE: [&str; 6] = ["cpu", "memory", "limits.cpu", "limits.memory", "requests.cpu", "requests.memory"];
 
-/// Scopes and the scope selector of a quota's specification.
+/// Validates `scopes` and `scopeSelector`.
 pub(super) fn check(spec: &At<'_>, errors: &mut Errors) {
     let scopes = spec.get("scopes");
     for scope in scopes.each() {
@@ -29,7 +29,7 @@ pub(super) fn check(spec: &At<'_>, errors: &mut Errors) {
     check_selector(spec, errors);
 }
 
-/// Whether a quota can count it by a plain name.
+/// Whether `resource` is a standard quota resource, which needs no domain prefix.
 pub(super) fn is_standard(resource: &str) -> bool {
     resource != "storage" && requirements::is_standard(resource)
 }
@@ -57,7 +57,7 @@ fn check_resources(spec: &At<'_>, scope: &str, at: &At<'_>, errors: &mut Errors)
 }
 
 fn check_selector(spec: &At<'_>, errors: &mut Errors) {
-    // Kubernetes' paths leave the index out.
+    // Kubernetes omits the list index from these error paths.
     let at = spec.get("scopeSelector.matchExpressions");
     let mut names = Vec::new();
     for requirement in at.each() {

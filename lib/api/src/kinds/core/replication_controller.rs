@@ -14,7 +14,6 @@ use crate::{
     object::Pointer,
 };
 
-/// ReplicationController.
 pub static REPLICATION_CONTROLLER: Kind = Kind {
     defaults: |object| {
         if let Some(template) = object.at_mut("/spec/template").filter(|template| !template.is_null()) {

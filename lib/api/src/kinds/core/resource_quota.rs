@@ -16,7 +16,7 @@ use crate::{
     object::Pointer,
 };
 
-/// Standard resources that come in whole numbers.
+/// Standard resources whose quantities must be integers.
 const WHOLE: [&str; 9] = [
     "pods",
     "resourcequotas",
@@ -29,7 +29,6 @@ const WHOLE: [&str; 9] = [
     "services.loadbalancers",
 ];
 
-/// ResourceQuota.
 pub static RESOURCE_QUOTA: Kind = Kind {
     validate: |object, errors| {
         let spec = At::root(object).get("spec");
@@ -75,7 +74,7 @@ fn check_amounts(part: &At<'_>, field: &str, errors: &mut Errors) {
     }
 }
 
-/// `pods: 1/10` for each resource, in order of their names.
+/// Formats usage and hard limit for each resource, such as `pods: 1/10`, sorted by name.
 fn amounts(object: &Value) -> impl Iterator<Item = String> {
     let hard = object.at("/status/hard").and_then(Value::as_object);
     let mut resources: Vec<_> = hard.into_iter().flatten().collect();
@@ -92,7 +91,7 @@ mod tests {
     use crate::strategy::Strategy;
 
     #[test]
-    fn only_what_is_known_is_counted() {
+    fn unknown_resources_fractional_counts_and_conflicting_scopes_are_rejected() {
         let quota = |hard: Value, scopes: Value| json!({"spec": {"hard": hard, "scopes": scopes}});
         let known =
             json!({"pods": "5", "count/jobs.batch": "1", "requests.hugepages-2Mi": "4Mi", "requests.example.com/gpu": "1"});
@@ -110,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_shows_limits_apart() {
+    fn table_shows_used_and_hard_amounts_sorted_by_name() {
         let object = json!({"status": {"hard": {"pods": "10", "limits.cpu": "4"}, "used": {"pods": "1"}}});
         assert_eq!(amounts(&object).collect::<Vec<_>>(), ["limits.cpu: 0/4", "pods: 1/10"]);
     }

@@ -16,12 +16,11 @@ use crate::{
 
 const PRECEDENCE_MAX: i64 = 10_000;
 const VERBS: &[&str] = &["create", "delete", "deletecollection", "get", "list", "patch", "proxy", "update", "watch"];
-/// Kinds of subjects, and the member that each fills.
+/// Subject kinds and their field names.
 const SUBJECTS: [(&str, &str); 3] = [("Group", "group"), ("ServiceAccount", "serviceAccount"), ("User", "user")];
 
 const METHODS: &[&str] = &["ByNamespace", "ByUser"];
 
-/// FlowSchema.
 pub static FLOW_SCHEMA: Kind = Kind {
     status_keeps: crate::strategy::USERS_METADATA,
     validate_status: |new, _old, errors| check_condition_types(&At::root(new).get("status.conditions"), errors),
@@ -73,7 +72,7 @@ pub static FLOW_SCHEMA: Kind = Kind {
             json!(dangling.map_or("?", |condition| text(condition, "/status"))),
         ]
     },
-    // In the order in which requests try them.
+    // Sort rows in the order in which schemas are matched against requests.
     rank: precedence,
     ..Kind::COUNTED_WITH_STATUS
 };
@@ -134,7 +133,7 @@ fn check_subject(subject: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// A service account, or all of a namespace.
+/// Validates a ServiceAccount subject. The name `*` matches every ServiceAccount in the namespace.
 fn check_service_account(account: &At<'_>, errors: &mut Errors) {
     let (name, namespace) = (account.get("name"), account.get("namespace"));
     if name.text() != "*" {
@@ -159,7 +158,7 @@ fn has_all(words: &At<'_>) -> bool {
     words.each().any(|word| word.text() == "*")
 }
 
-/// A path, or the beginning of one before a star.
+/// Validates a non-resource URL: an exact path, or a prefix followed by `/*`.
 fn check_url(url: &At<'_>, errors: &mut Errors) {
     let path = url.text();
     let problem = match path {
@@ -174,7 +173,7 @@ fn check_url(url: &At<'_>, errors: &mut Errors) {
     url.invalid(problem, errors);
 }
 
-/// Something, or everything and nothing else.
+/// Requires a non-empty list in which `*`, if present, is the only entry.
 fn check_words(words: &At<'_>, missing: &str, what: &str, errors: &mut Errors) {
     if words.is_empty() {
         words.required(missing, errors);
@@ -189,7 +188,7 @@ mod tests {
     use crate::strategy::Strategy;
 
     #[test]
-    fn a_schema_says_whom_it_means_and_where_they_go() {
+    fn flow_schema_precedence_and_subjects_are_validated() {
         let rule = json!({"subjects": [{"kind": "User", "user": {"name": "jo"}}],
             "resourceRules": [{"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"], "clusterScope": true}]});
         let mut schema =

@@ -13,13 +13,12 @@ use crate::{
     object::{Pointer, meta, text},
 };
 
-/// Bits of a flow's hash from which its queues are dealt: choosing among more of them needs more.
+/// Bits of the flow hash available for shuffle sharding. Limits the combination of queue count and hand size.
 const HASH_BITS: f64 = 60.0;
 const QUEUES_MAX: i64 = 10_000_000;
-/// Said in v1beta3 that no shares are meant.
+/// Annotation that marked an explicit zero for `nominalConcurrencyShares` in v1beta3. Forbidden in v1.
 const PRESERVE_ZERO: &str = "flowcontrol.k8s.io/v1beta3-preserve-zero-concurrency-shares";
 
-/// PriorityLevelConfiguration.
 pub static PRIORITY_LEVEL_CONFIGURATION: Kind = Kind {
     status_keeps: crate::strategy::USERS_METADATA,
     validate_status: |new, _old, errors| check_condition_types(&At::root(new).get("status.conditions"), errors),
@@ -95,7 +94,7 @@ pub static PRIORITY_LEVEL_CONFIGURATION: Kind = Kind {
     ..Kind::COUNTED_WITH_STATUS
 };
 
-/// A level's part of what runs at once, and how much of it others may have.
+/// Validates `nominalConcurrencyShares` and `lendablePercent`.
 fn check_shares(level: &At<'_>, errors: &mut Errors) {
     let (shares, lendable) = (level.get("nominalConcurrencyShares"), level.get("lendablePercent"));
     if shares.number().is_some_and(|number| number < 0) {
@@ -151,7 +150,7 @@ mod tests {
     use crate::strategy::Strategy;
 
     #[test]
-    fn a_level_is_completed_and_its_hand_fits_its_queues() {
+    fn priority_level_is_defaulted_and_hand_size_is_bounded() {
         let mut level = json!({"metadata": {"name": "a"}, "spec": {"type": "Limited",
             "limited": {"limitResponse": {"type": "Queue", "queuing": {"queues": 4}}}}});
         PRIORITY_LEVEL_CONFIGURATION.set_defaults(&mut level);

@@ -17,14 +17,13 @@ use crate::{
     object::{meta, text},
 };
 
-/// Older way to name a class.
+/// Legacy annotation, superseded by `spec.ingressClassName`.
 const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 const FORBIDDEN_IN_PATHS: [&str; 5] = ["//", "/./", "/../", "%2f", "%2F"];
 const FORBIDDEN_ENDS: [&str; 2] = ["/..", "/."];
-/// Hosts that a table names before it only counts.
+/// Maximum number of hosts listed in a table cell. The rest appear as a count.
 const HOSTS_MAX: usize = 3;
 
-/// Ingress.
 pub static INGRESS: Kind = Kind {
     create: |object, _now| object["status"] = json!({"loadBalancer": {}}),
     validate: |object, errors| {
@@ -32,7 +31,7 @@ pub static INGRESS: Kind = Kind {
         check_annotation(object, errors);
     },
     validated_once: true,
-    // Whoever moves from the annotation to the field may have both for a while.
+    // On update, the class annotation and the field may differ, to allow migrating to the field.
     validate_update: |new, _old, errors| check(new, errors),
     validate_status: |new, old, errors| {
         let had = |address: &str| items(old, "/status/loadBalancer/ingress").any(|entry| text(entry, "/ip") == address);
@@ -126,7 +125,7 @@ fn check_annotation(object: &Value, errors: &mut Errors) {
     }
 }
 
-/// A host name, or one with a wildcard for its first part.
+/// Validates a hostname, whose first label may be a wildcard.
 fn check_host(host: &At<'_>, errors: &mut Errors) {
     match host.text().contains('*') {
         true => host.named(names::wildcard_dns_subdomain, errors),
@@ -176,7 +175,7 @@ fn check_backend(backend: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// The first hosts; any rule behind them, even one for all hosts, is counted as further ones.
+/// Formats the Hosts cell: up to `HOSTS_MAX` hosts, then a count of the other rules, including rules without a host.
 fn hosts(object: &Value) -> String {
     let mut rules = items(object, "/spec/rules");
     let named = rules.by_ref().map(|rule| text(rule, "/host")).filter(|host| !host.is_empty());
@@ -207,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rule_leads_somewhere() {
+    fn rules_require_a_valid_path_and_backend() {
         let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
         let with = |path: Value| json!({"rules": [{"host": "*.example.com", "http": {"paths": [path]}}]});
         assert_eq!(texts(with(json!({"path": "/", "pathType": "Prefix", "backend": backend}))), Vec::<String>::new());
@@ -233,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn a_class_may_be_named_twice_while_its_name_changes() {
+    fn class_annotation_and_field_may_differ_only_on_update() {
         let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
         let spec = json!({"defaultBackend": backend, "ingressClassName": "new"});
         let both = json!({"metadata": {"name": "a", "annotations": {CLASS_ANNOTATION: "old"}}, "spec": spec});
@@ -242,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_names_three_hosts() {
+    fn table_lists_at_most_three_hosts() {
         let rules: Vec<_> = ["a", "b", "c", "d"].map(|host| json!({"host": host})).into();
         assert_eq!(hosts(&json!({"spec": {"rules": rules}})), "a,b,c + 1 more...");
         assert_eq!(hosts(&json!({"spec": {"rules": [{"host": "a"}, {"host": "b"}, {"host": "c"}, {}]}})), "a,b,c + 1 more...");
@@ -251,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_names_whole_addresses() {
+    fn table_lists_untruncated_load_balancer_addresses() {
         let object =
             json!({"status": {"loadBalancer": {"ingress": [{"hostname": "balancer.example.com"}, {"ip": "192.0.2.1"}]}}});
         assert_eq!(addresses(&object), "192.0.2.1,balancer.example.com");

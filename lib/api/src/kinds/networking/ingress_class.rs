@@ -15,7 +15,6 @@ use crate::{
 
 const CONTROLLER_MAX: usize = 250;
 
-/// IngressClass.
 pub static INGRESS_CLASS: Kind = Kind {
     defaults: |object| {
         if let Some(parameters) = object.at_mut("/spec/parameters").and_then(Value::as_object_mut) {
@@ -59,7 +58,7 @@ fn check(object: &Value, errors: &mut Errors) {
     }
 }
 
-/// A reference to an object of any kind.
+/// Validates the `apiGroup`, `kind` and `name` of a typed object reference.
 pub(super) fn check_reference(reference: &At<'_>, errors: &mut Errors) {
     let group = reference.get("apiGroup");
     if group.is_set() {
@@ -98,7 +97,7 @@ mod tests {
     use crate::strategy::Strategy;
 
     #[test]
-    fn a_controller_is_a_domain_and_a_path_and_stays() {
+    fn controller_is_an_immutable_domain_prefixed_path() {
         let class = |controller: &str| json!({"metadata": {"name": "a"}, "spec": {"controller": controller}});
         assert_eq!(INGRESS_CLASS.validate(&class("example.com/ingress")), vec![]);
         assert_eq!(

@@ -13,7 +13,6 @@ use crate::{
     object::text,
 };
 
-/// IPAddress.
 pub static IP_ADDRESS: Kind = Kind {
     name: |name| cidr::canonical_address_error(name).into_iter().collect(),
     validate: |object, errors| {
@@ -34,7 +33,7 @@ pub static IP_ADDRESS: Kind = Kind {
     ..Kind::NEW
 };
 
-/// `services/default/kubernetes`.
+/// Formats the parent reference, such as `services/default/kubernetes`.
 fn parent(object: &Value) -> String {
     let parent = &object["spec"]["parentRef"];
     if parent.is_null() {
@@ -53,7 +52,7 @@ mod tests {
     use crate::strategy::Strategy;
 
     #[test]
-    fn an_address_is_written_in_one_way_only() {
+    fn name_must_be_a_canonical_ip_address() {
         for (name, good) in
             [("10.0.0.1", true), ("fd00::1", true), ("fd00:0::1", false), ("::ffff:10.0.0.1", false), ("x", false)]
         {

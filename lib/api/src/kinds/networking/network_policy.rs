@@ -14,7 +14,6 @@ use crate::{
     names,
 };
 
-/// NetworkPolicy.
 pub static NETWORK_POLICY: Kind = Kind {
     defaults: |object| {
         for direction in ["/spec/ingress", "/spec/egress"] {
@@ -50,7 +49,7 @@ pub static NETWORK_POLICY: Kind = Kind {
     ..Kind::COUNTED
 };
 
-/// All address ranges that a policy names.
+/// All CIDRs in the policy's IP blocks, including exceptions.
 fn ranges(policy: &Value) -> impl Iterator<Item = &str> {
     let peers = [("/spec/ingress", "/from"), ("/spec/egress", "/to")]
         .into_iter()
@@ -114,7 +113,7 @@ mod tests {
     use crate::strategy::Strategy;
 
     #[test]
-    fn a_policy_says_whom_it_means() {
+    fn network_policy_is_defaulted_and_peers_are_validated() {
         let policy = |peer: Value| json!({"spec": {"podSelector": {}, "ingress": [{"from": [peer], "ports": [{"port": 80}]}]}});
         let mut good = policy(json!({"ipBlock": {"cidr": "10.0.0.0/8", "except": ["10.1.0.0/16"]}}));
         NETWORK_POLICY.set_defaults(&mut good);
@@ -140,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_that_is_refused_today_may_stay() {
+    fn existing_invalid_cidr_is_tolerated_on_update() {
         let policy = |cidr: &str| json!({"spec": {"podSelector": {}, "egress": [{"to": [{"ipBlock": {"cidr": cidr}}]}]}});
         let (old, other) = (policy("10.0.0.0/08"), policy("10.0.0.0/09"));
         let refusal =

@@ -11,7 +11,6 @@ use crate::{
     },
 };
 
-/// ServiceCIDR.
 pub static SERVICE_CIDR: Kind = Kind {
     status_keeps: crate::strategy::USERS_METADATA,
     validate: |object, errors| check(&At::root(object).get("spec.cidrs"), errors),
@@ -22,7 +21,7 @@ pub static SERVICE_CIDR: Kind = Kind {
         if old.len() != new.len() && !becomes_dual_stack {
             return new.immutable(&old, errors);
         }
-        // What was given out stays.
+        // Existing CIDRs are immutable, because addresses may have been allocated from them.
         new.each().zip(old.each()).for_each(|(new, old)| new.immutable(&old, errors));
         if becomes_dual_stack {
             check(&new, errors);
@@ -66,7 +65,7 @@ mod tests {
     use crate::strategy::Strategy;
 
     #[test]
-    fn a_range_stays_and_a_second_may_join_it() {
+    fn cidrs_are_immutable_except_for_dual_stack_upgrade() {
         let object = |cidrs: Value| json!({"spec": {"cidrs": cidrs}});
         assert_eq!(SERVICE_CIDR.validate(&object(json!(["10.96.0.0/16", "fd00::/112"]))), vec![]);
         for wrong in

@@ -11,19 +11,18 @@ use crate::{
     object::meta,
 };
 
-/// Marks what the API shows of a pod that a node runs by itself.
+/// Marks a mirror pod, the API representation of a static pod.
 const MIRROR: &str = "kubernetes.io/config.mirror";
 const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
-/// Begins the name of a profile that is a file of the node.
+/// Prefix for a profile that is installed on the node.
 const LOCALHOST: &str = "localhost/";
 const CONTAINERS: [&str; 3] = ["initContainers", "containers", "ephemeralContainers"];
 
-/// Whether the API only shows what a node runs by itself.
 pub(super) fn is_mirror(pod: &Value) -> bool {
     meta::annotation(pod, MIRROR).is_some()
 }
 
-/// Checks the annotations of a pod or template; `spec` is its specification.
+/// Validates the annotations of a pod or pod template against its `spec`.
 pub(super) fn check(annotations: &At<'_>, spec: &At<'_>, errors: &mut Errors) {
     let (mirror, cost) = (one(annotations, MIRROR), one(annotations, DELETION_COST));
     if mirror.is_set() && spec.get("nodeName").is_empty() {
@@ -46,7 +45,7 @@ pub(super) fn check(annotations: &At<'_>, spec: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// An annotation, with the path that messages name.
+/// Looks up an annotation, with its field path for errors.
 fn one<'a>(annotations: &At<'a>, key: &str) -> At<'a> {
     At::new(annotations.value.get(key).unwrap_or(&Value::Null), format!("{}[{key}]", annotations.path))
 }
@@ -74,7 +73,7 @@ fn check_seccomp(profile: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Whoever names a profile in an annotation and in a field has to name the same.
+/// Requires seccomp and AppArmor profiles to match if they are set in both an annotation and a field.
 pub(super) fn check_profiles(annotations: &At<'_>, spec: &At<'_>, errors: &mut Errors) {
     const FIELD: &str = "securityContext.seccompProfile";
     compare(&spec.get(FIELD), &one(annotations, SECCOMP_OF_POD), "seccomp", errors);
@@ -112,7 +111,7 @@ fn compare(profile: &At<'_>, annotation: &At<'_>, what: &str, errors: &mut Error
     }
 }
 
-/// What an update may neither add nor take away.
+/// Rejects adding, changing or removing the mirror pod and AppArmor annotations.
 pub(super) fn check_update(new: &Value, old: &Value, errors: &mut Errors) {
     let lasting = |key: &str| match key {
         MIRROR => Some("mirror pod annotation"),
@@ -138,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn annotations_say_what_they_can() {
+    fn well_known_annotation_values_are_validated() {
         for (key, value, wanted) in [
             (
                 MIRROR,
@@ -176,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_profile_is_the_same_as_annotation_and_as_field() {
+    fn seccomp_annotation_and_field_must_match() {
         let found = |annotation: &str, type_: &str| {
             let spec = json!({"securityContext": {"seccompProfile": {"type": type_, "localhostProfile": "a"}}});
             let (annotations, mut errors) = (json!({ SECCOMP_OF_POD: annotation }), Errors::new());
@@ -195,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn whose_pod_it_is_stays() {
+    fn mirror_pod_annotation_is_immutable() {
         let pod = |annotations: Value| json!({"metadata": { "annotations": annotations }});
         let found = |new: Value, old: Value| {
             let mut errors = Errors::new();

@@ -22,7 +22,7 @@ pub const COLUMNS: &[Column] = &[
     column("Readiness Gates", "string", 1, "Number of satisfied readiness gates out of the total."),
 ];
 
-/// All that is looked at here.
+/// Every field that this module reads. Only these need to be decoded to build a row.
 pub const SHOWN: &[&str] = &[
     "metadata.name",
     "metadata.creationTimestamp",
@@ -63,7 +63,7 @@ pub fn cells(pod: &Value, now: Timestamp) -> Vec<Value> {
     ]
 }
 
-/// What a row says beside its cells of a pod that is over.
+/// The `Completed` row condition for a pod in a terminal phase.
 pub fn row_conditions(pod: &Value) -> Option<Value> {
     let (reason, message) = match text(pod, "/status/phase") {
         "Succeeded" => ("Succeeded", "The pod has completed successfully."),
@@ -73,7 +73,7 @@ pub fn row_conditions(pod: &Value) -> Option<Value> {
     Some(json!([{ "type": "Completed", "status": "True", "reason": reason, "message": message }]))
 }
 
-/// How many of the pod's own conditions for being ready are true.
+/// Formats the readiness gates as `satisfied/total`.
 fn open_gates(pod: &Value) -> String {
     let gates: Vec<_> = items(pod, "/spec/readinessGates").map(|gate| &gate["conditionType"]).collect();
     if gates.is_empty() {
@@ -85,7 +85,7 @@ fn open_gates(pod: &Value) -> String {
     format!("{}/{}", gates.iter().filter(is_open).count(), gates.len())
 }
 
-/// How often containers were started again, and when last.
+/// The total restart count and the time of the latest restart.
 #[derive(Clone, Copy, Default)]
 struct Restarts<'a> {
     count: i64,
@@ -106,8 +106,8 @@ impl<'a> Restarts<'a> {
     }
 }
 
-/// What a pod's containers come to: while it is made ready, those that do that count; then the others, and the init containers
-/// that go on beside them.
+/// Aggregated container statuses. Covers the init containers during initialization, and the regular containers and sidecars
+/// afterwards.
 struct Summary<'a> {
     ready: usize,
     status: String,
@@ -136,7 +136,7 @@ impl<'a> Summary<'a> {
         summary
     }
 
-    /// Whether a container that has to end first has not, and how often those were restarted that go on.
+    /// Adds the init container statuses. Returns whether the pod is still initializing, and the restarts of its sidecars.
     fn add_init_containers(&mut self, pod: &'a Value) -> (bool, Restarts<'a>) {
         let mut beside = Restarts::default();
         for (index, status) in items(pod, "/status/initContainerStatuses").enumerate() {
@@ -192,7 +192,7 @@ impl<'a> Summary<'a> {
     }
 }
 
-/// How a container ended.
+/// The termination reason, falling back to the signal or exit code.
 fn ended(state: &Value) -> String {
     let (reason, signal) = (text(state, "/reason"), state["signal"].as_i64().unwrap_or(0));
     match signal {
@@ -211,7 +211,7 @@ mod tests {
 
     const THEN: &str = "2026-01-01T00:00:00Z";
 
-    /// Objects that have each field with one of its values, or not at all.
+    /// Generates objects in which each field is either absent or has one of the listed values.
     fn with(fields: Value) -> impl Strategy<Value = Value> {
         let choice = |(name, values): (&String, &Value)| {
             (Just(name.clone()), proptest::option::weighted(0.8, select(values.as_array().cloned().unwrap_or_default())))
@@ -246,14 +246,14 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(1000))]
         #[test]
-        fn the_parts_that_are_shown_make_the_row_of_the_whole(pod in pod()) {
+        fn partially_decoded_pod_gives_the_same_row_as_full_pod(pod in pod()) {
             let (parts, now) = (Parts::Only(&[SHOWN]).decode(pod.to_string().as_bytes())?, "2026-01-01T00:05:00Z".parse()?);
             prop_assert_eq!((cells(&parts, now), row_conditions(&parts)), (cells(&pod, now), row_conditions(&pod)));
         }
     }
 
     #[test]
-    fn the_status_column_says_what_the_pod_waits_for() {
+    fn status_column_summarizes_phase_and_container_states() {
         let waiting =
             |reason: &str| json!({"containerStatuses": [{"state": {"waiting": {"reason": reason}}}], "phase": "Pending"});
         for (pod, expected) in [
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn containers_that_go_on_beside_the_others_count_as_ready_and_restarted() {
+    fn sidecars_count_toward_ready_and_restarts() {
         let names = json!([{"name": "a"}, {"name": "b", "restartPolicy": "Always"}]);
         let init = json!([{"name": "a", "restartCount": 5, "state": {"terminated": {"exitCode": 0}}},
             {"name": "b", "restartCount": 1, "started": true, "ready": true, "state": {"running": {}}}]);
@@ -292,14 +292,14 @@ mod tests {
     }
 
     #[test]
-    fn gates_are_counted() {
+    fn satisfied_readiness_gates_are_counted() {
         let gates = json!([{"conditionType": "a"}, {"conditionType": "b"}]);
         let conditions = json!([{"type": "a", "status": "True"}, {"type": "b", "status": "False"}]);
         assert_eq!(open_gates(&json!({"spec": {"readinessGates": gates}, "status": {"conditions": conditions}})), "1/2");
     }
 
     #[test]
-    fn restarts_tell_when_the_last_one_was() {
+    fn restarts_column_shows_time_since_last_restart() {
         let now = "2026-01-01T00:05:00Z".parse().unwrap_or_default();
         let pod = json!({"status": {"containerStatuses": [{"restartCount": 2, "lastState": {"terminated": {"finishedAt": "2026-01-01T00:00:00Z"}}}]}});
         assert_eq!(Summary::of(&pod).restarts.shown(now), "2 (5m ago)");

@@ -14,7 +14,7 @@ use crate::{
 
 const PULL_POLICIES: &[&str] = &["Always", "IfNotPresent", "Never"];
 const PROTOCOLS: &[&str] = &["SCTP", "TCP", "UDP"];
-/// What one that comes later may not have, in Kubernetes' order.
+/// Fields forbidden in ephemeral containers, in the order that Kubernetes reports them.
 const NOT_EPHEMERAL: [&str; 9] = [
     "ports",
     "resources",
@@ -26,17 +26,16 @@ const NOT_EPHEMERAL: [&str; 9] = [
     "startupProbe",
     "lifecycle",
 ];
-/// Rules of one container about its restart, and exit codes of one of them.
+/// Maximum number of restart rules per container.
 const RESTART_RULES_MAX: usize = 20;
 const EXIT_CODES_MAX: usize = 255;
 
-/// What containers need to know of their pod.
+/// Pod-level context for validating containers.
 pub(super) struct Pod<'a> {
-    /// Its specification.
     pub spec: &'a At<'a>,
-    /// Volumes that may be used.
+    /// Volumes that containers may reference.
     pub volumes: Usable<'a>,
-    /// Claims for devices.
+    /// Names in `spec.resourceClaims`.
     pub claims: BTreeSet<&'a str>,
 }
 
@@ -46,7 +45,6 @@ impl Pod<'_> {
     }
 }
 
-/// Checks all containers.
 pub(super) fn check(pod: &Pod<'_>, errors: &mut Errors) {
     let containers = pod.spec.get("containers");
     if containers.is_empty() {
@@ -74,7 +72,7 @@ fn check_name<'a>(container: &At<'a>, seen: &mut BTreeSet<&'a str>, errors: &mut
     }
 }
 
-/// One that runs first: a sidecar has hooks and probes, others end before anybody could ask.
+/// Validates an init container. Only sidecars may have lifecycle hooks and probes.
 fn check_init<'a>(container: &At<'a>, pod: &Pod<'_>, seen: &mut BTreeSet<&'a str>, errors: &mut Errors) {
     let is_sidecar = container.get("restartPolicy").text() == "Always";
     if container.get("restartPolicy").is_set() {
@@ -119,7 +117,7 @@ fn check_ephemeral(pod: &Pod<'_>, errors: &mut Errors) {
     }
 }
 
-/// An image's name as people paste it.
+/// Rejects leading or trailing whitespace in the image name.
 pub(super) fn check_image(container: &At<'_>, errors: &mut Errors) {
     let image = container.get("image");
     if image.text().trim() != image.text() {
@@ -165,7 +163,7 @@ fn check_ports(container: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// A port of the node can be taken once.
+/// Rejects duplicate combinations of protocol, host IP and host port.
 fn check_host_ports<'a>(containers: impl Iterator<Item = At<'a>>, errors: &mut Errors) {
     let mut taken = BTreeSet::new();
     for port in containers.flat_map(|container| container.items("ports")) {
@@ -179,7 +177,7 @@ fn check_host_ports<'a>(containers: impl Iterator<Item = At<'a>>, errors: &mut E
     }
 }
 
-/// Paths of one list, by the names of their volumes.
+/// Returns the `(volume name, path)` pairs of `volumeMounts` or `volumeDevices`.
 fn places<'a>(container: &At<'a>, list: &str, path: &str) -> Vec<(&'a str, &'a str)> {
     container.items(list).map(|item| (item.get("name").text(), item.get(path).text())).collect()
 }
@@ -203,7 +201,7 @@ fn check_mounts(container: &At<'_>, pod: &Pod<'_>, errors: &mut Errors) {
         if devices.iter().any(|(_, device)| *device == path.text()) {
             path.quote_text("must not already exist as a path in volumeDevices", errors);
         }
-        // Here and below Kubernetes leaves the number out.
+        // Here and below, Kubernetes omits the list index from the error path.
         paths::relative(&part.shown_at(all.path.field("subPath")), errors);
         if !expression.is_empty() && !part.is_empty() {
             expression.invalid("subPathExpr and subPath are mutually exclusive", errors);
@@ -309,7 +307,7 @@ mod tests {
     use serde_json::Value;
 
     #[test]
-    fn containers_are_described_as_kubernetes_wants_them() {
+    fn container_validation_errors_match_kubernetes() {
         let first = |container: Value| {
             let mut whole = json!({"name": "a", "image": "b"});
             whole.as_object_mut().into_iter().for_each(|to| to.extend(container.as_object().cloned().unwrap_or_default()));

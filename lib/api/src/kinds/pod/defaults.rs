@@ -19,7 +19,7 @@ use crate::{
 
 const CONTAINERS: [&str; 2] = ["/spec/initContainers", "/spec/containers"];
 
-/// Defaults of a pod: also those that a template leaves to its pods.
+/// Applies the template defaults and the additional defaults that apply only to pods.
 pub fn set_spec_defaults(pod: &mut Value) {
     set_template_defaults(pod);
     let host_network = pod["spec"]["hostNetwork"] == true;
@@ -48,7 +48,7 @@ fn set_host_port(port: &mut Value) {
     }
 }
 
-/// A container that names limits alone asks for as much.
+/// Defaults a container's missing requests to its limits.
 fn set_requests(container: &mut Value) {
     let limits = container.at("/resources/limits").and_then(Value::as_object).cloned();
     if let Some(limits) = limits.filter(|limits| !limits.is_empty())
@@ -58,7 +58,7 @@ fn set_requests(container: &mut Value) {
     }
 }
 
-/// A pod that names resources as a whole may use the huge pages that its containers may use together.
+/// If pod-level resources are set, defaults the pod's hugepages limits to the containers' aggregate.
 fn set_pod_limits(spec: &mut Value) {
     let named = |spec: &Value, field: &str| spec["resources"][field].as_object().cloned().unwrap_or_default();
     let requests = named(spec, "requests");
@@ -75,8 +75,8 @@ fn set_pod_limits(spec: &mut Value) {
     }
 }
 
-/// A pod that names limits as a whole asks for what its containers ask for, and where they say nothing for as much as its
-/// limits. <https://kubernetes.io/docs/concepts/configuration/manage-resources-containers/#pod-level-resource-specification>
+/// If pod-level limits are set, defaults pod-level requests to the containers' aggregate requests, or else to the limits.
+/// <https://kubernetes.io/docs/concepts/configuration/manage-resources-containers/#pod-level-resource-specification>
 fn set_pod_requests(spec: &mut Value) {
     let limits = spec.at("/resources/limits").and_then(Value::as_object).cloned().unwrap_or_default();
     if limits.is_empty() {
@@ -93,7 +93,7 @@ fn set_pod_requests(spec: &mut Value) {
     }
 }
 
-/// Defaults of anything with a pod's `spec`: a pod or a template.
+/// Applies the defaults shared by pods and pod templates.
 pub fn set_template_defaults(holder: &mut Value) {
     let Some(spec) = map_of(holder, "spec") else { return };
     default(spec, "restartPolicy", "Always");
@@ -139,7 +139,7 @@ fn set_container_defaults(container: &mut Value) {
     }
 }
 
-/// Reference of an image: a registry, a name, its tag and digest.
+/// The grammar of an image reference: registry, name, tag and digest.
 /// <https://github.com/distribution/reference>
 static REFERENCE: LazyLock<Option<Regex>> = LazyLock::new(|| {
     let part = "[a-z0-9]+(?:(?:[._]|__|-+)[a-z0-9]+)*";
@@ -152,7 +152,7 @@ static REFERENCE: LazyLock<Option<Regex>> = LazyLock::new(|| {
 
 const IMAGE_NAME_MAX: usize = 255;
 
-/// Whether an image has the tag `latest`, or neither tag nor digest. What is no image has none.
+/// Whether an image has the tag `latest`, or neither tag nor digest. False for an invalid reference.
 fn is_latest(image: &str) -> bool {
     let parts = REFERENCE.as_ref().and_then(|expression| expression.captures(image));
     parts.filter(|parts| parts["name"].len() <= IMAGE_NAME_MAX).is_some_and(|parts| match parts.name("tag") {
@@ -214,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bare_pod_reads_back_like_the_real_one() {
+    fn minimal_pod_defaults_match_kubernetes() {
         let mut pod = json!({"spec": {"terminationGracePeriodSeconds": -1, "containers": [{"name": "a", "image": "nginx", "resources": {"limits": {"cpu": "1"}},
             "ports": [{"containerPort": 80}], "livenessProbe": {"httpGet": {"port": 80}}}],
             "volumes": [{"name": "v"}, {"name": "c", "configMap": {"name": "x"}}]}});
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_template_leaves_requests_to_its_pods() {
+    fn requests_and_host_ports_are_defaulted_in_pods_but_not_templates() {
         let container =
             json!({"name": "a", "image": "b", "resources": {"limits": {"cpu": "1"}}, "ports": [{"containerPort": 80}]});
         let mut holder = json!({"spec": {"hostNetwork": true, "containers": [container]}});
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_with_limits_asks_for_what_its_containers_do_or_for_as_much() {
+    fn pod_level_requests_default_to_container_requests_or_pod_limits() {
         let container = json!({"name": "a", "image": "b", "resources": {"requests": {"cpu": "100m"}}});
         let limits = json!({"cpu": "1", "memory": "1Gi"});
         let mut pod = json!({"spec": {"containers": [container, container], "resources": {"limits": limits}}});
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn the_pull_policy_follows_the_tag() {
+    fn default_pull_policy_depends_on_image_tag() {
         for (image, latest) in [
             (&*"a".repeat(256), false),
             ("nginx", true),

@@ -10,10 +10,10 @@ use crate::{
     names,
 };
 
-/// Fields that files of a volume may hold.
+/// Field paths supported in downward API volumes.
 pub(super) const FIELDS_OF_FILES: &[&str] =
     &["metadata.annotations", "metadata.labels", "metadata.name", "metadata.namespace", "metadata.uid"];
-/// Fields that variables may hold.
+/// Field paths supported in environment variables.
 const FIELDS_OF_VARIABLES: &[&str] = &[
     "metadata.name",
     "metadata.namespace",
@@ -25,7 +25,7 @@ const FIELDS_OF_VARIABLES: &[&str] = &[
     "status.podIP",
     "status.podIPs",
 ];
-/// Fields that selectors of pods know beside these.
+/// Other recognized pod field labels. Unsupported and unknown labels produce different errors.
 const OTHER_FIELDS: &[&str] =
     &["metadata.annotations", "metadata.labels", "spec.restartPolicy", "spec.schedulerName", "status.phase", "spec.host"];
 const RESOURCES: &[&str] =
@@ -33,7 +33,7 @@ const RESOURCES: &[&str] =
 const DIVISORS: &[&str] = &["1", "1k", "1M", "1G", "1T", "1P", "1E", "1Ki", "1Mi", "1Gi", "1Ti", "1Pi", "1Ei"];
 const SOURCES: &[&str] = &["fieldRef", "resourceFieldRef", "configMapKeyRef", "secretKeyRef", "fileKeyRef"];
 
-/// A container's variables.
+/// Validates a container's `env` and `envFrom`.
 pub(super) fn check(container: &At<'_>, errors: &mut Errors) {
     for variable in container.items("env") {
         variable.get("name").must_be_named(names::environment_variable, errors);
@@ -80,7 +80,7 @@ fn check_source(variable: &At<'_>, errors: &mut Errors) {
     source.quote(&json!(""), wrong, errors);
 }
 
-/// A line of a file in a volume that the pod's own containers fill.
+/// Validates a `fileKeyRef`, which selects a key from an env file in a volume.
 fn check_file(file: &At<'_>, errors: &mut Errors) {
     if file.is_set() {
         file.get("key").must_be_named(names::environment_variable, errors);
@@ -91,7 +91,7 @@ fn check_file(file: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Variables from files name a volume of the pod, an empty folder.
+/// Requires each `fileKeyRef` to reference one of the pod's `emptyDir` volumes.
 pub(super) fn check_file_volumes(spec: &At<'_>, errors: &mut Errors) {
     let containers = ["initContainers", "containers", "ephemeralContainers"].into_iter().flat_map(|list| spec.items(list));
     let files = containers.flat_map(|container| container.items("env")).map(|variable| variable.get("valueFrom.fileKeyRef"));
@@ -106,13 +106,13 @@ pub(super) fn check_file_volumes(spec: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// `metadata.labels['app']` as its path and its key.
+/// Splits a subscripted path such as `metadata.labels['app']` into path and key.
 fn split(path: &str) -> Option<(&str, &str)> {
     let (path, key) = path.strip_suffix("']")?.split_once("['")?;
     (!path.is_empty()).then_some((path, key))
 }
 
-/// A field of the pod.
+/// Validates a `fieldRef`.
 pub(super) fn check_field(field: &At<'_>, supported: &[&str], errors: &mut Errors) {
     let (version, path) = (field.get("apiVersion"), field.get("fieldPath"));
     if !version.must_be_set(errors) || !path.must_be_set(errors) {
@@ -141,7 +141,7 @@ pub(super) fn check_field(field: &At<'_>, supported: &[&str], errors: &mut Error
     }
 }
 
-/// What a container asks for or may use, in parts of `divisor`; a file has to say whose.
+/// Validates a `resourceFieldRef` and its divisor. In a volume (`is_file`), `containerName` is required.
 pub(super) fn check_resource(source: &At<'_>, is_file: bool, errors: &mut Errors) {
     let (container, resource, divisor) = (source.get("containerName"), source.get("resource"), source.get("divisor"));
     let pages = |name: &str| name.starts_with("requests.hugepages-") || name.starts_with("limits.hugepages-");
@@ -175,7 +175,7 @@ mod tests {
     use serde_json::Value;
 
     #[test]
-    fn a_variable_has_one_source_that_exists() {
+    fn value_from_requires_one_valid_source() {
         let first = |variable: Value| {
             let (container, mut errors) = (json!({ "env": [variable] }), Vec::new());
             check(&At::new(&container, "c"), &mut errors);
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn variables_from_files_name_an_empty_folder_of_the_pod() {
+    fn file_key_ref_must_reference_an_empty_dir_volume() {
         let env = json!([{"name": "A", "valueFrom": {"fileKeyRef": {"key": "K", "path": "f", "volumeName": "v"}}}]);
         let first = |volumes: Value| {
             let (spec, mut errors) = (json!({"containers": [{ "env": env }], "volumes": volumes}), Vec::new());

@@ -6,14 +6,14 @@ use serde_json::Value;
 
 use crate::kinds::common::items;
 
-/// Resources that a pod names as a whole change while it runs.
+/// In-place resize of pod-level resources.
 pub const RESIZE_WHOLE: &str = "InPlacePodLevelResourcesVerticalScaling";
-/// Resources of init containers that are no sidecars change while they run.
+/// In-place resize of non-sidecar init containers.
 pub const RESIZE_INIT: &str = "InPlacePodVerticalScalingInitContainers";
-/// The end of a container restarts all of its pod's.
+/// Restart rules that restart all of a pod's containers when one exits.
 pub const RESTART_ALL: &str = "RestartAllContainersOnContainerExits";
 
-/// What a pod needs to run at all.
+/// The node features required to run a pod.
 #[must_use]
 pub fn needed(spec: &Value) -> Vec<&'static str> {
     let mut containers = items(spec, "/containers").chain(items(spec, "/initContainers"));
@@ -22,7 +22,7 @@ pub fn needed(spec: &Value) -> Vec<&'static str> {
     if restarts_all { vec![RESTART_ALL] } else { Vec::new() }
 }
 
-/// What a pod's node needs for a change of the pod, in order.
+/// The node features required to apply a pod spec update, sorted by name.
 #[must_use]
 pub fn needed_for_change(old: &Value, new: &Value) -> Vec<&'static str> {
     let resources = |spec: &Value| spec.get("resources").filter(|own| !own.is_null()).cloned();
@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn some_pods_and_changes_need_more_than_others() {
+    fn required_features_are_inferred_from_specs_and_updates() {
         let rules = json!([{"action": "RestartAllContainers"}]);
         let plain = json!({"containers": [{"name": "a"}], "initContainers": [{"name": "b", "resources": {}}]});
         let mut special = plain.clone();

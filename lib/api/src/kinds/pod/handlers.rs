@@ -13,7 +13,7 @@ use crate::{
 const OF_PROBES: &[&str] = &["exec", "httpGet", "tcpSocket", "grpc"];
 const OF_HOOKS: &[&str] = &["exec", "httpGet", "tcpSocket", "sleep"];
 
-/// Hooks and probes of a container. `grace` is how many seconds the pod is given to end.
+/// Validates a container's hooks and probes. `grace` is the pod's termination grace period in seconds.
 pub(super) fn check(container: &At<'_>, grace: Option<i64>, errors: &mut Errors) {
     let lifecycle = container.get("lifecycle");
     for hook in ["postStart", "preStop"].map(|hook| lifecycle.get(hook)).iter().filter(|hook| hook.is_set()) {
@@ -43,7 +43,7 @@ fn check_probe(probe: &At<'_>, is_readiness: bool, grace: Option<i64>, errors: &
     }
 }
 
-/// One thing to do, and no more.
+/// Requires exactly one handler type and validates it.
 fn check_handler(holder: &At<'_>, kinds: &[&str], grace: Option<i64>, errors: &mut Errors) {
     let mut given = kinds.iter().map(|kind| (*kind, holder.get(kind))).filter(|(_, handler)| handler.is_set());
     match given.next() {
@@ -73,7 +73,7 @@ fn check_sleep(sleep: &At<'_>, grace: Option<i64>, errors: &mut Errors) {
     }
 }
 
-/// A port by number or by name.
+/// Validates a port number or port name.
 fn check_port(port: &At<'_>, errors: &mut Errors) {
     if port.value.is_string() {
         return port.validate_with(names::port_name, errors);
@@ -90,7 +90,7 @@ mod tests {
     use serde_json::Value;
 
     #[test]
-    fn a_probe_or_hook_does_one_thing() {
+    fn probe_and_hook_handlers_are_validated() {
         let first = |container: Value| {
             let mut errors = Vec::new();
             check(&At::new(&container, "c"), Some(30), &mut errors);

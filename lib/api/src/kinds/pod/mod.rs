@@ -37,7 +37,6 @@ pub(super) use placement::check_tolerations;
 pub use requirements::{DEVICE_CLASS_RESOURCE, is_extended};
 pub use validation::{validate_lasting_template, validate_template};
 
-/// Pod.
 pub struct PodStrategy;
 
 impl Strategy for PodStrategy {
@@ -95,7 +94,7 @@ impl Strategy for PodStrategy {
         }
         let default = object.at("/spec/terminationGracePeriodSeconds").and_then(Value::as_i64).unwrap_or(30);
         let seconds = requested.unwrap_or(default);
-        // A negative period means as soon as possible, in an orderly way.
+        // A negative grace period becomes one second, so that the deletion is still graceful.
         Some(if seconds < 0 { 1 } else { seconds })
     }
 
@@ -121,7 +120,7 @@ impl Strategy for PodStrategy {
     }
 
     fn warnings(&self, object: &Value, old: Option<&Value>) -> Vec<String> {
-        // People write new pods; what changes them later are programs, and they do so often.
+        // Warn only on create. Updates are frequent and mostly come from controllers.
         if old.is_none() { warnings::of_pod(object) } else { Vec::new() }
     }
 

@@ -2,7 +2,7 @@
 
 use crate::kinds::check::At;
 
-/// Where a file shall lie in its volume, and where it comes from; nothing, where the volume has one source alone.
+/// A file's path within its volume, and its source. The source is empty unless the volume is projected.
 struct File<'a> {
     path: &'a str,
     source: String,
@@ -13,7 +13,7 @@ impl File<'_> {
         if self.source.is_empty() { format!("{:?}", self.path) } else { format!("{:?} ({})", self.path, self.source) }
     }
 
-    /// Whether both are one file, or one is a folder that the other lies in.
+    /// Whether the paths are equal or one is an ancestor directory of the other.
     fn meets(&self, other: &Self) -> bool {
         let holds =
             |folder: &str, file: &str| file.strip_prefix(folder).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
@@ -21,7 +21,7 @@ impl File<'_> {
     }
 }
 
-/// Warns of the files of a volume that meet.
+/// Adds warnings for overlapping paths and empty projected sources in a volume.
 pub(super) fn check(volume: &At<'_>, found: &mut Vec<String>) {
     for field in ["configMap", "secret", "downwardAPI"] {
         let source = volume.get(field);
@@ -47,7 +47,7 @@ fn warn_overlaps(volume: &At<'_>, what: &str, files: Vec<File<'_>>, found: &mut 
 fn kind(field: &str, source: &At<'_>) -> String {
     match field {
         "configMap" => format!("ConfigMap {:?}", source.get("name").text()),
-        // A volume of its own names the Secret otherwise than a part of one.
+        // A Secret volume uses `secretName`, whereas a projected source uses `name`.
         "secret" => format!("Secret {:?}", [source.get("secretName").text(), source.get("name").text()].concat()),
         _ => "DownwardAPI".to_owned(),
     }
@@ -62,7 +62,7 @@ fn items<'a>(source: &At<'a>, shown: &str) -> impl Iterator<Item = File<'a>> + u
     source.items("items").map(move |item| file(&item.get("path"), &shown))
 }
 
-/// Files of one part of a projected volume.
+/// The files of one source of a projected volume.
 fn projected<'a>(part: &At<'a>) -> Vec<File<'a>> {
     let mut files = Vec::new();
     for field in ["configMap", "secret", "downwardAPI"] {
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn files_that_meet_are_told() {
+    fn overlapping_paths_produce_warnings() {
         let items = |paths: &[&str]| paths.iter().map(|path| json!({"key": "k", "path": path})).collect::<Vec<_>>();
         assert_eq!(told(&json!({"name": "v", "configMap": {"name": "m", "items": items(&["a/b", "a/bc"])}})), [""; 0]);
         assert_eq!(

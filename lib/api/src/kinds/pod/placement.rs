@@ -22,7 +22,7 @@ const POLICIES: &[&str] = &["Honor", "Ignore"];
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
 
-/// A pod behind gates says from the beginning why it doesn't run.
+/// Sets `PodScheduled=False` with reason `SchedulingGated` on a new pod that has scheduling gates.
 pub(super) fn set_gated_condition(pod: &mut Value, now: Timestamp) {
     if items(pod, "/spec/schedulingGates").next().is_some() {
         pod["status"]["conditions"] = json!([{
@@ -31,7 +31,7 @@ pub(super) fn set_gated_condition(pod: &mut Value, now: Timestamp) {
     }
 }
 
-/// Rules about nodes and other pods.
+/// Validates node affinity, pod affinity and pod anti-affinity.
 pub(super) fn check_affinity(spec: &At<'_>, errors: &mut Errors) {
     let affinity = spec.get("affinity");
     check_node_affinity(&affinity.get("nodeAffinity"), errors);
@@ -44,7 +44,6 @@ pub(super) fn check_affinity(spec: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// What a pod puts up with.
 pub(crate) fn check_tolerations(spec: &At<'_>, errors: &mut Errors) {
     spec.items("tolerations").for_each(|toleration| check_toleration(&toleration, errors));
 }
@@ -68,7 +67,7 @@ fn check_node_affinity(affinity: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Terms of which a node must fulfil one.
+/// Validates a `NodeSelector`, which must have at least one term.
 pub(crate) fn check_node_selector(selector: &At<'_>, errors: &mut Errors) {
     let terms = selector.get("nodeSelectorTerms");
     if terms.is_empty() {
@@ -77,7 +76,7 @@ pub(crate) fn check_node_selector(selector: &At<'_>, errors: &mut Errors) {
     terms.each().for_each(|term| check_node_term(&term, true, errors));
 }
 
-/// Values that are no labels match nothing, which only a preference may be.
+/// Validates a node selector term. Invalid label values never match, and are allowed only in preferred terms.
 fn check_node_term(term: &At<'_>, is_required: bool, errors: &mut Errors) {
     for requirement in term.items("matchExpressions") {
         let (key, operator, values) = (requirement.get("key"), requirement.get("operator"), requirement.get("values"));
@@ -127,7 +126,7 @@ fn check_pod_term(term: &At<'_>, errors: &mut Errors) {
     key.validate_with(names::qualified_name, errors);
 }
 
-/// Keys of the pod's own labels that other pods shall have alike, or otherwise.
+/// Validates `matchLabelKeys` and `mismatchLabelKeys`.
 fn check_label_keys(term: &At<'_>, errors: &mut Errors) {
     let (selector, own, other) = (term.get("labelSelector"), term.get("matchLabelKeys"), term.get("mismatchLabelKeys"));
     for keys in [&own, &other].into_iter().filter(|keys| !keys.is_empty()) {
@@ -170,7 +169,7 @@ fn check_toleration(toleration: &At<'_>, errors: &mut Errors) {
         }
         "Exists" if !value.is_empty() => shown.invalid("value must be empty when `operator` is 'Exists'", errors),
         "Exists" => {}
-        // What compares numbers is behind a gate that is closed.
+        // The feature gate for numeric comparison operators is disabled.
         "Lt" | "Gt" => errors.push(FieldError::not_supported(&operator.path, operator.value, &["Equal", "Exists", "Lt", "Gt"])),
         _ => operator.one_of(&["Equal", "Exists"], errors),
     }
@@ -179,7 +178,7 @@ fn check_toleration(toleration: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// How pods are spread. <https://kubernetes.io/docs/concepts/scheduling-eviction/topology-spread-constraints/>
+/// Validates topology spread constraints. <https://kubernetes.io/docs/concepts/scheduling-eviction/topology-spread-constraints/>
 pub(super) fn check_spread(spec: &At<'_>, errors: &mut Errors) {
     let pair =
         |constraint: &At<'_>| [constraint.get("topologyKey").text(), constraint.get("whenUnsatisfiable").text()].join(", ");
@@ -217,7 +216,7 @@ pub(super) fn check_spread(spec: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Makes selectors of what a new pod says of its own labels: `matchLabelKeys` and `mismatchLabelKeys`.
+/// Merges a new pod's `matchLabelKeys` and `mismatchLabelKeys` into the label selectors, using the pod's label values.
 pub(super) fn select_by_own_labels(pod: &mut Value) {
     let labels = pod.at("/metadata/labels").cloned().unwrap_or_default();
     for kind in ["podAffinity", "podAntiAffinity"] {
@@ -256,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_place_is_described_as_kubernetes_wants_it() {
+    fn scheduling_constraint_errors_match_kubernetes() {
         let node = |term: Value| json!({"affinity": {"nodeAffinity": {REQUIRED: {"nodeSelectorTerms": [term]}}}});
         let term = format!("spec.affinity.nodeAffinity.{REQUIRED}.nodeSelectorTerms[0].matchExpressions[0]");
         for (spec, error) in [
@@ -281,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_own_labels_become_selectors() {
+    fn match_label_keys_are_merged_into_selectors() {
         let term =
             json!({"topologyKey": "zone", "labelSelector": {}, "matchLabelKeys": ["a", "none"], "mismatchLabelKeys": ["b"]});
         let mut pod =

@@ -19,7 +19,7 @@ pub(super) const SECCOMP_OF_POD: &str = "seccomp.security.alpha.kubernetes.io/po
 pub(super) const SECCOMP: &str = "container.seccomp.security.alpha.kubernetes.io/";
 const LISTS: [&str; 3] = ["initContainers", "containers", "ephemeralContainers"];
 
-/// The field that an annotation stands for; `None` where it says nothing that is known.
+/// Converts an AppArmor annotation value to an `appArmorProfile`. `None` if the value is not recognized.
 fn field_of(annotation: &str) -> Option<Value> {
     match annotation {
         "unconfined" => Some(json!({ "type": "Unconfined" })),
@@ -31,7 +31,7 @@ fn field_of(annotation: &str) -> Option<Value> {
     }
 }
 
-/// Sets the fields that a new pod's annotations stand for.
+/// Sets a new pod's `appArmorProfile` fields from its legacy annotations.
 pub(super) fn set_from_annotations(pod: &mut Value) {
     if text(pod, "/spec/os/name") == "windows" {
         return;
@@ -50,7 +50,7 @@ pub(super) fn set_from_annotations(pod: &mut Value) {
     }
 }
 
-/// What is said of annotations that have no effect any more, or will have none.
+/// Adds warnings for the non-functional seccomp annotations and the deprecated AppArmor annotations.
 pub(super) fn check(holder: &At<'_>, found: &mut Vec<String>) {
     let (spec, is_pod) = (holder.get("spec"), holder.path.is_empty());
     let mut tell = |key: &str, since: &str| {
@@ -68,7 +68,7 @@ pub(super) fn check(holder: &At<'_>, found: &mut Vec<String>) {
         if context.get("seccompProfile").is_absent() && annotation(&old_seccomp).is_some() {
             tell(&old_seccomp, seccomp);
         }
-        // A pod's annotation has been made its field by now.
+        // For a pod, `set_from_annotations` has already copied the annotation to the field.
         let own = context.get("appArmorProfile");
         let stands_for = annotation(&old_apparmor).map(field_of);
         let is_told = match &stands_for {
@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn annotations_become_fields() {
+    fn apparmor_annotations_are_copied_to_fields() {
         let annotations = json!({format!("{APPARMOR}a"): "localhost/x", format!("{APPARMOR}b"): "runtime/default", format!("{APPARMOR}c"): "?"});
         let mut pod = json!({"metadata": {"annotations": annotations}, "spec": {
             "securityContext": {"appArmorProfile": {"type": "RuntimeDefault"}},

@@ -13,7 +13,7 @@ use crate::{
     quantity::Quantity,
 };
 
-/// Names without a domain that mean something somewhere in Kubernetes.
+/// Standard resource names, which need no domain prefix.
 const STANDARD: [&str; 20] = [
     "cpu",
     "memory",
@@ -37,40 +37,40 @@ const STANDARD: [&str; 20] = [
     "services.loadbalancers",
 ];
 pub(super) const HUGE_PAGES: &str = "hugepages-";
-/// Begins the name under which a quota counts huge pages.
+/// Prefix of the ResourceQuota resource names for hugepages.
 const REQUESTED_HUGE_PAGES: &str = "requests.hugepages-";
 
-/// Whether a name without a domain means something somewhere in Kubernetes.
+/// Whether `name` is a standard resource name, including hugepages.
 pub(crate) fn is_standard(name: &str) -> bool {
     STANDARD.contains(&name) || name.starts_with(HUGE_PAGES) || name.starts_with(REQUESTED_HUGE_PAGES)
 }
 
-/// Whether a name is one of Kubernetes' own.
+/// Whether `name` is unqualified or in a `kubernetes.io` domain.
 fn is_native(name: &str) -> bool {
     !name.contains('/') || name.contains("kubernetes.io/")
 }
 
-/// Whether a name is that of a resource which neither machines nor Kubernetes have by themselves.
+/// Whether `name` is a valid extended resource name, such as `example.com/gpu`.
 #[must_use]
 pub fn is_extended(name: &str) -> bool {
     !is_native(name) && !name.starts_with("requests.") && names::qualified_name(&format!("requests.{name}")).is_empty()
 }
 
-/// Begins the name of the resource that a class of devices always stands for; the class's own name ends it.
+/// Prefix of a DeviceClass's implicit extended resource name. The class name follows it.
 pub const DEVICE_CLASS_RESOURCE: &str = "deviceclass.resource.kubernetes.io/";
 
-/// Whether a name is that of a resource for which devices may stand.
+/// Whether the resource can be backed by DRA devices.
 #[must_use]
 pub fn may_be_devices(name: &str) -> bool {
     is_extended(name) || name.starts_with(DEVICE_CLASS_RESOURCE)
 }
 
-/// Whether nodes may promise more of it than they have.
+/// Whether the resource's request may be lower than its limit.
 pub(in crate::kinds) fn may_be_overcommitted(name: &str) -> bool {
     is_native(name) && !name.starts_with(HUGE_PAGES)
 }
 
-/// Resources of any kind: whether the name is one.
+/// Validates a resource name and returns whether it is valid.
 pub(crate) fn check_name(name: &str, at: &At<'_>, errors: &mut Errors) -> bool {
     let before = errors.len();
     names::qualified_name(name).into_iter().for_each(|reason| at.quote(&json!(name), reason, errors));
@@ -80,7 +80,7 @@ pub(crate) fn check_name(name: &str, at: &At<'_>, errors: &mut Errors) -> bool {
     errors.len() == before
 }
 
-/// Resources that a container may name.
+/// Validates a container resource name.
 pub(crate) fn of_container(name: &str, at: &At<'_>, errors: &mut Errors) {
     check_name(name, at, errors);
     if !name.contains('/') {
@@ -92,7 +92,7 @@ pub(crate) fn of_container(name: &str, at: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Resources that a pod may name as a whole.
+/// Validates a pod-level resource name.
 pub(super) fn of_pod(name: &str, at: &At<'_>, errors: &mut Errors) {
     if check_name(name, at, errors) && !super::resources::is_pod_level(name) {
         errors.push(FieldError::not_supported(&at.path, &json!(name), &["cpu", "hugepages-", "memory"]));
@@ -103,7 +103,7 @@ fn amount(at: &At<'_>) -> Option<Quantity> {
     at.text().parse().ok()
 }
 
-/// A resource that a container may use so much of.
+/// Validates the name and quantity of a container resource limit.
 pub(crate) fn check_limit(name: &str, at: &At<'_>, errors: &mut Errors) {
     of_container(name, at, errors);
     check_amount(name, at, errors);
@@ -120,7 +120,7 @@ fn check_amount(name: &str, at: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Requests, limits and claims; `allowed` says which names may stand there, `claims` which claims the pod has.
+/// Validates requests, limits and claims. `allowed` validates each resource name, and `claims` holds the pod's claim names.
 pub(super) fn check(resources: &At<'_>, claims: &BTreeSet<&str>, allowed: fn(&str, &At<'_>, &mut Errors), errors: &mut Errors) {
     let (limits, requests) = (resources.get("limits"), resources.get("requests"));
     for (name, at) in resources.members("limits") {
@@ -186,7 +186,7 @@ mod tests {
     use serde_json::Value;
 
     #[test]
-    fn amounts_have_names_and_fit_together() {
+    fn resource_names_quantities_and_claims_are_validated() {
         let first = |resources: Value| {
             let mut errors = Vec::new();
             check(&At::new(&resources, "r"), &BTreeSet::new(), of_container, &mut errors);

@@ -15,9 +15,8 @@ use crate::{
     object::{Pointer, text},
 };
 
-/// Errors that refuse a resize.
 pub(super) fn validate(new: &Value, old: &Value) -> Errors {
-    // Kubernetes names no field here.
+    // Kubernetes reports an empty field path here.
     let never = |why: &str| vec![FieldError::forbidden("[]", why)];
     if annotations::is_mirror(old) {
         return never("static pods cannot be resized");
@@ -55,18 +54,18 @@ pub(super) fn validate(new: &Value, old: &Value) -> Errors {
     errors
 }
 
-/// The class that a pod was given when it was made.
+/// The QoS class assigned at creation, or the computed class if the status has none.
 fn class(pod: &Value) -> &str {
     Some(text(pod, "/status/qosClass")).filter(|class| !class.is_empty()).unwrap_or_else(|| qos_class(&pod["spec"]))
 }
 
-/// Whether the pod's node says what its containers have; of one that runs nothing yet it is assumed.
+/// Whether the kubelet supports resize, as shown by `resources` in a running container's status. True if no container is running.
 fn is_supported(pod: &Value) -> bool {
     let mut running = items(pod, "/status/containerStatuses").filter(|status| status.at("/state/running").is_some());
     running.next().is_none_or(|status| status.get("resources").is_some())
 }
 
-/// What the pod names as a whole changes as a container's resources do.
+/// Validates a resize of pod-level resources, under the same restrictions as for containers.
 fn check_whole(spec: &At<'_>, old: &Value, errors: &mut Errors) {
     let own = spec.get("resources");
     let is_named = |spec: &Value| ["requests", "limits"].iter().any(|field| !amounts(spec, field).is_empty());
@@ -84,7 +83,7 @@ fn check_whole(spec: &At<'_>, old: &Value, errors: &mut Errors) {
     }
 }
 
-/// Whether the containers are those that were there, in their order.
+/// Rejects added, removed, renamed or reordered containers. Returns whether the check passed.
 fn check_order(spec: &At<'_>, old: &Value, errors: &mut Errors) -> bool {
     let before = errors.len();
     for list in ["containers", "initContainers"] {
@@ -112,13 +111,13 @@ fn check_init(container: &At<'_>, before: &Value, errors: &mut Errors) {
     }
 }
 
-/// Whether something is no longer named.
+/// Whether a resource was removed from `field`, which is `requests` or `limits`.
 fn is_removed(new: &Value, old: &Value, field: &str) -> bool {
     let after = amounts(new, field);
     amounts(old, field).keys().any(|name| !after.contains_key(name))
 }
 
-/// Whether all is as it was but for CPU and memory.
+/// Whether claims, resize policies and all resources other than CPU and memory are unchanged.
 fn same_others(new: &Value, old: &Value) -> bool {
     let others = |named: &Value, field: &str| -> Amounts {
         amounts(named, field).into_iter().filter(|(name, _)| !matches!(name.as_str(), "cpu" | "memory")).collect()
@@ -146,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_resize_keeps_the_class_and_takes_nothing_away() {
+    fn resize_cannot_change_qos_class_or_remove_resources() {
         let old = pod(&json!({"requests": {"cpu": "1"}}));
         assert_eq!(refused(&pod(&json!({"requests": {"cpu": "2"}})), &old), [""; 0]);
         assert_eq!(
@@ -165,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn containers_stay_in_their_order() {
+    fn resize_cannot_rename_or_remove_containers() {
         let old = pod(&json!({}));
         let mut new = old.clone();
         new["spec"]["containers"][0]["name"] = json!("c");
@@ -181,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn some_pods_are_as_they_are() {
+    fn resize_is_rejected_for_static_pods_and_unsupported_nodes() {
         let old = pod(&json!({"requests": {"cpu": "1"}}));
         let mut mirror = old.clone();
         mirror["metadata"]["annotations"] = json!({"kubernetes.io/config.mirror": "x"});
@@ -192,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_pod_names_as_a_whole_is_resized_too() {
+    fn pod_level_resources_can_be_resized_but_not_removed() {
         let with = |resources: Value| {
             let mut pod = pod(&json!({}));
             pod["spec"]["resources"] = resources;

@@ -13,10 +13,10 @@ use crate::{
     quantity::Quantity,
 };
 
-/// Amounts by resource name.
+/// Quantities by resource name.
 pub type Amounts = BTreeMap<String, Quantity>;
 
-/// What is written down under `requests` or `limits` of a container.
+/// Parses the `requests` or `limits` of a container or pod spec, skipping invalid quantities.
 #[must_use]
 pub fn amounts(container: &Value, field: &str) -> Amounts {
     listed(container.at(&format!("/resources/{field}")))
@@ -44,32 +44,32 @@ fn raise(to: &mut Amounts, from: &Amounts) {
     }
 }
 
-/// An amount as Kubernetes writes what it has added up: of all but processors these are bytes.
+/// Formats an aggregated quantity as Kubernetes does: decimal for CPU, binary suffixes for everything else.
 pub(super) fn shown(name: &str, amount: Quantity) -> String {
     if name == "cpu" { amount.to_string() } else { amount.to_binary() }
 }
 
-/// What a pod requests in all: its containers together with the sidecars, or the hungriest init
-/// container with the sidecars before it, whichever is more; and the overhead.
+/// A pod's effective requests: the greater of all containers plus sidecars, and the largest init container plus the sidecars
+/// before it. Pod-level requests take precedence, and pod overhead is added.
 #[must_use]
 pub fn pod_requests(spec: &Value) -> Amounts {
     total(spec, "requests", &Amounts::new())
 }
 
-/// The same, where a container that names no amount of a resource counts with `default`.
+/// Like `pod_requests`, but uses `default` for resources that a container does not request.
 #[must_use]
 pub fn pod_requests_or(spec: &Value, default: &Amounts) -> Amounts {
     total(spec, "requests", default)
 }
 
-/// What a pod may use in all, by the same rule.
+/// A pod's effective limits, aggregated like `pod_requests`.
 #[must_use]
 pub fn pod_limits(spec: &Value) -> Amounts {
     total(spec, "limits", &Amounts::new())
 }
 
-/// What a pod counts with in all, by the same rule, while its node changes what it has: of each container the most of what is asked
-/// for, was given and is there. What the node can never give does not count.
+/// A pod's effective requests or limits during an in-place resize. Each container counts with the maximum of its desired,
+/// allocated and actual resources. Desired resources are ignored if the resize is infeasible.
 #[must_use]
 pub fn pod_takes(pod: &Value, field: &str) -> Amounts {
     let told = ["/status/containerStatuses", "/status/initContainerStatuses"].into_iter().flat_map(|list| items(pod, list));
@@ -91,7 +91,7 @@ pub fn pod_takes(pod: &Value, field: &str) -> Amounts {
     with_whole(spec, field, of_containers_by(spec, takes))
 }
 
-/// Resources that a pod may name as a whole; its containers then share them.
+/// Whether the resource can be set at pod level, where the containers share it.
 #[must_use]
 pub fn is_pod_level(name: &str) -> bool {
     matches!(name, "cpu" | "memory") || name.starts_with(HUGE_PAGES)
@@ -101,19 +101,19 @@ fn total(spec: &Value, field: &str, default: &Amounts) -> Amounts {
     with_whole(spec, field, of_containers_or(spec, field, default))
 }
 
-/// Adds what a pod names as a whole to what its containers come to.
+/// Overrides the containers' aggregate with pod-level resources, then adds pod overhead.
 fn with_whole(spec: &Value, field: &str, mut all: Amounts) -> Amounts {
     all.extend(amounts(spec, field).into_iter().filter(|(name, _)| is_pod_level(name)));
     let overhead = spec.get("overhead").and_then(Value::as_object).into_iter().flatten();
     let overhead = overhead.filter_map(|(name, value)| Some((name.clone(), value.as_str()?.parse().ok()?)));
-    // Where nothing bounds the pod, what its sandbox needs does not either.
+    // Overhead is added only to non-zero limits, so that an unlimited resource stays unlimited.
     let is_bounded = |name: &str| field == "requests" || all.get(name).is_some_and(|limit| !limit.is_zero());
     let overhead: Amounts = overhead.filter(|(name, _)| is_bounded(name)).collect();
     add(&mut all, &overhead);
     all
 }
 
-/// What a pod's containers ask for, or may use, together; `field` is `requests` or `limits`.
+/// Aggregates the resources of a pod's containers. `field` is `requests` or `limits`.
 #[must_use]
 pub fn of_containers(spec: &Value, field: &str) -> Amounts {
     of_containers_or(spec, field, &Amounts::new())
@@ -127,7 +127,7 @@ fn of_containers_or(spec: &Value, field: &str, default: &Amounts) -> Amounts {
     })
 }
 
-/// The same by what each container has, and by whether it runs as long as the pod does.
+/// Aggregates `amounts_of` over the containers. Its second argument is true for regular containers and sidecars.
 fn of_containers_by(spec: &Value, amounts_of: impl Fn(&Value, bool) -> Amounts) -> Amounts {
     let mut running = Amounts::new();
     items(spec, "/containers").for_each(|container| add(&mut running, &amounts_of(container, true)));
@@ -149,13 +149,13 @@ fn of_containers_by(spec: &Value, amounts_of: impl Fn(&Value, bool) -> Amounts) 
     running
 }
 
-/// Whether a pod names resources as a whole.
+/// Whether the spec sets pod-level requests or limits.
 #[must_use]
 pub fn has_pod_level(spec: &Value) -> bool {
     ["requests", "limits"].iter().any(|field| amounts(spec, field).keys().any(|name| is_pod_level(name)))
 }
 
-/// `Guaranteed`, `Burstable` or `BestEffort`; where the pod names resources as a whole, its containers' do not count.
+/// Returns `Guaranteed`, `Burstable` or `BestEffort`. If pod-level resources are set, container resources are ignored.
 /// <https://kubernetes.io/docs/concepts/workloads/pods/pod-qos/>
 #[must_use]
 pub fn qos_class(spec: &Value) -> &'static str {
@@ -178,7 +178,7 @@ pub fn qos_class(spec: &Value) -> &'static str {
     }
 }
 
-/// Resources that a pod names as a whole: no less than its containers ask for, no less than any of them may use.
+/// Validates pod-level resources: requests must cover the containers' aggregate, and limits must cover each container's limit.
 pub(super) fn check(spec: &At<'_>, claims: &BTreeSet<&str>, errors: &mut Errors) {
     let own = spec.get("resources");
     if own.is_set() && spec.get("os.name").text() == "windows" {
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn init_containers_count_only_where_they_need_more() {
+    fn pod_requests_are_max_of_init_and_regular_containers_plus_overhead() {
         let spec = json!({"containers": [container("100m"), container("200m")], "initContainers": [container("250m")]});
         assert_eq!(pod_requests(&spec)["cpu"].milli(), 300);
         let spec = json!({"containers": [container("100m")], "initContainers": [container("1")], "overhead": {"cpu": "10m"}});
@@ -235,14 +235,14 @@ mod tests {
     }
 
     #[test]
-    fn a_sandbox_bounds_nothing() {
+    fn overhead_is_added_only_to_existing_limits() {
         let container = json!({"resources": {"limits": {"cpu": "1"}}});
         let limits = pod_limits(&json!({"containers": [container], "overhead": {"cpu": "10m", "memory": "64Mi"}}));
         assert_eq!((limits["cpu"].milli(), limits.get("memory")), (1010, None));
     }
 
     #[test]
-    fn sidecars_add_to_what_runs_beside_them() {
+    fn sidecar_requests_are_added_to_concurrent_containers() {
         let mut sidecar = container("50m");
         sidecar["restartPolicy"] = json!("Always");
         let spec = json!({"containers": [container("100m")], "initContainers": [sidecar, container("120m")]});
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_node_can_never_give_does_not_count() {
+    fn infeasible_resize_is_excluded_from_effective_resources() {
         let counted = |asked: &str, reason: &str| {
             let pod = json!({
                 "spec": {"containers": [{"name": "c", "resources": {"requests": {"cpu": asked}, "limits": {"cpu": asked}}}]},
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_pod_names_as_a_whole_counts() {
+    fn pod_level_requests_override_container_aggregate() {
         let spec =
             json!({"containers": [container("100m"), container("100m")], "resources": {"requests": {"cpu": "1", "x/y": "3"}}});
         assert_eq!(pod_requests(&spec)["cpu"].milli(), 1000);
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn a_whole_is_no_less_than_its_parts() {
+    fn pod_level_resources_must_cover_container_resources() {
         let check = |resources: Value, wanted: &[&str]| {
             let container = json!({"resources": {"requests": {"cpu": "1"}, "limits": {"cpu": "2"}}});
             let (spec, mut errors) = (json!({"containers": [container, container], "resources": resources}), Vec::new());
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn a_class_is_the_pods_where_it_names_resources_as_a_whole() {
+    fn qos_class_uses_pod_level_resources_when_set() {
         let both = json!({"cpu": "1", "memory": "1Gi"});
         let class = |resources: Value| qos_class(&json!({"containers": [container("1")], "resources": resources}));
         assert_eq!(class(json!({"requests": both, "limits": both})), "Guaranteed");
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn the_class_follows_requests_and_limits() {
+    fn qos_class_is_derived_from_requests_and_limits() {
         let both = json!({"cpu": "1", "memory": "1Gi"});
         for (resources, class) in [
             (json!({}), "BestEffort"),

@@ -13,15 +13,15 @@ use crate::{
     names,
 };
 
-/// Highest number of a user or group.
+/// Maximum UID or GID.
 const ID_MAX: i64 = 2_147_483_647;
-/// Longest name of a kernel parameter.
+/// Maximum length of a sysctl name.
 const SYSCTL_BYTES_MAX: usize = 253;
-/// Longest name of an AppArmor profile.
+/// Maximum length of an AppArmor profile name.
 const PROFILE_BYTES_MAX: usize = 4095;
 const PROFILES: [&str; 3] = ["Localhost", "RuntimeDefault", "Unconfined"];
 const CONTAINERS: [&str; 3] = ["initContainers", "containers", "ephemeralContainers"];
-/// What Windows has not, in Kubernetes' order.
+/// Pod spec fields forbidden on Windows, in the order that Kubernetes reports them.
 const NOT_ON_WINDOWS: [&str; 15] = [
     "securityContext.appArmorProfile",
     "securityContext.seLinuxOptions",
@@ -56,7 +56,7 @@ static SYSCTL_NAME: LazyLock<Regex> = LazyLock::new(|| {
     Regex::new(r"^([a-z0-9]([-_a-z0-9]*[a-z0-9])?[\./])*[a-z0-9]([-_a-z0-9]*[a-z0-9])?$").expect("a valid expression")
 });
 
-/// The pod's security context.
+/// Validates the pod's security context.
 pub(super) fn check_pod(spec: &At<'_>, errors: &mut Errors) {
     let context = spec.get("securityContext");
     check_ids(["fsGroup", "runAsUser", "runAsGroup"].map(|field| context.get(field)).into_iter(), errors);
@@ -73,17 +73,17 @@ pub(super) fn check_pod(spec: &At<'_>, errors: &mut Errors) {
     context.get("seLinuxChangePolicy").one_of(&["Recursive"], errors);
 }
 
-/// Whether the pod has users that are others on its node.
+/// Whether the pod runs in its own user namespace.
 pub(super) fn has_own_users(spec: &At<'_>) -> bool {
     is(spec, "hostUsers", false)
 }
 
-/// A pod with users of its own shares nothing else with its node.
+/// Forbids host namespaces and block devices in a pod with its own user namespace.
 pub(super) fn check_own_users(spec: &At<'_>, errors: &mut Errors) {
     if !has_own_users(spec) {
         return;
     }
-    // The two names with capitals are Kubernetes' own.
+    // The capitalized `HostPID` and `HostIPC` match Kubernetes' error paths.
     for (field, shown) in [("hostNetwork", "hostNetwork"), ("hostPID", "HostPID"), ("hostIPC", "HostIPC")] {
         if is(spec, field, true) {
             spec.get(shown).forbidden("when `hostUsers` is false", errors);
@@ -96,7 +96,7 @@ pub(super) fn check_own_users(spec: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Containers that are processes of a Windows node: all of a pod, or none.
+/// Requires either all or none of a pod's containers to be Windows HostProcess containers.
 /// <https://kubernetes.io/docs/tasks/configure-pod-container/create-hostprocess-pod/>
 pub(super) fn check_host_processes(spec: &At<'_>, errors: &mut Errors) {
     const HOST_PROCESS: &str = "securityContext.windowsOptions.hostProcess";
@@ -128,7 +128,7 @@ pub(super) fn check_host_processes(spec: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// What a pod of one operating system cannot have of the other's.
+/// Validates `spec.os` and forbids fields specific to the other operating system.
 pub(super) fn check_system(spec: &At<'_>, errors: &mut Errors) {
     let name = spec.get("os.name");
     if spec.get("os").is_absent() || !name.must_be_set(errors) {
@@ -157,11 +157,11 @@ fn is(at: &At<'_>, field: &str, wanted: bool) -> bool {
     *at.get(field).value == json!(wanted)
 }
 
-/// Which namespace of a pod a kernel parameter belongs to, by the name of the field that takes the node's instead.
+/// Returns the pod field (`hostNetwork` or `hostIPC`) that shares the sysctl's Linux namespace with the host.
 /// <https://kubernetes.io/docs/tasks/administer-cluster/sysctl-cluster/#safe-and-unsafe-sysctls>
 fn field_of_sysctl(name: &str) -> Option<&'static str> {
     const IPC: [&str; 10] = ["sem", "shmall", "shmmax", "shmmni", "shm_rmid_forced", "shm", "msgmax", "msgmnb", "msgmni", "msg"];
-    // Where a slash comes first, slashes separate the parts.
+    // The first dot or slash determines the separator.
     let separator = name.chars().find(|letter| matches!(letter, '.' | '/'))?;
     let (first, rest) = name.split_once(separator)?;
     match first {
@@ -172,7 +172,7 @@ fn field_of_sysctl(name: &str) -> Option<&'static str> {
     }
 }
 
-/// Names of kernel parameters, in either notation (`man 5 sysctl.d`). None may change the node's own.
+/// Validates sysctl names in dot or slash notation (`man 5 sysctl.d`). Rejects sysctls in a namespace shared with the host.
 fn check_sysctls(spec: &At<'_>, context: &At<'_>, errors: &mut Errors) {
     let mut names = HashSet::new();
     for name in context.items("sysctls").map(|sysctl| sysctl.get("name")) {
@@ -196,7 +196,7 @@ fn check_ids<'a>(ids: impl Iterator<Item = At<'a>>, errors: &mut Errors) {
     }
 }
 
-/// A container's security context.
+/// Validates a container's security context.
 pub(super) fn check_container(context: &At<'_>, own_users: bool, errors: &mut Errors) {
     check_ids(["runAsUser", "runAsGroup"].map(|field| context.get(field)).into_iter(), errors);
     let proc_mount = context.get("procMount");
@@ -220,7 +220,7 @@ pub(super) fn check_container(context: &At<'_>, own_users: bool, errors: &mut Er
     check_others(context, errors);
 }
 
-/// A profile of seccomp: a file of the node is named where it is one, and nowhere else.
+/// Validates a seccomp profile. `localhostProfile` must be set if and only if the type is `Localhost`.
 fn check_seccomp(profile: &At<'_>, errors: &mut Errors) {
     if profile.is_absent() {
         return;
@@ -241,7 +241,7 @@ fn check_seccomp(profile: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// The account of a Windows container, and a profile of AppArmor.
+/// Validates the Windows GMSA credential spec name and the AppArmor profile.
 fn check_others(context: &At<'_>, errors: &mut Errors) {
     let (account, profile) = (context.get("windowsOptions.gmsaCredentialSpecName"), context.get("appArmorProfile"));
     if account.is_set() {
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_with_users_of_its_own_shares_nothing_else_with_the_node() {
+    fn user_namespace_forbids_host_namespaces_and_allows_unmasked_proc() {
         let unmasked = json!([{"name": "c", "securityContext": {"procMount": "Unmasked"}}]);
         check_all(&json!({"hostUsers": false, "containers": unmasked}), &[]);
         check_all(
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_of_one_system_has_nothing_of_the_other() {
+    fn fields_specific_to_another_os_are_rejected() {
         let one = |system: &str| json!({"os": {"name": system}, "hostPID": true, "securityContext": {"windowsOptions": {}}});
         check_all(&one("windows"), &["spec.hostPID: Forbidden: cannot be set for a windows pod"]);
         let container = json!({"securityContext": {"allowPrivilegeEscalation": false}});
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn users_and_parameters_have_their_bounds() {
+    fn invalid_uid_and_sysctl_name_are_rejected() {
         check_all(
             &json!({"containers": [{"securityContext": {"runAsUser": -1}}]}),
             &["spec.containers[0].securityContext.runAsUser: Invalid value: -1: must be between 0 and 2147483647, inclusive"],
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn parameters_of_the_node_are_not_a_pods_to_change() {
+    fn sysctls_in_host_namespaces_are_rejected() {
         let one = |field: &str, name: &str| json!({field: true, "securityContext": {"sysctls": [{"name": name}]}});
         let refused = |name: &str, field: &str| {
             format!("spec.securityContext.sysctls[0].name: Invalid value: {name:?}: may not be specified when '{field}' is true")
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn profiles_are_named_where_they_are_files() {
+    fn localhost_profile_must_match_profile_type() {
         let one = |field: &str, profile: Value| json!({"securityContext": {field: profile}});
         check_all(&one("seccompProfile", json!({"type": "Localhost", "localhostProfile": "a/b.json"})), &[]);
         check_all(&one("appArmorProfile", json!({"type": "Unconfined"})), &[]);

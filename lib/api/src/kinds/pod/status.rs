@@ -18,11 +18,10 @@ use crate::{
     object::text,
 };
 
-/// Conditions that need no qualified name, for they are Kubernetes' own.
+/// Built-in condition types, which are exempt from qualified name validation.
 const OWN_CONDITIONS: [&str; 3] = ["PodScheduled", "Ready", "Initialized"];
 
-/// Fills in what older kubelets leave out: the address that `podIP` and `podIPs` both say, the class of service, and to
-/// which generation it all belongs.
+/// Fills in fields that older kubelets omit: syncs `podIP` with `podIPs`, and preserves `qosClass` and `observedGeneration`.
 pub(super) fn complete(new: &mut Value, old: &Value) {
     let first = text(new, "/status/podIPs/0/ip");
     let address = text(new, "/status/podIP");
@@ -88,7 +87,7 @@ fn check_generation(at: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// The claims that were made for a pod, each for one that it asks for.
+/// Validates `resourceClaimStatuses`. Each entry must match a distinct entry of `spec.resourceClaims`.
 fn check_claims(status: &At<'_>, spec: &At<'_>, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for claim in status.items("resourceClaimStatuses") {
@@ -105,7 +104,7 @@ fn check_claims(status: &At<'_>, spec: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// One of each family; what was there may stay.
+/// Allows at most one IP per family. The format of addresses in the old status is not revalidated.
 fn check_addresses(list: &At<'_>, before: &At<'_>, shape: &str, errors: &mut Errors) {
     let ip = |address: &At<'_>| address.get("ip").text().parse::<IpAddr>();
     for address in list.each().filter(|address| !before.each().any(|before| before.value == address.value)) {
@@ -129,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn what_old_kubelets_leave_out_is_filled_in() {
+    fn fields_omitted_by_old_kubelets_are_filled_in() {
         let mut new = json!({"status": {"podIP": "10.0.0.2", "podIPs": [{"ip": "10.0.0.1"}],
             "conditions": [{"type": "Ready", "status": "True"}]}});
         complete(&mut new, &old());
@@ -142,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn a_status_does_not_say_what_cannot_be() {
+    fn invalid_status_updates_are_rejected() {
         for (change, expected) in [
             (json!({"qosClass": "Guaranteed"}), "status.qosClass: Invalid value: \"Guaranteed\": field is immutable"),
             (

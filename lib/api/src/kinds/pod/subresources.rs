@@ -13,7 +13,7 @@ use crate::{
 const EPHEMERAL: &str = "ephemeralcontainers";
 const RESIZE: &str = "resize";
 
-/// Takes over what the part is about and keeps all the rest.
+/// Keeps the submitted fields that the subresource may change and resets the rest to `old`.
 pub fn prepare(part: &str, new: &mut Value, old: &Value) {
     let sent = new.clone();
     let metadata = &sent["metadata"];
@@ -35,12 +35,12 @@ pub fn prepare(part: &str, new: &mut Value, old: &Value) {
                 }
             }
         }
-        // Validation tells what is wrong with it.
+        // Keep the submitted spec, so that validation reports the mismatch.
         _ => new["spec"] = sent["spec"].clone(),
     }
 }
 
-/// Takes over a field, or that there is none.
+/// Copies a field from `sent`, or removes it if `sent` lacks it.
 fn take(sent: &Value, field: &str, new: &mut Value) {
     match (sent.get(field), new.as_object_mut()) {
         (Some(value), Some(new)) => drop(new.insert(field.to_owned(), value.clone())),
@@ -57,7 +57,7 @@ fn same_containers(new: &Value, old: &Value) -> bool {
     ["containers", "initContainers"].iter().all(|list| names(new, list) == names(old, list))
 }
 
-/// Errors that refuse an update of a part.
+/// Validates an update through the subresource `part`.
 pub fn validate(part: &str, new: &Value, old: &Value) -> Vec<FieldError> {
     match part {
         EPHEMERAL => validate_ephemeral(new, old),
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn a_resize_changes_resources_and_nothing_else() {
+    fn resize_ignores_changes_other_than_resources() {
         let old = pod(&json!({"requests": {"cpu": "1"}}));
         let mut new = pod(&json!({"requests": {"cpu": "2"}}));
         new["metadata"]["labels"] = json!({});
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn ephemeral_containers_are_checked_as_others_are() {
+    fn ephemeral_containers_get_standard_container_validation() {
         let old = pod(&json!({}));
         let mut new = old.clone();
         let mounts = json!([{"name": "v", "mountPath": "/v"}]);
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn ephemeral_containers_are_added_and_stay() {
+    fn ephemeral_containers_can_be_added_but_not_changed_or_removed() {
         let mut old = pod(&json!({}));
         let mut new = old.clone();
         new["spec"]["ephemeralContainers"] = json!([{"name": "d", "image": "i"}]);

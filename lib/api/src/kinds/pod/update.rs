@@ -24,7 +24,8 @@ const CHANGED: &str = "pod updates may not change fields other than `spec.contai
                        `spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)";
 const TERMS: &str = "affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution.nodeSelectorTerms";
 
-/// Images may change, deadlines come nearer, tolerations be added and gates be opened; behind gates also where it may run.
+/// An update may change images, shorten the deadline, add tolerations and remove scheduling gates. A gated pod may also tighten
+/// its node constraints.
 pub(super) fn validate(new: &Value, old: &Value) -> Vec<FieldError> {
     let mut errors = validate_pod(new);
     annotations::check_update(new, old, &mut errors);
@@ -58,7 +59,8 @@ pub(super) fn validate(new: &Value, old: &Value) -> Vec<FieldError> {
     errors
 }
 
-/// A stored pod as it is read from a client: with defaults that are younger than it, without fields that are not taken any more.
+/// Normalizes a stored pod as if a client had sent it: applies the current defaults and drops fields that the API does not
+/// accept.
 fn as_sent(pod: &Value) -> Value {
     let mut pod = match schema::find("io.k8s.api.core.v1.Pod") {
         Some(type_) => walk_value(pod.clone(), type_, Dialect::Json).0,
@@ -68,7 +70,7 @@ fn as_sent(pod: &Value) -> Value {
     pod
 }
 
-/// Whether there are as many containers as before; what else is wrong does not matter if not.
+/// Validates the images. Returns false if the number of containers changed, in which case validation stops.
 fn check_images(spec: &At<'_>, before: &At<'_>, errors: &mut Errors) -> bool {
     for list in ["containers", "initContainers"] {
         if spec.get(list).len() != before.get(list).len() {
@@ -101,7 +103,7 @@ fn check_deadline(spec: &At<'_>, before: &At<'_>, errors: &mut Errors) -> bool {
     true
 }
 
-/// What a toleration is about, which is all but how long.
+/// The identity of a toleration: every field except `tolerationSeconds`.
 fn tolerated<'a>(toleration: &At<'a>) -> [&'a str; 4] {
     ["key", "operator", "value", "effect"].map(|field| toleration.get(field).text())
 }
@@ -122,7 +124,7 @@ fn check_gates(spec: &At<'_>, before: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// A pod behind gates may be kept from more nodes, not be let to others.
+/// Allows a gated pod to tighten its node selector and node affinity, but not to loosen them.
 /// <https://kubernetes.io/docs/concepts/scheduling-eviction/pod-scheduling-readiness/#mutable-pod-scheduling-directives>
 fn check_placement(spec: &At<'_>, before: &At<'_>, errors: &mut Errors) {
     let selector = spec.get("nodeSelector");
@@ -139,7 +141,7 @@ fn check_placement(spec: &At<'_>, before: &At<'_>, errors: &mut Errors) {
         let grows = lists.iter().all(|(new, old)| {
             new.each().take(old.len()).map(|requirement| requirement.value).eq(old.each().map(|requirement| requirement.value))
         });
-        // A term that says nothing lets the pod to no node.
+        // An empty term matches no nodes, so adding a requirement would loosen it.
         let was_none = lists.iter().all(|(_, old)| old.is_empty()) && lists.iter().any(|(new, _)| !new.is_empty());
         if !grows || was_none {
             let detail = "only additions are allowed (no mutations or deletions)";
@@ -178,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_container_only_the_image_may_change() {
+    fn only_container_image_is_mutable() {
         let old = json!({"metadata": {"name": "a"}, "spec": {"containers": [{"name": "a", "image": "b"}]}});
         let mut new = old.clone();
         new["spec"]["containers"][0]["image"] = json!("c");
@@ -190,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_from_before_a_rule_can_change_in_other_things() {
+    fn existing_violations_do_not_block_unrelated_updates() {
         let sysctls = json!([{"name": "net.core.somaxconn", "value": "9"}]);
         let spec =
             json!({"hostNetwork": true, "securityContext": { "sysctls": sysctls }, "containers": [{"name": "a", "image": "b"}]});
@@ -203,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_api_reads_differently_by_now_is_no_change() {
+    fn new_defaults_and_dropped_fields_do_not_count_as_changes() {
         let container = json!({"name": "a", "image": "b", "resources": {"limits": {"cpu": "1", "hugepages-2Mi": "4Mi"}}});
         let pod = |source: Value| {
             let volumes = json!([{"name": "v", "projected": {"sources": [source]}}]);
@@ -218,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_becomes_no_mirror() {
+    fn update_cannot_add_mirror_pod_annotation() {
         let old = json!({"metadata": {"name": "a"}, "spec": {"nodeName": "n", "containers": [{"name": "a", "image": "b"}]}});
         let mut new = old.clone();
         new["metadata"]["annotations"] = json!({"kubernetes.io/config.mirror": "x", "other": "y"});
@@ -227,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deadline_comes_nearer_and_tolerations_stay() {
+    fn deadline_can_only_shrink_and_tolerations_cannot_be_removed() {
         let none = Vec::<String>::new();
         assert_eq!(fields(json!({"activeDeadlineSeconds": 30}), false), none);
         assert_eq!(fields(json!({"activeDeadlineSeconds": 90}), false), ["spec.activeDeadlineSeconds"]);
@@ -238,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn behind_gates_a_pod_may_be_kept_from_more_nodes() {
+    fn gated_pod_can_only_tighten_node_constraints() {
         let narrower = json!({"nodeSelector": {"disk": "ssd", "zone": "a"}});
         assert_eq!(fields(narrower.clone(), true), Vec::<String>::new());
         assert_eq!(fields(narrower, false), ["spec"]);

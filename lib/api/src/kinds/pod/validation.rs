@@ -18,14 +18,14 @@ use crate::{
 
 const RESTART_POLICIES: &[&str] = &["Always", "OnFailure", "Never"];
 const DNS_POLICIES: &[&str] = &["ClusterFirstWithHostNet", "ClusterFirst", "Default", "None"];
-/// Longest time that a pod may be given, in seconds.
+/// Maximum `activeDeadlineSeconds`.
 pub(super) const DEADLINE_MAX: i64 = 2_147_483_647;
-/// Longest name that the kernel takes for a host.
+/// The kernel's limit on hostname length.
 const HOSTNAME_BYTES_MAX: usize = 64;
-/// What resolvers take: servers, domains, and letters of all domains.
+/// Resolver limits: the number of nameservers, the number of search domains, and the total length of the search list.
 const DNS_MAX: (usize, usize, usize) = (3, 32, 2048);
 
-/// A pod.
+/// Validation shared by create and update.
 #[must_use]
 pub fn validate_pod(pod: &Value) -> Vec<FieldError> {
     let (spec, mut errors) = (At::root(pod).get("spec"), Errors::new());
@@ -47,7 +47,7 @@ pub fn validate_pod(pod: &Value) -> Vec<FieldError> {
     errors
 }
 
-/// A pod that changes. What was wrong with it before the rules said so does not keep it from changing in other ways.
+/// Validates an updated pod. Errors that the old pod also has are ignored, so that stricter rules do not block unrelated changes.
 #[must_use]
 pub fn validate_changed_pod(new: &Value, old: &Value) -> Vec<FieldError> {
     let mut errors = validate_pod(new);
@@ -58,7 +58,7 @@ pub fn validate_changed_pod(new: &Value, old: &Value) -> Vec<FieldError> {
     errors
 }
 
-/// A new pod.
+/// Runs `validate_pod` and the checks that apply only on create.
 #[must_use]
 pub fn validate_new_pod(pod: &Value) -> Vec<FieldError> {
     let mut errors = validate_pod(pod);
@@ -119,7 +119,7 @@ fn check_spec(spec: &At<'_>, holder: Holder<'_>, errors: &mut Errors) {
     environment::check_file_volumes(spec, errors);
 }
 
-/// Claims for devices; returns their names.
+/// Validates `spec.resourceClaims` and returns the claim names.
 fn check_claims<'a>(spec: &At<'a>, errors: &mut Errors) -> BTreeSet<&'a str> {
     let mut names = BTreeSet::new();
     for claim in spec.items("resourceClaims") {
@@ -145,7 +145,7 @@ fn check_claims<'a>(spec: &At<'a>, errors: &mut Errors) -> BTreeSet<&'a str> {
     names
 }
 
-/// On the node's network a container's port is the node's.
+/// With `hostNetwork`, requires `hostPort` to equal `containerPort`.
 fn check_host_network(spec: &At<'_>, holder: Holder<'_>, errors: &mut Errors) {
     if *spec.get("hostNetwork").value != json!(true) {
         return;
@@ -212,7 +212,7 @@ fn check_hostname(spec: &At<'_>, errors: &mut Errors) {
     name.validate_with(names::dns_subdomain, errors);
 }
 
-/// A template within a workload.
+/// Validates a pod template. `path` is its field path in the enclosing object.
 #[must_use]
 pub fn validate_template(template: &Value, path: &str) -> Vec<FieldError> {
     let mut errors = Errors::new();
@@ -232,7 +232,8 @@ pub fn validate_template(template: &Value, path: &str) -> Vec<FieldError> {
     errors
 }
 
-/// A template whose pods run for ever; `kind` is the workload's.
+/// Validates the pod template of a long-running workload: `restartPolicy: Always` and no deadline. `kind` is the workload kind
+/// for error messages.
 #[must_use]
 pub fn validate_lasting_template(template: &Value, path: &str, kind: &str) -> Vec<FieldError> {
     let mut errors = validate_template(template, path);
@@ -251,7 +252,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mistakes_are_named_with_their_paths() {
+    fn validation_errors_include_field_paths() {
         let found = |spec: &Value| -> Vec<String> {
             validate_new_pod(&json!({"metadata": {"name": "p"}, "spec": spec})).iter().map(ToString::to_string).collect()
         };

@@ -18,7 +18,7 @@ use crate::{
     quantity::Quantity,
 };
 
-/// Where a volume may come from, in the order in which Kubernetes looks.
+/// Volume source fields, in the order that Kubernetes checks them.
 const SOURCES: [&str; 30] = [
     "emptyDir",
     "hostPath",
@@ -52,19 +52,19 @@ const SOURCES: [&str; 30] = [
     "image",
 ];
 
-/// Whose specification it is.
+/// The pod or template that contains the spec being validated.
 #[derive(Clone, Copy, Debug)]
 pub struct Holder<'a> {
-    /// The pod's name; empty where it has none yet.
+    /// The pod's name. Empty for a template or if no name is assigned yet.
     pub name: &'a str,
-    /// Whether it is a pod, and no template.
+    /// False for a pod template.
     pub is_pod: bool,
 }
 
-/// Volumes without a mistake, by name: containers may use these.
+/// The volumes that passed validation, by name. Containers may reference only these.
 pub type Usable<'a> = BTreeMap<&'a str, At<'a>>;
 
-/// Checks the volumes.
+/// Validates the volumes and returns the valid ones.
 pub(super) fn check<'a>(spec: &At<'a>, holder: Holder<'_>, errors: &mut Errors) -> Usable<'a> {
     let claim_of = |volume: &At<'_>| format!("{}-{}", holder.name, volume.get("name").text());
     let is_ephemeral = |volume: &At<'_>| !holder.name.is_empty() && volume.get("ephemeral").is_set();
@@ -116,7 +116,7 @@ fn check_source(volume: &At<'_>, holder: Holder<'_>, errors: &mut Errors) {
         "persistentVolumeClaim" => source.must_have(&["claimName"], errors),
         "downwardAPI" => {
             paths::mode(&source.get("defaultMode"), errors);
-            // Kubernetes names the source, not the item.
+            // Kubernetes reports these errors at the source's path instead of the item's.
             source.items("items").for_each(|item| check_downward_file(&item.shown_at(&source.path), errors));
         }
         "projected" => check_projected(&source, errors),
@@ -149,7 +149,7 @@ fn check_files(source: &At<'_>, errors: &mut Errors) {
     source.items("items").for_each(|item| check_file(&item, errors));
 }
 
-/// A key that becomes a file.
+/// Validates a `KeyToPath` item.
 fn check_file(item: &At<'_>, errors: &mut Errors) {
     item.must_have(&["key", "path"], errors);
     paths::not_reserved(&item.get("path"), errors);
@@ -173,7 +173,7 @@ fn check_downward_file(item: &At<'_>, errors: &mut Errors) {
     paths::mode(&item.get("mode"), errors);
 }
 
-/// Files from several sources in one folder.
+/// Validates a projected volume, including path conflicts between its sources.
 fn check_projected(projected: &At<'_>, errors: &mut Errors) {
     paths::mode(&projected.get("defaultMode"), errors);
     let mut taken = BTreeSet::new();
@@ -224,7 +224,7 @@ mod tests {
     use serde_json::Value;
 
     #[test]
-    fn sources_say_what_they_must() {
+    fn volume_source_errors_match_kubernetes() {
         let first = |mut volume: Value| {
             volume["name"] = json!("v");
             let (spec, mut errors) = (json!({ "volumes": [volume] }), Vec::new());

@@ -16,7 +16,7 @@ use crate::{
     object::meta,
 };
 
-/// Annotations that are fields now.
+/// Annotations superseded by fields, with their warnings.
 const OLD_ANNOTATIONS: [(&str, &str); 3] = [
     ("scheduler.alpha.kubernetes.io/critical-pod", "non-functional in v1.16+; use the \"priorityClassName\" field instead"),
     ("security.alpha.kubernetes.io/sysctls", "non-functional in v1.11+; use the \"sysctls\" field instead"),
@@ -25,13 +25,13 @@ const OLD_ANNOTATIONS: [(&str, &str); 3] = [
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
 
-/// Of a workload: its name and its template below `path`.
+/// Warnings for a workload's name and for its pod template at `path`.
 #[must_use]
 pub fn of_workload(object: &Value, old: Option<&Value>, path: &str) -> Vec<String> {
     of_name(object, old).into_iter().chain(of_template(&At::root(object).get(path))).collect()
 }
 
-/// Of a new workload's name, which its pods' names begin with.
+/// Warns if a new workload's name, which prefixes its pod names, is not a DNS label.
 #[must_use]
 pub fn of_name(object: &Value, old: Option<&Value>) -> Option<String> {
     let reasons = names::dns_label(meta::name(object));
@@ -44,7 +44,7 @@ pub fn of_name(object: &Value, old: Option<&Value>) -> Option<String> {
     })
 }
 
-/// Of a new pod.
+/// Warnings for a new pod.
 #[must_use]
 pub(super) fn of_pod(pod: &Value) -> Vec<String> {
     let reasons = names::dns_label(meta::name(pod));
@@ -58,7 +58,7 @@ pub(super) fn of_pod(pod: &Value) -> Vec<String> {
     own.into_iter().chain(of_template(&At::root(pod))).collect()
 }
 
-/// Of anything with a pod's specification.
+/// Warnings shared by pods and pod templates.
 #[must_use]
 pub fn of_template(holder: &At<'_>) -> Vec<String> {
     let (spec, mut found) = (holder.get("spec"), Vec::new());
@@ -135,7 +135,7 @@ fn check_bytes(holder: &At<'_>, field: &str, found: &mut Vec<String>) {
     amounts.for_each(|(_, amount)| check_whole_bytes(&amount, found));
 }
 
-/// A variable that is given twice, and the second time not from the first.
+/// Warns about a duplicate environment variable, unless it extends the earlier value through `$(NAME)`.
 fn check_variables(container: &At<'_>, found: &mut Vec<String>) {
     let mut seen = BTreeSet::new();
     for variable in container.items("env") {
@@ -190,7 +190,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn what_is_seldom_meant_is_told() {
+    fn suspicious_pod_settings_produce_warnings() {
         let ports = json!([{"containerPort": 80, "name": "web", "protocol": "TCP"}, {"containerPort": 80, "protocol": "TCP"}]);
         let env = json!([{"name": "A", "value": "1"}, {"name": "A", "value": "$(A)2"}, {"name": "A", "value": "3"}]);
         let pod = json!({"metadata": {"name": "a.b"}, "spec": {"nodeSelector": {"beta.kubernetes.io/os": "linux"},

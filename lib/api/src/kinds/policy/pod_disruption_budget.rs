@@ -13,7 +13,6 @@ use crate::{
     names,
 };
 
-/// PodDisruptionBudget.
 pub static POD_DISRUPTION_BUDGET: Kind = Kind {
     name: names::path_segment,
     create: |object, _now| {
@@ -64,7 +63,7 @@ mod tests {
     use crate::strategy::Strategy;
 
     #[test]
-    fn a_budget_counts_in_one_way() {
+    fn min_available_and_max_unavailable_are_exclusive_and_bounded() {
         let budget = |spec: Value| json!({"metadata": {"name": "a"}, "spec": spec});
         assert_eq!(POD_DISRUPTION_BUDGET.validate(&budget(json!({"minAvailable": "50%"}))), vec![]);
         for wrong in

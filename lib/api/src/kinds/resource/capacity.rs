@@ -11,14 +11,14 @@ use crate::{
     quantity::Quantity,
 };
 
-/// Amounts of which a policy lets claims choose.
+/// Maximum number of `validValues` in a request policy.
 const CHOICES_MAX: usize = 10;
 
 fn amount(at: &At<'_>) -> Quantity {
     at.text().parse().unwrap_or_default()
 }
 
-/// Looks at a capacity; `is_shared`: several claims may have the device.
+/// Validates a capacity's request policy. `is_shared` is the device's `allowMultipleAllocations`.
 pub(super) fn check(capacity: &At<'_>, is_shared: bool, errors: &mut Errors) {
     let (policy, whole) = (capacity.get("requestPolicy"), capacity.get("value"));
     if policy.is_absent() {
@@ -94,7 +94,7 @@ fn check_range(range: &At<'_>, usual: &At<'_>, whole: &At<'_>, errors: &mut Erro
         }
         for value in [usual, &most].into_iter().filter(|value| value.is_set()) {
             let beyond = amount(value).whole().saturating_sub(amount(&least).whole());
-            // Steps of nothing lead nowhere; Kubernetes' server breaks off where it divides by them.
+            // A zero step is reported as invalid. kube-apiserver panics on the division by zero.
             if beyond.checked_rem(amount(&step).whole()) != Some(0) {
                 let detail = format!("value is not a multiple of a given step ({}) from ({})", step.text(), least.text());
                 step.quote(value.value, detail, errors);
@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_policy_fits_the_capacity() {
+    fn request_policy_must_be_consistent_and_within_capacity() {
         let told = |policy: Value| {
             let (capacity, mut errors) = (json!({"value": "10Gi", "requestPolicy": policy}), Vec::new());
             check(&At::new(&capacity, "c"), true, &mut errors);

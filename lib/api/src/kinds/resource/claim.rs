@@ -15,14 +15,14 @@ use crate::{
     names,
 };
 
-/// Requests, constraints or selectors in one list.
+/// Maximum length of a list of requests, constraints, selectors or configurations.
 const ITEMS_MAX: usize = 32;
-/// Requests of which the first that can be met counts.
+/// Maximum number of subrequests in `firstAvailable`.
 const CHOICES_MAX: usize = 8;
 const EXPRESSION_BYTES_MAX: usize = 10 * 1024;
 const NO_REQUEST: &str = "must be the name of a request in the claim or the name of a request and a subrequest separated by '/'";
 
-/// One device, unless the request says otherwise.
+/// Defaults each request to exactly one device.
 pub(super) fn set_defaults(spec: &mut Value) {
     for request in items_mut(spec, "/devices/requests") {
         if let Some(exactly) = request.get_mut("exactly") {
@@ -43,7 +43,7 @@ fn set_request_defaults(request: &mut Value) {
     }
 }
 
-/// Names of requests, each with those of its choices.
+/// Maps request names to their subrequest names.
 pub(super) type Names<'a> = BTreeMap<&'a str, Vec<&'a str>>;
 
 pub(super) fn names_of<'a>(devices: &At<'a>) -> Names<'a> {
@@ -51,7 +51,6 @@ pub(super) fn names_of<'a>(devices: &At<'a>) -> Names<'a> {
     devices.items("requests").map(|request| (request.get("name").text(), choices(&request))).collect()
 }
 
-/// Checks of a claim's specification.
 pub(super) fn check(spec: &At<'_>, errors: &mut Errors) {
     let devices = spec.get("devices");
     let names = names_of(&devices);
@@ -78,7 +77,7 @@ fn check_request(request: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Which devices, and how many.
+/// Validates the class, selectors, count and tolerations of an exact request or a subrequest.
 fn check_devices(request: &At<'_>, errors: &mut Errors) {
     request.get("deviceClassName").must_be_named(names::dns_subdomain, errors);
     check_selectors(&request.get("selectors"), errors);
@@ -107,7 +106,7 @@ fn check_constraint(constraint: &At<'_>, names: &Names<'_>, errors: &mut Errors)
     }
 }
 
-/// Requests that a constraint or configuration is about, by name.
+/// Validates the request names that a constraint or configuration refers to.
 pub(super) fn check_references(requests: &At<'_>, names: &Names<'_>, errors: &mut Errors) {
     each_once(requests, ITEMS_MAX, "", errors, |reference, errors| check_reference(reference, names, errors));
 }
@@ -127,7 +126,7 @@ pub(super) fn check_reference(reference: &At<'_>, names: &Names<'_>, errors: &mu
     }
 }
 
-/// Expressions that choose devices.
+/// Checks that CEL device selectors compile and are within the length and cost limits.
 pub(super) fn check_selectors(selectors: &At<'_>, errors: &mut Errors) {
     each(selectors, ITEMS_MAX, errors, |selector, errors| {
         let expression = selector.get("cel.expression");
@@ -146,7 +145,7 @@ pub(super) fn check_selectors(selectors: &At<'_>, errors: &mut Errors) {
     });
 }
 
-/// Configurations of a class.
+/// Validates a DeviceClass's `config` list.
 pub(super) fn check_configurations(list: &At<'_>, errors: &mut Errors) {
     each(list, ITEMS_MAX, errors, check_configuration);
 }
@@ -163,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_asks_for_one_device_of_a_class() {
+    fn request_count_defaults_to_one_and_request_type_is_required() {
         let mut spec = json!({"devices": {"requests": [{"name": "gpu", "exactly": {"deviceClassName": "gpu.example.com"}}]}});
         set_defaults(&mut spec);
         assert_eq!(spec["devices"]["requests"][0]["exactly"]["count"], 1);
@@ -173,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn an_expression_that_may_cost_too_much_is_refused() {
+    fn selector_over_cost_limit_is_rejected() {
         let selector = |expression: &str| {
             let exactly =
                 json!({"deviceClassName": "c", "allocationMode": "All", "selectors": [{"cel": {"expression": expression}}]});
@@ -185,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn constraints_are_about_requests_of_the_claim() {
+    fn constraints_must_reference_existing_requests() {
         let request = json!({"name": "gpu", "exactly": {"deviceClassName": "c", "allocationMode": "All"}});
         let constraint = |request: &str| json!({"requests": [request], "matchAttribute": "example.com/numa"});
         let given = json!({"requests": [request], "constraints": [constraint("gpu"), constraint("nic")]});

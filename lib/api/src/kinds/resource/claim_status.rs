@@ -15,17 +15,17 @@ use crate::{
     object::meta,
 };
 
-/// Pods that may share a claim.
+/// Maximum number of consumers in `reservedFor`.
 const USERS_MAX: usize = 256;
 const RESULTS_MAX: usize = 32;
-/// Of the claim and of its class.
+/// Limit on claim and class configurations combined.
 const CONFIGURATIONS_MAX: usize = 64;
 const CONDITIONS_MAX: usize = 8;
 const ADDRESSES_MAX: usize = 16;
 const INTERFACE_BYTES_MAX: usize = 256;
 const HARDWARE_ADDRESS_BYTES_MAX: usize = 128;
 const UUID_BYTES: usize = 36;
-/// What tells a device that was given from others, and what Kubernetes calls that.
+/// The fields that identify an allocated device, with their Go names for error messages.
 const IDENTITY: [(&str, &str); 4] = [("driver", "Driver"), ("pool", "Pool"), ("device", "Device"), ("shareID", "ShareID")];
 
 fn identity<'a>(device: &At<'a>) -> [&'a str; 4] {
@@ -37,7 +37,8 @@ fn quoted(device: &At<'_>) -> String {
     format!("{{{}}}", members.collect::<Vec<_>>().join(","))
 }
 
-/// Of devices that are given back nobody speaks any more: whoever frees a claim need not know what drivers said.
+/// Drops the `status.devices` entries of deallocated devices, so that the deallocating client need not clear driver-reported
+/// status.
 pub(super) fn forget_devices(new: &mut Value, old: &Value) {
     let allocated = |claim: &Value| -> BTreeSet<[String; 4]> {
         let results = At::root(claim).get("status.allocation.devices").items("results");
@@ -57,7 +58,7 @@ pub(super) fn forget_devices(new: &mut Value, old: &Value) {
     }
 }
 
-/// What was allocated stays until it is given back.
+/// Validates a status update. An existing allocation can be cleared but not modified.
 pub(super) fn check(new: &Value, old: &Value, errors: &mut Errors) {
     let status = At::root(new).get("status");
     let (allocation, users) = (status.get("allocation"), status.get("reservedFor"));
@@ -94,7 +95,7 @@ fn check_allocation(allocation: &At<'_>, names: &Names<'_>, errors: &mut Errors)
     }
 }
 
-/// Drivers speak only of devices that the claim has, and once of each.
+/// Validates `status.devices`. Each entry must refer to a distinct allocated device.
 fn check_devices(devices: &At<'_>, allocation: &At<'_>, errors: &mut Errors) {
     let allocated: BTreeSet<_> = allocation.items("devices.results").map(|result| identity(&result)).collect();
     let mut seen = BTreeSet::new();
@@ -118,7 +119,7 @@ fn check_devices(devices: &At<'_>, allocation: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Which part it is of a device that several claims have.
+/// Validates a `shareID`, the UUID of one allocation of a shared device.
 fn check_share(share: &At<'_>, errors: &mut Errors) {
     const FORM: &str = "uid must be in RFC 4122 normalized form, `xxxxxxxx-xxxx-xxxx-xxxx-xxxxxxxxxxxx` with lowercase \
                         hexadecimal characters";
@@ -170,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_frees_a_claim_need_not_know_its_drivers() {
+    fn deallocation_drops_device_status() {
         let device = |name: &str| json!({"driver": "gpu.example.com", "pool": "p", "device": name});
         let claim = |results: Value, devices: Value| json!({"status": {"allocation": {"devices": {"results": results}}, "devices": devices}});
         let old = claim(json!([device("a"), device("b")]), json!([device("a"), device("b")]));
@@ -182,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_that_goes_gets_no_new_users() {
+    fn terminating_claim_rejects_new_reservations() {
         let user = |uid: &str| json!({"resource": "pods", "name": "a", "uid": uid});
         let claim = |users: Value| json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}, "status": {"allocation": {}, "reservedFor": users}});
         let mut errors = Vec::new();
@@ -193,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn drivers_speak_of_devices_that_the_claim_has() {
+    fn device_status_must_be_unique_and_refer_to_allocated_devices() {
         assert_eq!(told(|_| {}), Vec::<String>::new());
         let other = r#"{"Driver":"gpu.example.com","Pool":"p","Device":"e","ShareID":""}"#;
         assert_eq!(

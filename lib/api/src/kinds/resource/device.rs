@@ -18,7 +18,7 @@ const POOL_BYTES_MAX: usize = 253;
 const CONDITIONS_MAX: usize = 4;
 const EFFECTS: &[&str] = &["NoExecute", "NoSchedule", "None"];
 
-/// Looks at each item, unless there are too many to look at.
+/// Validates each item, or reports only `TooMany` if the list exceeds `limit`.
 pub(super) fn each(list: &At<'_>, limit: usize, errors: &mut Errors, check: impl Fn(&At<'_>, &mut Errors)) {
     if list.len() > limit {
         return list.too_many(limit, errors);
@@ -26,7 +26,7 @@ pub(super) fn each(list: &At<'_>, limit: usize, errors: &mut Errors, check: impl
     list.each().for_each(|item| check(&item, errors));
 }
 
-/// As [`each`], for items that differ in a field, or in themselves where `key` is empty.
+/// Like [`each`], and also rejects duplicates of the field `key`, or of the whole item if `key` is empty.
 pub(super) fn each_once(list: &At<'_>, limit: usize, key: &str, errors: &mut Errors, check: impl Fn(&At<'_>, &mut Errors)) {
     each(list, limit, errors, check);
     if list.len() > limit {
@@ -41,7 +41,7 @@ pub(super) fn each_once(list: &At<'_>, limit: usize, key: &str, errors: &mut Err
     }
 }
 
-/// Name of a pool: parts as in names of nodes, between slashes.
+/// Validates a pool name: DNS subdomains separated by slashes.
 pub(super) fn check_pool(pool: &At<'_>, errors: &mut Errors) {
     if pool.must_be_set(errors) {
         pool.at_most_bytes(POOL_BYTES_MAX, errors);
@@ -51,14 +51,14 @@ pub(super) fn check_pool(pool: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Which device of which pool a driver gave.
+/// Validates the driver, pool and device names that identify a device.
 pub(super) fn check_device_name(device: &At<'_>, errors: &mut Errors) {
     volume::sources::check_driver(&device.get("driver"), errors);
     check_pool(&device.get("pool"), errors);
     device.get("device").validate_with(names::dns_label, errors);
 }
 
-/// Name of an attribute or capacity: an identifier, with the driver's domain before it or without.
+/// Validates an attribute or capacity name: a C identifier with an optional domain prefix.
 pub(super) fn check_attribute_name(name: &str, at: &At<'_>, errors: &mut Errors) {
     let (domain, identifier) = match name.split('/').collect::<Vec<_>>()[..] {
         [identifier] => (None, identifier),
@@ -79,7 +79,7 @@ pub(super) fn check_attribute_name(name: &str, at: &At<'_>, errors: &mut Errors)
     names::c_identifier(identifier).into_iter().for_each(|reason| at.quote(&json!(identifier), reason, errors));
 }
 
-/// As [`check_attribute_name`], where the domain must be there.
+/// Like [`check_attribute_name`], but requires the domain prefix.
 pub(super) fn check_full_name(at: &At<'_>, errors: &mut Errors) {
     check_attribute_name(at.text(), at, errors);
     if !at.text().contains('/') {
@@ -87,14 +87,12 @@ pub(super) fn check_full_name(at: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// What keeps claims away from a device that do not tolerate it.
 pub(super) fn check_taint(taint: &At<'_>, errors: &mut Errors) {
     taint.get("key").validate_with(names::qualified_name, errors);
     taint.get("value").named(names::label_value, errors);
     taint.get("effect").required_one_of(EFFECTS, errors);
 }
 
-/// What a request tolerates.
 pub(super) fn check_toleration(toleration: &At<'_>, errors: &mut Errors) {
     let [operator, value, effect] = ["operator", "value", "effect"].map(|field| toleration.get(field));
     toleration.get("key").named(names::qualified_name, errors);
@@ -109,7 +107,7 @@ pub(super) fn check_toleration(toleration: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Parameters that only a driver understands.
+/// Validates an opaque driver configuration.
 pub(super) fn check_configuration(configuration: &At<'_>, errors: &mut Errors) {
     let opaque = configuration.get("opaque");
     if opaque.is_absent() {
@@ -119,7 +117,7 @@ pub(super) fn check_configuration(configuration: &At<'_>, errors: &mut Errors) {
     check_parameters(&opaque.get("parameters"), errors);
 }
 
-/// An object whose fields only a driver knows.
+/// Requires opaque driver data to be a JSON object within the size limit.
 pub(super) fn check_parameters(parameters: &At<'_>, errors: &mut Errors) {
     match parameters.value {
         Value::Null => parameters.required("", errors),
@@ -131,7 +129,7 @@ pub(super) fn check_parameters(parameters: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Conditions that a pod waits for before it is bound, and those that make it look for other devices.
+/// Validates `bindingConditions`, which delay a pod's binding, and `bindingFailureConditions`, which abort it.
 pub(super) fn check_conditions(device: &At<'_>, errors: &mut Errors) {
     let [good, bad] = ["bindingConditions", "bindingFailureConditions"].map(|field| device.get(field));
     for list in [&good, &bad] {

@@ -17,7 +17,6 @@ use super::{
 };
 use crate::object::{Pointer, meta, text};
 
-/// DeviceClass.
 pub static DEVICE_CLASS: Kind = Kind {
     validate: |object, errors| {
         let spec = At::root(object).get("spec");
@@ -31,7 +30,6 @@ pub static DEVICE_CLASS: Kind = Kind {
     ..Kind::COUNTED
 };
 
-/// ResourceClaim.
 pub static RESOURCE_CLAIM: Kind = Kind {
     status_keeps: crate::strategy::USERS_METADATA,
     defaults: |object| {
@@ -62,7 +60,6 @@ pub static RESOURCE_CLAIM: Kind = Kind {
     ..Kind::WITH_STATUS
 };
 
-/// ResourceClaimTemplate.
 pub static RESOURCE_CLAIM_TEMPLATE: Kind = Kind {
     defaults: |object| {
         if let Some(spec) = object.at_mut("/spec/spec") {
@@ -79,7 +76,6 @@ pub static RESOURCE_CLAIM_TEMPLATE: Kind = Kind {
     ..Kind::NEW
 };
 
-/// ResourceSlice.
 pub static RESOURCE_SLICE: Kind = Kind {
     create: slice::date_taints,
     complete_update: |_part, new, _old, now| slice::date_taints(new, now),

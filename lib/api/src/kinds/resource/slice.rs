@@ -15,19 +15,18 @@ use crate::{
 };
 
 const DEVICES_MAX: usize = 128;
-/// Devices of a slice where one of them has taints, counters or lists of values.
+/// The lower device limit that applies if any device has taints, counters or list attributes.
 const RICH_DEVICES_MAX: usize = 64;
 const TAINTS_MAX: usize = 16;
 const COUNTER_SETS_MAX: usize = 8;
 const COUNTERS_MAX: usize = 32;
-/// Sets of counters that one device may draw on.
+/// Maximum number of counter sets that one device can consume from.
 const CONSUMED_SETS_MAX: usize = 2;
-/// Attributes and capacities of a device together.
+/// Limit on a device's attributes and capacities combined.
 const ATTRIBUTES_MAX: usize = 32;
 const VALUE_BYTES_MAX: usize = 64;
 const LISTS: [&str; 4] = ["bools", "ints", "strings", "versions"];
 
-/// Checks of a slice.
 pub(super) fn check(object: &Value, errors: &mut Errors) {
     let spec = At::root(object).get("spec");
     volume::sources::check_driver(&spec.get("driver"), errors);
@@ -51,7 +50,7 @@ pub(super) fn check(object: &Value, errors: &mut Errors) {
     each_once(&counters, COUNTER_SETS_MAX, "name", errors, |set, errors| check_counters(set, "name", errors));
 }
 
-/// Says of each taint since when it is there.
+/// Sets `timeAdded` on device taints that lack it.
 pub(super) fn date_taints(slice: &mut Value, now: Timestamp) {
     for device in items_mut(slice, "/spec/devices") {
         for taint in items_mut(device, "/taints").filter_map(Value::as_object_mut) {
@@ -65,7 +64,7 @@ fn is_rich(device: &At<'_>) -> bool {
     has_lists || !device.get("taints").is_empty() || !device.get("consumesCounters").is_empty()
 }
 
-/// Names of the fields that say where a device is, with their problems noted.
+/// Validates the node selection fields and returns the names of those that are set. `empty` is the error for an empty `nodeName`.
 fn places(holder: &At<'_>, empty: &str, errors: &mut Errors) -> Vec<&'static str> {
     let mut places = Vec::new();
     let [node, selector] = ["nodeName", "nodeSelector"].map(|field| holder.get(field));
@@ -166,7 +165,7 @@ fn check_attribute(attribute: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// A set of counters, or what a device takes of one; `name` is the field with the set's name.
+/// Validates a counter set or a device's counter consumption. `name` is the field that holds the set's name.
 fn check_counters(set: &At<'_>, name: &str, errors: &mut Errors) {
     set.get(name).must_be_named(names::dns_label, errors);
     let counters = set.get("counters");
@@ -182,7 +181,7 @@ fn check_counters(set: &At<'_>, name: &str, errors: &mut Errors) {
     }
 }
 
-/// A slice stays with its driver, pool and node.
+/// Rejects changes to the pool name, driver and node name.
 pub(super) fn check_update(new: &Value, old: &Value, errors: &mut Errors) {
     for field in ["spec.pool.name", "spec.driver", "spec.nodeName"] {
         At::root(new).get(field).immutable(&At::root(old).get(field), errors);
@@ -194,7 +193,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slice_says_where_its_devices_are_and_what_they_have() {
+    fn device_names_attributes_and_taints_are_validated() {
         let first = |devices: Value| {
             let pool = json!({"name": "n", "resourceSliceCount": 1});
             let slice = json!({"spec": {"driver": "gpu.example.com", "nodeName": "n", "pool": pool, "devices": devices}});

@@ -21,13 +21,14 @@ pub(super) fn family(address: &str) -> &'static str {
     if address.contains(':') { "IPv6" } else { "IPv4" }
 }
 
-/// Whether a Service is reached by its endpoints' addresses alone.
+/// Whether `clusterIPs` is exactly `["None"]`.
 pub(super) fn is_headless(service: &Value) -> bool {
     let mut addresses = items(service, "/spec/clusterIPs");
     addresses.next().is_some_and(|first| first == "None") && addresses.next().is_none()
 }
 
-/// Whether `clusterIP`, `clusterIPs`, `ipFamilies` and `ipFamilyPolicy` fit together. What `old` has was good once.
+/// Checks that `clusterIP`, `clusterIPs`, `ipFamilies` and `ipFamilyPolicy` are consistent. The format of IPs already in `old` is
+/// not revalidated.
 pub(super) fn check(service: &Value, old: Option<&Value>, errors: &mut Errors) {
     if text(service, "/spec/type") == "ExternalName" {
         return;
@@ -63,7 +64,7 @@ pub(super) fn check(service: &Value, old: Option<&Value>, errors: &mut Errors) {
     if list.len() > 2 {
         list.invalid("may only hold up to 2 values", errors);
     }
-    // What follows would only repeat in other words that an address is none.
+    // The remaining checks would only add redundant errors for invalid IPs.
     if !all_good || is_headless(service) {
         return;
     }
@@ -78,7 +79,7 @@ pub(super) fn check(service: &Value, old: Option<&Value>, errors: &mut Errors) {
     }
 }
 
-/// What an update changes that it may not.
+/// Rejects forbidden changes to the cluster IPs and IP families.
 pub(super) fn check_update(new: &Value, old: &Value, errors: &mut Errors) {
     if [new, old].iter().any(|service| text(service, "/spec/type") == "ExternalName") {
         return;
@@ -119,13 +120,13 @@ fn check_families(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
         return;
     }
     if !list.is_empty() && !before.is_empty() && list.value[0] != before.value[0] {
-        // Kubernetes shows the addresses here.
+        // Kubernetes quotes the cluster IPs here instead of the families.
         At::new(new.get("clusterIPs").value, first).invalid(STAYS, errors);
     }
     check_release("ipFamily", !list.is_empty() && list.len() < before.len(), new, errors);
 }
 
-/// Whoever gives back the second must say that one is enough.
+/// Requires the `SingleStack` policy when the secondary IP or family is released.
 fn check_release(what: &str, is_released: bool, new: &At<'_>, errors: &mut Errors) {
     let policy = new.get("ipFamilyPolicy");
     if is_released && policy.text() != "SingleStack" {

@@ -16,7 +16,7 @@ use crate::{
 
 const POLICY: &str = "spec.ipFamilyPolicy";
 
-/// The fields, as they stand in a Service; empty where they are absent.
+/// A Service's `clusterIP`, `clusterIPs`, `ipFamilies` and `ipFamilyPolicy`. Absent fields are empty.
 #[derive(Clone, Default, PartialEq)]
 struct Fields {
     address: String,
@@ -47,7 +47,7 @@ impl Fields {
         put("ipFamilyPolicy", self.policy.is_empty(), json!(self.policy));
     }
 
-    /// Clients that know only one of `clusterIP` and `clusterIPs` mean both.
+    /// Syncs `clusterIPs` with `clusterIP`, for clients that support only the singular field.
     fn join_addresses(&mut self, before: Option<&Self>) {
         let Some(before) = before else {
             if self.addresses.is_empty() && !self.address.is_empty() {
@@ -75,7 +75,7 @@ impl Fields {
     }
 }
 
-/// Adds to a Service that has lain in the store since clusters had one family of addresses what says so.
+/// Fills in the dual-stack fields of a stored Service that predates dual-stack support.
 pub fn complete_older(service: &mut Value) {
     let mut own = Fields::of(service);
     if own.address.is_empty() || !own.addresses.is_empty() {
@@ -91,17 +91,17 @@ pub fn complete_older(service: &mut Value) {
     }
 }
 
-/// Completes a Service; `configured` are the families of the cluster's networks, the default one first.
+/// Fills in a Service's IP family fields. `configured` lists the cluster's IP families, with the default first.
 ///
 /// # Errors
-/// What does not fit together, or what the cluster does not have.
+/// The fields are inconsistent or require a family that is not configured.
 pub fn complete(service: &mut Value, old: Option<&Value>, configured: &[&str]) -> Result<(), Errors> {
     let before = old.map(Fields::of);
     let mut own = Fields::of(service);
     let is_external = |service: &Value| text(service, "/spec/type") == "ExternalName";
     let external = is_external(service);
     if let (Some(before), false) = (&before, external || old.is_some_and(is_external)) {
-        // What was given out need not be sent again.
+        // An update may omit the IPs that are already allocated.
         if own.address.is_empty() {
             own.address.clone_from(&before.address);
         }
@@ -111,7 +111,7 @@ pub fn complete(service: &mut Value, old: Option<&Value>, configured: &[&str]) -
     }
     own.join_addresses(before.as_ref());
     let same_type = old.is_some_and(|old| old["spec"]["type"] == service["spec"]["type"]);
-    // Whoever prefers two has them only by saying so again, not because the cluster has changed.
+    // An unchanged `PreferDualStack` Service is not upgraded just because the cluster has become dual-stack.
     let is_left = same_type && own.policy == "PreferDualStack" && before.as_ref() == Some(&own);
     let selectorless = own.address == "None" && has_no_selector(service);
     if !external && !is_left && own.policy.is_empty() {
@@ -145,7 +145,7 @@ fn has_no_selector(service: &Value) -> bool {
     service.at("/spec/selector").and_then(Value::as_object).is_none_or(Map::is_empty)
 }
 
-/// What the policy says of the lists that were sent, and what the addresses say of the families.
+/// Checks the submitted lists against the family policy and infers the families from the cluster IPs.
 fn infer(own: &mut Fields, before: Option<&Fields>, configured: &[&str], errors: &mut Errors) {
     let policy = json!(own.policy);
     let mut refuse = |detail: &str| errors.push(FieldError::invalid(POLICY, &policy, detail));
@@ -159,7 +159,7 @@ fn infer(own: &mut Fields, before: Option<&Fields>, configured: &[&str], errors:
                 refuse("must be 'SingleStack' to release the secondary IP family");
             }
         } else {
-            // Two that were there before and one that is wished for: the second goes.
+            // On a downgrade to `SingleStack`, drop the secondary entry of each unchanged list.
             if own.addresses == before.addresses {
                 own.addresses.truncate(1);
             }
@@ -190,11 +190,11 @@ fn infer(own: &mut Fields, before: Option<&Fields>, configured: &[&str], errors:
     }
 }
 
-/// The families, where neither they nor addresses were sent, or only one.
+/// Fills in the remaining families from the policy and the cluster's configuration.
 fn choose(own: &mut Fields, selectorless: bool, configured: &[&str], errors: &mut Errors) {
     let default = || configured.first().map(|family| (*family).to_owned()).into_iter().collect();
     if selectorless {
-        // Its endpoints are its owner's, who may have any, whatever the cluster gives out.
+        // A headless Service without a selector has user-managed endpoints, so it may use families that the cluster lacks.
         if own.families.is_empty() {
             own.families = default();
         }

@@ -16,10 +16,10 @@ use crate::{
     object::{meta, text},
 };
 
-/// Older way to say whom it lets through.
+/// Legacy annotation, superseded by `spec.loadBalancerSourceRanges`.
 const RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 
-/// An address is the balancer's own unless it says otherwise.
+/// Defaults `ipMode` to `VIP` for ingress entries that have an IP.
 pub(super) fn set_defaults(service: &mut Value) {
     if service["spec"]["type"] != "LoadBalancer" {
         return;
@@ -31,7 +31,7 @@ pub(super) fn set_defaults(service: &mut Value) {
     }
 }
 
-/// Checks whom it lets through. Blanks around a range are part of the API.
+/// Validates the source ranges in the field or the legacy annotation. The API allows whitespace around a CIDR.
 pub(super) fn check_ranges(service: &Value, errors: &mut Errors) {
     let ranges = At::root(service).get("spec.loadBalancerSourceRanges").shown_at("spec.LoadBalancerSourceRanges");
     let annotation = At::new(&Value::Null, format!("metadata.annotations[{RANGES}]"));
@@ -49,7 +49,7 @@ pub(super) fn check_ranges(service: &Value, errors: &mut Errors) {
     }
 }
 
-/// Checks of the status; what `old` has was good once.
+/// Validates the load balancer status. IPs already in `old` are not revalidated.
 pub(super) fn check(service: &At<'_>, old: &At<'_>, errors: &mut Errors) {
     let ingress = service.get("status.loadBalancer.ingress");
     if service.get("spec.type").text() != "LoadBalancer" && !ingress.is_empty() {
@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whom_a_balancer_lets_through_is_said_in_a_field_or_an_annotation() {
+    fn source_ranges_are_validated_in_field_and_annotation() {
         let texts = |service: Value| {
             let mut errors = Errors::new();
             check_ranges(&service, &mut errors);
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_load_balancer_gives_addresses() {
+    fn ingress_status_requires_load_balancer_type_and_valid_entries() {
         let first = |type_: &str, ingress: Value| {
             let mut service = json!({"spec": {"type": type_}, "status": {"loadBalancer": {"ingress": [ingress]}}});
             set_defaults(&mut service);

@@ -28,7 +28,7 @@ use crate::{
     strategy::{Column, Strategy},
 };
 
-/// How long a client stays with its endpoint, and how long it may at most.
+/// Default `ClientIP` session affinity timeout.
 const AFFINITY_SECONDS: i64 = 10_800;
 const AFFINITY_SECONDS_MAX: i64 = 86_400;
 const TOPOLOGY_MODE: &str = "service.kubernetes.io/topology-mode";
@@ -44,7 +44,6 @@ const COLUMNS: &[Column] = &[
     column("Selector", "string", 1, "Label selector for the pods."),
 ];
 
-/// Service.
 pub struct ServiceStrategy;
 
 impl Strategy for ServiceStrategy {
@@ -111,7 +110,7 @@ impl Strategy for ServiceStrategy {
     fn prepare_for_update(&self, new: &mut Value, old: &Value) {
         keep(new, old, "status");
         drop_what_the_type_lacks(new, old);
-        // What was given out stays unless the client says otherwise; clients may leave it out.
+        // Preserve allocated node ports that the client omitted.
         let health = new["spec"].get("healthCheckNodePort").is_none_or(|port| *port == 0);
         if health && needs_health_check(new) && needs_health_check(old) {
             keep(&mut new["spec"], &old["spec"], "healthCheckNodePort");
@@ -166,7 +165,7 @@ impl Strategy for ServiceStrategy {
     }
 }
 
-/// Checks of every write.
+/// Validation shared by create and update.
 fn check(service: &Value, old: Option<&Value>, errors: &mut Errors) {
     let [mode, hints] = [TOPOLOGY_MODE, warnings::HINTS].map(|key| meta::annotation(service, key));
     if let Some(mode) = mode.filter(|mode| hints.is_some_and(|hints| hints != *mode)) {
@@ -203,18 +202,18 @@ fn check(service: &Value, old: Option<&Value>, errors: &mut Errors) {
     load_balancer::check_ranges(service, errors);
 }
 
-/// Whether nodes, balancers or addresses outside lead to the service.
+/// Whether the Service is externally accessible through node ports, a load balancer or external IPs.
 fn is_reached_from_outside(service: &Value) -> bool {
     let kind = text(service, "/spec/type");
     matches!(kind, "NodePort" | "LoadBalancer") || kind == "ClusterIP" && items(service, "/spec/externalIPs").next().is_some()
 }
 
-/// Whether nodes tell a balancer if they have endpoints.
+/// Whether the Service needs a `healthCheckNodePort`, which the load balancer probes for node-local endpoints.
 fn needs_health_check(service: &Value) -> bool {
     text(service, "/spec/type") == "LoadBalancer" && text(service, "/spec/externalTrafficPolicy") == "Local"
 }
 
-/// What only the old type has goes with it, unless the client has changed it and so means it.
+/// Clears the fields that apply only to the old Service type, unless the client explicitly changed them.
 fn drop_what_the_type_lacks(new: &mut Value, old: &Value) {
     let (before, after) = (text(old, "/spec/type").to_owned(), text(new, "/spec/type").to_owned());
     let needs_address = |kind: &str| matches!(kind, "ClusterIP" | "NodePort" | "LoadBalancer");
@@ -238,7 +237,7 @@ fn drop_what_the_type_lacks(new: &mut Value, old: &Value) {
     ports::give_back(new, old);
 }
 
-/// Affinity, traffic policies, and what only some types have.
+/// Validates session affinity, traffic policies and type-specific fields.
 fn check_policies(spec: &At<'_>, errors: &mut Errors) {
     let kind = spec.get("type").text();
     let balancer = kind == "LoadBalancer";

@@ -20,12 +20,12 @@ fn node_port(port: &Value) -> u64 {
     port["nodePort"].as_u64().unwrap_or(0)
 }
 
-/// Whether nodes lead to a service of that type.
+/// Whether the Service's type uses node ports.
 fn is_on_nodes(service: &Value) -> bool {
     matches!(text(service, "/spec/type"), "NodePort" | "LoadBalancer")
 }
 
-/// Ports of nodes stay with the names of the service's ports, whatever else a client changes in them; it need not send them.
+/// Restores allocated node ports that an update omits, matching ports by name.
 pub(super) fn keep(new: &mut Value, old: &Value) {
     let has_ports = |service: &Value| {
         let balancer = text(service, "/spec/type") == "LoadBalancer";
@@ -43,7 +43,7 @@ pub(super) fn keep(new: &mut Value, old: &Value) {
     }
 }
 
-/// A service to which nodes no longer lead has none of their ports, unless the client asks for others and so means it.
+/// Clears the node ports on a change to a type without them, unless the client explicitly requested new ones.
 pub(super) fn give_back(new: &mut Value, old: &Value) {
     let numbers = |service: &Value| items(service, "/spec/ports").map(node_port).filter(|port| *port != 0).collect();
     let (asked, had): (BTreeSet<u64>, BTreeSet<u64>) = (numbers(new), numbers(old));
@@ -52,7 +52,7 @@ pub(super) fn give_back(new: &mut Value, old: &Value) {
     }
 }
 
-/// Checks what the ports say, and that none stands twice.
+/// Validates each port and rejects duplicate names, ports and node ports.
 pub(super) fn check(ports: &[&Value], errors: &mut Errors) {
     let (mut seen_names, mut seen_ports, mut seen_node_ports) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
     for (index, port) in ports.iter().enumerate() {
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_of_the_nodes_stays_with_its_name() {
+    fn omitted_node_ports_are_restored_by_port_name() {
         let old = service("NodePort", &[("web", 80, 30_001), ("admin", 81, 30_002)]);
         let mut new = service("LoadBalancer", &[("admin", 80, 0), ("web", 8080, 0), ("new", 81, 0)]);
         keep(&mut new, &old);
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_of_nodes_go_with_the_type_unless_they_are_new() {
+    fn type_change_clears_node_ports_unless_newly_requested() {
         let old = service("NodePort", &[("", 80, 30_001)]);
         for (port, is_left) in [(30_001, false), (30_005, true)] {
             let mut new = service("ClusterIP", &[("", 80, port)]);

@@ -12,7 +12,7 @@ fn service(spec: Value) -> Value {
 
 const DUAL: &[&str] = &["IPv4", "IPv6"];
 
-/// What becomes of the fields about addresses, or of what is wrong with them the first.
+/// Returns the resulting family policy, families and cluster IPs as a string, or the first error.
 fn completed(spec: Value, old: Option<&Value>, configured: &[&str]) -> String {
     let mut service = json!({ "spec": spec });
     ServiceStrategy.set_defaults(&mut service);
@@ -28,7 +28,7 @@ fn completed(spec: Value, old: Option<&Value>, configured: &[&str]) -> String {
 }
 
 #[test]
-fn families_follow_from_what_is_asked_for_and_what_the_cluster_has() {
+fn ip_families_are_inferred_from_spec_and_cluster_configuration() {
     let six: &[&str] = &["IPv6", "IPv4"];
     for (spec, configured, expected) in [
         (json!({}), &DUAL[..1], "SingleStack IPv4 <none>"),
@@ -38,7 +38,7 @@ fn families_follow_from_what_is_asked_for_and_what_the_cluster_has() {
         (json!({"ipFamilyPolicy": "RequireDualStack", "ipFamilies": ["IPv6"]}), DUAL, "RequireDualStack IPv6,IPv4 <none>"),
         (json!({"clusterIP": "fd00::5"}), DUAL, "SingleStack IPv6 fd00::5"),
         (json!({"clusterIP": "None", "selector": {"a": "b"}}), DUAL, "SingleStack IPv4 None"),
-        // Whoever has endpoints of his own may have any, whatever the cluster has.
+        // A headless Service without a selector may use families that the cluster lacks.
         (json!({"clusterIP": "None"}), &DUAL[..1], "RequireDualStack IPv4,IPv6 None"),
         (json!({"type": "ExternalName", "externalName": "a"}), DUAL, " <none> <none>"),
         (
@@ -89,7 +89,7 @@ fn families_follow_from_what_is_asked_for_and_what_the_cluster_has() {
 }
 
 #[test]
-fn a_second_family_comes_and_goes_and_the_first_stays() {
+fn secondary_family_can_be_added_and_removed_but_primary_is_immutable() {
     let of = |policy: &str, families: &[&str], addresses: &[&str]| {
         json!({"type": "ClusterIP", "ipFamilyPolicy": policy, "ipFamilies": families,
                "clusterIP": addresses[0], "clusterIPs": addresses})
@@ -107,7 +107,7 @@ fn a_second_family_comes_and_goes_and_the_first_stays() {
             "RequireDualStack IPv4,IPv6 10.96.0.5,fd00::9",
         ),
         (&two, json!({"ipFamilyPolicy": "SingleStack"}), "SingleStack IPv4 10.96.0.5"),
-        // A manifest that names nothing changes nothing.
+        // Omitted fields keep their old values.
         (
             &two,
             json!({"ipFamilyPolicy": null, "ipFamilies": null, "clusterIP": null, "clusterIPs": null}),
@@ -144,7 +144,7 @@ fn a_second_family_comes_and_goes_and_the_first_stays() {
 }
 
 #[test]
-fn a_change_of_type_takes_along_what_only_the_old_one_had() {
+fn type_change_clears_fields_of_the_old_type() {
     let mut old = service(json!({"type": "NodePort", "ports": [{"port": 80, "nodePort": 30_001}], "clusterIP": "10.96.0.9"}));
     old["status"] = json!({ "loadBalancer": {} });
     let mut new = old.clone();
@@ -159,7 +159,7 @@ fn a_change_of_type_takes_along_what_only_the_old_one_had() {
 }
 
 #[test]
-fn a_balancer_keeps_its_class_and_gives_back_ports_that_it_does_not_want() {
+fn load_balancer_class_is_immutable_and_node_ports_can_be_released() {
     let old = service(
         json!({"type": "LoadBalancer", "loadBalancerClass": "example.com/a", "ports": [{"port": 80, "nodePort": 30_001}]}),
     );
@@ -177,7 +177,7 @@ fn a_balancer_keeps_its_class_and_gives_back_ports_that_it_does_not_want() {
 }
 
 #[test]
-fn affinity_and_policies_are_completed_and_checked() {
+fn session_affinity_and_policies_are_defaulted_and_validated() {
     let sticky = service(json!({"sessionAffinity": "ClientIP", "ports": [{"port": 80}]}));
     assert_eq!(sticky["spec"]["sessionAffinityConfig"]["clientIP"]["timeoutSeconds"], 10_800);
     assert_eq!(ServiceStrategy.validate(&sticky), vec![]);

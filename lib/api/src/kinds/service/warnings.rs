@@ -8,10 +8,10 @@ use crate::{
     object::{meta, text},
 };
 
-/// The annotation that topology-aware routing was asked for with before it had this name.
+/// The deprecated annotation for enabling topology-aware routing.
 pub(super) const HINTS: &str = "service.kubernetes.io/topology-aware-hints";
 
-/// Warnings for a service, in the order of Kubernetes.
+/// Returns a Service's warnings, in the same order as Kubernetes.
 pub(super) fn of(service: &Value) -> Vec<String> {
     let spec = At::root(service).get("spec");
     let (by_name, none) = (text(service, "/spec/type") == "ExternalName", is_headless(service));
@@ -47,7 +47,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn what_has_no_effect_is_said() {
+    fn ignored_fields_and_non_canonical_ips_produce_warnings() {
         let warned = |spec: Value| of(&json!({"spec": spec}));
         assert_eq!(
             warned(json!({"type": "ClusterIP", "clusterIP": "10.96.0.9", "sessionAffinity": "None"})),

@@ -14,7 +14,6 @@ use crate::{
     object::meta,
 };
 
-/// CSIDriver.
 pub static CSI_DRIVER: Kind = Kind {
     defaults: |object| {
         let Some(spec) = map_of(object, "spec") else { return };
@@ -25,7 +24,7 @@ pub static CSI_DRIVER: Kind = Kind {
         default(spec, "fsGroupPolicy", "ReadWriteOnceWithFSType");
         default(spec, "volumeLifecycleModes", json!(["Persistent"]));
     },
-    // The first change of the spec begins to count.
+    // The generation stays unset until the first spec change.
     create: |object, _| drop(meta::remove(object, "generation")),
     validate: |object, errors| {
         let spec = At::root(object).get("spec");

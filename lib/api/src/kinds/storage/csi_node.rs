@@ -17,13 +17,12 @@ use crate::{
 const NODE_ID_MAX: usize = 256;
 const DRIVER_NAME_MAX: usize = 63;
 
-/// CSINode.
 pub static CSI_NODE: Kind = Kind {
     validate: |object, errors| {
         let mut seen = BTreeSet::new();
         for driver in At::root(object).items("spec.drivers") {
             let (name, id) = (driver.get("name"), driver.get("nodeID"));
-            // Drivers may write themselves with capitals.
+            // Driver names may contain uppercase letters.
             name.must_be_named(|name| names::dns_subdomain(&name.to_lowercase()), errors);
             if name.len() > DRIVER_NAME_MAX {
                 errors.push(FieldError::too_long(&name.path, DRIVER_NAME_MAX));

@@ -13,7 +13,6 @@ use crate::{
     object::text,
 };
 
-/// CSIStorageCapacity.
 pub static CSI_STORAGE_CAPACITY: Kind = Kind {
     validate: |object, errors| {
         let root = At::root(object);

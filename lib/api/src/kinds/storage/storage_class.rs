@@ -16,14 +16,13 @@ use crate::{
     object::{meta, text},
 };
 
-/// Parameters that a class may have.
+/// Maximum number of parameters.
 const PARAMETERS_MAX: usize = 512;
-/// Bytes of all parameters together.
+/// Maximum total size of parameter keys and values.
 const PARAMETERS_BYTES_MAX: usize = 256 * 1024;
 const DEFAULT_ANNOTATIONS: [&str; 2] =
     ["storageclass.kubernetes.io/is-default-class", "storageclass.beta.kubernetes.io/is-default-class"];
 
-/// StorageClass.
 pub static STORAGE_CLASS: Kind = Kind {
     defaults: |object| {
         let Some(object) = object.as_object_mut() else { return };
@@ -71,7 +70,7 @@ pub static STORAGE_CLASS: Kind = Kind {
     ..Kind::NEW
 };
 
-/// Places that volumes may be in: no two of them say the same.
+/// Validates `allowedTopologies` and rejects duplicate terms.
 fn check_topologies(terms: &At<'_>, errors: &mut Errors) {
     let mut seen = Vec::new();
     for term in terms.each() {
@@ -88,7 +87,7 @@ fn check_topologies(terms: &At<'_>, errors: &mut Errors) {
                 key.duplicate(errors);
             }
         }
-        // A term that says nothing counts as one that has been there.
+        // An empty term is reported as a duplicate.
         if keys.is_empty() || seen.contains(&keys) {
             errors.push(FieldError::duplicate(term.get("matchLabelExpressions").path, &json!("")));
         }
@@ -96,7 +95,7 @@ fn check_topologies(terms: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Name of who makes volumes.
+/// Validates a provisioner or driver name, ignoring case.
 pub(super) fn check_driver(at: &At<'_>, errors: &mut Errors) {
     if at.must_be_set(errors) {
         let lower = at.text().to_lowercase();
@@ -104,7 +103,7 @@ pub(super) fn check_driver(at: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Parameters for who makes volumes.
+/// Validates the number, keys and total size of provisioner parameters.
 pub(super) fn check_parameters(at: &At<'_>, errors: &mut Errors) {
     let members = || at.value.as_object().into_iter().flatten();
     if at.len() > PARAMETERS_MAX {
@@ -125,7 +124,7 @@ mod tests {
     use crate::strategy::Strategy;
 
     #[test]
-    fn a_class_stays_what_it_is() {
+    fn reclaim_policy_is_immutable_but_volume_expansion_is_mutable() {
         let mut old = json!({"metadata": {"name": "fast"}, "provisioner": "example.com/disk"});
         STORAGE_CLASS.set_defaults(&mut old);
         assert_eq!(STORAGE_CLASS.validate(&old), vec![]);

@@ -17,7 +17,6 @@ use crate::{
 const METADATA_BYTES_MAX: usize = 256 * 1024;
 const MESSAGE_BYTES_MAX: usize = 1024;
 
-/// VolumeAttachment.
 pub static VOLUME_ATTACHMENT: Kind = Kind {
     status_keeps: crate::strategy::USERS_METADATA,
     create: |object, _now| object["status"] = json!({"attached": false}),
@@ -68,7 +67,7 @@ pub static VOLUME_ATTACHMENT: Kind = Kind {
     ..Kind::WITH_STATUS
 };
 
-/// A volume that a pod names itself has no claim, and nothing that only a claim looks at.
+/// Validates an `inlineVolumeSpec`. An inline volume has no PVC, so the fields used for binding are forbidden.
 fn check_inline(volume: &At<'_>, errors: &mut Errors) {
     const DETAIL: &str = "in the context of inline volumes";
     let csi = volume.get("csi");
@@ -101,7 +100,7 @@ fn check_status(status: &At<'_>, errors: &mut Errors) {
     for error in ["attachError", "detachError"].map(|field| status.get(field)) {
         let (message, code) = (error.get("message"), error.get("errorCode"));
         if message.len() > MESSAGE_BYTES_MAX {
-            // Kubernetes names the other limit here.
+            // Kubernetes reports the metadata limit here instead of the message limit.
             errors.push(FieldError::too_long(&message.path, METADATA_BYTES_MAX));
         }
         if code.number().is_some_and(|code| code < 0) {
@@ -116,7 +115,7 @@ mod tests {
     use crate::strategy::Strategy;
 
     #[test]
-    fn an_attachment_names_one_volume() {
+    fn source_is_a_persistent_volume_or_inline_csi_volume() {
         let fields = |source: serde_json::Value| {
             let attachment = json!({"spec": {"attacher": "a.b", "nodeName": "n", "source": source}});
             VOLUME_ATTACHMENT.validate(&attachment).into_iter().map(|error| error.field).collect::<Vec<_>>()
@@ -129,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_are_told_shortly() {
+    fn attach_error_message_is_limited_to_1024_bytes() {
         let status = |message: &str| json!({"status": {"attached": false, "attachError": {"message": message}}});
         assert_eq!(VOLUME_ATTACHMENT.validate_status_update(&status(&"x".repeat(1024)), &json!({})), vec![]);
         let errors = VOLUME_ATTACHMENT.validate_status_update(&status(&"x".repeat(1025)), &json!({}));

@@ -10,7 +10,6 @@ use crate::kinds::{
 };
 use crate::object::text;
 
-/// VolumeAttributesClass.
 pub static VOLUME_ATTRIBUTES_CLASS: Kind = Kind {
     validate: check,
     validated_once: true,

@@ -10,7 +10,7 @@ use crate::{
 
 const VOLUME_MODES: &[&str] = &["Block", "Filesystem"];
 const ACCESS_MODES: &[&str] = &["ReadOnlyMany", "ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod"];
-/// Metadata that a template may not have, in the order and spelling of Kubernetes.
+/// Metadata fields forbidden in a claim template, with the order and spelling of Kubernetes' errors.
 const NOT_IN_TEMPLATES: [(&str, &str); 13] = [
     ("name", "name"),
     ("generateName", "generateName"),
@@ -27,7 +27,7 @@ const NOT_IN_TEMPLATES: [(&str, &str); 13] = [
     ("managedFields", "managedFields"),
 ];
 
-/// Checks of a claim's specification, also within a template.
+/// Validates the spec of a PVC or a claim template.
 pub fn check_spec(spec: &At<'_>, errors: &mut Errors) {
     if spec.get("accessModes").is_empty() {
         spec.get("accessModes").required("at least 1 access mode is required", errors);
@@ -64,11 +64,11 @@ fn check_source(source: &At<'_>, errors: &mut Errors) {
     group.named(names::dns_subdomain, errors);
 }
 
-/// Who names a source in the older and in the newer way means one.
+/// Requires `dataSource` and `dataSourceRef` to match if both are set.
 fn check_both_sources(spec: &At<'_>, errors: &mut Errors) {
     let [source, newer] = ["dataSource", "dataSourceRef"].map(|field| spec.get(field));
     let same = |field: &str| source.value.get(field) == newer.value.get(field);
-    // Kubernetes quotes no value here, but the path to one.
+    // Kubernetes passes a field path as the invalid value here, which prints as `{}`.
     let path = json!({});
     match source.is_set() && newer.is_set() {
         true if !newer.get("namespace").is_empty() => {
@@ -81,13 +81,13 @@ fn check_both_sources(spec: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// A template of claims: labels, annotations and a specification.
+/// Validates a claim template's metadata and spec.
 pub fn check_template(template: &At<'_>, errors: &mut Errors) {
     check_template_metadata(&template.get("metadata"), errors);
     check_spec(&template.get("spec"), errors);
 }
 
-/// Labels and annotations, and nothing else.
+/// Validates labels and annotations, and forbids all other metadata.
 pub fn check_template_metadata(metadata: &At<'_>, errors: &mut Errors) {
     for (key, _) in metadata.members("annotations") {
         let at = metadata.get("annotations");
@@ -99,7 +99,7 @@ pub fn check_template_metadata(metadata: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Access modes of a claim or volume.
+/// Validates the access modes of a PVC or PV.
 pub fn check_access_modes(modes: &At<'_>, errors: &mut Errors) {
     for mode in modes.each() {
         mode.shown_at(&modes.path).one_of(ACCESS_MODES, errors);
@@ -110,14 +110,14 @@ pub fn check_access_modes(modes: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// A quantity that is not less than nothing.
+/// Rejects a negative quantity.
 pub fn check_capacity(at: &At<'_>, errors: &mut Errors) {
     if let Some(quantity) = at.text().parse::<Quantity>().ok().filter(|quantity| quantity.is_negative()) {
         at.quote(&json!(quantity.whole()), "must be a valid resource quantity", errors);
     }
 }
 
-/// A quantity above zero.
+/// Rejects a zero or negative quantity.
 pub fn check_positive(at: &At<'_>, errors: &mut Errors) {
     if at.text().parse::<Quantity>().is_ok_and(|quantity| quantity.is_zero() || quantity.is_negative()) {
         at.invalid("must be greater than zero", errors);

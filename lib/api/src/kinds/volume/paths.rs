@@ -2,17 +2,17 @@
 
 use crate::kinds::{check::At, kind::Errors};
 
-/// Highest file mode: all bits of three octal digits.
+/// Only permission bits are allowed.
 const MODE_MAX: i64 = 0o777;
 
-/// No step leads back.
+/// Rejects `..` components.
 pub fn no_back_steps(path: &At<'_>, errors: &mut Errors) {
     if path.text().split('/').any(|step| step == "..") {
         path.invalid("must not contain '..'", errors);
     }
 }
 
-/// A path that stays below where it begins.
+/// Requires a relative path without `..` components.
 pub fn relative(path: &At<'_>, errors: &mut Errors) {
     if path.text().starts_with('/') {
         path.invalid("must be a relative path", errors);
@@ -20,7 +20,7 @@ pub fn relative(path: &At<'_>, errors: &mut Errors) {
     no_back_steps(path, errors);
 }
 
-/// A file of a volume that the kubelet fills: names that begin with two dots are its own.
+/// Like `relative`, and also rejects a `..` prefix, which the kubelet reserves for its own files in the volume.
 pub fn not_reserved(path: &At<'_>, errors: &mut Errors) {
     relative(path, errors);
     if path.text().starts_with("..") && !path.text().starts_with("../") {
@@ -28,7 +28,7 @@ pub fn not_reserved(path: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// A file's mode, if it is there.
+/// Validates a file mode, if it is set.
 pub fn mode(mode: &At<'_>, errors: &mut Errors) {
     if mode.number().is_some_and(|number| !(0..=MODE_MAX).contains(&number)) {
         mode.invalid("must be a number between 0 and 0777 (octal), both inclusive", errors);

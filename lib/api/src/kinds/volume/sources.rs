@@ -18,12 +18,12 @@ const AZURE_KINDS: &[&str] = &["Dedicated", "Managed", "Shared"];
 const AZURE_CACHING: &[&str] = &["None", "ReadOnly", "ReadWrite"];
 const AZURE_MANAGED: &str = "/subscriptions/{sub-id}/resourcegroups/{group-name}/providers/microsoft.compute/disks/{disk-id}";
 const AZURE_BLOB: &str = "https://{account-name}.blob.core.windows.net/{container-name}/{disk-name}.vhd";
-/// Longest name of a storage driver.
+/// Maximum length of a CSI driver name.
 const DRIVER_BYTES_MAX: usize = 63;
 const UNIT_MAX: i64 = 255;
-/// Longest text that a node makes of a volume's name and its portal, for whom it calls itself by a name of its own.
+/// Maximum length of `<volume name>:<target portal>`, the iSCSI interface name used with a custom `initiatorName`.
 const PORTAL_BYTES_MAX: usize = 64;
-/// Names of initiators and targets (RFC 3720 section 3.2.6.3).
+/// Formats of iSCSI initiator and target names, by prefix (RFC 3720 section 3.2.6.3).
 #[expect(clippy::expect_used, reason = "constant expressions, compiled by a test")]
 static ISCSI_NAMES: LazyLock<[(&str, Regex); 3]> = LazyLock::new(|| {
     [
@@ -34,7 +34,7 @@ static ISCSI_NAMES: LazyLock<[(&str, Regex); 3]> = LazyLock::new(|| {
     .map(|(prefix, text)| (prefix, Regex::new(text).expect("a valid expression")))
 });
 
-/// Under which name Kubernetes speaks of a second source beside the first.
+/// The field name in the error for a second volume source, with Kubernetes' irregular spellings.
 #[must_use]
 pub fn name_of_second(kind: &str) -> &str {
     match kind {
@@ -44,7 +44,7 @@ pub fn name_of_second(kind: &str) -> &str {
     }
 }
 
-/// Checks a source of a persistent volume (`lasting`) or of a pod's volume.
+/// Validates a volume source. `lasting` is true for a PersistentVolume and false for a pod volume.
 pub fn check(kind: &str, source: &At<'_>, lasting: bool, errors: &mut Errors) {
     match kind {
         "hostPath" | "local" => check_path(source, errors),
@@ -105,7 +105,7 @@ pub fn check(kind: &str, source: &At<'_>, lasting: bool, errors: &mut Errors) {
     }
 }
 
-/// A path on the node; what kind of thing is there is only judged if there is a path.
+/// Validates a `hostPath` or `local` source. The type is checked only if the path is set.
 fn check_path(source: &At<'_>, errors: &mut Errors) {
     let path = source.get("path");
     if path.must_be_set(errors) {
@@ -127,7 +127,7 @@ fn check_endpoints(namespace: &At<'_>, errors: &mut Errors) {
     namespace.named(names::dns_label, errors);
 }
 
-/// A Secret with a file system's credentials: one of a persistent volume lies in a namespace that has to be named.
+/// Validates a reference to a Secret with storage credentials. A PersistentVolume must also specify the namespace.
 fn check_secret(secret: &At<'_>, lasting: bool, errors: &mut Errors) {
     if secret.is_set() {
         secret.must_have(if lasting { &["name", "namespace"] } else { &["name"] }, errors);
@@ -185,7 +185,7 @@ fn check_iscsi(source: &At<'_>, lasting: bool, errors: &mut Errors) {
     }
 }
 
-/// Whether a volume's name is too long for its portal.
+/// Limits the combined length of the volume name and iSCSI target portal if `initiatorName` is set. Reports the error at `shown`.
 pub fn check_portal(name: &str, source: &At<'_>, shown: &At<'_>, errors: &mut Errors) {
     if source.get("initiatorName").is_set() && name.len() + 1 + source.get("targetPortal").len() > PORTAL_BYTES_MAX {
         let detail =
@@ -239,7 +239,7 @@ fn check_azure_disk(source: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Name of a storage driver.
+/// Validates a CSI or DRA driver name.
 pub fn check_driver(driver: &At<'_>, errors: &mut Errors) {
     if driver.must_be_set(errors) {
         driver.at_most_bytes(DRIVER_BYTES_MAX, errors);
@@ -257,7 +257,7 @@ fn check_lasting_csi(source: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// What sources may leave out, in a persistent volume's specification as in a pod's volume.
+/// Applies the volume source defaults shared by PersistentVolume specs and pod volumes.
 pub fn set_defaults(holder: &mut Map<String, Value>) {
     for (kind, values) in [
         ("hostPath", &[("type", "")][..]),
@@ -279,7 +279,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_source_says_what_it_must() {
+    fn volume_sources_require_valid_fields() {
         let first = |kind: &str, source: Value, lasting: bool| {
             let mut errors = Vec::new();
             check(kind, &At::new(&source, kind), lasting, &mut errors);

@@ -16,7 +16,7 @@ pub(super) fn below(node: &Map<String, Value>) -> impl Iterator<Item = (&String,
     node.iter().filter(|(element, _)| *element != SELF).filter_map(|(element, value)| Some((element, value.as_object()?)))
 }
 
-/// A node from its parts; `None` where nothing is left.
+/// Builds a node from its membership and children. Returns `None` for a non-member without children.
 pub(super) fn assemble(member: bool, mut children: Map<String, Value>) -> Option<Value> {
     if children.is_empty() {
         return member.then_some(Value::Object(children));
@@ -62,7 +62,7 @@ pub(super) fn unite(set: &mut Map<String, Value>, other: &Map<String, Value>) {
     }
 }
 
-/// Removes what the other has; with `recursive` also what lies below it.
+/// Removes the members of `other` and, if `recursive` is set, their descendants.
 pub(super) fn subtract(set: &mut Map<String, Value>, other: &Map<String, Value>, recursive: bool) {
     for (element, theirs) in below(other) {
         let Some(ours) = set.get_mut(element).and_then(Value::as_object_mut) else { continue };

@@ -11,7 +11,7 @@ use super::{
     DIRECTIVE, Member, MergeError, Merged, SET_ELEMENT_ORDER, Schema, Work, go, merge_map, unknown_directive, without_directives,
 };
 
-/// Merges the lists whose order `$setElementOrder/NAME` gives, and takes both out of the patch.
+/// Merges each list that has a `$setElementOrder/NAME` directive, and removes the list and the directive from the patch.
 pub(super) fn merge_ordered_lists(
     original: &mut Map<String, Value>,
     patch: &mut Map<String, Value>,
@@ -74,7 +74,7 @@ pub(super) fn merge_list(server: Vec<Value>, patch: Vec<Value>, member: Member, 
     arrange(merged, &patch, &server, key)
 }
 
-/// `$deleteFromPrimitiveList`: the server's items without these.
+/// Applies `$deleteFromPrimitiveList`: removes `deleted` from the server's list.
 pub(super) fn delete_from(server: Vec<Value>, deleted: &[Value]) -> Merged<Vec<Value>> {
     if !server.is_empty() || !deleted.is_empty() {
         same_type(&server, deleted)?;
@@ -83,7 +83,7 @@ pub(super) fn delete_from(server: Vec<Value>, deleted: &[Value]) -> Merged<Vec<V
     Ok(server.into_iter().filter(|item| !deleted.contains(item)).collect())
 }
 
-/// Takes the items with `$patch` out of the patch and does what they say to the server's list.
+/// Applies the items with a `$patch` directive. Returns the updated server list and the remaining patch items.
 fn apply_directives(mut server: Vec<Value>, patch: Vec<Value>, key: &str) -> Merged<(Vec<Value>, Vec<Value>)> {
     let (mut plain, mut deleted) = (Vec::with_capacity(patch.len()), HashSet::new());
     let mut replace = false;
@@ -128,7 +128,7 @@ fn merge_items(mut server: Vec<Value>, patch: Vec<Value>, key: &str, schema: Sch
     Ok(server)
 }
 
-/// Orders merged items: those named by `order` as it has them, the others as the server has them.
+/// Sorts merged items: those listed in `order` follow it, and the rest keep the server's order.
 fn arrange(merged: Vec<Value>, order: &[Value], server: &[Value], key: &str) -> Merged<Vec<Value>> {
     if !key.is_empty() {
         for item in merged.iter().chain(order).chain(server) {
@@ -156,17 +156,17 @@ fn arrange(merged: Vec<Value>, order: &[Value], server: &[Value], key: &str) -> 
     }
 }
 
-/// What makes two items the same.
+/// An item's merge key value, or the item itself in a primitive list.
 fn identity<'a>(item: &'a Value, key: &str) -> Option<&'a Value> {
     if key.is_empty() { Some(item) } else { item.get(key) }
 }
 
-/// Where a list has each item; the first of those that are the same.
+/// Maps each item's identity to the index of its first occurrence.
 fn places<'a>(list: &'a [Value], key: &str) -> HashMap<Option<&'a Value>, usize> {
     list.iter().enumerate().rev().map(|(place, item)| (identity(item, key), place)).collect()
 }
 
-/// Whether the patch names its items in the order that `$setElementOrder` gives, and no others.
+/// Checks that the patch items are a subsequence of the `$setElementOrder` list.
 fn check_order(patch: &[Value], order: &[Value], key: &str) -> Merged<()> {
     if order.is_empty() || patch.is_empty() {
         return Ok(());
@@ -201,7 +201,7 @@ fn check_order(patch: &[Value], order: &[Value], key: &str) -> Merged<()> {
     Ok(())
 }
 
-/// Refuses lists of mixed types or of lists; says whether the items are maps.
+/// Rejects nested lists and mixed item types. Returns whether the items are maps.
 fn same_type(server: &[Value], patch: &[Value]) -> Merged<bool> {
     let mut items = server.iter().chain(patch);
     let Some(first) = items.next() else {
@@ -238,7 +238,7 @@ fn not_a_list(value: &Value) -> MergeError {
     MergeError::Other(format!("expected a []interface {{}}, but received a {}", received(value)))
 }
 
-/// The type of a value, printed as one that has none too.
+/// The Go type name for error messages, including Go's output for a nil type.
 fn received(value: &Value) -> &'static str {
     if value.is_null() { "%!s(<nil>)" } else { go::go_type(value) }
 }
