@@ -18,7 +18,6 @@ pub struct Call {
     pub user: Arc<UserInfo>,
     /// Verb, resource and query.
     pub info: RequestInfo,
-    /// Headers.
     pub headers: HeaderMap,
     /// The size-limited body; empty until the request is authorized.
     pub body: Bytes,

@@ -13,14 +13,14 @@ use tokio_util::sync::CancellationToken;
 /// Key that counts the rounds and holds the last revision.
 const KEY: &[u8] = b"compact_rev_key";
 
-/// What a server knows of the rounds: how many there were, and the revision at the last one.
+/// The last compaction round that this server observed: its number and the store revision at that time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Round {
     count: i64,
     revision: i64,
 }
 
-/// Compacts again and again until `cancel`; never, where there is no time between two rounds.
+/// Compacts periodically until cancelled. A zero `interval` disables compaction.
 pub async fn run(kv: Arc<dyn Kv>, interval: Duration, cancel: CancellationToken) {
     if interval.is_zero() {
         return;
@@ -33,13 +33,13 @@ pub async fn run(kv: Arc<dyn Kv>, interval: Duration, cancel: CancellationToken)
         }
         match compact(kv.as_ref(), last).await {
             Ok(next) => last = next,
-            // The next round comes; history waits.
+            // Retried in the next round.
             Err(error) => tracing::warn!(error, "cannot compact the store"),
         }
     }
 }
 
-/// One round. Only whoever still knows the last one wins; the others learn of it.
+/// Runs one round. Only the server whose compare-and-swap on the round count succeeds compacts; the others read the new count.
 async fn compact(kv: &dyn Kv, last: Round) -> Result<Round, String> {
     let key = Bytes::from_static(KEY);
     let value = Bytes::from(last.revision.to_string());
@@ -77,13 +77,13 @@ async fn compact(kv: &dyn Kv, last: Round) -> Result<Round, String> {
     Ok(Round { count: last.count + 1, revision })
 }
 
-/// A round where the store has no room for the key that decides who compacts. There will be none before history goes, so that every
-/// server gives up what it may.
+/// Runs a round when the store is out of space and rejects writes to the coordination key. Only compaction frees space, so every
+/// server attempts it.
 async fn compact_full_store(kv: &dyn Kv, last: Round, read: pb::RangeRequest) -> Result<Round, Error> {
     if last.revision > 0 {
         match kv.compact(pb::CompactionRequest { revision: last.revision, physical: false }).await {
             Ok(_) => tracing::warn!(revision = last.revision, "compacted the store, which is out of space"),
-            // Another server was faster.
+            // Another server compacted first.
             Err(Error::Compacted) => {}
             Err(error) => return Err(error),
         }
@@ -113,12 +113,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn history_goes_a_round_later_and_one_server_does_it() {
+    async fn one_server_compacts_up_to_the_previous_round() {
         let store = MemoryStore::new();
         let old = put(&store, "1").await;
         let first = compact(&store, Round::default()).await.unwrap();
         assert!(is_readable(&store, old).await, "the first round only takes note");
-        // Another server that knows of no round learns of it and compacts nothing.
+        // A server with a stale round count updates it and does not compact.
         let other = compact(&store, Round::default()).await.unwrap();
         assert_eq!(other.count, first.count);
         let kept = put(&store, "2").await;
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn history_goes_though_there_is_no_room_to_say_so() {
+    async fn compaction_runs_when_store_is_out_of_space() {
         let store = FaultyStore::default();
         let old = put(&store.whole, "1").await;
         let first = compact(&store, Round::default()).await.unwrap();

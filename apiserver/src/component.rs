@@ -18,16 +18,15 @@ use crate::{
     service::ApiServer,
 };
 
-/// One such part.
+/// The health and metrics endpoints of one in-process component.
 #[derive(Clone, Debug)]
 pub struct Component {
-    /// Where it is asked.
+    /// Listen address.
     pub address: SocketAddr,
     metrics: Arc<Mutex<Registry>>,
 }
 
 impl Component {
-    /// A part with its metrics.
     #[must_use]
     pub fn new(address: SocketAddr, metrics: Registry) -> Self {
         Self { address, metrics: Arc::new(Mutex::new(metrics)) }
@@ -80,7 +79,7 @@ mod tests {
     use crate::testing;
 
     #[tokio::test]
-    async fn everybody_hears_that_it_lives_and_few_how() {
+    async fn health_is_public_and_metrics_require_authorization() {
         let mut metrics = Registry::default();
         metrics.register("scheduler_pending_pods", "Pods that wait", Gauge::<i64>::default());
         let component = Component::new(([127, 0, 0, 1], 10259).into(), metrics);

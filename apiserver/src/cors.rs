@@ -7,7 +7,7 @@
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 use regex::Regex;
 
-/// What every origin that is allowed is told.
+/// Response headers for every allowed origin.
 const TOLD: [(HeaderName, &str); 4] = [
     (header::ACCESS_CONTROL_ALLOW_METHODS, "POST, GET, OPTIONS, PUT, DELETE, PATCH"),
     (
@@ -18,13 +18,13 @@ const TOLD: [(HeaderName, &str); 4] = [
     (header::ACCESS_CONTROL_ALLOW_CREDENTIALS, "true"),
 ];
 
-/// Why an expression names no origins.
+/// An invalid `--cors-allowed-origins` pattern.
 #[derive(Debug, thiserror::Error)]
 pub enum OriginError {
-    /// It is no regular expression.
+    /// Not a valid regular expression.
     #[error(transparent)]
     Malformed(#[from] regex::Error),
-    /// It would take `example.com.evil.org` for `example.com` (CVE-2022-1996).
+    /// Not anchored: a pattern for `example.com` would match `example.com.evil.org` (CVE-2022-1996).
     #[error("{0:?} does not pin to start/end of host in the origin header; write it like //example\\.com(:|$)")]
     Loose(String),
 }
@@ -34,10 +34,10 @@ pub enum OriginError {
 pub struct Origins(Vec<Regex>);
 
 impl Origins {
-    /// Those that one of some regular expressions matches.
+    /// Allows the origins that match any of the regular expressions.
     ///
     /// # Errors
-    /// One of them is none, or does not say where a host's name begins and ends.
+    /// An expression is invalid, or is not anchored to the start and end of the host name.
     pub fn matching(expressions: &[String]) -> Result<Self, OriginError> {
         let compile = |text: &String| {
             let is_pinned = (text.contains('^') || text.contains("//")) && text.contains(['$', ':']);
@@ -46,7 +46,7 @@ impl Origins {
         expressions.iter().map(compile).collect::<Result<_, _>>().map(Self)
     }
 
-    /// The origin of a request, if it is one of these.
+    /// The request's `Origin` header, if that origin is allowed.
     pub(crate) fn of(&self, request: &HeaderMap) -> Option<HeaderValue> {
         let origin = request.get(header::ORIGIN)?;
         let text = origin.to_str().ok()?;
@@ -54,7 +54,7 @@ impl Origins {
     }
 }
 
-/// Lets an origin read an answer.
+/// Adds the CORS headers that let `origin` read the response.
 pub(crate) fn allow(answer: &mut HeaderMap, origin: HeaderValue) {
     answer.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
     answer.extend(TOLD.map(|(name, value)| (name, HeaderValue::from_static(value))));

@@ -20,7 +20,7 @@ use crate::{
     testing::{call, server},
 };
 
-/// What a kind cannot be without.
+/// The minimal valid body for a kind.
 fn body(resource: &Resource) -> Value {
     let template = json!({"metadata": {"labels": {"app": "x"}}, "spec": {"containers": [{"name": "a", "image": "a:1"}]}});
     let selector = json!({"matchLabels": {"app": "x"}});
@@ -113,7 +113,7 @@ fn name(resource: &Resource) -> &'static str {
 struct Life<'a> {
     handle: &'a Handle,
     resource: &'static Resource,
-    /// What was not as it should be: one line each, so that one run shows all.
+    /// Failed expectations, collected so that one run reports all of them.
     problems: RefCell<Vec<String>>,
 }
 
@@ -156,7 +156,7 @@ impl Life<'_> {
         let mut changed = read.clone();
         changed["metadata"]["labels"]["stage"] = json!("updated");
         let updated = self.ask(Method::PUT, &object, &changed, StatusCode::OK).await;
-        // Some kinds count changes of their labels.
+        // Some kinds increment their generation when labels change.
         let is_label_counted = self.resource.strategy.counted_metadata() == Some("labels");
         for (field, same) in [("resourceVersion", false), ("generation", !is_label_counted), ("uid", true)] {
             let (before, after) = (&read["metadata"][field], &updated["metadata"][field]);
@@ -173,7 +173,7 @@ impl Life<'_> {
         }
         self.ask(Method::DELETE, &object, &json!({"gracePeriodSeconds": 0, "propagationPolicy": "Background"}), StatusCode::OK)
             .await;
-        // These wait for a controller, which is not here.
+        // These kinds have finalizers, and no controller runs here to remove them.
         let protected = [
             resources::NAMESPACES,
             resources::PERSISTENT_VOLUMES,
@@ -193,7 +193,7 @@ async fn every_kind_is_created_read_changed_and_deleted() {
     let default = json!({ "metadata": { "name": "default" } });
     accounts.ask(Method::POST, "/api/v1/namespaces/default/serviceaccounts", &default, StatusCode::CREATED).await;
     let mut problems = accounts.problems.into_inner();
-    // These are changed from their first moment on; custom::tests and policy::status take them through their lives.
+    // Controllers update these kinds right after creation. `custom::tests` and `policy::status` test their lifecycles.
     let changed = [resources::CUSTOM_RESOURCE_DEFINITIONS, resources::VALIDATING_ADMISSION_POLICIES];
     let own = |resource: &&Resource| resource.is_stored() && !changed.contains(&resource.key);
     for resource in registry::all().iter().filter(own) {
@@ -205,7 +205,7 @@ async fn every_kind_is_created_read_changed_and_deleted() {
 }
 
 #[tokio::test]
-async fn two_versions_show_one_object() {
+async fn core_and_events_api_serve_the_same_event() {
     let handle = server().await;
     let life = Life::of(&handle, &resources::EVENTS_V1);
     let mut event = body(life.resource);

@@ -29,18 +29,18 @@ use crate::{
 };
 
 const REFUSED: &str = "Cannot evict pod as it would violate the pod's disruption budget.";
-/// The option of a deletion that asks nobody.
+/// The `DeleteOptions` field for unsafe deletion, which evictions must not set.
 const UNSAFELY: &str = "ignoreStoreReadErrorWithClusterBreakingPotential";
-/// Evictions that a budget remembers until its controller has seen them.
+/// Maximum entries in a budget's `status.disruptedPods`: evictions that the disruption controller has not observed yet.
 const DISRUPTED_MAX: usize = 2000;
-/// How often a pod is looked at that changes meanwhile.
+/// Maximum eviction attempts for a pod that is modified concurrently.
 const ATTEMPTS_MAX: u32 = 20;
-/// How often a budget is charged that others charge at the same time, and how long after each other.
+/// Maximum attempts to decrement a budget on conflict, and the delay between them.
 const CHARGES: (u32, Duration) = (3, Duration::from_millis(500));
-/// Seconds after which a budget that is not counted yet is worth another try.
+/// `Retry-After` value when a budget's status is out of date.
 const PROCESSING_SECONDS: u32 = 10;
 
-/// Evicts a pod.
+/// Handles a POST to `pods/eviction`.
 pub async fn evict(server: &ApiServer, call: &Call, pods: &'static Resource) -> Result<Response<Body>, Status> {
     let accepted = negotiate::accept_without_tables(&call.headers)?;
     let mut eviction = body::value(call, "Eviction")?;
@@ -59,7 +59,7 @@ pub async fn evict(server: &ApiServer, call: &Call, pods: &'static Resource) -> 
         let error = FieldError::invalid(format!("deleteOptions.{UNSAFELY}"), &json!(true), detail);
         return Err(Status::invalid("policy", "Eviction", name, &[error]));
     }
-    // Whatever the deletion does not take for a real one charges no budget and marks no pod.
+    // A dry run requested in `deleteOptions` must not decrement the budget or mark the pod either.
     let asked = eviction["deleteOptions"]["dryRun"].as_array().is_some_and(|words| !words.is_empty());
     let mut request = Request::of(call, pods, Operation::Create, name)?;
     request.dry_run |= asked;
@@ -77,8 +77,8 @@ pub async fn evict(server: &ApiServer, call: &Call, pods: &'static Resource) -> 
     encode::value_in(StatusCode::CREATED, &status, &accepted)
 }
 
-/// Deletes the pod if its budget lets it go. One that goes without being charged has to be then as it was seen here: it may be
-/// ready by now, and missed.
+/// Deletes the pod if its budget allows it. If the budget is bypassed, the deletion is conditional on the observed
+/// resourceVersion, because the pod may have become ready since.
 async fn evict_with_retries(
     server: &ApiServer,
     request: &Request<'_>,
@@ -87,7 +87,7 @@ async fn evict_with_retries(
 ) -> Result<(), Status> {
     for _ in 0..ATTEMPTS_MAX {
         let pod = server.storage.get(pods, request.namespace, request.name).await?.encoded.value();
-        // Another pod than the one that was meant is none that changes all the time.
+        // Check the client's preconditions first, so that their failure is not retried as a concurrent modification.
         check_preconditions(&pod, options)?;
         let is_spared = match needs_no_budget(&pod) {
             true => !meta::is_deleting(&pod) && text(&pod, "/status/phase") == "Pending",
@@ -111,25 +111,26 @@ async fn remove(server: &ApiServer, request: &Request<'_>, pods: &'static Resour
     if !request.dry_run {
         mark(server, request, pods, options).await?;
     }
-    // Whoever has a say in evictions was asked.
+    // Admission already ran for the eviction.
     delete::admitted(server, pods, (request.namespace, request.name), options, request.dry_run).await
 }
 
-/// What a pod's end costs.
+/// The effect of an eviction on the pod's budget.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Charge {
-    /// What there is to pay is paid.
+    /// The budget was decremented, or no budget covers the pod.
     Paid,
-    /// Nothing, as the pod is not ready.
+    /// The budget was bypassed because the pod is not ready.
     Spared,
 }
 
-/// A pod that does not run, or goes anyway, is missed by nobody.
+/// Evicting a pending, finished or terminating pod is not a disruption.
 fn needs_no_budget(pod: &Value) -> bool {
     meta::is_deleting(pod) || matches!(text(pod, "/status/phase"), "Succeeded" | "Failed" | "Pending")
 }
 
-/// Charges the pod's budget. Whoever drains a node has all of its pods evicted at once, and takes a conflict for a failure.
+/// Decrements the pod's budget, retrying on conflict: a drain evicts all of a node's pods concurrently and treats 409 as a
+/// failure.
 async fn charge(server: &ApiServer, request: &Request<'_>, pod: &Value) -> Result<Charge, Status> {
     for _ in 1..CHARGES.0 {
         match try_to_charge(server, request, pod).await {
@@ -178,7 +179,8 @@ fn is_ready(pod: &Value) -> bool {
     conditions.into_iter().any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
 }
 
-/// The budget after one more disruption; `None` if the pod may go without one; otherwise why it may not.
+/// Returns the budget after one more disruption, `None` if the pod may bypass the budget, or the reason for rejecting the
+/// eviction.
 fn charged(budget: &Value, pod: &Value, now: Timestamp) -> Result<Option<Value>, Status> {
     let name = meta::name(budget);
     let number = |field: &str| budget["status"][field].as_i64().unwrap_or(0);
@@ -236,7 +238,7 @@ fn too_many(cause: String, seconds: u32) -> Status {
     Status::too_many_requests(REFUSED, seconds).with_cause("DisruptionBudget", cause, "")
 }
 
-/// Refuses another pod, or another state of it, than the one that was to go.
+/// Returns 409 if the pod does not match the UID or resourceVersion precondition.
 fn check_preconditions(pod: &Value, options: &Value) -> Result<(), Status> {
     let conflict = |what: &str, wanted: &str, found: &str, happened: &str| {
         let why = format!(
@@ -254,7 +256,7 @@ fn check_preconditions(pod: &Value, options: &Value) -> Result<(), Status> {
     Ok(())
 }
 
-/// Says on the pod why it goes. What the deletion expects of the pod's version is that of this change from now on.
+/// Sets the pod's `DisruptionTarget` condition, and advances any resourceVersion precondition in `options` to that write.
 async fn mark(server: &ApiServer, request: &Request<'_>, pods: &'static Resource, options: &mut Value) -> Result<(), Status> {
     let now = Timestamp::now();
     let change = |mut pod: Value| {
@@ -288,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn a_budget_is_charged_until_it_is_used_up() {
+    fn evictions_decrement_budget_until_exhausted() {
         let free = budget(json!({"observedGeneration": 1, "disruptionsAllowed": 1, "currentHealthy": 3, "desiredHealthy": 2}));
         assert!(covers(&free, &pod("True")));
         let after = charged(&free, &pod("True"), Timestamp::UNIX_EPOCH).unwrap().unwrap();
@@ -303,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unhealthy_pod_goes_where_the_rest_is_well() {
+    fn unready_pod_bypasses_budget_if_healthy_or_always_allowed() {
         let well = budget(json!({"observedGeneration": 1, "disruptionsAllowed": 0, "currentHealthy": 2, "desiredHealthy": 2}));
         assert_eq!(charged(&well, &pod("False"), Timestamp::UNIX_EPOCH).unwrap(), None);
         let mut ill = budget(json!({"observedGeneration": 1, "disruptionsAllowed": 0, "currentHealthy": 1, "desiredHealthy": 2}));
@@ -316,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_pod_that_was_meant_goes() {
+    fn eviction_checks_uid_and_resource_version_preconditions() {
         let pod = json!({"metadata": {"name": "p", "uid": "1", "resourceVersion": "7"}});
         let check = |preconditions: Value| check_preconditions(&pod, &json!({ "preconditions": preconditions }));
         assert_eq!([check(json!(null)), check(json!({"uid": "1", "resourceVersion": "7"}))], [Ok(()), Ok(())]);
@@ -325,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_run_needs_no_budget() {
+    fn pending_pod_needs_no_budget() {
         assert!(needs_no_budget(&json!({"status": {"phase": "Pending"}})));
         assert!(!needs_no_budget(&pod("True")));
     }

@@ -21,11 +21,11 @@ use hyper::rt::Executor;
 
 use crate::response::{Body, BodyError};
 
-/// The calls of one connection.
+/// Runs and counts the requests of one connection.
 #[derive(Clone, Debug, Default)]
 pub struct RequestExecutor(Arc<Counts>);
 
-/// How many calls there have been. What is counted later is never more.
+/// Cumulative request counts. Invariant: `begun >= answered >= ended`.
 #[derive(Debug, Default)]
 struct Counts {
     begun: AtomicUsize,
@@ -33,7 +33,7 @@ struct Counts {
     ended: AtomicUsize,
 }
 
-/// A call: at work until it is answered, and under way until this is dropped.
+/// Tracks one request. It is executing until its response is ready, and keeps the connection active until the guard is dropped.
 #[derive(Debug)]
 pub struct RequestGuard {
     calls: RequestExecutor,
@@ -41,7 +41,7 @@ pub struct RequestGuard {
 }
 
 impl RequestExecutor {
-    /// Another call has come.
+    /// Registers a new request.
     #[must_use]
     pub fn begin(&self) -> RequestGuard {
         self.0.begun.fetch_add(1, Ordering::Relaxed);
@@ -53,7 +53,7 @@ impl RequestExecutor {
         self.0.begun.load(Ordering::Relaxed).saturating_sub(answered) <= 1
     }
 
-    /// Returns once no call has been under way for so long. As a call costs no timer, that may be noticed after twice the time.
+    /// Returns once no request has been active for `time`. There is no per-request timer, so this can take up to twice as long.
     pub async fn idle(&self, time: Duration) {
         loop {
             let ended = self.0.ended.load(Ordering::Relaxed);
@@ -80,14 +80,14 @@ impl Drop for RequestGuard {
     }
 }
 
-/// The body of an answer, with the call that lasts until the last of it has gone out.
+/// A response body that keeps its request active until it has been sent.
 pub struct TrackedBody {
     body: Body,
     _turn: RequestGuard,
 }
 
 impl TrackedBody {
-    /// The answer to a call, which is at work no more.
+    /// Marks the request as answered and moves its guard into the response body.
     pub fn wrap(mut turn: RequestGuard, answer: Response<Body>) -> Response<Self> {
         turn.answer();
         answer.map(|body| Self { body, _turn: turn })
@@ -111,7 +111,7 @@ impl http_body::Body for TrackedBody {
     }
 }
 
-/// Lets a call that will take long go on in a task of its own, so that its connection is served meanwhile.
+/// Moves a slow request to its own task, so that it does not block its connection.
 pub async fn move_to_own_task() {
     tokio::task::yield_now().await;
 }
@@ -123,7 +123,7 @@ impl<T: Future<Output = ()> + Send + 'static> Executor<T> for RequestExecutor {
             return;
         }
         let mut call = Box::pin(call);
-        // Whoever wakes it now wakes nobody: the task that takes it over asks once more.
+        // A no-op waker is safe here: the spawned task polls the future again with a real one.
         if call.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
             tokio::spawn(call);
         }
@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_call_alone_begins_at_once_and_others_do_not_wait_for_each_other() {
+    async fn lone_request_runs_inline_and_concurrent_requests_are_spawned() {
         let turns = RequestExecutor::default();
         let answer = |from: oneshot::Receiver<()>, to: oneshot::Sender<()>| {
             let turn = turns.begin();

@@ -15,18 +15,18 @@ use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg}
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
 
-/// A client's connection that was handed over.
+/// A client connection received from the forwarder.
 pub struct PassedConnection {
     client: TcpStream,
-    /// What it came by.
+    /// The Unix connection that delivered the descriptor. Closing it notifies the forwarder.
     _receipt: UnixStream,
 }
 
 impl PassedConnection {
-    /// Takes the client's connection that comes by this one.
+    /// Receives a client's file descriptor over the Unix connection `from`.
     ///
     /// # Errors
-    /// The other side has gone, or sent something else.
+    /// The peer disconnected or sent no descriptor.
     pub async fn receive(from: UnixStream) -> Result<Self> {
         let client = from.async_io(Interest::READABLE, || descriptor(&from)).await?;
         let client = std::net::TcpStream::from(client);
@@ -34,7 +34,7 @@ impl PassedConnection {
         Ok(Self { client: TcpStream::from_std(client)?, _receipt: from })
     }
 
-    /// The client's connection itself.
+    /// The underlying TCP stream.
     #[must_use]
     pub fn client(&self) -> &TcpStream {
         &self.client
@@ -44,7 +44,7 @@ impl PassedConnection {
 fn descriptor(from: &UnixStream) -> Result<OwnedFd> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut beside = RecvAncillaryBuffer::new(&mut space);
-    // A descriptor travels beside a byte at least.
+    // `SCM_RIGHTS` must accompany at least one byte of data.
     recvmsg(from, &mut [IoSliceMut::new(&mut [0])], &mut beside, RecvFlags::CMSG_CLOEXEC)?;
     let descriptor = beside.drain().find_map(|message| match message {
         RecvAncillaryMessage::ScmRights(mut descriptors) => descriptors.next(),
@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_client_talks_to_whom_its_connection_was_handed() {
+    async fn passed_connection_exchanges_data_with_the_client() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (accepted, _) = listener.accept().await.unwrap();
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_connection_that_brings_nothing_is_refused() {
+    async fn handover_without_descriptor_is_rejected() {
         let (mut ours, theirs) = UnixStream::pair().unwrap();
         ours.write_all(b"x").await.unwrap();
         assert!(PassedConnection::receive(theirs).await.is_err());

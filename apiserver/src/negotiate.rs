@@ -6,37 +6,34 @@
 use http::{HeaderMap, HeaderValue, header};
 use kontiki_api::{protobuf, registry::Resource, status::Status};
 
-/// Encodings of an answer, in the order of preference.
+/// Supported response media types, in order of preference.
 const OFFERED: [&str; 3] = ["application/json", "application/yaml", protobuf::MEDIA_TYPE];
-/// Encodings of a stream.
+/// Supported media types of a watch.
 const OFFERED_STREAMS: [&str; 2] = ["application/json;stream=watch", "application/vnd.kubernetes.protobuf;stream=watch"];
 
-/// Form of an answer.
+/// The representation selected by the `as` parameter of `Accept`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Form {
     /// The object itself.
     #[default]
     Object,
-    /// Rows for a person; the version of `meta.k8s.io`.
+    /// A Table, in this version of `meta.k8s.io`.
     Table(String),
-    /// Metadata alone; the version of `meta.k8s.io`.
+    /// PartialObjectMetadata, in this version of `meta.k8s.io`.
     Partial(String),
 }
 
-/// Encoding of an answer.
+/// The serialization format of a response.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Encoding {
-    /// JSON.
     #[default]
     Json,
-    /// YAML.
     Yaml,
-    /// Kubernetes' protobuf.
+    /// `application/vnd.kubernetes.protobuf`.
     Protobuf,
 }
 
 impl Encoding {
-    /// Its media type.
     #[must_use]
     pub fn media_type(self) -> HeaderValue {
         HeaderValue::from_static(match self {
@@ -47,47 +44,45 @@ impl Encoding {
     }
 }
 
-/// Encoding and form of an answer.
+/// The result of content negotiation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Accepted {
-    /// Form.
     pub form: Form,
-    /// Encoding.
     pub encoding: Encoding,
-    /// Whether JSON is indented, for a person.
+    /// Whether JSON is pretty-printed.
     pub pretty: bool,
 }
 
 impl Accepted {
-    /// Whether the object's own bytes are the answer.
+    /// Whether the object's cached JSON can be sent unchanged.
     #[must_use]
     pub fn is_plain(&self) -> bool {
         self.form == Form::Object && self.encoding == Encoding::Json && !self.pretty
     }
 }
 
-/// What the client accepts of what this server has of a resource; a client that lists nothing gets JSON.
+/// Negotiates the response format for a resource. Defaults to JSON if `Accept` is empty.
 ///
 /// # Errors
-/// 406: nothing.
+/// 406 if no listed media type is supported.
 pub fn accept(headers: &HeaderMap, resource: &Resource) -> Result<Accepted, Status> {
     let offered = |entry: &Entry| entry.is_offered(resource).then(|| entry.accepted.clone());
     choose(headers, offered).ok_or_else(|| Status::not_acceptable(&OFFERED))
 }
 
-/// As [`accept`], for answers that are no objects of a stored resource and make no tables.
+/// Like [`accept`], for responses that have no Table or metadata-only representation.
 ///
 /// # Errors
-/// 406: nothing.
+/// 406 if no listed media type is supported.
 pub fn accept_without_tables(headers: &HeaderMap) -> Result<Accepted, Status> {
     let plain = |entry: &Entry| (entry.accepted.form == Form::Object).then(|| entry.accepted.clone());
     choose(headers, plain).ok_or_else(|| Status::not_acceptable(&OFFERED))
 }
 
-/// As [`accept`], for a stream of events, which what the client likes best has to be able to carry.
+/// Like [`accept`], for a watch.
 ///
 /// # Errors
-/// 406: nothing, or no stream.
+/// 406 if no listed media type is supported, or the preferred one cannot be streamed.
 pub fn accept_stream(headers: &HeaderMap, resource: &Resource) -> Result<Accepted, Status> {
     let accepted = accept(headers, resource)?;
     if accepted.encoding == Encoding::Yaml { Err(Status::not_acceptable(&OFFERED_STREAMS)) } else { Ok(accepted) }
@@ -99,7 +94,7 @@ pub fn accept_status(headers: &HeaderMap) -> Accepted {
     accept_without_tables(headers).unwrap_or_default()
 }
 
-/// Whether a large answer may be compressed.
+/// Whether `Accept-Encoding` allows gzip.
 #[must_use]
 pub fn accepts_gzip(headers: &HeaderMap) -> bool {
     let listed = headers.get_all(header::ACCEPT_ENCODING).iter().filter_map(|line| line.to_str().ok());
@@ -112,13 +107,13 @@ pub fn accepts_gzip(headers: &HeaderMap) -> bool {
 
 struct Entry {
     quality: f32,
-    /// 2: a media type, 1: any subtype, 0: anything.
+    /// Specificity: 2 for an exact media type, 1 for `application/*`, 0 for `*/*`.
     precision: u8,
     accepted: Accepted,
 }
 
 impl Entry {
-    /// Whether the resource has it: custom resources have no protobuf but of their metadata.
+    /// Whether the resource supports this entry. Custom resources support protobuf only for metadata.
     fn is_offered(&self, resource: &Resource) -> bool {
         let Accepted { form, encoding, .. } = &self.accepted;
         *encoding != Encoding::Protobuf || *form != Form::Object || resource.strategy.custom().is_none()
@@ -145,7 +140,7 @@ fn quality<'a>(parameters: impl Iterator<Item = &'a str>) -> f32 {
     values.next().unwrap_or(1.0)
 }
 
-/// One entry that this server has; `None` for others.
+/// Parses one `Accept` entry; `None` if it is unsupported.
 fn parse(entry: &str) -> Option<Entry> {
     let mut parts = entry.split(';').map(str::trim);
     let (encoding, precision) = match parts.next()? {
@@ -187,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_form_that_is_offered_wins() {
+    fn negotiation_picks_the_best_supported_accept_entry() {
         const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";
         let pods = kontiki_api::registry::find("", "v1", "pods").unwrap();
         for (accepts, encoding, form) in [
@@ -237,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn gzip_is_for_those_who_ask() {
+    fn gzip_requires_accept_encoding() {
         for (accepts, expected) in [("gzip", true), ("deflate, gzip;q=0.5", true), ("gzip;q=0", false), ("br", false)] {
             let headers = HeaderMap::from_iter([(header::ACCEPT_ENCODING, HeaderValue::from_static(accepts))]);
             assert_eq!(accepts_gzip(&headers), expected, "{accepts}");

@@ -16,17 +16,17 @@ use crate::{
 };
 
 const JSON: &str = "application/json";
-/// How long clients may keep a document whose hash they know.
+/// How long clients may cache a document requested by hash.
 const KEPT: SignedDuration = SignedDuration::from_hours(365 * 24);
 
-/// The media types that a client names.
+/// The media types in `Accept`, without parameters.
 fn accepted(call: &Call) -> impl Iterator<Item = &str> {
     let lines = call.headers.get_all(header::ACCEPT).iter().filter_map(|line| line.to_str().ok());
     let entries = lines.flat_map(|line| line.split(',')).map(|entry| entry.split(';').next().unwrap_or_default().trim());
     entries.filter(|entry| !entry.is_empty())
 }
 
-/// Whether a client names the protobuf of the document before JSON.
+/// Whether `Accept` lists OpenAPI protobuf before JSON.
 fn asks_for_protobuf(call: &Call) -> bool {
     let known = [openapi::protobuf::MEDIA_TYPE, openapi::protobuf::ANSWER_MEDIA_TYPE];
     accepted(call).find(|entry| known.contains(entry) || *entry == JSON).is_some_and(|entry| known.contains(&entry))
@@ -36,14 +36,14 @@ fn takes_json(call: &Call) -> bool {
     accepted(call).next().is_none() || accepted(call).any(|entry| matches!(entry, JSON | "application/*" | "*/*" | "*"))
 }
 
-/// An answer that has no document.
+/// A response with an empty body.
 fn bare(code: StatusCode) -> Response<Body> {
     let mut answer = response::with_body(code, HeaderValue::from_static("text/plain"), response::full(Bytes::new()));
     answer.headers_mut().insert(header::VARY, HeaderValue::from_static("Accept"));
     answer
 }
 
-/// Answers with a document of version 3. Who names it by another hash is led to the one that it has now.
+/// Responds with an OpenAPI v3 document, or redirects a request with a stale hash to the current one.
 fn current(call: &Call, path: &[&str], document: &Document) -> Response<Body> {
     let hash = call.info.parameter("hash");
     if hash.is_empty() || hash == document.hash() {
@@ -56,7 +56,7 @@ fn current(call: &Call, path: &[&str], document: &Document) -> Response<Body> {
     answer
 }
 
-/// Answers a path below `/openapi`.
+/// Handles the paths under `/openapi`.
 pub async fn answer(server: &ApiServer, call: &Call, rest: &[&str]) -> Result<Response<Body>, Status> {
     let served = Served::by(server);
     if let ["v3", path @ ..] = rest
@@ -115,7 +115,7 @@ async fn index(server: &ApiServer, served: &Served) -> Result<Value, Status> {
     Ok(aggregation::openapi::index(own, &served.others))
 }
 
-/// The index leads to addresses that name a document by its hash: clients may keep what they find there, and need not ask again.
+/// Marks the response as immutable and cacheable if its URL contains the document's hash, as URLs from the index do.
 fn keep_what_is_named(call: &Call, answer: &mut Response<Body>) {
     let tag = format!("\"{}\"", call.info.parameter("hash"));
     if answer.headers().get(header::ETAG).is_none_or(|known| *known != tag.as_str()) {

@@ -12,12 +12,12 @@ use crate::{
     response::{self, Body},
 };
 
-/// Longer answers are for programs, whatever they ask for.
+/// Larger responses are never pretty-printed, even on request.
 const BYTES_MAX: u64 = 16 << 20;
-/// What the names of programs begin with that show people what they get.
+/// User-Agent prefixes that get pretty-printed output by default.
 const SHOWING: [&str; 3] = ["curl", "Wget", "Mozilla/5.0"];
 
-/// Whether a client wants to read the answer itself.
+/// Whether the response should be pretty-printed.
 #[must_use]
 pub fn is_wanted(info: &RequestInfo, headers: &HeaderMap) -> bool {
     match info.parameter("pretty") {
@@ -29,21 +29,21 @@ pub fn is_wanted(info: &RequestInfo, headers: &HeaderMap) -> bool {
     }
 }
 
-/// The answer indented, where it is JSON that is there as a whole.
+/// Indents the response if it is fully buffered JSON.
 pub async fn indented(answer: Response<Body>) -> Response<Body> {
     let is_json = answer.headers().get(header::CONTENT_TYPE).is_some_and(|media| media == "application/json");
     if !is_json || answer.body().size_hint().exact().is_none_or(|length| length > BYTES_MAX) {
         return answer;
     }
     let (mut head, body) = answer.into_parts();
-    // A body of pieces that are all there cannot fail.
+    // Collecting a fully buffered body cannot fail.
     let body = body.collect().await.map(http_body_util::Collected::to_bytes).unwrap_or_default();
     head.headers.remove(header::CONTENT_LENGTH);
     head.extensions.remove::<response::Plain>();
     Response::from_parts(head, response::full(Bytes::from(indent(body.trim_ascii_end()))))
 }
 
-/// JSON indented by two, however it was before. Text that is no JSON stays as harmless as it was.
+/// Re-indents JSON with two spaces. Does not panic on invalid JSON.
 fn indent(json: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(json.len() * 2);
     let (mut depth, mut in_text, mut escaped) = (0usize, false, false);
@@ -101,7 +101,7 @@ mod tests {
     use crate::testing;
 
     #[test]
-    fn it_is_indented_as_by_serde() {
+    fn indentation_matches_serde_json() {
         let value = json!({
             "a": {}, "b": [], "c": [1, [2.5, null], {"d": true}], "text": "{\"quoted\": [1,2]}\\", "é": "\u{1F600}: \n",
         });
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn people_get_lines() {
+    async fn pretty_printing_depends_on_query_and_user_agent() {
         let handle = testing::server().await;
         let path = "/api/v1/namespaces/default";
         let agents: [(&str, &str, bool); 5] = [

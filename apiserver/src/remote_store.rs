@@ -30,7 +30,7 @@ async fn member(folder: &tempfile::TempDir) -> Store {
     store
 }
 
-/// A way to the store, at an address of its own.
+/// A TCP forwarder that provides one endpoint of the store.
 struct Way {
     address: SocketAddr,
     store: String,
@@ -58,7 +58,7 @@ impl Way {
         }));
     }
 
-    /// Nobody comes through any more, and nobody is let in.
+    /// Closes the listener and all open connections.
     async fn cut(&mut self) {
         let open = self.open.take().unwrap();
         open.abort();
@@ -75,7 +75,7 @@ fn version(object: &Value) -> i64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_on_a_store_elsewhere_serves_and_goes_on_when_a_way_is_cut() {
+async fn server_with_remote_store_survives_endpoint_failure() {
     let folder = tempfile::tempdir().unwrap();
     let store = member(&folder).await;
     let mut ways = [Way::new(&store).await, Way::new(&store).await];
@@ -96,7 +96,7 @@ async fn a_server_on_a_store_elsewhere_serves_and_goes_on_when_a_way_is_cut() {
     let event: Value = serde_json::from_slice(&event.into_data().unwrap()).unwrap();
     assert_eq!((&event["type"], version(&event["object"])), (&json!("MODIFIED"), version(&patched)));
 
-    // What others write moves the store's revision too, and holds up no read.
+    // Writes to unrelated keys also advance the store's revision, and must not block reads.
     store.put(pb::PutRequest { key: "other".into(), ..Default::default() }).await.unwrap();
     assert_eq!(ask(&handle, Method::GET, &format!("{MAPS}/a"), &Value::Null).await.1, patched);
     store.compact(pb::CompactionRequest { revision: version(&patched) + 1, physical: false }).await.unwrap();
@@ -110,11 +110,11 @@ async fn a_server_on_a_store_elsewhere_serves_and_goes_on_when_a_way_is_cut() {
     store.put(pb::PutRequest { key: key.into(), value, ..Default::default() }).await.unwrap();
     assert_eq!(ask(&handle, Method::GET, &format!("{MAPS}/a"), &Value::Null).await.1["data"]["k"], "3");
 
-    // One of them is the one that is used.
+    // Cut each endpoint in turn, since either may be the active one.
     for (number, way) in ways.iter_mut().enumerate() {
         way.cut().await;
         let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": format!("b{number}")}});
-        // What became of a change that was under way when the connection broke is not known.
+        // A write in flight when the connection breaks has an unknown outcome.
         let written = testing::eventually(async || {
             Some(ask(&handle, Method::POST, MAPS, &map).await).filter(|(code, _)| !code.is_server_error())
         });

@@ -6,41 +6,39 @@ use http::{Method, Uri};
 use kontiki_api::registry::Resource;
 use percent_encoding::percent_decode_str;
 
-/// What a request asks for.
+/// The attributes of a request that routing and authorization use.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RequestInfo {
     /// Whether the path names an API resource.
     pub is_resource: bool,
-    /// Kubernetes verb: `get`, `list`, `watch`, `create`, ...; the lower-case method of other paths.
+    /// Kubernetes verb: `get`, `list`, `watch`, `create`, ... For non-resource paths, the lower-case HTTP method.
     pub verb: String,
     /// API group; empty for the core group.
     pub group: String,
-    /// API version.
     pub version: String,
-    /// Namespace; empty where there is none.
+    /// Empty if the path has no namespace.
     pub namespace: String,
-    /// Resource, in the plural.
+    /// Plural resource name.
     pub resource: String,
-    /// Subresource; empty where there is none.
+    /// Empty for the main resource.
     pub subresource: String,
     /// Name of the object; empty for a collection.
     pub name: String,
     /// The path as it was sent.
     pub path: String,
-    /// Query parameters, decoded; the first of a name wins, but for those in [`RequestInfo::repeated`].
+    /// Decoded query parameters, first value only. See [`RequestInfo::repeated`] for all values.
     pub query: HashMap<String, String>,
     /// Every value of each parameter, in order.
     pub repeated: Vec<(String, String)>,
     /// The query as it was sent.
     pub raw_query: String,
-    /// Host that the address names, if it does.
+    /// The URI's `host[:port]`; empty if absent.
     pub authority: String,
-    /// Method.
     pub method: Method,
 }
 
 impl RequestInfo {
-    /// Reads a request's method and address.
+    /// Parses a request's method and URI.
     #[must_use]
     pub fn parse(method: &Method, uri: &Uri) -> Self {
         let mut info = Self {
@@ -56,7 +54,7 @@ impl RequestInfo {
             info.query.entry(name.clone()).or_insert_with(|| value.clone());
             info.repeated.push((name, value));
         }
-        // Decoded before it is split, as by whoever is behind this server: what is allowed is what is done.
+        // Decode before splitting, as backends do, so that the authorized path is the one that is served.
         let path = decode(uri.path());
         let parts: Vec<&str> = path.split('/').filter(|part| !part.is_empty()).collect();
         let rest = match parts.as_slice() {
@@ -76,7 +74,7 @@ impl RequestInfo {
         };
         info.is_resource = true;
         let (watching, rest) = match rest {
-            // The deprecated paths of watches.
+            // The deprecated `/watch/` paths.
             ["watch", rest @ ..] if !rest.is_empty() => (true, rest),
             _ => (false, rest),
         };
@@ -87,7 +85,7 @@ impl RequestInfo {
 
     fn locate(&mut self, rest: &[&str]) {
         let rest = match rest {
-            // /namespaces/NAME and its own subresources speak of the namespace itself.
+            // /namespaces/NAME and its subresources refer to the Namespace object itself.
             ["namespaces", name] => {
                 (*name).clone_into(&mut self.namespace);
                 rest
@@ -108,25 +106,25 @@ impl RequestInfo {
         self.subresource = part(2);
     }
 
-    /// Whether it connects its client to something in the cluster.
+    /// Whether this is a connect request: exec, attach, port-forward or proxy.
     #[must_use]
     pub fn is_connection(&self) -> bool {
         matches!(self.subresource.as_str(), "exec" | "attach" | "portforward" | "proxy")
     }
 
-    /// Whether it leads to a node or a pod, and takes as long as it likes.
+    /// Whether this is a connect or log request. These have no timeout.
     #[must_use]
     pub fn is_session(&self) -> bool {
         self.subresource == "log" || self.is_connection()
     }
 
-    /// Whether it may go on long after its answer has begun.
+    /// Whether the response may stream indefinitely.
     #[must_use]
     pub fn is_long_running(&self) -> bool {
         self.verb == "watch" || self.is_session()
     }
 
-    /// Whether a list comes in one piece whatever its limit: one of what is at hand does, unless it goes on with another.
+    /// Whether a list ignores `limit`, which it does with `resourceVersion=0` and no continue token.
     #[must_use]
     pub fn is_list_whole(&self) -> bool {
         self.parameter("resourceVersion") == "0" && self.parameter("continue").is_empty()
@@ -134,7 +132,7 @@ impl RequestInfo {
 
     fn verb_of(&self, method: &Method) -> String {
         let verb = match (method.as_str(), self.name.is_empty()) {
-            // One object is watched by a selector of its name.
+            // `watch` is ignored here: watching one object requires a field selector on its name.
             ("GET" | "HEAD", false) => "get",
             ("GET" | "HEAD", true) if self.flag("watch") => "watch",
             ("GET" | "HEAD", true) => "list",
@@ -148,7 +146,7 @@ impl RequestInfo {
         verb.to_owned()
     }
 
-    /// A query parameter that is true or false: one without a value is true.
+    /// Returns a boolean query parameter. A parameter without a value is true.
     #[must_use]
     pub fn flag(&self, name: &str) -> bool {
         self.query.get(name).is_some_and(|value| !value.eq_ignore_ascii_case("false") && value != "0")
@@ -159,7 +157,7 @@ impl RequestInfo {
         self.repeated.iter().filter(move |(known, _)| known == name).map(|(_, value)| value.as_str())
     }
 
-    /// A query parameter; empty where it is absent.
+    /// Returns a query parameter, or an empty string if it is absent.
     #[must_use]
     pub fn parameter(&self, name: &str) -> &str {
         self.query.get(name).map_or("", String::as_str)
@@ -177,7 +175,7 @@ impl RequestInfo {
         if resource.key.namespaced { &self.namespace } else { "" }
     }
 
-    /// `resource/subresource`, as rules and messages name it.
+    /// `resource/subresource`, as used in RBAC rules and error messages.
     #[must_use]
     pub fn qualified_resource(&self) -> String {
         if self.subresource.is_empty() { self.resource.clone() } else { format!("{}/{}", self.resource, self.subresource) }
@@ -190,7 +188,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_are_read_as_kubernetes_reads_them() {
+    fn path_parsing_matches_upstream() {
         for (method, path, verb, group, namespace, resource, name, subresource) in [
             ("GET", "/api/v1/pods", "list", "", "", "pods", "", ""),
             ("GET", "/api/v1/namespaces/a/pods/b/log?follow=true", "get", "", "a", "pods", "b", "log"),

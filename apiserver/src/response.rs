@@ -22,22 +22,22 @@ use tokio::sync::mpsc::{self, error::TryRecvError};
 pub use gzip::{Plain, compress};
 pub use precompressed::Precompressed;
 
-/// What a body may fail with while it streams.
+/// An error while streaming a body.
 pub type BodyError = Box<dyn std::error::Error + Send + Sync>;
-/// Body of an answer.
+/// A response body, buffered or streamed.
 pub type Body = UnsyncBoxBody<Bytes, BodyError>;
 
-/// Pieces up to so many bytes are sent together, in one frame of HTTP/2 of the usual size: a frame costs more than a copy of it.
+/// Chunks are coalesced up to this size, the default HTTP/2 frame size. An extra frame costs more than the copy.
 const TOGETHER_BYTES: usize = 16 * 1024;
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
-/// A body that is there as a whole.
+/// A fully buffered body.
 #[must_use]
 pub fn full(bytes: Bytes) -> Body {
     Full::new(bytes).map_err(|never| match never {}).boxed_unsync()
 }
 
-/// Leaves the head alone, as `HEAD` wants it; hyper does so for HTTP/1 only.
+/// Drops the body of a `HEAD` response. hyper does this only for HTTP/1.
 pub fn leave_out_contents(answer: &mut Response<Body>) {
     if let Some(length) = answer.body().size_hint().exact() {
         answer.headers_mut().entry(header::CONTENT_LENGTH).or_insert(length.into());
@@ -45,22 +45,23 @@ pub fn leave_out_contents(answer: &mut Response<Body>) {
     *answer.body_mut() = full(Bytes::new());
 }
 
-/// A body of pieces. Those that wait are sent together.
+/// A streamed body. Chunks that are ready at the same time are coalesced.
 pub fn stream(pieces: impl Stream<Item = Bytes> + Send + Unpin + 'static) -> Body {
     use futures::StreamExt;
     let together = Together { pieces: pieces.fuse(), next: None };
     StreamBody::new(together.map(|piece| Ok(Frame::data(piece)))).boxed_unsync()
 }
 
-/// What one future makes and puts into a queue, made where it is asked for: neither has a task of its own to be woken.
+/// A stream of the chunks that a producer future sends to a channel. Polling the stream drives the producer, which saves a task
+/// and its wakeups.
 pub struct Made<F> {
-    /// `None` once it has ended; with it ends the queue.
+    /// `None` once the producer has finished, which closes the channel.
     maker: Option<Pin<Box<F>>>,
     pieces: mpsc::Receiver<Bytes>,
 }
 
 impl<F> Made<F> {
-    /// Of a future that has the queue's only sender, and the queue.
+    /// `maker` must own the only sender of `pieces`.
     pub fn new(maker: F, pieces: mpsc::Receiver<Bytes>) -> Self {
         Self { maker: Some(Box::pin(maker)), pieces }
     }
@@ -78,17 +79,17 @@ impl<F: Future<Output = ()>> Stream for Made<F> {
         }
         match self.pieces.try_recv() {
             Ok(piece) => Poll::Ready(Some(piece)),
-            // Whoever wakes the future wakes this task.
+            // The producer has registered this task's waker.
             Err(TryRecvError::Empty) => Poll::Pending,
             Err(TryRecvError::Disconnected) => Poll::Ready(None),
         }
     }
 }
 
-/// Small pieces as one, as far as they are there already.
+/// Coalesces small chunks that are already available.
 struct Together<S> {
     pieces: futures::stream::Fuse<S>,
-    /// What no longer fitted.
+    /// The chunk that did not fit in the previous frame.
     next: Option<Bytes>,
 }
 
@@ -105,7 +106,7 @@ impl<S: Stream<Item = Bytes> + Unpin> Stream for Together<S> {
         };
         let more = std::iter::from_fn(|| match Pin::new(&mut self.pieces).poll_next(context) {
             Poll::Ready(piece) => piece,
-            // The task is woken for it; then it is the first.
+            // The waker is registered; the next chunk starts a new frame.
             Poll::Pending => None,
         });
         let (piece, left) = together(first, more);
@@ -114,7 +115,7 @@ impl<S: Stream<Item = Bytes> + Unpin> Stream for Together<S> {
     }
 }
 
-/// A piece and those after it that fit beside it; and the one that did not fit.
+/// Joins `first` with as many following chunks as fit. Also returns the first chunk that did not fit.
 fn together(first: Bytes, mut more: impl Iterator<Item = Bytes>) -> (Bytes, Option<Bytes>) {
     if first.len() >= TOGETHER_BYTES {
         return (first, None);
@@ -135,7 +136,7 @@ fn together(first: Bytes, mut more: impl Iterator<Item = Bytes>) -> (Bytes, Opti
     (all.freeze(), None)
 }
 
-/// An answer of pieces that are all there: its length is known.
+/// Builds a response of known length from buffered chunks.
 #[must_use]
 pub fn of_pieces(code: StatusCode, content_type: HeaderValue, pieces: Vec<Bytes>) -> Response<Body> {
     let all = Arc::new(pieces);
@@ -148,7 +149,7 @@ pub fn of_pieces(code: StatusCode, content_type: HeaderValue, pieces: Vec<Bytes>
 struct Pieces {
     all: Arc<Vec<Bytes>>,
     next: usize,
-    /// What no longer fitted.
+    /// The chunk that did not fit in the previous frame.
     left: Option<Bytes>,
 }
 
@@ -184,7 +185,7 @@ impl http_body::Body for Pieces {
     }
 }
 
-/// An answer with any body.
+/// Builds a response with `Content-Type` and the default `Cache-Control` header.
 #[must_use]
 pub fn with_body(code: StatusCode, content_type: HeaderValue, body: Body) -> Response<Body> {
     let mut response = Response::new(body);
@@ -194,25 +195,23 @@ pub fn with_body(code: StatusCode, content_type: HeaderValue, body: Body) -> Res
     response
 }
 
-/// JSON that is there as bytes.
+/// Builds a response from already encoded JSON.
 #[must_use]
 pub fn json_bytes(code: StatusCode, bytes: Bytes) -> Response<Body> {
     with_body(code, JSON, full(bytes))
 }
 
-/// JSON.
 #[must_use]
 pub fn json(code: StatusCode, value: &Value) -> Response<Body> {
     json_bytes(code, Bytes::from(value.to_string()))
 }
 
-/// Plain text.
 #[must_use]
 pub fn text(code: StatusCode, text: impl Into<String>) -> Response<Body> {
     with_body(code, HeaderValue::from_static("text/plain; charset=utf-8"), full(Bytes::from(text.into())))
 }
 
-/// 204.
+/// An empty 204 response.
 #[must_use]
 pub fn nothing() -> Response<Body> {
     let mut answer = Response::new(full(Bytes::new()));
@@ -220,7 +219,7 @@ pub fn nothing() -> Response<Body> {
     answer
 }
 
-/// A failure.
+/// Builds a JSON Status response, with `Retry-After` if the status has a retry delay.
 #[must_use]
 pub fn status(status: &Status) -> Response<Body> {
     let code = StatusCode::from_u16(status.code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
@@ -254,7 +253,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn small_pieces_travel_together_and_none_is_lost() {
+    async fn small_chunks_are_coalesced_without_loss() {
         let sent = [10, 20, TOGETHER_BYTES - 30, 1, 3 * TOGETHER_BYTES, 5, TOGETHER_BYTES, 7];
         let received = [TOGETHER_BYTES, 1, 3 * TOGETHER_BYTES, 5, TOGETHER_BYTES, 7];
         let whole = of_pieces(StatusCode::OK, JSON, sent.map(piece).to_vec()).into_body();
@@ -264,7 +263,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_piece_does_not_wait_for_the_next() {
+    async fn chunk_is_sent_without_waiting_for_the_next() {
         let (sender, receiver) = tokio::sync::mpsc::channel(4);
         let mut body = stream(tokio_stream::wrappers::ReceiverStream::new(receiver).boxed());
         for length in [3, 4] {

@@ -21,30 +21,30 @@ use crate::{
     tcp,
 };
 
-/// How long a connection that was accepted by somebody else may take to come.
+/// Timeout for receiving a connection that is handed over through the Unix socket.
 const HANDOVER_DEADLINE: Duration = Duration::from_secs(10);
-/// After a connection that could not be accepted.
+/// Delay after a failed accept.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// Why the port cannot be served.
+/// A failure to start listening.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
-    /// The address is taken or not this machine's.
+    /// The address is in use or not local.
     #[error("cannot listen on {0}")]
     Listen(SocketAddr, #[source] std::io::Error),
-    /// Nobody can hand over connections.
+    /// The handover socket cannot be bound.
     #[error("cannot listen on Unix socket {0}")]
     Handover(PathBuf, #[source] BindError),
 }
 
-/// Where clients come from.
+/// The addresses to listen on.
 #[derive(Clone, Debug)]
 pub struct ListenOptions {
-    /// The port.
+    /// TCP address of the API.
     pub address: SocketAddr,
-    /// The socket's file in which connections are handed over that others have accepted.
+    /// Path of the Unix socket over which already accepted connections are handed over.
     pub handover: Option<PathBuf>,
-    /// What else runs here and is asked at ports of its own.
+    /// Other components in this process that have their own health and metrics ports.
     pub components: Vec<Component>,
 }
 
@@ -105,14 +105,14 @@ async fn accept(
             }
         }
     }
-    // Whoever comes now is refused at once and asks another server, instead of waiting for this one's last answers.
+    // Refuse new connections immediately, so that clients fail over instead of waiting while this server drains.
     drop(listener);
     connections.close();
     let _ = tokio::time::timeout(DRAIN, connections.wait()).await;
     Ok(())
 }
 
-/// Serves a component's port. Where that is taken, by a scheduler of somebody's say, the rest goes on without.
+/// Serves a component's port. If it is in use, for example by an external scheduler, only logs a warning.
 async fn accept_for_component(tls: Arc<ReloadingTls>, server: Server, shutdown: CancellationToken) {
     let Some(address) = server.component.as_ref().map(|component| component.address) else { return };
     let listener = match kontiki_store::socket::listen(address) {
@@ -135,7 +135,7 @@ async fn accept_for_component(tls: Arc<ReloadingTls>, server: Server, shutdown: 
     connections.wait().await;
 }
 
-/// For the connection that has come.
+/// Returns an acceptor with the current TLS configuration.
 fn acceptor(tls: &ReloadingTls) -> Acceptor {
     let tls = tls.now();
     Acceptor { tls: tls.config, clients: tls.clients }

@@ -46,33 +46,33 @@ use crate::{
     storage::{self, Storage},
 };
 
-/// What an API server needs.
+/// Dependencies and configuration of an API server.
 #[derive(Clone)]
 pub struct Options {
-    /// The store.
+    /// The backing store, embedded or remote.
     pub kv: Arc<dyn Kv>,
-    /// Address and port that clients are told.
+    /// Address and port advertised to clients.
     pub advertise: SocketAddr,
-    /// Networks of Services.
+    /// The Service CIDRs.
     pub service_networks: ServiceNetworks,
     /// Keys that sign and verify service-account tokens.
     pub service_account_keys: Arc<crate::auth::keys::Keys>,
-    /// Issuer of those tokens.
+    /// Issuer of ServiceAccount tokens.
     pub issuer: String,
-    /// The audit log, if there is one.
+    /// `None` disables auditing.
     pub audit: Option<audit::Log>,
-    /// The way to the nodes; without it there are no logs and no commands.
+    /// Client for kubelet APIs. Required for pod logs and exec.
     pub kubelet: Option<Arc<crate::kubelet::KubeletClient>>,
-    /// How objects lie in the store.
+    /// Encryption at rest.
     pub encryption: Encryption,
-    /// What servers that extend this one are told about trust.
+    /// The authentication configuration that is published to aggregated API servers.
     pub trust: aggregation::Trust,
-    /// What may be chosen.
+    /// Operator-configurable settings.
     pub settings: Settings,
 }
 
 impl Options {
-    /// Address that discovery tells.
+    /// The server address reported in discovery.
     #[must_use]
     pub fn advertise_address(&self) -> String {
         let external = &self.settings.external_address;
@@ -82,41 +82,37 @@ impl Options {
 
 /// The parts of a running API server.
 pub struct ApiServer {
-    /// Options.
     pub options: Options,
-    /// Objects.
     pub storage: Storage,
-    /// Authorization.
+    /// Authorizes requests.
     pub access: Access,
-    /// What every write must pass.
+    /// The admission chain, which every write must pass.
     pub admission: Chain,
-    /// Users.
     pub authenticator: Authenticator,
-    /// What `/metrics` shows.
+    /// The registry served at `/metrics`.
     pub metrics: Mutex<Registry>,
-    /// When it was started.
     pub started: Timestamp,
-    /// Ends watches.
+    /// Cancelled on shutdown, which ends watches and background tasks.
     pub shutdown: CancellationToken,
     /// Open watches.
     pub watches: Arc<Watches>,
-    /// What others serve.
+    /// API groups served by aggregated API servers.
     pub aggregator: Aggregator,
-    /// Discovery and OpenAPI, as far as they were asked for.
+    /// Discovery and OpenAPI documents, built on demand.
     pub documents: Documents,
-    /// What nodes and pods use.
+    /// Node and pod usage for `metrics.k8s.io`.
     pub resource_metrics: resource_metrics::Collector,
-    /// How checks of its health went.
+    /// Counts of health check results.
     pub health_checks: CheckCounts,
-    /// What is counted of requests.
+    /// Request metrics.
     pub counters: Requests,
     pub(crate) gate: Arc<Dispatcher>,
-    /// Cancelled once what a cluster needs from its first moment is there.
+    /// Cancelled once the cluster's bootstrap objects exist.
     bootstrapped: CancellationToken,
     extra_routes: OnceLock<Arc<dyn ExtraRoutes>>,
 }
 
-/// The way into an API server in this process. Cheap to clone.
+/// Handle to an in-process API server. Cheap to clone.
 #[derive(Clone)]
 pub struct Handle {
     server: Arc<ApiServer>,
@@ -198,7 +194,7 @@ pub fn start(options: Options, metrics: Registry, shutdown: CancellationToken) -
 }
 
 impl Handle {
-    /// Answers a request of that user: the door for components in this process.
+    /// Handles a request as `user`. The entry point for in-process components.
     pub fn call(&self, user: impl Into<Arc<UserInfo>>, request: Request<Bytes>) -> BoxFuture<'_, Response<Body>> {
         let info = RequestInfo::parse(request.method(), request.uri());
         let (mut head, body) = request.into_parts();
@@ -208,18 +204,17 @@ impl Handle {
         Box::pin(self.server.handle(call, notes))
     }
 
-    /// The server itself.
     #[must_use]
     pub fn server(&self) -> &Arc<ApiServer> {
         &self.server
     }
 
-    /// Says that what a cluster needs from its first moment is there.
+    /// Signals that the cluster's bootstrap objects exist.
     pub fn set_bootstrapped(&self) {
         self.server.bootstrapped.cancel();
     }
 
-    /// Waits for that.
+    /// Waits until the cluster's bootstrap objects exist.
     pub async fn bootstrapped(&self) {
         self.server.bootstrapped.cancelled().await;
     }
@@ -231,12 +226,12 @@ impl Handle {
 }
 
 impl ApiServer {
-    /// Whether what a cluster needs from its first moment is there.
+    /// Whether the cluster's bootstrap objects exist.
     #[must_use]
     pub fn is_bootstrapped(&self) -> bool {
         self.bootstrapped.is_cancelled()
     }
 }
 
-/// How long a server that is told to end lets requests finish.
+/// Grace period for in-flight requests on shutdown.
 pub const DRAIN: Duration = Duration::from_secs(2);

@@ -20,68 +20,67 @@ use crate::{
     storage::root::Root,
 };
 
-/// The choices.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// Whom service accounts' tokens have to be meant for; the issuers, where there are none.
+    /// Accepted audiences of ServiceAccount tokens. Defaults to the issuers if empty.
     pub audiences: Vec<String>,
-    /// Issuers whose tokens are believed beside the server's own: it had their names before.
+    /// Previous ServiceAccount token issuers that are still accepted.
     pub former_issuers: Vec<String>,
-    /// What browsers are told in `Strict-Transport-Security`.
+    /// Value of the `Strict-Transport-Security` response header.
     pub transport_security: Option<HeaderValue>,
-    /// Whose pages may call from a browser.
+    /// Allowed CORS origins.
     pub origins: Origins,
-    /// Host and port that discovery tells; the advertised ones, where this is empty.
+    /// Host and port reported in discovery. Defaults to the advertise address if empty.
     pub external_address: String,
-    /// What keys begin with in the store.
+    /// Key prefix in the store.
     pub root: Root,
-    /// Whether clients that speak nothing newer than TLS 1.2 are refused.
+    /// Whether TLS 1.3 is the minimum version.
     pub only_tls13: bool,
-    /// Names of the cipher suites that TLS 1.2 may have; none is all.
+    /// Allowed TLS 1.2 cipher suites. Empty allows all.
     pub cipher_suites: Vec<String>,
-    /// Where who shows nothing is let in, as `system:anonymous`.
+    /// The paths on which requests without credentials are accepted as `system:anonymous`.
     pub anonymous: Anonymous,
-    /// Whether nodes may join with tokens that lie in Secrets of `kube-system`.
+    /// Whether nodes may join with bootstrap tokens, stored as Secrets in `kube-system`.
     pub bootstrap_tokens: bool,
-    /// Optional admission plugins that are wanted, by name.
+    /// Names of optional admission plugins to enable.
     pub plugins_on: Vec<String>,
-    /// Admission plugins that are left out, by name.
+    /// Names of admission plugins to disable.
     pub plugins_off: Vec<String>,
-    /// What admission plugins do that can be told.
+    /// Per-plugin admission configuration.
     pub admission: admission::Configuration,
-    /// Ports of nodes that lead to Services.
+    /// The port range for NodePort Services.
     pub node_ports: NodePorts,
-    /// Requests that are worked on at once; watches do not count.
+    /// Maximum number of in-flight requests, excluding watches.
     pub requests_max: u32,
-    /// How long a request that is no watch may take.
+    /// Timeout for requests that are not long-running.
     pub request_timeout: Duration,
-    /// Shortest life of a watch that names none.
+    /// Minimum duration of a watch that specifies no timeout.
     pub watch_life: Duration,
-    /// Longest life of a service account's token that somebody asks for; zero is as long as they like.
+    /// Maximum lifetime of a requested ServiceAccount token. Zero means unlimited.
     pub token_life_max: Duration,
-    /// How long tokens of pods are good, though they are renewed each hour; no longer than that, where there is nothing.
+    /// Extended lifetime of pod tokens, which are still refreshed hourly. `None` disables the extension.
     pub extended_token_life: Option<Duration>,
-    /// Share of requests over HTTP/2 whose client is asked to connect again, so that it finds another server; 0 to 0.02.
+    /// Fraction of HTTP/2 requests that trigger a GOAWAY, to rebalance clients across servers; 0 to 0.02.
     pub goaway_chance: f64,
-    /// How long an Event lives.
+    /// How long an Event is retained after its last update.
     pub event_ttl: Duration,
-    /// Time between two compactions of the store: half of the history that is kept. There are none where it is zero.
+    /// Interval between store compactions. Up to twice this much history is kept. Zero disables compaction.
     pub compaction_interval: Duration,
-    /// Who signs the tokens of users.
+    /// Trusted OIDC issuers of user tokens.
     pub issuers: Vec<Issuer>,
-    /// The file that names them, if one does.
+    /// The configuration file that `issuers` was loaded from, if any.
     pub issuers_file: Option<openid::ConfigurationFile>,
-    /// Users whose tokens stand in a file.
+    /// Users from the static token file.
     pub token_file: TokenFile,
-    /// Who knows the tokens that nobody here knows.
+    /// Webhook that authenticates tokens that no other authenticator recognizes.
     pub token_webhook: Option<token_webhook::Settings>,
-    /// Where the keys of service accounts' tokens are published; below their issuer, where it is empty.
+    /// JWKS URI for ServiceAccount tokens. Derived from the issuer if empty.
     pub keys_uri: String,
-    /// Who decides what users may do.
+    /// The authorizer chain.
     pub authorities: AuthorizationConfig,
-    /// Types of a node's addresses, in the order in which its kubelet is looked for there.
+    /// Node address types for kubelet connections, in order of preference.
     pub kubelet_addresses: Vec<String>,
-    /// Cancelled before the server ends: it says that it is not ready, and serves those who have not heard of that yet.
+    /// Cancelled ahead of shutdown. The server then reports not ready but keeps serving requests.
     pub leaving: CancellationToken,
     /// The flags that the process runs with, for `/flagz`.
     pub flags: BTreeMap<String, String>,

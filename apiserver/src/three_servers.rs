@@ -41,7 +41,7 @@ async fn watch(handle: &Handle, from: i64) -> Body {
     response.into_body()
 }
 
-/// The names in the events of a watch, until there are as many.
+/// Reads at least `count` watch events and returns their object names.
 async fn names(body: &mut Body, count: usize) -> Vec<String> {
     let (mut text, mut names) = (Vec::new(), Vec::new());
     while names.len() < count {
@@ -63,7 +63,7 @@ async fn with_namespace() -> (Servers, usize, usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn what_one_server_has_written_every_server_reads() {
+async fn write_on_one_server_is_readable_on_all() {
     let (servers, follower, other) = with_namespace().await;
     for number in 0..5 {
         let name = format!("m{number}");
@@ -72,13 +72,13 @@ async fn what_one_server_has_written_every_server_reads() {
             assert_eq!(version(&get(handle, &format!("{MAPS}/{name}")).await.json()), written);
         }
     }
-    // What is asked for of the past may be had from anybody who knows as much.
+    // A follower can serve a `resourceVersion=0` list from its cache.
     let list = get(&servers.handles[follower], &format!("{MAPS}?resourceVersion=0")).await.json();
     assert_eq!(list["items"].as_array().unwrap().len(), 5);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_server_that_is_cut_off_says_so_and_comes_back_without_a_gap() {
+async fn partitioned_server_reports_unavailable_and_recovers_without_missing_events() {
     let (servers, cut, other) = with_namespace().await;
     let (alone, quorum) = (&servers.handles[cut], &servers.handles[other]);
     let first = create(quorum, "first").await;
@@ -87,7 +87,7 @@ async fn a_server_that_is_cut_off_says_so_and_comes_back_without_a_gap() {
     servers.cut_off(cut);
     let second = create(quorum, "second").await;
 
-    // A version that it has not heard of is waited for, and then refused; what it knows it tells who asks for no more.
+    // Reads of a newer version wait and then fail; `resourceVersion=0` is still served from the cache.
     let (ahead, newest) = (format!("{MAPS}?resourceVersion={second}&resourceVersionMatch=NotOlderThan"), format!("{MAPS}/first"));
     let (ahead, newest) = tokio::join!(get(alone, &ahead), get(alone, &newest));
     assert_eq!(ahead.code, StatusCode::GATEWAY_TIMEOUT, "{}", ahead.json());
@@ -97,7 +97,7 @@ async fn a_server_that_is_cut_off_says_so_and_comes_back_without_a_gap() {
     let known = get(alone, &format!("{MAPS}/first?resourceVersion=0")).await;
     assert_eq!(known.code, StatusCode::OK);
 
-    // It writes nothing, is not ready, and its watches have ended: their clients go elsewhere.
+    // Writes fail, the server is not ready, and its watches end so that clients fail over.
     let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "unknown"}}).to_string();
     let written = testing::send(alone, Method::POST, "/api/v1/namespaces/default/secrets", &[], secret).await;
     assert!(written.code.is_server_error(), "{}", written.code);
@@ -121,7 +121,7 @@ async fn a_server_that_is_cut_off_says_so_and_comes_back_without_a_gap() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn without_a_quorum_nobody_answers_as_if_there_were_one() {
+async fn consistent_reads_and_watches_fail_without_quorum() {
     let (servers, ..) = with_namespace().await;
     create(&servers.handles[0], "first").await;
     for member in 0..3 {

@@ -7,9 +7,9 @@
 use http::{HeaderMap, HeaderValue, header};
 use parking_lot::Mutex;
 
-/// Letters of all warnings that are told in full.
+/// Total length of all warnings, in characters, above which they are truncated.
 const LETTERS_MAX: usize = 4096;
-/// Letters of each where they are more.
+/// Length of a truncated warning, in characters.
 const BEGINNING_LETTERS: usize = 256;
 
 /// The warnings of one request.
@@ -19,16 +19,16 @@ pub struct Warnings(Mutex<Known>);
 #[derive(Debug, Default)]
 struct Known {
     texts: Vec<String>,
-    /// Letters of their beginnings.
+    /// Total length of `texts` after truncation, in characters.
     letters: usize,
 }
 
 impl Warnings {
-    /// Adds one; what was said before is not said again.
+    /// Adds a warning unless it is a duplicate.
     pub fn add(&self, text: impl Into<String>) {
         let text = text.into();
         let mut known = self.0.lock();
-        // Of what comes later not even the beginning is told. What has control characters cannot be a header.
+        // Past the limit, a warning would not be sent even truncated. Control characters are invalid in a header.
         let is_told = known.letters <= LETTERS_MAX && !text.is_empty() && !text.contains(char::is_control);
         if is_told && !known.texts.contains(&text) {
             known.letters += letters(beginning(&text));
@@ -36,18 +36,17 @@ impl Warnings {
         }
     }
 
-    /// Adds several.
     pub fn extend(&self, texts: impl IntoIterator<Item = String>) {
         texts.into_iter().for_each(|text| self.add(text));
     }
 
-    /// All of them, for another request's.
+    /// Returns the warnings, to be added to another request's.
     #[must_use]
     pub fn into_texts(self) -> Vec<String> {
         self.0.into_inner().texts
     }
 
-    /// Tells them in the headers of an answer.
+    /// Appends the warnings to the response headers, truncating them if necessary.
     pub fn write(&self, headers: &mut HeaderMap) {
         write(headers, &bounded(&self.0.lock().texts));
     }
@@ -71,8 +70,8 @@ fn beginning(text: &str) -> &str {
     text.char_indices().nth(BEGINNING_LETTERS).map_or(text, |(end, _)| &text[..end])
 }
 
-/// All of them if they are short enough together; else the beginnings of those up to the one that was too much, and of as many after
-/// it as there is room for.
+/// Returns the warnings unchanged if they fit within the limit. Otherwise truncates each, keeping all up to the one that exceeded
+/// the limit and as many later ones as fit.
 fn bounded(texts: &[String]) -> Vec<&str> {
     let sums = texts.iter().scan(0, |sum, text| {
         *sum += letters(text);
@@ -106,13 +105,13 @@ mod tests {
     }
 
     #[test]
-    fn each_warning_is_told_once_and_in_order() {
+    fn warnings_are_deduplicated_and_ordered() {
         let texts = ["unknown field \"a\"", "b", "unknown field \"a\"", "two\nlines", "", "é"].map(str::to_owned);
         assert_eq!(told(texts), [r#"299 - "unknown field \"a\"""#, r#"299 - "b""#, r#"299 - "é""#]);
     }
 
     #[test]
-    fn many_long_warnings_are_cut_short() {
+    fn many_long_warnings_are_truncated() {
         let long = |number: usize| format!("{number:03}{}", "é".repeat(997));
         let full = told((0..4).map(long));
         assert!(full.len() == 4 && full.iter().all(|text| letters(text) > 1000));

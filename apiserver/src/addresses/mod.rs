@@ -30,36 +30,35 @@ fn address_key(address: IpAddr) -> String {
     resource.map_or_else(|| format!("{PREFIX}addresses/{name}"), |resource| keys::object(resource, "", &name))
 }
 
-/// What addresses and ports are chosen from, and what an IPAddress is made with.
+/// Inputs to an allocation: the ranges to allocate from, and metadata for new IPAddress objects.
 pub struct Choice<'a> {
-    /// The networks of Services.
+    /// Service CIDRs from the server's configuration.
     pub networks: ServiceNetworks,
-    /// Ports of nodes that lead to Services.
     pub node_ports: NodePorts,
-    /// Networks that the cluster has beside them: for those who ask for an address there, and when the others are full.
+    /// Ranges from ServiceCIDR objects, used for explicitly requested addresses and when `networks` is full.
     pub added: &'a [ServiceNetwork],
-    /// Networks that give out nothing more, for they are to go; an operator moves a cluster's Services to another one so.
+    /// Ranges of terminating ServiceCIDRs, closed to new allocations. This lets an operator migrate Services to another range.
     pub closed: &'a [ServiceNetwork],
-    /// Chooses.
+    /// Determines where the search for a free value starts.
     pub random: u64,
-    /// Keys that somebody has, as far as is known: a caller whose choice was taken knows more and calls again.
+    /// Whether a key is known to be allocated. May be stale: after a conflict, the caller retries with updated information.
     pub taken: &'a dyn Fn(&str) -> bool,
     /// UIDs of IPAddresses, one for each family.
     pub uids: &'a [String; 2],
-    /// When it is made.
+    /// Creation timestamp of new IPAddress objects.
     pub now: Timestamp,
 }
 
-/// Why a Service gets no address or port.
+/// An address or port allocation failure.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// What was asked for cannot be had.
+    /// The requested value is unavailable.
     Field(FieldError),
-    /// Nothing is left, or it is no field that is wrong.
+    /// The range is exhausted, or the failure is not reported against a field.
     Internal(String),
 }
 
-/// What a Service holds: its key is nobody else's.
+/// An address or port allocated exclusively to one Service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Held {
     Address(IpAddr),
@@ -99,7 +98,7 @@ impl Choice<'_> {
         })
     }
 
-    /// A key with what stands there from then on; `asked` is what the Service was before anything was chosen for it.
+    /// Builds the key and value that record an allocation. `asked` is the Service before any values were assigned.
     fn claim(&self, held: Held, service: &Value, asked: &Value) -> Claim {
         let (value, refusal) = match held {
             Held::Address(address) => (stored_bytes(&self.ip_address(service, address)), address_refusal(asked, address)),
@@ -116,7 +115,7 @@ fn texts<'a>(service: &'a Value, pointer: &str) -> impl Iterator<Item = &'a str>
     service.at(pointer).and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str)
 }
 
-/// What somebody is told whose address cannot be had: all that were asked for, with a gap for each that was not.
+/// The error for an unavailable address. Lists all requested cluster IPs, with an empty string for each family without one.
 fn refused(asked: &Value, address: &str, why: &str) -> Refusal {
     let families = texts(asked, "/spec/ipFamilies").count();
     let mut list: Vec<&str> = texts(asked, "/spec/clusterIPs").collect();
@@ -124,20 +123,20 @@ fn refused(asked: &Value, address: &str, why: &str) -> Refusal {
     Refusal::Field(FieldError::invalid("spec.clusterIPs", &json!(list), format!("failed to allocate IP {address}: {why}")))
 }
 
-/// What somebody is told who has asked for an address that another has; nothing, if any would do.
+/// The error to return if `address` is already allocated; `None` if it was not explicitly requested.
 fn address_refusal(asked: &Value, address: IpAddr) -> Option<Refusal> {
     let own = texts(asked, "/spec/clusterIPs").find(|own| own.parse() == Ok(address))?;
     Some(refused(asked, own, "provided IP is already allocated"))
 }
 
-/// What a Service holds: addresses and ports.
+/// The cluster IPs and node ports that a Service uses.
 fn held(service: &Value) -> BTreeSet<Held> {
     let addresses = texts(service, "/spec/clusterIPs").filter_map(|address| address.parse().ok()).map(Held::Address);
     addresses.chain(ports::held(service).into_iter().map(Held::Port)).collect()
 }
 
-/// Fills in the addresses and ports that a Service lacks, whose families are complete, and says which keys its write takes
-/// and gives back.
+/// Assigns missing cluster IPs and node ports, and returns the keys that the write must claim and release. `spec.ipFamilies` must
+/// already be defaulted.
 pub fn allocate(service: &mut Value, old: Option<&Value>, choice: &Choice<'_>) -> Result<Guard, Refusal> {
     let asked = service.clone();
     let before = old.map(held).unwrap_or_default();
@@ -152,7 +151,7 @@ pub fn allocate(service: &mut Value, old: Option<&Value>, choice: &Choice<'_>) -
     Ok(Guard { take, release: before.difference(&after).map(|held| held.key()).collect(), seen: None })
 }
 
-/// The addresses that a Service has or asks for, and a free one for each further family.
+/// Returns the Service's existing or requested addresses, plus a free one for each remaining IP family.
 fn addresses(service: &Value, before: &BTreeSet<Held>, choice: &Choice<'_>) -> Result<Vec<String>, Refusal> {
     let mut found: Vec<String> = Vec::new();
     for own in texts(service, "/spec/clusterIPs") {
@@ -172,7 +171,7 @@ fn addresses(service: &Value, before: &BTreeSet<Held>, choice: &Choice<'_>) -> R
     Ok(found)
 }
 
-/// What a Service gives back when it goes.
+/// Returns the keys to release when a Service is deleted.
 #[must_use]
 pub fn release(service: &Value) -> Guard {
     Guard { release: held(service).into_iter().map(Held::key).collect(), ..Guard::default() }
@@ -205,7 +204,7 @@ mod tests {
 
     const DUAL: &str = "10.96.0.0/16,fd00::/112";
 
-    /// A Service as it is when its addresses are given out.
+    /// A defaulted Service, ready for allocation.
     fn service(spec: Value) -> Value {
         let mut service = json!({ "metadata": { "name": "s", "namespace": "n" }, "spec": spec });
         complete(&mut service, None, &["IPv4", "IPv6"]).unwrap();
@@ -225,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_family_has_an_address_of_its_own_and_gives_it_back_alone() {
+    fn secondary_family_address_is_allocated_and_released_independently() {
         let uids = uids();
         let mut two = service(json!({"type": "ClusterIP", "ipFamilyPolicy": "RequireDualStack"}));
         let guard = allocate(&mut two, None, &choice(DUAL, &uids)).unwrap();
@@ -247,14 +246,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_longer_held_is_given_back() {
+    fn unused_allocations_are_released_on_update() {
         let uids = uids();
         let old = service(json!({"type": "NodePort", "clusterIP": "10.96.3.3", "ports": [{"nodePort": 30001}]}));
         let mut new = old.clone();
         new["spec"]["type"] = json!("ClusterIP");
         let guard = allocate(&mut new, Some(&old), &choice("10.96.0.0/16", &uids)).unwrap();
         assert_eq!(guard, Guard { release: vec![ports::key(30001)], ..Guard::default() });
-        // An address of a network that the cluster has no longer is kept.
+        // An existing address is kept even if it is outside the configured range.
         assert!(allocate(&mut new, Some(&old), &choice("10.97.0.0/16", &uids)).is_ok());
     }
 
@@ -268,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_free_address_is_found_and_then_no_other() {
+    fn last_free_address_is_allocated_and_full_range_fails() {
         let uids = uids();
         for (free, expected) in [("10.0.0.3", Ok("10.0.0.3")), ("10.0.0.14", Ok("10.0.0.14")), ("::", Err("range is full"))] {
             let taken = |key: &str| key != address_key(free.parse().unwrap());
@@ -283,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn an_added_network_is_for_who_asks_and_for_when_the_others_are_full() {
+    fn added_service_cidr_is_used_on_request_or_when_others_are_full() {
         let uids = uids();
         let cidr = |cidrs: Value, ready: &str| json!({"spec": {"cidrs": cidrs}, "status": {"conditions": [{"type": "Ready", "status": ready}]}});
         let mut going = cidr(json!(["10.5.0.0/24"]), "True");
@@ -311,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn a_network_of_the_servers_that_is_to_go_gives_out_nothing_more() {
+    fn terminating_default_service_cidr_allocates_no_addresses() {
         let uids = uids();
         let own = |uid: &str| json!({"metadata": {"uid": uid}, "spec": {"cidrs": ["10.96.0.0/16"]}});
         let mut going = own("a");
@@ -335,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn only_who_has_asked_is_told_that_it_is_taken() {
+    fn conflict_is_an_error_only_for_explicitly_requested_address() {
         let uids = uids();
         let mut chosen = service(json!({"type": "ClusterIP"}));
         let guard = allocate(&mut chosen, None, &choice("10.96.0.0/16", &uids)).unwrap();

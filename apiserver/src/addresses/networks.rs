@@ -11,11 +11,11 @@ use std::{
 use kontiki_api::object::meta;
 use serde_json::Value;
 
-/// Addresses that are left at least to those who ask for one by name, and at most.
+/// Minimum and maximum size of the band reserved for static allocation.
 const RESERVED: (u64, u64) = (16, 256);
-/// Addresses that a cluster's first network has at least.
+/// Minimum number of addresses in the primary Service CIDR.
 const SIZE_MIN: u64 = 8;
-/// The shortest prefix of a network of version 6.
+/// Minimum prefix length of an IPv6 Service CIDR.
 const PREFIX_MIN_V6: u8 = 64;
 
 /// `IPv4` or `IPv6`.
@@ -24,10 +24,10 @@ pub fn family(address: IpAddr) -> &'static str {
     if address.is_ipv4() { "IPv4" } else { "IPv6" }
 }
 
-/// A network of Services.
+/// A Service CIDR.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ServiceNetwork {
-    /// The network's own address, which nobody gets.
+    /// The network address, which is never allocated.
     base: IpAddr,
     prefix_length: u8,
 }
@@ -46,12 +46,12 @@ impl ServiceNetwork {
         (if self.base.is_ipv4() { 32 } else { 128 }) - u32::from(self.prefix_length)
     }
 
-    /// All addresses of it, or as many as a number can say.
+    /// Total number of addresses, saturating at `u64::MAX`.
     fn size(self) -> u64 {
         1_u64.checked_shl(self.host_bits()).unwrap_or(u64::MAX)
     }
 
-    /// Those that can be given out: neither the network's own nor, in version 4, that of all.
+    /// Number of allocatable addresses: excludes the network address and the IPv4 broadcast address.
     fn count(self) -> u64 {
         if self.host_bits() >= u64::BITS {
             return u64::MAX;
@@ -59,7 +59,7 @@ impl ServiceNetwork {
         self.size().saturating_sub(if self.base.is_ipv4() { 2 } else { 1 })
     }
 
-    /// An address by its number: the first is that of the `kubernetes` Service, the tenth that of DNS.
+    /// The address at offset `number`. Offset 1 belongs to the `kubernetes` Service, offset 10 to cluster DNS.
     #[must_use]
     pub fn address(self, number: u64) -> IpAddr {
         with_bits(self.base, bits(self.base) + u128::from(number))
@@ -71,20 +71,20 @@ impl ServiceNetwork {
         family(self.base)
     }
 
-    /// Whether a Service may have an address of it.
+    /// Whether `address` is an allocatable address of this range.
     #[must_use]
     pub fn contains(self, address: IpAddr) -> bool {
         let number = bits(address).checked_sub(bits(self.base));
         address.is_ipv4() == self.base.is_ipv4() && number.is_some_and(|number| (1..=u128::from(self.count())).contains(&number))
     }
 
-    /// Addresses up to this number are left to those who ask for one by name; a network that is too small for it has none.
+    /// Size of the band reserved for static allocation; zero if the range is too small for one.
     fn reserved(self) -> u64 {
         let (least, most) = RESERVED;
         if self.size() <= least { 0 } else { (self.size() / 16).clamp(least, most) }
     }
 
-    /// An address that nobody has; one of those that are asked for by name only when no other is left.
+    /// Picks a free address, using the static band only when the rest of the range is full.
     #[must_use]
     pub fn choose(self, random: u64, is_taken: &dyn Fn(IpAddr) -> bool) -> Option<IpAddr> {
         let (first, last) = (self.reserved() + 1, self.count());
@@ -107,7 +107,7 @@ fn bits(address: IpAddr) -> u128 {
     }
 }
 
-/// An address of the same version; a network of version 4 has none beyond its 32 bits.
+/// Builds an address in the same family as `like`, truncating to 32 bits for IPv4.
 fn with_bits(like: IpAddr, bits: u128) -> IpAddr {
     match like {
         IpAddr::V4(_) => Ipv4Addr::from_bits(u32::try_from(bits & u128::from(u32::MAX)).unwrap_or(u32::MAX)).into(),
@@ -115,19 +115,19 @@ fn with_bits(like: IpAddr, bits: u128) -> IpAddr {
     }
 }
 
-/// The networks of a cluster: one, or one of each version.
+/// The configured Service CIDRs: one, or one per IP family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ServiceNetworks {
-    /// Services that say nothing get an address of this one.
+    /// The primary range, used by Services that specify no IP family.
     pub first: ServiceNetwork,
     second: Option<ServiceNetwork>,
 }
 
 impl ServiceNetworks {
-    /// Parses `10.96.0.0/16` or `10.96.0.0/16,fd00:10:96::/112`, for servers with an address like `advertise`.
+    /// Parses `10.96.0.0/16` or `10.96.0.0/16,fd00:10:96::/112`. The first range must have the IP family of `advertise`.
     ///
     /// # Errors
-    /// What kube-apiserver would say of its flag.
+    /// Returns kube-apiserver's message for an invalid `--service-cluster-ip-range`.
     pub fn parse(text: &str, advertise: IpAddr) -> Result<Self, String> {
         let flag = "service-cluster-ip-range";
         let mut entries = text.split(',').map(ServiceNetwork::parse);
@@ -153,19 +153,19 @@ impl ServiceNetworks {
         Ok(all)
     }
 
-    /// The networks, the first one first.
+    /// Iterates over the ranges, primary first.
     pub fn iter(&self) -> impl Iterator<Item = ServiceNetwork> + use<> {
         std::iter::once(self.first).chain(self.second)
     }
 
-    /// The network of a family.
+    /// The range for `IPv4` or `IPv6`, if configured.
     #[must_use]
     pub fn of(&self, family: &str) -> Option<ServiceNetwork> {
         self.iter().find(|network| network.family() == family)
     }
 }
 
-/// Networks that ServiceCIDRs name: of those that are ready and stay, and of those that are to go.
+/// Returns the ranges of the ready ServiceCIDRs and the ranges of the terminating ones.
 #[must_use]
 pub fn declared(cidrs: impl Iterator<Item = Value>) -> (Vec<ServiceNetwork>, Vec<ServiceNetwork>) {
     let (mut added, mut closed) = (Vec::new(), Vec::new());
@@ -176,7 +176,7 @@ pub fn declared(cidrs: impl Iterator<Item = Value>) -> (Vec<ServiceNetwork>, Vec
         if meta::is_deleting(&cidr) {
             closed.extend(networks);
         } else if conditions.all(|condition| condition["type"] != "Ready" || condition["status"] == "True") {
-            // One that no controller has looked at yet counts as ready.
+            // A ServiceCIDR without a Ready condition counts as ready.
             added.extend(networks);
         }
     }
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn one_network_or_one_of_each_family() {
+    fn parse_accepts_one_cidr_or_one_per_family() {
         for (text, expected) in [
             ("10.96.0.0/16", Ok("10.96.0.0/16")),
             ("10.96.3.0/16,fd00:10:96::/112", Ok("10.96.0.0/16 fd00:10:96::/112")),
@@ -216,9 +216,9 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_given_above_the_reserved_ones_and_only_at_last_of_them() {
+    fn static_band_is_allocated_last() {
         for (network, random, first, only) in [
-            // A sixteenth is reserved, but 16 at least and 256 at most.
+            // A sixteenth of the range is reserved, clamped to between 16 and 256 addresses.
             ("10.0.0.0/16", 0, "10.0.1.1", "10.0.0.1"),
             ("10.0.0.0/24", 0, "10.0.0.17", "10.0.0.254"),
             ("10.0.0.0/28", 0, "10.0.0.1", "10.0.0.14"),
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_network_itself_needs_is_nobodys() {
+    fn network_and_broadcast_addresses_are_not_allocatable() {
         for (network, address, expected) in [
             ("10.0.0.0/24", "10.0.0.0", false),
             ("10.0.0.0/24", "10.0.0.255", false),

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use super::{Choice, Refusal};
 
-/// Ports of nodes that lead to Services: the first and the last.
+/// The node port range, both ends inclusive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NodePorts(u16, u16);
 
@@ -30,10 +30,10 @@ impl fmt::Display for NodePorts {
 }
 
 impl NodePorts {
-    /// Reads `30000-32767`, or `30000+2767`: the first, and how many follow it.
+    /// Parses `30000-32767` (first and last port) or `30000+2767` (first port and offset).
     ///
     /// # Errors
-    /// It is neither.
+    /// The text is not a valid range in either form.
     pub fn parse(text: &str) -> Result<Self, String> {
         let wrong = || format!("{text:?} is not a valid port range: expected FIRST-LAST or FIRST+OFFSET, such as 30000-32767");
         let parts = text.split_once('-').map(|(first, last)| (first, last, false));
@@ -45,13 +45,12 @@ impl NodePorts {
         if first == 0 || last < first { Err(wrong()) } else { Ok(Self(first, last)) }
     }
 
-    /// Whether a port is one of them.
     #[must_use]
     pub fn contains(self, port: u16) -> bool {
         (self.0..=self.1).contains(&port)
     }
 
-    /// How many there are, and how many of them, the first, are left to those who ask by number.
+    /// Returns the size of the range and of its lower band, which is reserved for static allocation.
     fn counts(self) -> (u64, u64) {
         let count = u64::from(self.1 - self.0) + 1;
         (count, if count <= 16 { 0 } else { (count / 32).clamp(16, 128) })
@@ -62,16 +61,16 @@ impl NodePorts {
     }
 }
 
-/// What the keys of ports begin with.
+/// Key prefix of node port allocations.
 pub const PREFIX: &str = "/registry/kontiki.io/allocations/nodeports/";
 const TAKEN: &str = "provided port is already allocated";
 
-/// Key of a port.
+/// The store key of a node port allocation.
 pub fn key(port: u16) -> String {
     format!("{PREFIX}{port}")
 }
 
-/// Port of a key.
+/// The inverse of [`key`].
 pub fn of_key(key: &str) -> Option<u16> {
     key.strip_prefix(PREFIX)?.parse().ok()
 }
@@ -84,19 +83,19 @@ fn entries(service: &Value) -> impl Iterator<Item = &Value> {
     service.at("/spec/ports").and_then(Value::as_array).into_iter().flatten()
 }
 
-/// Whether nodes tell a balancer if they have endpoints.
+/// Whether the Service needs a health check node port, which reports local endpoints to the load balancer.
 pub fn needs_health_check(service: &Value) -> bool {
     text(service, "/spec/type") == "LoadBalancer" && text(service, "/spec/externalTrafficPolicy") == "Local"
 }
 
-/// The ports of a Service, as they stand in it; those that are no ports are left out.
+/// The node ports in a Service's spec, skipping invalid port numbers.
 pub fn held(service: &Value) -> BTreeSet<u16> {
     let health = needs_health_check(service).then(|| number(&service["spec"]["healthCheckNodePort"]));
     let all = entries(service).map(|port| number(&port["nodePort"])).chain(health);
     all.filter_map(|port| u16::try_from(port).ok()).filter(|port| *port > 0).collect()
 }
 
-/// What somebody is told who has asked for a port that another has; nothing, if any would do.
+/// The error to return if `port` is already allocated; `None` if it was not explicitly requested.
 pub fn refusal(port: u16, asked: &Value) -> Option<Refusal> {
     let port = i64::from(port);
     if let Some(index) = entries(asked).position(|entry| number(&entry["nodePort"]) == port) {
@@ -106,7 +105,7 @@ pub fn refusal(port: u16, asked: &Value) -> Option<Refusal> {
     is_health.then(|| Refusal::Internal(format!("failed to allocate requested HealthCheck NodePort {port}: {TAKEN}")))
 }
 
-/// Whether ports are given to those that ask for none.
+/// Whether unspecified node ports are allocated automatically.
 fn gives(service: &Value) -> bool {
     match text(service, "/spec/type") {
         "NodePort" => true,
@@ -115,7 +114,7 @@ fn gives(service: &Value) -> bool {
     }
 }
 
-/// Gives a Service the ports that it lacks, and takes those that its type has not.
+/// Assigns missing node ports, or clears them if the Service's type does not use any.
 pub fn allocate(service: &mut Value, old: Option<&Value>, choice: &Choice<'_>) -> Result<(), Refusal> {
     let reachable = matches!(text(service, "/spec/type"), "NodePort" | "LoadBalancer");
     let gives = gives(service);
@@ -153,7 +152,7 @@ pub fn allocate(service: &mut Value, old: Option<&Value>, choice: &Choice<'_>) -
         if let Some(index) = clash(service)
             && old.and_then(clash).is_none()
         {
-            // Of the two uses the later one is refused.
+            // Report the error against the use that was added last.
             return Err(if old.is_some_and(needs_health_check) {
                 invalid(index, port, TAKEN)
             } else {
@@ -164,13 +163,13 @@ pub fn allocate(service: &mut Value, old: Option<&Value>, choice: &Choice<'_>) -
     Ok(())
 }
 
-/// The entry whose node port is that of the health check.
+/// Index of the port entry whose `nodePort` equals `healthCheckNodePort`.
 fn clash(service: &Value) -> Option<usize> {
     let health = number(&service["spec"]["healthCheckNodePort"]);
     entries(service).position(|entry| health > 0 && number(&entry["nodePort"]) == health)
 }
 
-/// The node port of another entry for the same port of the Service: one number for TCP and UDP.
+/// The node port of another entry with the same `port`, so that TCP and UDP share one number.
 fn shared(entries: &Value, index: usize) -> Option<i64> {
     let list = entries.as_array()?;
     let same = |entry: &&Value| entry["port"] == list[index]["port"];
@@ -181,16 +180,16 @@ fn invalid(index: usize, port: i64, why: &str) -> Refusal {
     Refusal::Field(FieldError::invalid(format!("spec.ports[{index}].nodePort"), &json!(port), why))
 }
 
-/// Ports that a Service is given one after the other.
+/// Node port allocation state for one Service.
 struct Chosen<'a> {
     choice: &'a Choice<'a>,
     own: BTreeSet<u16>,
-    /// Those that it had before: their keys are its own.
+    /// Ports already allocated to the old version of the Service.
     before: BTreeSet<u16>,
 }
 
 impl Chosen<'_> {
-    /// Whether a port may be asked for. One that the Service has is kept, also where the range is another by now.
+    /// Whether `port` may be requested. A Service keeps its existing ports even if the range has changed.
     fn allows(&self, port: i64) -> bool {
         u16::try_from(port).is_ok_and(|port| self.choice.node_ports.contains(port) || self.before.contains(&port))
     }
@@ -243,16 +242,16 @@ mod tests {
     }
 
     #[test]
-    fn ports_are_given_as_kubernetes_gives_them() {
+    fn node_port_allocation_matches_kubernetes() {
         for (spec, expected) in [
             (json!({"type": "NodePort", "ports": [{"port": 1}, {"port": 2}]}), vec![30_086, 30_087, 0]),
-            // One port for both protocols, asked for or not.
+            // Both protocols share a node port, whether requested or assigned.
             (
                 json!({"type": "NodePort", "ports": [{"port": 1, "protocol": "TCP"}, {"port": 1, "protocol": "UDP"}]}),
                 vec![30_086, 30_086, 0],
             ),
             (json!({"type": "NodePort", "ports": [{"port": 1}, {"port": 1, "nodePort": 30_005}]}), vec![30_005, 30_005, 0]),
-            // A balancer that wants none gets those that it asks for.
+            // With automatic allocation disabled, a LoadBalancer gets only explicitly requested ports.
             (
                 json!({"type": "LoadBalancer", "allocateLoadBalancerNodePorts": false, "ports": [{"port": 1}, {"port": 2, "nodePort": 30_006}]}),
                 vec![0, 30_006, 0],
@@ -269,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_outside_the_range_is_refused_by_its_field() {
+    fn out_of_range_port_is_a_field_error() {
         let service = json!({"spec": {"type": "NodePort", "ports": [{"port": 1}, {"port": 2, "nodePort": 80}]}});
         let Err(Refusal::Field(error)) = given(service, None) else { panic!("it was given") };
         let words = "provided port is not in the valid range. The range of valid ports is 30000-32767";
@@ -277,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_is_told_in_two_ways() {
+    fn range_parses_in_dash_and_offset_form() {
         assert_eq!(NodePorts::parse("30000-32767"), Ok(NodePorts::default()));
         assert_eq!(NodePorts::parse("80+1"), Ok(NodePorts(80, 81)));
         for wrong in ["", "80", "81-80", "0-80", "a-b", "80-70000"] {
@@ -290,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_taken_port_is_told_to_who_has_asked_for_it() {
+    fn conflict_is_an_error_only_for_explicitly_requested_port() {
         let mut service =
             json!({"spec": {"type": "NodePort", "clusterIP": "None", "ports": [{"port": 1}, {"port": 2, "nodePort": 30_007}]}});
         let guard = allocate(&mut service, None, &choice(&|_| false)).unwrap();
@@ -317,14 +316,14 @@ mod tests {
     }
 
     #[test]
-    fn a_service_keeps_its_ports_of_a_range_that_is_no_more() {
+    fn service_keeps_its_ports_after_range_change() {
         let old = balancer(80, 81);
         assert_eq!(given(old.clone(), Some(&old)), Ok(vec![80, 81]));
         assert!(given(balancer(82, 81), Some(&old)).is_err(), "it gets no further one");
     }
 
     #[test]
-    fn health_is_not_checked_at_a_port_of_the_service_itself() {
+    fn health_check_port_must_differ_from_service_node_ports() {
         let both = balancer(30_001, 30_001);
         let words = "failed to allocate requested HealthCheck NodePort 30001: provided port is already allocated";
         assert_eq!(given(both.clone(), None), Err(Refusal::Internal(words.to_owned())));

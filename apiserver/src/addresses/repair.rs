@@ -35,9 +35,9 @@ use crate::{
     storage::{Condition, ListOptions, VersionMatch, keys},
 };
 
-/// Time between two comparisons.
+/// Interval between repair passes.
 const PERIOD: Duration = Duration::from_secs(180);
-/// Wait before the first one.
+/// Delay before the first pass.
 const FIRST: Duration = Duration::from_secs(10);
 const CONTROLLER: &str = "portallocator-repair-controller";
 
@@ -46,7 +46,7 @@ struct Labels {
     r#type: &'static str,
 }
 
-/// What is counted, under kube-apiserver's names.
+/// Repair metrics, with the same names as in kube-apiserver.
 #[derive(Clone, Default)]
 pub struct Metrics {
     ports: Family<Labels, Counter>,
@@ -54,7 +54,6 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    /// Makes them part of `/metrics`.
     pub fn register(&self, registry: &mut Registry) {
         let name = |name: &str| format!("apiserver_nodeport_repair_{name}");
         registry.register(name("port_errors"), "Number of node port allocation errors detected", self.ports.clone());
@@ -62,7 +61,7 @@ impl Metrics {
     }
 }
 
-/// What is wrong with a port.
+/// An inconsistency in a node port allocation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Problem {
     NotAllocated,
@@ -71,7 +70,7 @@ enum Problem {
 }
 
 impl Problem {
-    /// Label of the counter, and the event's reason and note.
+    /// Returns the metric label and the Event's reason and note.
     fn words(self, port: u16, range: NodePorts) -> (&'static str, &'static str, String) {
         match self {
             Self::NotAllocated => ("repair", "PortNotAllocated", format!("Port {port} is not allocated; repairing")),
@@ -88,14 +87,14 @@ impl Problem {
     }
 }
 
-/// What differs: problems with the position of their Service, and ports that are taken and no Service has.
+/// Inconsistent ports, each with the index of its Service, and allocated ports that no Service uses.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Findings {
     problems: Vec<(usize, u16, Problem)>,
     leaked: Vec<u16>,
 }
 
-/// Compares Services, oldest first, with what is taken. Pure.
+/// Compares Services, sorted oldest first, with the allocated ports. Pure.
 fn compare(services: &[Value], taken: &BTreeSet<u16>, range: NodePorts) -> Findings {
     let mut seen = BTreeSet::new();
     let mut findings = Findings::default();
@@ -117,7 +116,7 @@ fn compare(services: &[Value], taken: &BTreeSet<u16>, range: NodePorts) -> Findi
     findings
 }
 
-/// Compares again and again until `cancel`.
+/// Runs repair passes periodically until cancelled.
 pub async fn run(handle: Handle, metrics: Metrics, cancel: CancellationToken) {
     let mut wait = FIRST;
     loop {
@@ -136,7 +135,7 @@ pub async fn run(handle: Handle, metrics: Metrics, cancel: CancellationToken) {
     }
 }
 
-/// One comparison.
+/// Runs one repair pass.
 async fn once(handle: &Handle, metrics: &Metrics, now: Timestamp) -> Result<(), String> {
     let storage = &handle.server().storage;
     let request = pb::RangeRequest {
@@ -169,7 +168,7 @@ async fn once(handle: &Handle, metrics: &Metrics, now: Timestamp) -> Result<(), 
             let value = Bytes::from(format!("{namespace}/{name}"));
             storage.put_if(&holds, &ports::key(port), value).await.map_err(|status| status.message)?;
         }
-        // A namespace that is being deleted takes no events; the other ports are mended all the same.
+        // A terminating namespace rejects Events; that must not block the repair of other ports.
         if let Err(message) = record_event(handle, service, (reason, &note), now).await {
             tracing::debug!(namespace, name, error = message, "cannot record an Event for a node port problem");
         }
@@ -184,7 +183,7 @@ async fn once(handle: &Handle, metrics: &Metrics, now: Timestamp) -> Result<(), 
     Ok(())
 }
 
-/// Records an event about a Service. One and the same is told once while it is kept.
+/// Records an Event for a Service. The name is deterministic, so a problem is reported only once until its Event expires.
 async fn record_event(handle: &Handle, service: &Value, (reason, note): (&str, &str), now: Timestamp) -> Result<(), String> {
     let (namespace, name) = (meta::namespace(service), meta::name(service));
     let digest = hex::encode(Sha256::digest(format!("{} {reason} {note}", meta::uid(service))));
@@ -224,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn what_differs_is_found() {
+    fn compare_finds_duplicate_missing_out_of_range_and_leaked_ports() {
         let services = [service("a", 30_001), service("b", 30_001), service("c", 30_002), service("d", 80)];
         let findings = compare(&services, &BTreeSet::from([30_001, 30_009]), NodePorts::default());
         let problems = vec![(1, 30_001, Problem::Duplicate), (2, 30_002, Problem::NotAllocated), (3, 80, Problem::OutOfRange)];
@@ -243,7 +242,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn ports_are_taken_and_given_back_and_owners_are_told() {
+    async fn repair_allocates_and_releases_ports_and_records_events() {
         let handle = testing::server().await;
         for (name, port) in [("a", 30_001), ("b", 30_002)] {
             let mut object = service(name, port);
@@ -252,7 +251,7 @@ mod tests {
             let path = "/api/v1/namespaces/default/services";
             assert_eq!(testing::send(&handle, Method::POST, path, &[], object.to_string()).await.code, 201);
         }
-        // A restored store: one port is not taken, one is nobody's, and one Service has another's.
+        // Simulate a restored store: one port is unallocated, one is leaked, and one is used by two Services.
         let gone = pb::DeleteRangeRequest { key: ports::key(30_001).into(), ..Default::default() };
         handle.server().options.kv.delete_range(gone).await.unwrap();
         put(&handle, ports::key(30_500), "default/gone".to_owned()).await;
@@ -291,7 +290,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_owner_who_cannot_be_told_holds_up_no_repair() {
+    async fn failure_to_record_event_does_not_block_repair() {
         let handle = testing::server().await;
         let namespace = json!({"metadata": {"name": "going"}});
         for (path, object) in [("/api/v1/namespaces", namespace), ("/api/v1/namespaces/going/services", service("a", 30_001))] {

@@ -13,10 +13,10 @@ use serde_json::Value;
 
 use super::{Context, Operation, Plugin, Request, lookup};
 
-/// Where a node is, as its pods shall know it too.
+/// Node labels that are copied to pods.
 const TOPOLOGY: [&str; 2] = ["topology.kubernetes.io/region", "topology.kubernetes.io/zone"];
 
-/// Tells pods by labels where their node is: with the binding, or with the pod where that names its node.
+/// Copies a node's topology labels to a Binding, or to a pod that is created with `spec.nodeName`.
 /// <https://kubernetes.io/docs/reference/access-authn-authz/admission-controllers/#podtopologylabels>
 pub struct PodTopologyLabels;
 
@@ -31,9 +31,9 @@ impl Plugin for PodTopologyLabels {
     }
 
     async fn mutate(&self, context: &Context, _: &Request<'_>, object: &mut Value, _: &Value) -> Result<(), Status> {
-        // A binding has a target, a pod a node.
+        // The object is either a Binding or a Pod.
         let named = ["/target/name", "/spec/nodeName"].map(|path| text(object, path)).into_iter().find(|name| !name.is_empty());
-        // Each pod comes by here: nothing is decoded, and a node that nobody has heard of yet has no labels.
+        // This runs for every pod, so it avoids decoding the Node. A node that is not cached yet contributes no labels.
         let known = named.zip(registry::of(&NODES)).and_then(|(name, nodes)| context.storage.get_cached(nodes, "", name).ok());
         if let Some(node) = known {
             label(object, |key| node.header.labels.get(key));
@@ -50,7 +50,7 @@ fn label<'n>(object: &mut Value, node: impl Fn(&str) -> Option<&'n str>) {
     }
 }
 
-/// Refuses a change of a pod that its node cannot follow.
+/// Rejects a pod update that requires features its node does not declare.
 pub struct NodeDeclaredFeatureValidator;
 
 #[async_trait]
@@ -86,7 +86,7 @@ fn missing(needed: &[&'static str], node: &Value) -> Vec<&'static str> {
     needed.iter().filter(|name| !has(name)).copied().collect()
 }
 
-/// Refuses to give a pod more than its node will ever have for it, or what only Linux can give it.
+/// Rejects a resize that exceeds the node's allocatable resources or targets a non-Linux node.
 pub struct PodResizeValidator;
 
 #[async_trait]
@@ -117,13 +117,13 @@ impl Plugin for PodResizeValidator {
     }
 }
 
-/// Whether a node's system lets pods grow; one that does not say what it is may.
+/// Returns an error message if the node's OS does not support resize. A node without an OS label is accepted.
 fn unsupported(name: &str, node: &Value) -> Option<String> {
     let system = node["metadata"]["labels"].get("kubernetes.io/os")?.as_str()?;
     (system != "linux").then(|| format!("pod resize is only supported on linux nodes, node {name:?} is {system:?}"))
 }
 
-/// Which resources a pod asks more of than its node could give.
+/// Returns an error message if the pod's requests exceed the node's allocatable CPU or memory.
 fn too_much(pod: &Value, node: &Value) -> Option<String> {
     let requests = pod_requests(&pod["spec"]);
     let short = ["cpu", "memory"].into_iter().filter_map(|name| {
@@ -143,21 +143,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pods_are_where_their_node_is() {
+    fn node_topology_labels_are_copied_to_binding() {
         let mut binding = json!({"metadata": {"name": "a"}, "target": {"name": "n"}});
         label(&mut binding, |key| (key == TOPOLOGY[1]).then_some("z"));
         assert_eq!(binding["metadata"]["labels"], json!({"topology.kubernetes.io/zone": "z"}));
     }
 
     #[test]
-    fn a_node_that_cannot_follow_is_named() {
+    fn undeclared_node_features_are_reported_missing() {
         let node = json!({"status": {"declaredFeatures": [features::RESIZE_WHOLE]}});
         assert_eq!(missing(&[features::RESIZE_WHOLE, features::RESIZE_INIT], &node), [features::RESIZE_INIT]);
         assert_eq!(missing(&[features::RESIZE_WHOLE], &json!({})), [features::RESIZE_WHOLE]);
     }
 
     #[test]
-    fn pods_grow_on_linux_alone() {
+    fn resize_is_rejected_on_non_linux_nodes() {
         let node = |labels: Value| json!({"metadata": {"labels": labels}});
         let why = unsupported("n", &node(json!({"kubernetes.io/os": "windows"})));
         assert_eq!(why.as_deref(), Some("pod resize is only supported on linux nodes, node \"n\" is \"windows\""));
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_gets_more_than_there_is() {
+    fn resize_beyond_node_allocatable_is_rejected() {
         let node = json!({"status": {"allocatable": {"cpu": "2", "memory": "1Ki"}}});
         let pod = |cpu: &str| json!({"spec": {"containers": [{"resources": {"requests": {"cpu": cpu, "memory": "1Ki"}}}]}});
         assert_eq!(too_much(&pod("2"), &node), None);

@@ -19,7 +19,7 @@ use crate::{
 
 const CLIENT_SIGNER: &str = "kubernetes.io/kube-apiserver-client";
 
-/// Writes down who asks.
+/// Records the requesting user in the CSR's spec.
 pub struct CertificateRequester;
 
 #[async_trait]
@@ -61,7 +61,7 @@ fn write_down(user: &UserInfo, object: &mut Value) {
     }
 }
 
-/// Looks into requests and certificates, which need more than their kind's own rules.
+/// Parses and validates PEM requests and certificates, which the kind's own validation does not cover.
 pub struct CertificateContents;
 
 #[async_trait]
@@ -88,7 +88,7 @@ impl Plugin for CertificateContents {
     }
 }
 
-/// What is wrong with a new request, or with the certificate that a signer brings.
+/// Validates `spec.request` on create, and a changed `status.certificate` on update.
 fn mistake(new: &Value, old: &Value) -> Option<FieldError> {
     if old.is_null() {
         let request = &new["spec"]["request"];
@@ -103,7 +103,7 @@ fn mistake(new: &Value, old: &Value) -> Option<FieldError> {
     Some(FieldError::invalid("status.certificate", &json!("<certificate data>"), why))
 }
 
-/// Whether a user may do something with certificates of a signer: of that one, or of its whole domain.
+/// Whether the user is authorized for `verb` on the signer, by its name or its `domain/*` wildcard.
 async fn may(context: &Context, user: &UserInfo, verb: &str, signer: &str) -> bool {
     let domain = signer.split_once('/').map_or(signer, |(domain, _)| domain);
     for name in [signer.to_owned(), format!("{domain}/*")] {
@@ -122,7 +122,7 @@ async fn may(context: &Context, user: &UserInfo, verb: &str, signer: &str) -> bo
     false
 }
 
-/// Approving needs a permission on the signer.
+/// Requires the `approve` permission on the signer to update a CSR's approval.
 pub struct CertificateApproval;
 
 #[async_trait]
@@ -144,7 +144,7 @@ impl Plugin for CertificateApproval {
     }
 }
 
-/// So does signing.
+/// Requires the `sign` permission on the signer to change a CSR's certificate or conditions through `status`.
 pub struct CertificateSigning;
 
 #[async_trait]
@@ -166,12 +166,12 @@ impl Plugin for CertificateSigning {
     }
 }
 
-/// Whether a status brings a certificate, or a condition beside those that only say how it came.
+/// Whether a status update changes the certificate or the conditions.
 fn is_signed_or_failed(new: &Value, old: &Value) -> bool {
     new.at("/status/certificate") != old.at("/status/certificate") || new.at("/status/conditions") != old.at("/status/conditions")
 }
 
-/// Nobody becomes a master by a certificate.
+/// Rejects CSRs for an API server client certificate in the `system:masters` group.
 pub struct CertificateSubjectRestriction;
 
 #[async_trait]
@@ -209,7 +209,7 @@ mod tests {
 
     const REQUESTS: &str = "/apis/certificates.k8s.io/v1/certificatesigningrequests";
 
-    /// Asks a signer for the certificate of a member of a group.
+    /// Creates a CSR for `signer` with `group` as the subject's organization.
     async fn ask(handle: &Handle, name: &str, signer: &str, group: &str) -> (http::StatusCode, Value) {
         let (key, mut params) = (rcgen::KeyPair::generate().unwrap(), rcgen::CertificateParams::default());
         params.distinguished_name.push(rcgen::DnType::OrganizationName, group);
@@ -219,7 +219,7 @@ mod tests {
         testing::call(handle, &UserInfo::apiserver(), Method::POST, REQUESTS, &asked).await
     }
 
-    /// Lets Jane do one thing with one object of these resources.
+    /// Grants the user `jane` one verb on the named object of `resources`.
     async fn grant(handle: &Handle, verb: &str, resources: &[&str], name: &str) {
         let rule =
             json!({"verbs": [verb], "apiGroups": ["certificates.k8s.io"], "resources": resources, "resourceNames": [name]});
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nobody_may_ask_to_be_a_master_of_this_cluster() {
+    async fn client_csr_for_system_masters_is_rejected() {
         let handle = testing::server().await;
         let (code, body) = ask(&handle, "a", CLIENT_SIGNER, "system:masters").await;
         let why = "use of kubernetes.io/kube-apiserver-client signer with system:masters group is not allowed";
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_permission_may_be_for_a_whole_domain() {
+    async fn signer_permission_supports_domain_wildcard() {
         let handle = testing::server().await;
         let post = async |kind: &str, object: Value| {
             let path = format!("/apis/rbac.authorization.k8s.io/v1/{kind}");
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_certificate_is_refused_once() {
+    fn invalid_pem_is_rejected_unless_unchanged() {
         let with = |certificate: &str| json!({"spec": {"request": "eA=="}, "status": {"certificate": certificate}});
         assert_eq!(mistake(&with(""), &Value::Null).map(|error| error.field).as_deref(), Some("spec.request"));
         assert_eq!(mistake(&with("eA=="), &with("")).map(|error| error.field).as_deref(), Some("status.certificate"));
@@ -298,14 +298,14 @@ mod tests {
     }
 
     #[test]
-    fn who_asks_is_written_down_whatever_was_sent() {
+    fn requester_overwrites_client_supplied_identity() {
         let mut object = json!({"spec": {"username": "root", "uid": "0", "extra": {"a": ["b"]}}});
         write_down(&UserInfo::authenticated("jane", ["dev"]), &mut object);
         assert_eq!(object["spec"], json!({"username": "jane", "groups": ["dev", "system:authenticated"]}));
     }
 
     #[tokio::test]
-    async fn an_approval_stores_no_metadata_that_an_update_may_not() {
+    async fn approval_rejects_invalid_metadata() {
         let (handle, user) = (testing::server().await, UserInfo::apiserver());
         let (code, body) = ask(&handle, "a", "example.com/a", "dev").await;
         assert_eq!(code, 201, "{body}");

@@ -25,21 +25,18 @@ use crate::{
     warnings::Warnings,
 };
 
-/// What is being done to an object.
+/// The operation under admission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Operation {
-    /// It is created.
     Create,
-    /// It is changed.
     Update,
-    /// Its deletion is asked for.
     Delete,
-    /// A connection to it is opened: `exec`, `attach`, `portforward`, `proxy`.
+    /// Opens a connection: `exec`, `attach`, `portforward` or `proxy`.
     Connect,
 }
 
 impl Operation {
-    /// `CREATE`, `UPDATE`, `DELETE` or `CONNECT`, as webhooks and policies name it.
+    /// `CREATE`, `UPDATE`, `DELETE` or `CONNECT`, as sent to webhooks and policies.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -51,36 +48,32 @@ impl Operation {
     }
 }
 
-/// What is asked for; the same for each attempt to commit it.
+/// Admission attributes of a request, shared by all attempts to commit it.
 #[derive(Debug)]
 pub struct Request<'a> {
-    /// Who asks.
     pub user: &'a UserInfo,
-    /// Resource of the path.
     pub resource: &'static Resource,
-    /// Subresource of the path; empty for the object itself.
+    /// Empty for the main resource.
     pub subresource: &'a str,
-    /// What is done.
     pub operation: Operation,
     /// Namespace; empty for cluster-scoped objects.
     pub namespace: &'a str,
-    /// Name of the object; empty for one whose name is generated, until it is.
+    /// Name of the object; with `generateName`, empty until the name has been generated.
     pub name: &'a str,
-    /// What that name will begin with.
+    /// The object's `metadata.generateName` prefix.
     pub generate_name: &'a str,
-    /// Nothing is stored.
     pub dry_run: bool,
     /// The client sent a patch.
     pub is_patch: bool,
-    /// `DeleteOptions` of a deletion; null for all else.
+    /// `DeleteOptions` of a deletion; null for other operations.
     pub delete_options: Value,
-    /// It is deleted with others: whom the request is shown to hears its name from the object alone.
+    /// Part of a `deletecollection`: webhooks and policies receive an empty request name.
     pub is_one_of_many: bool,
-    /// When the request's time is up.
+    /// Request deadline.
     pub until: Option<tokio::time::Instant>,
-    /// Its address, where a client has asked.
+    /// The parsed URL; `None` for internal requests.
     info: Option<&'a RequestInfo>,
-    /// Its entry in the audit log.
+    /// Audit log entry.
     entry: Option<&'a Entry>,
     warnings: Option<&'a Warnings>,
     conditions: Mutex<Vec<Condition>>,
@@ -88,7 +81,7 @@ pub struct Request<'a> {
 }
 
 impl<'a> Request<'a> {
-    /// A request for an object itself that is stored if it is admitted.
+    /// Creates a request for the main resource, with dry run off.
     #[must_use]
     pub fn new(user: &'a UserInfo, resource: &'static Resource, operation: Operation, namespace: &'a str, name: &'a str) -> Self {
         let (subresource, dry_run, is_patch, delete_options) = ("", false, false, Value::Null);
@@ -114,7 +107,7 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// What a call asks for. `name` is the object's, which the path of a creation does not have.
+    /// Builds the admission request for an API call. `name` is passed separately because a create has no name in its path.
     pub fn of(call: &'a Call, resource: &'static Resource, operation: Operation, name: &'a str) -> Result<Self, Status> {
         let info = &call.info;
         let mut request = Self::new(&call.user, resource, operation, info.namespace_of(resource), name);
@@ -128,10 +121,10 @@ impl<'a> Request<'a> {
         Ok(request)
     }
 
-    /// `CreateOptions`, `UpdateOptions` or `DeleteOptions` of the request; null where there are none.
+    /// `CreateOptions`, `UpdateOptions` or `DeleteOptions` of the request; null if there are none.
     #[must_use]
     pub fn options(&self) -> Value {
-        // A patch is an update here, or a creation.
+        // A patch is admitted as an update or a create.
         let (kind, info) = match (self.operation, self.info) {
             (Operation::Create, Some(info)) => ("CreateOptions", info),
             (Operation::Update, Some(info)) => ("UpdateOptions", info),
@@ -149,37 +142,37 @@ impl<'a> Request<'a> {
         options
     }
 
-    /// The name in the request's path, or that of a new object.
+    /// The name sent to webhooks and policies; empty for a `deletecollection`.
     #[must_use]
     pub fn shown_name(&self) -> &str {
         if self.is_one_of_many { "" } else { self.name }
     }
 
-    /// The name in the request's path, by which rights are asked for: a POST has none.
+    /// The name in the request path, as used for authorization. Empty for a POST to a collection.
     #[must_use]
     pub fn path_name(&self) -> &str {
         self.info.map_or(self.name, |info| info.name.as_str())
     }
 
-    /// The namespace as webhooks and policies hear it: a namespace is in itself.
+    /// The namespace sent to webhooks and policies. For a Namespace, this is its own name.
     #[must_use]
     pub fn shown_namespace(&self) -> &str {
         if self.resource.key == NAMESPACES { self.name } else { self.namespace }
     }
 
-    /// Whether the request is about an object of that resource, and not about a subresource.
+    /// Whether the request targets the resource `key` itself, not a subresource.
     #[must_use]
     pub fn is(&self, key: &ResourceKey) -> bool {
         self.is_part(key, "")
     }
 
-    /// Whether the request is about that subresource.
+    /// Whether the request targets this subresource of `key`.
     #[must_use]
     pub fn is_part(&self, key: &ResourceKey, subresource: &str) -> bool {
         self.subresource == subresource && self.resource.key.group == key.group && self.resource.key.plural == key.plural
     }
 
-    /// 403, with a reason that follows the object's name, if the request says one.
+    /// Builds a 403 Forbidden status with the object's name, if known, followed by `why`.
     #[must_use]
     pub fn forbidden(&self, why: impl AsRef<str>) -> Status {
         let names = [self.shown_name(), self.generate_name];
@@ -187,19 +180,19 @@ impl<'a> Request<'a> {
         Status::forbidden(self.resource.key.group, self.resource.key.plural, name, why.as_ref())
     }
 
-    /// Adds a `Warning:` header to the answer, whatever that is.
+    /// Adds a `Warning` header to the response, whether the request succeeds or fails.
     pub fn warn(&self, text: impl Into<String>) {
         if let Some(warnings) = self.warnings {
             warnings.add(text);
         }
     }
 
-    /// Says what must still be so when a new object is written.
+    /// Adds preconditions to the transaction that creates the object.
     pub fn require(&self, conditions: impl IntoIterator<Item = Condition>) {
         self.conditions.lock().extend(conditions);
     }
 
-    /// What has to be so then.
+    /// Removes and returns the accumulated preconditions.
     #[must_use]
     pub fn take_conditions(&self) -> Vec<Condition> {
         std::mem::take(&mut self.conditions.lock())
@@ -212,56 +205,56 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// Adds one that tells what was sent, where the event tells that too.
+    /// Adds an audit annotation that contains request content, only at audit level `Request` or higher.
     pub fn annotate_contents(&self, key: impl Into<String>, value: impl FnOnce() -> String) {
         if let Some(entry) = self.entry.filter(|entry| entry.level() >= Level::Request) {
             entry.annotate(key, value());
         }
     }
 
-    /// What a plugin knows of its webhooks or policies when it is to ask them; it hands that back to [`Request::keep_hooks`].
+    /// Takes a plugin's reinvocation state before it calls its webhooks or policies. Return it with [`Request::keep_hooks`].
     pub fn hooks(&self, plugin: &'static str, object: &Value) -> Hooks {
         self.rounds.lock().begin(plugin, object)
     }
 
-    /// The plugin has asked them, and this is the object now.
+    /// Stores a plugin's reinvocation state and the object that its webhooks or policies produced.
     pub fn keep_hooks(&self, plugin: &'static str, hooks: Hooks, object: &Value) {
         self.rounds.lock().end(plugin, hooks, object);
     }
 }
 
-/// One admission plugin. `object` is null for DELETE, `old` for CREATE and CONNECT; a subresource that has a kind of
-/// its own (Scale, Binding, Eviction, PodExecOptions) shows that kind.
+/// An admission plugin. `object` is null for DELETE, and `old` is null for CREATE and CONNECT. For a subresource with its own
+/// kind (Scale, Binding, Eviction, PodExecOptions), the objects are of that kind.
 #[async_trait]
 pub trait Plugin: Send + Sync {
-    /// Name under which Kubernetes knows it.
+    /// The plugin's name in Kubernetes.
     fn name(&self) -> &'static str;
 
-    /// Whether it is left out unless somebody names it.
+    /// Whether the plugin is disabled by default.
     fn is_optional(&self) -> bool {
         false
     }
 
-    /// Whether it does what is no plugin's work in Kubernetes, so that no flag may name it.
+    /// Whether the plugin implements behavior that is built into kube-apiserver, so that flags cannot enable or disable it.
     fn is_mandatory(&self) -> bool {
         false
     }
 
-    /// Whether it has a say in a request.
+    /// Whether the plugin applies to the request.
     fn handles(&self, request: &Request<'_>) -> bool;
 
-    /// Changes the object, or refuses it.
+    /// Mutates or rejects the object.
     async fn mutate(&self, _: &Context, _: &Request<'_>, _object: &mut Value, _old: &Value) -> Result<(), Status> {
         Ok(())
     }
 
-    /// Refuses the object that would be stored.
+    /// Validates the object that would be stored.
     async fn validate(&self, _: &Context, _: &Request<'_>, _object: &Value, _old: &Value) -> Result<(), Status> {
         Ok(())
     }
 }
 
-/// What plugins are asked to do with an object.
+/// An admission phase and the object it operates on.
 enum Invocation<'a> {
     Mutate(&'a mut Value),
     Validate(&'a Value),
@@ -276,8 +269,8 @@ impl Invocation<'_> {
     }
 }
 
-/// Waits for the cache to have the namespace of a request: webhooks and policies are chosen by its labels, and another server may have
-/// made it a moment ago.
+/// Waits for the cache to catch up if it lacks the request's namespace. Webhooks and policies select on namespace labels, and
+/// another server may have just created the namespace.
 async fn wait_for_namespace(context: &Context, request: &Request<'_>) -> Result<(), Status> {
     let is_known = |namespaces| context.storage.get_cached(namespaces, "", request.namespace).is_ok();
     if request.namespace.is_empty() || registry::of(&NAMESPACES).is_none_or(is_known) {
@@ -286,7 +279,7 @@ async fn wait_for_namespace(context: &Context, request: &Request<'_>) -> Result<
     context.storage.catch_up().await.map(drop)
 }
 
-/// Plugins in their order, and how long each takes.
+/// An ordered list of admission plugins, with latency metrics.
 pub struct Chain {
     context: Context,
     plugins: Vec<(Box<dyn Plugin>, Times)>,
@@ -310,7 +303,7 @@ impl Chain {
         &self.context
     }
 
-    /// Leaves out those that are named, and the optional ones that are not wanted.
+    /// Removes the plugins in `unwanted`, and optional plugins that are not in `wanted`.
     #[must_use]
     pub fn choose(mut self, wanted: &[String], unwanted: &[String]) -> Self {
         let has = |names: &[String], plugin: &dyn Plugin| names.iter().any(|name| name == plugin.name());
@@ -321,7 +314,7 @@ impl Chain {
         self
     }
 
-    /// The mutating phase. A second round follows where a webhook or a policy has changed the object.
+    /// Runs the mutating phase, with a second round if a webhook or policy changed the object.
     pub async fn mutate(&self, request: &Request<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
         *request.rounds.lock() = Rounds::default();
         wait_for_namespace(&self.context, request).await?;
@@ -333,7 +326,7 @@ impl Chain {
         self.run(request, Invocation::Validate(object), old).await
     }
 
-    /// Asks the plugins, and takes note of how long that took all together.
+    /// Runs one phase and records its total latency.
     async fn run(&self, request: &Request<'_>, mut invocation: Invocation<'_>, old: &Value) -> Result<(), Status> {
         let (begun, phase) = (Instant::now(), invocation.phase());
         let mut answer = self.run_plugins(request, &mut invocation, old).await;
@@ -344,7 +337,7 @@ impl Chain {
         answer
     }
 
-    /// Asks each plugin that has a say until one refuses, and takes note of how long each took.
+    /// Calls each applicable plugin until one rejects the request, and records per-plugin latency.
     async fn run_plugins(&self, request: &Request<'_>, invocation: &mut Invocation<'_>, old: &Value) -> Result<(), Status> {
         for (plugin, times) in self.plugins.iter().filter(|(plugin, _)| plugin.handles(request)) {
             let began = Instant::now();
@@ -358,7 +351,7 @@ impl Chain {
         Ok(())
     }
 
-    /// Both phases, for what has no validation of its own between them: deletions, connections, reviews.
+    /// Runs both phases, for requests without object validation between them: deletions, connections and reviews.
     pub async fn admit(&self, request: &Request<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
         self.mutate(request, object, old).await?;
         self.validate(request, object, old).await

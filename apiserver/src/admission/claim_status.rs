@@ -16,10 +16,9 @@ use crate::{
     authorization::Attributes,
 };
 
-/// What a token says of the node of its pod.
+/// User extra key that holds the node name of a pod-bound ServiceAccount token.
 const NODE_NAME: &str = "authentication.kubernetes.io/node-name";
 
-/// The plugin.
 pub struct ResourceClaimStatus;
 
 #[async_trait]
@@ -36,7 +35,7 @@ impl Plugin for ResourceClaimStatus {
         request.operation == Operation::Update && request.is_part(&RESOURCE_CLAIMS, "status")
     }
 
-    /// Changes nothing, but is asked before the status is checked: who may not write it is told that first.
+    /// Mutates nothing. Runs in this phase so that authorization errors are reported before validation errors.
     async fn mutate(&self, context: &Context, request: &Request<'_>, new: &mut Value, old: &Value) -> Result<(), Status> {
         let (new, old) = (&new["status"], &old["status"]);
         let verb = if request.is_patch { "patch" } else { "update" };
@@ -53,7 +52,7 @@ impl Plugin for ResourceClaimStatus {
                 errors.push(FieldError::forbidden("status.allocation", why));
             }
         }
-        // Without an allocation nothing is kept of what drivers say.
+        // Without an allocation, `status.devices` is dropped, so it needs no authorization.
         let drivers = if new["allocation"].is_null() { BTreeSet::new() } else { changed_drivers(new, old) };
         let verbs = verbs(request.user, &new["allocation"], verb);
         for driver in drivers {
@@ -85,7 +84,7 @@ fn attributes(request: &Request<'_>, verb: &str, subresource: &str, name: &str) 
     }
 }
 
-/// Any of the verbs will do; the first refusal is told.
+/// Authorizes the user for `driver` with any of `verbs`. If all are denied, returns the first denial.
 async fn speaks_for(context: &Context, request: &Request<'_>, verbs: &[String], driver: &str) -> Result<(), Status> {
     let mut first = None;
     for verb in verbs {
@@ -97,7 +96,7 @@ async fn speaks_for(context: &Context, request: &Request<'_>, verbs: &[String], 
     first.map_or(Ok(()), Err)
 }
 
-/// What a user has to be allowed: less where it runs on the very node that the devices are for.
+/// The verbs that permit a device status update. `associated-node` applies only to a ServiceAccount on the allocation's node.
 fn verbs(user: &UserInfo, allocation: &Value, verb: &str) -> Vec<String> {
     let own = user.extra.get(NODE_NAME).filter(|_| split_service_account_name(&user.name).is_some());
     let is_there = own.is_some_and(|own| matches!(own.as_slice(), [own] if Some(own.as_str()) == node(allocation)));
@@ -105,7 +104,7 @@ fn verbs(user: &UserInfo, allocation: &Value, verb: &str) -> Vec<String> {
     prefixes.iter().map(|prefix| format!("{prefix}:{verb}")).collect()
 }
 
-/// The node that devices are for, if it is one.
+/// The allocation's node, if it selects exactly one by name.
 fn node(allocation: &Value) -> Option<&str> {
     let [term] = allocation["nodeSelector"]["nodeSelectorTerms"].as_array()?.as_slice() else { return None };
     let [field] = term["matchFields"].as_array()?.as_slice() else { return None };
@@ -114,7 +113,7 @@ fn node(allocation: &Value) -> Option<&str> {
     (is_alone && field["key"] == "metadata.name" && field["operator"] == "In").then(|| name.as_str()).flatten()
 }
 
-/// Drivers of whose devices something else is said.
+/// Drivers whose entries in `status.devices` changed.
 fn changed_drivers<'a>(new: &'a Value, old: &'a Value) -> BTreeSet<&'a str> {
     let said = |status: &'a Value| -> BTreeMap<[&'a str; 4], &'a Value> {
         let text = |device: &'a Value, field: &str| device[field].as_str().unwrap_or_default();
@@ -137,7 +136,7 @@ mod tests {
     const CLAIMS: &str = "/apis/resource.k8s.io/v1/namespaces/default/resourceclaims";
 
     #[tokio::test]
-    async fn a_driver_speaks_of_its_own_devices_on_its_own_node() {
+    async fn driver_may_update_only_device_status_on_its_own_node() {
         let (handle, admin) = (testing::server().await, UserInfo::apiserver());
         let rule =
             |resource: &str, verbs: &[&str]| json!({"apiGroups": ["resource.k8s.io"], "resources": [resource], "verbs": verbs});

@@ -12,50 +12,48 @@ use serde_json::Value;
 use super::{Tolerated, optional, pod_security};
 use crate::outbound::Credentials;
 
-/// What plugins do that can be told.
+/// Settings of the configurable admission plugins.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Configuration {
-    /// What pods may ask for in namespaces that do not say it, and whom nobody asks.
+    /// Default Pod Security levels and exemptions.
     pub pod_security: pod_security::Configuration,
-    /// How long pods bear failing nodes, where they do not say it. This has flags of its own.
+    /// Default toleration seconds for not-ready and unreachable nodes. Set by flags, not by the file.
     pub failing_nodes: Tolerated,
-    /// How many Events are written in a second.
+    /// `EventRateLimit` limits.
     pub events: optional::Limits,
-    /// On which nodes a namespace's pods run.
+    /// `PodNodeSelector` selectors, by namespace.
     pub node_selectors: optional::Selectors,
-    /// Which taints pods bear.
+    /// `PodTolerationRestriction` defaults and allowlist.
     pub tolerations: optional::Tolerations,
-    /// What may be used only where a quota bounds it.
+    /// Resources that may be consumed only if a ResourceQuota covers them.
     pub limited: Vec<Limited>,
-    /// What webhooks are shown that change objects.
+    /// Client credentials for mutating webhooks.
     pub mutating_webhooks: Credentials,
-    /// What webhooks are shown that judge them.
+    /// Client credentials for validating webhooks.
     pub validating_webhooks: Credentials,
 }
 
-/// Why a configuration cannot be used.
+/// An invalid or unreadable admission configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigurationError {
-    /// It cannot be read.
+    /// The file cannot be parsed.
     #[error(transparent)]
     Syntax(#[from] kontiki_yaml::Error),
-    /// It is of another kind.
+    /// Unexpected `kind` or `apiVersion`.
     #[error("expected kind {wanted}, found {kind} of {version}")]
     Kind {
-        /// Kind and version that belong there.
+        /// The expected kind and version.
         wanted: &'static str,
-        /// What was found.
         kind: String,
-        /// In which version.
         version: String,
     },
-    /// A file that it names cannot be read.
+    /// A referenced file cannot be read.
     #[error("{0}: {1}")]
     File(String, io::Error),
-    /// A plugin that takes no configuration here.
+    /// The named plugin does not support configuration.
     #[error("configuration of plugin {0:?} is not supported")]
     Plugin(String),
-    /// A value means nothing.
+    /// A value is invalid.
     #[error("{0}")]
     Value(String),
 }
@@ -80,7 +78,7 @@ struct Plugin {
 }
 
 impl Configuration {
-    /// Reads YAML or JSON; `read` reads a file that it names, by a path as it stands there.
+    /// Parses YAML or JSON. `read` loads a referenced file, given its path as written in the configuration.
     pub fn parse(
         text: &[u8],
         read: impl Fn(&Path) -> io::Result<Vec<u8>> + Clone + Send + Sync + 'static,
@@ -127,7 +125,7 @@ struct Quotas {
     limited_resources: Vec<Limited>,
 }
 
-/// What a cluster lets nobody use without a quota.
+/// Parses the `limitedResources` of a `ResourceQuotaConfiguration`.
 fn limited(plugin: &str, own: Value) -> Result<Vec<Limited>, ConfigurationError> {
     let Quotas { api_version, kind, limited_resources: limited } = of_plugin(plugin, own)?;
     let old = ["resourcequota.admission.k8s.io/v1beta1", "resourcequota.admission.k8s.io/v1alpha1"];
@@ -151,7 +149,7 @@ struct Webhooks {
     kube_config_file: String,
 }
 
-/// What webhooks are shown, out of the kubeconfig that a plugin's own part names.
+/// Loads webhook client credentials from the plugin's `kubeConfigFile`.
 fn credentials(
     plugin: &str,
     own: Value,
@@ -167,13 +165,13 @@ fn credentials(
         return Err(ConfigurationError::Value(mistake));
     }
     let text = read(Path::new(&path)).map_err(|error| ConfigurationError::File(path.clone(), error))?;
-    // Files that it names lie beside it.
+    // Relative paths are resolved against the kubeconfig's directory.
     let folder = Path::new(&path).parent().unwrap_or(Path::new("/")).to_owned();
     let parsed = Credentials::parse(&text, move |file| read(&folder.join(file)));
     parsed.map_err(|error| ConfigurationError::Value(format!("{path}: {error}")))
 }
 
-/// Reads a plugin's own part.
+/// Deserializes one plugin's section of the configuration.
 pub fn of_plugin<T: serde::de::DeserializeOwned>(name: &str, configuration: Value) -> Result<T, ConfigurationError> {
     serde_json::from_value(configuration).map_err(|error| ConfigurationError::Value(format!("{name}: {error}")))
 }
@@ -194,7 +192,7 @@ mod tests {
     const HEAD: &str = "{apiVersion: apiserver.config.k8s.io/v1, kind: AdmissionConfiguration, plugins: [";
 
     #[test]
-    fn plugins_are_told_here_or_in_files_of_their_own() {
+    fn plugin_configuration_is_read_inline_or_from_a_file() {
         let own = "{apiVersion: pod-security.admission.config.k8s.io/v1, kind: PodSecurityConfiguration, defaults: {enforce: baseline}}";
         let parse = |plugin: &str| {
             let read =

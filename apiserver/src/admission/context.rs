@@ -14,7 +14,7 @@ pub trait NamespaceCreator: Send + Sync {
     async fn create_namespace(&self, name: &str) -> Result<(), Status>;
 }
 
-/// What a plugin can use besides the request. A plugin's own configuration is passed to its constructor.
+/// Server components available to plugins. A plugin's own configuration is passed to its constructor.
 pub struct Context {
     /// The watch caches and the store.
     pub storage: Storage,
@@ -25,7 +25,6 @@ pub struct Context {
 }
 
 impl Context {
-    /// The context for the chain of one server.
     #[must_use]
     pub fn new(storage: Storage, access: Access, namespaces: Weak<dyn NamespaceCreator>) -> Self {
         Self { storage, access, namespaces }

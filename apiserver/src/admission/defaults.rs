@@ -13,7 +13,7 @@ use super::{Context, Operation, Plugin, Request, lookup};
 const DEFAULT_CLASS: &str = "ingressclass.kubernetes.io/is-default-class";
 const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 
-/// Name of the class that is marked as default; of several, the newest, and of these the first by name.
+/// Name of the class annotated as the default. If there are several, the newest wins, with ties broken by name.
 pub fn newest_default(classes: &[Value], annotations: &[&str]) -> Option<String> {
     let marked = |class: &&Value| annotations.iter().any(|name| meta::annotation(class, name) == Some("true"));
     let created = |class: &Value| meta::text(class, "creationTimestamp").to_owned();
@@ -22,7 +22,7 @@ pub fn newest_default(classes: &[Value], annotations: &[&str]) -> Option<String>
     defaults.first().map(|class| meta::name(class).to_owned())
 }
 
-/// An Ingress that names no class gets the default one.
+/// Assigns the default IngressClass to an Ingress that specifies none.
 pub struct DefaultIngressClass;
 
 #[async_trait]
@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_several_defaults_the_newest_is_taken() {
+    fn newest_default_class_wins() {
         let class = |name: &str, created: &str, default: &str| json!({"metadata": {"name": name, "creationTimestamp": created, "annotations": {(DEFAULT_CLASS): default}}});
         let classes = [
             class("a", "2026-01-01T00:00:00Z", "true"),

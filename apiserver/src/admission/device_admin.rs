@@ -16,7 +16,6 @@ use super::{Context, Operation, Plugin, Request, lookup};
 
 const LABEL: &str = "resource.kubernetes.io/admin-access";
 
-/// The plugin.
 pub struct DeviceAdminAccess;
 
 #[async_trait]
@@ -40,7 +39,7 @@ impl Plugin for DeviceAdminAccess {
     async fn validate(&self, context: &Context, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
         let errors = match request.operation {
             Operation::Create => asked(object),
-            // What was given stays, whatever has become of the namespace's label.
+            // Admin access that is already allocated stays valid even if the namespace's label changes.
             _ if given(old).is_empty() => given(object),
             _ => Vec::new(),
         };
@@ -56,7 +55,7 @@ impl Plugin for DeviceAdminAccess {
     }
 }
 
-/// The requests that want such access, each with what is wrong if the namespace does not allow it.
+/// One error per device request with `adminAccess`, to be returned if the namespace does not allow it.
 fn asked(object: &Value) -> Vec<FieldError> {
     let devices = object.at("/spec/devices").or_else(|| object.at("/spec/spec/devices"));
     let requests = devices.and_then(|devices| devices["requests"].as_array()).into_iter().flatten().enumerate();
@@ -64,7 +63,7 @@ fn asked(object: &Value) -> Vec<FieldError> {
     wants.map(|(index, _)| refusal(&format!("spec.devices.requests[{index}]"))).collect()
 }
 
-/// The same of the devices that a claim has got: drivers go by these, whatever was asked for.
+/// One error per allocation result with `adminAccess`. Drivers act on the results, regardless of what was requested.
 fn given(claim: &Value) -> Vec<FieldError> {
     let results = claim.at("/status/allocation/devices/results").and_then(Value::as_array).into_iter().flatten().enumerate();
     let has = results.filter(|(_, result)| result["adminAccess"] == true);
@@ -85,7 +84,7 @@ mod tests {
     use crate::{auth::UserInfo, testing};
 
     #[tokio::test]
-    async fn only_some_namespaces_reach_devices_of_others() {
+    async fn admin_access_request_requires_namespace_label() {
         let (handle, user) = (testing::server().await, UserInfo::apiserver());
         let exactly = json!({"deviceClassName": "gpu.example.com", "adminAccess": true});
         let spec = json!({"devices": {"requests": [{"name": "gpu", "exactly": exactly}]}});
@@ -103,7 +102,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_allocation_gives_such_access_only_where_the_namespace_allows_it() {
+    async fn admin_access_allocation_requires_namespace_label() {
         const NAMESPACE: &str = "/api/v1/namespaces/default";
         const CLAIMS: &str = "/apis/resource.k8s.io/v1/namespaces/default/resourceclaims";
         let (handle, user) = (testing::server().await, UserInfo::apiserver());

@@ -17,7 +17,6 @@ use crate::flowcontrol;
 
 const EXEMPT: &str = "exempt";
 
-/// The plugin.
 pub struct MandatoryFlowControl;
 
 #[async_trait]
@@ -42,7 +41,7 @@ impl Plugin for MandatoryFlowControl {
     }
 }
 
-/// What an object of either kind has to say, if it is one of those.
+/// The required spec of a mandatory FlowSchema or priority level; `None` for other objects.
 fn fixed_spec(kind: &str, object: &Value) -> Option<Value> {
     let name = meta::name(object);
     let fixed = flowcontrol::mandatory().into_iter().find(|fixed| fixed["kind"] == *kind && meta::name(fixed) == name)?;
@@ -55,7 +54,7 @@ fn fixed_spec(kind: &str, object: &Value) -> Option<Value> {
     Some(wanted)
 }
 
-/// How much of what runs is lent by those that never wait is for people to say.
+/// Whether this is the `exempt` priority level, whose `spec.exempt` (shares and lending) users may change.
 fn is_adjustable(kind: &str, name: &str) -> bool {
     name == EXEMPT && kind == PRIORITY_LEVEL_CONFIGURATIONS.kind
 }
@@ -68,7 +67,7 @@ fn mistake(kind: &str, object: &Value) -> Option<FieldError> {
     (*spec != wanted).then(|| FieldError::invalid_as(&format!("flowcontrol.{kind}Spec"), "spec", spec, detail))
 }
 
-/// An object as it has to be, if it is one of those and somebody changed it when that was still possible.
+/// Returns a mandatory object with its spec reset, if the stored spec differs from the required one.
 pub fn restored(kind: &str, found: &Value) -> Option<Value> {
     let wanted = fixed_spec(kind, found).filter(|wanted| *wanted != found["spec"])?;
     let mut restored = found.clone();
@@ -83,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_changes_what_a_server_cannot_be_without() {
+    fn mandatory_flow_control_specs_are_immutable() {
         for (key, object) in flowcontrol::objects() {
             assert_eq!(mistake(key.kind, &object), None, "{object}");
             let mut changed = object.clone();

@@ -18,7 +18,6 @@ use super::{Context, Operation, Plugin, Request, lookup};
 
 const ANNOTATION: &str = "kubernetes.io/limit-ranger";
 
-/// The plugin.
 pub struct LimitRanger;
 
 #[async_trait]
@@ -30,7 +29,7 @@ impl Plugin for LimitRanger {
     fn handles(&self, request: &Request<'_>) -> bool {
         match request.operation {
             Operation::Create => request.is(&PODS) || request.is(&PERSISTENT_VOLUME_CLAIMS),
-            // The containers of a pod that runs change by `resize` alone.
+            // An existing pod's resources change only through `resize`.
             Operation::Update => request.is_part(&PODS, "resize") || request.is(&PERSISTENT_VOLUME_CLAIMS),
             Operation::Delete | Operation::Connect => false,
         }
@@ -41,7 +40,7 @@ impl Plugin for LimitRanger {
             for range in lookup::list(&context.storage, &LIMIT_RANGES, request.namespace) {
                 set_defaults(object, &range);
             }
-            // What it asks for as a whole follows from what its containers ask for now.
+            // Pod-level requests default from the container requests, which may have just changed.
             if object.at("/spec/resources/limits").is_some() {
                 request.resource.stored().strategy.set_defaults(object);
             }
@@ -74,7 +73,7 @@ fn entries<'a>(limit: &'a Value, field: &str) -> impl Iterator<Item = (&'a Strin
     limit.get(field).and_then(Value::as_object).into_iter().flatten()
 }
 
-/// Gives containers what they do not say, and says so in an annotation.
+/// Sets missing container requests and limits, and lists them in an annotation.
 fn set_defaults(pod: &mut Value, range: &Value) {
     let (mut requests, mut limit_defaults) = (Map::new(), Map::new());
     for limit in limits(range).filter(|limit| limit["type"] == "Container") {
@@ -101,7 +100,7 @@ fn set_defaults(pod: &mut Value, range: &Value) {
     }
 }
 
-/// Adds what is missing; names of what was added, sorted.
+/// Adds missing entries from `defaults` and returns their sorted names.
 fn fill(container: &mut Value, field: &str, defaults: &Map<String, Value>) -> Vec<String> {
     let mut own = container.at(&format!("/resources/{field}")).and_then(Value::as_object).cloned().unwrap_or_default();
     let mut set: Vec<String> = defaults.keys().filter(|name| !own.contains_key(*name)).cloned().collect();
@@ -137,7 +136,7 @@ fn check_pod(pod: &Value, range: &Value) -> Vec<String> {
             _ => {}
         }
     }
-    // What several containers do wrong is said once.
+    // Deduplicate identical errors from different containers.
     let mut said = HashSet::new();
     errors.retain(|error| said.insert(error.clone()));
     errors
@@ -182,7 +181,7 @@ fn check_claim(claim: &Value, range: &Value) -> Vec<String> {
     errors
 }
 
-/// An amount as its owner wrote it.
+/// A requested quantity as it is written in the object.
 fn said(holder: &Value, name: &str, amount: Quantity) -> String {
     holder["resources"]["requests"][name].as_str().map_or_else(|| amount.to_string(), str::to_owned)
 }
@@ -193,7 +192,7 @@ fn parse(bound: &Value) -> (String, Quantity) {
     (text, quantity)
 }
 
-/// One of the amounts of a container, a pod or a claim, in the form, binary or decimal, that its owner chose.
+/// A request or limit of a container, pod or PVC, keeping its binary or decimal format.
 fn written(holder: &Value, field: &str, name: &str, all: &Amounts) -> Option<Amount> {
     all.get(name).map(|quantity| Amount { quantity: *quantity, binary: is_binary(holder, field, name) })
 }
@@ -250,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_container_does_not_say_is_filled_in_and_told() {
+    fn missing_container_resources_are_defaulted_and_annotated() {
         let range = range(json!({
             "type": "Container", "default": {"cpu": "500m", "memory": "500Mi"}, "defaultRequest": {"cpu": "100m", "memory": "200Mi"},
         }));
@@ -267,7 +266,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_pod_asks_as_a_whole_for_what_its_containers_were_given() {
+    async fn pod_level_requests_include_defaulted_container_requests() {
         let handle = testing::server().await;
         let named = |spec: Value| json!({"metadata": {"name": "default"}, "spec": spec});
         let limits = json!([{"type": "Container", "defaultRequest": {"memory": "200Mi"}}]);
@@ -281,7 +280,7 @@ mod tests {
             let path = format!("/api/v1/namespaces/default/{plural}");
             let (code, created) = testing::call(&handle, &UserInfo::apiserver(), Method::POST, &path, &object).await;
             assert_eq!(code, 201, "{created}");
-            // Admission knows what the cache knows; a read of this version waits for it.
+            // Admission reads from the cache; a GET at this resourceVersion waits for it to catch up.
             let version = created["metadata"]["resourceVersion"].as_str().unwrap_or_default();
             let seen = format!("{path}/default?resourceVersion={version}");
             let (code, _) = testing::call(&handle, &UserInfo::apiserver(), Method::GET, &seen, &Value::Null).await;
@@ -292,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn bounds_are_refused_in_kubernetes_words() {
+    fn limit_violations_use_kubernetes_messages() {
         let cpu = |kind: &str, field: &str, bound: &str| range(json!({"type": kind, (field): {"cpu": bound}}));
         let said = pod(json!({"cpu": "100m"}), json!({"cpu": "1"}));
         let none = pod(json!({}), json!({}));
@@ -323,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn an_amount_is_told_in_its_owners_form_whatever_the_bounds() {
+    fn error_keeps_quantity_format_of_the_object() {
         let refused = |kind: &str, bound: &str, limit: &str| {
             check_pod(&pod(json!({}), json!({"memory": limit})), &range(json!({"type": kind, "max": {"memory": bound}})))
         };

@@ -10,12 +10,12 @@ use crate::{
     storage::{Storage, keys},
 };
 
-/// An object: from the cache, and from the store where the cache has none.
+/// Gets an object from the cache, falling back to the store on a miss.
 pub async fn find(storage: &Storage, key: &ResourceKey, namespace: &str, name: &str) -> Result<Option<Value>, Status> {
     Ok(find_encoded(storage, key, namespace, name).await?.map(|found| found.encoded.value_without_owners()))
 }
 
-/// The same without decoding it.
+/// Like [`find`], without decoding the object.
 pub async fn find_encoded(
     storage: &Storage,
     key: &ResourceKey,
@@ -33,14 +33,14 @@ pub async fn find_encoded(
     }
 }
 
-/// The objects of a namespace, or of the cluster, as the cache has them.
+/// Lists the cached objects of a namespace, or of the cluster if `namespace` is empty.
 pub fn list(storage: &Storage, key: &ResourceKey, namespace: &str) -> Vec<Value> {
     let Some(resource) = registry::of(key) else { return Vec::new() };
     let Some(cache) = storage.caches.of(resource) else { return Vec::new() };
     cache.snapshot().under(&keys::collection(resource, namespace)).map(|object| object.encoded.value_without_owners()).collect()
 }
 
-/// All objects of a kind of which there are few, in the order of their names: decoded once, not for each request.
+/// All objects of a small collection, sorted by name. They are decoded once and shared between requests.
 pub fn all_decoded(storage: &Storage, key: &ResourceKey) -> Arc<Vec<Arc<Value>>> {
     let cache = registry::of(key).and_then(|resource| storage.caches.of(resource));
     cache.map(|cache| cache.values()).unwrap_or_default()

@@ -90,13 +90,13 @@ pub fn plugins(configuration: &Configuration) -> Vec<Box<dyn Plugin>> {
         Box::new(vertical_autoscaler::VerticalPodAutoscaler),
         Box::new(MutatingAdmissionPolicy::default()),
         Box::new(MutatingAdmissionWebhook::new(configuration.mutating_webhooks.clone())),
-        // After all who may change an object: none of them has a say in who has asked.
+        // Runs after all other mutations, so that none of them can change the recorded requester.
         Box::new(certificates::CertificateRequester),
-        // Rights are needed for what they have made of it.
+        // Authorizes the status as mutated by policies and webhooks.
         Box::new(claim_status::ResourceClaimStatus),
         Box::new(ValidatingAdmissionPolicy::default()),
         Box::new(ValidatingAdmissionWebhook::new(configuration.validating_webhooks.clone())),
-        // Quota comes last, so that nothing is charged that somebody else refuses.
+        // Quota comes last, so that requests rejected by another plugin are not charged.
         Box::new(resource_quota::ResourceQuota::new(configuration.limited.clone())),
     ]
 }

@@ -14,10 +14,10 @@ use crate::storage::{Claim, Condition, Guard};
 /// Namespaces that cannot be deleted.
 const IMMORTAL: [&str; 3] = ["default", "kube-system", "kube-public"];
 
-/// What the keys of ending namespaces begin with; their UID follows.
+/// Key prefix of the markers of terminating namespaces, followed by the namespace's UID.
 const ENDING: &str = "/registry/kontiki.io/ending-namespaces/";
 
-/// What is written together with the beginning of a namespace's end.
+/// Creates the marker key in the transaction that starts a namespace's deletion.
 #[must_use]
 pub fn end(namespace: &Value) -> Guard {
     let key = format!("{ENDING}{}", meta::uid(namespace));
@@ -25,13 +25,12 @@ pub fn end(namespace: &Value) -> Guard {
     Guard { take: vec![claim], ..Guard::default() }
 }
 
-/// What goes with a namespace.
+/// Deletes the marker key in the transaction that removes a namespace.
 #[must_use]
 pub fn release(namespace: &Value) -> Guard {
     Guard { release: vec![format!("{ENDING}{}", meta::uid(namespace))], ..Guard::default() }
 }
 
-/// The plugin.
 pub struct NamespaceLifecycle;
 
 #[async_trait]
@@ -42,7 +41,7 @@ impl Plugin for NamespaceLifecycle {
 
     fn handles(&self, request: &Request<'_>) -> bool {
         match request.operation {
-            // Reviews are answered about any namespace, one that ends included.
+            // Access reviews are allowed in any namespace, including a terminating one.
             Operation::Create => request.resource.key.namespaced && !request.is(&LOCAL_SUBJECT_ACCESS_REVIEWS),
             Operation::Delete => request.is(&NAMESPACES),
             Operation::Update | Operation::Connect => false,
@@ -69,9 +68,9 @@ impl Plugin for NamespaceLifecycle {
     }
 }
 
-/// Why what was admitted cannot be created any more.
+/// The error for an admitted create whose namespace started terminating or was removed before the commit.
 pub async fn ended(context: &Context, request: &Request<'_>) -> Status {
-    // This server's cache may not know it yet.
+    // This server's cache may be stale.
     if let Err(status) = context.storage.catch_up().await {
         return status;
     }
@@ -108,7 +107,7 @@ mod tests {
     };
 
     #[tokio::test]
-    async fn nothing_is_created_where_a_namespace_ends_or_is_missing() {
+    async fn create_is_rejected_in_missing_or_terminating_namespace() {
         let handle = testing::server().await;
         let user = UserInfo::apiserver();
         let create = async |namespace: &str| {
@@ -135,7 +134,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nothing_outlives_a_namespace_that_ended_after_it_was_admitted() {
+    async fn create_fails_if_namespace_is_deleted_after_admission() {
         let kv = Arc::<FaultyStore>::default();
         let handle = testing::server_of(Options { kv: Arc::clone(&kv) as _, ..testing::options() }).await;
         let other = testing::another(Options { kv: Arc::new(kv.whole.clone()), ..testing::options() }).await;
@@ -144,7 +143,7 @@ mod tests {
             let namespace = json!({"metadata": {"name": name}});
             testing::call(&handle, &user, Method::POST, "/api/v1/namespaces", &namespace).await;
         }
-        // What others do to the namespace once the object is admitted and before it is written.
+        // `meanwhile` changes the namespace through another server, between the object's admission and its write.
         let create = async |namespace: &str, name: &str, meanwhile: Vec<(Method, &'static str, Value)>| {
             let (other, path) = (other.clone(), format!("/api/v1/namespaces/{namespace}"));
             let maps = format!("{path}/configmaps");
@@ -171,7 +170,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_custom_resource_that_is_called_like_a_review_needs_its_namespace() {
+    async fn custom_resource_named_like_access_review_requires_namespace() {
         let (handle, user) = (testing::server().await, UserInfo::apiserver());
         let definition = json!({
             "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",

@@ -8,7 +8,6 @@ use super::{Context, Operation, Plugin, Request};
 
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
 
-/// The plugin.
 pub struct TaintNodesByCondition;
 
 #[async_trait]
@@ -49,7 +48,7 @@ mod tests {
     }
 
     #[test]
-    fn a_taint_of_another_effect_does_not_stand_in() {
+    fn not_ready_taint_is_added_despite_one_with_another_effect() {
         let weak = json!({"key": NOT_READY, "effect": "PreferNoSchedule"});
         let mut node = json!({"spec": {"taints": [weak]}});
         taint(&mut node);

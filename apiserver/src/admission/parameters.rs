@@ -22,7 +22,6 @@ use crate::{
     authorization::Attributes,
 };
 
-/// The plugin.
 pub struct ParameterGrants;
 
 #[async_trait]
@@ -66,7 +65,7 @@ impl Plugin for ParameterGrants {
     }
 }
 
-/// Why a user may not make a policy with such parameters.
+/// Returns an error message if the user may not read all objects of the policy's `paramKind`.
 async fn judge_policy(context: &Context, user: &UserInfo, spec: &Value, old: &Value) -> Option<String> {
     let kind = &spec["paramKind"];
     if kind.is_null() || *kind == old["paramKind"] {
@@ -85,7 +84,8 @@ async fn judge_policy(context: &Context, user: &UserInfo, spec: &Value, old: &Va
     })
 }
 
-/// Why a user may not bind a policy to such parameters. Where nobody knows what they are, it takes the right to read everything.
+/// Returns an error message if the user may not read the binding's `paramRef`. An unknown parameter kind requires read access to
+/// all resources.
 async fn judge_binding(context: &Context, request: &Request<'_>, spec: &Value, old: &Value) -> Option<String> {
     let (reference, name) = (&spec["paramRef"], text(spec, "/policyName"));
     if reference.is_null() || (reference == &old["paramRef"] && name == text(old, "/policyName")) {
@@ -113,7 +113,7 @@ async fn judge_binding(context: &Context, request: &Request<'_>, spec: &Value, o
             "{unknown} to determine minimum required permissions and user {user} does not have \"{verb}\" permission for all groups, versions and resources"
         ),
         None if is_validating => format!("user {user} does not have \"{verb}\" permission on the object referenced by paramRef"),
-        // Kubernetes' own words for the other kind.
+        // Matches Kubernetes' message for mutating bindings, in which the user and verb are swapped.
         None => format!("user {verb} does not have \"{user}\" permission on the object referenced by paramRef"),
     })
 }
@@ -122,7 +122,7 @@ fn everything() -> Attributes {
     Attributes { group: "*".into(), version: "*".into(), resource: "*".into(), ..Attributes::default() }
 }
 
-/// The resource that a `paramKind` names, and what cannot be done with it where that is not known.
+/// Resolves a `paramKind` to a resource. On failure, returns wildcards and the step that failed: `parse` or `resolve`.
 fn parameters(context: &Context, kind: &Value) -> (Attributes, Option<&'static str>) {
     let (api_version, kind) = (text(kind, "/apiVersion"), text(kind, "/kind"));
     let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
@@ -135,7 +135,7 @@ fn parameters(context: &Context, kind: &Value) -> (Attributes, Option<&'static s
     (attributes, if found.is_none() { Some("resolve") } else { None })
 }
 
-/// A user as Go prints one.
+/// Formats a user like Go's `%v`.
 fn shown(user: &UserInfo) -> String {
     let extra: Vec<String> = user.extra.iter().map(|(name, values)| format!("{name}:[{}]", values.join(" "))).collect();
     format!("&{{{} {} [{}] map[{}]}}", user.name, user.uid, user.groups.join(" "), extra.join(" "))
@@ -151,7 +151,7 @@ mod tests {
     use crate::testing;
 
     #[tokio::test]
-    async fn a_policy_reads_nothing_that_its_author_may_not_read() {
+    async fn policy_and_binding_authors_need_read_access_to_params() {
         let (handle, policies) = (testing::server().await, "/apis/admissionregistration.k8s.io/v1");
         let post = async |user: &UserInfo, path: &str, object: Value| {
             let (code, body) = testing::call(&handle, user, Method::POST, path, &object).await;

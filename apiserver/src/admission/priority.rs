@@ -16,7 +16,6 @@ use super::{Context, Operation, Plugin, Request, lookup};
 
 const PREEMPT: &str = "PreemptLowerPriority";
 
-/// The plugin.
 pub struct Priority;
 
 #[async_trait]
@@ -31,7 +30,7 @@ impl Plugin for Priority {
     }
 
     async fn mutate(&self, context: &Context, request: &Request<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
-        // Who deletes all of them gets them back.
+        // `deletecollection` is allowed: the server recreates the system classes.
         if request.operation == Operation::Delete && is_system(request.name) && !request.is_one_of_many {
             return Err(request.forbidden("this is a system priority class and cannot be deleted"));
         }
@@ -67,13 +66,13 @@ impl Plugin for Priority {
     }
 }
 
-/// The class of pods that name none: of several, the least.
+/// The `globalDefault` class; if there are several, the one with the lowest value.
 fn global_default(classes: &[Arc<Value>]) -> Option<Arc<Value>> {
     let defaults = classes.iter().filter(|class| class["globalDefault"] == true);
     defaults.min_by_key(|class| class["value"].as_i64().unwrap_or(0)).cloned()
 }
 
-/// What was decided at creation stays where an update leaves it out.
+/// Preserves `priority` and `preemptionPolicy` if an update omits them.
 fn keep(pod: &mut Value, old: &Value) {
     for field in ["priority", "preemptionPolicy"] {
         let known = old["spec"].get(field).filter(|value| !value.is_null());
@@ -110,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_class_decides_and_a_pod_may_only_agree() {
+    fn priority_is_set_from_class_and_conflicting_value_is_rejected() {
         let class = json!({"metadata": {"name": "high"}, "value": 1000, "preemptionPolicy": "Never"});
         let mut pod = json!({"spec": {}});
         assert_eq!(prioritize(&mut pod, Some(&class)), Ok(()));
@@ -123,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn of_several_defaults_the_least_counts_and_an_update_keeps_what_was_decided() {
+    fn lowest_global_default_wins_and_update_preserves_priority() {
         let class =
             |name: &str, value: i64, default: bool| json!({"metadata": {"name": name}, "value": value, "globalDefault": default});
         let found = global_default(&[class("a", 5, true), class("b", 3, true), class("c", 1, false)].map(Arc::new));
@@ -134,7 +133,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_systems_own_classes_stay() {
+    async fn system_priority_classes_cannot_be_deleted_individually() {
         let (handle, user) = (crate::testing::server().await, crate::auth::UserInfo::apiserver());
         let classes = "/apis/scheduling.k8s.io/v1/priorityclasses";
         let class = json!({"metadata": {"name": "system-node-critical"}, "value": 2_000_001_000});

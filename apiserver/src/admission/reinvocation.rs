@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, HashSet};
 
 use serde_json::Value;
 
-/// How far an attempt to admit an object is.
+/// Reinvocation state of one admission attempt.
 #[derive(Debug, Default)]
 pub struct Rounds {
     is_second: bool,
@@ -17,47 +17,47 @@ pub struct Rounds {
     hooks: BTreeMap<&'static str, Hooks>,
 }
 
-/// What became so far of the webhooks, or the policies, that one plugin asks.
+/// Reinvocation state of one plugin's webhooks or policies.
 #[derive(Debug, Default)]
 pub struct Hooks {
-    /// 0, or 1 where they are asked again.
+    /// 0 for the first round, 1 for reinvocation.
     pub round: usize,
     is_changed: bool,
-    /// Those that want to see what others change, and have seen the object as it is.
+    /// `IfNeeded` hooks that have been invoked since the object last changed.
     waiting: HashSet<String>,
-    /// Those of them for which it has changed since.
+    /// `IfNeeded` hooks to reinvoke, because the object changed after they ran.
     due: HashSet<String>,
-    /// The object as the plugin left it, if somebody waits.
+    /// The plugin's output, saved to detect later changes if `waiting` is not empty.
     left: Option<Value>,
 }
 
 impl Hooks {
-    /// Whether one is asked in this round.
+    /// Whether the named hook runs in this round.
     pub fn has_say(&self, name: &str) -> bool {
         self.round == 0 || self.due.contains(name)
     }
 
-    /// One has changed the object.
+    /// Records that a hook changed the object.
     pub fn changed(&mut self) {
         self.is_changed = true;
         self.due.extend(self.waiting.drain());
     }
 
-    /// One wants to be asked again if the object changes from now on.
+    /// Registers a hook for reinvocation if the object changes later.
     pub fn wait(&mut self, name: String) {
         self.waiting.insert(name);
     }
 }
 
 impl Rounds {
-    /// Whether the plugins are to be asked again; they are in the second round then.
+    /// Starts the second round if one is needed, and returns whether it did.
     pub fn go_on(&mut self) -> bool {
         let goes_on = self.is_changed && !self.is_second;
         self.is_second = goes_on;
         goes_on
     }
 
-    /// What a plugin knows of its hooks when its turn comes.
+    /// Takes a plugin's state before it runs, accounting for changes made by other plugins.
     pub fn begin(&mut self, plugin: &'static str, object: &Value) -> Hooks {
         let mut hooks = self.hooks.remove(plugin).unwrap_or_default();
         hooks.round = usize::from(self.is_second);
@@ -67,7 +67,7 @@ impl Rounds {
         hooks
     }
 
-    /// Takes back what it knows when it has asked them.
+    /// Stores a plugin's state after it has run.
     pub fn end(&mut self, plugin: &'static str, mut hooks: Hooks, object: &Value) {
         self.is_changed |= hooks.is_changed;
         hooks.left = (!hooks.waiting.is_empty()).then(|| object.clone());

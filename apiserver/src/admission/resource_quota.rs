@@ -23,10 +23,9 @@ use serde_json::Value;
 use self::charges::{Charge, ChargeQueue, Refusal};
 use super::{Context, Operation, Plugin, Request, lookup};
 
-/// Groups and plurals of what is never charged.
+/// Groups and plurals of the resources that are exempt from quota.
 const FREE: [(&str, &str); 2] = [("", "events"), ("events.k8s.io", "events")];
 
-/// The plugin.
 pub struct ResourceQuota {
     limited: Vec<Limited>,
     lines: Mutex<HashMap<String, Arc<ChargeQueue>>>,
@@ -78,12 +77,12 @@ impl Plugin for ResourceQuota {
 }
 
 impl ResourceQuota {
-    /// One by which this is used only where a quota bounds it.
+    /// `limited` lists the resources that may be consumed only if a quota covers them.
     pub fn new(limited: Vec<Limited>) -> Self {
         Self { limited, lines: Mutex::default() }
     }
 
-    /// Refuses what needs a quota and has none.
+    /// Rejects the use of a limited resource that no quota covers.
     async fn check_covered(&self, context: &Context, request: &Request<'_>, change: &Change<'_>) -> Result<(), Status> {
         let check = || {
             let quotas = lookup::list(&context.storage, &RESOURCE_QUOTAS, request.namespace);
@@ -92,7 +91,7 @@ impl ResourceQuota {
         if self.limited.is_empty() || check().is_ok() {
             return Ok(());
         }
-        // The quota may have come a moment ago, by another server.
+        // Another server may have just created the quota.
         context.storage.catch_up().await?;
         check().map_err(|uncovered| match uncovered {
             Uncovered::Usage(why) => request.forbidden(why),
@@ -104,7 +103,7 @@ impl ResourceQuota {
         Arc::clone(self.lines.lock().entry(namespace.to_owned()).or_default())
     }
 
-    /// Keeps no namespace that nobody waits for.
+    /// Removes a namespace's queue if no other request uses it.
     fn forget(&self, namespace: &str) {
         let mut lines = self.lines.lock();
         if lines.get(namespace).is_some_and(|line| Arc::strong_count(line) <= 2) {
@@ -113,7 +112,7 @@ impl ResourceQuota {
     }
 }
 
-/// What tells whether a claim of devices is charged as something else already.
+/// Collects the objects needed to detect ResourceClaim devices that are already charged as extended resources.
 async fn extended_resources(context: &Context, namespace: &str, claim: &Value) -> Result<ExtendedResources, Status> {
     let (mut claims, mut pod) = (Vec::new(), None);
     if let Some((name, uid)) = quota::made_for(claim) {
@@ -123,7 +122,7 @@ async fn extended_resources(context: &Context, namespace: &str, claim: &Value) -
     Ok(ExtendedResources::new(&lookup::list(&context.storage, &DEVICE_CLASSES, ""), &claims, pod))
 }
 
-/// Whether a change can add to what is used: of a running pod only a change of its scope or a resize can.
+/// Whether a request can increase usage. A pod update can only if it resizes the pod or changes its quota scope.
 fn is_worth_counting(request: &Request<'_>, object: &Value, old: &Value) -> bool {
     let deadline = |pod: &Value| pod.at("/spec/activeDeadlineSeconds").is_some_and(|value| !value.is_null());
     let pod_update = request.operation == Operation::Update && request.resource.key.plural == "pods";
@@ -148,7 +147,7 @@ mod tests {
         let quota = json!({"metadata": {"name": "q"}, "spec": {"hard": {"count/configmaps": "2"}}});
         call(Method::POST, "resourcequotas", quota).await;
         let map = |name: &str| json!({"metadata": {"name": name}});
-        // Bounds are in force once the controller has taken them over, and unknown until it has counted.
+        // Limits apply once the controller copies them to the status. Usage is unknown until it has been counted.
         let hard = json!({"status": {"hard": {"count/configmaps": "2"}}});
         call(Method::PATCH, "resourcequotas/q/status", hard).await;
         let refused = testing::eventually(async || {
@@ -178,7 +177,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_limited_wants_a_quota() {
+    async fn limited_resource_requires_covering_quota() {
         let admission = crate::admission::Configuration {
             limited: serde_json::from_value(json!([{"resource": "configmaps", "matchContains": ["count/"]}])).unwrap(),
             ..Default::default()

@@ -10,7 +10,6 @@ use serde_json::Value;
 use super::{Context, Operation, Plugin, Request};
 use crate::authorization::escalation;
 
-/// The plugin.
 pub struct RoleGrants;
 
 #[async_trait]
@@ -32,12 +31,12 @@ impl Plugin for RoleGrants {
     async fn validate(&self, context: &Context, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
         let old = if old.is_null() { None } else { Some(old) };
         let check = || escalation::check(&context.access.authorizer.roles(), request.user, &request.resource.key, object, old);
-        // Who may `escalate` or `bind` hands out what it lacks, if those who decide say so.
+        // A user authorized for `escalate` or `bind` may grant permissions they do not hold.
         let excuse = escalation::excuse(&request.resource.key, request.path_name(), object);
         if check().is_ok() || context.access.authorities.allow_at_once(&context.access.authorizer, request.user, &excuse) {
             return Ok(());
         }
-        // The role that is bound, or what lets its user do so, may have come a moment ago.
+        // The referenced role, or the user's own permissions, may have just been created.
         context.access.learn_rules().await;
         let verdict = check();
         if verdict.is_err() && context.access.decide(request.user, &excuse).await.is_allowed() { Ok(()) } else { verdict }
@@ -75,7 +74,7 @@ mod tests {
         let deputy = json!({ "metadata": { "name": "deputy" }, "rules": [grants, reads] });
         post(&admin, format!("{group}/clusterroles"), deputy).await;
         post(&admin, format!("{group}/clusterrolebindings"), binding("ClusterRole", "deputy", "ann")).await;
-        // The rules are learnt a moment after they were written: of so many some are met before that.
+        // The authorizer loads rules shortly after they are written; repeat to hit that window.
         for number in 0..200 {
             let name = format!("r{number}");
             let role = json!({ "metadata": { "name": name }, "rules": [reads] });
@@ -85,7 +84,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_may_bind_or_escalate_hands_out_what_it_lacks() {
+    async fn bind_and_escalate_verbs_allow_granting_unheld_permissions() {
         let handle = testing::server().await;
         let group = "/apis/rbac.authorization.k8s.io/v1";
         let all = json!([{"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"]}]);
@@ -117,7 +116,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_may_label_roles_makes_no_masters() {
+    async fn aggregation_label_cannot_be_used_to_escalate() {
         let handle = testing::server().await;
         let roles = "/apis/rbac.authorization.k8s.io/v1/clusterroles";
         let post = async |path: &str, object: Value| {
@@ -144,7 +143,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_may_escalate_one_role_does_so_where_the_path_names_it() {
+    async fn escalate_with_resource_name_applies_to_update_but_not_create() {
         let handle = testing::server().await;
         let (rbac, group) = ("rbac.authorization.k8s.io", "/apis/rbac.authorization.k8s.io/v1");
         let rights = json!([

@@ -12,7 +12,6 @@ use serde_json::Value;
 
 use super::{Context, Operation, Plugin, Request, lookup, optional::merge_tolerations};
 
-/// The plugin.
 pub struct RuntimeClass;
 
 #[async_trait]
@@ -36,7 +35,7 @@ impl Plugin for RuntimeClass {
     }
 }
 
-/// The class that a pod names; null where it names none.
+/// The pod's RuntimeClass; null if it specifies none.
 async fn find(context: &Context, request: &Request<'_>, pod: &Value) -> Result<Value, Status> {
     let name = text(pod, "/spec/runtimeClassName");
     if name.is_empty() {
@@ -100,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pod_gets_what_its_class_says() {
+    fn runtime_class_overhead_and_scheduling_are_applied() {
         let class = json!({
             "overhead": {"podFixed": {"cpu": "10m"}},
             "scheduling": {"nodeSelector": {"fast": "yes"}, "tolerations": [{"key": "a"}]},
@@ -121,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_class_bears_for_ever_its_pods_do() {
+    fn unbounded_class_toleration_replaces_time_limited_one() {
         let for_ever = json!({"key": "node.kubernetes.io/unreachable", "operator": "Exists", "effect": "NoExecute"});
         let mut for_a_while = for_ever.clone();
         for_a_while["tolerationSeconds"] = json!(300);

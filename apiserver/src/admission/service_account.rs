@@ -16,20 +16,19 @@ use serde_json::{Value, json};
 pub(super) use self::secrets::named as names_secrets;
 use super::{Context, Operation, Plugin, Request, lookup};
 
-/// Account of pods that name none.
+/// ServiceAccount of pods that specify none.
 const DEFAULT: &str = "default";
-/// How often the default account is looked for, and the shortest wait in between.
+/// Lookup attempts for the default ServiceAccount, and the minimum delay between them.
 const ATTEMPTS: u32 = 10;
 const ATTEMPT_DELAY: Duration = Duration::from_millis(100);
 const FOLDER: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
-/// Seconds that a token is good for; the odd seven tell it from tokens that users ask for.
+/// Token lifetime in seconds. The extra 7 distinguishes auto-mounted tokens from explicitly requested ones.
 const EXPIRATION: i64 = 3607;
-/// How the names of tokens' volumes begin.
+/// Name prefix of the token volume.
 const VOLUME: &str = "kube-api-access-";
-/// Letters of a volume's name: no vowels, as names are made elsewhere.
+/// Alphabet of the volume name's random suffix: no vowels, as for `generateName`.
 const LETTERS: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
 
-/// The plugin.
 pub struct ServiceAccount;
 
 #[async_trait]
@@ -50,7 +49,7 @@ impl Plugin for ServiceAccount {
         if request.operation != Operation::Create {
             return Ok(());
         }
-        // What they may not name is said before other plugins say what nodes may not do.
+        // Check mirror pods in this phase, so that these errors take precedence over those of `NodeRestriction`.
         if is_mirror(pod) {
             return check_mirror(pod).map_err(|why| request.forbidden(why));
         }
@@ -80,7 +79,7 @@ impl Plugin for ServiceAccount {
     }
 }
 
-/// The account, which in a new namespace may take a moment to come.
+/// Gets a ServiceAccount. Retries for `default`, which is created asynchronously in a new namespace.
 async fn find(context: &Context, request: &Request<'_>, name: &str) -> Result<Value, Status> {
     let attempts = if name == DEFAULT { ATTEMPTS } else { 1 };
     for attempt in 1..=attempts {
@@ -115,7 +114,7 @@ fn check_mirror(pod: &Value) -> Result<(), &'static str> {
     Ok(())
 }
 
-/// Adds the token's volume and the account's pull secrets.
+/// Adds the token volume and the ServiceAccount's image pull secrets.
 fn mount(pod: &mut Value, account: &Value, suffix: &str) {
     if pod.at("/spec/imagePullSecrets").and_then(Value::as_array).is_none_or(Vec::is_empty)
         && let Some(secrets) = account.get("imagePullSecrets").filter(|secrets| secrets.is_array())
@@ -142,7 +141,7 @@ fn mount(pod: &mut Value, account: &Value, suffix: &str) {
             needed = true;
         }
     }
-    // Asking for a list that is not there made an empty place for it.
+    // Mutable indexing above inserts a null `initContainers` if the field is absent.
     if let Some(spec) = pod["spec"].as_object_mut() {
         spec.retain(|name, value| name != "initContainers" || !value.is_null());
     }
@@ -169,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_container_finds_the_token() {
+    fn token_is_mounted_in_every_container() {
         let mut pod = json!({"spec": {"containers": [{"name": "a"}, {"name": "b", "volumeMounts": [{"name": "own", "mountPath": FOLDER}]}]}});
         mount(&mut pod, &json!({}), "xxxxx");
         assert_eq!(pod["spec"]["containers"][0]["volumeMounts"][0]["mountPath"], FOLDER);
@@ -179,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn who_wants_no_token_gets_none() {
+    fn automount_false_skips_token_volume() {
         let mut pod = json!({"spec": {"automountServiceAccountToken": false, "containers": [{"name": "a"}]}});
         mount(&mut pod, &json!({"imagePullSecrets": [{"name": "s"}]}), "x");
         assert!(pod["spec"].get("volumes").is_none());

@@ -15,7 +15,7 @@ const BETA_CLASS: &str = "volume.beta.kubernetes.io/storage-class";
 const DEFAULT_CLASS: [&str; 2] =
     ["storageclass.kubernetes.io/is-default-class", "storageclass.beta.kubernetes.io/is-default-class"];
 
-/// A claim that names no class gets the default one.
+/// Assigns the default StorageClass to a PVC that specifies none.
 pub struct DefaultStorageClass;
 
 #[async_trait]
@@ -40,7 +40,7 @@ impl Plugin for DefaultStorageClass {
     }
 }
 
-/// A claim grows only when it is bound and its class lets it.
+/// Allows expanding a PVC only if it is bound and its StorageClass sets `allowVolumeExpansion`.
 pub struct PersistentVolumeClaimResize;
 
 #[async_trait]
@@ -78,7 +78,7 @@ fn check_growth(new: &Value, old: &Value, class: Option<&Value>) -> Result<(), &
     Err("only dynamically provisioned pvc can be resized and the storageclass that provisions the pvc must support resize")
 }
 
-/// Claims, volumes and classes of attributes stay while somebody uses them.
+/// Adds a finalizer that blocks the deletion of PVCs, PVs and VolumeAttributesClasses while they are in use.
 pub struct StorageObjectInUseProtection;
 
 #[async_trait]
@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_claim_grows_when_it_is_bound_and_its_class_lets_it() {
+    fn pvc_expansion_requires_bound_claim_and_expandable_class() {
         let claim = |phase: &str, class: &str| json!({"spec": {"storageClassName": class}, "status": {"phase": phase}});
         let (grows, stays) = (json!({"allowVolumeExpansion": true}), json!({}));
         let bound = claim("Bound", "gold");
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_is_protected_once() {
+    fn protection_finalizer_is_added_once() {
         let mut claim = json!({"metadata": {"finalizers": ["a/b"]}});
         protect(&mut claim, "kubernetes.io/pvc-protection");
         protect(&mut claim, "kubernetes.io/pvc-protection");

@@ -8,15 +8,12 @@ use super::{Context, Operation, Plugin, Request};
 
 const FAILING: [&str; 2] = ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"];
 
-/// The plugin.
 pub struct DefaultTolerationSeconds(pub Tolerated);
 
-/// Seconds that a pod stays on a failing node.
+/// Default `tolerationSeconds` for the not-ready and unreachable node taints.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Tolerated {
-    /// On one that is not ready.
     pub not_ready: u32,
-    /// On one that is silent.
     pub unreachable: u32,
 }
 
@@ -64,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pod_bears_a_failing_node_for_five_minutes_unless_it_says_otherwise() {
+    fn default_tolerations_are_added_unless_taint_is_already_tolerated() {
         let mut pod = json!({"metadata": {"name": "a"}, "spec": {"tolerations": [{"key": FAILING[0], "operator": "Exists"}]}});
         tolerate(&mut pod, Tolerated { unreachable: 20, ..Tolerated::default() });
         let added = json!({"key": FAILING[1], "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 20});

@@ -28,7 +28,6 @@ pub const VERTICAL_AUTOSCALER: &str = "VerticalPodAutoscaler";
 /// Upstream's annotation that names the autoscaler that changed a pod.
 const UPDATES: &str = "vpaUpdates";
 
-/// The plugin.
 pub struct VerticalPodAutoscaler;
 
 #[async_trait]

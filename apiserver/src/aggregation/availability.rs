@@ -35,38 +35,38 @@ use crate::{
     storage::Storage,
 };
 
-/// How often a server that is well is asked again.
+/// Probe interval for an available backend.
 const PERIOD: Duration = Duration::from_secs(30);
-/// How soon one that is not is asked again; twice as late each time, up to [`PERIOD`].
+/// Base delay after a failed probe; doubles with each failure, up to [`PERIOD`].
 const RETRY: Duration = Duration::from_millis(500);
-/// How long Services and endpoints are let settle before they are looked at again.
+/// Debounce delay for changes to Services and endpoints.
 const SETTLE: Duration = Duration::from_millis(50);
 
-/// How often each server was lost, and why.
+/// Transitions to unavailable, by APIService name and reason.
 static LOST: LazyLock<Family<Vec<(&'static str, String)>, Counter>> = LazyLock::new(Family::default);
 
-/// Makes what is counted part of `/metrics`.
+/// Registers the availability metrics.
 pub fn count(registry: &mut Registry) {
     registry.register("aggregator_unavailable_apiservice", "Times an APIService became unavailable", LOST.clone());
 }
 
-/// What is known of one server.
+/// Probe state of one aggregated API server.
 struct Watched {
     spec: Value,
     target: Result<Target, String>,
     tls: Result<Arc<ClientConfig>, String>,
-    /// What stood in its way when that was last looked at.
+    /// The Service or endpoint problem found by the last check, if any.
     obstacle: Option<Verdict>,
     documents: Arc<Documents>,
-    /// Whether this server has reached it yet. Another may have found it available before: who is let through to it expects to
-    /// find in discovery what it serves.
+    /// Whether a probe from this server has succeeded. Another server may set `Available` earlier, but requests must not be
+    /// proxied until local discovery lists the backend's resources.
     is_reached: bool,
     due: Instant,
     failures: u32,
     is_asked: bool,
 }
 
-/// How a look at one server ended.
+/// The result of one probe.
 struct CheckResult {
     name: String,
     spec: Value,
@@ -81,7 +81,7 @@ impl Watched {
         Self { spec, target, tls, obstacle: None, documents, is_reached: false, due: now, failures: 0, is_asked: false }
     }
 
-    /// With what was known under an earlier specification: most changes are about its place among others.
+    /// Carries state over from the previous spec, since most spec changes affect only priority.
     fn after(self, before: Option<Self>) -> Self {
         match before {
             Some(before) => Self { documents: before.documents, is_reached: before.is_reached, ..self },
@@ -151,7 +151,7 @@ fn is_available(object: &Value) -> bool {
     kontiki_api::object::condition(object, "Available").is_some_and(|condition| condition["status"] == "True")
 }
 
-/// The table: servers elsewhere, and this server's own figures unless another serves them.
+/// Builds the table from the remote APIServices, plus the built-in metrics API unless an APIService overrides it.
 fn table(services: &BTreeMap<String, Value>, watched: &HashMap<String, Watched>) -> Table {
     let remote = services.iter().filter_map(|(name, object)| {
         let known = watched.get(name)?;
@@ -165,7 +165,7 @@ fn table(services: &BTreeMap<String, Value>, watched: &HashMap<String, Watched>)
         let priority: Priority = (number("groupPriorityMinimum"), number("versionPriority"));
         let text = |field: &str| spec[field].as_str().unwrap_or_default().to_owned();
         let (group, version) = (text("group"), text("version"));
-        // Who serves APIServices, and the core group, is not for an APIService to say.
+        // An APIService cannot take over the core group or `apiregistration.k8s.io`.
         let may_be = !group.is_empty() && group != API_SERVICES.group;
         let (backend, documents) = (Backend::Remote(Arc::new(remote)), Arc::clone(&known.documents));
         may_be.then_some(Extension { group, version, priority, backend, documents })
@@ -179,7 +179,7 @@ fn table(services: &BTreeMap<String, Value>, watched: &HashMap<String, Watched>)
 }
 
 impl Aggregator {
-    /// As it is before anything is known of others.
+    /// Creates the initial aggregator, with only the built-in metrics API.
     #[must_use]
     pub fn begin() -> Self {
         Self::new(table(&BTreeMap::new(), &HashMap::new()))
@@ -192,18 +192,18 @@ fn remote_services(cache: &ResourceCache) -> BTreeMap<String, Value> {
     values.filter(|(_, object)| object["spec"]["service"].is_object()).collect()
 }
 
-/// The servers elsewhere, as far as they are known.
+/// Controller state for all remote APIServices.
 #[derive(Default)]
 struct Known {
-    /// Their APIServices by name.
+    /// APIService objects by name.
     objects: BTreeMap<String, Value>,
     watched: HashMap<String, Watched>,
-    /// Whether the table says something else.
+    /// Whether the table must be rebuilt.
     is_stale: bool,
 }
 
 impl Known {
-    /// Takes in what APIServices say now.
+    /// Updates the state from the current APIServices.
     fn follow(&mut self, objects: BTreeMap<String, Value>, identity: Option<&Arc<dyn ResolvesClientCert>>, now: Instant) {
         self.watched.retain(|name, _| objects.contains_key(name));
         for (name, object) in &objects {
@@ -222,7 +222,7 @@ impl Known {
         (self.objects, self.is_stale) = (objects, true);
     }
 
-    /// Looks at once where something else stands in the way than before.
+    /// Schedules an immediate probe for each backend whose Service or endpoint check has a different result.
     fn look_again(&mut self, storage: &Storage, now: Instant) {
         for known in self.watched.values_mut() {
             let found = known.target.as_ref().ok().and_then(|target| obstacle(storage, target));
@@ -232,7 +232,7 @@ impl Known {
         }
     }
 
-    /// Asks all whose turn it is.
+    /// Starts all probes that are due.
     fn ask(&mut self, storage: &Storage, looks: &mut JoinSet<CheckResult>, now: Instant) {
         for (name, known) in self.watched.iter_mut().filter(|(_, known)| known.due <= now && !known.is_asked) {
             let Ok(target) = known.target.clone() else { continue };
@@ -242,7 +242,7 @@ impl Known {
         }
     }
 
-    /// When the next one is to be asked.
+    /// The time of the next probe.
     fn due(&self) -> Option<Instant> {
         self.watched.values().filter(|known| !known.is_asked && known.target.is_ok()).map(|known| known.due).min()
     }
@@ -255,7 +255,7 @@ impl Known {
     }
 }
 
-/// Follows them until `cancel`.
+/// Runs the controller until cancelled.
 pub async fn run(handle: Handle, cancel: CancellationToken) {
     let server = handle.server();
     let storage = &server.storage;
@@ -303,7 +303,7 @@ mod tests {
     use crate::{auth::UserInfo, testing};
 
     #[tokio::test]
-    async fn what_was_found_out_about_an_earlier_service_is_not_written() {
+    async fn probe_result_for_outdated_spec_is_not_written() {
         let (handle, user, name) = (testing::server().await, UserInfo::apiserver(), "v1.example.com");
         let behind = |service: &str| {
             json!({ "metadata": { "name": name }, "spec": {
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_let_through_finds_in_discovery_what_is_served() {
+    fn backend_is_not_proxied_until_probed_locally() {
         let spec =
             json!({ "group": "g", "version": "v1", "service": { "namespace": "n", "name": "s" }, "insecureSkipTLSVerify": true });
         let found_by_another = json!({ "spec": spec, "status": { "conditions": [{ "type": "Available", "status": "True" }] } });

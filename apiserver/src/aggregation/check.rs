@@ -15,41 +15,37 @@ use crate::{
     outbound::{self, Answer, Target},
 };
 
-/// How long a server may take to answer.
+/// Timeout of one request to a backend.
 const DEADLINE: Duration = Duration::from_secs(5);
-/// Endpoints that are asked at once; one that answers is enough.
+/// Maximum number of endpoints probed concurrently; one success is enough.
 const ENDPOINTS_MAX: usize = 5;
 
-/// The condition `Available`.
+/// An APIService's `Available` condition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Verdict {
-    /// Whether it is true.
     pub is_available: bool,
-    /// Reason, in kube-aggregator's words.
+    /// Uses the same values as kube-aggregator.
     pub reason: &'static str,
-    /// Message.
     pub message: String,
 }
 
 impl Verdict {
-    /// All is well.
     pub fn passed() -> Self {
         Self { is_available: true, reason: "Passed", message: "all checks passed".to_owned() }
     }
 
-    /// What is always well.
+    /// The condition of a local APIService, which is always available.
     pub fn local() -> Self {
         let (reason, message) = apiregistration::LOCAL;
         Self { is_available: true, reason, message: message.to_owned() }
     }
 
-    /// It is not.
     pub fn failed(reason: &'static str, message: String) -> Self {
         Self { is_available: false, reason, message }
     }
 }
 
-/// What stands in the way of asking at all: a Service, port or endpoint that is not there. Pure.
+/// Returns a failed condition if the Service, its port or a ready endpoint is missing. Pure.
 pub fn obstacle(target: &Target, service: Option<&Value>, slices: &[Value]) -> Option<Verdict> {
     let (namespace, name) = target.service.as_ref()?;
     let Some(service) = service else {
@@ -80,7 +76,7 @@ pub fn obstacle(target: &Target, service: Option<&Value>, slices: &[Value]) -> O
     Some(Verdict::failed("MissingEndpoints", message))
 }
 
-/// A question of this server's own.
+/// Sends a GET request as the aggregator's own user.
 pub async fn ask(address: &str, target: &Target, tls: Arc<ClientConfig>, path: &str, accept: &str) -> Result<Answer, String> {
     let request = Request::builder().method(Method::GET).uri(path).header(header::ACCEPT, accept);
     let mut request = request.body(Full::new(Bytes::new())).map_err(|error| error.to_string())?;
@@ -88,7 +84,7 @@ pub async fn ask(address: &str, target: &Target, tls: Arc<ClientConfig>, path: &
     outbound::exchange(address, target, tls, request, DEADLINE).await
 }
 
-/// Asks the endpoints for the document of a group version: an address that answers, and the answer.
+/// Requests a group version's discovery document from the endpoints. Returns the first successful address and its response body.
 pub async fn reach(
     addresses: &[String],
     target: &Target,
@@ -120,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_missing_is_told_in_kubernetes_words() {
+    fn missing_service_port_or_endpoints_use_kubernetes_messages() {
         let spec = json!({ "spec": { "service": { "namespace": "n", "name": "s", "port": 7443 } } });
         let target = Target::of_api_service(&spec).unwrap().unwrap();
         let service = json!({ "spec": { "type": "ClusterIP", "ports": [{ "name": "https", "port": 7443 }] } });

@@ -12,13 +12,13 @@ use serde_json::{Value, json};
 use super::{Extension, Table};
 
 impl Table {
-    /// The priority of a group version, whoever serves it.
+    /// The priority of a local or aggregated group version.
     fn priority_of(&self, group: &str, version: &str) -> Priority {
         self.find(group, version).map_or_else(|| priority::of_served(group, version), |extension| extension.priority)
     }
 }
 
-/// `/apis` in its legacy form. Groups of the same priority come by the names of their APIServices, which begin with the version.
+/// `/apis` in its legacy form. Groups of equal priority are sorted by APIService name (`VERSION.GROUP`).
 #[must_use]
 pub fn group_list(mut document: Value, table: &Table) -> Value {
     if let Some(groups) = document["groups"].as_array_mut() {
@@ -32,7 +32,7 @@ pub fn group_list(mut document: Value, table: &Table) -> Value {
     document
 }
 
-/// `/apis/GROUP`, with what this server itself says of the group.
+/// `/apis/GROUP`, merged with `own`, the local document for the group.
 #[must_use]
 pub fn group(own: Option<Value>, name: &str, table: &Table) -> Option<Value> {
     if table.extensions.iter().all(|extension| extension.group != name) {
@@ -97,7 +97,7 @@ fn add(
     }
 }
 
-/// Puts groups in order: by the highest priority of their versions, then by what `label` makes of name and version.
+/// Sorts groups by the highest priority of their versions, then by `label(group, version)`.
 fn sort(groups: &mut [Value], table: &Table, name: impl Fn(&Value) -> String, label: impl Fn(&str, &str) -> String) {
     groups.sort_by_cached_key(|group| {
         let group_name = name(group);
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn own_groups_stand_as_they_stood() {
+    fn local_groups_keep_their_order() {
         let served = registry::with_custom(&[]);
         let own = discovery::api_group_list(&served);
         let table = Table::new(vec![extension("wardle.example.com", "v1alpha1", (2000, 200), None)]);
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn groups_of_equal_priority_come_by_version_where_they_are_listed_alone() {
+    fn equal_priority_groups_sort_by_version_only_in_legacy_discovery() {
         let group = |name: &str, version: &str| json!({ "name": name, "versions": [{ "version": version }] });
         let own = json!({ "groups": [group("a.example", "v1beta1"), group("b.example", "v1")] });
         assert_eq!(names(&group_list(own, &Table::default()), "groups", "/name"), ["b.example", "a.example"]);
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_and_groups_come_by_priority() {
+    fn versions_and_groups_are_sorted_by_priority() {
         let resources = json!([{ "resource": "flunders" }]);
         let table = Table::new(vec![
             extension("b.example", "v1alpha1", (2000, 10), Some(resources.clone())),

@@ -9,10 +9,10 @@ use serde_json::{Map, Value, json};
 use super::{Documents, check};
 use crate::outbound::Target;
 
-/// Aggregated discovery, as it is asked for.
+/// `Accept` header for aggregated discovery.
 const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList,application/json;g=apidiscovery.k8s.io;v=v2beta1;as=APIGroupDiscoveryList";
 
-/// Reads the documents of a group version from an address that answers. `list` is the group version's own document.
+/// Fetches a group version's documents from a reachable address. `list` is its APIResourceList.
 pub async fn read(
     address: &str,
     target: &Target,
@@ -64,14 +64,14 @@ fn of_aggregated(document: &Value, group: &str, version: &str) -> Option<Value> 
     Some(Value::Array(resources))
 }
 
-/// Some clients cannot bear a missing kind.
+/// Fills in an empty `responseKind`; some clients fail if it is missing.
 fn complete(entry: &mut Value) {
     if entry.is_object() && !entry["responseKind"].is_object() {
         entry["responseKind"] = json!({ "group": "", "version": "", "kind": "" });
     }
 }
 
-/// The same, made of an APIResourceList: subresources stand beneath their resource.
+/// Converts an APIResourceList to the aggregated form, nesting subresources under their resource.
 fn of_legacy(document: &Value) -> Value {
     let mut resources: Vec<Value> = Vec::new();
     let entries = document["resources"].as_array().into_iter().flatten();
@@ -101,14 +101,14 @@ fn of_legacy(document: &Value) -> Value {
         match known.map(|one| &mut one["subresources"]) {
             Some(Value::Array(parts)) => parts.push(part),
             Some(none) => *none = json!([part]),
-            // A part without its resource.
+            // A subresource whose parent is not listed.
             None => resources.push(json!({ "resource": resource, "scope": scope, "subresources": [part] })),
         }
     }
     Value::Array(resources)
 }
 
-/// What belongs to a group version: its paths, the parameters that paths share, and the definitions that they lead to.
+/// Extracts a group version's part of OpenAPI v2: its paths, the shared parameters, and the definitions they reference.
 fn part_of_v2(document: &Value, path: &str) -> Value {
     let prefix = format!("/{path}/");
     let paths = document["paths"].as_object().into_iter().flatten();
@@ -129,7 +129,7 @@ fn part_of_v2(document: &Value, path: &str) -> Value {
     json!({ "paths": own, "parameters": document["parameters"], "definitions": definitions })
 }
 
-/// Names of definitions that a value leads to.
+/// Collects the names of the definitions that a value references with `$ref`.
 pub fn references(value: &Value, found: &mut Vec<String>) {
     match value {
         Value::Object(members) => {
@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_forms_of_discovery_say_the_same() {
+    fn legacy_and_aggregated_discovery_yield_same_resources() {
         let legacy = json!({ "resources": [
             { "name": "flunders", "singularName": "flunder", "namespaced": true, "kind": "Flunder", "verbs": ["get"], "shortNames": ["fl"] },
             { "name": "flunders/status", "singularName": "", "namespaced": true, "kind": "Flunder", "verbs": ["patch"] },
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_part_of_openapi_has_all_that_it_leads_to() {
+    fn openapi_part_includes_transitively_referenced_definitions() {
         let document = json!({
             "paths": {
                 "/apis/g/v1/": { "get": { "schema": { "$ref": "#/definitions/A" } } },
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn a_part_of_openapi_has_the_parameters_that_its_paths_share() {
+    fn openapi_part_includes_shared_parameters() {
         let document = json!({
             "paths": { "/apis/g/v1/a": { "patch": { "parameters": [{ "$ref": "#/parameters/body-1" }] } } },
             "parameters": { "body-1": { "in": "body", "schema": { "$ref": "#/definitions/Patch" } } },

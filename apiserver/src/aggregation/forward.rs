@@ -21,15 +21,15 @@ use crate::{
     service::{ApiServer, Call},
 };
 
-/// How long a server may keep silent before somebody looks whether its node has vanished. What it may be asked twice it is then asked
-/// over a new connection, if the old one has waited.
+/// Time to wait for a response before checking whether the backend's node is unreachable. An idempotent request on a pooled
+/// connection is instead retried on a new connection.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// Why there is no answer where nobody is left to give it.
+/// Error message for a backend that became unreachable during a request.
 const LOST: &str = "http2: client connection lost";
-/// What the names of all headers about a user begin with.
+/// Prefix of the headers that carry the user's identity.
 const PREFIX: &str = "x-remote-";
 
-/// Answers a request for a group version that is not this server's own.
+/// Serves a request for an aggregated group version.
 pub async fn answer(server: &ApiServer, call: &Call, extension: &Extension) -> Result<Response<Body>, Status> {
     match &extension.backend {
         Backend::Metrics => crate::resource_metrics::answer(server, call, extension).await,
@@ -38,7 +38,7 @@ pub async fn answer(server: &ApiServer, call: &Call, extension: &Extension) -> R
 }
 
 impl ApiServer {
-    /// Whether a request is for a resource that is known: names of clients' own making become no labels.
+    /// Whether a request is for a known resource. Keeps arbitrary client-supplied names out of metric labels.
     pub(crate) fn serves(&self, info: &RequestInfo) -> bool {
         let (group, version, plural) = (info.group.as_str(), info.version.as_str(), info.resource.as_str());
         let known = registry::find(group, version, plural).or_else(|| self.storage.caches.custom.find(group, version, plural));
@@ -49,7 +49,7 @@ impl ApiServer {
         self.aggregator.table().find(group, version).is_some_and(|extension| extension.has(plural))
     }
 
-    /// Whether body and answer of a request are passed on as they come, for somebody else answers it.
+    /// Whether a request is proxied, so that its body and response are streamed.
     #[must_use]
     pub fn passes_on(&self, info: &RequestInfo) -> bool {
         let remote = |extension: &Extension| matches!(extension.backend, Backend::Remote(_));
@@ -94,7 +94,7 @@ async fn forward(server: &ApiServer, call: &Call, remote: &Remote) -> Result<Res
     Ok(Response::from_parts(head, passthrough::body(body)))
 }
 
-/// Sends a request to one of these addresses, over a connection that waits or a new one.
+/// Sends a request to one of `addresses`, over a pooled or new connection.
 async fn send(
     connections: &Arc<Connections<Outgoing>>,
     addresses: &[String],
@@ -106,7 +106,8 @@ async fn send(
     request.headers_mut().insert(header::HOST, target.host_header()?);
     let first = addresses.first().map_or("", String::as_str);
     let server = Server::of(first, target, None);
-    // Of a refused upgrade nobody knows what the server read: what it left would be taken for the next request.
+    // Upgrades get a dedicated connection: if one is rejected, bytes that the backend left unread would be parsed as the next
+    // request.
     let is_alone = request.headers().contains_key(header::CONNECTION);
     if let Some(mut open) = (!is_alone).then(|| connections.take(&server)).flatten() {
         tell_way(&mut request, first);
@@ -119,7 +120,7 @@ async fn send(
                 connections.keeps_silent(first);
                 Err((None, LOST.to_owned()))
             }
-            // The server has ended the connection: nothing was sent, or nothing that it could not be asked twice.
+            // The backend closed the connection. Retry if the request was not sent or is idempotent.
             Some(Err(mut error)) => Err((error.take_message().or(again), outbound::broken_off(error.error()))),
             Some(Ok(answer)) => Ok(answer),
         };
@@ -142,7 +143,7 @@ async fn send(
     Ok(answer)
 }
 
-/// An answer, however long it takes; `None` once its server's node has vanished.
+/// Waits for a response without a timeout; returns `None` if the backend's node becomes unreachable.
 async fn while_there<T>(address: &str, answer: impl Future<Output = T>) -> Option<T> {
     let mut answer = std::pin::pin!(answer);
     loop {
@@ -158,8 +159,7 @@ async fn while_there<T>(address: &str, answer: impl Future<Output = T>) -> Optio
     }
 }
 
-/// The same request once more, where it changes nothing and has no body. What begins with a GET and takes the connection over may run
-/// a command.
+/// Clones a request for a retry if it is read-only and has no body. Excludes upgrades, since an upgraded GET may run a command.
 fn again(request: &Request<Outgoing>) -> Option<Request<Outgoing>> {
     let reads = matches!(*request.method(), Method::GET | Method::HEAD) && !request.headers().contains_key(header::UPGRADE);
     (reads && request.body().is_end_stream()).then(|| {
@@ -171,7 +171,7 @@ fn again(request: &Request<Outgoing>) -> Option<Request<Outgoing>> {
     })
 }
 
-/// Says by which address and path a request came, as servers behind a proxy want to know.
+/// Sets `X-Forwarded-Uri`, `X-Forwarded-Host` and `X-Forwarded-Proto`.
 fn tell_way<B>(request: &mut Request<B>, address: &str) {
     let way = [("x-forwarded-uri", request.uri().path().to_owned()), ("x-forwarded-host", address.to_owned())];
     for (name, value) in way.into_iter().chain([("x-forwarded-proto", "https".to_owned())]) {
@@ -181,10 +181,10 @@ fn tell_way<B>(request: &mut Request<B>, address: &str) {
     }
 }
 
-/// Names a user in the headers, in place of whatever they said before.
+/// Replaces all `X-Remote-*` headers with the user's identity.
 ///
 /// # Errors
-/// Something of the user cannot stand in a header: without it this would be somebody else.
+/// A user attribute is not valid in a header. Omitting it would change the identity.
 pub fn name_user(headers: &mut HeaderMap, user: &UserInfo) -> Result<(), String> {
     let claimed: Vec<HeaderName> = headers.keys().filter(|name| name.as_str().starts_with(PREFIX)).cloned().collect();
     for name in claimed {
@@ -211,7 +211,7 @@ pub fn name_user(headers: &mut HeaderMap, user: &UserInfo) -> Result<(), String>
     Ok(())
 }
 
-/// A key as it may stand in the name of a header: what may not is a percent sign and two digits.
+/// Percent-encodes a key for use in a header name.
 fn escaped(key: &str) -> String {
     let mut text = String::with_capacity(key.len());
     for byte in key.bytes() {
@@ -230,21 +230,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_reads_is_asked_twice() {
+    fn only_read_only_requests_are_retried() {
         let may = |request: http::request::Builder| again(&request.body(passthrough::nothing()).unwrap()).is_some();
         assert!(may(Request::get("/a")) && !may(Request::post("/a")));
         assert!(!may(Request::get("/a").header("upgrade", "websocket")), "it may be a command");
     }
 
     #[tokio::test]
-    async fn nobody_is_waited_for_whose_node_has_vanished() {
+    async fn wait_for_response_ends_when_node_is_unreachable() {
         let listen = || std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let closed = listen().local_addr().unwrap().to_string();
         assert!(!outbound::has_vanished(&closed).await, "a server that takes nobody any more may still answer");
         let listener = listen();
         let address = listener.local_addr().unwrap().to_string();
         assert!(!outbound::has_vanished(&address).await);
-        // Whose queue is full says as little as a machine that is gone.
+        // A listener with a full backlog drops connection attempts, like an unreachable host.
         let _queued = std::net::TcpStream::connect(&address).unwrap();
         rustix::net::listen(&listener, 0).unwrap();
         tokio::time::pause();
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn the_way_is_told() {
+    fn x_forwarded_headers_are_set() {
         let mut request = Request::get("/apis/g/v1/foos?limit=1").header("x-forwarded-uri", "/else").body(()).unwrap();
         tell_way(&mut request, "10.0.0.9:443");
         let told = ["uri", "host", "proto"].map(|what| request.headers()[format!("x-forwarded-{what}")].to_str().unwrap());
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn a_user_is_named_by_this_server_alone() {
+    fn client_supplied_identity_headers_are_replaced() {
         let mut headers = HeaderMap::new();
         for (name, value) in [("x-remote-user", "root"), ("x-remote-extra-a", "b"), ("x-mine", "1")] {
             headers.append(name, HeaderValue::from_static(value));
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_named_without_one_of_their_groups() {
+    fn group_that_is_invalid_in_a_header_is_an_error() {
         let named = name_user(&mut HeaderMap::new(), &UserInfo::authenticated("ann", ["a\nb"]));
         assert_eq!(named.unwrap_err(), "net/http: invalid header field value for \"X-Remote-Group\"");
     }

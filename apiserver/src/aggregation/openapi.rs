@@ -15,7 +15,7 @@ use crate::{
     service::{ApiServer, Call},
 };
 
-/// The index of version 3.
+/// Adds aggregated group versions to the OpenAPI v3 index.
 #[must_use]
 pub fn index(mut own: Value, table: &Table) -> Value {
     for extension in &table.extensions {
@@ -30,7 +30,7 @@ pub fn index(mut own: Value, table: &Table) -> Value {
     own
 }
 
-/// The document of a group version that is not this server's own.
+/// Serves the OpenAPI v3 document of an aggregated group version.
 pub async fn document(server: &ApiServer, call: &Call, extension: &Extension) -> Result<Response<Body>, Status> {
     let remote = match &extension.backend {
         Backend::Metrics => return Ok(tagged(call, "application/json", resource_metrics::api::openapi_v3().to_string())),
@@ -51,7 +51,7 @@ pub async fn document(server: &ApiServer, call: &Call, extension: &Extension) ->
     }
 }
 
-/// Version 2. A definition whose name is taken by another gets a number.
+/// Merges aggregated APIs into the OpenAPI v2 document. A conflicting definition name gets a numeric suffix.
 #[must_use]
 pub fn merged_v2(mut own: Value, table: &Table) -> Value {
     for extension in &table.extensions {
@@ -92,7 +92,7 @@ fn merge(own: &mut Value, part: &Value) {
         let free = free.and_then(|free| free.strip_prefix("#/definitions/")).unwrap_or(name);
         add(&mut own["definitions"][free], rename(definition));
     }
-    // Their names hold a hash of what they say.
+    // Parameter names include a content hash, so they do not conflict.
     for (name, parameter) in part["parameters"].as_object().into_iter().flatten() {
         add(&mut own["parameters"][name], rename(parameter));
     }
@@ -101,7 +101,7 @@ fn merge(own: &mut Value, part: &Value) {
     }
 }
 
-/// What is there stays: the newcomer's copy may lead to other types of the same names.
+/// Inserts only if absent: the new copy may reference different types with the same names.
 fn add(place: &mut Value, new: Value) {
     if place.is_null() {
         *place = new;
@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn another_definition_of_the_same_name_gets_a_number() {
+    fn conflicting_definition_is_renamed_with_suffix() {
         let reference = |name: &str| json!({ "$ref": format!("#/definitions/{name}") });
         let mut own = json!({ "paths": { "/a": {} }, "definitions": { "Meta": { "type": "object" }, "Same": { "x": 1 } } });
         let part = json!({
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn another_server_brings_its_parameters_and_changes_no_type_that_is_there() {
+    fn merge_adds_parameters_and_keeps_existing_definitions() {
         let pod = json!({ "spec": { "$ref": "#/definitions/Spec" } });
         let mut own = json!({ "paths": {}, "definitions": { "Pod": pod, "Spec": { "x": 1 } } });
         let parameters = json!({ "pretty-1": { "name": "pretty", "in": "query" } });

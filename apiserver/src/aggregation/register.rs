@@ -25,14 +25,14 @@ use crate::{
     storage::{Guard, Outcome, Storage},
 };
 
-/// Label that says who keeps an APIService.
+/// Label that marks an APIService as automatically managed.
 const LABEL: &str = "kube-aggregator.kubernetes.io/automanaged";
-/// Wait before what failed is tried again.
+/// Delay before retrying failed actions.
 const RETRY: Duration = Duration::from_millis(500);
-/// Objects that are written at the same time.
+/// Maximum number of concurrent writes.
 const AT_ONCE: usize = 32;
 
-/// How an APIService is kept: once at the start of a server, or always.
+/// Whether an APIService is reconciled once at startup or continuously.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kept {
     AtStart,
@@ -48,19 +48,19 @@ impl Kept {
     }
 }
 
-/// What is to be done about one APIService.
+/// A change to one APIService.
 #[derive(Clone, Debug, PartialEq)]
 enum Action {
     Create(Value),
-    /// Its new specification.
+    /// Replaces the spec of the named APIService.
     Respecify(String, Value),
     /// Name and UID.
     Delete(String, String),
-    /// It is this server's own, so it is available.
+    /// Marks a local APIService as available.
     Affirm(String),
 }
 
-/// The APIServices that there should be, by name.
+/// The desired APIServices, by name.
 fn wanted(custom: &[&'static Resource]) -> BTreeMap<String, (Kept, Value)> {
     let service = |(group, version): (&str, &str), kept: Kept| {
         let name = format!("{version}.{group}");
@@ -79,12 +79,12 @@ fn wanted(custom: &[&'static Resource]) -> BTreeMap<String, (Kept, Value)> {
         (name, (kept, object))
     };
     let custom = registry::group_versions_of(custom).into_iter().map(|path| service(path, Kept::Always));
-    // The group of APIServices has none itself.
+    // `apiregistration.k8s.io` has no APIService of its own.
     let own = registry::group_versions().into_iter().filter(|(group, _)| *group != API_SERVICES.group);
     custom.chain(own.map(|path| service(path, Kept::AtStart))).collect()
 }
 
-/// What is to be done. Pure; `at_start` is whether the server has just begun.
+/// Computes the actions that reconcile `found` with `wanted`. Pure; `at_start` is true until the first pass succeeds.
 fn plan(found: &BTreeMap<String, Value>, wanted: &BTreeMap<String, (Kept, Value)>, at_start: bool) -> Vec<Action> {
     let mut actions = Vec::new();
     for (name, (kept, object)) in wanted {
@@ -112,14 +112,14 @@ fn plan(found: &BTreeMap<String, Value>, wanted: &BTreeMap<String, (Kept, Value)
     actions
 }
 
-/// Keeps them until `cancel`.
+/// Reconciles APIServices until cancelled.
 pub async fn run(handle: Handle, cancel: CancellationToken) {
     let storage = &handle.server().storage;
     let Some(cache) = registry::of(&API_SERVICES).and_then(|resource| storage.caches.of(resource)) else { return };
     let mut news = storage.caches.changes_of(&[API_SERVICES, CUSTOM_RESOURCE_DEFINITIONS]);
     let (mut at_start, mut seen, mut unfinished) = (true, None, false);
     loop {
-        // Before the first list nothing is known to be missing.
+        // Wait for the initial list; until then, every object would appear missing.
         let is_filled = storage.caches.current_revision() > 0;
         let table = storage.caches.custom.table();
         let changes = (cache.version(), table.changes);
@@ -129,7 +129,7 @@ pub async fn run(handle: Handle, cancel: CancellationToken) {
             let found: BTreeMap<_, _> = cache.snapshot().values().map(object).collect();
             let actions = plan(&found, &wanted(&table.resources), at_start);
             let acts = futures::stream::iter(actions).map(|action| act(&handle, action)).buffer_unordered(AT_ONCE);
-            // Each is tried, whatever became of the others.
+            // Attempt every action, even if some fail.
             unfinished = !acts.fold(true, async |all, done| all & done).await;
             at_start &= unfinished;
         }
@@ -139,7 +139,7 @@ pub async fn run(handle: Handle, cancel: CancellationToken) {
     }
 }
 
-/// Does it; whether that is done. Another server may have been faster.
+/// Applies an action and returns false if it needs a retry. Losing a race to another server counts as success.
 async fn act(handle: &Handle, action: Action) -> bool {
     let storage = &handle.server().storage;
     let (method, name, body) = match action {
@@ -156,13 +156,12 @@ async fn act(handle: &Handle, action: Action) -> bool {
     matches!(handle.call(UserInfo::apiserver(), request).await.status().as_u16(), 200 | 201 | 404 | 409)
 }
 
-/// Whether there is nothing left to do.
+/// Whether a write succeeded or its object is gone.
 fn settled(written: Result<(), Status>) -> bool {
     written.err().is_none_or(|status| status.code == 404)
 }
 
-/// Writes what was found out about a server into its APIService; nothing where it says so already, or has another specification
-/// by now than the one that was `asked` about.
+/// Sets an APIService's `Available` condition, unless it is unchanged or the spec differs from the probed spec, `asked`.
 pub(super) async fn judge(storage: &Storage, name: &str, asked: Option<&Value>, verdict: &Verdict) -> Result<(), Status> {
     let now = Timestamp::now();
     let status = if verdict.is_available { "True" } else { "False" };
@@ -195,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn each_group_version_has_one_and_a_change_is_undone_where_it_is_kept() {
+    fn built_in_api_services_are_reconciled_only_at_startup() {
         let wanted = wanted(&[]);
         assert_eq!(wanted["v1."].1["spec"], json!({ "version": "v1", "groupPriorityMinimum": 18_000, "versionPriority": 1 }));
         assert_eq!(wanted["v2.autoscaling"].1["metadata"]["labels"][LABEL], "onstart");
@@ -211,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn what_goes_with_a_definition_goes_and_what_is_others_stays() {
+    fn api_service_of_deleted_crd_is_removed_and_unmanaged_ones_are_kept() {
         let of = |name: &str, label: &str, service: Value| {
             let metadata = json!({ "name": name, "uid": "u", "labels": { LABEL: label } });
             (name.to_owned(), json!({ "metadata": metadata, "spec": { "version": "v1", "service": service } }))

@@ -15,76 +15,70 @@ use crate::{
 /// A group version that is not kept in the store.
 #[derive(Clone, Debug)]
 pub struct Extension {
-    /// Group.
     pub group: String,
-    /// Version.
     pub version: String,
-    /// Its place in discovery.
+    /// Sort order in discovery.
     pub priority: Priority,
-    /// Who answers.
     pub backend: Backend,
-    /// What is known of its resources.
+    /// Cached discovery and OpenAPI documents.
     pub documents: Arc<Documents>,
 }
 
 impl Extension {
-    /// Whether it is known to serve a resource.
+    /// Whether its discovery document lists the resource.
     #[must_use]
     pub fn has(&self, plural: &str) -> bool {
         let resources = self.documents.resources.as_ref().and_then(Value::as_array);
         resources.into_iter().flatten().any(|resource| resource["resource"] == plural)
     }
 
-    /// Path of its documents and resources, without the slash at its beginning.
+    /// `apis/GROUP/VERSION`, without a leading slash.
     #[must_use]
     pub fn path(&self) -> String {
         format!("apis/{}/{}", self.group, self.version)
     }
 }
 
-/// Who answers for a group version.
+/// The backend that serves a group version.
 #[derive(Clone, Debug)]
 pub enum Backend {
-    /// A server behind a Service.
+    /// An aggregated API server.
     Remote(Arc<Remote>),
-    /// This server, from the figures of the kubelets.
+    /// The built-in resource metrics API, served from kubelet metrics.
     Metrics,
 }
 
-/// A server behind a Service.
+/// An aggregated API server behind a Service.
 #[derive(Debug)]
 pub struct Remote {
-    /// Where it is.
     pub target: Target,
-    /// How it is spoken to; why it cannot be.
+    /// The TLS client configuration, or the error from building it.
     pub tls: Result<Arc<ClientConfig>, String>,
-    /// Whether it answered when it was last looked at.
+    /// Whether the APIService is `Available` and this server has reached it.
     pub is_available: bool,
 }
 
-/// What a server says of one of its group versions.
+/// Discovery and OpenAPI documents of one aggregated group version.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Documents {
-    /// Its resources, as aggregated discovery lists them; `None` before they were read.
+    /// Resources in aggregated discovery format; `None` until first fetched.
     pub resources: Option<Value>,
-    /// Whether the last look brought them.
+    /// Whether the last probe fetched `resources` successfully.
     pub is_current: bool,
-    /// Its part of OpenAPI v2: paths and definitions.
+    /// The paths and definitions that it contributes to OpenAPI v2.
     pub openapi_v2: Option<Value>,
-    /// The address of its OpenAPI v3 document, as its index gives it; the query changes with the content.
+    /// URL of the OpenAPI v3 document, from the backend's index. Its query string changes with the content.
     pub openapi_v3: Option<String>,
 }
 
-/// The group versions at one moment.
+/// An immutable snapshot of the aggregated group versions.
 #[derive(Debug, Default)]
 pub struct Table {
-    /// All of them.
     pub extensions: Vec<Extension>,
     by_path: HashMap<(String, String), usize>,
 }
 
 impl Table {
-    /// A table of these.
     #[must_use]
     pub fn new(extensions: Vec<Extension>) -> Self {
         let path = |(index, one): (usize, &Extension)| ((one.group.clone(), one.version.clone()), index);
@@ -92,17 +86,18 @@ impl Table {
         Self { extensions, by_path }
     }
 
-    /// Who serves a group version; `None` if this server does, from its store.
+    /// Looks up a group version; `None` if it is not aggregated.
     #[must_use]
     pub fn find(&self, group: &str, version: &str) -> Option<&Extension> {
-        // Most requests are for what is built in.
+        // Fast path: most requests are for built-in groups.
         if self.extensions.iter().all(|one| one.group != group) {
             return None;
         }
         self.by_path.get(&(group.to_owned(), version.to_owned())).and_then(|index| self.extensions.get(*index))
     }
 
-    /// Whether discovery and OpenAPI say the same with another table, which is made anew whenever a server has been looked at.
+    /// Whether `other` yields the same discovery and OpenAPI documents. The table is rebuilt after every probe, even without
+    /// changes.
     #[must_use]
     pub fn is_described_as(&self, other: &Self) -> bool {
         let is_alike = |(one, other): (&Extension, &Extension)| {
@@ -113,7 +108,7 @@ impl Table {
         self.extensions.len() == other.extensions.len() && self.extensions.iter().zip(&other.extensions).all(is_alike)
     }
 
-    /// Whoever serves what a path is about: a resource, or the document of a group version.
+    /// Looks up the aggregated group version of a resource or discovery path.
     #[must_use]
     pub fn of_path(&self, path: &str) -> Option<&Extension> {
         let mut parts = path.split('/').filter(|part| !part.is_empty());
@@ -124,22 +119,21 @@ impl Table {
     }
 }
 
-/// The table as it is now.
+/// Holds the current [`Table`].
 #[derive(Debug, Default)]
 pub struct Aggregator {
     table: RwLock<Arc<Table>>,
-    /// The ways to servers elsewhere.
+    /// Connection pool for aggregated API servers.
     pub(super) connections: Arc<Connections<Outgoing>>,
 }
 
 impl Aggregator {
-    /// With what is known from the start.
     #[must_use]
     pub fn new(table: Table) -> Self {
         Self { table: RwLock::new(Arc::new(table)), connections: Arc::default() }
     }
 
-    /// The table now.
+    /// Returns the current snapshot.
     #[must_use]
     pub fn table(&self) -> Arc<Table> {
         Arc::clone(&self.table.read())

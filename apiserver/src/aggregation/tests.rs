@@ -26,7 +26,7 @@ use crate::{
 const SERVICES: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
 const FLUNDERS: &str = "/apis/wardle.example.com/v1alpha1/namespaces/default/flunders";
 
-/// What a server for flunders answers: documents, and of a request for flunders what came with it.
+/// A sample aggregated API server: serves discovery and OpenAPI, and echoes requests for flunders.
 async fn wardle(request: Request<Bytes>) -> Response<Full<Bytes>> {
     let all = |name: &str| {
         let values = request.headers().get_all(name).iter();
@@ -79,7 +79,7 @@ async fn ask(handle: &Handle, method: Method, path: &str, body: &Value) -> (u16,
     (code.as_u16(), body)
 }
 
-/// Waits until an APIService says that it is available, or why it is not.
+/// Waits until an APIService's `Available` condition has the reason `wanted`.
 async fn reason(handle: &Handle, name: &str, wanted: &str) -> Value {
     eventually(async || {
         let (_, service) = ask(handle, Method::GET, &format!("{SERVICES}/{name}"), &Value::Null).await;
@@ -90,7 +90,7 @@ async fn reason(handle: &Handle, name: &str, wanted: &str) -> Value {
 }
 
 #[tokio::test]
-async fn a_server_elsewhere_is_asked_with_the_users_name_and_seen_in_discovery() {
+async fn aggregated_api_is_proxied_with_user_identity_and_listed_in_discovery() {
     let clients = Authority::new();
     let identity = clients.sign("front-proxy-client", &[]);
     let trust = Trust { identity: Some(identity.resolver().unwrap()), ..Trust::default() };
@@ -112,7 +112,7 @@ async fn a_server_elsewhere_is_asked_with_the_users_name_and_seen_in_discovery()
     let passed = reason(&handle, "v1alpha1.wardle.example.com", "Passed").await;
     assert_eq!((&passed["status"], &passed["message"]), (&json!("True"), &json!("all checks passed")));
 
-    // The caches hear of the condition a moment later than whoever waits for it in the store.
+    // The condition reaches the caches shortly after it is visible in the store.
     let seen = eventually(async || {
         let mut user = UserInfo::authenticated("ann", ["system:masters"]);
         user.extra.insert("scopes".to_owned(), vec!["a".to_owned()]);
@@ -166,7 +166,7 @@ async fn a_server_elsewhere_is_asked_with_the_users_name_and_seen_in_discovery()
 }
 
 #[tokio::test]
-async fn watches_of_a_server_that_says_nothing_take_nobodys_turn() {
+async fn watches_on_unresponsive_backend_do_not_hold_flow_control_seats() {
     let settings = Settings { requests_max: 30, ..Settings::default() };
     let handle = testing::server_of(Options { settings, ..testing::options() }).await;
     let begun = Arc::new(AtomicUsize::new(0));
@@ -209,7 +209,7 @@ async fn watches_of_a_server_that_says_nothing_take_nobodys_turn() {
 }
 
 #[tokio::test]
-async fn a_server_that_nobody_vouches_for_is_not_asked() {
+async fn backend_with_untrusted_certificate_is_unavailable() {
     let handle = testing::server().await;
     let extension = Extension::start(&["sample-api.default.svc"], None, wardle).await;
     let mut service = api_service(&extension);
@@ -248,7 +248,7 @@ async fn local_group_versions_have_api_services() {
 }
 
 #[tokio::test]
-async fn figures_are_a_group_without_an_api_service() {
+async fn metrics_api_is_served_without_api_service() {
     let handle = testing::server().await;
     let (_, groups) = ask(&handle, Method::GET, "/apis", &Value::Null).await;
     assert_eq!(groups["groups"].as_array().unwrap().last().unwrap()["name"], "metrics.k8s.io");

@@ -12,22 +12,22 @@ use serde_json::{Value, json};
 
 use crate::auth::{FrontProxy, certificate::Tls};
 
-/// Name of the ConfigMap.
+/// The ConfigMap in `kube-system` that aggregated API servers read.
 pub const CONFIG_MAP: &str = "extension-apiserver-authentication";
 
-/// What servers elsewhere are told about trust.
+/// Authentication settings shared with aggregated API servers.
 #[derive(Clone, Debug, Default)]
 pub struct Trust {
-    /// Authority of clients, as PEM.
+    /// Client CA bundle, as PEM.
     pub client_authority: String,
-    /// Who has the certificate that this server shows; without it requests are passed on without one.
+    /// Resolves the proxy client certificate. If `None`, requests are proxied without one.
     pub identity: Option<Arc<dyn ResolvesClientCert>>,
-    /// Who may name users in headers, to them and to this server.
+    /// Request header authentication settings, for both aggregated API servers and this server.
     pub front_proxy: Option<Arc<FrontProxy>>,
 }
 
 impl Trust {
-    /// The same with the authorities that count for the next connection.
+    /// Returns a copy with the CAs from the current TLS configuration.
     #[must_use]
     pub fn renewed(&self, tls: &Tls) -> Self {
         Self {
@@ -37,7 +37,7 @@ impl Trust {
         }
     }
 
-    /// The ConfigMap as it must be at least.
+    /// The minimum required contents of the ConfigMap.
     #[must_use]
     pub fn config_map(&self) -> (ResourceKey, Value) {
         let mut data = json!({});
@@ -61,7 +61,7 @@ impl Trust {
     }
 }
 
-/// A header's name as it is usually written: each word with a capital.
+/// Canonicalizes a header name by capitalizing each word.
 fn canonical(name: &str) -> String {
     let capital = |word: &str| {
         let (first, rest) = word.split_at(word.len().min(1));
@@ -70,8 +70,7 @@ fn canonical(name: &str) -> String {
     name.split('-').map(capital).collect::<Vec<_>>().join("-")
 }
 
-/// What a ConfigMap that is there must become, `None` if nothing: authorities and names that are missing are added;
-/// those of other servers stay.
+/// Adds missing CAs and names to an existing ConfigMap, keeping those of other servers. Returns `None` if nothing changes.
 #[must_use]
 pub fn reconciled(found: &Value, wanted: &Value) -> Option<Value> {
     let mut object = found.clone();
@@ -118,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn what_other_servers_trust_stays_and_what_is_missing_is_added() {
+    fn reconcile_adds_missing_entries_and_keeps_existing_ones() {
         let (authority, allowed_names) = (certificate("front"), vec!["front-proxy-client".to_owned()]);
         let front_proxy = Some(Arc::new(FrontProxy { authority, allowed_names, ..FrontProxy::default() }));
         let trust = Trust { client_authority: certificate("client"), identity: None, front_proxy };

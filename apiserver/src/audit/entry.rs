@@ -18,11 +18,11 @@ use super::{
 };
 use crate::{auth::UserInfo, authorization::Decision};
 
-/// Annotations of a request that were made before it had an entry.
+/// Audit annotations created before the request's entry is opened.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EarlyAnnotations(pub Vec<(&'static str, String)>);
 
-/// The entry.
+/// The audit context of one request. Writes the final event on drop.
 #[derive(Debug)]
 pub struct Entry {
     record: Record,
@@ -32,7 +32,7 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// Opens one.
+    /// Opens an entry and records the `RequestReceived` stage.
     #[must_use]
     pub fn open(record: Record, log: Log) -> Arc<Self> {
         let entry = Self { record, learned: Mutex::default(), last: Mutex::new(Stage::ResponseComplete), log };
@@ -46,20 +46,19 @@ impl Entry {
         }
     }
 
-    /// How much is recorded.
     #[must_use]
     pub fn level(&self) -> Level {
         self.record.decision.level
     }
 
-    /// Whom the request speaks for, and by which verb, where that was a narrow one.
+    /// Records the impersonated user and, for constrained impersonation, the verb that allowed it.
     pub fn impersonates(&self, user: &UserInfo, constraint: Option<String>) {
         let mut learned = self.learned.lock();
         learned.impersonated = Some(user.clone());
         learned.constraint = constraint;
     }
 
-    /// Whether its user might do it, and why.
+    /// Records the authorization decision and its reason.
     pub fn decided(&self, decision: &Decision) {
         let (decision, reason) = match decision {
             Decision::Allowed(reason) => ("allow", reason),
@@ -70,25 +69,25 @@ impl Entry {
         self.annotate("authorization.k8s.io/reason", reason);
     }
 
-    /// Adds an annotation.
+    /// Adds an annotation, unless the key is already set.
     pub fn annotate(&self, key: impl Into<String>, value: impl Into<String>) {
         self.learned.lock().annotations.entry(key.into()).or_insert_with(|| value.into());
     }
 
-    /// What the client was told in the place of an object.
+    /// Records the Status returned to the client.
     pub fn told(&self, status: &Status) {
         self.learned.lock().status = Some(status.clone());
     }
 
-    /// Which object was sent.
+    /// Fills in `objectRef` from the metadata of the request object.
     pub fn about(&self, object: &Value) {
         let said = ["name", "namespace", "uid", "resourceVersion"].map(|field| (field, meta::text(object, field).to_owned()));
         self.learned.lock().object.extend(said.into_iter().filter(|(_, text)| !text.is_empty()));
     }
 
-    /// What was sent, in so many bytes.
+    /// Records the request body unless it is too large. `bytes` is its size as received.
     pub fn sent(&self, body: Value, bytes: usize) {
-        // Blanks do not make it long.
+        // Whitespace padding must not keep a body out of the log.
         if bytes > BODY_BYTES_MAX && body.to_string().len() > BODY_BYTES_MAX {
             self.truncated();
         } else {
@@ -96,24 +95,24 @@ impl Entry {
         }
     }
 
-    /// A body is too long for the log.
+    /// Records that a body was omitted because of its size.
     pub fn truncated(&self) {
         self.annotate(TRUNCATED, "true");
     }
 
-    /// The server failed.
+    /// Makes `Panic` the final stage.
     pub fn panicked(&self) {
         *self.last.lock() = Stage::Panic;
     }
 
-    /// Its answer has begun; the body, where it is there as a whole and recorded.
+    /// Records the response code, and the body if it was captured in full.
     pub fn answered(&self, code: StatusCode, body: Option<Value>) {
         let mut learned = self.learned.lock();
         learned.code = Some(code);
         learned.response = body;
     }
 
-    /// The answer, which has begun, goes on.
+    /// Records the `ResponseStarted` stage of a long-running request.
     pub fn goes_on(&self) {
         self.write(Stage::ResponseStarted);
     }

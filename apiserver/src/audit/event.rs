@@ -12,17 +12,17 @@ use crate::{auth::UserInfo, request::RequestInfo};
 
 /// Largest body that is recorded.
 pub const BODY_BYTES_MAX: usize = 256 * 1024;
-/// Annotation of an event from which a body was left out, as kube-apiserver has it.
+/// Marks an event whose request or response body was omitted, as in kube-apiserver.
 pub const TRUNCATED: &str = "audit.k8s.io/truncated";
-/// Bytes of a client's name that are recorded: anybody may send a long one, and old events would make room for it.
+/// Maximum recorded `User-Agent` length. Without a limit, any client could force old events to be rotated out.
 const AGENT_BYTES_MAX: usize = 1024;
-/// Addresses that are recorded of those which a request says it has come by.
+/// Maximum number of `X-Forwarded-For` addresses recorded.
 const FORWARDERS_MAX: usize = 32;
 
-/// What is known of a request from its beginning.
+/// Audit data that is available when a request is received.
 #[derive(Clone, Debug)]
 pub struct Record {
-    /// What is recorded.
+    /// The audit policy's decision for this request.
     pub decision: Decision,
     id: String,
     received: Timestamp,
@@ -33,29 +33,27 @@ pub struct Record {
     sources: Vec<String>,
 }
 
-/// What is learned of a request on its way.
+/// Audit data collected while a request is processed.
 #[derive(Clone, Debug, Default)]
 pub struct Details {
-    /// Whom it speaks for, if not for its user.
     pub impersonated: Option<UserInfo>,
-    /// The verb that let it, where that was a narrow one.
+    /// The verb that allowed a constrained impersonation.
     pub constraint: Option<String>,
-    /// What the object that was sent says of itself: the path of a creation has no name.
+    /// `objectRef` fields from the request object; a create has no name in its path.
     pub object: BTreeMap<&'static str, String>,
-    /// What authorization, admission, policies and webhooks say of it.
+    /// Annotations from authorization, admission, policies and webhooks.
     pub annotations: BTreeMap<String, String>,
-    /// What was sent.
+    /// The request body.
     pub request: Option<Value>,
-    /// How it was answered.
+    /// The response's HTTP status code.
     pub code: Option<StatusCode>,
-    /// The answer, where it was a Status.
+    /// The response, if it was a Status.
     pub status: Option<Status>,
-    /// The answer's body.
+    /// The response body.
     pub response: Option<Value>,
 }
 
 impl Record {
-    /// Begins a record.
     #[must_use]
     pub fn new(
         decision: Decision,
@@ -66,9 +64,9 @@ impl Record {
         received: Timestamp,
     ) -> Self {
         let sent = headers.get("audit-id").and_then(|value| value.to_str().ok()).filter(|id| !id.is_empty());
-        // Requests within the process have none.
+        // In-process requests have no `Audit-Id` header.
         let id = sent.map_or_else(|| uuid::Uuid::new_v4().to_string(), str::to_owned);
-        // As it was sent: once decoded, a value could pass for further parameters.
+        // Keep the raw query: once decoded, a value could be mistaken for additional parameters.
         let uri = if info.raw_query.is_empty() { info.path.clone() } else { format!("{}?{}", info.path, info.raw_query) };
         let (agent, sources) = (agent(headers), sources(headers, peer));
         Self { decision, id, received, user: user.clone(), info: info.clone(), uri, agent, sources }
@@ -81,7 +79,7 @@ impl Record {
         body
     }
 
-    /// The event of a stage.
+    /// Builds the audit Event for a stage.
     #[must_use]
     pub fn event(&self, stage: Stage, learned: &Details, now: Timestamp) -> Value {
         let micro = |time: Timestamp| time.strftime("%Y-%m-%dT%H:%M:%S%.6fZ").to_string();
@@ -158,14 +156,14 @@ impl Record {
     }
 }
 
-/// What a client calls itself.
+/// The `User-Agent` header, truncated if necessary.
 fn agent(headers: &HeaderMap) -> String {
     let Some(sent) = headers.get(header::USER_AGENT) else { return String::new() };
     let kept = String::from_utf8_lossy(&sent.as_bytes()[..sent.len().min(AGENT_BYTES_MAX)]);
     if sent.len() > AGENT_BYTES_MAX { format!("{kept}...TRUNCATED") } else { kept.into_owned() }
 }
 
-/// The addresses that a request has come by. Only the last, the other end of its connection, is more than what it says.
+/// The request's source IPs. Only the last, the connection's peer, is trustworthy; the others come from headers.
 fn sources(headers: &HeaderMap, peer: Option<IpAddr>) -> Vec<String> {
     let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let address = |text: &str| text.trim().parse::<IpAddr>().ok().map(|address| address.to_canonical());
@@ -177,7 +175,7 @@ fn sources(headers: &HeaderMap, peer: Option<IpAddr>) -> Vec<String> {
     all.iter().map(ToString::to_string).collect()
 }
 
-/// Takes them out of an object, and out of those in a list or a table.
+/// Removes `managedFields` from an object, or from each object in a list or Table.
 fn omit_managed_fields(body: &mut Value) {
     if let Some(metadata) = body.get_mut("metadata").and_then(Value::as_object_mut) {
         metadata.remove("managedFields");

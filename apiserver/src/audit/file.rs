@@ -16,24 +16,23 @@ use tokio::{
     sync::mpsc,
 };
 
-/// How old files say when they ended.
+/// Format of the rotation time in a rotated file's name.
 const ENDED: &str = "%Y-%m-%dT%H-%M-%S";
 
-/// Where events are recorded, and for how long.
+/// Location, rotation and retention of the audit log file.
 #[derive(Clone, Debug)]
 pub struct FileSettings {
-    /// The file.
     pub path: PathBuf,
-    /// Bytes after which another is begun; 0 is never.
+    /// Size in bytes at which the file is rotated; 0 disables rotation.
     pub bytes_max: u64,
-    /// Old files that are kept; 0 is all.
+    /// Maximum number of rotated files to keep; 0 keeps all.
     pub files_max: usize,
-    /// How long old files are kept; zero is for ever.
+    /// Maximum age of rotated files; zero keeps them forever.
     pub age_max: Duration,
 }
 
 impl FileSettings {
-    /// A file with kube-apiserver's bounds: a hundred old ones of 100 MB each, for a year.
+    /// Uses kube-apiserver's limits: 100 rotated files of 100 MB each, kept for a year.
     #[must_use]
     pub fn new(path: PathBuf) -> Self {
         Self { path, bytes_max: 100 << 20, files_max: 100, age_max: Duration::from_secs(366 * 24 * 3600) }
@@ -43,7 +42,7 @@ impl FileSettings {
         self.path.parent().filter(|path| !path.as_os_str().is_empty()).unwrap_or(Path::new("."))
     }
 
-    /// What an old file's name begins and ends with.
+    /// The prefix and suffix of a rotated file's name.
     fn parts(&self) -> (String, String) {
         let part = |part: Option<&std::ffi::OsStr>| part.map(|part| part.to_string_lossy().into_owned()).unwrap_or_default();
         let extension = part(self.path.extension());
@@ -56,7 +55,7 @@ impl FileSettings {
         format!("{begin}{}.{:03}{end}", now.strftime(ENDED), now.subsec_millisecond())
     }
 
-    /// When a file ended, if it is an old one of these.
+    /// Parses the rotation time from a file name; `None` if it is not a rotated file of this log.
     fn ended(&self, name: &str) -> Option<Timestamp> {
         let (begin, end) = self.parts();
         let (time, milliseconds) = name.strip_prefix(&begin)?.strip_suffix(&end)?.rsplit_once('.')?;
@@ -64,7 +63,7 @@ impl FileSettings {
         time.checked_add(Duration::from_millis(milliseconds.parse().ok()?)).ok()
     }
 
-    /// Which of a folder's files have been kept long enough.
+    /// The rotated files among `names` that exceed the count or age limit.
     fn superseded<'a>(&self, names: &'a [String], now: Timestamp) -> Vec<&'a str> {
         let mut old: Vec<_> = names.iter().filter_map(|name| Some((self.ended(name)?, name.as_str()))).collect();
         old.sort_unstable_by_key(|old| std::cmp::Reverse(*old));
@@ -76,7 +75,7 @@ impl FileSettings {
     }
 }
 
-/// The file that is written to.
+/// The open audit log file.
 pub struct Output {
     place: FileSettings,
     file: BufWriter<File>,
@@ -92,13 +91,13 @@ async fn open(place: &FileSettings) -> Result<(BufWriter<File>, u64)> {
 }
 
 impl Output {
-    /// Opens the file, at whose end it goes on.
+    /// Opens the file for appending.
     pub async fn open(place: FileSettings) -> Result<Self> {
         let (file, bytes) = open(&place).await?;
         Ok(Self { place, file, bytes })
     }
 
-    /// Writes a line; what was written is in the file after [`Output::flush`].
+    /// Writes a line, rotating first if necessary. Output is buffered until [`Output::flush`].
     pub async fn write(&mut self, line: &str, now: Timestamp) -> Result<()> {
         let bytes = line.len() as u64;
         if self.place.bytes_max > 0 && self.bytes > 0 && self.bytes + bytes > self.place.bytes_max {
@@ -108,7 +107,7 @@ impl Output {
         self.file.write_all(line.as_bytes()).await
     }
 
-    /// Hands everything to the system.
+    /// Flushes buffered lines to the OS, without fsync.
     pub async fn flush(&mut self) -> Result<()> {
         self.file.flush().await
     }
@@ -117,11 +116,11 @@ impl Output {
         self.flush().await?;
         let folder = self.place.folder();
         match tokio::fs::rename(&self.place.path, folder.join(self.place.old_name(now))).await {
-            // Somebody has taken it away already.
+            // Ignore NotFound: another process has already moved or deleted the file.
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
             _ => (self.file, self.bytes) = open(&self.place).await?,
         }
-        // The log goes on, however many old files there are.
+        // A failed cleanup must not stop logging.
         if let Err(error) = self.remove_superseded(now).await {
             tracing::warn!(directory = %self.place.folder().display(), %error, "cannot remove rotated audit log files");
         }
@@ -141,7 +140,7 @@ impl Output {
     }
 }
 
-/// Writes lines until nobody records any more.
+/// Writes lines until all senders are dropped.
 pub async fn write(mut output: Output, mut lines: mpsc::Receiver<String>, errors: Counter) {
     while let Some(line) = lines.recv().await {
         let mut written = output.write(&line, Timestamp::now()).await;
@@ -170,7 +169,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_large_file_is_put_aside_and_the_oldest_goes() {
+    async fn file_is_rotated_by_size_and_oldest_is_removed() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("audit.log");
         std::fs::write(&path, "old\n").unwrap();
@@ -191,7 +190,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_log_goes_on_where_its_file_was_taken_away() {
+    async fn logging_continues_after_file_is_deleted() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("audit.log");
         let mut output = Output::open(FileSettings { bytes_max: 10, ..FileSettings::new(path.clone()) }).await.unwrap();
@@ -205,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_old_goes_however_few_there_are() {
+    fn rotated_files_past_max_age_are_removed() {
         let place = FileSettings { age_max: Duration::from_secs(60), ..FileSettings::new("a/audit".into()) };
         let names = [place.old_name(at(0)), place.old_name(at(50)), "audit".to_owned()];
         assert_eq!(place.superseded(&names, at(70)), [&names[0]]);
@@ -213,7 +212,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nobody_else_may_read_the_log() {
+    async fn log_files_have_mode_0600() {
         use std::os::unix::fs::PermissionsExt;
         let folder = tempfile::tempdir().unwrap();
         let mut output =
@@ -227,7 +226,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_folder_that_is_missing_is_made_for_nobody_else() {
+    async fn missing_directory_is_created_with_mode_0700() {
         use std::os::unix::fs::PermissionsExt;
         let root = tempfile::tempdir().unwrap();
         let folder = root.path().join("log/kubernetes");

@@ -12,10 +12,10 @@ use super::{
     webhook,
 };
 
-/// Events that wait for a place.
+/// Capacity of each backend's event queue.
 const QUEUE: usize = 10_000;
 
-/// The log. Cheap to clone.
+/// A handle to the audit log. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Log {
     policy: Arc<Policy>,
@@ -26,13 +26,13 @@ pub struct Log {
 }
 
 impl Log {
-    /// A log that goes nowhere yet.
+    /// Creates a log without backends.
     #[must_use]
     pub fn new(policy: Policy) -> Self {
         Self { policy: Arc::new(policy), file: None, webhook: None, events: Counter::default(), errors: Counter::default() }
     }
 
-    /// Opens a file, at whose end the log goes on: lines of JSON.
+    /// Adds a backend that appends JSON lines to a file.
     pub async fn to_file(self, place: FileSettings) -> std::io::Result<Self> {
         let output = Output::open(place).await?;
         let (sender, receiver) = mpsc::channel(QUEUE);
@@ -40,7 +40,7 @@ impl Log {
         Ok(Self { file: Some(sender), ..self })
     }
 
-    /// Sends events to a webhook too.
+    /// Adds a webhook backend.
     #[must_use]
     pub fn to_webhook(self, settings: webhook::Settings) -> Self {
         let (sender, receiver) = mpsc::channel(QUEUE);
@@ -48,19 +48,18 @@ impl Log {
         Self { webhook: Some(sender), ..self }
     }
 
-    /// Makes its counters part of `/metrics`.
+    /// Registers the audit metrics.
     pub fn register(&self, registry: &mut Registry) {
         registry.register("apiserver_audit_event", "Audit events recorded", self.events.clone());
         registry.register("apiserver_audit_error", "Audit events dropped", self.errors.clone());
     }
 
-    /// What is recorded.
     #[must_use]
     pub fn policy(&self) -> &Policy {
         &self.policy
     }
 
-    /// Records an event.
+    /// Queues an event for each backend, without blocking.
     pub fn record(&self, event: Value) {
         self.events.inc();
         let in_file = self.file.as_ref().is_none_or(|file| file.try_send(format!("{event}\n")).is_ok());

@@ -6,22 +6,22 @@ use serde_json::json;
 
 use crate::{auth::UserInfo, request::RequestInfo};
 
-/// How much is recorded.
+/// The level of detail recorded for a request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 pub enum Level {
-    /// Nothing.
+    /// The request is not recorded.
     #[default]
     None,
-    /// Who did what when.
+    /// Request metadata only: user, time, resource and verb.
     Metadata,
-    /// And what was sent.
+    /// Metadata and the request body.
     Request,
-    /// And what was answered.
+    /// Metadata, the request body and the response body.
     RequestResponse,
 }
 
 impl Level {
-    /// As events name it.
+    /// The value of an Event's `level` field.
     pub fn name(self) -> &'static str {
         match self {
             Self::None => "None",
@@ -32,21 +32,21 @@ impl Level {
     }
 }
 
-/// When an event is recorded.
+/// The point in request handling at which an event is recorded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 pub enum Stage {
-    /// When the request has come.
+    /// The request was received but not yet handled.
     RequestReceived,
-    /// When the answer has begun, for requests that go on.
+    /// The response headers are ready; long-running requests only.
     ResponseStarted,
-    /// When all of it was answered.
+    /// The response is complete.
     ResponseComplete,
-    /// When the server failed.
+    /// The handler panicked.
     Panic,
 }
 
 impl Stage {
-    /// As events name it.
+    /// The value of an Event's `stage` field.
     pub fn name(self) -> &'static str {
         match self {
             Self::RequestReceived => "RequestReceived",
@@ -57,7 +57,6 @@ impl Stage {
     }
 }
 
-/// The policy.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase", deny_unknown_fields)]
 pub struct Policy {
@@ -92,32 +91,25 @@ struct GroupResources {
     resource_names: Vec<String>,
 }
 
-/// Why a policy cannot be used.
+/// An invalid audit policy file.
 #[derive(Debug, thiserror::Error)]
 pub enum PolicyError {
-    /// It cannot be read.
+    /// The file cannot be parsed.
     #[error("audit policy: {0}")]
     Syntax(#[from] kontiki_yaml::Error),
-    /// It is of another kind.
+    /// Unexpected `kind` or `apiVersion`.
     #[error("audit policy: expected kind Policy of audit.k8s.io/v1, found {kind} of {version}")]
-    Kind {
-        /// What was found.
-        kind: String,
-        /// In which version.
-        version: String,
-    },
-    /// It would not record what it seems to.
+    Kind { kind: String, version: String },
+    /// The rules are missing or invalid.
     #[error("audit policy: {0}")]
     Invalid(String),
 }
 
-/// What is recorded of one request.
+/// The result of evaluating the policy for one request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Decision {
-    /// How much.
     pub level: Level,
     omitted: Vec<Stage>,
-    /// Without managed fields.
     pub omit_managed_fields: bool,
 }
 
@@ -130,7 +122,7 @@ impl Decision {
 }
 
 impl Policy {
-    /// Reads YAML or JSON.
+    /// Parses and validates a policy in YAML or JSON.
     pub fn parse(text: &[u8]) -> Result<Self, PolicyError> {
         let policy: Self = kontiki_yaml::from_slice_strict(text)?;
         if (policy.api_version.as_str(), policy.kind.as_str()) != ("audit.k8s.io/v1", "Policy") {
@@ -144,7 +136,7 @@ impl Policy {
         if mistakes.is_empty() { Ok(policy) } else { Err(PolicyError::Invalid(mistakes.join(", "))) }
     }
 
-    /// What is recorded of a request.
+    /// Applies the first matching rule. If none matches, the level is `None`.
     #[must_use]
     pub fn decide(&self, user: &UserInfo, info: &RequestInfo) -> Decision {
         let Some(rule) = self.rules.iter().find(|rule| rule.covers(user, info)) else { return Decision::default() };
@@ -270,7 +262,7 @@ rules:
     }
 
     #[test]
-    fn the_first_rule_that_covers_a_request_decides() {
+    fn first_matching_rule_sets_the_level() {
         let (proxy, admin) = (UserInfo::authenticated("system:kube-proxy", [""; 0]), UserInfo::apiserver());
         for (user, method, path, expected) in [
             (&proxy, "GET", "/api/v1/services?watch=1", Level::None),
@@ -289,7 +281,7 @@ rules:
     }
 
     #[test]
-    fn stages_are_left_out_and_other_kinds_refused() {
+    fn omitted_stages_are_skipped_and_malformed_policies_are_rejected() {
         let policy = Policy::parse(POLICY.as_bytes()).unwrap();
         let info = RequestInfo::parse(&Method::GET, &"/apis/apps/v1/deployments".parse().unwrap());
         let decision = policy.decide(&UserInfo::apiserver(), &info);
@@ -305,14 +297,14 @@ rules:
     }
 
     #[test]
-    fn a_star_stands_for_every_group() {
+    fn wildcard_matches_every_api_group() {
         let policy = of_rules("{level: Request, resources: [{group: '*', resources: ['*/scale']}]}").unwrap();
         let info = RequestInfo::parse(&Method::PUT, &"/apis/apps/v1/namespaces/a/deployments/b/scale".parse().unwrap());
         assert_eq!(policy.decide(&UserInfo::apiserver(), &info).level, Level::Request);
     }
 
     #[test]
-    fn a_policy_that_would_not_record_what_it_seems_to_is_refused() {
+    fn invalid_rules_are_rejected() {
         for (rules, words) in [
             ("", "loaded illegal policy with 0 rules"),
             ("{level: None, users: [a]}, {verbs: [delete]}", "rules[1].level: Required value"),

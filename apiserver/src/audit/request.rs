@@ -21,9 +21,9 @@ use crate::{
     service::{ApiServer, Call},
 };
 
-/// Says which request this is. Its answer and the audit log carry the same letters, whoever made them up: the client may.
+/// The request ID header. The response and the audit log carry the same ID, which the client may supply.
 const ID: HeaderName = HeaderName::from_static("audit-id");
-/// Letters that a client may choose at most.
+/// Maximum length of a client-supplied ID, in bytes.
 const ID_LETTERS_MAX: usize = 64;
 
 /// Makes sure that a request has an identifier, and returns it.
@@ -34,19 +34,19 @@ pub(crate) fn identify(headers: &mut HeaderMap) -> HeaderValue {
     let mut letters = uuid::Uuid::encode_buffer();
     let text = uuid::Uuid::new_v4().hyphenated().encode_lower(&mut letters);
     let mut id = HeaderValue::from_str(text).unwrap_or(HeaderValue::from_static("unknown"));
-    // No two are the same: a connection that remembered them would forget what it meets again.
+    // IDs are unique, so keep them out of the HPACK table, where they would evict reusable headers.
     id.set_sensitive(true);
     headers.insert(ID, id.clone());
     id
 }
 
-/// Tells the client the request's identifier.
+/// Sets the `Audit-Id` response header, unless it is already present.
 pub(crate) fn tell(response: &mut Response<Body>, id: HeaderValue) {
     response.headers_mut().entry(ID).or_insert(id);
 }
 
 impl ApiServer {
-    /// Opens a request's entry in the audit log, if it gets one.
+    /// Opens a request's audit entry, unless auditing is off or its level is `None`.
     pub(crate) fn begin_entry(&self, call: &Call) -> Option<Arc<Entry>> {
         let log = self.options.audit.as_ref()?;
         let info = named(&call.info);
@@ -58,7 +58,7 @@ impl ApiServer {
         Some(Entry::open(record, log.clone()))
     }
 
-    /// Records a request whose user is nobody that is known here.
+    /// Records a request that failed authentication.
     pub(crate) fn record_stranger(&self, info: &RequestInfo, headers: &HeaderMap, peer: Option<std::net::IpAddr>) {
         let Some(log) = &self.options.audit else { return };
         let (nobody, info) = (UserInfo::default(), named(info));
@@ -72,7 +72,7 @@ impl ApiServer {
     }
 }
 
-/// A request with the name by which it is allowed: who selects one object by its name reads that object.
+/// Sets the object name as authorization does: a `metadata.name` field selector counts as reading that object.
 fn named(info: &RequestInfo) -> Cow<'_, RequestInfo> {
     if info.parameter("fieldSelector").is_empty() {
         return Cow::Borrowed(info);
@@ -80,7 +80,7 @@ fn named(info: &RequestInfo) -> Cow<'_, RequestInfo> {
     Cow::Owned(RequestInfo { name: Attributes::of_request(info).name, ..info.clone() })
 }
 
-/// Says to a request's entry what was sent, where it wants to know.
+/// Records the request body if the audit level is `Request` or higher.
 pub(crate) fn record_body(call: &Call) {
     if let Some(entry) = call.entry.as_ref().filter(|entry| entry.level() >= Level::Request)
         && let Some(sent) = body::as_sent(call)
@@ -89,7 +89,7 @@ pub(crate) fn record_body(call: &Call) {
     }
 }
 
-/// What somebody showed in vain.
+/// The failure message for the authentication scheme that the client attempted.
 fn attempted(headers: &HeaderMap) -> &'static str {
     let shown = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()).unwrap_or_default();
     match shown.split_once(' ').map(|(scheme, _)| scheme.to_ascii_lowercase()).as_deref() {
@@ -99,7 +99,7 @@ fn attempted(headers: &HeaderMap) -> &'static str {
     }
 }
 
-/// Says to a request's entry how it is answered. An answer that goes on keeps the entry open.
+/// Records the response in the audit entry. A streaming response keeps the entry open.
 pub(crate) async fn end_entry(entry: Arc<Entry>, call: &Call, answer: Response<Body>) -> Response<Body> {
     let (head, body) = answer.into_parts();
     if call.info.is_long_running() || head.status == StatusCode::SWITCHING_PROTOCOLS {
@@ -128,7 +128,7 @@ pub(crate) async fn end_entry(entry: Arc<Entry>, call: &Call, answer: Response<B
     Response::from_parts(head, body)
 }
 
-/// What the log sees of an answer's body.
+/// The result of buffering a response body for the audit log.
 #[derive(Debug, PartialEq, Eq)]
 enum Seen {
     Whole(Bytes),
@@ -136,7 +136,7 @@ enum Seen {
     BrokenOff,
 }
 
-/// Reads no more of a body than could be recorded; and the body as it would have come, to its end or to where it breaks off.
+/// Buffers a body up to the audit size limit. Also returns an equivalent body for the client, including any stream error.
 async fn look_ahead(mut body: Body) -> (Seen, Body) {
     if body.size_hint().lower() > BODY_BYTES_MAX as u64 {
         return (Seen::TooLong, body);
@@ -159,7 +159,7 @@ async fn look_ahead(mut body: Body) -> (Seen, Body) {
     (Seen::TooLong, StreamBody::new(frames).boxed_unsync())
 }
 
-/// The body of an answer, whatever it is written in.
+/// Decodes a Protobuf, YAML or JSON response body.
 fn read(headers: &HeaderMap, body: &Bytes) -> Option<Value> {
     let written_in = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
     if written_in.starts_with(protobuf::MEDIA_TYPE) {
@@ -180,7 +180,7 @@ mod tests {
     use crate::response::BodyError;
 
     #[tokio::test]
-    async fn an_answer_that_breaks_off_does_so_for_the_client_too() {
+    async fn response_body_error_is_propagated_to_client() {
         let frames = stream::iter([Ok(Frame::data(Bytes::from_static(b"{"))), Err(BodyError::from("gone"))]);
         let (seen, mut body) = look_ahead(StreamBody::new(frames).boxed_unsync()).await;
         assert_eq!(seen, Seen::BrokenOff);
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_long_answer_is_passed_on_whole_and_before_it_has_ended() {
+    async fn oversized_response_is_streamed_intact_without_full_buffering() {
         let pieces = || stream::iter([b'a', b'b', b'c'].map(|byte| Bytes::from(vec![byte; BODY_BYTES_MAX])));
         let (seen, _) = look_ahead(response::stream(pieces().chain(stream::pending()))).now_or_never().unwrap();
         assert_eq!(seen, Seen::TooLong);

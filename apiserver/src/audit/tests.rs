@@ -29,7 +29,7 @@ async fn recorded_by(policy: &str) -> Recorded {
 }
 
 impl Recorded {
-    /// The events, once there are so many.
+    /// Waits until the log has `count` events and returns them.
     async fn events(&self, count: usize) -> Vec<Value> {
         let path = self.folder.path().join("audit.log");
         testing::eventually(async || {
@@ -50,7 +50,7 @@ fn master() -> UserInfo {
 }
 
 #[tokio::test]
-async fn who_did_what_is_a_line_in_the_file() {
+async fn requests_are_logged_as_json_lines() {
     let log = recorded().await;
     let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a"}, "data": {"k": "v"}});
     let (code, body) = log.ask(&master(), Method::POST, "/api/v1/namespaces/default/configmaps", &map).await;
@@ -70,7 +70,7 @@ async fn who_did_what_is_a_line_in_the_file() {
 }
 
 #[tokio::test]
-async fn patches_are_told_and_blanks_hide_nothing() {
+async fn patch_bodies_are_logged_and_whitespace_does_not_cause_truncation() {
     let log = recorded().await;
     let path = "/api/v1/namespaces/default/configmaps";
     let send = async |method: Method, path: &str, media: &str, body: String| {
@@ -95,7 +95,7 @@ async fn patches_are_told_and_blanks_hide_nothing() {
 }
 
 #[tokio::test]
-async fn refusals_and_what_admission_notes_are_told() {
+async fn denials_and_admission_annotations_are_logged() {
     let log = recorded().await;
     let nobody = UserInfo::authenticated("joe", [""; 0]);
     log.ask(&nobody, Method::GET, "/api/v1/namespaces/default/secrets/a", &json!(null)).await;
@@ -130,7 +130,7 @@ async fn a_watch_has_an_event_when_it_begins_and_one_when_it_ends() {
 }
 
 #[tokio::test]
-async fn who_speaks_as_another_is_told_with_the_right_to_it() {
+async fn impersonated_user_and_constraint_are_logged() {
     let log = recorded().await;
     let post = async |path: &str, object: Value| log.ask(&UserInfo::apiserver(), Method::POST, path, &object).await;
     let rules = json!([
@@ -160,7 +160,7 @@ async fn who_speaks_as_another_is_told_with_the_right_to_it() {
 }
 
 #[tokio::test]
-async fn who_is_not_known_is_recorded_too() {
+async fn failed_authentication_is_logged() {
     let log = recorded().await;
     let info = crate::request::RequestInfo::parse(&Method::GET, &"/api/v1/pods".parse().unwrap());
     let headers = [(http::header::AUTHORIZATION, "Bearer x".parse().unwrap())].into_iter().collect();
@@ -171,7 +171,7 @@ async fn who_is_not_known_is_recorded_too() {
 }
 
 #[tokio::test]
-async fn a_webhook_is_told_by_its_place_among_all_also_those_of_other_kinds() {
+async fn webhook_annotation_index_counts_non_matching_webhooks() {
     let log = recorded().await;
     let hook = |plural: &str| {
         let rules = json!([{"operations": ["CREATE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": [plural]}]);
@@ -189,7 +189,7 @@ async fn a_webhook_is_told_by_its_place_among_all_also_those_of_other_kinds() {
 }
 
 #[tokio::test]
-async fn who_reads_an_object_by_a_selector_of_its_name_is_recorded_as_reading_it() {
+async fn name_field_selector_is_audited_as_read_of_that_object() {
     let policy = "{apiVersion: audit.k8s.io/v1, kind: Policy, omitStages: [RequestReceived], rules: [\
         {level: Metadata, resources: [{resources: [secrets], resourceNames: [a]}]}]}";
     let log = recorded_by(policy).await;
@@ -202,7 +202,7 @@ async fn who_reads_an_object_by_a_selector_of_its_name_is_recorded_as_reading_it
 }
 
 #[tokio::test]
-async fn a_request_is_told_as_it_was_sent_with_its_way_and_a_name_of_bounded_length() {
+async fn event_has_raw_uri_source_ips_and_truncated_user_agent() {
     let log = recorded().await;
     let uri = "/api/v1/namespaces/default/pods/p/exec?command=a%26container%3Db&command=%2Fc";
     let request = Request::get(uri)

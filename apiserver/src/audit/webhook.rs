@@ -12,25 +12,24 @@ use tokio::{
 
 use crate::outbound::kubeconfig::Server;
 
-/// How long it has for an answer.
+/// Timeout of one webhook request.
 const DEADLINE: Duration = Duration::from_secs(30);
-/// How often events are sent before they are given up.
+/// Delivery attempts before a batch is dropped.
 const ATTEMPTS: u32 = 5;
 
-/// What whoever runs the server has chosen.
+/// Configuration of the webhook backend.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// Where it is.
     pub server: Server,
-    /// Events that are sent together at most.
+    /// Maximum number of events per batch.
     pub batch_max: usize,
-    /// How long the first of them waits for others.
+    /// Maximum time to wait for a batch to fill.
     pub wait_max: Duration,
-    /// Pause after the first failure; each further one is half as long again.
+    /// Initial retry backoff; grows by a factor of 1.5.
     pub pause: Duration,
 }
 
-/// Sends what comes until nobody records any more.
+/// Sends batches until all senders are dropped.
 pub async fn send(settings: Settings, mut events: mpsc::Receiver<Value>, errors: Counter) {
     while let Some(batch) = next(&mut events, settings.batch_max, settings.wait_max).await {
         let count = batch.len();
@@ -55,7 +54,7 @@ async fn deliver(settings: &Settings, list: &Value) -> Result<(), String> {
     settings.server.post(list, DEADLINE).await.map(drop)
 }
 
-/// The next events; `None` at the end.
+/// Collects the next batch; `None` once the channel is closed and empty.
 async fn next(events: &mut mpsc::Receiver<Value>, batch_max: usize, wait_max: Duration) -> Option<Vec<Value>> {
     let mut batch = vec![events.recv().await?];
     let deadline = Instant::now() + wait_max;
@@ -82,7 +81,7 @@ mod tests {
     use crate::testing::extension::{Extension, json as answer_json};
 
     #[tokio::test]
-    async fn events_come_together_and_are_sent_again() {
+    async fn events_are_batched_and_retried() {
         let (seen, mut lists) = mpsc::channel(8);
         let webhook = Extension::start(&["localhost"], None, move |request: Request<Bytes>| {
             let seen = seen.clone();

@@ -25,18 +25,18 @@ use super::{
 };
 use crate::{audit::EarlyAnnotations, settings::Settings};
 
-/// What is said of a token whose objects are gone.
+/// Error message for a token whose bound objects were deleted.
 const INVALIDATED: &str = "service account token has been invalidated";
 
-/// Annotation of the audit event: a token was used that should have been renewed.
+/// Audit annotation for the use of a token that should have been renewed.
 const STALE: &str = "authentication.k8s.io/stale-token";
 
-/// Why a token speaks for nobody.
+/// A token authentication failure.
 #[derive(Clone, Debug, PartialEq)]
 pub enum TokenError {
-    /// The token is bad; the text says why, for logs and token reviews.
+    /// The token is invalid; holds the reason, for logs and TokenReviews.
     Invalid(Cow<'static, str>),
-    /// It could not be found out.
+    /// A lookup failed, so the token's validity is unknown.
     Unknown(Box<Status>),
 }
 
@@ -50,14 +50,13 @@ impl TokenError {
     }
 }
 
-/// Who a request comes from.
+/// The result of successful authentication.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Authenticated {
-    /// The user.
     pub user: Arc<UserInfo>,
-    /// What that user is told beside the answer.
+    /// Warning to add to the response.
     pub warning: Option<&'static str>,
-    /// What the audit log is told.
+    /// Audit annotations.
     pub notes: EarlyAnnotations,
 }
 
@@ -67,45 +66,43 @@ impl<T: Into<Arc<UserInfo>>> From<T> for Authenticated {
     }
 }
 
-/// A token that is good: what it says, and what its user is told.
+/// A validated ServiceAccount token.
 #[derive(Clone, Debug)]
 pub struct Token {
-    /// What it says.
     pub claims: Arc<Claims>,
-    /// What its user is told.
+    /// Warning to add to the response.
     pub warning: Option<&'static str>,
-    /// What the audit log is told.
+    /// Audit annotations.
     pub notes: EarlyAnnotations,
 }
 
-/// Service accounts' keys and the rules of their tokens.
+/// The ServiceAccount token keys and all configured authentication methods.
 pub struct Authenticator {
     keys: Arc<Keys>,
     issuer: String,
-    /// Names that the issuer had before.
+    /// Previous issuer names, whose tokens are still accepted.
     former_issuers: Vec<String>,
     audiences: Vec<String>,
     objects: Arc<dyn Objects>,
-    /// Where front proxies name users.
+    /// Request header authentication settings.
     front_proxy: Option<Arc<FrontProxy>>,
-    /// Whether who shows nothing is let in.
+    /// The paths on which anonymous requests are allowed.
     anonymous: Anonymous,
-    /// Whether nodes may join with tokens of Secrets.
+    /// Whether bootstrap tokens are accepted.
     bootstrap_tokens: bool,
-    /// How long tokens of pods are good that are renewed each hour, where that is longer.
+    /// Extended lifetime of the hourly renewed pod tokens, if extension is enabled.
     extended_token_life: Option<Duration>,
-    /// Users whose tokens stand in a file.
+    /// Static tokens.
     token_file: TokenFile,
-    /// Who knows the tokens of users.
+    /// External OIDC issuers.
     openid: Option<Arc<Issuers>>,
-    /// Who knows the tokens that nobody here knows.
+    /// Fallback for tokens that no other method recognizes.
     webhook: Option<TokenWebhook>,
-    /// What is counted.
     pub metrics: TokenMetrics,
 }
 
 impl Authenticator {
-    /// `audiences` are the API server's own: what a token must be meant for to be good here.
+    /// A token must have one of `audiences` to be accepted by this server. If empty, they default to the issuer.
     #[must_use]
     pub fn new(keys: Arc<Keys>, issuer: String, audiences: Vec<String>, objects: Arc<dyn Objects>) -> Self {
         let audiences = if audiences.is_empty() { vec![issuer.clone()] } else { audiences };
@@ -126,20 +123,20 @@ impl Authenticator {
         }
     }
 
-    /// Believes front proxies.
+    /// Enables request header authentication.
     #[must_use]
     pub fn with_front_proxy(mut self, front_proxy: Option<Arc<FrontProxy>>) -> Self {
         self.front_proxy = front_proxy;
         self
     }
 
-    /// Believes issuers elsewhere.
+    /// Accepts tokens from external OIDC issuers.
     #[must_use]
     pub fn with_issuers(self, issuers: Arc<Issuers>) -> Self {
         Self { openid: Some(issuers), ..self }
     }
 
-    /// Lets in whom the settings let in.
+    /// Applies the server's authentication settings.
     #[must_use]
     pub fn with(mut self, settings: &Settings) -> Self {
         (self.anonymous, self.bootstrap_tokens) = (settings.anonymous.clone(), settings.bootstrap_tokens);
@@ -153,7 +150,7 @@ impl Authenticator {
         self
     }
 
-    /// Takes away the headers that a user could stand in: nobody behind this server is to believe them.
+    /// Removes identity headers and WebSocket tokens, so that backends never receive them from a client.
     pub fn clear_headers(&self, headers: &mut HeaderMap) {
         web_socket::clear(headers);
         UserHeaders::default().clear(headers);
@@ -162,19 +159,18 @@ impl Authenticator {
         }
     }
 
-    /// The keys.
     #[must_use]
     pub fn keys(&self) -> &Keys {
         &self.keys
     }
 
-    /// Who issues tokens here.
+    /// The `iss` claim of new ServiceAccount tokens.
     #[must_use]
     pub fn issuer(&self) -> &str {
         &self.issuer
     }
 
-    /// How long tokens of pods are good that are renewed each hour, where that is longer.
+    /// Extended lifetime of the hourly renewed pod tokens, if extension is enabled.
     #[must_use]
     pub fn extended_token_life(&self) -> Option<Duration> {
         self.extended_token_life
@@ -186,13 +182,13 @@ impl Authenticator {
         &self.audiences
     }
 
-    /// Where bound objects are looked up.
+    /// The lookup for objects that tokens are bound to.
     #[must_use]
     pub fn objects(&self) -> &dyn Objects {
         self.objects.as_ref()
     }
 
-    /// The user of a request for that path.
+    /// Authenticates a request. `path` determines whether anonymous access is allowed.
     pub async fn authenticate(
         &self,
         peer: &Peer,
@@ -215,7 +211,7 @@ impl Authenticator {
         let token = bearer_token(headers);
         let from_browser = if token.is_none() { web_socket::token(headers)? } else { None };
         let Some(token) = token.or(from_browser.as_deref()) else {
-            // Who shows something that is not believed is refused, and not taken for somebody who shows nothing.
+            // An expired or untrusted certificate is rejected, not treated as anonymous.
             let refused = has_ended || peer.is_stranger || !self.anonymous.admits(path);
             return if refused { Err(Status::unauthorized()) } else { Ok(UserInfo::anonymous().into()) };
         };
@@ -238,7 +234,7 @@ impl Authenticator {
         }
     }
 
-    /// The user of a bootstrap token, one of the file, or one that an issuer elsewhere has signed; `None` for another kind.
+    /// Authenticates a bootstrap, static or OIDC token; `None` for any other token.
     pub async fn user_of(&self, token: &str, now: Timestamp) -> Option<Result<UserInfo, String>> {
         if let Some(user) = self.bootstrap_tokens.then(|| bootstrap_token::user(self.objects(), token, now)).flatten() {
             return Some(Ok(user));
@@ -254,13 +250,13 @@ impl Authenticator {
         None
     }
 
-    /// The user of a token that the webhook knows, if there is one.
+    /// Authenticates a token with the webhook, if one is configured.
     pub async fn webhook_user(&self, token: &str, audiences: &[String]) -> Option<Known> {
         let answer = self.webhook.as_ref()?.user(token, audiences, &self.audiences).await;
         answer.inspect_err(|reason| tracing::debug!(reason, "webhook token authentication failed")).ok()
     }
 
-    /// Checks a token for some audiences, its bound objects included.
+    /// Validates a ServiceAccount token for `audiences`, including its bound objects.
     pub async fn token(&self, token: &str, audiences: &[String], now: Timestamp) -> Result<Token, TokenError> {
         let claims = match self.keys.verify(token) {
             None if Box::pin(self.keys.learn(token, &self.issuer)).await => self.keys.verify(token),
@@ -279,7 +275,7 @@ impl Authenticator {
 }
 
 impl Authenticator {
-    /// What is written down of a token that should have been renewed before.
+    /// Counts an extended token as valid or stale, and returns the audit annotation for a stale one.
     fn lateness(&self, claims: &Claims, now: Timestamp) -> EarlyAnnotations {
         let Some(late) = claims.bound.warnafter.map(|after| now.as_second() - after) else { return EarlyAnnotations::default() };
         if late <= 0 {
@@ -290,7 +286,7 @@ impl Authenticator {
         EarlyAnnotations(vec![(STALE, format!("subject: {}, seconds after warning threshold: {late}", claims.sub))])
     }
 
-    /// Checks a token that lives in a Secret. It is meant for the API server's own audiences.
+    /// Validates a legacy Secret-based token, which is valid only for the API server's own audiences.
     async fn legacy_token(&self, token: &str, audiences: &[String], now: Timestamp) -> Result<Token, TokenError> {
         let claims = self.keys.verify_legacy(token).ok_or(TokenError::invalid("invalid bearer token"))?;
         if !audiences.iter().any(|audience| self.audiences.contains(audience)) {
@@ -319,7 +315,7 @@ impl Authenticator {
         Ok(Token { claims: Arc::new(claims.into_claims(&self.audiences)), warning, notes })
     }
 
-    /// The Secret and the account that stand behind a token.
+    /// Gets and checks a legacy token's Secret and ServiceAccount.
     async fn behind(&self, claims: &LegacyClaims, token: &str) -> Result<(Value, Value), TokenError> {
         let namespace = claims.namespace.as_str();
         let both = |secret: Option<Value>, account: Option<Value>| {
@@ -335,7 +331,7 @@ impl Authenticator {
     }
 }
 
-/// The bearer token of a request. Another scheme is no token: the request is anonymous.
+/// The request's bearer token. Other `Authorization` schemes are ignored, leaving the request anonymous.
 fn bearer_token(headers: &HeaderMap) -> Option<&str> {
     let value = headers.get(header::AUTHORIZATION)?.to_str().ok()?.trim();
     let (scheme, token) = value.split_once(' ')?;

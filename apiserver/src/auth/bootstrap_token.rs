@@ -11,14 +11,14 @@ use sha2::{Digest, Sha256};
 
 use super::{Objects, UserInfo};
 
-/// Where the Secrets are.
+/// Namespace of bootstrap token Secrets.
 const NAMESPACE: &str = "kube-system";
-/// Type of the Secrets.
+/// Type of bootstrap token Secrets.
 const TYPE: &str = "bootstrap.kubernetes.io/token";
-/// Group of everybody who shows such a token; what a Secret adds begins with it.
+/// Group of all bootstrap token users, and the required prefix of `auth-extra-groups`.
 const GROUP: &str = "system:bootstrappers";
 
-/// Whom a token speaks for, if it is one and its Secret is known here.
+/// The user of a valid bootstrap token whose Secret is in the cache.
 pub(super) fn user(objects: &dyn Objects, token: &str, now: Timestamp) -> Option<UserInfo> {
     let (id, secret) = token.split_once('.')?;
     let is_part =
@@ -34,7 +34,7 @@ fn user_of(stored: &Value, id: &str, secret: &str, now: Timestamp) -> Option<Use
         let value = BASE64_STANDARD.decode(stored["data"][key].as_str()?).ok()?;
         String::from_utf8(value).ok()
     };
-    // How long it takes to compare tells nothing about the secret.
+    // Compare hashes, so that timing does not leak the secret.
     let is_same = data("token-secret").is_some_and(|known| Sha256::digest(known) == Sha256::digest(secret));
     let has_come = |end: &str| Instant::parse(end).is_none_or(|(end, _)| end.as_second() <= now.as_second());
     let is_over = data("expiration").is_some_and(|end| has_come(&end));
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_joins_with_the_token_of_a_secret() {
+    fn bootstrap_token_requires_valid_matching_secret() {
         let user =
             user_with(&[("auth-extra-groups", "system:bootstrappers:worker"), ("expiration", "2026-01-01T00:00:01Z")]).unwrap();
         assert_eq!(user.name, "system:bootstrap:abcdef");

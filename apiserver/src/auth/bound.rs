@@ -12,11 +12,11 @@ use super::{
     claims::{Bound, Reference},
 };
 
-/// Time for which a token outlives the deletion of what it is bound to: a pod that ends may still
-/// have something to say.
+/// How long a token stays valid after its bound object's `deletionTimestamp`; a terminating pod may still call the API.
 const GRACE: SignedDuration = SignedDuration::from_secs(60);
 
-/// The objects that a token needs: resource, namespace, reference. A pod stands for its node.
+/// The objects that must exist for a token to be valid, as (resource, namespace, reference). The node of a pod-bound token is not
+/// checked.
 fn needed(bound: &Bound) -> Vec<(ResourceKey, &str, &Reference)> {
     let namespace = bound.namespace.as_str();
     let mut needed = vec![(resources::SERVICE_ACCOUNTS, namespace, &bound.serviceaccount)];
@@ -29,18 +29,17 @@ fn needed(bound: &Bound) -> Vec<(ResourceKey, &str, &Reference)> {
     needed
 }
 
-/// Whether an object is the one referred to, and not long deleted.
+/// Whether the object exists, has the referenced UID, and is not past the deletion grace period.
 #[must_use]
 pub fn stands(reference: &Reference, object: Option<&Value>, now: Timestamp) -> bool {
     let Some(metadata) = object.map(|object| &object["metadata"]) else { return false };
     let deleted = metadata["deletionTimestamp"].as_str().and_then(|text| text.parse::<Timestamp>().ok());
-    // A deletion at the end of all time is as good as none.
+    // Treat a timestamp that overflows as not deleted.
     let is_there = |deleted: Timestamp| deleted.checked_add(GRACE).map_or(true, |end| end >= now);
     metadata["uid"].as_str() == Some(reference.uid.as_str()) && deleted.is_none_or(is_there)
 }
 
-/// Looks every needed object up: in the cache first, and in the store where the cache says no,
-/// because another server may have created the object a moment ago.
+/// Checks each bound object in the cache, falling back to the store because another server may have just created it.
 pub async fn check(bound: &Bound, objects: &dyn Objects, now: Timestamp) -> Result<bool, Status> {
     for (key, namespace, reference) in needed(bound) {
         if stands(reference, objects.cached(&key, namespace, &reference.name).as_ref(), now) {
@@ -61,7 +60,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_namesake_is_another_object() {
+    fn bound_object_must_match_uid_and_be_within_deletion_grace() {
         let reference = Reference { name: "x".into(), uid: "1".into() };
         let now: Timestamp = "2026-01-01T00:10:00Z".parse().unwrap();
         let cases = [
@@ -79,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_stands_for_its_node() {
+    fn pod_bound_token_does_not_require_node() {
         let reference = || Some(Reference::default());
         let plurals = |bound: &Bound| needed(bound).iter().map(|(key, ..)| key.plural).collect::<Vec<_>>();
         assert_eq!(plurals(&Bound { pod: reference(), node: reference(), ..Bound::default() }), ["serviceaccounts", "pods"]);

@@ -7,48 +7,44 @@ use serde::{Deserialize, Serialize};
 
 use super::user::{self, UserInfo};
 
-/// By how much the clock of the server that has issued a token may be ahead of this one's.
+/// Allowed clock skew: how far the issuing server's clock may be ahead of this one's.
 const AHEAD_SECONDS: i64 = 60;
 
-/// Claims of a token, under the names that Kubernetes gives them.
+/// JWT claims, with the same names as in Kubernetes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claims {
-    /// Whom the token may be shown to.
+    /// Intended audiences.
     pub aud: Vec<String>,
-    /// Second from which it is void.
+    /// Expiry time, in Unix seconds.
     pub exp: i64,
-    /// Second of issue.
+    /// Issue time, in Unix seconds.
     pub iat: i64,
-    /// Who issued it.
+    /// Issuer.
     pub iss: String,
-    /// Its identifier.
+    /// Unique token ID.
     pub jti: String,
-    /// What it is bound to.
     #[serde(rename = "kubernetes.io")]
     pub bound: Bound,
-    /// Second before which it is void.
+    /// Start of validity, in Unix seconds.
     pub nbf: i64,
-    /// The service account as a user.
+    /// The ServiceAccount's user name.
     pub sub: String,
 }
 
-/// The objects that a token stands and falls with.
+/// The objects that a token is bound to; it is valid only while they exist.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Bound {
-    /// Namespace of the service account, and of pod and secret.
+    /// Namespace of the ServiceAccount, Pod and Secret.
     pub namespace: String,
-    /// The node, or the node of the pod.
+    /// The bound Node, or the node of the bound Pod.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<Reference>,
-    /// The pod.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod: Option<Reference>,
-    /// The secret.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret: Option<Reference>,
-    /// The service account.
     pub serviceaccount: Reference,
-    /// Second from which it should have been renewed, though it is good yet.
+    /// Time, in Unix seconds, after which the token is reported as stale but still accepted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warnafter: Option<i64>,
 }
@@ -56,16 +52,14 @@ pub struct Bound {
 /// One object by name and UID.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reference {
-    /// Name.
     pub name: String,
-    /// UID; a namesake with another one is another object.
+    /// Distinguishes the object from a recreated one with the same name.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub uid: String,
 }
 
 impl Claims {
-    /// Whether the token may be used at this second, by this issuer's rule, for one of these
-    /// audiences; otherwise why not.
+    /// Validates the issuer, validity period, audiences and subject.
     pub fn check(&self, issuer: &str, audiences: &[String], now: Timestamp) -> Result<(), &'static str> {
         let now = now.as_second();
         if self.iss != issuer {
@@ -84,7 +78,7 @@ impl Claims {
         if self.sub != name { Err("token subject does not match its service account") } else { Ok(()) }
     }
 
-    /// The user that the token speaks for.
+    /// The user that the token authenticates.
     #[must_use]
     pub fn user(&self) -> UserInfo {
         let account = &self.bound.serviceaccount;
@@ -98,7 +92,7 @@ impl Claims {
         for (kind, reference) in [("pod", &self.bound.pod), ("node", &self.bound.node)] {
             if let Some(reference) = reference {
                 add(&format!("{kind}-name"), reference.name.clone());
-                // A pod may be bound to a node that is not there yet.
+                // A pod may be bound to a node that does not exist yet.
                 if !reference.uid.is_empty() {
                     add(&format!("{kind}-uid"), reference.uid.clone());
                 }
@@ -133,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_good_for_its_time_issuer_and_audience() {
+    fn check_validates_time_issuer_audience_and_subject() {
         let cases: [(i64, &str, &str, bool); 6] = [
             (100, "issuer", "api", true),
             (199, "issuer", "api", true),
@@ -151,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn the_user_carries_what_the_token_is_bound_to() {
+    fn user_extra_includes_bound_objects() {
         let user = claims().user();
         assert_eq!(user.uid, "u");
         let extra: Vec<_> = user.extra.iter().map(|(name, values)| (name.as_str(), values[0].as_str())).collect();
@@ -165,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_token_is_good_at_a_server_whose_clock_is_behind() {
+    fn not_before_tolerates_clock_skew() {
         for second in [99, 40] {
             assert_eq!(claims().check("issuer", &["api".into()], Timestamp::from_second(second).unwrap()), Ok(()), "{second}");
         }

@@ -9,31 +9,29 @@ use percent_encoding::percent_decode_str;
 
 use super::UserInfo;
 
-/// Who may name users, and how.
+/// Request header authentication settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FrontProxy {
-    /// The authority that signed its certificate, as PEM.
+    /// The front proxy CA bundle, as PEM.
     pub authority: String,
-    /// Common names that are believed; any, where there are none.
+    /// Trusted certificate common names; empty allows any.
     pub allowed_names: Vec<String>,
-    /// Where users stand.
     pub headers: UserHeaders,
 }
 
-/// Headers that users stand in.
+/// The request headers that carry a user's identity.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UserHeaders {
-    /// The name: the first of these that is there.
+    /// User name headers; the first with a value is used.
     pub names: Vec<HeaderName>,
-    /// The UID: the first of these that is there.
+    /// UID headers; the first with a value is used.
     pub uids: Vec<HeaderName>,
-    /// Groups: all of these.
+    /// Group headers; all values are used.
     pub groups: Vec<HeaderName>,
-    /// What headers of further facts begin with, in lower case.
+    /// Lowercase prefixes of the headers that carry extra attributes.
     pub extra_prefixes: Vec<String>,
 }
 
-/// Why names of headers cannot be used.
 #[derive(Debug, thiserror::Error)]
 #[error("{0:?} is not a valid header name")]
 pub struct HeaderError(String);
@@ -55,16 +53,16 @@ fn parse(names: &str) -> Result<Vec<HeaderName>, HeaderError> {
 }
 
 impl UserHeaders {
-    /// Reads lists of names, separated by commas.
+    /// Parses comma-separated lists of header names.
     ///
     /// # Errors
-    /// One is not a valid header name.
+    /// An entry is not a valid header name.
     pub fn parse(names: &str, uids: &str, groups: &str, extra_prefixes: &str) -> Result<Self, HeaderError> {
         let prefixes = parse(extra_prefixes)?.into_iter().map(|prefix| prefix.as_str().to_owned()).collect();
         Ok(Self { names: parse(names)?, uids: parse(uids)?, groups: parse(groups)?, extra_prefixes: prefixes })
     }
 
-    /// The user whom headers name; `None` if they name nobody.
+    /// The user that the headers identify; `None` if there is no user name.
     #[must_use]
     pub fn user(&self, headers: &HeaderMap) -> Option<UserInfo> {
         let all = |name: &HeaderName| headers.get_all(name).iter().filter_map(|value| value.to_str().ok());
@@ -82,7 +80,7 @@ impl UserHeaders {
         Some(user)
     }
 
-    /// Takes away what could name a user.
+    /// Removes all identity headers.
     pub fn clear(&self, headers: &mut HeaderMap) {
         for name in self.names.iter().chain(&self.uids).chain(&self.groups) {
             headers.remove(name);
@@ -111,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn a_user_stands_in_the_headers() {
+    fn user_is_read_from_headers() {
         let found = UserHeaders::default().user(&headers(&[
             ("x-remote-user", "ann"),
             ("x-remote-uid", "7"),
@@ -133,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn other_headers_can_be_agreed_on_and_all_of_them_are_cleared() {
+    fn custom_header_names_are_read_and_cleared() {
         let own = UserHeaders::parse("X-User,X-Login", "", "X-Groups", "X-Fact-").unwrap();
         let mut sent =
             headers(&[("x-login", "ann"), ("x-groups", "dev"), ("x-fact-a", "b"), ("x-mine", "1"), ("x-remote-user", "no")]);

@@ -22,25 +22,25 @@ const UID: &str = "impersonate-uid";
 const EXTRA: &str = "impersonate-extra-";
 const AUTHENTICATION: &str = "authentication.k8s.io";
 
-/// The way of what runs on a node to be that node.
+/// The mode in which a pod impersonates the node it runs on.
 const ASSOCIATED_NODE: &str = "associated-node";
-/// Where a token of a pod's account says on which node the pod runs.
+/// User extra key that holds the node name of a pod-bound ServiceAccount token.
 const NODE_NAME: &str = "authentication.kubernetes.io/node-name";
 
-/// A way to speak as somebody else.
+/// An impersonation mode and the permissions it requires.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mode {
-    /// All that the real user must be allowed to do.
+    /// Permissions that the authenticated user must all hold.
     pub needs: Vec<Attributes>,
-    /// What nobody may be in this way, whatever they are allowed, and why.
+    /// A requested attribute that this mode forbids regardless of permissions, and the reason.
     pub flaw: Option<(Attributes, String)>,
-    /// The user that the request speaks for then.
+    /// The resulting impersonated user.
     pub user: UserInfo,
-    /// The verb that makes a way narrow.
+    /// The `impersonate:MODE` verb; `None` for unconstrained impersonation.
     pub constraint: Option<String>,
 }
 
-/// Whom a request wants to be.
+/// The identity requested in the `Impersonate-*` headers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Impersonation {
     name: String,
@@ -50,7 +50,7 @@ pub struct Impersonation {
 }
 
 impl Impersonation {
-    /// Reads the headers; `None` where the request speaks for its user.
+    /// Parses the headers; `None` if the request does not use impersonation.
     pub fn of(headers: &HeaderMap) -> Result<Option<Self>, Status> {
         let text = |value: &http::HeaderValue| String::from_utf8_lossy(value.as_bytes()).into_owned();
         let mut wanted = Self {
@@ -74,7 +74,7 @@ impl Impersonation {
         Ok(Some(wanted))
     }
 
-    /// A user without a name as Go shows it.
+    /// Formats an identity without a user name like Go's `%#v`.
     fn shown(&self) -> String {
         let list = |texts: &[String]| {
             let texts: Vec<String> = texts.iter().map(|text| format!("{text:?}")).collect();
@@ -86,7 +86,7 @@ impl Impersonation {
         format!("&user.DefaultInfo{{Name:\"\", UID:{uid:?}, Groups:{groups}, Extra:map[string][]string{extra}}}")
     }
 
-    /// The ways that are open to a user for a request, the narrowest first.
+    /// The candidate modes for a user and request, most constrained first.
     #[must_use]
     pub fn ways(&self, user: &UserInfo, request: &Attributes) -> Vec<Mode> {
         let mut ways = Vec::new();
@@ -94,12 +94,12 @@ impl Impersonation {
             let constraint = format!("impersonate:{mode}");
             let mut needs = self.needs(&constraint, AUTHENTICATION);
             if mode == ASSOCIATED_NODE {
-                // Who may be its own node may be it wherever it runs.
+                // The permission is not tied to a node name: it applies to whichever node the pod runs on.
                 needs.iter_mut().for_each(|need| need.name = "*".into());
             }
             let flaw = self.flaw().map(|(resource, name, why)| (need(&constraint, AUTHENTICATION, resource, name), why));
             if let Some((flawed, _)) = &flaw {
-                // Whatever would be asked next is not.
+                // Skip the permission checks from the forbidden attribute onward.
                 let end = needs.iter().position(|need| need.resource == flawed.resource).unwrap_or(needs.len());
                 needs.truncate(end);
             }
@@ -110,7 +110,7 @@ impl Impersonation {
         ways
     }
 
-    /// The narrow ways that there are to be this user. Nodes and service accounts have the groups that they have.
+    /// The constrained modes that apply to the target. For nodes and ServiceAccounts, they allow no groups, UID or extras.
     fn modes(&self, user: &UserInfo) -> Vec<&'static str> {
         let is_bare = self.uid.is_empty() && self.groups.is_empty() && self.extra.is_empty();
         if let Some(node) = self.node() {
@@ -125,7 +125,7 @@ impl Impersonation {
         vec!["user-info"]
     }
 
-    /// What cannot be in a narrow way: its resource, its name, and why.
+    /// The first attribute that constrained impersonation forbids, as (resource, name, reason).
     fn flaw(&self) -> Option<(&'static str, &'static str, String)> {
         if self.groups.iter().any(String::is_empty) {
             return Some(("groups", "", "impersonating the empty string group is not allowed".to_owned()));
@@ -152,7 +152,8 @@ impl Impersonation {
         self.name.strip_prefix("system:node:").filter(|name| names::dns_subdomain(name).is_empty())
     }
 
-    /// What the real user must be allowed to do to be this one, the name first. `group` is where names and groups are resources.
+    /// The permissions required to impersonate the target, the one for its name first. `group` is the API group of the `users`
+    /// and `groups` resources.
     fn needs(&self, verb: &str, group: &str) -> Vec<Attributes> {
         let need = |group: &str, resource: &str, name: &str| need(verb, group, resource, name);
         let node = self.node().filter(|_| !group.is_empty());
@@ -172,7 +173,7 @@ impl Impersonation {
         needs
     }
 
-    /// The user that the request speaks for then. In a narrow way a node has its group, else it is a name like any other.
+    /// The impersonated user. A node gets the `system:nodes` group implicitly only in a constrained mode.
     fn user(self, is_narrow: bool) -> UserInfo {
         let is_node = is_narrow && self.node().is_some();
         let mut groups = self.groups;
@@ -248,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn what_runs_on_a_node_may_be_that_node() {
+    fn pod_may_impersonate_its_associated_node() {
         let node = of(&[("Impersonate-User", "system:node:a")]).unwrap().unwrap();
         let request = Attributes::of_path("get", "/healthz");
         let agent = |node: &str| {
@@ -279,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn an_account_brings_its_groups_and_nobody_is_nobody() {
+    fn implicit_groups_are_added_and_missing_user_name_is_rejected() {
         assert_eq!(of(&[("accept", "x")]).unwrap(), None);
         let nameless = of(&[("Impersonate-Group", "a"), ("Impersonate-Extra-b", "c"), ("Impersonate-Extra-b", "d")]).unwrap_err();
         let shown = r#"{Name:"", UID:"", Groups:[]string{"a"}, Extra:map[string][]string{"b":[]string{"c", "d"}}}"#;

@@ -20,29 +20,29 @@ use sha2::{Digest, Sha256};
 
 use super::{claims::Claims, legacy::LegacyClaims, public_key::PublicKey, signer::Signer};
 
-/// Signatures remembered as good: enough for every pod of a large cluster's busiest server.
+/// Capacity of the verified token cache: enough for every pod on a large cluster's busiest server.
 const REMEMBERED_MAX: usize = 4096;
-/// How long what is published of this server's own keys may be kept.
+/// How long clients may cache this server's own public keys.
 const PUBLISHED_FOR: Duration = Duration::from_secs(3600);
-/// How ASN.1 names ECDSA keys of this kind: `id-ecPublicKey` with `prime256v1`.
+/// DER algorithm identifier of ECDSA P-256 keys: `id-ecPublicKey` with `prime256v1`.
 pub(super) const P256: [u8; 21] =
     [0x30, 19, 6, 7, 0x2a, 0x86, 0x48, 0xce, 0x3d, 2, 1, 6, 8, 0x2a, 0x86, 0x48, 0xce, 0x3d, 3, 1, 7];
-/// Longer tokens are refused unread.
+/// Longer tokens are rejected without parsing.
 pub(super) const TOKEN_BYTES_MAX: usize = 16 * 1024;
 
-/// Why keys cannot be used, or a token not be signed.
+/// A failure to load a key or sign a token.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyError {
-    /// Not the PEM of a private key.
+    /// The PEM contains no private key.
     #[error("service account key: no private key in PEM")]
     NotPem(#[source] rustls_pki_types::pem::Error),
-    /// A private key of another kind.
+    /// Unsupported key type.
     #[error("service account key: neither ECDSA P-256 in PKCS#8 nor RSA")]
     Unsupported,
-    /// Only whoever has the key signs.
+    /// Local signing is unavailable with an external signer.
     #[error("the token signing key is held by an external signer")]
     Elsewhere,
-    /// The library refused.
+    /// An error from the JWT library.
     #[error("service account key: {0}")]
     Token(#[from] jsonwebtoken::errors::Error),
 }
@@ -54,12 +54,12 @@ pub struct Keys {
 }
 
 enum Signing {
-    /// With a key of this server. The first public one belongs to it, others to those who have signed tokens before.
+    /// A local signing key. The first public key is its counterpart; the others verify tokens signed with previous keys.
     Here(EncodingKey, Arc<Vec<PublicKey>>),
     Elsewhere(Arc<Signer>),
 }
 
-/// Claims of tokens whose signature was good by keys of one time.
+/// Cached claims of the tokens verified with the key set that `since` identifies.
 #[derive(Default)]
 struct VerifiedTokens {
     since: Option<Instant>,
@@ -73,7 +73,7 @@ impl VerifiedTokens {
 }
 
 impl Keys {
-    /// Reads the private key; the public one follows from it.
+    /// Parses the private key and derives the public key.
     pub fn from_pem(pem: &[u8]) -> Result<Self, KeyError> {
         let private = in_pkcs8(PrivateKeyDer::from_pem_slice(pem).map_err(KeyError::NotPem)?);
         let own = PublicKey::of_private(&private)?;
@@ -84,13 +84,13 @@ impl Keys {
         Ok(Self { signing: Signing::Here(signing, Arc::new(vec![own])), remembered: Mutex::default() })
     }
 
-    /// Those of a signer elsewhere.
+    /// Uses the keys of an external signer.
     #[must_use]
     pub fn of_signer(signer: Arc<Signer>) -> Self {
         Self { signing: Signing::Elsewhere(signer), remembered: Mutex::default() }
     }
 
-    /// Believes the keys of a file too, public or private ones.
+    /// Also trusts the public or private keys in `pem` for verification.
     pub fn trusting(mut self, pem: &[u8]) -> Result<Self, KeyError> {
         let more = PublicKey::all(pem)?;
         if let Signing::Here(_, public) = &mut self.signing
@@ -105,7 +105,7 @@ impl Keys {
         Ok(self)
     }
 
-    /// The keys that verify tokens, and since when these.
+    /// The verification keys and, for an external signer, the time they were fetched.
     fn public(&self) -> (Arc<Vec<PublicKey>>, Option<Instant>) {
         match &self.signing {
             Signing::Here(_, public) => (Arc::clone(public), None),
@@ -116,7 +116,7 @@ impl Keys {
         }
     }
 
-    /// Signs claims here.
+    /// Signs claims with the local key.
     fn encode(&self, claims: &impl Serialize) -> Result<String, KeyError> {
         let Signing::Here(key, public) = &self.signing else { return Err(KeyError::Elsewhere) };
         let own = public.first().ok_or(KeyError::Unsupported)?;
@@ -124,10 +124,10 @@ impl Keys {
         Ok(jsonwebtoken::encode(&header, claims, key)?)
     }
 
-    /// Signs claims, or has them signed.
+    /// Signs claims locally or with the external signer.
     ///
     /// # Errors
-    /// In kube-apiserver's words.
+    /// Signing failed; the message matches kube-apiserver's.
     pub async fn issue(&self, claims: &Claims) -> Result<String, String> {
         match &self.signing {
             Signing::Here(..) => self.encode(claims).map_err(|error| error.to_string()),
@@ -135,23 +135,24 @@ impl Keys {
         }
     }
 
-    /// Signs claims.
+    /// Signs claims with the local key; fails with an external signer.
     pub fn sign(&self, claims: &Claims) -> Result<String, KeyError> {
         self.encode(claims)
     }
 
-    /// Signs the claims of a token that lives in a Secret.
+    /// Signs the claims of a legacy Secret-based token.
     pub fn sign_legacy(&self, claims: &LegacyClaims) -> Result<String, KeyError> {
         self.encode(claims)
     }
 
-    /// Claims of a token that was signed for a Secret.
+    /// Verifies the signature of a legacy Secret-based token and returns its claims.
     #[must_use]
     pub fn verify_legacy(&self, token: &str) -> Option<LegacyClaims> {
         decode(&self.public().0, token)
     }
 
-    /// Whether a token names a key that a signer elsewhere has since this was asked first: it may be good now.
+    /// Checks the external signer for a token's unknown key ID. Returns true if it has the key, so that verification can be
+    /// retried.
     pub async fn learn(&self, token: &str, issuer: &str) -> bool {
         let Signing::Elsewhere(signer) = &self.signing else { return false };
         let named = Some(token).filter(|token| token.len() <= TOKEN_BYTES_MAX && is_of(token, issuer));
@@ -162,8 +163,7 @@ impl Keys {
         }
     }
 
-    /// Claims of a token that one of the keys signed; `None` for any other text. Time, audience and bound
-    /// objects are not looked at.
+    /// Returns a token's claims if its signature is valid. Does not check the validity period, audience or bound objects.
     #[must_use]
     pub fn verify(&self, token: &str) -> Option<Arc<Claims>> {
         if token.len() > TOKEN_BYTES_MAX {
@@ -190,7 +190,7 @@ impl Keys {
         json!({"keys": public.iter().filter(|key| key.is_published).map(|key| &key.web_key).collect::<Vec<_>>()})
     }
 
-    /// How long what is published of them may be kept.
+    /// How long clients may cache the published keys.
     #[must_use]
     pub fn published_for(&self) -> Duration {
         match &self.signing {
@@ -203,7 +203,7 @@ impl Keys {
     }
 }
 
-/// What a token says that one of these keys has signed.
+/// Decodes a token's claims if one of `keys` signed it.
 fn decode<T: DeserializeOwned>(keys: &[PublicKey], token: &str) -> Option<T> {
     if token.len() > TOKEN_BYTES_MAX {
         return None;
@@ -212,14 +212,14 @@ fn decode<T: DeserializeOwned>(keys: &[PublicKey], token: &str) -> Option<T> {
     keys.iter().find_map(by).map(|decoded| decoded.claims)
 }
 
-/// Whether a token says of itself that it is this issuer's.
+/// Whether a token's unverified `iss` claim equals `issuer`.
 fn is_of(token: &str, issuer: &str) -> bool {
     let claims = token.split('.').nth(1).and_then(|claims| URL_SAFE_NO_PAD.decode(claims).ok());
     claims.and_then(|claims| serde_json::from_slice::<Value>(&claims).ok()).is_some_and(|claims| claims["iss"] == issuer)
 }
 
-/// A key as `openssl ecparam -genkey` writes it (RFC 5915), in the form that is read here (RFC 5208). The curve is P-256, or the key is
-/// refused later on.
+/// Converts a SEC1 key (RFC 5915), as written by `openssl ecparam -genkey`, to PKCS#8 (RFC 5208). Assumes P-256; other curves are
+/// rejected later.
 pub(super) fn in_pkcs8(key: PrivateKeyDer<'static>) -> PrivateKeyDer<'static> {
     const VERSION: [u8; 3] = [2, 1, 0];
     let PrivateKeyDer::Sec1(own) = &key else { return key };
@@ -227,7 +227,7 @@ pub(super) fn in_pkcs8(key: PrivateKeyDer<'static>) -> PrivateKeyDer<'static> {
     PrivatePkcs8KeyDer::from(der(0x30, &[&VERSION[..], &P256, &private].concat())).into()
 }
 
-/// A value of ASN.1 with its tag and its length, which is below 64 KiB.
+/// Encodes a DER tag, length and value. `content` must be shorter than 64 KiB.
 pub(super) fn der(tag: u8, content: &[u8]) -> Vec<u8> {
     let [.., long, length] = content.len().to_be_bytes();
     let head: &[u8] = match (long, length) {
@@ -238,7 +238,7 @@ pub(super) fn der(tag: u8, content: &[u8]) -> Vec<u8> {
     [head, content].concat()
 }
 
-/// The signature alone: what claims mean is looked at elsewhere.
+/// Validates only the signature; the claims are checked separately.
 pub(super) fn validation(algorithm: Algorithm) -> Validation {
     let mut validation = Validation::new(algorithm);
     validation.validate_exp = false;
@@ -247,7 +247,7 @@ pub(super) fn validation(algorithm: Algorithm) -> Validation {
     validation
 }
 
-/// The discovery document at `/.well-known/openid-configuration`. `keys_uri` is empty where the keys are found below the issuer.
+/// The discovery document at `/.well-known/openid-configuration`. An empty `keys_uri` defaults to `ISSUER/openid/v1/jwks`.
 #[must_use]
 pub fn discovery_document(issuer: &str, keys_uri: &str, keys: &Keys) -> Value {
     let below = format!("{}/openid/v1/jwks", issuer.trim_end_matches('/'));
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn only_its_own_tokens_are_good() {
+    fn verify_accepts_only_tokens_signed_by_own_key() {
         let (keys, others) = (keys(), keys());
         let claims = Claims { sub: "a".into(), ..Claims::default() };
         let token = keys.sign(&claims).unwrap();
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_of_other_keys_are_good_if_these_are_named() {
+    fn tokens_signed_by_additional_trusted_keys_are_accepted() {
         let other = rcgen::KeyPair::generate().unwrap();
         let token = Keys::from_pem(other.serialize_pem().as_bytes()).unwrap().sign(&Claims::default()).unwrap();
         assert_eq!(keys().verify(&token), None);
@@ -308,9 +308,9 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_openssl_are_read() {
+    fn openssl_sec1_keys_are_accepted() {
         let key = rcgen::KeyPair::generate().unwrap();
-        // The key itself ends what rcgen writes.
+        // The SEC1 key is at the end of rcgen's PKCS#8 output.
         let whole = key.serialize_der();
         let own = &whole[whole.windows(6).position(|bytes| bytes[..3] == [0x30, 0x6b, 2] && bytes[3..] == [1, 1, 4]).unwrap()..];
         let text = base64::prelude::BASE64_STANDARD.encode(own);
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_has_the_name_that_kubernetes_gives_it() {
+    fn key_id_matches_kubernetes() {
         const RSA: &str = "-----BEGIN PUBLIC KEY-----\n\
             MIGfMA0GCSqGSIb3DQEBAQUAA4GNADCBiQKBgQDce+7VW4yWsW84wv18vcr0ArL7\n\
             kC8Fi0lbKN0TGjcCJQ1m1bYXabwq1OdFsN++f3G75vuagLDc58pVjpSnHqNR8176\n\

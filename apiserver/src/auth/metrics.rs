@@ -7,7 +7,7 @@ use prometheus_client::{
 
 const HOUR: f64 = 3600.0;
 const DAY: f64 = 24.0 * HOUR;
-/// Upper bounds of how long certificates are good yet.
+/// Histogram buckets for remaining certificate lifetime, in seconds.
 const LEFT: [f64; 14] = [
     0.0,
     HOUR / 2.0,
@@ -25,22 +25,22 @@ const LEFT: [f64; 14] = [
     360.0 * DAY,
 ];
 
-/// Uses of Secret-based tokens, and of certificates.
+/// Usage metrics for ServiceAccount tokens and client certificates.
 #[derive(Clone, Debug)]
 pub struct TokenMetrics {
-    /// All of them.
+    /// Accepted uses of legacy Secret-based tokens.
     pub legacy: Counter,
-    /// Those that somebody has asked for.
+    /// Uses of manually created legacy tokens.
     pub manual: Counter,
-    /// Those that every account once got.
+    /// Uses of auto-generated legacy tokens.
     pub generated: Counter,
-    /// Those that are marked as good no more.
+    /// Attempted uses of invalidated legacy tokens.
     pub invalid: Counter,
-    /// Uses of pods' tokens within their hour.
+    /// Uses of extended pod tokens within their first hour.
     pub valid: Counter,
-    /// Uses after it.
+    /// Uses of extended pod tokens after their first hour.
     pub stale: Counter,
-    /// How long a client's certificate is good yet, at each of its requests.
+    /// Remaining lifetime of the client certificate, observed on each request.
     pub certificates: Histogram,
 }
 
@@ -52,7 +52,6 @@ impl Default for TokenMetrics {
 }
 
 impl TokenMetrics {
-    /// Makes them part of `/metrics`.
     pub fn register(&self, registry: &mut Registry) {
         let name = |name: &str| format!("serviceaccount_{name}");
         registry.register(name("legacy_tokens"), "Uses of Secret-based tokens", self.legacy.clone());

@@ -6,22 +6,21 @@ use serde_json::Value;
 
 use crate::storage::{Guard, Outcome, Storage, keys};
 
-/// Where objects are looked up: the watch cache, with the store behind it.
+/// Object lookups from the watch cache or the store.
 #[async_trait]
 pub trait Objects: Send + Sync {
-    /// The object as this server's cache has it, which may be a little old.
+    /// Reads from this server's cache, which may be stale.
     fn cached(&self, key: &ResourceKey, namespace: &str, name: &str) -> Option<Value>;
 
-    /// The object as the store has it now.
+    /// Reads the object's latest stored state.
     async fn fresh(&self, key: &ResourceKey, namespace: &str, name: &str) -> Result<Option<Value>, Status>;
 
-    /// Labels an object; one that is another by now is left alone.
+    /// Sets a label, unless the stored object has a different UID.
     async fn label(&self, key: &ResourceKey, object: &Value, label: (&str, &str)) -> Result<(), Status>;
 }
 
-/// Objects for authentication: the cache, with the store behind it.
+/// Implements [`Objects`] on the server's storage.
 pub struct StoredObjects {
-    /// Where they are.
     pub storage: Storage,
 }
 

@@ -9,28 +9,26 @@ use x509_parser::{certificate::X509Certificate, prelude::FromDer, public_key::Pu
 
 use super::keys::{KeyError, P256, base64, der, in_pkcs8};
 
-/// How ASN.1 names RSA keys: `rsaEncryption`.
+/// DER algorithm identifier of RSA keys: `rsaEncryption`.
 const RSA: [u8; 15] = [0x30, 13, 6, 9, 0x2a, 0x86, 0x48, 0x86, 0xf7, 13, 1, 1, 1, 5, 0];
 
-/// How ASN.1 names ECDSA keys with `secp384r1`.
+/// DER algorithm identifier of ECDSA keys on `secp384r1`.
 const P384: [u8; 18] = [0x30, 16, 6, 7, 0x2a, 0x86, 0x48, 0xce, 0x3d, 2, 1, 6, 5, 0x2b, 0x81, 4, 0, 0x22];
 
-/// One key.
+/// A token verification key.
 pub struct PublicKey {
-    /// Of its signatures.
     pub(super) algorithm: Algorithm,
-    /// For the library.
     pub(super) decoding: DecodingKey,
-    /// Name of the key in tokens: the hash by which Kubernetes and whoever publishes its keys elsewhere call it.
+    /// The `kid` in tokens. Defaults to the same hash that Kubernetes and external JWKS publishers compute.
     pub(super) id: String,
-    /// As it is published.
+    /// The key in JWK form.
     pub(super) web_key: Value,
-    /// Whether it is.
+    /// Whether the key is included in the published JWKS.
     pub(super) is_published: bool,
 }
 
 impl PublicKey {
-    /// ECDSA: an uncompressed point, whose length tells the curve.
+    /// Builds an ECDSA key from an uncompressed point, whose length determines the curve.
     fn ec(point: &[u8]) -> Result<Self, KeyError> {
         let (algorithm, curve) = match point {
             [4, xy @ ..] if xy.len() == 64 => (Algorithm::ES256, "P-256"),
@@ -42,7 +40,7 @@ impl PublicKey {
         Ok(Self::new(algorithm, DecodingKey::from_ec_der(point), point, web_key))
     }
 
-    /// RSA: PKCS #1, and the numbers in it.
+    /// Builds an RSA key from its PKCS #1 encoding, modulus and exponent.
     fn rsa(public: &[u8], modulus: &[u8], exponent: &[u8]) -> Self {
         let number = |bytes: &[u8]| base64(&bytes[bytes.iter().take_while(|byte| **byte == 0).count()..]);
         let web_key = json!({"kty": "RSA", "n": number(modulus), "e": number(exponent)});
@@ -64,14 +62,14 @@ impl PublicKey {
         Self { algorithm, decoding, id, web_key, is_published: true }
     }
 
-    /// The same under a name that its owner gives it.
+    /// Sets the key ID and visibility that an external signer specifies.
     pub(super) fn called(mut self, id: &str, is_published: bool) -> Self {
         id.clone_into(&mut self.id);
         self.web_key["kid"] = json!(id);
         Self { is_published, ..self }
     }
 
-    /// A SubjectPublicKeyInfo.
+    /// Parses a DER-encoded SubjectPublicKeyInfo.
     pub(super) fn of_der(info: &[u8]) -> Result<Self, KeyError> {
         let (_, info) = SubjectPublicKeyInfo::from_der(info).map_err(|_| KeyError::Unsupported)?;
         Self::of_info(&info)
@@ -88,7 +86,7 @@ impl PublicKey {
         Ok(Self::rsa(pair.public_key().as_ref(), &numbers.n, &numbers.e))
     }
 
-    /// As files and certificates have it.
+    /// Converts the parsed SubjectPublicKeyInfo of a key file or certificate.
     fn of_info(info: &SubjectPublicKeyInfo<'_>) -> Result<Self, KeyError> {
         let public = &info.subject_public_key.data;
         match info.parsed().map_err(|_| KeyError::Unsupported)? {
@@ -98,7 +96,7 @@ impl PublicKey {
         }
     }
 
-    /// Every key of a file: public ones, those in certificates, and the public halves of private ones.
+    /// Extracts all public keys from PEM public keys, certificates and private keys.
     pub(super) fn all(pem: &[u8]) -> Result<Vec<Self>, KeyError> {
         let mut keys = Vec::new();
         for key in SubjectPublicKeyInfoDer::pem_slice_iter(pem) {

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::{Authenticator, TokenError, UserInfo};
 
-/// Answers a review: the object with its status filled in.
+/// Evaluates a review and returns it with its status set.
 pub async fn answer(
     authenticator: &Authenticator,
     key: &ResourceKey,
@@ -43,7 +43,7 @@ async fn token_status(authenticator: &Authenticator, spec: &Value, now: Timestam
     let asked: Vec<String> =
         spec["audiences"].as_array().into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect();
     let audiences = if asked.is_empty() { authenticator.audiences() } else { &asked };
-    // Users' tokens are meant for this server.
+    // Bootstrap, static and OIDC tokens are valid only for the audiences of this server.
     let own = audiences.iter().filter(|audience| authenticator.audiences().contains(audience)).collect::<Vec<_>>();
     if let Some(user) = authenticator.user_of(token, now).await {
         return Ok(match user {

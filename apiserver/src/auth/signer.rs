@@ -26,42 +26,40 @@ use tonic::{Code, Response, Status, transport::Channel};
 use self::metrics::Metrics;
 use super::{claims::Claims, public_key::PublicKey};
 
-/// How long it has to begin.
+/// Timeout of the initial key fetch, including the signer's startup.
 const BEGIN_DEADLINE: Duration = Duration::from_secs(60);
-/// How long it has for anything else.
+/// Timeout of all other calls.
 const DEADLINE: Duration = Duration::from_secs(10);
-/// When a signer that does not listen is called again.
+/// Retry delay while the signer is not listening.
 const PAUSE: Duration = Duration::from_millis(100);
-/// When keys that could not be fetched are asked for again.
+/// Retry delay after a failed key refresh.
 const RETRY: Duration = Duration::from_secs(10);
-/// Longest name of a key.
 const KEY_ID_BYTES_MAX: usize = 1024;
-/// Shortest life of tokens that a signer has to grant.
+/// The lowest acceptable value of the signer's maximum token lifetime.
 const LIFE_SECONDS_MIN: i64 = 600;
 
 type Client = ExternalJwtSignerClient<Channel>;
 
-/// A signer.
+/// A client of the external signer, with its cached public keys.
 pub struct Signer {
     client: Client,
     known: RwLock<Known>,
-    /// Held by whoever fetches keys: why that failed the last time.
+    /// Serializes key fetches, and holds the last fetch's failure, if any.
     fetching: tokio::sync::Mutex<Option<Failure>>,
     metrics: Metrics,
 }
 
-/// What verifies its tokens.
+/// The signer's cached verification keys.
 #[derive(Clone)]
 pub struct Known {
-    /// The keys.
     pub keys: Arc<Vec<PublicKey>>,
-    /// When they were asked for; other keys have another time.
+    /// Start time of the fetch; also identifies this key set.
     pub since: Instant,
-    /// How long they are good.
+    /// The signer's refresh hint.
     pub life: Duration,
 }
 
-/// Keys that could not be fetched.
+/// A failed key fetch.
 struct Failure {
     at: Instant,
     why: String,
@@ -79,8 +77,8 @@ struct Header {
 }
 
 impl Signer {
-    /// The one that listens on a socket; an `@` at the beginning stands for a socket without a file. Nothing is connected yet. To
-    /// be called where tokio runs.
+    /// Creates a client that connects lazily to `socket`; a leading `@` denotes an abstract socket. Must be called within a Tokio
+    /// runtime.
     #[must_use]
     pub fn new(socket: &Path) -> Self {
         let nothing = Known { keys: Arc::default(), since: Instant::now(), life: Duration::ZERO };
@@ -92,10 +90,10 @@ impl Signer {
         }
     }
 
-    /// Waits for its keys, and says how long its tokens may live at most.
+    /// Fetches the initial keys and returns the signer's maximum token lifetime.
     ///
     /// # Errors
-    /// It does not answer, or its answers make no sense.
+    /// The signer is unreachable or returns an invalid response.
     pub async fn begin(&self, registry: &mut Registry) -> Result<Duration, String> {
         self.metrics.register(registry);
         self.fetch(BEGIN_DEADLINE).await?;
@@ -110,7 +108,7 @@ impl Signer {
         }
     }
 
-    /// Fetches the keys again whenever it is time.
+    /// Refreshes the keys according to the refresh hint, until shutdown.
     pub async fn follow(self: Arc<Self>, shutdown: CancellationToken) {
         let mut rest = self.known().life;
         while shutdown.run_until_cancelled(tokio::time::sleep(rest)).await.is_some() {
@@ -125,7 +123,7 @@ impl Signer {
         }
     }
 
-    /// What is known now.
+    /// Returns the cached keys.
     pub fn known(&self) -> Known {
         self.known.read().clone()
     }
@@ -134,15 +132,15 @@ impl Signer {
         self.known.read().keys.iter().find(|key| key.id == id).map(told)
     }
 
-    /// Whether a key is known, if need be after the signer was asked for it.
+    /// Whether the signer has a key with this ID, refetching the keys on a cache miss.
     pub async fn has(&self, id: &str) -> bool {
         self.find(id, |_| ()).is_some() || self.fetch(DEADLINE).await.is_ok() && self.find(id, |_| ()).is_some()
     }
 
-    /// A token with these claims.
+    /// Returns a signed token with these claims.
     ///
     /// # Errors
-    /// In kube-apiserver's words.
+    /// The call fails or its response is invalid; the message matches kube-apiserver's.
     pub async fn sign(&self, claims: &Claims) -> Result<String, String> {
         let claims = URL_SAFE_NO_PAD.encode(serde_json::to_vec(claims).map_err(|error| error.to_string())?);
         let request = pb::SignJwtRequest { claims: claims.clone() };
@@ -173,8 +171,8 @@ impl Signer {
         Ok(format!("{}.{claims}.{}", signed.header, signed.signature))
     }
 
-    /// Fetches the keys, unless somebody else has since this was wanted, or has failed to. Anybody can send tokens with keys that
-    /// are not known: only the first waits for a signer that does not listen.
+    /// Fetches the keys, or reuses the result of a concurrent fetch. Any client can send tokens with unknown key IDs, so only the
+    /// first attempt waits for an unavailable signer.
     async fn fetch(&self, deadline: Duration) -> Result<(), String> {
         let wanted = Instant::now();
         let mut failed = self.fetching.lock().await;
@@ -207,7 +205,7 @@ impl Signer {
         Ok(())
     }
 
-    /// Calls it, and waits so long for it where it does not listen yet.
+    /// Calls the signer, retrying for up to `patience` while it is unavailable.
     async fn call<T, F>(
         &self,
         method: &'static str,
@@ -232,7 +230,7 @@ impl Signer {
     }
 }
 
-/// The name of the key in a token's first part, if that is one that tokens may have.
+/// Validates an encoded JWT header and returns its key ID.
 fn check_header(text: &str) -> Result<String, String> {
     let text = URL_SAFE_NO_PAD.decode(text).map_err(|error| format!("while unwrapping header: {error}"))?;
     let header: Header = serde_json::from_slice(&text).map_err(|error| format!("while parsing header JSON: {error}"))?;
@@ -245,7 +243,7 @@ fn check_header(text: &str) -> Result<String, String> {
     }
 }
 
-/// The keys in an answer, and when their signer has heard of them.
+/// Validates a `FetchKeys` response. Returns the keys and the time at which the signer loaded them.
 fn read(answer: &pb::FetchKeysResponse, since: Instant) -> Result<(Known, SystemTime), String> {
     let life = u64::try_from(answer.refresh_hint_seconds).ok().filter(|seconds| *seconds > 0);
     let life = life.ok_or_else(|| format!("found invalid refresh hint ({}s)", answer.refresh_hint_seconds))?;

@@ -19,23 +19,23 @@ use x509_parser::{
     x509::AttributeTypeAndValue,
 };
 
-/// Longest request that is read.
+/// Maximum size of an encoded request.
 const BYTES_MAX: usize = 64 * 1024;
-/// Lengths of RSA keys whose signatures can be verified here.
+/// RSA key sizes for which signature verification is supported.
 const RSA_BITS: RangeInclusive<usize> = 2048..=8192;
 
-/// The names of a request.
+/// The subject and subject alternative names (SANs) of a CSR.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SigningRequest {
-    /// CN: the user. Of several it is the last, which is the one that Kubernetes' signers and servers take.
+    /// CN: the user. If there are several, this is the last, as in Kubernetes' signers and servers.
     pub common_name: String,
     /// O: the groups.
     pub organizations: Vec<String>,
-    /// Alternative names that are DNS names.
+    /// DNS SANs.
     pub dns_names: Vec<String>,
-    /// Alternative names that are addresses, as bytes.
+    /// Number of IP address SANs.
     pub addresses: usize,
-    /// Alternative names of other kinds: mail addresses and URIs.
+    /// Number of other SANs, such as email addresses and URIs.
     pub other_names: usize,
 }
 
@@ -47,10 +47,10 @@ fn der(encoded: &str) -> Result<CertificateSigningRequestDer<'static>, &'static 
     CertificateSigningRequestDer::from_pem_slice(&pem).map_err(|_| "PEM block type must be CERTIFICATE REQUEST")
 }
 
-/// Whether whoever asks has the key that the certificate will be for. Algorithms that nobody here knows are left to the signer.
+/// Verifies the CSR's self-signature, which proves possession of the private key. Unsupported algorithms are left to the signer.
 ///
 /// # Errors
-/// It is no request, or somebody else's key has signed it.
+/// The CSR is malformed or its signature is invalid.
 pub fn verify(encoded: &str) -> Result<(), &'static str> {
     let der = der(encoded)?;
     let (_, parsed) = X509CertificationRequest::from_der(&der).map_err(|_| "asn1: structure error")?;
@@ -63,10 +63,10 @@ pub fn verify(encoded: &str) -> Result<(), &'static str> {
     if let Err(X509Error::SignatureVerificationError) = parsed.verify_signature() { Err(failure) } else { Ok(()) }
 }
 
-/// Whether a signer's answer is certificates, as PEM and nothing else.
+/// Validates that `status.certificate` holds one or more PEM certificates and no other PEM blocks.
 ///
 /// # Errors
-/// What else it is.
+/// Describes the first problem found.
 pub fn check_certificates(encoded: &str) -> Result<(), String> {
     let text = BASE64_STANDARD.decode(encoded).map_err(|_| "illegal base64 data")?;
     let mut found = 0;
@@ -82,7 +82,7 @@ pub fn check_certificates(encoded: &str) -> Result<(), String> {
     if found == 0 { Err("must contain at least one CERTIFICATE PEM block".to_owned()) } else { Ok(()) }
 }
 
-/// A part of a subject, in any encoding that others read: a name that is overlooked here would pass unjudged.
+/// Decodes a subject attribute in any encoding that other parsers accept. A name skipped here would bypass admission checks.
 fn text(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
     let bytes = attribute.as_slice();
     match attribute.attr_value().tag() {
@@ -95,7 +95,7 @@ fn text(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
     }
 }
 
-/// Reads a request.
+/// Parses a base64-encoded PEM CSR without verifying its signature.
 pub fn parse(encoded: &str) -> Result<SigningRequest, &'static str> {
     let der = der(encoded)?;
     let (_, parsed) = X509CertificationRequest::from_der(&der).map_err(|_| "asn1: structure error")?;
@@ -127,7 +127,7 @@ mod tests {
     use crate::testing::damage::damaged;
 
     #[test]
-    fn a_request_names_a_user_groups_and_hosts() {
+    fn parse_extracts_common_name_organizations_and_dns_names() {
         let mut parameters = CertificateParams::new(vec!["node.local".to_owned()]).unwrap();
         parameters.distinguished_name = DistinguishedName::new();
         parameters.distinguished_name.push(DnType::OrganizationName, "system:nodes");
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn who_asks_has_the_key() {
+    fn verify_checks_self_signature() {
         let request = CertificateParams::new(Vec::new()).unwrap().serialize_request(&KeyPair::generate().unwrap()).unwrap();
         let encoded = |der: &[u8]| {
             let body = BASE64_STANDARD.encode(der);
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_signer_answers_with_certificates() {
+    fn issued_pem_must_contain_only_certificates() {
         let key = KeyPair::generate().unwrap();
         let certificate = CertificateParams::new(Vec::new()).unwrap().self_signed(&key).unwrap().pem();
         let told = |text: &str| check_certificates(&BASE64_STANDARD.encode(text)).err();
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_request_is_refused() {
+    fn malformed_csr_is_rejected() {
         for bad in [
             "",
             "!",
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn no_name_hides_behind_another_or_in_an_old_encoding() {
+    fn last_common_name_wins_and_legacy_encodings_are_decoded() {
         let read = |subject: Vec<(DnType, DnValue)>| {
             let mut parameters = CertificateParams::new(Vec::new()).unwrap();
             parameters.distinguished_name = DistinguishedName::new();
@@ -207,14 +207,14 @@ mod tests {
         format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", BASE64_STANDARD.encode(der))
     }
 
-    /// As an object carries them: with damage below the PEM, and in it.
+    /// Base64-encoded PEM blocks with corruption in either the DER payload or the PEM text.
     fn damaged_blocks(label: &str, der: &[u8]) -> Vec<String> {
         let below = damaged(der, 600).into_iter().map(|der| pem(label, &der).into_bytes());
         below.chain(damaged(pem(label, der).as_bytes(), 200)).map(|text| BASE64_STANDARD.encode(text)).collect()
     }
 
     #[test]
-    fn damaged_requests_and_answers_are_read_or_refused() {
+    fn corrupted_csrs_and_certificates_are_parsed_or_rejected() {
         const REQUEST: &str = "CERTIFICATE REQUEST";
         let (parameters, key) = (CertificateParams::new(vec!["node.local".to_owned()]).unwrap(), KeyPair::generate().unwrap());
         let request = parameters.serialize_request(&key).unwrap().der().to_vec();

@@ -9,23 +9,23 @@ use sha2::{Digest, Sha256};
 
 use super::UserInfo;
 
-/// Why a file names no users.
+/// An invalid token file.
 #[derive(Debug, thiserror::Error)]
 pub enum TokenFileError {
-    /// It is no CSV.
+    /// The file is not valid CSV.
     #[error(transparent)]
     Malformed(#[from] csv::Error),
-    /// A line lacks something: which one, and how many columns it has.
+    /// A line has too few columns; holds the line number and column count.
     #[error("line {0} must have at least 3 columns (token, user name, user uid), found {1}")]
     Columns(u64, usize),
 }
 
-/// The users, by hashes of their tokens: how long a look takes says nothing of a token, and none can get into a log.
+/// Users by token hash, so that tokens cannot leak through lookup timing or logs.
 #[derive(Clone, Debug, Default)]
 pub struct TokenFile(HashMap<[u8; 32], UserInfo>);
 
 impl TokenFile {
-    /// Reads a file's text. An empty token is nobody's; one that stands twice is that of its last line.
+    /// Parses the file. Empty tokens are ignored; for a duplicate token, the last line wins.
     ///
     /// # Errors
     /// See [`TokenFileError`].
@@ -45,10 +45,10 @@ impl TokenFile {
         Ok(Self(users))
     }
 
-    /// Whose token it is.
+    /// Looks up the user of a token.
     #[must_use]
     pub fn user(&self, token: &str) -> Option<&UserInfo> {
-        // Most servers have no such file, and tokens of pods are long.
+        // Skip hashing if possible: most servers have no token file, and pod tokens are long.
         if self.0.is_empty() { None } else { self.0.get(&<[u8; 32]>::from(Sha256::digest(token))) }
     }
 }
@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_line_names_a_user() {
+    fn each_line_maps_a_token_to_a_user() {
         let file = TokenFile::parse(b"one,old,0\r\n\none,ann,1,\"a,b\",more\n,nobody,2\ntwo,bob,\n").unwrap();
         assert_eq!(*file.user("one").unwrap(), UserInfo { uid: "1".into(), ..UserInfo::authenticated("ann", ["a", "b"]) });
         assert_eq!(file.user("two").unwrap().groups, ["system:authenticated"]);

@@ -22,14 +22,15 @@ use super::{
     user,
 };
 
-/// Annotation of the audit event: which token was issued.
+/// Audit annotation with the credential ID of the issued token.
 pub const ISSUED: &str = "authentication.kubernetes.io/issued-credential-id";
 const GROUP: &str = "authentication.k8s.io";
 const KIND: &str = "TokenRequest";
 const EXPIRATION_SECONDS_DEFAULT: i64 = 3600;
 const EXPIRATION_SECONDS_MIN: i64 = 600;
 const EXPIRATION_SECONDS_MAX: i64 = 1 << 32;
-/// What admission has kubelets ask for: so many seconds mean that a late use is to be told and not refused.
+/// The lifetime that admission sets for auto-mounted tokens. It marks a token for extension: late use is audited instead of
+/// rejected.
 const EXPIRATION_SECONDS_OF_PODS: i64 = 3607;
 
 #[derive(Debug, Default, Deserialize)]
@@ -49,7 +50,7 @@ struct BoundObject {
     uid: String,
 }
 
-/// Fills in how long a token lives, where its client does not say.
+/// Defaults `spec.expirationSeconds`.
 pub fn set_defaults(request: &mut Value) {
     if !request["spec"].is_object() {
         request["spec"] = json!({});
@@ -59,7 +60,7 @@ pub fn set_defaults(request: &mut Value) {
     }
 }
 
-/// Fills in all that a request leaves out: also whose token it is, and for whom.
+/// Defaults the expiration, `metadata.name` and the audiences.
 pub fn complete(authenticator: &Authenticator, name: &str, request: &mut Value) {
     set_defaults(request);
     if meta::name(request).is_empty() {
@@ -70,7 +71,7 @@ pub fn complete(authenticator: &Authenticator, name: &str, request: &mut Value) 
     }
 }
 
-/// Gives a token no longer life than tokens may have; what its client is to be told of that.
+/// Caps the requested lifetime at `longest`, unless that is zero. Returns a warning for the client if it was shortened.
 pub fn shorten(request: &mut Value, longest: Duration) -> Option<String> {
     let longest = i64::try_from(longest.as_secs()).ok().filter(|seconds| *seconds > 0)?;
     let wanted = request["spec"]["expirationSeconds"].as_i64().filter(|seconds| *seconds > longest)?;
@@ -78,7 +79,7 @@ pub fn shorten(request: &mut Value, longest: Duration) -> Option<String> {
     Some(format!("requested expiration of {wanted} seconds shortened to {longest} seconds"))
 }
 
-/// Answers a TokenRequest for a service account: the request with its status filled in, and how the token is known.
+/// Issues a ServiceAccount token. Returns the TokenRequest with its status set, and the token's credential ID.
 pub async fn answer(
     authenticator: &Authenticator,
     namespace: &str,
@@ -150,7 +151,7 @@ fn check_expiration(seconds: i64) -> Result<(), Status> {
 
 /// Binds a token to a pod (with its node), a node or a secret.
 async fn bind(authenticator: &Authenticator, object: &BoundObject, bound: &mut Bound) -> Result<(), Status> {
-    // The version may be left out: nobody looks at it.
+    // The version is ignored and may be omitted.
     let (group, version) = object.api_version.split_once('/').unwrap_or(("", &object.api_version));
     let key = match (group, object.kind.as_str()) {
         ("", "Pod") => resources::PODS,
@@ -208,7 +209,7 @@ async fn lookup(authenticator: &Authenticator, key: &ResourceKey, namespace: &st
     }
 }
 
-/// An object as it is now: a token that names a namesake from before would be good for nothing.
+/// Reads an object consistently: a token bound to a stale UID from the cache would be unusable.
 async fn find(authenticator: &Authenticator, key: &ResourceKey, namespace: &str, name: &str) -> Result<Value, Status> {
     authenticator.objects().fresh(key, namespace, name).await?.ok_or_else(|| Status::not_found(key.group, key.plural, name))
 }

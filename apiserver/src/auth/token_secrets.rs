@@ -31,12 +31,12 @@ use crate::{
     storage::{Guard, Outcome, Storage, keys::collection, keys::object as key_of},
 };
 
-/// Where every namespace has the certificate of the API's authority.
+/// The ConfigMap that holds the API server's CA bundle in every namespace.
 const ROOT_CA: &str = "kube-root-ca.crt";
-/// Before what has failed is tried again, with jitter: a store that has lost its leader has another one within seconds.
+/// Retry interval, before jitter. The store elects a new leader within seconds.
 const PAUSE: Duration = Duration::from_secs(2);
 
-/// Fills until `cancel`.
+/// Runs the controller in the background until cancelled.
 pub fn start(storage: Storage, keys: Arc<Keys>, cancel: CancellationToken) {
     tokio::spawn(async move {
         tokio::select! {
@@ -58,7 +58,7 @@ async fn follow(storage: &Storage, keys: &Keys) {
     loop {
         let secrets = tokio::select! {
             () = news.changed() => concerned(&mut own, &mut accounts),
-            // One that is gone by now needs nothing.
+            // Secrets that have since been deleted are skipped.
             _ = again.tick(), if !(wanting.is_empty() && authorities.given.is_empty()) => {
                 wanting.extend(authorities.take_outdated(&own.cache));
                 std::mem::take(&mut wanting).iter().filter_map(|key: &String| own.cache.get(key)).collect()
@@ -78,10 +78,10 @@ async fn follow(storage: &Storage, keys: &Keys) {
     }
 }
 
-/// Which authority each Secret was filled by. ConfigMaps are looked up now and then: to follow them would cost each write of one.
+/// Tracks the CA ConfigMap that each Secret was populated from. Polls, because a watch would add cost to every ConfigMap write.
 struct RootCas {
     maps: Arc<ResourceCache>,
-    /// By the keys of Secrets.
+    /// Indexed by the Secret's store key.
     given: BTreeMap<String, Option<Arc<CachedObject>>>,
 }
 
@@ -94,7 +94,7 @@ impl RootCas {
         self.maps.get(&key_of(self.maps.resource, namespace, ROOT_CA))
     }
 
-    /// Forgets the Secrets that are gone, or whose authority has come or changed; returns their keys.
+    /// Removes and returns the keys of Secrets that were deleted, or whose CA ConfigMap was created or changed.
     fn take_outdated(&mut self, secrets: &ResourceCache) -> Vec<String> {
         let mut outdated = Vec::new();
         for (key, given) in std::mem::take(&mut self.given) {
@@ -113,7 +113,7 @@ fn is_for_token(secret: &CachedObject) -> bool {
     secret.fields.iter().any(|field| **field == *legacy::SECRET_TYPE)
 }
 
-/// A kind, and how far its changes were read.
+/// A resource's cache and a read position in its events.
 struct Watched {
     cache: Arc<ResourceCache>,
     window: Option<Window>,
@@ -124,7 +124,7 @@ impl Watched {
         Some(Self { cache: storage.caches.of(registry::of(key)?)?, window: None })
     }
 
-    /// What has happened since the last time; `None` where nobody knows.
+    /// Events since the last call; `None` on the first call or if events were missed.
     fn events(&mut self) -> Option<Vec<Arc<Event>>> {
         let events = self.window.as_mut().and_then(|window| self.cache.read(window, usize::MAX).ok());
         if events.is_none() {
@@ -134,7 +134,7 @@ impl Watched {
     }
 }
 
-/// Secrets that may need something since the last time; all of them where nobody knows which.
+/// Secrets affected by events since the last call; all Secrets if the events are unavailable.
 fn concerned(secrets: &mut Watched, accounts: &mut Watched) -> Vec<Arc<CachedObject>> {
     let (Some(of_secrets), Some(of_accounts)) = (secrets.events(), accounts.events()) else {
         return secrets.cache.snapshot().values().cloned().collect();
@@ -160,7 +160,7 @@ fn written(event: &Event) -> Option<&Arc<CachedObject>> {
     }
 }
 
-/// A Secret that is of no use any more goes, or waits for its finalizers.
+/// Deletes a Secret, or marks it for deletion if it has finalizers.
 fn deleted(mut secret: Value) -> Outcome {
     if meta::finalizers(&secret).next().is_none() {
         return Outcome::Remove(secret, Guard::default());
@@ -172,10 +172,10 @@ fn deleted(mut secret: Value) -> Outcome {
     Outcome::Store(secret, Guard::default())
 }
 
-/// Gives a Secret what it lacks, or takes it away with its account.
+/// Populates a token Secret, or deletes it if its ServiceAccount is gone.
 ///
 /// # Errors
-/// Nobody knows what has become of the account, or of the write.
+/// A read or write of the store failed.
 async fn fill(storage: &Storage, keys: &Keys, resource: &'static Resource, secret: &Value) -> Result<(), Status> {
     if meta::is_deleting(secret) {
         return Ok(());
@@ -190,7 +190,7 @@ async fn fill(storage: &Storage, keys: &Keys, resource: &'static Resource, secre
     }
     let change = |found: Value| {
         let sign = |claims: &legacy::LegacyClaims| keys.sign_legacy(claims).ok();
-        // A namesake has an event of its own, and so has one that is for another account by now.
+        // A Secret that was recreated or moved to another ServiceAccount is handled by its own event.
         let is_same = meta::uid(&found) == uid && legacy::account_of(&found) == legacy::account_of(secret);
         let filling = if is_same { legacy::fill(&found, account.as_ref(), authority, sign) } else { Filling::Nothing };
         Ok(match filling {
@@ -219,7 +219,7 @@ mod tests {
     use crate::{auth::UserInfo, service::Handle, service::Options, testing};
 
     #[tokio::test]
-    async fn a_secret_outlives_the_time_in_which_nobody_knows_of_its_account() {
+    async fn secret_is_kept_while_service_account_lookup_fails() {
         let store = Arc::new(testing::faulty::FaultyStore::default());
         let kv: Arc<dyn Kv> = store.clone();
         let handle = testing::server_of(Options { kv, ..testing::options() }).await;
@@ -250,7 +250,7 @@ mod tests {
             Ok(Outcome::Store(found, Guard::default()))
         };
         storage.change(secrets, "default", "builder", touch).await.unwrap();
-        // The account and the authority, or the account twice.
+        // Wait for two failed reads: the ServiceAccount and the CA, or the ServiceAccount twice.
         testing::eventually(async || (store.reads_refused.load(Ordering::Relaxed) >= 2).then_some(())).await;
         store.has_no_leader.store(false, Ordering::Relaxed);
 
@@ -271,7 +271,7 @@ mod tests {
         Some(found.encoded.value())
     }
 
-    /// Makes an account and a Secret of one name, and waits for its token.
+    /// Creates a ServiceAccount and a token Secret with the same name, and waits for the token.
     async fn filled(handle: &Handle, name: &str, finalizers: &[&str]) {
         send(handle, Method::POST, "serviceaccounts", json!({ "metadata": { "name": name } })).await;
         let annotations = json!({ "kubernetes.io/service-account.name": name });
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_secret_goes_with_its_account_once_its_finalizers_have() {
+    async fn secret_is_deleted_with_service_account_respecting_finalizers() {
         let handle = testing::server().await;
         filled(&handle, "free", &[]).await;
         filled(&handle, "held", &["example.com/backup"]).await;
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_secret_gets_the_authority_that_comes_after_it() {
+    async fn secret_gets_ca_bundle_created_later() {
         let handle = testing::server().await;
         filled(&handle, "builder", &[]).await;
         send(&handle, Method::POST, "configmaps", json!({ "metadata": { "name": ROOT_CA }, "data": { "ca.crt": "late" } })).await;
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_secret_follows_its_authority_when_that_changes() {
+    async fn secret_is_updated_when_ca_bundle_changes() {
         let handle = testing::server().await;
         send(&handle, Method::POST, "configmaps", json!({ "metadata": { "name": ROOT_CA }, "data": { "ca.crt": "old" } })).await;
         filled(&handle, "builder", &[]).await;

@@ -23,12 +23,12 @@ use crate::{
 
 const NAMESPACE: &str = "kube-system";
 const NAME: &str = "kube-apiserver-legacy-service-account-token-tracking";
-/// Least time between two creations.
+/// Minimum interval between creations of the ConfigMap.
 const CREATION_PERIOD: Duration = Duration::from_secs(30 * 60);
-/// Wait before what failed is tried again.
+/// Delay before retrying a failed sync.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// What is to be done about the ConfigMap.
+/// The action to take on the ConfigMap.
 #[derive(Debug, PartialEq)]
 enum Step {
     Nothing,
@@ -37,7 +37,7 @@ enum Step {
     Wait(Duration),
 }
 
-/// What is to be done about the ConfigMap as it is; `created` is how long ago this server made it last.
+/// Chooses the action for the current ConfigMap. `created` is the time since this server last created it.
 fn plan(found: Option<&Value>, created: Option<Duration>, now: Timestamp) -> Step {
     let since = legacy::day(now);
     match found {
@@ -62,7 +62,7 @@ fn plan(found: Option<&Value>, created: Option<Duration>, now: Timestamp) -> Ste
     }
 }
 
-/// Keeps it until `cancel`.
+/// Reconciles the ConfigMap until cancelled.
 pub async fn run(handle: Handle, cancel: CancellationToken) {
     tokio::select! {
         () = cancel.cancelled() => {}
@@ -92,7 +92,7 @@ async fn keep(handle: &Handle) {
         };
         tokio::select! {
             () = subscription.filled() => {
-                // What has happened is not asked, only how it is now.
+                // Discard the events; only the current state matters.
                 let _ = subscription.take(usize::MAX);
             }
             () = tokio::time::sleep(wait.unwrap_or_default()), if wait.is_some() => {}
@@ -143,7 +143,7 @@ mod tests {
     use crate::testing::{self, eventually};
 
     #[test]
-    fn what_is_no_day_is_repaired_and_a_creation_is_not_hurried() {
+    fn invalid_date_is_repaired_and_recreation_is_rate_limited() {
         let now: Timestamp = "2026-03-01T12:00:00Z".parse().unwrap();
         let map = |data: Value| json!({"metadata": {"name": NAME}, "data": data});
         assert_eq!(plan(Some(&map(json!({"since": "2020-01-31"}))), None, now), Step::Nothing);
@@ -157,7 +157,7 @@ mod tests {
         assert!(matches!(plan(None, minutes(31), now), Step::Create(_)));
     }
 
-    /// The token of a Secret, once it has one.
+    /// Creates a token Secret and waits for its token.
     async fn token(handle: &Handle, secret: &str) -> String {
         let (name, path) = (json!({"name": secret}), "/api/v1/namespaces/default/secrets");
         let account = json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "builder"}});
@@ -175,12 +175,12 @@ mod tests {
     async fn merge(handle: &Handle, path: &str, patch: Value) {
         let media = [("content-type", "application/merge-patch+json")];
         assert_eq!(testing::send(handle, Method::PATCH, path, &media, patch.to_string()).await.code, StatusCode::OK);
-        // Tokens are judged by what the watch cache has heard.
+        // Tokens are validated against the watch cache.
         handle.server().storage.catch_up().await.unwrap();
     }
 
     #[tokio::test]
-    async fn a_used_token_is_dated_and_one_that_is_marked_is_refused() {
+    async fn token_use_sets_last_used_label_and_invalidated_token_is_rejected() {
         let handle = testing::server().await;
         let token = token(&handle, "s").await;
         let headers = HeaderMap::from_iter([(header::AUTHORIZATION, format!("Bearer {token}").parse().unwrap())]);
@@ -192,7 +192,7 @@ mod tests {
         let label =
             testing::send(&handle, Method::GET, path, &[], "").await.json()["metadata"]["labels"][legacy::LAST_USED].clone();
         assert_eq!(label, "2026-03-01");
-        // One that the account names is from the time when every account got one.
+        // A Secret that the ServiceAccount lists counts as auto-generated.
         merge(&handle, "/api/v1/namespaces/default/serviceaccounts/builder", json!({"secrets": [{"name": "s"}]})).await;
         let found = authenticator.authenticate(&Peer::default(), "/", &headers, now).await.unwrap();
         assert_eq!(found.warning, Some(legacy::GENERATED));
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_day_is_there_and_comes_back_when_it_is_spoilt() {
+    async fn tracking_config_map_is_created_and_repaired() {
         let handle = testing::server().await;
         tokio::spawn(run(handle.clone(), CancellationToken::new()));
         let path = CONFIG_MAPS.path(NAMESPACE, NAME);

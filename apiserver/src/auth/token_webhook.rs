@@ -12,46 +12,43 @@ use super::{
 };
 use crate::outbound::{kubeconfig::Server, ttl_cache::TtlCache};
 
-/// How long it has for an answer.
+/// Timeout of a webhook request.
 const DEADLINE: Duration = Duration::from_secs(10);
 
-/// What whoever runs the server has chosen.
+/// Configuration of the token webhook.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// Where it is.
     pub server: Server,
-    /// `v1` or `v1beta1`: the version of what it is asked.
+    /// TokenReview API version: `v1` or `v1beta1`.
     pub version: String,
-    /// How long its answers are good.
+    /// How long responses are cached.
     pub cache_ttl: Duration,
 }
 
-/// The webhook.
+/// A token webhook client with a response cache.
 pub struct TokenWebhook {
     settings: Settings,
-    /// Answers by token and audiences.
+    /// Responses by the hash of token and audiences.
     remembered: TtlCache<[u8; 32], Answer>,
 }
 
-/// Whom the webhook knows by a token.
+/// The result of a successful TokenReview.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Known {
-    /// The user.
     pub user: UserInfo,
-    /// For which of the audiences that were asked for the token is meant.
+    /// The requested audiences for which the token is valid.
     pub audiences: Vec<String>,
 }
 
 type Answer = Result<Known, String>;
 
 impl TokenWebhook {
-    /// Nothing was asked yet.
     #[must_use]
     pub fn new(settings: Settings) -> Self {
         Self { settings, remembered: TtlCache::default() }
     }
 
-    /// The user of a token that is meant for one of some audiences, or why it has none. `own` are the server's.
+    /// Authenticates a token for at least one of `audiences`. `own` are the API server's audiences.
     pub async fn user(&self, token: &str, audiences: &[String], own: &[String]) -> Answer {
         let mut key = Sha256::new_with_prefix(token);
         audiences.iter().for_each(|audience| key.update(format!("\n{audience}")));
@@ -65,14 +62,14 @@ impl TokenWebhook {
             "metadata": {},
             "spec": { "token": token, "audiences": audiences },
         });
-        // What could not be asked is asked again.
+        // Failed requests are not cached.
         let answer = read(&self.settings.server.ask(&review, DEADLINE).await?, audiences, own);
         self.remembered.insert(key, answer.clone(), self.settings.cache_ttl, Instant::now());
         answer
     }
 }
 
-/// What a webhook has answered. One that knows no audiences speaks for the server's own.
+/// Interprets a TokenReview response. If it lists no audiences, the API server's own are assumed.
 fn read(review: &Value, audiences: &[String], own: &[String]) -> Answer {
     let status = &review["status"];
     if status["authenticated"] != true {
@@ -106,7 +103,7 @@ mod tests {
     use crate::testing::extension::{Extension, json as answer_json};
 
     #[test]
-    fn an_answer_is_a_user_or_a_reason() {
+    fn review_response_yields_user_or_error() {
         let own = ["api".to_owned()];
         let read = |status: Value| read(&json!({ "status": status }), &own, &own);
         let user = read(json!({ "authenticated": true, "user": { "username": "ann", "groups": ["a"] } })).unwrap().user;
@@ -119,7 +116,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn it_is_asked_once_for_a_while() {
+    async fn responses_are_cached_per_token_and_audiences() {
         static ASKED: AtomicUsize = AtomicUsize::new(0);
         let webhook = Extension::start(&["localhost"], None, |request: Request<Bytes>| async move {
             ASKED.fetch_add(1, Ordering::Relaxed);

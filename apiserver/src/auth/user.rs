@@ -5,34 +5,32 @@ use std::collections::BTreeMap;
 use kontiki_api::names;
 use serde::{Deserialize, Serialize};
 
-/// Every user that proved who it is.
+/// Group of all authenticated users.
 pub const GROUP_AUTHENTICATED: &str = "system:authenticated";
-/// Every user that did not.
+/// Group of anonymous users.
 pub const GROUP_UNAUTHENTICATED: &str = "system:unauthenticated";
-/// Users who may do everything.
+/// Superuser group, which bypasses authorization.
 pub const GROUP_MASTERS: &str = "system:masters";
-/// Nodes.
+/// Group of all kubelets.
 pub const GROUP_NODES: &str = "system:nodes";
-/// Every service account; with `:NAMESPACE` behind it, those of one namespace.
+/// Group of all ServiceAccounts. The suffix `:NAMESPACE` gives the group for one namespace.
 pub const GROUP_SERVICE_ACCOUNTS: &str = "system:serviceaccounts";
-/// Name of who did not prove anything.
+/// User name of requests without credentials.
 pub const USER_ANONYMOUS: &str = "system:anonymous";
-/// Extra value that says by which credential somebody is known.
+/// User extra key that identifies the credential used to authenticate.
 pub const CREDENTIAL_ID: &str = "authentication.kubernetes.io/credential-id";
 
-/// Where who shows nothing is let in.
+/// The paths on which anonymous requests are allowed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Anonymous {
-    /// At every path.
     Everywhere,
-    /// At none.
     Nowhere,
-    /// At these paths alone.
+    /// Only these exact paths.
     Paths(Vec<String>),
 }
 
 impl Anonymous {
-    /// Whether it is at that path.
+    /// Whether anonymous requests are allowed for `path`.
     #[must_use]
     pub fn admits(&self, path: &str) -> bool {
         match self {
@@ -43,26 +41,25 @@ impl Anonymous {
     }
 }
 
-/// A user, as `authentication.k8s.io/v1` writes one.
+/// A user, serialized as in `authentication.k8s.io/v1`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct UserInfo {
     /// Name, unique among active users.
     #[serde(rename = "username", skip_serializing_if = "String::is_empty")]
     pub name: String,
-    /// Identifier that outlives the name's re-use.
+    /// Distinguishes users that had the same name at different times.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub uid: String,
-    /// Groups the user belongs to.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub groups: Vec<String>,
-    /// What else the authenticator knows.
+    /// Additional attributes from the authenticator.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub extra: BTreeMap<String, Vec<String>>,
 }
 
 impl UserInfo {
-    /// A user known by name, in these groups and in `system:authenticated`.
+    /// A user in `groups` and in `system:authenticated`.
     #[must_use]
     pub fn authenticated<G: Into<String>>(name: impl Into<String>, groups: impl IntoIterator<Item = G>) -> Self {
         let mut groups: Vec<String> = groups.into_iter().map(Into::into).collect();
@@ -72,51 +69,50 @@ impl UserInfo {
         Self { name: name.into(), groups, ..Self::default() }
     }
 
-    /// Who shows no credentials.
+    /// The user of a request without credentials.
     #[must_use]
     pub fn anonymous() -> Self {
         Self { name: USER_ANONYMOUS.to_owned(), groups: vec![GROUP_UNAUTHENTICATED.to_owned()], ..Self::default() }
     }
 
-    /// The API server itself, for what it does on its own behalf.
+    /// The API server's identity for internal requests.
     #[must_use]
     pub fn apiserver() -> Self {
         Self::authenticated("system:apiserver", [GROUP_MASTERS])
     }
 
-    /// The API server, where it asks servers that extend it on its own behalf.
+    /// The API server's identity for its own requests to aggregated API servers.
     #[must_use]
     pub fn aggregator() -> Self {
         Self { name: "system:kube-aggregator".to_owned(), groups: vec![GROUP_MASTERS.to_owned()], ..Self::default() }
     }
 
-    /// A service account.
+    /// A ServiceAccount's user, with the standard groups.
     #[must_use]
     pub fn service_account(namespace: &str, name: &str, uid: &str) -> Self {
         let groups = [GROUP_SERVICE_ACCOUNTS.to_owned(), format!("{GROUP_SERVICE_ACCOUNTS}:{namespace}")];
         Self { uid: uid.to_owned(), ..Self::authenticated(service_account_name(namespace, name), groups) }
     }
 
-    /// Whether the user belongs to a group.
     #[must_use]
     pub fn is_in(&self, group: &str) -> bool {
         self.groups.iter().any(|own| own == group)
     }
 }
 
-/// Name of a service account as a user.
+/// The user name of a ServiceAccount.
 #[must_use]
 pub fn service_account_name(namespace: &str, name: &str) -> String {
     format!("system:serviceaccount:{namespace}:{name}")
 }
 
-/// Name of the node that a user is, if it is one.
+/// The node name of a `system:node:NAME` user in the `system:nodes` group.
 #[must_use]
 pub fn node_name(user: &UserInfo) -> Option<&str> {
     user.name.strip_prefix("system:node:").filter(|_| user.is_in(GROUP_NODES))
 }
 
-/// Namespace and name of a service account, if a user name is one's: others are users whatever they begin with.
+/// Splits a ServiceAccount user name into namespace and name. Returns `None` if either is invalid, even if the prefix matches.
 #[must_use]
 pub fn split_service_account_name(user: &str) -> Option<(&str, &str)> {
     user.strip_prefix("system:serviceaccount:")?

@@ -5,19 +5,19 @@ use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
 use http::{HeaderMap, HeaderValue, header};
 use kontiki_api::status::Status;
 
-/// What stands before a token.
+/// Prefix of the subprotocol that carries a token.
 const PREFIX: &str = "base64url.bearer.authorization.k8s.io.";
 
-/// The protocols on offer.
+/// The subprotocols that the client offers.
 fn offered(headers: &HeaderMap) -> impl Iterator<Item = &str> {
     let lists = headers.get_all(header::SEC_WEBSOCKET_PROTOCOL).into_iter().filter_map(|value| value.to_str().ok());
     lists.flat_map(|list| list.split(',')).map(str::trim).filter(|protocol| !protocol.is_empty())
 }
 
-/// The token of a request that opens a WebSocket; `None` where it shows none.
+/// Extracts the bearer token of a WebSocket upgrade request, if it has one.
 ///
 /// # Errors
-/// 401 for one that cannot be read, for two of them, and where no other protocol is left to agree on.
+/// 401 if the token is malformed, there are several tokens, or no other subprotocol is offered.
 pub fn token(headers: &HeaderMap) -> Result<Option<String>, Status> {
     if !headers.get(header::UPGRADE).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"websocket")) {
         return Ok(None);
@@ -31,7 +31,7 @@ pub fn token(headers: &HeaderMap) -> Result<Option<String>, Status> {
     token.ok_or_else(Status::unauthorized).map(Some)
 }
 
-/// Takes tokens out of the offer: nobody behind this server is to see them.
+/// Removes tokens from `Sec-WebSocket-Protocol`, so that they never reach a backend.
 pub fn clear(headers: &mut HeaderMap) {
     if !offered(headers).any(|protocol| protocol.starts_with(PREFIX)) {
         return;
@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_stands_among_the_protocols_until_it_was_read() {
+    fn token_is_extracted_and_removed_from_subprotocols() {
         let found = |upgrade: &'static str, offers: &[&str]| {
             let mut headers = HeaderMap::from_iter([(header::UPGRADE, HeaderValue::from_static(upgrade))]);
             for offer in offers {

@@ -31,13 +31,13 @@ impl Access {
         Self { authorizer, authorities, storage }
     }
 
-    /// Lets a user do something, or says that it may not. A refusal is checked again once everything that was written
-    /// before it is known here: the role or the pod that it is about may have come a moment ago, by another server.
+    /// Authorizes a request. A denial is rechecked after the caches catch up, because another server may have just written the
+    /// relevant role or pod.
     pub async fn authorize(&self, user: &UserInfo, attributes: &Attributes) -> Result<(), Status> {
         self.decide(user, attributes).await.or_refusal(user, attributes)
     }
 
-    /// Whether a user may do something, by everything that was written before.
+    /// Evaluates the authorizer chain and returns its decision. Built-in authorizers recheck a denial after catching up.
     pub(crate) async fn decide(&self, user: &UserInfo, attributes: &Attributes) -> Decision {
         if user.is_in(user::GROUP_MASTERS) {
             return Decision::Allowed(String::new());
@@ -64,7 +64,7 @@ impl Access {
         self.authorizer.authorize_by(rules, user, attributes)
     }
 
-    /// Waits until the rules are known that were written before.
+    /// Waits, with a timeout, until the built-in authorizers reflect all earlier writes.
     pub(crate) async fn learn_rules(&self) {
         if let Ok(revision) = self.storage.catch_up().await {
             self.authorizer.settled(revision).await;

@@ -7,28 +7,27 @@ use kontiki_api::{
 
 use crate::{auth::UserInfo, request::RequestInfo};
 
-/// What a request wants to do. Empty text means "none": no namespace, no name.
+/// Authorization attributes of a request. An empty string means that the attribute is unset.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Attributes {
-    /// `get`, `list`, `create`, ...; the lower-case method for paths that are no resource.
+    /// `get`, `list`, `create`, ...; the lowercase HTTP method for non-resource requests.
     pub verb: String,
     /// API group.
     pub group: String,
     /// API version.
     pub version: String,
-    /// Plural of the resource; empty for a path that is no resource.
+    /// Plural of the resource; empty for non-resource requests.
     pub resource: String,
     /// Subresource, such as `log`.
     pub subresource: String,
-    /// Namespace.
     pub namespace: String,
     /// Name of the object.
     pub name: String,
-    /// Path of a request that is no resource, such as `/healthz`.
+    /// URL path, used for non-resource requests such as `/healthz`.
     pub path: String,
-    /// Fields that a list, watch or collection is limited to.
+    /// Field selector of a list, watch or deletecollection.
     pub fields: FieldSelector,
-    /// Labels that it is limited to; for whoever is asked elsewhere, as nobody here decides by them.
+    /// Label selector. Passed to webhooks; the built-in authorizers ignore it.
     pub labels: LabelSelector,
 }
 
@@ -37,10 +36,10 @@ fn is_of_collection(info: &RequestInfo) -> bool {
 }
 
 impl Attributes {
-    /// What a request wants. A list or watch that is limited to one name is about the object of that name.
+    /// Builds the attributes of a request. A list or watch with a `metadata.name` selector is authorized for that name.
     #[must_use]
     pub fn of_request(info: &RequestInfo) -> Self {
-        // What cannot be read limits nothing; the handler refuses it.
+        // Treat an invalid selector as unrestricted; the handler rejects it.
         let fields = if is_of_collection(info) {
             FieldSelector::parse(info.parameter("fieldSelector")).unwrap_or_default()
         } else {
@@ -62,33 +61,34 @@ impl Attributes {
         }
     }
 
-    /// The same with the labels that a request for a collection is limited to.
+    /// Adds the label selector of a collection request.
     #[must_use]
     pub fn with_labels(self, info: &RequestInfo) -> Self {
         let selector = if is_of_collection(info) { info.parameter("labelSelector") } else { "" };
-        // What cannot be read limits nothing here either.
+        // Treat an invalid selector as unrestricted.
         Self { labels: LabelSelector::parse(selector).unwrap_or_default(), ..self }
     }
 
-    /// A request for a path that is no resource.
+    /// Attributes of a non-resource request.
     #[must_use]
     pub fn of_path(verb: &str, path: &str) -> Self {
         Self { verb: verb.to_owned(), path: path.to_owned(), ..Self::default() }
     }
 
-    /// Whether the request is about a resource, which may be one without a name: the server itself as whom a token is for.
+    /// Whether this is a resource request. `resource` may be empty: token audience checks use that for the API server's own
+    /// audience.
     #[must_use]
     pub fn is_resource(&self) -> bool {
         !self.resource.is_empty() || self.path.is_empty()
     }
 
-    /// `pods` or `pods/log`, as rules name it.
+    /// `pods` or `pods/log`, as written in RBAC rules.
     #[must_use]
     pub fn resource_path(&self) -> String {
         if self.subresource.is_empty() { self.resource.clone() } else { format!("{}/{}", self.resource, self.subresource) }
     }
 
-    /// The answer to a user who may not do this.
+    /// The 403 Forbidden status for this request.
     #[must_use]
     pub fn forbidden(&self, user: &UserInfo, reason: &str) -> Status {
         let mut why = format!("User {:?} cannot {}", user.name, self.verb);
@@ -109,41 +109,39 @@ impl Attributes {
     }
 }
 
-/// Whether a request may go on.
+/// The result of authorization.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
-    /// Somebody allowed it; the text says by which rule.
+    /// An authorizer allowed the request; holds a description of the matching rule.
     Allowed(String),
-    /// Nobody did; the text says what stood in the way, and is usually empty.
+    /// No authorizer allowed the request ("no opinion"); holds the reason, which is usually empty.
     Denied(String),
-    /// Somebody said no, so that whoever would come next was not asked.
+    /// An authorizer explicitly denied the request, so later authorizers were skipped.
     Refused(String),
-    /// Nobody did, and somebody who might have could not be asked.
+    /// No authorizer allowed the request, and at least one failed.
     Unknown(Failure),
 }
 
-/// Why nobody knows whether a request may go on.
+/// An authorizer failure.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Failure {
-    /// What went wrong.
     pub error: String,
-    /// What stood in the way by what is known.
+    /// Denial reasons from the authorizers that did not fail.
     pub reason: String,
-    /// It counts as a no, so that whoever would come next was not asked.
+    /// The failure counts as an explicit denial, so later authorizers were skipped.
     pub is_refusal: bool,
 }
 
 impl Decision {
-    /// Whether the request may go on.
     #[must_use]
     pub fn is_allowed(&self) -> bool {
         matches!(self, Self::Allowed(_))
     }
 
-    /// Nothing, or the answer to a user who is not let through: who could not be asked is no reason to say that it may not.
+    /// Converts the decision to a result. An authorizer failure is not reported as Forbidden.
     ///
     /// # Errors
-    /// 403, or 500 where nobody knows.
+    /// 403 if the request is denied, or 500 if an authorizer failed.
     pub fn or_refusal(self, user: &UserInfo, wanted: &Attributes) -> Result<(), Status> {
         match self {
             Self::Allowed(_) => Ok(()),
@@ -152,7 +150,7 @@ impl Decision {
         }
     }
 
-    /// This decision, asked for after somebody else had refused: of two refusals both reasons are told.
+    /// Prepends an earlier authorizer's reason if this decision is also `Denied`.
     #[must_use]
     pub fn after(self, refused: &str) -> Self {
         match self {
@@ -168,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_says_who_cannot_do_what_where() {
+    fn forbidden_message_names_user_verb_resource_and_scope() {
         let user = UserInfo::authenticated("u", [""; 0]);
         let text = |text: &str| text.to_owned();
         let pod = Attributes { verb: text("get"), version: text("v1"), resource: text("pods"), ..Attributes::default() };

@@ -15,32 +15,31 @@ use super::{
 };
 use crate::auth::{UserInfo, user};
 
-/// How long a refusal waits for what was written before it.
+/// Maximum wait for the authorizer to catch up before a denial is rechecked.
 const CATCH_UP: Duration = Duration::from_secs(1);
-/// Whose rules nodes have beside what the graph gives them.
+/// The ClusterRole whose rules apply to all nodes, in addition to the graph.
 const NODE_ROLE: &str = "system:node";
 
-/// Which of the rules that are known here count.
+/// A selection of the built-in authorizers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rules {
-    /// What nodes may do for the pods on them.
+    /// The Node authorizer.
     pub nodes: bool,
-    /// What roles allow.
+    /// RBAC.
     pub roles: bool,
 }
 
 impl Rules {
-    /// All of them.
     pub const ALL: Self = Self { nodes: true, roles: true };
 }
 
-/// What users may do.
+/// State of the RBAC and Node authorizers.
 #[derive(Debug)]
 pub struct Authorizer {
     pub(super) roles: RwLock<Index>,
     pub(super) graph: RwLock<Graph>,
     pub(super) revision: watch::Sender<i64>,
-    /// Which rules count at all.
+    /// The enabled authorizers.
     pub(super) rules: Rules,
 }
 
@@ -51,19 +50,19 @@ impl Default for Authorizer {
 }
 
 impl Authorizer {
-    /// One with these roles, which follows nothing.
+    /// Creates an authorizer with fixed roles, not synced from the caches.
     #[must_use]
     pub fn with_roles(roles: Index) -> Self {
         Self { roles: RwLock::new(roles), ..Self::default() }
     }
 
-    /// Whether a user may do what a request wants.
+    /// Authorizes a request with all enabled built-in authorizers.
     #[must_use]
     pub fn authorize(&self, user: &UserInfo, request: &Attributes) -> Decision {
         self.authorize_by(self.rules, user, request)
     }
 
-    /// The same by some of the rules.
+    /// Authorizes a request with the authorizers that `rules` selects.
     #[must_use]
     pub fn authorize_by(&self, rules: Rules, user: &UserInfo, request: &Attributes) -> Decision {
         if user.is_in(user::GROUP_MASTERS) {
@@ -82,20 +81,20 @@ impl Authorizer {
         by_roles(&roles).after(&first)
     }
 
-    /// The node that a user is, where that says anything.
+    /// The user's node name, if the user is a node and the Node authorizer is enabled.
     pub(super) fn node<'a>(&self, user: &'a UserInfo) -> Option<&'a str> {
         user::node_name(user).filter(|_| self.rules.nodes)
     }
 
-    /// The roles as they are now.
+    /// Locks the RBAC index for reading.
     pub fn roles(&self) -> parking_lot::RwLockReadGuard<'_, Index> {
         self.roles.read()
     }
 
-    /// Waits until decisions are made of everything up to a revision, but not for long.
+    /// Waits briefly for the authorizer's state to reach `revision`.
     pub async fn settled(&self, revision: i64) {
         let mut seen = self.revision.subscribe();
-        // A decision of older state is still a decision.
+        // On timeout, the caller decides from the older state.
         let _ = tokio::time::timeout(CATCH_UP, seen.wait_for(|seen| *seen >= revision)).await;
     }
 }
@@ -107,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nodes_have_rules_of_their_own_where_these_are_wanted() {
+    fn node_rules_apply_only_if_node_authorizer_is_enabled() {
         let mut roles = Index::default();
         let role = json!({"rules": [{"verbs": ["list"], "apiGroups": [""], "resources": ["services"]}]});
         roles.set_role("", NODE_ROLE, Some(role.to_string().as_bytes()));

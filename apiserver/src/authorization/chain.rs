@@ -20,26 +20,25 @@ use super::{
 };
 use crate::{auth::UserInfo, metrics::reloads::hash};
 
-/// How often the file is looked at.
+/// Interval at which the file is polled for changes.
 const PERIOD: Duration = Duration::from_secs(5);
 
-/// Somebody who may let a user do something.
+/// One entry of the authorizer chain.
 #[derive(Clone, Debug)]
 pub enum AuthorizerConfig {
-    /// What nodes may do for the pods on them.
+    /// The Node authorizer.
     Nodes,
-    /// Roles.
+    /// RBAC.
     Roles,
-    /// A webhook.
     Webhook(webhook::Settings),
 }
 
-/// All of them, in the order in which they are asked.
+/// Configuration of the authorizer chain.
 #[derive(Clone, Debug)]
 pub struct AuthorizationConfig {
-    /// They themselves.
+    /// The authorizers, in evaluation order.
     pub order: Vec<AuthorizerConfig>,
-    /// The file that says so, and what it said.
+    /// Path and contents of the configuration file, if one is used.
     pub file: Option<(PathBuf, Vec<u8>)>,
 }
 
@@ -50,7 +49,7 @@ impl Default for AuthorizationConfig {
 }
 
 impl AuthorizationConfig {
-    /// Which rules count that are known here.
+    /// The enabled built-in authorizers.
     #[must_use]
     pub fn rules(&self) -> Rules {
         rules(&self.order)
@@ -64,22 +63,21 @@ fn rules(order: &[AuthorizerConfig]) -> Rules {
     }
 }
 
-/// Who is asked next: what is known here is asked together as far as nobody else comes between.
+/// A step of the chain. Adjacent built-in authorizers are merged into one step.
 pub enum Step {
-    /// The rules that are known here.
+    /// Built-in authorizers.
     Here(Rules),
-    /// A webhook.
     Webhook(Box<Webhook>),
 }
 
-/// Those who are asked now.
+/// The active chain, which a reload replaces.
 pub struct AuthorizerChain {
     steps: RwLock<Arc<[Step]>>,
     metrics: Metrics,
 }
 
 impl AuthorizerChain {
-    /// Begins with these, and follows the file that names them. `server` is this server's name.
+    /// Builds the initial chain and polls its configuration file for changes. `server` identifies this server in metrics.
     #[must_use]
     pub fn start(
         authorities: &AuthorizationConfig,
@@ -98,17 +96,17 @@ impl AuthorizerChain {
         steps
     }
 
-    /// They themselves.
+    /// Returns the current steps.
     pub fn now(&self) -> Arc<[Step]> {
         Arc::clone(&self.steps.read())
     }
 
-    /// Whether a webhook is among them.
+    /// Whether the chain contains a webhook.
     pub fn have_webhook(&self) -> bool {
         self.steps.read().iter().any(|step| matches!(step, Step::Webhook(_)))
     }
 
-    /// Whether who is asked first allows something by what is known here: then nobody else is asked.
+    /// Fast path: whether the first step is built in and allows the request, so that no other step is needed.
     pub fn allow_at_once(&self, authorizer: &Authorizer, user: &UserInfo, wanted: &Attributes) -> bool {
         let first = |step: &Step| match step {
             Step::Here(rules) => authorizer.authorize_by(*rules, user, wanted).is_allowed(),
@@ -136,7 +134,7 @@ fn steps(order: &[AuthorizerConfig], metrics: &Metrics) -> Arc<[Step]> {
     steps.into()
 }
 
-/// What those have said who left a decision to the next, and the last to nobody.
+/// Accumulates the reasons and errors of authorizers that had no opinion.
 #[derive(Default)]
 pub struct Undecided {
     reasons: Vec<String>,
@@ -144,7 +142,7 @@ pub struct Undecided {
 }
 
 impl Undecided {
-    /// Takes note of what somebody said; gives it back if it decides.
+    /// Returns an authorizer's decision if it is final; otherwise records its reason or error.
     pub fn heard(&mut self, said: Decision) -> Option<Decision> {
         match said {
             Decision::Denied(reason) if reason.is_empty() => {}
@@ -155,7 +153,7 @@ impl Undecided {
         None
     }
 
-    /// Nobody has decided.
+    /// The result when no authorizer made a final decision.
     pub fn in_the_end(self) -> Decision {
         let reason = self.reasons.join("\n");
         let error = match self.errors.as_slice() {
@@ -167,7 +165,7 @@ impl Undecided {
     }
 }
 
-/// A file and what was read from it last.
+/// The configuration file and its last read contents.
 struct WatchedFile {
     path: PathBuf,
     text: Vec<u8>,
@@ -175,7 +173,7 @@ struct WatchedFile {
 }
 
 impl WatchedFile {
-    /// Reads the file again, and puts in force what is new in it.
+    /// Reloads the file and applies it if it changed.
     async fn look(&mut self, steps: &AuthorizerChain, now: Timestamp) -> Result<(), String> {
         let read = tokio::fs::read(&self.path).await.map_err(|error| error.to_string());
         if read.as_ref() == Ok(&self.text) {
@@ -198,7 +196,7 @@ impl WatchedFile {
 }
 
 async fn follow(mut followed: WatchedFile, steps: Arc<AuthorizerChain>, shutdown: CancellationToken) {
-    // What has changed since the start is seen at the first look.
+    // Always read the file on the first iteration, in case it changed since startup.
     let mut seen = None;
     loop {
         let found = Some(stamp(&followed.path));
@@ -232,7 +230,7 @@ mod tests {
         },
     };
 
-    /// One that refuses Secrets, cannot be asked about pods and leaves all else to others.
+    /// A webhook that denies Secrets, fails for pods, and has no opinion otherwise.
     async fn warden(is_strict: bool) -> (Extension, AuthorizerConfig) {
         let webhook = Extension::start(&["localhost"], None, |request: Request<Bytes>| async move {
             let review: Value = serde_json::from_slice(request.body()).unwrap();
@@ -258,7 +256,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_is_asked_first_may_refuse_what_roles_allow() {
+    async fn webhook_before_rbac_can_deny_requests_that_rbac_allows() {
         for (is_strict, of_pods) in [(true, 500), (false, 200)] {
             let (_webhook, warden) = warden(is_strict).await;
             let authorities = AuthorizationConfig { order: vec![warden, AuthorizerConfig::Roles], file: None };
@@ -295,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn reasons_are_told_beside_what_went_wrong() {
+    fn failure_includes_denial_reasons_of_other_authorizers() {
         let mut undecided = Undecided::default();
         let failure = Failure { error: "no answer".to_owned(), ..Failure::default() };
         for said in [Decision::Denied("no such role".to_owned()), Decision::Unknown(failure.clone())] {
@@ -305,7 +303,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_changed_file_is_read_again_and_a_wrong_one_changes_nothing() {
+    async fn changed_file_is_reloaded_and_invalid_file_is_ignored() {
         let folder = tempfile::tempdir().unwrap();
         let (path, kubeconfig) = (folder.path().join("authorization.yaml"), folder.path().join("webhook.yaml"));
         std::fs::write(&kubeconfig, "clusters: [{cluster: {server: 'http://a.example/x'}}]").unwrap();

@@ -9,7 +9,7 @@ use std::{
 use kontiki_cel::{Budget, Environment, NoTypes, Program, Type, TypeTable, Value as CelValue, from_json};
 use serde_json::Value;
 
-/// What a review's spec has: `request` in expressions.
+/// The CEL environment, in which `request` is a SubjectAccessReviewSpec.
 static ENVIRONMENT: LazyLock<Environment> = LazyLock::new(|| {
     let texts = || Type::list(Type::String);
     let object = |name: &str| Type::object(&format!("kubernetes.{name}"));
@@ -41,7 +41,7 @@ static ENVIRONMENT: LazyLock<Environment> = LazyLock::new(|| {
     Environment::new(Arc::new(types)).with("request", object("SubjectAccessReviewSpec"))
 });
 
-/// Something that has to hold of a request.
+/// A compiled match condition.
 #[derive(Clone, Debug)]
 pub struct Condition {
     expression: String,
@@ -49,10 +49,10 @@ pub struct Condition {
 }
 
 impl Condition {
-    /// Checks an expression.
+    /// Compiles a boolean expression.
     ///
     /// # Errors
-    /// What is wrong with it, in Kubernetes' words.
+    /// The expression is invalid; the message matches Kubernetes'.
     pub fn compile(expression: &str) -> Result<Self, String> {
         let program = Program::compile(expression, &ENVIRONMENT).map_err(|issues| format!("compilation failed: {issues}"))?;
         program.instantiate().map_err(|mistake| format!("program instantiation failed: {mistake}"))?;
@@ -70,10 +70,10 @@ impl Condition {
     }
 }
 
-/// Whether all hold of a review's spec. One that does not decides; an error counts only if there is none such.
+/// Whether all conditions are true for a review's spec. A false condition takes precedence over evaluation errors.
 ///
 /// # Errors
-/// Which could not be evaluated, and why.
+/// Lists the expressions that failed to evaluate, with their errors.
 pub fn all_hold(conditions: &[Condition], spec: &Value) -> Result<bool, String> {
     let variables = BTreeMap::from([("request".to_owned(), from_json(spec, &Type::Dyn, &NoTypes))]);
     let mut errors = Vec::new();
@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_does_not_hold_decides_before_what_nobody_knows() {
+    fn false_condition_takes_precedence_over_evaluation_error() {
         let holds = |expressions: &[&str], spec: &Value| {
             let conditions: Vec<_> = expressions.iter().map(|expression| Condition::compile(expression).unwrap()).collect();
             all_hold(&conditions, spec)
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_question_about_a_request_is_refused() {
+    fn invalid_or_non_boolean_expressions_are_rejected() {
         for (expression, why) in [
             ("request.users == 'a'", "compilation failed: "),
             ("request.user", "must evaluate to bool but got string"),

@@ -15,11 +15,11 @@ use crate::outbound::kubeconfig::Server;
 const GROUP: &str = "apiserver.config.k8s.io/";
 const VERSIONS: [&str; 3] = ["v1", "v1beta1", "v1alpha1"];
 const KIND: &str = "AuthorizationConfiguration";
-/// What decides elsewhere.
+/// The authorizer types that kube-apiserver accepts. Only Node, RBAC and Webhook are supported here.
 const TYPES: [&str; 6] = ["ABAC", "AlwaysAllow", "AlwaysDeny", "Node", "RBAC", "Webhook"];
-/// Conditions of one webhook at most.
+/// Maximum number of match conditions per webhook.
 const CONDITIONS_MAX: usize = 64;
-/// Longest time that a webhook may have for an answer.
+/// Maximum configurable webhook timeout.
 const TIMEOUT_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Default, Deserialize)]
@@ -68,29 +68,24 @@ struct Expression {
     expression: String,
 }
 
-/// Why a configuration cannot be used.
+/// An invalid authorization configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// It cannot be read.
+    /// The file cannot be parsed.
     #[error("authorization configuration: {0}")]
     Syntax(#[from] kontiki_yaml::Error),
-    /// It is of another kind.
+    /// Unexpected `kind` or `apiVersion`.
     #[error("authorization configuration: expected {KIND} of {GROUP}v1, found {kind:?} of {version:?}")]
-    Kind {
-        /// What was found.
-        kind: String,
-        /// In which version.
-        version: String,
-    },
-    /// It breaks rules.
+    Kind { kind: String, version: String },
+    /// Validation failed.
     #[error("authorization configuration: {}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "))]
     Invalid(Vec<FieldError>),
 }
 
-/// Reads YAML or JSON, and the kubeconfigs that it names.
+/// Parses YAML or JSON and loads the referenced kubeconfigs.
 ///
 /// # Errors
-/// It is no AuthorizationConfiguration, or breaks its rules.
+/// The text is not a valid AuthorizationConfiguration.
 pub fn parse(text: &[u8]) -> Result<Vec<AuthorizerConfig>, ConfigError> {
     let file: File = kontiki_yaml::from_slice_strict(text)?;
     let version = file.api_version.strip_prefix(GROUP).unwrap_or_default();
@@ -106,7 +101,7 @@ pub fn parse(text: &[u8]) -> Result<Vec<AuthorizerConfig>, ConfigError> {
     if reader.errors.is_empty() { Ok(order) } else { Err(ConfigError::Invalid(reader.errors)) }
 }
 
-/// Collects mistakes while it reads.
+/// Converts the file and accumulates validation errors.
 #[derive(Default)]
 struct Reader {
     errors: Vec<FieldError>,
@@ -123,7 +118,7 @@ impl Reader {
         self.errors.push(FieldError::required(field, why));
     }
 
-    /// One of the values that a field may have.
+    /// Validates that a required field has one of the `known` values.
     fn one_of<'t>(&mut self, field: &str, value: &'t str, known: &[&str]) -> Option<&'t str> {
         if value.is_empty() {
             self.required(field, "");
@@ -210,7 +205,7 @@ impl Reader {
         })
     }
 
-    /// A duration, or the default where nothing or nought is said.
+    /// Parses a duration, using `default` if it is empty or zero.
     fn duration(&mut self, field: &str, text: &str, default: Duration) -> Option<Duration> {
         if text.is_empty() {
             return Some(default);
@@ -276,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_asked_has_an_order() {
+    fn authorizers_are_parsed_in_order() {
         let folder = tempfile::tempdir().unwrap();
         let kubeconfig = folder.path().join("webhook.yaml");
         std::fs::write(&kubeconfig, "clusters: [{cluster: {server: 'http://a.example/x'}}]").unwrap();
@@ -309,7 +304,7 @@ authorizers:
     }
 
     #[test]
-    fn mistakes_have_their_fields() {
+    fn validation_errors_include_field_paths() {
         for (text, parts) in [
             ("", vec!["authorizers: Required value: at least one authorization mode must be defined"]),
             (

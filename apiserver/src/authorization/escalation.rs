@@ -18,7 +18,7 @@ use crate::auth::{UserInfo, user};
 
 const GROUP: &str = "rbac.authorization.k8s.io";
 
-/// Checks a write of an object of any kind; kinds that grant nothing pass.
+/// Checks a write for privilege escalation. Kinds other than roles and bindings always pass.
 pub fn check(index: &Index, user: &UserInfo, key: &ResourceKey, new: &Value, old: Option<&Value>) -> Result<(), Status> {
     let is_role = matches!(*key, resources::ROLES | resources::CLUSTER_ROLES);
     let is_binding = matches!(*key, resources::ROLE_BINDINGS | resources::CLUSTER_ROLE_BINDINGS);
@@ -29,8 +29,8 @@ pub fn check(index: &Index, user: &UserInfo, key: &ResourceKey, new: &Value, old
     if is_role { write.check_role() } else { write.check_binding() }
 }
 
-/// The right that lets a user hand out with a role or binding what it does not hold itself. A role counts by the name in the
-/// request's path.
+/// The `escalate` or `bind` permission that lets a user grant permissions they do not hold. For `escalate`, the role's name comes
+/// from the request path.
 #[must_use]
 pub fn excuse(key: &ResourceKey, path_name: &str, object: &Value) -> Attributes {
     let reference = RoleRef::deserialize(&object["roleRef"]).unwrap_or_default();
@@ -50,10 +50,10 @@ pub fn excuse(key: &ResourceKey, path_name: &str, object: &Value) -> Attributes 
     }
 }
 
-/// Metadata that grants nothing: what deletion needs, and what the server writes.
+/// Metadata that cannot grant permissions: fields used for deletion and fields set by the server.
 const WITHOUT_EFFECT: [&str; 5] = ["finalizers", "ownerReferences", "managedFields", "resourceVersion", "generation"];
 
-/// What may grant something. An empty field is none.
+/// The fields of an object that can grant permissions, with empty ones removed.
 fn granting(object: &Value) -> Value {
     let mut object = object.clone();
     let is_set = |value: &Value| {
@@ -70,7 +70,7 @@ fn granting(object: &Value) -> Value {
     object
 }
 
-/// Whether a role takes in the rules of others.
+/// Whether a role has an aggregation rule with selectors.
 fn is_aggregated(role: &Value) -> bool {
     role.at("/aggregationRule/clusterRoleSelectors").and_then(Value::as_array).is_some_and(|selectors| !selectors.is_empty())
 }
@@ -91,7 +91,7 @@ impl Write<'_> {
     fn check_role(&self) -> Result<(), Status> {
         let rules = Option::<Vec<PolicyRule>>::deserialize(&self.new["rules"]).ok().flatten().unwrap_or_default();
         self.check_rules(&rules)?;
-        // Without its aggregation rule a role loses what it has by that.
+        // Check the old object too: removing an aggregation rule revokes the aggregated permissions.
         if is_aggregated(self.new) || self.old.is_some_and(is_aggregated) {
             let everything = [PolicyRule::resources(&["*"], &["*"], &["*"]), PolicyRule::paths(&["*"], &["*"])];
             self.check_rules(&everything)
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn grants_end_where_the_granter_ends() {
+    fn user_cannot_grant_permissions_they_lack() {
         let index = index();
         let lacks = "is attempting to grant RBAC permissions not currently held:\n";
         let cases = [
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn an_update_grants_unless_it_is_for_deletion_alone() {
+    fn update_is_checked_unless_it_changes_only_deletion_metadata() {
         let check = |old: &Value, change: &dyn Fn(&mut Value)| {
             let (mut new, user) = (old.clone(), UserInfo::authenticated("reader", [""; 0]));
             change(&mut new);

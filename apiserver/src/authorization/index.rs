@@ -12,7 +12,7 @@ use serde_json::Value;
 use super::{Attributes, Decision, rules::PolicyRule};
 use crate::auth::{UserInfo, user};
 
-/// Namespace (empty: the cluster) and name.
+/// Namespace (empty if cluster-scoped) and name.
 type ObjectName = (String, String);
 
 /// Roles and bindings of one cluster.
@@ -20,7 +20,7 @@ type ObjectName = (String, String);
 pub struct Index {
     roles: HashMap<ObjectName, Role>,
     bindings: HashMap<ObjectName, Binding>,
-    /// Namespace, then subject, then the names of the bindings that name it.
+    /// Binding names, indexed by namespace and then by subject.
     by_subject: HashMap<String, HashMap<Holder, BTreeSet<String>>>,
 }
 
@@ -51,13 +51,12 @@ struct Binding {
     role_ref: RoleRef,
 }
 
-/// Which role a binding grants.
+/// The role that a binding grants.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct RoleRef {
     /// `Role` or `ClusterRole`.
     pub kind: String,
-    /// Name of the role.
     pub name: String,
 }
 
@@ -97,7 +96,7 @@ impl Subject {
 }
 
 impl RoleRef {
-    /// The role's key, as seen from a binding in a namespace.
+    /// The role's index key, resolved relative to the binding's namespace.
     fn key(&self, namespace: &str) -> ObjectName {
         let namespace = if self.kind == "ClusterRole" { "" } else { namespace };
         (namespace.to_owned(), self.name.clone())
@@ -108,7 +107,7 @@ impl RoleRef {
     }
 }
 
-/// What stands behind one rule that a user holds.
+/// A binding that applies to a user.
 struct Grant<'a> {
     namespace: &'a str,
     binding_name: &'a str,
@@ -134,7 +133,7 @@ impl Grant<'_> {
 }
 
 impl Index {
-    /// Takes in one change of a Role or ClusterRole (namespace empty); `None` means deleted.
+    /// Applies a change to a Role or, with an empty namespace, a ClusterRole; `None` means deleted.
     pub fn set_role(&mut self, namespace: &str, name: &str, object: Option<&[u8]>) {
         let key = (namespace.to_owned(), name.to_owned());
         match decode::<Role>(object, "role", name) {
@@ -143,7 +142,7 @@ impl Index {
         };
     }
 
-    /// Takes in one change of a RoleBinding or ClusterRoleBinding; `None` means deleted.
+    /// Applies a change to a RoleBinding or ClusterRoleBinding; `None` means deleted.
     pub fn set_binding(&mut self, namespace: &str, name: &str, object: Option<&[u8]>) {
         let key = (namespace.to_owned(), name.to_owned());
         if let Some(old) = self.bindings.remove(&key) {
@@ -172,7 +171,7 @@ impl Index {
         }
     }
 
-    /// Whether a user may do what a request wants.
+    /// Authorizes a request against the roles bound to the user.
     #[must_use]
     pub fn authorize(&self, user: &UserInfo, request: &Attributes) -> Decision {
         if user.is_in(user::GROUP_MASTERS) {
@@ -197,7 +196,7 @@ impl Index {
         })
     }
 
-    /// Every rule that a user holds in a namespace, the cluster's rules included.
+    /// All rules that a user holds in a namespace, including cluster-wide ones.
     #[must_use]
     pub fn rules_for(&self, user: &UserInfo, namespace: &str) -> Vec<PolicyRule> {
         let holders = holders(user);
@@ -208,7 +207,7 @@ impl Index {
             .collect()
     }
 
-    /// What is said of the roles that a user is bound to in a namespace and that are not there, of each once.
+    /// Deduplicated error messages for nonexistent roles that the user is bound to in a namespace.
     #[must_use]
     pub fn missing_roles(&self, user: &UserInfo, namespace: &str) -> BTreeSet<String> {
         let holders = holders(user);
@@ -218,7 +217,7 @@ impl Index {
             .collect()
     }
 
-    /// Rules of the role that a binding in a namespace names; `None` if there is no such role.
+    /// The rules of the role that a binding in `namespace` references; `None` if the role does not exist.
     #[must_use]
     pub fn rules_of(&self, reference: &RoleRef, namespace: &str) -> Option<Vec<&PolicyRule>> {
         let role = self.roles.get(&reference.key(namespace))?;
@@ -233,7 +232,7 @@ impl Index {
         Some(rules)
     }
 
-    /// ClusterRoles whose rules belong to an aggregating one, in the order of their names.
+    /// The ClusterRoles that a role's aggregation rule selects, sorted by name.
     fn aggregated(&self, role: &Role) -> Vec<&Role> {
         let Some(aggregation) = &role.aggregation_rule else { return Vec::new() };
         let selectors: Vec<LabelSelector> = aggregation.cluster_role_selectors.iter().map(LabelSelector::from_value).collect();
@@ -248,7 +247,7 @@ impl Index {
         found.into_iter().map(|(_, role)| role).collect()
     }
 
-    /// Bindings that name a holder: the cluster's first, then the namespace's.
+    /// Bindings with any of `holders` as a subject: ClusterRoleBindings first, then the namespace's RoleBindings.
     fn grants<'a>(&'a self, holders: &[Holder], namespace: &'a str) -> impl Iterator<Item = Grant<'a>> {
         let own = if namespace.is_empty() { None } else { Some(namespace) };
         let mut grants = Vec::new();
@@ -275,7 +274,7 @@ fn decode<T: serde::de::DeserializeOwned>(object: Option<&[u8]>, kind: &str, nam
     match serde_json::from_slice(object) {
         Ok(decoded) => Some(decoded),
         Err(error) => {
-            // What cannot be read grants nothing.
+            // Fail closed: an undecodable object grants no permissions.
             tracing::warn!(kind, name, %error, "ignoring an unreadable object");
             None
         }

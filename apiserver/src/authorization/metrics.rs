@@ -31,10 +31,9 @@ struct Matched {
     r#type: &'static str,
 }
 
-/// What webhooks are to their labels.
+/// Value of the `type` label.
 const TYPE: &str = "Webhook";
 
-/// The counters.
 #[derive(Clone)]
 pub struct Metrics {
     decisions: Family<Decided, Counter>,
@@ -43,12 +42,12 @@ pub struct Metrics {
     passed_over: Family<Asked, Counter>,
     exclusions: Family<Matched, Counter>,
     errors: Family<Matched, Counter>,
-    /// Of the configuration's file.
+    /// Reloads of the configuration file.
     pub reloads: Reloads,
 }
 
 impl Metrics {
-    /// Counters of the server with that name.
+    /// `server` identifies this server in the reload metrics.
     pub fn new(server: &str) -> Self {
         Self {
             decisions: Family::default(),
@@ -61,7 +60,6 @@ impl Metrics {
         }
     }
 
-    /// Makes them part of `/metrics`.
     pub fn register(&self, registry: &mut Registry) {
         let name = |name: &str| format!("apiserver_authorization_{name}");
         registry.register(name("decisions"), "Terminal authorization decisions (allowed or denied)", self.decisions.clone());
@@ -76,7 +74,7 @@ impl Metrics {
         self.reloads.register("apiserver_authorization_config_controller", registry);
     }
 
-    /// A webhook has decided, unless it leaves that to others.
+    /// Counts a webhook's final decision; "no opinion" is not counted.
     pub fn decided(&self, name: &str, decision: &Decision) {
         let decision = match decision {
             Decision::Allowed(_) => "allowed",
@@ -87,19 +85,19 @@ impl Metrics {
         self.decisions.get_or_create(&Decided { decision, name: name.to_owned(), r#type: TYPE }).inc();
     }
 
-    /// A webhook has answered, or has not: `result` says how it went.
+    /// Records a webhook call. `result` is `success`, `timeout` or `error`.
     pub fn asked(&self, name: &str, result: &'static str, took: Duration) {
         let labels = Asked { name: name.to_owned(), result };
         self.questions.get_or_create(&labels).inc();
         self.seconds.get_or_create(&labels).observe(took.as_secs_f64());
     }
 
-    /// A webhook has not answered, and others decide without it.
+    /// Counts a failed call that deferred to the next authorizer.
     pub fn passed_over(&self, name: &str, result: &'static str) {
         self.passed_over.get_or_create(&Asked { name: name.to_owned(), result }).inc();
     }
 
-    /// A webhook's conditions do not hold of a request, or nobody knows.
+    /// Counts a request that match conditions excluded or, if `is_known` is false, an evaluation error.
     pub fn not_asked(&self, name: &str, is_known: bool) {
         let family = if is_known { &self.exclusions } else { &self.errors };
         family.get_or_create(&Matched { name: name.to_owned(), r#type: TYPE }).inc();

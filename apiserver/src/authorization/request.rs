@@ -12,7 +12,7 @@ use crate::{
 };
 
 impl ApiServer {
-    /// Lets a request go on, or says that its user may not do this.
+    /// Authorizes an API call and records the decision in its audit entry.
     pub(crate) async fn authorize_call(&self, call: &Call) -> Result<(), Status> {
         let mut attributes = Attributes::of_request(&call.info);
         if self.access.authorities.have_webhook() {
@@ -25,8 +25,8 @@ impl ApiServer {
         decision.or_refusal(&call.user, &attributes)
     }
 
-    /// Lets a user into a pod, which takes the right to create the subresource: a WebSocket begins with a GET, and who may read
-    /// a pod may not run anything in it for that.
+    /// Requires `create` on the subresource to connect to a pod. A WebSocket upgrade is a GET, and read access must not allow
+    /// running commands.
     pub(crate) async fn may_connect(&self, call: &Call) -> Result<(), Status> {
         let wanted = Attributes::of_request(&call.info);
         if wanted.verb == "create" {
@@ -36,7 +36,7 @@ impl ApiServer {
         }
     }
 
-    /// Makes a request speak for somebody else.
+    /// Authorizes impersonation and replaces the call's user.
     pub(crate) async fn impersonate(&self, call: &mut Call, other: &Impersonation) -> Result<(), Status> {
         let way = self.open_way(&call.user, other, &Attributes::of_request(&call.info)).await?;
         if let Some(entry) = &call.entry {
@@ -46,7 +46,8 @@ impl ApiServer {
         Ok(())
     }
 
-    /// The way by which a user may become another for a request. What the narrowest one lacks is told, where none is open.
+    /// Finds an impersonation mode that the user is authorized for. If there is none, returns the error of the most constrained
+    /// mode.
     pub(crate) async fn open_way(&self, user: &UserInfo, other: &Impersonation, request: &Attributes) -> Result<Mode, Status> {
         let mut ways = other.ways(user, request);
         let may = |need: &Attributes| self.access.authorities.allow_at_once(&self.access.authorizer, user, need);
@@ -63,7 +64,7 @@ impl ApiServer {
         Err(refused.unwrap_or_else(|| Status::internal_error("no impersonation mode applies to the request")))
     }
 
-    /// What a user lacks for a way. Here who could not be asked has not allowed it.
+    /// Returns a 403 status if the user may not use a mode. An authorizer failure counts as a denial.
     async fn obstacle(&self, user: &UserInfo, way: &Mode) -> Option<Status> {
         for need in &way.needs {
             let why = match self.access.decide(user, need).await {

@@ -44,7 +44,7 @@ struct ResourceAttributes {
     label_selector: Option<Selector>,
 }
 
-/// Which objects of a list somebody wants.
+/// A field or label selector in a review's resource attributes.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct Selector {
@@ -53,7 +53,7 @@ struct Selector {
 }
 
 impl Selector {
-    /// Those of its requirements that can be read: the question is a wider one without the others.
+    /// Parses a field selector. Invalid requirements are dropped, which only broadens the access being checked.
     fn fields(&self) -> Reading<FieldSelector> {
         if !self.raw_selector.is_empty() {
             return Reading::of_text(FieldSelector::parse(&self.raw_selector));
@@ -72,7 +72,7 @@ impl Selector {
         Reading { selector: FieldSelector { terms }, ignored }
     }
 
-    /// The same of labels.
+    /// Parses a label selector, dropping invalid requirements.
     fn labels(&self) -> Reading<LabelSelector> {
         if !self.raw_selector.is_empty() {
             return Reading::of_text(LabelSelector::parse(&self.raw_selector));
@@ -97,7 +97,7 @@ impl Selector {
     }
 }
 
-/// What a selector asks for, and whether all or some of it could not be read.
+/// A parsed selector, and whether it was fully or partially ignored because of parse errors.
 #[derive(Default)]
 struct Reading<S> {
     selector: S,
@@ -113,13 +113,13 @@ impl<S: Default> Reading<S> {
     }
 }
 
-/// What a review asks.
+/// A parsed access review.
 pub struct Query {
-    /// Of whom.
+    /// The user whose access is checked.
     pub user: UserInfo,
-    /// What they want.
+    /// The action to authorize.
     pub wanted: Attributes,
-    /// What of the review could not be read and is left out of `wanted`.
+    /// Messages about invalid selectors that were omitted from `wanted`.
     ignored: Vec<String>,
 }
 
@@ -130,7 +130,7 @@ struct PathAttributes {
     verb: String,
 }
 
-/// A review with its answer.
+/// Returns the review with its type metadata and status set.
 #[must_use]
 pub fn answered(key: &ResourceKey, mut review: Value, status: Value) -> Value {
     review["kind"] = json!(key.kind);
@@ -142,17 +142,17 @@ pub fn answered(key: &ResourceKey, mut review: Value, status: Value) -> Value {
     review
 }
 
-/// Of whom it is asked whether they may do what. `namespace` is that of the path.
+/// Validates an access review and extracts its user and attributes. `namespace` comes from the request path.
 ///
 /// # Errors
-/// 422 for a review that says too little or too much.
+/// 422 if fields are missing or conflict.
 pub fn question(key: &ResourceKey, namespace: &str, user: &UserInfo, review: &Value) -> Result<Query, Status> {
     let spec =
         Option::<Spec>::deserialize(&review["spec"]).map_err(|error| Status::bad_request(error.to_string()))?.unwrap_or_default();
     let about_self = *key == SELF_SUBJECT_ACCESS_REVIEWS;
     let errors = validation::all(key, namespace, &spec, &review["metadata"]);
     if !errors.is_empty() {
-        // Kubernetes names the group alone.
+        // Kubernetes' error includes only the group, without kind or name.
         return Err(Status::invalid(key.group, "", "", &errors));
     }
     if !about_self && *key != SUBJECT_ACCESS_REVIEWS && *key != LOCAL_SUBJECT_ACCESS_REVIEWS {
@@ -169,7 +169,7 @@ pub fn question(key: &ResourceKey, namespace: &str, user: &UserInfo, review: &Va
 }
 
 impl Query {
-    /// The answer to it.
+    /// Builds the review's status from the decision.
     #[must_use]
     pub fn answered(self, decision: Decision) -> Value {
         let mut status = json!({"allowed": decision.is_allowed()});
@@ -191,7 +191,7 @@ impl Query {
     }
 }
 
-/// What a review wants, and what of it could not be read.
+/// A review's authorization attributes, and messages about selectors that failed to parse.
 fn attributes(spec: &Spec) -> (Attributes, Vec<String>) {
     if let Some(path) = &spec.non_resource_attributes {
         return (Attributes::of_path(&path.verb, &path.path), Vec::new());
@@ -206,7 +206,7 @@ fn attributes(spec: &Spec) -> (Attributes, Vec<String>) {
     let wanted = Attributes {
         verb: resource.verb.clone(),
         group: resource.group.clone(),
-        // Who names no version asks about all of them.
+        // An empty version means all versions.
         version: if resource.version.is_empty() { "*".to_owned() } else { resource.version.clone() },
         resource: resource.resource.clone(),
         subresource: resource.subresource.clone(),
@@ -219,7 +219,8 @@ fn attributes(spec: &Spec) -> (Attributes, Vec<String>) {
     (wanted, ignored.collect())
 }
 
-/// All that a user may do in a namespace by its roles. Others who may allow something name no rules: then it says that there may be more.
+/// Lists a user's RBAC rules in a namespace. Sets `incomplete` if the Node authorizer or a webhook applies, since neither can
+/// list rules.
 ///
 /// # Errors
 /// 400 without a namespace.
@@ -232,7 +233,7 @@ pub fn rules_status(authorizer: &Authorizer, has_webhook: bool, user: &UserInfo,
     let (resource, path): (Vec<&PolicyRule>, Vec<&PolicyRule>) = rules.iter().partition(|rule| rule.non_resource_urls.is_empty());
     let silent = |name: &str, decides: bool| decides.then(|| format!("{name} authorizer does not support user rule resolution"));
     let (node, webhook) = (silent("node", authorizer.node(user).is_some()), silent("webhook", has_webhook));
-    // A role that is not there hides no rules.
+    // A missing role does not make the list incomplete.
     let incomplete = node.is_some() || webhook.is_some();
     let missing = authorizer.roles().missing_roles(user, namespace);
     let errors: Vec<String> = node.into_iter().chain(missing).chain(webhook).collect();
@@ -279,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn reviews_say_what_the_authorizer_would() {
+    fn access_reviews_return_authorizer_decision() {
         let pods = |verb: &str| json!({"verb": verb, "resource": "pods", "namespace": "a"});
         let reason = r#"RBAC: allowed by ClusterRoleBinding "b" of ClusterRole "r" to User "alice""#;
         let cases = [
@@ -325,7 +326,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_review_lies_in_the_namespace_that_it_is_sent_to() {
+    async fn local_review_namespace_must_match_request_path() {
         let handle = crate::testing::server().await;
         let path = "/apis/authorization.k8s.io/v1/namespaces/default/localsubjectaccessreviews";
         for (namespace, expected) in [("", 201), ("default", 201), ("kube-system", 400)] {
@@ -338,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_may_list_its_own_pods_and_is_told_so() {
+    fn review_allows_node_to_list_only_its_own_pods() {
         let asks = |selector: Value| {
             let attributes = json!({"verb": "list", "resource": "pods", "fieldSelector": selector});
             let spec = json!({"user": "system:node:n", "groups": ["system:nodes"], "resourceAttributes": attributes});
@@ -355,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn what_of_a_selector_cannot_be_read_is_said() {
+    fn unparsable_selector_is_reported_in_evaluation_error() {
         let list = |selectors: Value| {
             let mut wanted = json!({"verb": "list", "resource": "pods", "namespace": "a"});
             wanted.as_object_mut().unwrap().extend(selectors.as_object().unwrap().clone());
@@ -385,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn a_role_that_is_bound_and_not_there_is_told_once_and_hides_no_rules() {
+    fn missing_role_is_reported_once_and_rules_stay_complete() {
         let mut index = Index::default();
         let binding = json!({"roleRef": {"kind": "Role", "name": "gone"}, "subjects": [{"kind": "User", "name": "alice"}]});
         for name in ["one", "other"] {

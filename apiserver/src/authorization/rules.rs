@@ -22,12 +22,12 @@ pub struct PolicyRule {
     /// Names of objects; empty means all.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
     pub resource_names: Vec<String>,
-    /// Paths that are no resources; a last `*` stands for any rest.
+    /// Non-resource paths; a trailing `*` matches any suffix.
     #[serde(rename = "nonResourceURLs", deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
     pub non_resource_urls: Vec<String>,
 }
 
-/// Lists that somebody wrote as `null` are empty.
+/// Deserializes `null` as an empty list.
 fn nullable<'de, D: serde::Deserializer<'de>, T: Deserialize<'de> + Default>(deserializer: D) -> Result<T, D::Error> {
     Ok(Option::deserialize(deserializer)?.unwrap_or_default())
 }
@@ -45,19 +45,19 @@ fn has_all(list: &[String], items: &[String]) -> bool {
 }
 
 impl PolicyRule {
-    /// A rule about resources of one or more groups.
+    /// Creates a rule for resources in one or more API groups.
     #[must_use]
     pub fn resources(verbs: &[&str], groups: &[&str], resources: &[&str]) -> Self {
         Self { verbs: owned(verbs), api_groups: owned(groups), resources: owned(resources), ..Self::default() }
     }
 
-    /// A rule about paths.
+    /// Creates a rule for non-resource URLs.
     #[must_use]
     pub fn paths(verbs: &[&str], paths: &[&str]) -> Self {
         Self { verbs: owned(verbs), non_resource_urls: owned(paths), ..Self::default() }
     }
 
-    /// The rule for these names alone.
+    /// Restricts the rule to these resource names.
     #[must_use]
     pub fn named(mut self, names: &[&str]) -> Self {
         self.resource_names = owned(names);
@@ -96,7 +96,7 @@ impl PolicyRule {
             && other.non_resource_urls.iter().all(|path| self.non_resource_urls.iter().any(|own| path_matches(own, path)))
     }
 
-    /// The same permissions as rules with one group, resource, name, path and verb each.
+    /// Splits the rule into equivalent rules with at most one group, resource, name, path and verb each.
     fn atoms(&self) -> Vec<Self> {
         let one = |text: &String| vec![text.clone()];
         let names: Vec<Vec<String>> =
@@ -125,7 +125,7 @@ impl PolicyRule {
         atoms
     }
 
-    /// The rule on one line, as refusals show it.
+    /// Formats the rule on one line, for error messages.
     #[must_use]
     pub fn compact(&self) -> String {
         let parts = [
@@ -148,7 +148,7 @@ fn owned(list: &[&str]) -> Vec<String> {
     list.iter().map(|&text| text.to_owned()).collect()
 }
 
-/// A list as Go prints one with `%q`.
+/// Formats a list like Go's `%q`.
 pub(super) fn quoted(list: &[String]) -> String {
     format!("[{}]", list.iter().map(|text| format!("{text:?}")).collect::<Vec<_>>().join(" "))
 }
@@ -157,7 +157,7 @@ fn resource_matches(rule: &str, resource: &str, subresource: &str) -> bool {
     if rule == "*" {
         return true;
     }
-    // Reviews may ask for both in one word.
+    // Access reviews may pass `resource/subresource` in the resource field.
     let (resource, subresource) = match resource.split_once('/') {
         Some((resource, part)) if subresource.is_empty() => (resource, part),
         _ => (resource, subresource),
@@ -172,7 +172,7 @@ fn path_matches(rule: &str, path: &str) -> bool {
     rule == path || rule.strip_suffix('*').is_some_and(|prefix| path.starts_with(prefix))
 }
 
-/// What `wanted` allows beyond `held`, merged by resource; empty if nothing.
+/// The permissions in `wanted` that `held` does not cover, merged by resource.
 #[must_use]
 pub fn missing(held: &[PolicyRule], wanted: &[PolicyRule]) -> Vec<PolicyRule> {
     let mut missing: Vec<PolicyRule> = Vec::new();
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_allow_what_they_name() {
+    fn rules_allow_only_matching_requests() {
         let rule = PolicyRule::resources;
         let cases = [
             (rule(&["get"], &[""], &["pods"]), request("get", "", "pods", "x"), true),
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_merged_by_resource() {
+    fn missing_permissions_are_merged_by_resource() {
         let rule = PolicyRule::resources;
         let cases: [(Vec<PolicyRule>, Vec<PolicyRule>, &[&str]); 7] = [
             (vec![rule(&["get", "list"], &[""], &["pods"])], vec![rule(&["get"], &[""], &["pods"])], &[]),

@@ -8,9 +8,9 @@ use tokio_util::sync::CancellationToken;
 use super::{Authorizer, authorizer::Rules, index::Index, node::Graph};
 use crate::cache::{CachedObject, Caches, Change, ResourceCache, Window};
 
-/// Events that are taken at a time.
+/// Maximum number of events read at a time.
 const BATCH: usize = 256;
-/// What decisions are made of: group and plural.
+/// Group and plural of the resources that the authorizers watch.
 const FOLLOWED: [(&str, &str); 8] = [
     ("rbac.authorization.k8s.io", "roles"),
     ("rbac.authorization.k8s.io", "clusterroles"),
@@ -22,7 +22,7 @@ const FOLLOWED: [(&str, &str); 8] = [
     ("resource.k8s.io", "resourceslices"),
 ];
 
-/// Begins to follow; nobody may do anything until the cache is filled. `rules`: which of them count.
+/// Starts syncing in the background; no role grants access until the cache is filled. `rules` selects the enabled authorizers.
 pub fn start(caches: Arc<Caches>, rules: Rules, cancel: CancellationToken) -> Arc<Authorizer> {
     let authorizer = Arc::new(Authorizer { rules, ..Authorizer::default() });
     let kept = Arc::clone(&authorizer);
@@ -54,7 +54,7 @@ async fn follow(caches: &Caches, authorizer: &Authorizer) {
     }
 }
 
-/// Takes the events since last time; false if some have left the window.
+/// Applies new events. Returns false if some were dropped from the window, which requires a rebuild.
 fn advance(followed: &[Arc<ResourceCache>], windows: &mut [Window], authorizer: &Authorizer) -> bool {
     for (cache, window) in followed.iter().zip(windows) {
         loop {
@@ -86,7 +86,7 @@ fn rebuild(followed: &[Arc<ResourceCache>], authorizer: &Authorizer) -> Vec<Wind
     windows
 }
 
-/// Where a change goes: to what others decide from, or to what will replace it.
+/// The state that a change is applied to: the live authorizer, or its replacement during a rebuild.
 enum Target<'a> {
     Shared(&'a Authorizer),
     Own(&'a mut Index, &'a mut Graph),

@@ -16,31 +16,30 @@ use crate::{
     outbound::{kubeconfig::Server, ttl_cache::TtlCache},
 };
 
-/// Longest question whose answer is remembered: whoever asks writes much of it.
+/// Maximum size of a review spec whose response is cached; the client controls much of its content.
 const REMEMBERED_BYTES_MAX: usize = 10_000;
 
-/// What whoever runs the server has chosen.
+/// Configuration of an authorization webhook.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// What it is called where it is counted.
+    /// Name used in metrics and logs.
     pub name: String,
-    /// Where it is.
     pub server: Server,
-    /// `v1` or `v1beta1`: the version of what it is asked.
+    /// SubjectAccessReview API version: `v1` or `v1beta1`.
     pub version: String,
-    /// How long a yes is good.
+    /// How long allowed responses are cached.
     pub authorized_ttl: Duration,
-    /// How long a no is good.
+    /// How long all other responses are cached.
     pub unauthorized_ttl: Duration,
-    /// How long it has for an answer.
+    /// Timeout of a webhook request.
     pub timeout: Duration,
-    /// Whether nobody else is asked where it has no answer; the request is refused then.
+    /// `failurePolicy: Deny`: a failure rejects the request instead of deferring to the next authorizer.
     pub is_strict: bool,
-    /// What holds of the requests that it is asked about.
+    /// Match conditions; a request is sent to the webhook only if all are true.
     pub conditions: Vec<Condition>,
 }
 
-/// The webhook.
+/// An authorization webhook client with a response cache.
 pub struct Webhook {
     settings: Settings,
     remembered: TtlCache<String, Decision>,
@@ -48,18 +47,17 @@ pub struct Webhook {
 }
 
 impl Webhook {
-    /// Nothing was asked yet.
     #[must_use]
     pub fn new(settings: Settings, metrics: Metrics) -> Self {
         Self { settings, remembered: TtlCache::default(), metrics }
     }
 
-    /// That it has no answer.
+    /// The decision for a failure, according to the failure policy.
     fn failed(&self, error: String) -> Decision {
         Decision::Unknown(Failure { error, reason: String::new(), is_refusal: self.settings.is_strict })
     }
 
-    /// Whether a user may do something. What could not be asked is asked again.
+    /// Authorizes a request from the cache or by calling the webhook. Failed calls are not cached.
     pub async fn decide(&self, user: &UserInfo, request: &Attributes) -> Decision {
         let name = &self.settings.name;
         if !self.settings.conditions.is_empty() {
@@ -117,7 +115,7 @@ impl Webhook {
 fn read(status: &Value) -> Decision {
     let reason = status["reason"].as_str().unwrap_or_default().to_owned();
     match (status["allowed"] == true, status["denied"] == true) {
-        // Who says both means no, and has made a mistake.
+        // A response that is both allowed and denied is an error and counts as a denial.
         (true, true) => {
             let error = "webhook subject access review returned both allow and deny response".to_owned();
             Decision::Unknown(Failure { error, reason, is_refusal: true })
@@ -128,7 +126,7 @@ fn read(status: &Value) -> Decision {
     }
 }
 
-/// What is asked; v1beta1 calls the groups `group`.
+/// Builds the SubjectAccessReview spec. In v1beta1, the `groups` field is named `group`.
 fn spec(user: &UserInfo, request: &Attributes, version: &str) -> Value {
     let groups = if version == "v1" { "groups" } else { "group" };
     let mut spec = json!({ "user": user.name, groups: user.groups, "uid": user.uid, "extra": user.extra });
@@ -157,7 +155,8 @@ fn of_fields(selector: &FieldSelector) -> Vec<Value> {
     selector.terms.iter().map(requirement).collect()
 }
 
-/// What no such requirement can say is left out: the question is a wider one then.
+/// Converts a label selector. Requirements that a review cannot express are dropped, which only broadens the access being
+/// checked.
 fn of_labels(selector: &LabelSelector) -> Vec<Value> {
     let requirement = |requirement: &Requirement| match requirement {
         Requirement::In(key, values) => Some(json!({ "key": key, "operator": "In", "values": values })),
@@ -185,7 +184,7 @@ mod tests {
     };
 
     #[tokio::test]
-    async fn what_roles_do_not_allow_a_webhook_may() {
+    async fn webhook_can_allow_requests_that_rbac_does_not() {
         let webhook = Extension::start(&["localhost"], None, |request: Request<Bytes>| async move {
             let review: Value = serde_json::from_slice(request.body()).unwrap();
             let attributes = &review["spec"]["resourceAttributes"];

@@ -15,21 +15,21 @@ use tokio_util::sync::CancellationToken;
 use super::{ask, exists};
 use crate::service::Handle;
 
-/// Where the servers' keys lie, as kube-apiserver has them.
+/// Prefix of the per-server keys, the same as in kube-apiserver.
 const PREFIX: &str = "/registry/masterleases/";
-/// Seconds after which a silent server is no endpoint any more.
+/// Lease TTL, after which an unresponsive server is removed from the endpoints.
 const LEASE_SECONDS: i64 = 15;
-/// How often a server says that it is alive.
+/// Interval of lease renewal and reconciliation.
 const PERIOD: Duration = Duration::from_secs(5);
-/// How often what another server has written meanwhile is looked at again at once: as they start they all write.
+/// Maximum write attempts per pass. Conflicts are common when servers start together.
 const ATTEMPTS_MAX: usize = 5;
 const NAME: &str = "kubernetes";
 
-/// How long a server that ends may take to say so.
+/// Timeout for revoking the lease on shutdown.
 const FAREWELL_MAX: Duration = Duration::from_secs(2);
 
-/// Keeps this server's key and the slice true until `cancel`. Then the key goes, and the next server that looks leads nobody here
-/// any more: nobody has to wait until the lease has run out.
+/// Maintains this server's key and the endpoints until cancelled. Then revokes the lease, so that another server removes this
+/// endpoint without waiting for the lease to expire.
 pub async fn run(handle: Handle, cancel: CancellationToken) {
     let mut lease = 0;
     loop {
@@ -47,13 +47,14 @@ pub async fn run(handle: Handle, cancel: CancellationToken) {
     }
 }
 
-/// `lease` is that of this server's key as soon as there is one, whatever fails afterwards: who ends must know it.
+/// Runs one reconciliation. Updates `lease` as soon as the key is written, even if a later step fails, because shutdown must
+/// revoke it.
 async fn tend(handle: &Handle, lease: &mut i64) -> Result<(), String> {
     let kv = &handle.server().options.kv;
     let words = |error: kontiki_store::error::Error| error.to_string();
     let advertise = handle.server().options.advertise;
     let lives = *lease != 0 && kv.lease_keep_alive(*lease).await.is_ok_and(|kept| kept.ttl > 0);
-    // Another server of the same address, which has the same key, may have taken it along when it ended.
+    // Another server with the same address shares this key and may have removed it on shutdown.
     if !lives || !servers(handle).await?.contains(&advertise.ip()) {
         let granted = kv.lease_grant(pb::LeaseGrantRequest { ttl: LEASE_SECONDS, id: 0 }).await.map_err(words)?;
         let key = format!("{PREFIX}{}", advertise.ip());
@@ -73,8 +74,7 @@ async fn tend(handle: &Handle, lease: &mut i64) -> Result<(), String> {
     Ok(())
 }
 
-/// Addresses of the servers that are alive, in order. The Service has one address, and a slice addresses of one family: this
-/// server's.
+/// Sorted addresses of the live servers in this server's IP family. The Service and its EndpointSlice are single-stack.
 async fn servers(handle: &Handle) -> Result<Vec<IpAddr>, String> {
     let options = &handle.server().options;
     let end = crate::storage::keys::range_end(PREFIX);
@@ -89,7 +89,7 @@ async fn servers(handle: &Handle) -> Result<Vec<IpAddr>, String> {
     Ok(servers)
 }
 
-/// What stands in a server's key: a kube-apiserver on the same store reads Endpoints there.
+/// The value of a server's key. A kube-apiserver that shares the store expects an Endpoints object.
 fn record(address: IpAddr) -> Value {
     json!({ "kind": "Endpoints", "apiVersion": "v1", "metadata": {}, "subsets": [{ "addresses": [{ "ip": address }] }] })
 }
@@ -106,7 +106,7 @@ fn slice(servers: &[IpAddr], port: u16) -> Value {
     })
 }
 
-/// For clients that know no slices; the label keeps the mirroring controller from making a second slice of it.
+/// For clients without EndpointSlice support. The label stops the mirroring controller from creating a second slice.
 fn endpoints(servers: &[IpAddr], port: u16) -> Value {
     let address = |address: &IpAddr| json!({ "ip": address });
     json!({
@@ -120,7 +120,7 @@ fn endpoints(servers: &[IpAddr], port: u16) -> Value {
     })
 }
 
-/// Whether the object is as wanted now; not if another server was faster, whose addresses may be newer.
+/// Creates or updates the object. Returns false on a conflict with another server, whose addresses may be newer.
 async fn write(handle: &Handle, key: &ResourceKey, wanted: &Value) -> Result<bool, String> {
     let path = key.path("default", NAME);
     let (status, found) = ask(handle, Method::GET, &path, Bytes::new()).await?;
@@ -144,7 +144,7 @@ mod tests {
     use crate::testing;
 
     #[tokio::test]
-    async fn a_server_that_ends_is_no_endpoint_any_more() {
+    async fn server_key_is_removed_on_shutdown() {
         let (handle, cancel) = (testing::server().await, CancellationToken::new());
         let run = tokio::spawn(run(handle.clone(), cancel.clone()));
         testing::eventually(async || servers(&handle).await.ok().filter(|servers| !servers.is_empty())).await;
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_server_whose_key_somebody_takes_is_an_endpoint_again() {
+    async fn deleted_server_key_is_recreated() {
         let (handle, mut lease) = (testing::server().await, 0);
         for _ in 0..2 {
             tend(&handle, &mut lease).await.unwrap();
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn both_forms_name_every_server() {
+    fn endpoints_and_endpoint_slice_list_every_server() {
         let servers: Vec<IpAddr> = vec![[10, 0, 0, 1].into(), [10, 0, 0, 2].into()];
         let (slice, endpoints) = (slice(&servers, 6443), endpoints(&servers, 6443));
         let addresses: Vec<&Value> =

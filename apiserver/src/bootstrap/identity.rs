@@ -19,12 +19,12 @@ use crate::service::Handle;
 const NAMESPACE: &str = "kube-system";
 const LABEL: &str = "apiserver.kubernetes.io/identity";
 const COMPONENT: &str = "kube-apiserver";
-/// What a server's Lease says of itself.
+/// The Lease's `leaseDurationSeconds`.
 const LEASE_SECONDS: i64 = 3600;
-/// How often it is renewed. Nobody waits for it, and each time is a write.
+/// Renewal interval. It is long because nothing depends on prompt renewal, and each one is a write.
 const PERIOD: Duration = Duration::from_secs(300);
 
-/// Renews this server's Lease until `cancel`, and takes away those that have run out.
+/// Renews this server's Lease and deletes expired ones, until cancelled.
 pub async fn run(handle: Handle, cancel: CancellationToken) {
     let Ok(host) = std::fs::read_to_string("/proc/sys/kernel/hostname") else { return };
     let (host, holder) = (host.trim(), uuid::Uuid::new_v4().to_string());
@@ -51,7 +51,7 @@ async fn tend(handle: &Handle, host: &str, holder: &str, now: Timestamp) -> Resu
             "name": name,
             "namespace": NAMESPACE,
             "labels": { LABEL: COMPONENT, "kubernetes.io/hostname": host },
-            // Where there is none, it is created.
+            // Null if the Lease does not exist, in which case the PUT creates it.
             "resourceVersion": found["metadata"]["resourceVersion"],
         },
         "spec": {
@@ -76,7 +76,7 @@ fn has_ended(lease: &Value, now: Timestamp) -> bool {
     renewed.zip(life).is_none_or(|(renewed, life)| now.as_second() > renewed.as_second().saturating_add(life))
 }
 
-/// What kube-apiserver calls itself on a machine of that name.
+/// The identity that kube-apiserver derives from this hostname.
 fn name(host: &str) -> String {
     let mut hash = Sha256::new();
     for word in [host, COMPONENT] {
@@ -86,7 +86,7 @@ fn name(host: &str) -> String {
     format!("apiserver-{}", base32(hash.finalize().iter().take(16)))
 }
 
-/// In small letters and without padding.
+/// Encodes as lowercase base32 without padding.
 fn base32<'b>(bytes: impl Iterator<Item = &'b u8>) -> String {
     let bits: Vec<u8> = bytes.flat_map(|byte| (0..8).rev().map(move |place| (byte >> place) & 1)).collect();
     let letter = |bits: &[u8]| {
@@ -103,12 +103,12 @@ mod tests {
     use crate::testing;
 
     #[test]
-    fn a_server_is_called_as_kube_apiserver_calls_itself() {
+    fn lease_name_matches_kube_apiserver() {
         assert_eq!(name("vm"), "apiserver-wlv32tlttr4jl3gtroqexyxapa");
     }
 
     #[tokio::test]
-    async fn servers_that_are_silent_for_long_have_no_lease() {
+    async fn expired_identity_leases_are_deleted() {
         let handle = testing::server().await;
         let hosts = async || {
             let (_, list) = ask(&handle, Method::GET, &LEASES.path(NAMESPACE, ""), Bytes::new()).await.unwrap();

@@ -34,15 +34,15 @@ use crate::{
     service::{Handle, Options},
 };
 
-/// Wait before what failed is tried again.
+/// Delay before retrying a failed write.
 const RETRY: Duration = Duration::from_millis(200);
-/// Objects that are written at the same time; they share an entry of the store's log.
+/// Maximum number of concurrent writes; the store batches them into one log entry.
 const AT_ONCE: usize = 32;
 const NAMESPACE_NAMES: [&str; 4] = ["default", "kube-system", "kube-public", "kube-node-lease"];
 
-/// Creates what is missing and mends what was changed, again and again until all of it is there, then marks the server
-/// ready; afterwards keeps what no cluster can be without, and keeps true what a server keeps of itself: the endpoints of the API,
-/// its Lease, the node ports that are taken, since when the use of tokens is written down, and which flow schemas lead nowhere.
+/// Creates or repairs the bootstrap objects, retrying until all exist, then marks the server ready. Afterwards restores essential
+/// objects and maintains the API endpoints, the identity Lease, node port allocations, legacy token tracking and the `Dangling`
+/// condition of FlowSchemas.
 pub fn run(handle: Handle, tls: Arc<ReloadingTls>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     Box::pin(make_and_keep(handle, tls, cancel))
 }
@@ -59,9 +59,10 @@ async fn make_and_keep(handle: Handle, tls: Arc<ReloadingTls>, cancel: Cancellat
     handle.set_bootstrapped();
     let node_ports = repair::Metrics::default();
     node_ports.register(&mut handle.server().metrics.lock());
-    // Servers elsewhere want it, this one does not: a webhook that is down may keep it from being written.
+    // Readiness does not wait for this ConfigMap: only aggregated API servers need it, and an unavailable webhook could block the
+    // write.
     let (key, trust) = options.trust.config_map();
-    // Who is about to end is no endpoint any more, though it serves whoever still comes.
+    // Leave the endpoints as soon as shutdown starts, while still serving requests.
     let ending = cancel.child_token();
     let leave = async {
         ending.run_until_cancelled(options.settings.leaving.cancelled()).await;
@@ -98,7 +99,7 @@ async fn ensure_until_done(handle: &Handle, key: &ResourceKey, object: &Value, c
     }
 }
 
-/// Asks as the API server itself; status and body of the answer.
+/// Sends an internal request as the API server's user, and returns the response's status code and body.
 async fn ask(handle: &Handle, method: Method, path: &str, body: Bytes) -> Result<(u16, Value), String> {
     let mut request = Request::builder().method(&method).uri(path).header(USER_AGENT, "kube-apiserver");
     if method == Method::PATCH {
@@ -111,13 +112,13 @@ async fn ask(handle: &Handle, method: Method, path: &str, body: Bytes) -> Result
     Ok((status, serde_json::from_slice(&body).unwrap_or_default()))
 }
 
-/// Whether what was written is there now; another server may have been faster.
+/// Succeeds if the write succeeded or conflicted with another server's write.
 fn exists((status, answer): (u16, Value)) -> Result<(), String> {
     if matches!(status, 200 | 201 | 409) { Ok(()) } else { Err(answer["message"].to_string()) }
 }
 
-/// Whether nobody has to wait any longer for what is to be made: there is no room for a Service whose address is another's, or of a
-/// network that is to go, and the cluster works without it.
+/// Checks the response to a create. A Service whose address is taken or in a terminating ServiceCIDR is skipped with a warning,
+/// because the cluster works without it.
 fn is_made(key: &ResourceKey, answer: (u16, Value)) -> Result<(), String> {
     if *key == SERVICES && answer.0 == 422 {
         tracing::warn!(message = %answer.1["message"], "cannot create a system Service: create it with another address");
@@ -126,7 +127,7 @@ fn is_made(key: &ResourceKey, answer: (u16, Value)) -> Result<(), String> {
     exists(answer)
 }
 
-/// Makes an object what it must be at least.
+/// Creates an object if it is missing, or reconciles its required fields.
 async fn ensure(handle: &Handle, key: &ResourceKey, object: &Value) -> Result<(), String> {
     let text = |field: &str| object["metadata"][field].as_str().unwrap_or_default();
     let (namespace, name) = (text("namespace"), text("name"));
@@ -154,7 +155,7 @@ async fn ensure(handle: &Handle, key: &ResourceKey, object: &Value) -> Result<()
         _ => None,
     };
     match mended {
-        // A conflict means that somebody else changes it now: it is looked at again.
+        // A conflict with a concurrent update is an error, so that the caller retries.
         Some(mended) => match ask(handle, Method::PUT, &path, Bytes::from(mended.to_string())).await? {
             (200, _) => Ok(()),
             (_, answer) => Err(answer["message"].to_string()),
@@ -163,7 +164,7 @@ async fn ensure(handle: &Handle, key: &ResourceKey, object: &Value) -> Result<()
     }
 }
 
-/// Everything that is created: steps in order, the objects of a step at once.
+/// All bootstrap objects, in sequential steps. The objects of one step are created concurrently.
 fn steps(options: &Options) -> [Vec<(ResourceKey, Value)>; 2] {
     let networks = options.service_networks;
     let namespace = |name: &&str| {
@@ -172,7 +173,7 @@ fn steps(options: &Options) -> [Vec<(ResourceKey, Value)>; 2] {
     };
     let mut objects = roles::all();
     objects.push(service_cidr(networks));
-    // The address of DNS is the tenth: a smaller network has none.
+    // DNS uses the tenth address, which a very small range does not have.
     let has_room = |(_, service): &(ResourceKey, Value)| {
         let address = service["spec"]["clusterIP"].as_str().and_then(|address| address.parse().ok());
         address.is_some_and(|address| networks.first.contains(address))
@@ -183,7 +184,7 @@ fn steps(options: &Options) -> [Vec<(ResourceKey, Value)>; 2] {
     [NAMESPACE_NAMES.iter().map(namespace).collect(), objects]
 }
 
-/// What no cluster can be without, and what no node can.
+/// Name, value and description of the built-in PriorityClasses.
 const PRIORITY_CLASSES_OF_SYSTEM: [(&str, i64, &str); 2] = [
     ("system-node-critical", 2_000_001_000, "Used for system critical pods that must not be moved from their current node."),
     (
@@ -204,7 +205,7 @@ fn priority_class((name, value, description): (&str, i64, &str)) -> (ResourceKey
     (PRIORITY_CLASSES, object)
 }
 
-/// The networks of Services as an object.
+/// The default ServiceCIDR, built from the configured ranges.
 fn service_cidr(networks: ServiceNetworks) -> (ResourceKey, Value) {
     let object = json!({
         "apiVersion": "networking.k8s.io/v1",
@@ -215,7 +216,7 @@ fn service_cidr(networks: ServiceNetworks) -> (ResourceKey, Value) {
     (SERVICE_CIDRS, object)
 }
 
-/// A cluster that gets a second network keeps the first; anything else is for its administrator to mend.
+/// Adds the secondary range when a cluster becomes dual-stack. Any other mismatch is left to the administrator.
 fn with_second_network(found: &Value, wanted: &Value) -> Option<Value> {
     let (have, want) = (found["spec"]["cidrs"].as_array()?, wanted["spec"]["cidrs"].as_array()?);
     let mut mended = found.clone();
@@ -223,7 +224,7 @@ fn with_second_network(found: &Value, wanted: &Value) -> Option<Value> {
     (have.len() == 1 && want.len() == 2 && have[0] == want[0]).then_some(mended)
 }
 
-/// The Services that every cluster has: the API at the first address of the first network, DNS at the tenth.
+/// The built-in Services: `kubernetes` at the first address of the primary range, `kube-dns` at the tenth.
 fn services(network: ServiceNetwork, api_port: u16) -> [(ResourceKey, Value); 2] {
     let service = |name: &str, namespace: &str, labels: Value, spec: Value| {
         let metadata = json!({ "name": name, "namespace": namespace, "labels": labels });
@@ -259,14 +260,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_waits_for_a_service_that_has_no_room() {
+    fn service_with_unavailable_address_does_not_block_bootstrap() {
         let refused = || (422, json!({ "message": "provided IP is already allocated" }));
         assert!(is_made(&SERVICES, refused()).is_ok() && is_made(&CONFIG_MAPS, refused()).is_err());
         assert!(is_made(&SERVICES, (500, json!({}))).is_err(), "the store may have no leader for a moment");
     }
 
     #[test]
-    fn only_a_second_network_is_added() {
+    fn service_cidr_is_updated_only_to_add_secondary_range() {
         let cidr = |networks: &[&str]| json!({ "spec": { "cidrs": networks } });
         let two = cidr(&["10.96.0.0/16", "fd00::/112"]);
         assert_eq!(with_second_network(&cidr(&["10.96.0.0/16"]), &two), Some(two.clone()));

@@ -21,10 +21,10 @@ use crate::{
     service::{Handle, Options},
 };
 
-/// How often it is looked at.
+/// Interval between checks.
 const PERIOD: Duration = Duration::from_secs(10);
 
-/// Makes what is missing, until `cancel`.
+/// Periodically recreates missing objects until cancelled.
 pub async fn run(handle: Handle, tls: Arc<ReloadingTls>, cancel: CancellationToken) {
     let options = &handle.server().options;
     let (objects, mut told) = (objects(options), options.trust.config_map());
@@ -40,7 +40,7 @@ pub async fn run(handle: Handle, tls: Arc<ReloadingTls>, cancel: CancellationTok
     }
 }
 
-/// Roles and the Service of DNS are whoever's who deletes them.
+/// The objects to restore. Roles and the DNS Service are excluded, so that an administrator can delete them.
 fn objects(options: &Options) -> Vec<(ResourceKey, Value)> {
     let lasts = |(key, object): &(ResourceKey, Value)| match *key {
         NAMESPACES | SERVICE_CIDRS | FLOW_SCHEMAS | PRIORITY_LEVEL_CONFIGURATIONS | PRIORITY_CLASSES => true,
@@ -58,7 +58,7 @@ async fn tend(handle: &Handle, objects: &[(ResourceKey, Value)]) {
     }
 }
 
-/// Makes an object what it must be at least; whether it is.
+/// Creates or reconciles an object, and returns whether that succeeded.
 async fn make(handle: &Handle, (key, object): &(ResourceKey, Value)) -> bool {
     let made = ensure(handle, key, object).await;
     match &made {
@@ -85,7 +85,7 @@ mod tests {
     use crate::{bootstrap::ask, testing};
 
     #[tokio::test]
-    async fn the_service_of_the_api_comes_back() {
+    async fn deleted_kubernetes_service_is_recreated() {
         let handle = testing::server().await;
         let objects = objects(&handle.server().options);
         let path = SERVICES.path("default", "kubernetes");
@@ -94,7 +94,7 @@ mod tests {
             let (status, service) = ask(&handle, Method::GET, &path, Bytes::new()).await.unwrap();
             assert_eq!(status, 200, "{service}");
             ask(&handle, Method::DELETE, &path, Bytes::new()).await.unwrap();
-            // Who reads has the newest state in the cache.
+            // This consistent read also brings the cache up to date.
             assert_eq!(ask(&handle, Method::GET, &path, Bytes::new()).await.unwrap().0, 404);
         }
     }

@@ -8,8 +8,8 @@ use kontiki_api::{
 use serde_json::{Map, Value, json};
 
 const TABLE: &str = include_str!("roles-1.36.txt");
-/// What this binary does differently: all controllers share one identity, a node is its own proxy and DNS server and enforces its
-/// network policies, and figures are served to whoever may look, with nothing installed.
+/// Kontiki-specific roles: all controllers share one identity; each node runs its own proxy, DNS server and network policy
+/// enforcement; and the metrics API is built in and readable with the `view` role.
 const OWN: &str = "\
 role kontiki:controller-manager
   * | * | create delete deletecollection get list patch update watch
@@ -134,11 +134,11 @@ fn parse_subject(word: &str) -> Option<Value> {
     })
 }
 
-/// Who may see the API's groups, and who its version and health alone: once these were the same.
+/// The bindings for API discovery and for version and health only. Kubernetes split the second from the first.
 pub const DISCOVERY: [&str; 2] = ["system:discovery", "system:public-info-viewer"];
 
-/// A binding that is missing, as it is made where an administrator has taken the one over that it was once a part of: for the
-/// same users. Whoever was shut out there is not let in here.
+/// If autoupdate is disabled on `whole`, returns `missing`, which was split from it, with the same subjects. Users that an
+/// administrator excluded therefore do not regain access.
 pub fn split(missing: &Value, whole: &Value) -> Option<Value> {
     is_taken_over(whole).then(|| {
         let mut binding = missing.clone();
@@ -150,13 +150,13 @@ pub fn split(missing: &Value, whole: &Value) -> Option<Value> {
     })
 }
 
-/// Whether an administrator wants a role or binding left alone.
+/// Whether autoupdate is disabled on a role or binding.
 fn is_taken_over(found: &Value) -> bool {
     found.at("/metadata/annotations/rbac.authorization.kubernetes.io~1autoupdate").is_some_and(|update| update == "false")
 }
 
-/// What a role or binding that is there must become, `None` if nothing: rules, labels and subjects that are missing
-/// come back; what an administrator has added stays, and one that is marked as theirs is left alone.
+/// Adds missing rules, labels and subjects to an existing role or binding, keeping an administrator's additions. Returns `None`
+/// if nothing changes or autoupdate is disabled.
 pub fn reconciled(found: &Value, wanted: &Value) -> Option<Value> {
     if is_taken_over(found) {
         return None;
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn roles_are_kubernetes() {
+    fn default_roles_match_kubernetes() {
         assert_eq!(all().iter().filter(|(key, _)| *key == CLUSTER_ROLES).count(), 69 + 3);
         let view = find(&CLUSTER_ROLES, "view");
         assert_eq!(view["metadata"]["labels"]["rbac.authorization.k8s.io/aggregate-to-edit"], "true");
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn who_was_shut_out_of_discovery_stays_so() {
+    fn public_info_binding_inherits_restricted_discovery_subjects() {
         let [whole, part] = DISCOVERY.map(|name| find(&CLUSTER_ROLE_BINDINGS, name));
         assert_eq!(split(&part, &whole), None);
         let mut closed = whole;
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_taken_away_comes_back_and_what_was_added_stays() {
+    fn reconcile_restores_removed_rules_and_keeps_additions() {
         let wanted = find(&CLUSTER_ROLES, "system:basic-user");
         assert_eq!(reconciled(&wanted, &wanted), None);
         let mut found = wanted.clone();

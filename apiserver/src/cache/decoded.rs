@@ -5,17 +5,16 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use serde_json::Value;
 
-/// Which state of the objects was decoded.
+/// Identifies the cache state that was decoded.
 type Version = (u64, i64);
-/// All of them.
 type Objects = Arc<Vec<Arc<Value>>>;
 
-/// The objects as they were decoded last.
+/// The most recently decoded objects and their version.
 #[derive(Default)]
 pub(super) struct Decoded(Mutex<Option<(Version, Objects)>>);
 
 impl Decoded {
-    /// The objects of a version, which `decode` decodes if they are not those that are known.
+    /// Returns the objects for `version`, calling `decode` only if the cached version differs.
     pub(super) fn get(&self, version: Version, decode: impl FnOnce() -> Vec<Arc<Value>>) -> Objects {
         let mut last = self.0.lock();
         match last.as_ref().filter(|(known, _)| *known == version) {
@@ -34,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_has_not_changed_is_decoded_once() {
+    fn unchanged_version_is_decoded_once() {
         let decoded = Decoded::default();
         let get = |version: Version, number: i64| decoded.get(version, || vec![Arc::new(number.into())])[0].as_i64();
         assert_eq!([get((1, 0), 1), get((1, 0), 2), get((2, 0), 3), get((2, 1), 4)], [Some(1), Some(1), Some(3), Some(4)]);

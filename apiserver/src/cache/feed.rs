@@ -25,15 +25,15 @@ use super::{
 };
 use crate::{custom::CustomResources, encryption::Encryption, metrics::store::timed, storage::keys};
 
-/// Objects that are read at once, where there are not many more: all of them would be in memory twice while a server starts.
+/// Minimum page size when filling a cache. Without paging, all objects would be in memory twice during startup.
 const PART: i64 = 1000;
-/// Wait before the feed begins anew after a failure.
+/// Delay before the feed restarts after a failure.
 const RETRY: Duration = Duration::from_millis(100);
 
 /// The caches of all stored resources.
 pub struct Caches {
     by_prefix: RwLock<BTreeMap<String, Arc<ResourceCache>>>,
-    /// Those that are always there, without a lock: each write looks at a dozen.
+    /// Lock-free lookup for built-in resources; each write reads about a dozen of these caches.
     built_in: ahash::HashMap<String, Arc<ResourceCache>>,
     definitions: Option<Arc<ResourceCache>>,
     revision: watch::Sender<i64>,
@@ -44,31 +44,30 @@ pub struct Caches {
 }
 
 impl Caches {
-    /// Cache of a resource.
+    /// The cache of a resource; `None` if it is not stored.
     #[must_use]
     pub fn of(&self, resource: &Resource) -> Option<Arc<ResourceCache>> {
         self.built_in.get(&resource.prefix).cloned().or_else(|| self.by_prefix.read().get(&resource.prefix).cloned())
     }
 
-    /// All caches.
     #[must_use]
     pub fn all(&self) -> Vec<Arc<ResourceCache>> {
         self.by_prefix.read().values().cloned().collect()
     }
 
-    /// The revision up to which every cache is complete; 0 before the first list. Changes wake.
+    /// Subscribes to the revision up to which every cache is complete; 0 before the initial list.
     #[must_use]
     pub fn revision(&self) -> watch::Receiver<i64> {
         self.revision.subscribe()
     }
 
-    /// Tells of changes of some built-in kinds.
+    /// Subscribes to change notifications for the given built-in kinds.
     #[must_use]
     pub fn changes_of(&self, kinds: &[ResourceKey]) -> ChangeReceiver {
         self.followers.add(kinds.iter().filter_map(|key| self.of(registry::of(key)?)), self.revision())
     }
 
-    /// Says that every cache is complete up to a revision.
+    /// Publishes that every cache is complete up to `reached`, and wakes subscribers.
     fn announce(&self, reached: i64) {
         self.revision.send_if_modified(|revision| {
             let forward = reached > *revision;
@@ -78,7 +77,7 @@ impl Caches {
         self.followers.wake();
     }
 
-    /// The revision now.
+    /// The revision up to which every cache is currently complete.
     #[must_use]
     pub fn current_revision(&self) -> i64 {
         *self.revision.borrow()
@@ -90,14 +89,13 @@ impl Caches {
         key.starts_with(prefix.as_str()).then(|| Arc::clone(cache))
     }
 
-    /// The resource whose objects have keys like this one.
+    /// The resource that a store key belongs to.
     #[must_use]
     pub fn resource_of(&self, key: &str) -> Option<&'static Resource> {
         self.cache_of_key(key).map(|cache| cache.resource)
     }
 
-    /// Makes caches for the resources that definitions have brought, as the store was at `revision`, and gives up those
-    /// of resources that are gone.
+    /// Creates caches for new CRDs, filled at `revision`, and closes the caches of removed resources.
     async fn follow_definitions(&self, kv: &dyn Kv, revision: i64) -> Result<(), Error> {
         let Some(definitions) = self.definitions.as_ref().filter(|definitions| !self.custom.is_current(definitions)) else {
             return Ok(());
@@ -106,7 +104,7 @@ impl Caches {
         let table = self.custom.rebuild(definitions);
         let wanted = table.by_prefix();
         self.by_prefix.write().retain(|prefix, cache| {
-            // A definition may have gone and come back with another scope since the last look.
+            // A CRD may have been deleted and recreated with a different scope since the last sync.
             let sort_of = |resource: &Resource| (resource.strategy.custom().is_some(), resource.key.namespaced);
             let is_built_in = registry::of(&cache.resource.key).is_some_and(|known| known.prefix == *prefix);
             let wanted = wanted.get(prefix.as_str());
@@ -129,7 +127,7 @@ impl Caches {
         Ok(())
     }
 
-    /// What an event of the store means to which cache.
+    /// Converts a store event to an update, and finds the cache it applies to.
     fn update_of<'a>(&self, event: &'a mvccpb::Event) -> Option<(Arc<ResourceCache>, Update<'a>)> {
         let pair = event.kv.as_ref()?;
         let key = std::str::from_utf8(&pair.key).ok()?;
@@ -146,11 +144,12 @@ impl Caches {
         }
     }
 
-    /// Another configuration may decrypt what could not be: reads again, as of the revision up to which all is known.
+    /// Refills, at the current revision, the caches that have unreadable objects: a new encryption configuration may decrypt
+    /// them.
     async fn look_again(&self, kv: &dyn Kv) -> Result<(), Error> {
         for cache in self.all().into_iter().filter(|cache| cache.first_unreadable("").is_some()) {
             if let Err(error) = self.fill(kv, &cache, self.current_revision()).await {
-                // That revision may be compacted: only a list brings the caches to one state again.
+                // The revision may be compacted; only a full relist makes the caches consistent again.
                 self.revision.send_replace(0);
                 return Err(error);
             }
@@ -158,7 +157,7 @@ impl Caches {
         Ok(())
     }
 
-    /// Reads one resource at a revision, 0 for the newest; returns which that was.
+    /// Fills one cache at `revision`, or at the latest if it is 0. Returns the revision that was read.
     async fn fill(&self, kv: &dyn Kv, cache: &ResourceCache, revision: i64) -> Result<i64, Error> {
         let mut request = pb::RangeRequest {
             key: bytes::Bytes::copy_from_slice(cache.prefix.as_bytes()),
@@ -169,7 +168,7 @@ impl Caches {
         };
         let (mut objects, mut unreadable) = (Vec::new(), BTreeMap::new());
         loop {
-            // This member has applied the revision that the first answer named.
+            // A serializable read is enough: this member has already applied the revision of the first response.
             request.serializable = request.revision != 0;
             let answer = timed("list", cache.resource, kv.range(request.clone())).await?;
             if request.revision == 0 {
@@ -189,14 +188,14 @@ impl Caches {
             }
             let Some(key) = behind else { break };
             request.key = key;
-            // The store counts what is behind a part as well: of parts that do not grow it would take the square of the time.
+            // The store also counts the keys after each page, so a fixed page size would take quadratic time.
             request.limit = PART.max(answer.count / 4);
         }
         cache.reset(objects, unreadable, request.revision);
         Ok(request.revision)
     }
 
-    /// Takes in the events of one revision: each cache all of its own at once.
+    /// Applies the events of one revision, atomically per cache.
     fn apply(&self, events: &[mvccpb::Event]) {
         let revision = events.first().map_or(0, revision_of);
         if let [event] = events {
@@ -222,7 +221,7 @@ fn are_of_one_revision(one: &mvccpb::Event, other: &mvccpb::Event) -> bool {
     revision_of(one) == revision_of(other)
 }
 
-/// Makes the caches and begins to feed them from the store.
+/// Creates the caches and starts feeding them from the store.
 pub fn start(kv: Arc<dyn Kv>, encryption: Encryption, cancel: CancellationToken) -> Arc<Caches> {
     let stored = registry::all().iter().filter(|resource| resource.is_stored() && resource.conversion.is_none());
     let cache =
@@ -262,7 +261,7 @@ async fn follow(kv: &dyn Kv, caches: &Caches) -> Result<(), Error> {
         resume = load(kv, caches).await?;
         caches.announce(resume);
     }
-    // All keys, not only objects: a read index counts every revision.
+    // Watch all keys, not only objects: a read index can be any revision, and the caches must reach it.
     let everything = pb::WatchCreateRequest {
         key: bytes::Bytes::from_static(b"\0"),
         range_end: bytes::Bytes::from_static(b"\0"),
@@ -272,7 +271,7 @@ async fn follow(kv: &dyn Kv, caches: &Caches) -> Result<(), Error> {
     };
     let mut watch = kv.watch(everything).await?;
     let mut encryption = caches.encryption.changes();
-    // What the configuration was when the caches were filled is not known; it costs nothing where all could be read.
+    // The encryption configuration may have changed since the caches were filled. This is a no-op if all objects were readable.
     caches.look_again(kv).await?;
     let mut sweep = tokio::time::interval(pagination::KEPT / 2);
     sweep.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -290,7 +289,7 @@ async fn follow(kv: &dyn Kv, caches: &Caches) -> Result<(), Error> {
         };
         let Some(response) = response else { return Ok(()) };
         if response.canceled {
-            // History before the resume point is gone: begin with a list.
+            // The resume revision has been compacted, so relist.
             caches.revision.send_replace(0);
             return Ok(());
         }
@@ -303,14 +302,14 @@ async fn follow(kv: &dyn Kv, caches: &Caches) -> Result<(), Error> {
             caches.apply(events);
         }
         let reached = response.events.iter().filter_map(|event| event.kv.as_ref()).map(|pair| pair.mod_revision).max();
-        // An answer without events is progress: everything up to its revision was sent.
+        // A response without events is a progress notification: everything up to its revision was sent.
         let reached = match (reached, response.header) {
             (Some(revision), _) => revision,
             (None, Some(header)) if !response.created => header.revision,
             _ => continue,
         };
         if let Err(error) = caches.follow_definitions(kv, reached).await {
-            // The events up to here are taken in; only a list brings the caches to one state again.
+            // These events are already applied; only a full relist makes the caches consistent again.
             caches.revision.send_replace(0);
             return Err(error);
         }
@@ -318,7 +317,7 @@ async fn follow(kv: &dyn Kv, caches: &Caches) -> Result<(), Error> {
     }
 }
 
-/// Reads everything at one revision.
+/// Fills all caches at a single revision.
 async fn load(kv: &dyn Kv, caches: &Caches) -> Result<i64, Error> {
     let mut revision = 0;
     for cache in caches.all() {

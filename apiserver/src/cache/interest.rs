@@ -21,26 +21,25 @@ use tokio::sync::Notify;
 use super::{labels, object::CachedObject, resource::Change};
 use crate::storage::keys;
 
-/// A position that no window has.
+/// Sentinel position that lies outside every window.
 const LOST: u64 = u64::MAX;
 
-/// What a watcher watches, or a list looks at: more than it selects, never less.
+/// The scope of a watch or list: a superset of the objects that its selectors match.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Interest {
-    /// Every object.
     Everything,
-    /// Objects whose keys begin so: those of a namespace.
+    /// The objects of one namespace, identified by their key prefix.
     Namespace(String),
     /// The object with this key.
     Object(String),
-    /// Objects one of whose selectable fields, by its position, has this value: the pods of a node.
+    /// Objects whose selectable field at this index has this value, such as the pods of a node.
     Field(usize, String),
-    /// Objects that have a label with a value: the fingerprint of their namespace, empty for all, the label and the value.
+    /// Objects with a given label. Holds the fingerprint of the namespace (empty for all), label key and label value.
     Label(u64),
 }
 
 impl Interest {
-    /// The narrowest set of objects that indexes know and that has all that a request selects.
+    /// Returns the narrowest indexed scope that contains every object the request selects.
     #[must_use]
     pub fn of(resource: &Resource, namespace: &str, selector: &LabelSelector, fields: &FieldSelector) -> Self {
         let whole = namespace.is_empty();
@@ -59,7 +58,7 @@ impl Interest {
         }
     }
 
-    /// Whether an event about these states of an object is of interest.
+    /// Whether the object is in scope before or after the change.
     pub(super) fn wants(&self, change: &Change) -> bool {
         let (new, old) = change.states();
         let Some(object) = new.or(old) else { return false };
@@ -75,7 +74,7 @@ impl Interest {
     }
 }
 
-/// One watcher's queue.
+/// The window positions of one watcher's pending events.
 #[derive(Debug, Default)]
 pub(super) struct Queue {
     positions: Mutex<VecDeque<u64>>,
@@ -85,7 +84,7 @@ pub(super) struct Queue {
 impl Queue {
     pub(super) fn push(&self, position: u64, limit: usize) {
         let mut positions = self.positions.lock();
-        // What is pushed out is older than the window: who takes the next one learns that it is too late.
+        // The evicted position has left the window. Invalidate the next one so that the watcher gets `TooOld`.
         if positions.len() >= limit {
             positions.pop_front();
             if let Some(oldest) = positions.front_mut() {
@@ -97,7 +96,7 @@ impl Queue {
         self.filled.notify_one();
     }
 
-    /// What the watcher has not taken is in no window any more: it learns that it is too late.
+    /// Discards the pending positions, so that the watcher's next read fails with `TooOld`.
     fn lose(&self) {
         let mut positions = self.positions.lock();
         positions.clear();
@@ -112,7 +111,7 @@ impl Queue {
         positions.drain(..count).collect()
     }
 
-    /// Takes the next position, if `wanted` makes something of it.
+    /// Pops the next position if `wanted` maps it to `Some`.
     pub(super) fn take_if<T>(&self, wanted: impl FnOnce(u64) -> Option<T>) -> Option<T> {
         let mut positions = self.positions.lock();
         let taken = wanted(*positions.front()?)?;
@@ -127,20 +126,20 @@ impl Queue {
 
 type Queues = HashMap<u64, Arc<Queue>>;
 
-/// The watchers of one resource, found by what they watch.
+/// The watchers of one resource, indexed by scope.
 #[derive(Debug, Default)]
 pub(super) struct Interests {
     watchers: RwLock<HashMap<Interest, Queues>>,
-    /// How many watchers watch by each selectable field, so that events look at no other fields.
+    /// Watcher count per selectable field, so that dispatch skips unwatched fields.
     fields: RwLock<HashMap<usize, usize>>,
-    /// How many watch by a label: without them events are not looked at for labels.
+    /// Number of label watchers. Dispatch skips label matching if there are none.
     labels: AtomicUsize,
     next: AtomicU64,
     touched: AtomicU64,
 }
 
 impl Interests {
-    /// Adds a watcher; its name is for [`Interests::remove`].
+    /// Adds a watcher and returns its ID for [`Interests::remove`].
     pub(super) fn add(&self, interest: &Interest, queue: &Arc<Queue>) -> u64 {
         let name = self.next.fetch_add(1, Ordering::Relaxed);
         if let Interest::Field(index, _) = interest {
@@ -172,12 +171,12 @@ impl Interests {
         }
     }
 
-    /// How many watchers watch just this.
+    /// Number of watchers with exactly this scope.
     pub(super) fn company(&self, interest: &Interest) -> usize {
         self.watchers.read().get(interest).map_or(0, HashMap::len)
     }
 
-    /// Tells the interested watchers of an event.
+    /// Queues an event's position for each interested watcher.
     pub(super) fn tell(&self, change: &Change, position: u64, limit: usize) {
         let (new, old) = change.states();
         let Some(object) = new.or(old) else { return };
@@ -213,20 +212,20 @@ impl Interests {
         }
     }
 
-    /// Tells every watcher that its place is lost.
+    /// Invalidates the position of every watcher.
     pub(super) fn lose(&self) {
         for queue in self.watchers.read().values().flat_map(HashMap::values) {
             queue.lose();
         }
     }
 
-    /// How often a watcher was told of an event.
+    /// Total number of events queued for watchers.
     pub(super) fn touched(&self) -> u64 {
         self.touched.load(Ordering::Relaxed)
     }
 }
 
-/// All that [`Interest::Label`] may hold for those who want an event, each once.
+/// The distinct [`Interest::Label`] fingerprints that match a change.
 fn fingerprints(change: &Change) -> Vec<u64> {
     let (new, old) = change.states();
     let old = old.filter(|old| new.is_none_or(|new| new.header.labels != old.header.labels));

@@ -16,22 +16,22 @@ use kontiki_api::{
 
 use super::object::CachedObject;
 
-/// Objects in a row that are not wanted before the index is asked: as many as can be looked at in the time that a leap takes.
+/// Consecutive non-matching objects to scan before using the index. Scanning this many costs about as much as one seek.
 pub(super) const MISSES_MAX: usize = 8;
 
-/// Stands for some words, in less room. Two that are the same by chance cost a look at an object, never an object.
+/// Hashes strings to save memory. A collision causes an extra selector check, never a missed object.
 pub(super) fn fingerprint(words: &[&str]) -> u64 {
     let mut hasher = DefaultHasher::new();
     words.hash(&mut hasher);
     hasher.finish()
 }
 
-/// Fingerprints of labels, each with the key of an object that has it. It changes only when labels do.
+/// Pairs of label fingerprint and object key. Updated only when labels change.
 #[derive(Clone, Default)]
 pub(super) struct LabelIndex(OrdSet<(u64, Arc<str>)>);
 
 impl LabelIndex {
-    /// Takes note of an object that has come, changed or gone.
+    /// Updates the index for a created, updated or deleted object.
     pub fn follow(&mut self, key: &Arc<str>, now: Option<&CachedObject>, before: Option<&CachedObject>) {
         let [now, before] = [now, before].map(|object| object.map(|object| &object.header.labels));
         if now == before {
@@ -46,7 +46,7 @@ impl LabelIndex {
         }
     }
 
-    /// The least key from one on whose object has a label with one of some values.
+    /// The first key at or after `from` whose object has `label` set to one of `values`.
     fn first(&self, label: &str, values: &[String], from: &Arc<str>) -> Option<&Arc<str>> {
         let first_with = |value: &String| {
             let wanted = fingerprint(&[label, value]);
@@ -55,13 +55,14 @@ impl LabelIndex {
         values.iter().filter_map(first_with).min()
     }
 
-    /// A key from one on, before which no object has all the labels that a selector names with their values; `None` where none follows.
+    /// Seeks forward from `from` without skipping any object that has all the selector's required labels. `None` if no candidate
+    /// remains.
     pub fn leap(&self, selector: &LabelSelector, from: &Arc<str>) -> Option<Arc<str>> {
         named(selector).try_fold(Arc::clone(from), |from, (label, values)| self.first(label, values, &from).cloned())
     }
 }
 
-/// The labels that an object must have, each with the values that will do.
+/// The selector's `=` and `in` requirements, as label keys with their allowed values.
 pub(super) fn named(selector: &LabelSelector) -> impl Iterator<Item = (&str, &[String])> {
     selector.requirements().iter().filter_map(|requirement| match requirement {
         Requirement::In(label, values) => Some((label.as_str(), values.as_slice())),
@@ -69,7 +70,7 @@ pub(super) fn named(selector: &LabelSelector) -> impl Iterator<Item = (&str, &[S
     })
 }
 
-/// Whether an object has them.
+/// Whether an object meets the selector's `=` and `in` requirements.
 pub(super) fn has_named(object: &CachedObject, selector: &LabelSelector) -> bool {
     named(selector)
         .all(|(label, values)| object.header.labels.get(label).is_some_and(|has| values.iter().any(|value| value == has)))

@@ -19,7 +19,6 @@ const ENTRIES_MAX: usize = 250_000;
 /// A key that changed at a revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChangedKey {
-    /// Revision of the change.
     pub revision: i64,
     /// Key in the store.
     pub key: Arc<str>,
@@ -107,7 +106,7 @@ mod tests {
     };
 
     #[test]
-    fn the_log_declines_what_it_does_not_cover() {
+    fn log_returns_none_outside_its_scope_or_retention() {
         let pods = registry::of(&PODS).unwrap();
         let field = node_field(pods).unwrap();
         let (mut log, start) = (NodeChanges::new(field), Instant::now());

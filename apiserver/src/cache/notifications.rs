@@ -7,7 +7,6 @@ use tokio::sync::watch;
 
 use super::ResourceCache;
 
-/// All who follow some kinds.
 #[derive(Default)]
 pub(super) struct Subscribers(Mutex<Vec<Subscriber>>);
 
@@ -15,20 +14,20 @@ pub(super) struct Subscribers(Mutex<Vec<Subscriber>>);
 type Version = (u64, i64);
 
 struct Subscriber {
-    /// Each cache, and its version when the follower was woken last.
+    /// Each subscribed cache, with its version at the last notification.
     caches: Vec<(Arc<ResourceCache>, Option<Version>)>,
     wake: watch::Sender<()>,
 }
 
 impl Subscribers {
-    /// Another one, who is woken by the next revision whatever that brings.
+    /// Adds a subscriber. The next revision notifies it, regardless of which kind changed.
     pub(super) fn add(&self, caches: impl Iterator<Item = Arc<ResourceCache>>, revision: watch::Receiver<i64>) -> ChangeReceiver {
         let (wake, own) = watch::channel(());
         self.0.lock().push(Subscriber { caches: caches.map(|cache| (cache, None)).collect(), wake });
         ChangeReceiver { own, revision }
     }
 
-    /// Wakes those of whose kinds an object has changed.
+    /// Notifies the subscribers of every kind that has changed.
     pub(super) fn wake(&self) {
         self.0.lock().retain_mut(|follower| {
             let mut has_news = false;
@@ -41,22 +40,23 @@ impl Subscribers {
     }
 }
 
-/// What one follower waits for.
+/// Receives change notifications for a set of kinds.
 pub struct ChangeReceiver {
     own: watch::Receiver<()>,
     revision: watch::Receiver<i64>,
 }
 
 impl ChangeReceiver {
-    /// Waits until an object of its kinds may have changed, and the caches are filled. Cancellation-safe.
+    /// Waits until the caches are synced and an object of a subscribed kind may have changed. Cancellation-safe.
     pub async fn changed(&mut self) {
         if self.own.changed().await.is_err() {
-            // The caches are gone.
+            // The caches were dropped.
             std::future::pending::<()>().await;
         }
     }
 
-    /// The same for whoever has work left that may fail no longer once anything has changed, or after about `retry`.
+    /// Like [`Self::changed`]. With `retry`, for callers with failed work, returns on a change of any kind or after that delay
+    /// with jitter.
     pub async fn changed_or_retry(&mut self, retry: Option<Duration>) {
         let Some(retry) = retry else { return self.changed().await };
         drop(tokio::time::timeout(retry.mul_f64(rand::random_range(0.5..1.5)), self.revision.changed()).await);
@@ -74,7 +74,7 @@ mod tests {
     use crate::{auth::UserInfo, testing};
 
     #[tokio::test]
-    async fn a_follower_is_woken_by_its_kinds_alone() {
+    async fn subscriber_is_notified_only_for_its_kinds() {
         let handle = testing::server().await;
         let storage = &handle.server().storage;
         let mut news = storage.caches.changes_of(&[SECRETS]);

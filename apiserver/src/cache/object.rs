@@ -20,33 +20,33 @@ use parking_lot::Mutex;
 use super::versions::Versions;
 use crate::encryption::Encryption;
 
-/// An object as the cache holds it. There may be hundreds of thousands: whatever its bytes or its key say is not kept again.
+/// A cache entry. There may be hundreds of thousands, so it avoids duplicating data held in its bytes or its key.
 #[derive(Debug)]
 pub struct CachedObject {
     /// Key in the store.
     pub key: Arc<str>,
-    /// The bytes that clients get.
+    /// The bytes sent to clients.
     pub encoded: Encoded,
-    /// What selectors look at.
+    /// The metadata that selectors match.
     pub header: Header,
     /// Values of the kind's selectable fields, in the strategy's order.
     pub fields: Box<[Box<str>]>,
     /// Revision of its last change.
     pub revision: i64,
     is_namespaced: bool,
-    /// Serial number of a version of its definition that serves it as it is stored; 0 while none is known to.
+    /// Serial number of a CRD version that serves the stored bytes unchanged; 0 if none is known.
     served_as_stored: AtomicU32,
     forms: OnceLock<Box<Forms>>,
 }
 
-/// Other forms of an object, each made on first use.
+/// Derived representations of an object, each computed on first use.
 #[derive(Debug, Default)]
 struct Forms {
     protobuf: OnceLock<Option<Enveloped>>,
-    /// The message of its metadata alone.
+    /// The protobuf `PartialObjectMetadata` message.
     partial: OnceLock<Option<Bytes>>,
     uid: OnceLock<Box<str>>,
-    /// What the last table said of it.
+    /// The most recently rendered table row.
     row: Mutex<Option<Arc<Row>>>,
     versions: Versions,
 }
@@ -57,13 +57,13 @@ impl CachedObject {
         Self { key, encoded, header, fields, revision, is_namespaced, served_as_stored, forms: OnceLock::new() }
     }
 
-    /// Its name: the end of its key.
+    /// The last segment of the key.
     #[must_use]
     pub fn name(&self) -> &str {
         self.key.rsplit('/').next().unwrap_or_default()
     }
 
-    /// Its namespace: the part of its key before the name; empty where its kind has none.
+    /// The key segment before the name; empty for cluster-scoped kinds.
     #[must_use]
     pub fn namespace(&self) -> &str {
         if self.is_namespaced { self.key.rsplit('/').nth(1).unwrap_or_default() } else { "" }
@@ -73,25 +73,25 @@ impl CachedObject {
         self.forms.get_or_init(Box::default)
     }
 
-    /// Its UID, for whoever asks often: each create asks for that of its namespace.
+    /// Memoized for hot paths: every create reads the UID of its namespace.
     #[must_use]
     pub fn uid(&self) -> &str {
         self.forms().uid.get_or_init(|| self.encoded.uid().into())
     }
 
-    /// Its protobuf, as the resource has it that it is stored as. `None` for a kind that has none.
+    /// The protobuf encoding in the storage version, `resource`. `None` if the kind has no protobuf schema.
     #[must_use]
     pub fn protobuf(&self, resource: &Resource) -> Option<&Enveloped> {
         self.forms().protobuf.get_or_init(|| resource.protobuf(&self.encoded)).as_ref()
     }
 
-    /// The message of its `PartialObjectMetadata`.
+    /// The object as a protobuf `PartialObjectMetadata` message.
     #[must_use]
     pub fn partial_message(&self) -> Option<Bytes> {
         self.forms().partial.get_or_init(|| protobuf::partial_message(&self.encoded.metadata())).clone()
     }
 
-    /// Its row in a table.
+    /// The object's table row, cached until it becomes stale.
     #[must_use]
     pub fn row(&self, resource: &Resource, now: Timestamp) -> Arc<Row> {
         let mut kept = self.forms().row.lock();
@@ -99,43 +99,43 @@ impl CachedObject {
         Arc::clone(kept.get_or_insert_with(|| Arc::new(Row::of(resource, &self.encoded, now))))
     }
 
-    /// What the versions of its definition make of it, where that is something else than it is.
+    /// Cached conversions to the CRD versions whose result differs from the stored object.
     #[must_use]
     pub fn versions(&self) -> &Versions {
         &self.forms().versions
     }
 
-    /// The object as a version serves it, if that is known.
+    /// The object in a served version, if the conversion is cached or known to be unnecessary.
     #[must_use]
     pub fn served(self: &Arc<Self>, served: &Served) -> Option<Arc<Self>> {
         if self.is_served_as_stored(served) { Some(Arc::clone(self)) } else { self.forms.get()?.versions.get(served) }
     }
 
-    /// Whether a version is known to find nothing to prune, default or convert.
+    /// Whether serving the object in this version is known to need no pruning, defaulting or conversion.
     #[must_use]
     pub fn is_served_as_stored(&self, served: &Served) -> bool {
         self.served_as_stored.load(Ordering::Relaxed) == served.version().serial
     }
 
-    /// Takes note that it does not. Nearly all objects are like that, and need no room for it.
+    /// Records that this version serves the stored bytes unchanged. This is the common case, so it does not allocate.
     pub fn set_served_as_stored(&self, served: &Served) {
         self.served_as_stored.store(served.version().serial, Ordering::Relaxed);
     }
 
-    /// The same object with other bytes: as another version of its kind.
+    /// A copy with different bytes, representing the object in another API version.
     #[must_use]
     pub fn with_encoded(&self, encoded: Encoded) -> Self {
         Self::new(Arc::clone(&self.key), self.is_namespaced, encoded, self.header.clone(), self.fields.clone())
     }
 
-    /// The value of a field that selectors may name; `None` where its kind has no such field.
+    /// The value of a selectable field; `None` if the kind has no such field.
     #[must_use]
     pub fn field(&self, resource: &Resource, path: &str) -> Option<&str> {
         let position = resource.stored().strategy.selectable_fields().iter().position(|field| *field == path)?;
         self.fields.get(position).map(|value| &**value)
     }
 
-    /// Fields of custom resources change with their definition: they are read when they are asked for.
+    /// The selectable fields of a custom resource change with its CRD, so they are extracted on demand.
     fn selected_custom(&self, served: &Served, labels: &LabelSelector, fields: &FieldSelector) -> bool {
         if !labels.matches(&self.header.labels) {
             return false;
@@ -156,7 +156,7 @@ impl CachedObject {
         fields.matches(|path| values.iter().find(|(known, _)| *known == path).map_or("", |(_, value)| value.as_str()))
     }
 
-    /// Whether selectors select it.
+    /// Whether the object matches both selectors.
     #[must_use]
     pub fn selected(&self, resource: &Resource, labels: &LabelSelector, fields: &FieldSelector) -> bool {
         if let Some(served) = resource.strategy.custom().filter(|_| fields.looks_inside()) {
@@ -171,10 +171,11 @@ impl CachedObject {
     }
 }
 
-/// Decodes stored bytes into what the cache holds.
+/// Decodes stored bytes into a cache entry.
 ///
 /// # Errors
-/// Why they cannot be decrypted or decoded. The object must not seem gone for that: its dependents would go with it.
+/// The bytes cannot be decrypted or decoded. Callers must not treat the object as deleted, or its dependents would be garbage
+/// collected.
 pub fn decode_object(
     encryption: &Encryption,
     resource: &Resource,

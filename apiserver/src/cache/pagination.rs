@@ -7,19 +7,19 @@ use std::{
 
 use super::snapshot::Snapshot;
 
-/// Snapshots that are kept of a resource; what is not kept comes from the store's history.
+/// Maximum snapshots retained per resource. Other revisions are read from the store's history.
 const SNAPSHOTS_MAX: usize = 8;
-/// Pages of a snapshot of which it is kept how much follows them.
+/// Maximum remaining-item counts cached per snapshot.
 const COUNTS_MAX: usize = 32;
-/// How long one is kept.
+/// How long a snapshot is retained.
 pub(super) const KEPT: Duration = Duration::from_secs(75);
 
-/// What is left of a list: the objects under a prefix, from a key on.
+/// The unread key range of a paginated list.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Remainder {
-    /// What all keys of the list begin with.
+    /// Key prefix of the whole list.
     pub prefix: String,
-    /// The least of those that are left.
+    /// Inclusive lower bound of the remaining keys.
     pub start: String,
 }
 
@@ -27,7 +27,7 @@ struct Kept {
     revision: i64,
     since: Instant,
     snapshot: Snapshot,
-    /// Each page says how many objects follow it: the first counts them, and the others need not.
+    /// Cached `remainingItemCount` values, so that only the first page has to count objects.
     counts: VecDeque<(Remainder, usize)>,
 }
 
@@ -36,22 +36,22 @@ struct Kept {
 pub(super) struct Pages(VecDeque<Kept>);
 
 impl Pages {
-    /// The one of a revision.
+    /// The unexpired snapshot at `revision`.
     pub fn of(&self, revision: i64, now: Instant) -> Option<Snapshot> {
         let kept = self.0.iter().find(|kept| kept.revision == revision && now.duration_since(kept.since) < KEPT)?;
         Some(kept.snapshot.clone())
     }
 
-    /// How many objects a rest of it has, if that is known.
+    /// The cached number of objects in `rest` at `revision`.
     pub fn counted(&self, revision: i64, rest: &Remainder) -> Option<usize> {
         let kept = self.0.iter().find(|kept| kept.revision == revision)?;
         kept.counts.iter().find(|(known, _)| known == rest).map(|(_, count)| *count)
     }
 
-    /// Keeps one for a while.
+    /// Retains a snapshot for [`KEPT`], evicting the oldest at capacity.
     pub fn keep(&mut self, revision: i64, snapshot: &Snapshot, counted: Option<(Remainder, usize)>, now: Instant) {
         self.let_go(now);
-        // A token does not live for ever by being used: the snapshot is as old as the list.
+        // Using a continue token does not extend its life: the snapshot's age counts from the first page.
         if let Some(kept) = self.0.iter_mut().find(|kept| kept.revision == revision) {
             counted.into_iter().for_each(|counted| kept.counts.push_front(counted));
             kept.counts.truncate(COUNTS_MAX);
@@ -63,7 +63,7 @@ impl Pages {
         self.0.push_back(Kept { revision, since: now, snapshot: snapshot.clone(), counts: counted.into_iter().collect() });
     }
 
-    /// Lets those go whose time is over: each holds objects that have changed or are gone.
+    /// Drops expired snapshots, which pin updated and deleted objects in memory.
     pub fn let_go(&mut self, now: Instant) {
         self.0.retain(|kept| now.duration_since(kept.since) < KEPT);
     }
@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_snapshot_is_kept_for_its_time_and_no_longer() {
+    fn snapshots_expire_and_are_bounded_in_number() {
         let (begin, mut pages) = (Instant::now(), Pages::default());
         pages.keep(7, &Snapshot::default(), None, begin);
         pages.keep(7, &Snapshot::default(), None, begin + KEPT / 2);
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn a_count_is_that_of_its_revision_its_prefix_and_its_start() {
+    fn remaining_counts_are_keyed_by_revision_prefix_and_start() {
         let (now, mut pages) = (Instant::now(), Pages::default());
         let rest = |prefix: &str, start: usize| Remainder { prefix: prefix.into(), start: format!("a/b/{start}") };
         (0..100).for_each(|start| pages.keep(7, &Snapshot::default(), Some((rest("a/", start), 100 - start)), now));

@@ -21,17 +21,16 @@ use super::{
     snapshot::{Snapshot, node_field},
 };
 
-/// Most events that a window holds.
 const WINDOW_EVENTS_MAX: usize = 4096;
-/// Most bytes of objects that a window keeps alive.
+/// Maximum total size of the objects that a window retains.
 const WINDOW_BYTES_MAX: usize = 8 << 20;
 
-/// What happened to an object.
+/// A change to one object.
 #[derive(Clone, Debug)]
 pub enum Change {
-    /// It was created or changed; the object as it was before, if it was there.
+    /// A create or update: the new object, and the previous one if it existed.
     Put(Arc<CachedObject>, Option<Arc<CachedObject>>),
-    /// It was removed; the object as it was last.
+    /// A deletion, with the object's last state.
     Delete(Arc<CachedObject>),
 }
 
@@ -49,9 +48,7 @@ impl Change {
 /// One event of a window.
 #[derive(Debug)]
 pub struct Event {
-    /// Revision of the change.
     pub revision: i64,
-    /// What happened.
     pub change: Change,
 }
 
@@ -63,20 +60,17 @@ impl Event {
     }
 }
 
-/// What the store says of one key.
+/// A change to one key, as received from the store.
 pub(super) enum Update<'a> {
-    /// It has this object.
     Put(Arc<CachedObject>),
-    /// What it has cannot be decrypted or decoded, and why.
+    /// A key whose value cannot be decrypted or decoded, and the error.
     Unreadable(&'a str, String),
-    /// It is gone.
     Delete(&'a str),
 }
 
-/// Why events cannot be had from the window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WindowError {
-    /// They are older than the window.
+    /// The requested events have been evicted from the window.
     TooOld,
 }
 
@@ -89,7 +83,7 @@ pub struct Window {
 #[derive(Default)]
 struct State {
     objects: Snapshot,
-    /// Objects that cannot be read, with the reason: by nobody's fault there are none.
+    /// Errors of the objects that cannot be decrypted or decoded, by key. Normally empty.
     unreadable: BTreeMap<Arc<str>, String>,
     events: VecDeque<Arc<Event>>,
     /// Sequence number of the first event in `events`.
@@ -103,22 +97,21 @@ struct State {
     node_changes: Option<NodeChanges>,
 }
 
-/// One resource.
+/// The watch cache of one resource.
 pub struct ResourceCache {
-    /// Which resource.
     pub resource: &'static Resource,
     /// Prefix of its keys in the store, with a slash at the end.
     pub prefix: String,
-    /// Ends the watches: for good when the resource is served no longer.
+    /// Cancelled to end the current watches. Stays cancelled once the resource is removed.
     closed: Mutex<CancellationToken>,
     state: RwLock<State>,
     interests: Interests,
-    /// What lists in pages are read from.
+    /// Snapshots for paginated lists.
     pages: Mutex<Pages>,
     decoded: Decoded,
 }
 
-/// A watcher's place: what it has not taken yet is kept for it.
+/// A watcher's registration and its queue of pending events. Unregisters on drop.
 pub struct Subscription {
     cache: Arc<ResourceCache>,
     interest: Interest,
@@ -132,17 +125,17 @@ impl Subscription {
         self.queue.filled().await;
     }
 
-    /// How many watchers hear of the same events, this one included.
+    /// Number of watchers with the same scope, including this one.
     #[must_use]
     pub fn company(&self) -> usize {
         self.cache.interests.company(&self.interest)
     }
 
-    /// Up to `limit` events of interest, in order, and the rest of the last one's revision: whoever has to go on from the
-    /// store's history begins with the next.
+    /// Takes up to `limit` events in order, plus the rest of the last one's revision, so that a watcher can resume from the
+    /// store's history at the next revision.
     ///
     /// # Errors
-    /// Some have left the window before they were taken.
+    /// Some events were evicted from the window before they were taken.
     pub fn take(&self, limit: usize) -> Result<Vec<Arc<Event>>, WindowError> {
         let positions = self.queue.take(limit);
         if positions.is_empty() {
@@ -169,7 +162,6 @@ impl Drop for Subscription {
 }
 
 impl ResourceCache {
-    /// An empty cache.
     #[must_use]
     pub fn new(resource: &'static Resource, prefix: String) -> Self {
         let (interests, pages, closed) = (Interests::default(), Mutex::default(), Mutex::default());
@@ -178,18 +170,18 @@ impl ResourceCache {
         Self { resource, prefix, closed, state, interests, pages, decoded: Decoded::default() }
     }
 
-    /// When the watches that begin now have to end.
+    /// The token that signals a new watch to end.
     #[must_use]
     pub fn closed(&self) -> CancellationToken {
         self.closed.lock().clone()
     }
 
-    /// Ends the watches, and all that will begin: the resource is served no longer.
+    /// Ends all current and future watches because the resource was removed.
     pub fn close(&self) {
         self.closed.lock().cancel();
     }
 
-    /// Ends the watches that there are: whoever begins again sees its objects as their definition has them now.
+    /// Ends the current watches, so that clients reconnect and receive objects under the updated CRD.
     pub fn end_watches(&self) {
         let mut closed = self.closed.lock();
         if !closed.is_cancelled() {
@@ -197,7 +189,7 @@ impl ResourceCache {
         }
     }
 
-    /// Begins anew with what the store holds at `revision`.
+    /// Replaces the contents with the store's state at `revision`.
     pub(super) fn reset(&self, objects: Vec<CachedObject>, unreadable: BTreeMap<Arc<str>, String>, revision: i64) {
         let mut snapshot = Snapshot::of(self.resource);
         for object in objects {
@@ -209,7 +201,7 @@ impl ResourceCache {
         self.lose_window(&mut state, revision);
     }
 
-    /// Who watches has to look at the store's history for what happened up to `revision`.
+    /// Clears the window. Watchers must read events up to `revision` from the store's history.
     fn lose_window(&self, state: &mut State, revision: i64) {
         state.first += state.events.len() as u64;
         state.events.clear();
@@ -222,7 +214,7 @@ impl ResourceCache {
         self.interests.lose();
     }
 
-    /// Why an object cannot be read; `None` for all others.
+    /// The decryption or decoding error of an object, if it is unreadable.
     #[must_use]
     pub fn unreadable(&self, key: &str) -> Option<String> {
         self.state.read().unreadable.get(key).cloned()
@@ -242,7 +234,7 @@ impl ResourceCache {
         key.starts_with(prefix).then(|| (Arc::clone(key), why.clone()))
     }
 
-    /// Takes in all of one revision at once: who saw a part of it would watch from behind it, and never hear the rest.
+    /// Applies one revision atomically. A client that listed a partial revision would watch from after it and miss the rest.
     pub(super) fn apply<'a>(&self, revision: i64, updates: impl IntoIterator<Item = Update<'a>>) {
         let mut state = self.state.write();
         for update in updates {
@@ -252,8 +244,8 @@ impl ResourceCache {
                     let before = state.objects.insert(&object);
                     self.push(&mut state, Event { revision, change: Change::Put(object, before) });
                 }
-                // What it was before is not shown either, and no event can tell of it: watches go to the store's history, and
-                // end there.
+                // Hide the previous state too. No event can represent this, so watches fall back to the store's history and fail
+                // there.
                 Update::Unreadable(key, why) => {
                     state.objects.remove(key);
                     state.unreadable.insert(key.into(), why);
@@ -269,19 +261,17 @@ impl ResourceCache {
         }
     }
 
-    /// Number of objects.
     #[must_use]
     pub fn len(&self) -> usize {
         self.state.read().objects.len()
     }
 
-    /// Whether there are none.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Differs whenever an object does.
+    /// An opaque value that changes whenever any object changes.
     #[must_use]
     pub fn version(&self) -> (u64, i64) {
         let state = self.state.read();
@@ -299,10 +289,10 @@ impl ResourceCache {
         self.interests.tell(&event.change, position, WINDOW_EVENTS_MAX);
     }
 
-    /// The events after `revision` that are of interest, and all that come.
+    /// Subscribes to past and future events in scope after `revision`.
     ///
     /// # Errors
-    /// Some of them have left the window.
+    /// Some of the events have been evicted from the window.
     pub fn subscribe(self: &Arc<Self>, interest: Interest, revision: i64) -> Result<Subscription, WindowError> {
         let state = self.state.read();
         if revision < state.since {
@@ -319,7 +309,7 @@ impl ResourceCache {
         Some((state.node_changes.as_ref()?.after(interest, revision)?, state.last))
     }
 
-    /// The objects as they are, the revision at which they are so at least, and all events that come.
+    /// Atomically returns a snapshot, the revision of its last change, and a subscription to later events.
     #[must_use]
     pub fn snapshot_and_subscribe(self: &Arc<Self>, interest: Interest) -> (Snapshot, i64, Subscription) {
         let state = self.state.read();
@@ -327,7 +317,7 @@ impl ResourceCache {
         (state.objects.clone(), state.last, subscription)
     }
 
-    /// While the state is held no event can come in between.
+    /// The caller holds the state lock, so no event can arrive between replay and registration.
     fn subscribe_within(self: &Arc<Self>, state: &State, interest: Interest, revision: i64) -> Subscription {
         let queue = Arc::new(Queue::default());
         let passed = state.events.partition_point(|event| event.revision <= revision);
@@ -340,66 +330,64 @@ impl ResourceCache {
         Subscription { cache: Arc::clone(self), interest, name, queue }
     }
 
-    /// How often a watcher was told of an event: what writes have cost by being watched.
+    /// Total number of events queued for watchers, a measure of the fan-out cost of writes.
     #[must_use]
     pub fn watchers_told(&self) -> u64 {
         self.interests.touched()
     }
 
-    /// One object.
     #[must_use]
     pub fn get(&self, key: &str) -> Option<Arc<CachedObject>> {
         self.state.read().objects.get(key).cloned()
     }
 
-    /// All objects as they are now; later changes do not show in it.
+    /// A point-in-time view of all objects, unaffected by later changes.
     #[must_use]
     pub fn snapshot(&self) -> Snapshot {
         self.state.read().objects.clone()
     }
 
-    /// All objects as they are now, decoded and in the order of their names. They stay in memory: it is for kinds of which there are few.
+    /// All objects, decoded and sorted by key. The result stays in memory, so use this only for kinds with few objects.
     #[must_use]
     pub fn values(&self) -> Arc<Vec<Arc<Value>>> {
-        // What changes meanwhile is decoded now and again the next time.
+        // The version is read first, so a concurrent change only causes another decode on the next call.
         let version = self.version();
         self.decoded.get(version, || self.snapshot().values().map(|object| Arc::new(object.encoded.value())).collect())
     }
 
-    /// How many changes this cache has heard of.
+    /// Total number of events that this cache has received.
     #[must_use]
     pub fn heard(&self) -> u64 {
         let state = self.state.read();
         state.first + state.events.len() as u64
     }
 
-    /// All objects as they are now, and the revision of the last change.
+    /// A snapshot and the revision of its last change.
     #[must_use]
     pub fn snapshot_and_revision(&self) -> (Snapshot, i64) {
         let state = self.state.read();
         (state.objects.clone(), state.last)
     }
 
-    /// All objects as they were at a revision, if that is how they still are; `complete` is the revision up to which
-    /// everything has been heard.
+    /// The snapshot at `revision`, if nothing has changed since. `complete` is the revision up to which the cache is synced.
     #[must_use]
     pub fn snapshot_at(&self, revision: i64, complete: i64) -> Option<Snapshot> {
         let state = self.state.read();
         (state.last..=complete).contains(&revision).then(|| state.objects.clone())
     }
 
-    /// The snapshot that was kept for a list in pages.
+    /// The snapshot retained for a paginated list at `revision`.
     #[must_use]
     pub fn kept(&self, revision: i64) -> Option<Snapshot> {
         self.pages.lock().of(revision, Instant::now())
     }
 
-    /// Keeps a snapshot for a while, because a list in pages will come back to it; and how much of it is left, if that was counted.
+    /// Retains a snapshot for the later pages of a list, with the remaining item count if known.
     pub fn keep(&self, revision: i64, snapshot: &Snapshot, counted: Option<(Remainder, usize)>) {
         self.pages.lock().keep(revision, snapshot, counted, Instant::now());
     }
 
-    /// How many objects are left of a list in pages, if the page before has said so.
+    /// The remaining item count of a paginated list, if the previous page recorded it.
     #[must_use]
     pub fn counted(&self, revision: i64, rest: &Remainder) -> Option<usize> {
         self.pages.lock().counted(revision, rest)
@@ -430,7 +418,7 @@ impl ResourceCache {
         Ok(Window { next: state.first + passed as u64 })
     }
 
-    /// Up to `limit` events from a position on, which moves past them.
+    /// Reads up to `limit` events and advances `window` past them.
     pub fn read(&self, window: &mut Window, limit: usize) -> Result<Vec<Arc<Event>>, WindowError> {
         let state = self.state.read();
         let Some(skip) = window.next.checked_sub(state.first) else { return Err(WindowError::TooOld) };

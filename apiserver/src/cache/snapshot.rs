@@ -11,7 +11,7 @@ use super::{
     object::CachedObject,
 };
 
-/// The selectable field by which objects are indexed: each node asks for its own pods, and for its own devices.
+/// The indexed selectable field: each node lists its own pods and devices.
 const NODE_NAME: &str = "spec.nodeName";
 
 /// Position of [`NODE_NAME`] among a resource's selectable fields.
@@ -19,11 +19,11 @@ pub(super) fn node_field(resource: &Resource) -> Option<usize> {
     resource.stored().strategy.selectable_fields().iter().position(|field| *field == NODE_NAME)
 }
 
-/// Objects in the order of their keys. A copy shares everything with the cache, and later changes do not show in it.
+/// Objects in key order. A clone shares its memory with the cache and is unaffected by later changes.
 #[derive(Clone, Default)]
 pub struct Snapshot {
     by_key: OrdMap<Arc<str>, Arc<CachedObject>>,
-    /// Where the kind has [`NODE_NAME`].
+    /// Set if the kind has the selectable field [`NODE_NAME`].
     by_node: Option<Index>,
     by_label: LabelIndex,
 }
@@ -33,7 +33,7 @@ pub struct Snapshot {
 struct Index {
     /// Position of the field among the selectable ones.
     field: usize,
-    /// Value and key.
+    /// Pairs of field value and object key.
     entries: OrdSet<(Arc<str>, Arc<str>)>,
 }
 
@@ -52,16 +52,15 @@ impl Index {
     }
 }
 
-/// Objects that lie in a snapshot.
 type Objects<'a> = Box<dyn Iterator<Item = &'a Arc<CachedObject>> + 'a>;
 
 impl Snapshot {
-    /// One without objects.
+    /// Creates an empty snapshot with the resource's indexes.
     pub(super) fn of(resource: &Resource) -> Self {
         Self { by_node: node_field(resource).map(|field| Index { field, entries: OrdSet::new() }), ..Self::default() }
     }
 
-    /// Takes an object in; out comes the one whose place it takes.
+    /// Inserts an object and returns the one it replaces.
     pub(super) fn insert(&mut self, object: &Arc<CachedObject>) -> Option<Arc<CachedObject>> {
         let before = self.by_key.insert(Arc::clone(&object.key), Arc::clone(object));
         if let Some(index) = &mut self.by_node {
@@ -80,25 +79,22 @@ impl Snapshot {
         Some(before)
     }
 
-    /// Number of objects.
     #[must_use]
     pub fn len(&self) -> usize {
         self.by_key.len()
     }
 
-    /// Whether there are none.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.by_key.is_empty()
     }
 
-    /// One object.
     #[must_use]
     pub fn get(&self, key: &str) -> Option<&Arc<CachedObject>> {
         self.by_key.get(key)
     }
 
-    /// All objects.
+    /// Iterates in key order.
     pub fn values(&self) -> impl Iterator<Item = &Arc<CachedObject>> {
         self.by_key.values()
     }
@@ -108,7 +104,7 @@ impl Snapshot {
         self.between(prefix, &end_of(prefix))
     }
 
-    /// Those of them that a selector selects.
+    /// The objects under `prefix` that match `selector`.
     pub fn labelled<'a>(
         &'a self,
         prefix: &str,
@@ -117,7 +113,7 @@ impl Snapshot {
         self.candidates(&Interest::Everything, selector, prefix, prefix).filter(|object| selector.matches(&object.header.labels))
     }
 
-    /// Those under a prefix, from a key on, among which are all that are of interest and that a selector selects.
+    /// A superset of the objects under `prefix`, from key `start` on, that match `interest` and `selector`.
     #[must_use]
     pub fn candidates<'a>(&'a self, interest: &Interest, selector: &'a LabelSelector, prefix: &str, start: &str) -> Objects<'a> {
         let end = end_of(prefix);
@@ -132,7 +128,7 @@ impl Snapshot {
         }
     }
 
-    /// The objects between two keys, but for long runs of those that lack a label which a selector names.
+    /// The objects between two keys, skipping long runs that lack a label required by `selector`.
     fn leaping<'a>(
         &'a self,
         selector: &'a LabelSelector,
@@ -146,7 +142,7 @@ impl Snapshot {
             if misses > MISSES_MAX {
                 let next = self.by_label.leap(selector, &object.key);
                 let next = next.as_deref().map_or(end.as_str(), |next| next.min(&end));
-                // It lies further on, unless fingerprints are the same by chance.
+                // The seek always moves forward, except on a fingerprint collision.
                 if next > &*object.key {
                     objects = self.between(next, &end);
                 }
@@ -161,7 +157,7 @@ impl Snapshot {
     }
 }
 
-/// The first key after all that begin with a prefix, whose last character is a slash: `0` follows that.
+/// The exclusive upper bound for a prefix that ends with `/`. In ASCII, `0` follows `/`.
 fn end_of(prefix: &str) -> String {
     [prefix.strip_suffix('/').unwrap_or(prefix), "0"].concat()
 }
@@ -195,9 +191,9 @@ mod tests {
         (0..NAMESPACES.len(), 0..40).prop_map(|(namespace, name)| format!("/registry/pods/{}/{name}", NAMESPACES[namespace]))
     }
 
-    /// Aim: a list by labels costs what it finds. Method: count what is looked at of 5,000 pods, all with one label and two with another.
+    /// The cost of a label query must be proportional to its result. Of 5,000 pods, all share one label and two share another.
     #[test]
-    fn pods_without_a_label_are_passed_over() {
+    fn label_query_skips_non_matching_pods() {
         let mut snapshot = Snapshot::of(registry::of(&PODS).unwrap());
         for number in 0..5000 {
             let labels = json!({"all": "yes", "app": (number % 2500).to_string()});
@@ -213,9 +209,9 @@ mod tests {
     }
 
     proptest! {
-        /// Aim: leaps pass over nothing that is selected. Method: labels come, change and go, most of them rare.
+        /// Seeks must never skip a match while mostly rare labels are added, changed and removed.
         #[test]
-        fn selectors_find_what_a_look_at_every_object_finds(
+        fn indexed_label_query_matches_full_scan(
             changes in prop::collection::vec((key(), prop::option::weighted(0.8, (0..12_u8, 0..3_u8))), 0..400),
             start in key(),
         ) {
@@ -238,9 +234,9 @@ mod tests {
             }
         }
 
-        /// Aim: who asks for a node's pods or for one name gets those, and no other is looked at. Method: pods come, move and go.
+        /// A query by node or name must visit only its results while pods are created, moved and deleted.
         #[test]
-        fn candidates_are_those_of_interest_and_no_others(
+        fn candidates_match_the_interest_exactly(
             changes in prop::collection::vec((key(), prop::option::weighted(0.7, 0..NODES.len())), 0..300),
             (one, start) in (key(), key()),
         ) {

@@ -18,19 +18,18 @@ use parking_lot::Mutex;
 
 use super::CachedObject;
 
-/// What becomes of an object.
 pub type ConversionResult = Result<Arc<CachedObject>, Status>;
-/// What is on its way to a webhook.
+/// A pending call to a conversion webhook.
 pub type Conversion = BoxFuture<'static, ConversionResult>;
 
-/// Versions of one object, as many as are served at most.
+/// The conversions of one object, at most one per served version.
 #[derive(Debug, Default)]
 pub struct Versions(Mutex<Vec<Known>>);
 
-/// What is known of one version.
+/// The cache entry for one version.
 #[derive(Debug)]
 struct Known {
-    /// The definition's versions, by which it was made: another schema makes another object.
+    /// The CRD versions used for the conversion. A schema change invalidates the entry.
     versions: Weak<[Version]>,
     name: Box<str>,
     state: State,
@@ -38,7 +37,7 @@ struct Known {
 
 #[derive(Debug)]
 enum State {
-    /// The question is under way as long as somebody waits for it.
+    /// In flight for as long as at least one caller awaits it.
     Asked(WeakShared<Conversion>),
     Answered(Arc<CachedObject>),
 }
@@ -57,7 +56,7 @@ fn set(known: &mut Vec<Known>, served: &Served, state: State) {
 }
 
 impl Versions {
-    /// The object in a version, if it was made.
+    /// Returns the cached conversion to a version.
     pub fn get(&self, served: &Served) -> Option<Arc<CachedObject>> {
         let known = self.0.lock();
         known.iter().find(|known| known.is(served)).and_then(|known| match &known.state {
@@ -66,12 +65,12 @@ impl Versions {
         })
     }
 
-    /// Keeps the object in a version.
+    /// Caches the conversion to a version.
     pub fn keep(&self, served: &Served, object: Arc<CachedObject>) {
         set(&mut self.0.lock(), served, State::Answered(object));
     }
 
-    /// The object in a version; what nobody knows or has asked yet is asked.
+    /// Returns the cached conversion, joins one in flight, or starts one with `ask`.
     pub async fn get_or_convert(&self, served: &Served, ask: impl FnOnce() -> Conversion) -> ConversionResult {
         let question = {
             let mut known = self.0.lock();

@@ -30,12 +30,12 @@ use crate::{
     storage::{Guard, Outcome},
 };
 
-/// Wait before what failed or waits for others is looked at again.
+/// Delay before a failed or blocked sync is retried.
 const RETRY: Duration = Duration::from_millis(500);
-/// Who owns what is written here, as in Kubernetes.
+/// Field manager of this controller's writes, as in Kubernetes.
 const MANAGER: &str = "kube-apiserver";
 
-/// Follows the definitions until `cancel`.
+/// Reconciles CRDs until cancelled.
 pub async fn run(handle: Handle, cancel: CancellationToken) {
     let Some(resource) = registry::of(&CUSTOM_RESOURCE_DEFINITIONS) else { return };
     let Some(cache) = handle.server().storage.caches.of(resource) else { return };
@@ -52,13 +52,13 @@ pub async fn run(handle: Handle, cancel: CancellationToken) {
             return;
         }
         if unfinished {
-            // Objects that go one by one make many revisions; one look at a time is enough.
+            // Each deleted object creates a revision; coalesce them into one sync.
             tokio::time::sleep(RETRY / 10).await;
         }
     }
 }
 
-/// What is remembered of the definitions between two looks: a cluster may have a thousand, each of a megabyte.
+/// A summary of each CRD, kept between syncs to avoid decoding: a cluster may have a thousand CRDs of a megabyte each.
 #[derive(Default)]
 struct Overview(BTreeMap<String, Known>);
 
@@ -66,16 +66,16 @@ struct Known {
     revision: i64,
     uid: String,
     group: String,
-    /// Names that it has.
+    /// `status.acceptedNames`.
     accepted: Names,
     has_all_names: bool,
-    /// Whether nothing is left to do.
+    /// Whether this revision is fully reconciled.
     is_settled: bool,
 }
 
 impl Overview {
-    /// Takes in how the definitions are now. Out come those to look at: what has changed or waits, and who may now have a name
-    /// that another has given up.
+    /// Updates the summaries and returns the CRDs to sync: changed or unfinished ones, and ones whose name conflict may be
+    /// resolved.
     fn update(&mut self, now: &Snapshot) -> Vec<Value> {
         let names: BTreeSet<&str> = now.values().map(|object| object.name()).collect();
         let mut changed_groups = BTreeSet::new();
@@ -98,7 +98,7 @@ impl Overview {
         waiting.map(|object| object.encoded.value()).collect()
     }
 
-    /// Nothing is left to do with a definition, which has these names: the next one may not have them too.
+    /// Marks a CRD as reconciled and records its accepted names, so that the next CRD cannot claim them.
     fn settle(&mut self, definition: &Value, accepted: Names) -> bool {
         if let Some(known) = self.0.get_mut(meta::name(definition)) {
             (known.accepted, known.is_settled) = (accepted, true);
@@ -106,7 +106,7 @@ impl Overview {
         true
     }
 
-    /// Names that the other definitions of a group have.
+    /// The names accepted for the other CRDs in the same group.
     fn taken(&self, definition: &Value) -> Taken {
         let mut taken = Taken::default();
         for other in
@@ -131,10 +131,10 @@ impl Known {
     }
 }
 
-/// One look at these definitions; whether nothing is left to do.
+/// Syncs each CRD once. Returns whether all are fully reconciled.
 async fn pass(handle: &Handle, resource: &'static Resource, definitions: &[Value], overview: &mut Overview) -> bool {
     let mut done = true;
-    // Whoever comes does not wait for those who go.
+    // Sync terminating CRDs last, so that they do not delay new ones.
     let (going, coming): (Vec<&Value>, Vec<&Value>) = definitions.iter().partition(|definition| meta::is_deleting(definition));
     for definition in coming.into_iter().chain(going) {
         let worked = if meta::is_deleting(definition) {
@@ -155,7 +155,7 @@ async fn pass(handle: &Handle, resource: &'static Resource, definitions: &[Value
     done
 }
 
-/// Gives a definition the names that are free; the names that it has then.
+/// Accepts a CRD's non-conflicting names and returns its resulting `acceptedNames`.
 async fn accept(handle: &Handle, resource: &'static Resource, definition: &Value, taken: &Taken) -> Result<Names, Status> {
     let now = Timestamp::now();
     let next = reconcile(definition, taken, now);
@@ -168,7 +168,7 @@ async fn accept(handle: &Handle, resource: &'static Resource, definition: &Value
     write(handle, resource, definition, now, change).await.map(|()| names)
 }
 
-/// Changes a definition's status, as its owner; where nothing comes out the definition goes.
+/// Updates a CRD's status as [`MANAGER`]. Deletes the CRD if `change` returns `None`.
 async fn write(
     handle: &Handle,
     resource: &'static Resource,
@@ -177,7 +177,7 @@ async fn write(
     change: impl Fn(&Value) -> Option<Value>,
 ) -> Result<(), Status> {
     let change = |current: Value| {
-        // Nothing that was decided holds for one that was made anew.
+        // The change does not apply to a CRD that was recreated under the same name.
         if meta::uid(&current) != meta::uid(definition) {
             return Err(Status::not_found(resource.key.group, resource.key.plural, meta::name(definition)));
         }
@@ -188,7 +188,7 @@ async fn write(
     handle.server().storage.change(resource, "", meta::name(definition), change).await.map(drop)
 }
 
-/// Deletes the objects of a definition that is going, then lets it go; whether it is gone.
+/// Deletes a terminating CRD's objects, then removes its cleanup finalizer. Returns whether cleanup is complete.
 pub(super) async fn finish(handle: &Handle, resource: &'static Resource, definition: &Value) -> Result<bool, Status> {
     if !meta::finalizers(definition).any(|name| name == CLEANUP_FINALIZER) {
         return Ok(true);

@@ -24,15 +24,15 @@ use crate::{
 
 /// How long a conversion webhook may take.
 const DEADLINE: Duration = Duration::from_secs(30);
-/// Questions of one list that wait together.
+/// Maximum concurrent ConversionReview requests per list.
 const QUESTIONS_AT_ONCE: usize = 4;
 
 fn version_of(object: &Value) -> &str {
     object["apiVersion"].as_str().unwrap_or_default()
 }
 
-/// An object as the version in which it is stored completes it: the one that is served adds nothing of its own to what was
-/// converted.
+/// Applies the defaults of the version in which the object is stored. The served version's defaults are not applied after
+/// conversion.
 fn defaulted(served: &Served, mut object: Value) -> Result<Value, Status> {
     let own = version_of(&object).rsplit('/').next().unwrap_or_default();
     let own = served.definition.versions.iter().position(|version| version.name == own);
@@ -42,7 +42,7 @@ fn defaulted(served: &Served, mut object: Value) -> Result<Value, Status> {
     Ok(object)
 }
 
-/// Whether a webhook makes the version of an object.
+/// Whether serving the object in this version requires the conversion webhook.
 fn needs_webhook(served: &Served, object: &CachedObject) -> bool {
     served.definition.webhook.is_some() && object.encoded.api_version() != served.api_version()
 }
@@ -52,7 +52,7 @@ fn only(shown: Vec<Arc<CachedObject>>) -> Result<Arc<CachedObject>, Status> {
 }
 
 impl Storage {
-    /// A stored object as a resource serves it. Built-in kinds are served as they are stored.
+    /// Converts a stored object to the served version. Built-in kinds are returned unchanged.
     pub async fn to_served(&self, resource: &Resource, object: Value) -> Result<Value, Status> {
         let Some(served) = resource.strategy.custom() else { return Ok(object) };
         let (wanted, object) = (served.api_version(), defaulted(&served, object)?);
@@ -65,7 +65,7 @@ impl Storage {
         Ok(object)
     }
 
-    /// An object as it is stored.
+    /// Converts an object to the storage version.
     pub async fn to_stored<'a>(&self, resource: &Resource, object: &'a Value) -> Result<Cow<'a, Value>, Status> {
         let Some(served) = resource.strategy.custom() else { return Ok(Cow::Borrowed(object)) };
         let own = &served.version().name;
@@ -79,7 +79,7 @@ impl Storage {
         Ok(Cow::Owned(object))
     }
 
-    /// An object as it would be served once it had been stored.
+    /// Round-trips an object through the storage version.
     pub async fn as_read_back<'a>(&self, resource: &Resource, object: &'a Value) -> Result<Cow<'a, Value>, Status> {
         match self.to_stored(resource, object).await? {
             Cow::Borrowed(object) => Ok(Cow::Borrowed(object)),
@@ -87,7 +87,7 @@ impl Storage {
         }
     }
 
-    /// A cached object as a resource serves it: who watches the same event, or has listed the object as it is, asks no webhook again.
+    /// Converts a cached object to the served version. Watches and lists of the same revision share one webhook call.
     pub async fn serve_one(&self, resource: &Resource, object: Arc<CachedObject>) -> Result<Arc<CachedObject>, Status> {
         let Some(served) = resource.strategy.custom() else { return Ok(object) };
         if !needs_webhook(&served, &object) {
@@ -100,8 +100,8 @@ impl Storage {
         object.versions().get_or_convert(&served, ask).await
     }
 
-    /// A cached object as a resource serves it. A webhook is asked each time: whoever reads one object in its newest state sees what
-    /// the webhook makes of it now, as in Kubernetes.
+    /// Converts a cached object to the served version without reusing a webhook result: as in Kubernetes, a consistent GET always
+    /// calls the webhook.
     pub async fn serve_anew(&self, resource: &Resource, object: Arc<CachedObject>) -> Result<Arc<CachedObject>, Status> {
         let Some(served) = resource.strategy.custom() else { return Ok(object) };
         match object.served(&served).filter(|_| !needs_webhook(&served, &object)) {
@@ -110,7 +110,7 @@ impl Storage {
         }
     }
 
-    /// Cached objects as a resource serves them: one conversion for all that need it and were not converted yet.
+    /// Converts cached objects to the served version, batching those without a cached conversion.
     pub async fn serve_all(
         &self,
         resource: &Resource,
@@ -123,10 +123,10 @@ impl Storage {
         Ok(known.into_iter().filter_map(|known| known.or_else(|| made.next())).collect())
     }
 
-    /// Converts cached objects, and keeps what was made of them.
+    /// Converts cached objects and caches the results.
     async fn serve_cached(&self, served: &Served, objects: Vec<Arc<CachedObject>>) -> Result<Vec<Arc<CachedObject>>, Status> {
         let (wanted, mut shown) = (served.api_version(), Vec::with_capacity(objects.len()));
-        // A webhook is asked about many at once. Without one, no more than one need be decoded at a time.
+        // Webhook calls are batched. Without a webhook, decode one object at a time to save memory.
         let at_once = if served.definition.webhook.is_some() { objects.len().max(1) } else { 1 };
         for objects in objects.chunks(at_once) {
             let whole = objects.iter().map(|object| defaulted(served, object.encoded.value())).collect::<Result<_, _>>()?;
@@ -140,7 +140,7 @@ impl Storage {
         Ok(shown)
     }
 
-    /// Objects in the wanted version; the webhook sees only those that are in another.
+    /// Converts objects to the `wanted` version. Objects already in that version are not sent to the webhook.
     pub(crate) async fn convert(&self, definition: &Definition, wanted: &str, objects: Vec<Value>) -> Result<Vec<Value>, Status> {
         if objects.iter().all(|object| version_of(object) == wanted) {
             return Ok(objects);
@@ -152,7 +152,7 @@ impl Storage {
             });
             return Ok(renamed.collect());
         };
-        // Boxed: nearly every request could come here, hardly any does, and each would carry the room for it.
+        // Boxed so that this rare path does not enlarge the future of nearly every request.
         Box::pin(self.convert_by_webhook(definition, conversion, wanted, objects)).await
     }
 
@@ -195,7 +195,7 @@ impl Storage {
     }
 }
 
-/// Keeps with an object what a version makes of it, and returns that.
+/// Caches a conversion result on the source object and returns it.
 fn keep(served: &Served, object: &Arc<CachedObject>, made: &Value) -> Result<Arc<CachedObject>, Status> {
     let bytes = stored_bytes(made);
     if object.encoded.is_stored_as(&bytes) {
@@ -216,7 +216,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_webhook_changes_what_it_may() {
+    fn webhook_response_is_validated_and_protected_metadata_restored() {
         let original =
             json!({"apiVersion": "g/v1", "kind": "K", "metadata": {"name": "x", "generation": 3, "labels": {"a": "1"}}});
         let asked = review::question(&json!({"conversionReviewVersions": ["v1"]}), "u", "g/v2", &[&original]).unwrap();

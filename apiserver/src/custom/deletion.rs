@@ -9,23 +9,24 @@ use serde_json::Value;
 
 use crate::{cache::CachedObject, handlers::delete, storage::Storage};
 
-/// Objects that are deleted before others have their turn.
+/// Maximum deletions per sync, so that other CRDs are not starved.
 const DELETIONS_MAX: usize = 500;
-/// Deletions that wait for the disks together.
+/// Concurrent deletions, which can share a disk sync.
 const DELETIONS_AT_ONCE: usize = 16;
 
-/// Deletes objects of a definition; whether none is left. Those with finalizers wait for whoever has set them.
+/// Deletes a batch of a CRD's objects and returns whether none remain. Objects with finalizers remain until those are removed.
 ///
 /// # Errors
-/// An object cannot be read or deleted; 404 where the definition is gone.
+/// An object cannot be read or deleted; 404 if the CRD does not exist.
 pub async fn delete_objects(storage: &Storage, definitions: &Resource, definition: &Value) -> Result<bool, Status> {
     let name = meta::name(definition);
-    // What was served may have been so for a moment only: the table must know.
+    // The CRD may have been served only briefly, so the table must be up to date.
     storage.catch_up().await?;
     let Some(resource) = storage.caches.custom.table().stored(name) else { return Ok(true) };
     storage.all_readable(resource, &resource.prefix)?;
     let objects = storage.caches.of(resource).map(|cache| cache.snapshot()).unwrap_or_default();
-    // Another server may have finished long ago. These objects are its own only if it is still there after they were looked at.
+    // Another server may have finished, and the CRD may have been recreated. Checking its UID after the snapshot proves that the
+    // objects belong to it.
     if storage.get(definitions, "", name).await?.uid() != meta::uid(definition) {
         return Err(Status::not_found(definitions.key.group, definitions.key.plural, name));
     }
@@ -39,7 +40,7 @@ pub async fn delete_objects(storage: &Storage, definitions: &Resource, definitio
 
 async fn delete_object(storage: &Storage, resource: &Resource, object: &CachedObject) -> Result<(), Status> {
     match delete::without_admission(storage, resource, object).await {
-        // Other servers do the same.
+        // 404 and 409 are expected: other servers delete the same objects concurrently.
         Err(status) if !matches!(status.code, 404 | 409) => Err(status),
         _ => Ok(()),
     }

@@ -8,13 +8,13 @@ use kontiki_api::{
 };
 use serde_json::{Value, json};
 
-/// Versions of the review that this server speaks.
+/// Supported ConversionReview versions.
 const VERSIONS: [&str; 2] = ["v1", "v1beta1"];
-/// Objects in one question at most, and their bytes: what a list has may be more than an answer can be.
+/// Object count and size limits per request. A whole list could exceed the response size limit.
 const OBJECTS_MAX: usize = 500;
 const BYTES_MAX: usize = 1 << 20;
 
-/// Objects in parts of which a webhook can answer each.
+/// Splits objects into batches that each fit in one ConversionReview.
 pub fn questions<'o, 'v>(mut objects: &'o [&'v Value]) -> Vec<&'o [&'v Value]> {
     let mut parts = Vec::new();
     while !objects.is_empty() {
@@ -31,10 +31,10 @@ pub fn questions<'o, 'v>(mut objects: &'o [&'v Value]) -> Vec<&'o [&'v Value]> {
     parts
 }
 
-/// The question for objects in the wanted version, in the first version of the review that the webhook reads.
+/// Builds a ConversionReview request in the first supported version of the webhook's `conversionReviewVersions`.
 ///
 /// # Errors
-/// It reads none that this server writes.
+/// None of those versions is supported.
 pub fn question(webhook: &Value, uid: &str, wanted: &str, objects: &[&Value]) -> Result<Value, String> {
     let read = webhook["conversionReviewVersions"].as_array().into_iter().flatten().filter_map(Value::as_str);
     let version = read.into_iter().find(|version| VERSIONS.contains(version)).ok_or("no supported conversion review versions")?;
@@ -45,10 +45,10 @@ pub fn question(webhook: &Value, uid: &str, wanted: &str, objects: &[&Value]) ->
     }))
 }
 
-/// The objects of an answer, each with the identity that it had.
+/// Validates a response and returns the converted objects with their original metadata, except labels and annotations.
 ///
 /// # Errors
-/// What is wrong with the answer, as the end of a sentence about the webhook.
+/// The response is invalid. The message continues the sentence "conversion webhook for ...".
 pub fn converted(review: &Value, answer: &Value) -> Result<Vec<Value>, String> {
     let request = &review["request"];
     let (uid, wanted) = (request["uid"].as_str().unwrap_or_default(), request["desiredAPIVersion"].as_str().unwrap_or_default());
@@ -72,7 +72,7 @@ pub fn converted(review: &Value, answer: &Value) -> Result<Vec<Value>, String> {
     objects.into_iter().zip(asked).enumerate().map(restore).collect()
 }
 
-/// Whether an answer is one to this question, and says that it went well. The old version was never asked for more than the latter.
+/// Checks that the response matches the request and reports success. For v1beta1, only success is checked.
 fn believed(review: &Value, answer: &Value, uid: &str) -> Result<(), String> {
     let response = &answer["response"];
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
@@ -120,7 +120,7 @@ fn check_identity(object: &Value, original: &Value) -> Result<(), String> {
     Ok(())
 }
 
-/// A converted object with the metadata of the original, but for labels and annotations: those are the webhook's.
+/// Restores the original metadata, except for labels and annotations, which the webhook may change.
 fn restored(mut object: Value, original: &Value) -> Result<Value, String> {
     let changed = object["metadata"].take();
     object["metadata"] = original["metadata"].clone();
@@ -160,12 +160,12 @@ mod tests {
     }
 
     #[test]
-    fn a_webhook_is_asked_in_the_first_version_that_it_reads() {
+    fn review_uses_first_supported_version() {
         let object = json!({"apiVersion": "g/v1", "kind": "K", "metadata": {"name": "x"}});
         for (versions, version) in [(json!(["v1beta1"]), "v1beta1"), (json!(["v9", "v1", "v1beta1"]), "v1")] {
             assert_eq!(asked(&versions, &[&object])["apiVersion"], format!("apiextensions.k8s.io/{version}"));
         }
-        // The old one says neither which it is nor whose.
+        // A v1beta1 response may omit `apiVersion`, `kind` and `uid`.
         let made = json!({"apiVersion": "g/v2", "kind": "K", "metadata": {"name": "x"}});
         let plain = json!({"response": {"result": {"status": "Success"}, "convertedObjects": [made]}});
         assert_eq!(converted(&asked(&json!(["v1beta1"]), &[&object]), &plain), Ok(vec![made]));

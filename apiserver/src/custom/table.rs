@@ -13,17 +13,17 @@ use parking_lot::RwLock;
 
 use crate::cache::{CachedObject, ResourceCache};
 
-/// The custom resources of a server.
+/// Holds the current [`Table`] and rebuilds it when CRDs change.
 #[derive(Default)]
 pub struct CustomResources {
     entries: Entries,
     table: RwLock<Arc<Table>>,
 }
 
-/// The custom resources at one moment.
+/// An immutable snapshot of the custom resources.
 #[derive(Default)]
 pub struct Table {
-    /// Changes of the definitions that went into it.
+    /// Version of the CRD cache from which the table was built.
     pub(crate) changes: (u64, i64),
     definitions: BTreeMap<String, Known>,
     by_path: HashMap<String, &'static Resource>,
@@ -32,13 +32,13 @@ pub struct Table {
     pub resources: Vec<&'static Resource>,
 }
 
-/// A definition as it was at a revision, and what is served of it.
+/// A parsed CRD at one revision, and its served resources.
 #[derive(Clone)]
 struct Known {
     revision: i64,
     definition: Arc<Definition>,
     resources: Vec<&'static Resource>,
-    /// Its objects as they lie in the store, once it has been established.
+    /// The resource for direct access to stored objects. Set once the CRD is established.
     stored: Option<&'static Resource>,
 }
 
@@ -47,7 +47,6 @@ fn path(group: &str, version: &str, plural: &str) -> String {
 }
 
 impl CustomResources {
-    /// The table now.
     #[must_use]
     pub fn table(&self) -> Arc<Table> {
         Arc::clone(&self.table.read())
@@ -65,19 +64,19 @@ impl CustomResources {
             .copied()
     }
 
-    /// A served resource.
+    /// Looks up a served resource by its path components.
     #[must_use]
     pub fn find(&self, group: &str, version: &str, plural: &str) -> Option<&'static Resource> {
         let table = self.table.read();
         if table.by_path.is_empty() { None } else { table.by_path.get(&path(group, version, plural)).copied() }
     }
 
-    /// Whether the table is what the definitions say.
+    /// Whether the table reflects the current contents of the CRD cache.
     pub(crate) fn is_current(&self, definitions: &ResourceCache) -> bool {
         self.table.read().changes == definitions.version()
     }
 
-    /// Makes the table anew. A definition that has not changed is not read again.
+    /// Rebuilds the table, parsing only the CRDs that changed.
     pub(crate) fn rebuild(&self, definitions: &ResourceCache) -> Arc<Table> {
         let changes = definitions.version();
         let old = self.table();
@@ -109,21 +108,22 @@ impl CustomResources {
         let mut resources = if definition.is_served { self.entries.of(&definition) } else { Vec::new() };
         resources.retain(|resource| registry::of(&resource.key).is_none());
         let stored = if definition.is_served { self.entries.stored(&definition) } else { None };
-        // What lies where a built-in kind does is that kind's.
+        // A built-in kind with the same storage prefix takes precedence.
         let stored = stored.filter(|stored| registry::all().iter().all(|built_in| built_in.prefix != stored.prefix));
         Known { revision: object.revision, definition, resources, stored }
     }
 }
 
 impl Table {
-    /// One resource for each definition that may have objects: its prefix names the cache. It is a served one where any is.
+    /// One resource per CRD that may have objects, keyed by the storage prefix that identifies its cache. Prefers a served
+    /// version.
     #[must_use]
     pub fn by_prefix(&self) -> BTreeMap<&str, &'static Resource> {
         let of = |known: &Known| known.resources.first().copied().or(known.stored);
         self.definitions.values().filter_map(of).map(|resource| (resource.prefix.as_str(), resource)).collect()
     }
 
-    /// Prefixes of the resources of which something else is said than in an older table.
+    /// Storage prefixes of the CRDs whose spec or names differ from those in `before`.
     pub fn changed_since<'a>(&'a self, before: &'a Self) -> impl Iterator<Item = &'a str> {
         let changed = move |(name, known): (&String, &'a Known)| {
             let old = before.definitions.get(name).filter(|old| !old.definition.has_same_spec_and_names(&known.definition));
@@ -132,13 +132,13 @@ impl Table {
         self.definitions.iter().filter_map(changed)
     }
 
-    /// The objects of a definition as they lie in the store; `None` for one that never had any.
+    /// The resource for direct access to a CRD's stored objects; `None` if the CRD was never established.
     #[must_use]
     pub fn stored(&self, definition: &str) -> Option<&'static Resource> {
         self.definitions.get(definition)?.stored
     }
 
-    /// The served versions of a resource, itself among them.
+    /// All served versions of a resource, including the given one.
     pub fn versions_of<'a>(&'a self, resource: &'a Resource) -> impl Iterator<Item = &'static Resource> + 'a {
         self.of_group(resource.key.group).iter().filter(|other| other.prefix == resource.prefix).copied()
     }
@@ -158,7 +158,7 @@ impl Table {
         &from[..from.partition_point(|resource| resource.key.group == group)]
     }
 
-    /// Revisions of the definitions of a group: they differ whenever something else is said of it.
+    /// Revisions of a group's served CRDs, usable as a cache key for the group.
     #[must_use]
     pub fn revisions_of(&self, group: &str) -> &[i64] {
         self.revisions.get(group).map_or(&[], Vec::as_slice)

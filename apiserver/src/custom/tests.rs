@@ -46,7 +46,7 @@ fn definition() -> Value {
             "versions": [version("v1", true), version("v1beta1", false)]}})
 }
 
-/// Waits until the definition is as wanted, looking again with every revision.
+/// Waits until the CRD satisfies `wanted`, checking at every revision.
 async fn until(handle: &Handle, wanted: impl Fn(Option<&Value>) -> bool) {
     let storage = &handle.server().storage;
     let resource = registry::of(&CUSTOM_RESOURCE_DEFINITIONS).unwrap();
@@ -76,7 +76,7 @@ fn foo(spec: Value) -> Value {
 }
 
 #[tokio::test]
-async fn objects_of_a_definition_are_served_like_built_in_ones() {
+async fn custom_objects_are_pruned_defaulted_and_validated() {
     let handle = established().await;
     let (code, body) = ask(&handle, Method::POST, FOOS, foo(json!({"size": 1, "unknown": 1}))).await;
     assert_eq!(code, 201, "{body}");
@@ -94,7 +94,7 @@ async fn objects_of_a_definition_are_served_like_built_in_ones() {
 }
 
 #[tokio::test]
-async fn nulls_are_dropped_where_they_are_sent_and_refused_where_they_are_applied() {
+async fn nulls_are_dropped_on_create_and_rejected_on_apply() {
     let handle = established().await;
     let spec = |field: &str| json!({"size": 1, (field): null});
     let (code, sent) = ask(&handle, Method::POST, FOOS, foo(spec("finalizers"))).await;
@@ -111,7 +111,7 @@ async fn nulls_are_dropped_where_they_are_sent_and_refused_where_they_are_applie
 }
 
 #[tokio::test]
-async fn an_update_names_the_version_that_it_changes() {
+async fn update_requires_resource_version() {
     let handle = established().await;
     let (_, made) = ask(&handle, Method::POST, FOOS, foo(json!({"size": 1}))).await;
     for part in ["", "/status"] {
@@ -130,7 +130,7 @@ async fn an_update_names_the_version_that_it_changes() {
 }
 
 #[tokio::test]
-async fn parts_that_custom_resources_do_not_have_are_not_found() {
+async fn unsupported_subresources_and_verbs_are_rejected() {
     let handle = established().await;
     for (method, part, expected) in [
         (Method::GET, "log", (404, "foos.example.com \"a\" not found")),
@@ -142,7 +142,7 @@ async fn parts_that_custom_resources_do_not_have_are_not_found() {
 }
 
 #[tokio::test]
-async fn custom_resources_have_no_protobuf_but_of_their_metadata() {
+async fn custom_resources_support_protobuf_only_for_metadata() {
     let handle = established().await;
     ask(&handle, Method::POST, FOOS, foo(json!({"size": 1}))).await;
     let protobuf = "application/vnd.kubernetes.protobuf";
@@ -157,7 +157,7 @@ async fn custom_resources_have_no_protobuf_but_of_their_metadata() {
 }
 
 #[tokio::test]
-async fn warnings_are_told_once_and_begin_with_the_version() {
+async fn warnings_are_deduplicated_with_deprecation_first() {
     let handle = established().await;
     let mut changed = ask(&handle, Method::GET, &format!("{DEFINITIONS}/foos.example.com"), Value::Null).await.1;
     changed["spec"]["versions"][0]["deprecated"] = json!(true);
@@ -188,7 +188,7 @@ async fn finalizers_of_custom_resources_need_no_domain() {
 }
 
 #[tokio::test]
-async fn no_patch_makes_another_kind_of_an_object() {
+async fn patch_cannot_change_kind_api_version_or_name() {
     let handle = established().await;
     ask(&handle, Method::POST, FOOS, foo(json!({"size": 1}))).await;
     for (patch, expected) in [
@@ -208,7 +208,7 @@ async fn no_patch_makes_another_kind_of_an_object() {
 }
 
 #[tokio::test]
-async fn versions_tables_scale_status_and_discovery() {
+async fn crd_serves_versions_subresources_selectors_and_discovery() {
     let handle = established().await;
     ask(&handle, Method::POST, FOOS, foo(json!({"size": 1}))).await;
     let beta = "/apis/example.com/v1beta1/namespaces/default/foos";
@@ -246,7 +246,7 @@ async fn versions_tables_scale_status_and_discovery() {
 }
 
 #[tokio::test]
-async fn a_scale_is_judged_by_the_schema() {
+async fn scale_update_is_validated_against_schema() {
     let handle = established().await;
     ask(&handle, Method::POST, FOOS, foo(json!({"size": 3}))).await;
     for (replicas, message) in [(100, "should be less than or equal to 5"), (2, "may only grow")] {
@@ -266,7 +266,7 @@ async fn a_scale_is_judged_by_the_schema() {
 }
 
 #[tokio::test]
-async fn a_field_named_finalizers_keeps_no_object() {
+async fn spec_field_named_finalizers_does_not_block_deletion() {
     let handle = established().await;
     let mut object = foo(json!({"size": 1, "finalizers": ["x"]}));
     for own in [json!([]), json!(["example.com/f"])] {
@@ -274,14 +274,14 @@ async fn a_field_named_finalizers_keeps_no_object() {
         let (code, body) = ask(&handle, Method::POST, FOOS, object.clone()).await;
         assert_eq!((code, &body["spec"]["finalizers"]), (201, &json!(["x"])), "{body}");
         ask(&handle, Method::DELETE, &format!("{FOOS}/a"), Value::Null).await;
-        // It may have gone already.
+        // The object may already be deleted.
         ask(&handle, Method::PATCH, &format!("{FOOS}/a"), json!({"metadata": {"finalizers": null}})).await;
         assert_eq!(ask(&handle, Method::GET, &format!("{FOOS}/a"), Value::Null).await.0, 404);
     }
 }
 
 #[tokio::test]
-async fn a_definition_that_goes_takes_its_objects_along() {
+async fn deleting_crd_deletes_its_objects() {
     let handle = established().await;
     ask(&handle, Method::POST, FOOS, foo(json!({"size": 1}))).await;
     let (code, body) = ask(&handle, Method::DELETE, &format!("{DEFINITIONS}/foos.example.com"), Value::Null).await;
@@ -296,7 +296,7 @@ async fn a_definition_that_goes_takes_its_objects_along() {
     assert_eq!(body["items"], json!([]), "{body}");
 }
 
-/// Makes a definition with a conversion webhook that nobody answers for.
+/// Creates a CRD with one object and an unreachable conversion webhook.
 async fn abandoned(served: [bool; 2]) -> Handle {
     let handle = established().await;
     ask(&handle, Method::POST, FOOS, foo(json!({"size": 1}))).await;
@@ -314,7 +314,7 @@ async fn abandoned(served: [bool; 2]) -> Handle {
 }
 
 #[tokio::test]
-async fn no_webhook_keeps_a_definition_that_goes() {
+async fn unreachable_webhooks_do_not_block_crd_deletion() {
     let handle = abandoned([true, true]).await;
     let hook = json!({"name": "a.example.com", "clientConfig": {"url": "https://127.0.0.1:1/"}, "sideEffects": "None",
         "admissionReviewVersions": ["v1"],
@@ -328,7 +328,7 @@ async fn no_webhook_keeps_a_definition_that_goes() {
 }
 
 #[tokio::test]
-async fn objects_of_versions_that_nobody_serves_go_with_their_definition() {
+async fn deleting_crd_deletes_objects_of_unserved_versions() {
     let handle = abandoned([false, false]).await;
     eventually(async || (ask(&handle, Method::GET, FOOS, Value::Null).await.0 == 404).then_some(())).await;
     ask(&handle, Method::DELETE, &format!("{DEFINITIONS}/foos.example.com"), Value::Null).await;
@@ -339,7 +339,7 @@ async fn objects_of_versions_that_nobody_serves_go_with_their_definition() {
 }
 
 #[tokio::test]
-async fn a_definition_waits_for_finalizers_of_its_objects_and_says_so() {
+async fn crd_deletion_waits_for_object_finalizers_and_reports_progress() {
     let handle = established().await;
     let mut object = foo(json!({"size": 1}));
     object["metadata"]["finalizers"] = json!(["example.com/f"]);
@@ -359,7 +359,7 @@ async fn a_definition_waits_for_finalizers_of_its_objects_and_says_so() {
 }
 
 #[tokio::test]
-async fn a_definitions_status_is_the_servers() {
+async fn crd_status_is_managed_by_kube_apiserver() {
     let handle = established().await;
     let (_, body) = ask(&handle, Method::GET, &format!("{DEFINITIONS}/foos.example.com"), Value::Null).await;
     let owners = body["metadata"]["managedFields"].as_array().unwrap();
@@ -372,7 +372,7 @@ async fn a_definitions_status_is_the_servers() {
 }
 
 #[tokio::test]
-async fn lists_longer_than_a_webhooks_answer_are_converted() {
+async fn list_exceeding_webhook_response_limit_is_converted() {
     let webhook = |request: http::Request<Bytes>| async move {
         let review: Value = serde_json::from_slice(request.body()).unwrap();
         let mut objects = review["request"]["objects"].clone();
@@ -398,14 +398,14 @@ async fn lists_longer_than_a_webhooks_answer_are_converted() {
 }
 
 #[tokio::test]
-async fn how_long_rules_take_is_measured() {
+async fn cel_compilation_and_evaluation_durations_are_recorded() {
     let handle = established().await;
     let counted = async |metric: &str| -> u64 {
         let page = send(&handle, Method::GET, "/metrics", &[], "").await;
         let name = format!("apiserver_cel_{metric}_duration_seconds_count ");
         String::from_utf8(page.body.to_vec()).unwrap().lines().find_map(|line| line.strip_prefix(&name)?.parse().ok()).unwrap()
     };
-    // Others of this process count too.
+    // The metrics are process-wide, so other tests increase them too.
     let before = (counted("compilation").await, counted("evaluation").await);
     assert_eq!(ask(&handle, Method::POST, FOOS, foo(json!({"size": 1}))).await.0, 201);
     assert!(counted("compilation").await > before.0, "rules are compiled when they are needed");
@@ -413,7 +413,7 @@ async fn how_long_rules_take_is_measured() {
 }
 
 #[tokio::test]
-async fn a_name_is_one_definitions_until_that_one_goes() {
+async fn conflicting_name_is_accepted_after_its_holder_is_deleted() {
     let handle = server().await;
     let named = |plural: &str, kind: &str| {
         let mut definition = definition();
@@ -424,7 +424,7 @@ async fn a_name_is_one_definitions_until_that_one_goes() {
     let accepted = async || {
         let (_, list) = ask(&handle, Method::GET, DEFINITIONS, Value::Null).await;
         let all = list["items"].as_array().unwrap().clone();
-        // Each was looked at.
+        // A CRD has conditions once the controller has synced it.
         let is_settled = all.iter().all(|one| one["status"]["conditions"].as_array().is_some_and(|list| !list.is_empty()));
         let has_names = |one: &&Value| kontiki_api::custom::definition::has_condition(one, "NamesAccepted");
         let names = all.iter().filter(has_names).map(|one| one["metadata"]["name"].as_str().unwrap().to_owned());
@@ -441,10 +441,10 @@ async fn a_name_is_one_definitions_until_that_one_goes() {
 }
 
 #[tokio::test]
-async fn nothing_is_stored_that_is_too_deep_to_be_read_again() {
+async fn object_too_deeply_nested_to_decode_is_rejected() {
     let handle = established().await;
     assert_eq!(ask(&handle, Method::POST, FOOS, foo(json!({"size": 1}))).await.0, 201);
-    // The patch can be read; the owners of its fields, which lie deeper, could not.
+    // The patch is within the nesting limit, but the resulting `managedFields` would exceed it.
     for (levels, code) in [(124, StatusCode::BAD_REQUEST), (20, StatusCode::OK)] {
         let patch = json!({"status": (0..levels).fold(json!(1), |inner, _| json!({ "a": inner }))}).to_string();
         let media = [("content-type", "application/merge-patch+json")];

@@ -10,11 +10,11 @@ use crate::{
     service::Call,
 };
 
-/// One that is kept.
+/// A precompressed discovery or OpenAPI document.
 pub struct Document {
     hash: String,
     packed: Precompressed,
-    /// Where it is worth its room.
+    /// The uncompressed bytes, kept only for small, frequently requested documents.
     plain: Option<Bytes>,
 }
 
@@ -24,13 +24,13 @@ impl Document {
         Self { hash, packed, plain: is_kept_plain.then(|| bytes.into_boxed_slice().into()) }
     }
 
-    /// What tells it from others: its ETag without the quotes.
+    /// The ETag without quotes.
     #[must_use]
     pub fn hash(&self) -> &str {
         &self.hash
     }
 
-    /// The answer with it.
+    /// Builds the response, honouring `If-None-Match` and `Accept-Encoding`.
     #[must_use]
     pub fn answer(&self, call: &Call, media: &str) -> Response<Body> {
         let answer = head(call, media, &self.hash);
@@ -44,7 +44,7 @@ impl Document {
     }
 }
 
-/// The answer with a document that is not kept.
+/// Builds a response with an ETag for an uncached document.
 pub fn tagged(call: &Call, media: &str, body: impl Into<Bytes>) -> Response<Body> {
     let body: Bytes = body.into();
     let mut answer = head(call, media, &discovery::hash(&body));
@@ -54,7 +54,7 @@ pub fn tagged(call: &Call, media: &str, body: impl Into<Bytes>) -> Response<Body
     answer
 }
 
-/// An answer that lacks its body, unless the client has that.
+/// Builds a response with an empty body: 304 if `If-None-Match` matches, otherwise 200.
 fn head(call: &Call, media: &str, hash: &str) -> Response<Body> {
     let tag = format!("\"{hash}\"");
     let is_known = call.headers.get(header::IF_NONE_MATCH).is_some_and(|known| *known == tag.as_str());

@@ -24,7 +24,7 @@ use tokio::sync::oneshot;
 pub use self::document::{Document, tagged};
 use crate::{aggregation, custom, service::ApiServer};
 
-/// Which document.
+/// Cache key of a document.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Name {
     /// `/apis` in the legacy form.
@@ -35,30 +35,29 @@ pub enum Name {
     AggregatedGroups(&'static str),
     /// `/openapi/v2` in JSON.
     OpenApiV2,
-    /// The same in protobuf.
+    /// `/openapi/v2` in protobuf.
     OpenApiV2Protobuf,
     /// OpenAPI v3 of a group and a version.
     OpenApiV3(&'static str, &'static str),
 }
 
 impl Name {
-    /// Discovery is asked for all the time, and is short beside OpenAPI.
+    /// Discovery documents are requested often and are much smaller than OpenAPI documents.
     fn is_discovery(self) -> bool {
         matches!(self, Self::Groups | Self::AggregatedCore(_) | Self::AggregatedGroups(_))
     }
 }
 
-/// What is served at one moment, beside what is built in.
+/// A snapshot of the APIs served in addition to the built-in ones.
 #[derive(Clone)]
 pub struct Served {
-    /// Custom resources.
     pub custom: Arc<custom::Table>,
-    /// Group versions that others serve.
+    /// Group versions served by aggregated API servers.
     pub others: Arc<aggregation::Table>,
 }
 
 impl Served {
-    /// What a server serves now.
+    /// Snapshots the server's current APIs.
     #[must_use]
     pub fn by(server: &ApiServer) -> Self {
         Self { custom: server.storage.caches.custom.table(), others: server.aggregator.table() }
@@ -71,11 +70,11 @@ impl Served {
     }
 }
 
-/// What a document was made of.
+/// The inputs from which a document was built, used to detect staleness.
 enum Basis {
-    /// The definitions of its group, by their revisions: a new one in another group changes nothing for it.
+    /// The revisions of one group's CRDs. Changes in other groups do not invalidate the document.
     Group(&'static str, Vec<i64>),
-    /// All definitions, by their changes, and what others serve.
+    /// The version of the CRD cache, and the aggregated APIs.
     Everything((u64, i64), Arc<aggregation::Table>),
 }
 
@@ -95,24 +94,25 @@ impl Basis {
     }
 }
 
-/// Has a document once it is made.
+/// Empty until the document is built.
 type Slot = Arc<OnceLock<Arc<Document>>>;
 
-/// The documents of a server that somebody has asked for.
+/// The document cache, filled on demand.
 #[derive(Default)]
 pub struct Documents {
     slots: Mutex<HashMap<Name, (Basis, Slot)>>,
-    /// One is made at a time, for each takes many times its size until it is done.
+    /// Serializes builds, because each temporarily uses many times the document's size in memory.
     turn: Arc<tokio::sync::Mutex<()>>,
-    /// OpenAPI v2 has all that there is: the others do not wait for it.
+    /// OpenAPI v2 covers every API and is slow to build, so it has its own lock.
     turn_of_v2: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Documents {
-    /// A document, which `make` writes unless it is known. That goes on where a client does not, and serves the next one.
+    /// Returns the cached document or builds it with `make`. A started build completes and is cached even if the client
+    /// disconnects.
     ///
     /// # Errors
-    /// 500: it could not be made.
+    /// 500 if the build fails.
     pub async fn get(
         &self,
         name: Name,
@@ -132,7 +132,7 @@ impl Documents {
             drop(made.send(Arc::clone(document)));
         };
         let failed = |why: &dyn Display| Status::internal_error(format!("cannot build the document: {why}"));
-        // A thread of its own: the memory that it has needed goes back when it ends, and one of a pool would keep it.
+        // A dedicated thread releases its memory on exit, whereas a pool thread would retain it.
         std::thread::Builder::new().name("document".into()).spawn(work).map_err(|error| failed(&error))?;
         document.await.map_err(|error| failed(&error))
     }

@@ -32,7 +32,7 @@ async fn write(handle: &Handle, method: Method, path: &str, body: Value) {
     handle.server().storage.catch_up().await.unwrap();
 }
 
-/// Defines `foos` in a group, and waits until nothing more happens to the definition.
+/// Creates the CRD `foos` in a group and waits until it is established.
 async fn define(handle: &Handle, group: &str) {
     let spec =
         json!({"group": group, "scope": "Cluster", "names": {"plural": "foos", "kind": "Foo"}, "versions": versions("old")});
@@ -41,14 +41,14 @@ async fn define(handle: &Handle, group: &str) {
     eventually(async || Some(get(handle, &format!("{DEFINITIONS}/foos.{group}"), &[]).await.json()).filter(is_established)).await;
 }
 
-/// Whether a document that was asked for is still known.
+/// Whether a previously requested document is still cached.
 async fn is_kept(handle: &Handle, name: Name) -> bool {
     let found = handle.server().documents.get(name, &Served::by(handle.server()), |_| Vec::new()).await;
     found.unwrap().hash() != kontiki_api::discovery::hash(b"")
 }
 
 #[tokio::test]
-async fn a_definition_has_only_the_documents_made_anew_that_speak_of_it() {
+async fn new_crd_invalidates_only_affected_documents() {
     let handle = server().await;
     define(&handle, "one.example").await;
     for path in ["/openapi/v3", "/openapi/v2", "/apis"] {
@@ -61,7 +61,7 @@ async fn a_definition_has_only_the_documents_made_anew_that_speak_of_it() {
 }
 
 #[tokio::test]
-async fn documents_follow_a_definition_as_it_comes_changes_and_goes() {
+async fn documents_reflect_crd_creation_update_and_deletion() {
     let handle = server().await;
     let (own, definition) = ("/openapi/v3/apis/one.example/v1", format!("{DEFINITIONS}/foos.one.example"));
     let documents = [
@@ -99,7 +99,7 @@ async fn documents_follow_a_definition_as_it_comes_changes_and_goes() {
 }
 
 #[tokio::test]
-async fn a_document_is_the_same_compressed_or_not_and_who_has_it_gets_none() {
+async fn document_supports_gzip_and_if_none_match() {
     let handle = server().await;
     let (path, gzip) = ("/openapi/v3/api/v1", ("accept-encoding", "gzip"));
     let unpacked = |answer: &Answer| {
@@ -118,7 +118,7 @@ async fn a_document_is_the_same_compressed_or_not_and_who_has_it_gets_none() {
 }
 
 #[tokio::test]
-async fn who_has_discovery_gets_none_until_it_changes() {
+async fn discovery_returns_304_until_it_changes() {
     let handle = server().await;
     let legacy = ("accept", "application/json");
     let mut known = Vec::new();
@@ -136,9 +136,9 @@ async fn who_has_discovery_gets_none_until_it_changes() {
     }
 }
 
-/// Aim: a client that gives up has not worked in vain, and the longest document holds up no other. Method: its making waits.
+/// Blocks the OpenAPI v2 build and cancels its request. Other documents must be served, and the result must still be cached.
 #[tokio::test]
-async fn a_document_is_finished_for_the_next_while_others_are_served() {
+async fn abandoned_build_completes_without_blocking_other_documents() {
     let handle = server().await;
     let (documents, served) = (&handle.server().documents, Served::by(handle.server()));
     let ((began, beginning), (go_on, waiting)) = (tokio::sync::oneshot::channel(), std::sync::mpsc::channel::<()>());
@@ -158,7 +158,7 @@ async fn a_document_is_finished_for_the_next_while_others_are_served() {
 }
 
 #[tokio::test]
-async fn who_names_a_document_by_an_old_hash_is_led_to_the_new_one() {
+async fn stale_hash_redirects_to_current_document() {
     let handle = server().await;
     let moved = get(&handle, "/openapi/v3/apis/policy/v1?hash=0", &[]).await;
     assert_eq!(moved.code, StatusCode::MOVED_PERMANENTLY);
@@ -168,7 +168,7 @@ async fn who_names_a_document_by_an_old_hash_is_led_to_the_new_one() {
 }
 
 #[tokio::test]
-async fn who_takes_no_form_of_a_document_gets_none() {
+async fn unacceptable_media_type_returns_406() {
     let (handle, part) = (server().await, "/openapi/v3/apis/policy/v1");
     for (path, media, code) in [("/openapi/v2", "text/html", 406), (part, "text/html", 406), (part, "a/b, */*;q=0.8", 200)] {
         assert_eq!(get(&handle, path, &[("accept", media)]).await.code, code, "{path} {media}");

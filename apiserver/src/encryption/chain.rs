@@ -10,62 +10,59 @@ use jiff::Timestamp;
 
 use super::{cipher::Cipher, kms, metrics::Metrics};
 
-/// What no plain value begins with: objects in JSON begin with a brace, in protobuf with `k8s` and a zero.
+/// Prefix of encrypted values. Plaintext never has it: JSON starts with `{`, protobuf with `k8s\0`.
 pub const ENCRYPTED: &[u8] = b"k8s:enc:";
-/// Why plain values cannot be read from encrypted ones.
+/// Error returned when the identity provider reads an encrypted value.
 pub const NOT_PLAIN: &str = "identity transformer tried to read encrypted data";
 
-/// A value as it was before it was stored.
+/// A decrypted value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Opened {
-    /// The value.
     pub value: Bytes,
-    /// Whether it is to be written anew.
+    /// Whether the value should be rewritten with the current provider and key.
     pub stale: bool,
 }
 
-/// What one provider does with values.
+/// An encryption provider.
 pub enum Provider {
-    /// Nothing.
+    /// No encryption.
     Identity,
-    /// A key has encrypted them.
+    /// A single local key.
     Key(Box<dyn Cipher>),
-    /// One of several keys, by its name.
+    /// Several local keys, selected by the key name in the value's prefix.
     Keys(Chain),
-    /// A key that only a plugin has.
+    /// Envelope encryption with a key held by a KMS plugin.
     Kms(Arc<kms::Service>),
 }
 
-/// Providers, each with what its values begin with.
+/// Providers in configuration order, each with its value prefix.
 pub struct Chain {
     links: Vec<(String, Provider)>,
-    /// Why a value is not read: nobody knows how it begins.
+    /// Error message for a value that matches no prefix.
     unmatched: &'static str,
 }
 
-/// Where a value lies, and who counts what is done with it.
+/// The context of an encryption or decryption: the value's location, and the metrics to update.
 #[derive(Clone, Copy)]
 pub struct Place<'a> {
     /// The key in the store.
     pub key: &'a str,
-    /// The resource, as `deployments.apps`.
+    /// The resource name, such as `deployments.apps`.
     pub resource: &'a str,
-    /// The counters.
     pub metrics: &'a Metrics,
 }
 
 impl Chain {
-    /// Providers in their order.
     pub fn new(links: Vec<(String, Provider)>, unmatched: &'static str) -> Self {
         Self { links, unmatched }
     }
 
-    /// Adds further ones.
+    /// Appends the providers of `other`.
     pub fn extend(&mut self, other: Self) {
         self.links.extend(other.links);
     }
 
-    /// A value as the first provider stores it.
+    /// Encrypts a value with the first provider and prepends its prefix.
     pub fn seal(&self, value: &Bytes, place: Place<'_>) -> Result<Bytes, String> {
         let Some((prefix, provider)) = self.links.first() else { return Ok(value.clone()) };
         let began = Instant::now();
@@ -80,7 +77,7 @@ impl Chain {
         Ok(if prefix.is_empty() { sealed } else { [prefix.as_bytes(), &sealed].concat().into() })
     }
 
-    /// A stored value as it was. One prefix may be that of several providers: each that has it tries.
+    /// Decrypts a stored value, trying in order every provider whose prefix matches.
     pub fn open(&self, stored: &Bytes, place: Place<'_>) -> Result<Opened, String> {
         let began = Instant::now();
         let mut errors: Vec<String> = Vec::new();
@@ -89,7 +86,8 @@ impl Chain {
                 continue;
             }
             let opened = provider.open(&stored.slice(prefix.len()..), place);
-            // Plain values are looked for also where others are stored: that is how encryption begins and ends.
+            // The identity provider's empty prefix also matches encrypted values. Skip it, so that both can coexist while
+            // encryption is turned on or off.
             if prefix.is_empty() && opened.is_err() {
                 continue;
             }
@@ -122,7 +120,7 @@ impl Provider {
     }
 }
 
-/// A value that nobody has encrypted.
+/// Returns a plaintext value unchanged, and rejects an encrypted one.
 pub fn open_plain(stored: &Bytes) -> Result<Opened, String> {
     if stored.starts_with(ENCRYPTED) {
         return Err(NOT_PLAIN.to_owned());

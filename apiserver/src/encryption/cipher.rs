@@ -18,30 +18,30 @@ const BLOCK: usize = 16;
 const GCM_NONCE: usize = 12;
 const SECRETBOX_NONCE: usize = 24;
 const SECRETBOX_TAG: usize = 16;
-/// Why something is not read of which nothing can be.
+/// Error message for a truncated ciphertext.
 pub const TOO_SHORT: &str = "the stored data was shorter than the required size";
 
 /// One cipher with its key.
 pub trait Cipher: Send + Sync {
-    /// Encrypts under a fresh nonce; `place` is where the bytes will lie, for ciphers that can hold them to it.
+    /// Encrypts with a random nonce. `place` is the store key, used as associated data by ciphers that support it.
     fn encrypt(&self, plain: &[u8], place: &[u8]) -> Result<Vec<u8>, &'static str>;
-    /// Decrypts what lay there.
+    /// Decrypts a value read from the store key `place`.
     fn decrypt(&self, stored: &[u8], place: &[u8]) -> Result<Vec<u8>, &'static str>;
 }
 
 /// A provider whose keys are written in the configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Algorithm {
-    /// AES in Galois/Counter Mode; the place is authenticated.
+    /// AES in Galois/Counter Mode. Authenticates the value and its store key.
     AesGcm,
     /// AES with cipher block chaining and PKCS#7 padding; nothing is authenticated.
     AesCbc,
-    /// NaCl's XSalsa20 and Poly1305; the bytes are authenticated, their place is not.
+    /// NaCl's XSalsa20 and Poly1305. Authenticates the value but not its store key.
     Secretbox,
 }
 
 impl Algorithm {
-    /// What stored values of the provider begin with.
+    /// Prefix of the provider's stored values.
     pub fn prefix(self) -> &'static str {
         match self {
             Self::AesGcm => "k8s:enc:aesgcm:v1:",
@@ -50,7 +50,7 @@ impl Algorithm {
         }
     }
 
-    /// Lengths that a key may have.
+    /// Valid key lengths, in bytes.
     pub fn key_lengths(self) -> &'static [usize] {
         match self {
             Self::AesGcm | Self::AesCbc => &[16, 24, 32],
@@ -58,7 +58,7 @@ impl Algorithm {
         }
     }
 
-    /// Why a value of the provider is not read: no key has its name.
+    /// Error message for a value whose key name is not configured.
     pub fn unmatched(self) -> &'static str {
         match self {
             Self::AesGcm | Self::AesCbc => "no matching key was found for the provided AES transformer",
@@ -66,7 +66,7 @@ impl Algorithm {
         }
     }
 
-    /// The cipher with a key; `None` where the key has another length than [`Algorithm::key_lengths`] allows.
+    /// Creates the cipher. `None` if the key's length is not in [`Algorithm::key_lengths`].
     pub fn with_key(self, key: &[u8]) -> Option<Box<dyn Cipher>> {
         Some(match (self, key.len()) {
             (Self::AesGcm, 16) => Box::new(Gcm(AesGcm::<Aes128, U12>::new_from_slice(key).ok()?)),
@@ -81,7 +81,7 @@ impl Algorithm {
     }
 }
 
-/// Nonce, text, tag.
+/// Layout: nonce, ciphertext, tag.
 struct Gcm<C>(C);
 
 impl<C: Aead<NonceSize = U12> + Send + Sync> Cipher for Gcm<C> {
@@ -98,7 +98,7 @@ impl<C: Aead<NonceSize = U12> + Send + Sync> Cipher for Gcm<C> {
     }
 }
 
-/// Initial vector, padded text.
+/// Layout: IV, padded ciphertext.
 struct Cbc<C>(C);
 
 impl<C> Cipher for Cbc<C>
@@ -114,7 +114,7 @@ where
     fn decrypt(&self, stored: &[u8], _place: &[u8]) -> Result<Vec<u8>, &'static str> {
         let (vector, text) = stored.split_first_chunk::<BLOCK>().ok_or(TOO_SHORT)?;
         let chain = cbc::Decryptor::inner_iv_init(self.0.clone(), vector.into());
-        // The padding is looked at here, as wrong blocks and wrong padding have words of their own.
+        // Unpad manually, because Kubernetes has distinct errors for a partial block and for invalid padding.
         let padded = chain.decrypt_padded_vec_mut::<NoPadding>(text);
         let mut plain = padded.map_err(|_| "the stored data is not a multiple of the block size")?;
         let padding = plain.last().map_or(0, |byte| usize::from(*byte));
@@ -130,7 +130,7 @@ where
     }
 }
 
-/// Nonce, tag, text.
+/// Layout: nonce, tag, ciphertext.
 struct Secretbox(XSalsa20Poly1305);
 
 impl Cipher for Secretbox {
@@ -147,7 +147,7 @@ impl Cipher for Secretbox {
             return Err(TOO_SHORT);
         }
         let mut text = sealed.to_vec();
-        // Kubernetes says of every box that does not open that an array was too small.
+        // Kubernetes returns this message for every secretbox decryption failure.
         let opened = self.0.decrypt_in_place(nonce.into(), b"", &mut text);
         opened.map_err(|_| "output array was not large enough for encryption")?;
         Ok(text)
@@ -168,7 +168,7 @@ mod tests {
         algorithm.with_key(&(0..length).collect::<Vec<u8>>()).unwrap()
     }
 
-    /// Made by the transformers of Kubernetes v1.36 from the text above, at the place above, with the keys 0, 1, 2, ….
+    /// `PLAIN` at store key `PLACE`, encrypted by Kubernetes v1.36 with the key bytes 0, 1, 2, ….
     const FROM_KUBERNETES: [(Algorithm, u8, &str); 7] = [
         (
             Algorithm::AesGcm,
@@ -208,7 +208,7 @@ mod tests {
     ];
 
     #[test]
-    fn what_kubernetes_has_encrypted_is_read() {
+    fn decrypts_kubernetes_ciphertexts() {
         for (algorithm, length, stored) in FROM_KUBERNETES {
             let stored = BASE64_STANDARD.decode(stored).unwrap();
             assert_eq!(cipher(algorithm, length).decrypt(&stored, PLACE).unwrap(), PLAIN, "{algorithm:?} {length}");
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_encrypted_is_read_again_and_is_never_the_same() {
+    fn encryption_round_trips_with_unique_ciphertexts() {
         for (algorithm, length, kubernetes) in FROM_KUBERNETES {
             let cipher = cipher(algorithm, length);
             let (once, again) = (cipher.encrypt(PLAIN, PLACE).unwrap(), cipher.encrypt(PLAIN, PLACE).unwrap());
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_changed_or_moved_is_refused_where_the_cipher_can_tell() {
+    fn tampered_or_moved_values_are_rejected_if_authenticated() {
         let other = b"/registry/secrets/default/other";
         for (algorithm, moved, changed) in [
             (Algorithm::AesGcm, Some("cipher: message authentication failed"), "cipher: message authentication failed"),

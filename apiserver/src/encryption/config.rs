@@ -18,32 +18,26 @@ use super::{
     resources::{GroupResource, check_names, check_overlaps},
 };
 
-/// Why a value of a configured resource is not read: no provider knows it.
+/// Error message for a stored value that matches no configured provider.
 const UNMATCHED: &str = "no matching prefix found";
 
-/// Why a configuration cannot be used.
+/// An invalid EncryptionConfiguration.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// There is nothing in the file.
     #[error("encryption configuration: the file is empty")]
     Empty,
-    /// It cannot be read.
+    /// The file cannot be parsed.
     #[error("encryption configuration: {0}")]
     Syntax(#[from] kontiki_yaml::Error),
-    /// It is of another kind.
+    /// Unexpected `kind` or `apiVersion`.
     #[error(
         "encryption configuration: expected kind EncryptionConfiguration of apiserver.config.k8s.io/v1, found {kind} of {version}"
     )]
-    Kind {
-        /// What was found.
-        kind: String,
-        /// In which version.
-        version: String,
-    },
-    /// It breaks rules.
+    Kind { kind: String, version: String },
+    /// Field validation failed.
     #[error("encryption configuration: {}", words(.0))]
     Invalid(Vec<FieldError>),
-    /// An earlier rule leaves nothing to a later one.
+    /// An earlier wildcard rule makes a later rule unreachable.
     #[error("encryption configuration: resource {0:?} is masked by earlier rule {1:?}")]
     Masked(String, String),
 }
@@ -94,19 +88,19 @@ struct Key {
     secret: String,
 }
 
-/// Which providers store which resources. The most particular entry for a resource decides.
+/// The provider chain of each configured resource. The most specific match wins.
 #[derive(Default)]
 pub struct Rules {
     chains: Vec<(GroupResource, Chain)>,
-    /// Key management services, in the order of the file.
+    /// KMS providers, in configuration order.
     pub services: Vec<Arc<kms::Service>>,
 }
 
 impl Rules {
-    /// Reads YAML or JSON.
+    /// Parses YAML or JSON.
     ///
     /// # Errors
-    /// It is no EncryptionConfiguration, or breaks its rules.
+    /// The input is not a valid EncryptionConfiguration.
     pub fn parse(text: &[u8]) -> Result<Self, ConfigError> {
         if text.is_empty() {
             return Err(ConfigError::Empty);
@@ -143,7 +137,7 @@ impl Rules {
         Ok(())
     }
 
-    /// The providers of a resource; `None` where its values are stored as they are.
+    /// The provider chain of a resource; `None` if no rule covers it.
     pub fn of(&self, group: &str, plural: &str) -> Option<&Chain> {
         let find = |group: &str, plural: &str| {
             self.chains.iter().find(|(known, _)| known.group == group && known.resource == plural).map(|(_, chain)| chain)
@@ -151,7 +145,7 @@ impl Rules {
         find(group, plural).or_else(|| find(group, "*")).or_else(|| find("*", "*"))
     }
 
-    /// The key management service that a stored value needs, with what it is to decrypt.
+    /// The KMS provider named in a stored value's prefix, and the envelope after that prefix.
     pub fn service_of(&self, stored: &Bytes) -> Option<(&Arc<kms::Service>, Bytes)> {
         let rest = stored.strip_prefix(kms::PREFIX.as_bytes())?;
         self.services.iter().find_map(|service| {
@@ -162,7 +156,7 @@ impl Rules {
 }
 
 impl Rule {
-    /// Providers with their ciphers; the rule was checked.
+    /// Builds the providers and their prefixes. The rule must have been validated.
     fn links(&self, services: &[Arc<kms::Service>]) -> Vec<(String, Provider)> {
         let named = |kms: &Kms| services.iter().find(|service| service.name() == kms.name);
         let link = |entry: &ProviderEntry| match entry.keys() {
@@ -184,7 +178,7 @@ impl Rule {
 }
 
 impl ProviderEntry {
-    /// The provider with its name in the file and its keys, if it is one that has any.
+    /// The algorithm, field name and keys, if this provider uses local keys.
     fn keys(&self) -> Option<(Algorithm, &'static str, &[Key])> {
         let providers = [
             (Algorithm::AesGcm, "aesgcm", &self.aesgcm),

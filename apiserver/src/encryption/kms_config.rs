@@ -10,12 +10,12 @@ use url::Url;
 
 use super::kms::Address;
 
-/// A provider whose key a plugin keeps.
+/// Configuration of a KMS provider.
 #[derive(Deserialize)]
 #[serde(default, rename_all = "camelCase", deny_unknown_fields)]
 pub struct Kms {
     api_version: String,
-    /// Its name, which is part of all values that it has encrypted.
+    /// The provider name, included in the prefix of every value it encrypts.
     pub name: String,
     cachesize: Option<i32>,
     endpoint: String,
@@ -35,17 +35,17 @@ impl Kms {
         Duration::try_from(timeout).ok().filter(|timeout| !timeout.is_zero())
     }
 
-    /// Where it is, if all of it can be used.
+    /// The connection settings; `None` if the endpoint or timeout is invalid.
     pub fn address(&self) -> Option<Address> {
         let endpoint = Url::parse(&self.endpoint).ok()?;
         let path = percent_encoding::percent_decode_str(endpoint.path()).decode_utf8().ok()?;
-        // A socket without a file has no place in any folder.
+        // An abstract socket is written `unix:///@name`; strip the leading slash.
         let path = path.strip_prefix('/').filter(|name| name.starts_with('@')).unwrap_or(&path).into();
         Some(Address { name: self.name.clone(), path, timeout: self.timeout()? })
     }
 }
 
-/// Checks a service; `others` are the names of those before it.
+/// Validates a KMS provider. `others` holds the names of the preceding ones.
 pub fn check_kms(path: &str, kms: &Kms, others: &[&str]) -> Vec<FieldError> {
     let mut errors = Vec::new();
     let mut invalid = |field: &str, value: &str, detail: String| {
@@ -75,7 +75,7 @@ pub fn check_kms(path: &str, kms: &Kms, others: &[&str]) -> Vec<FieldError> {
     match kms.api_version.as_str() {
         "v2" => {}
         "v1" => invalid("apiVersion", "v1", "KMSv1 is deprecated and not supported. Use KMSv2 instead.".to_owned()),
-        // Kubernetes says the word twice.
+        // The repeated "apiVersion" matches Kubernetes' message.
         other => {
             invalid(
                 "apiVersion",

@@ -27,19 +27,17 @@ struct Direction {
     transformer_prefix: String,
 }
 
-/// The counters.
 #[derive(Clone)]
 pub struct Metrics {
     operations: Family<Operation, Counter>,
     seconds: Family<Direction, Histogram>,
-    /// Of the configuration's file.
+    /// Reloads of the configuration file.
     pub reloads: Reloads,
-    /// Of key management services.
     pub kms: kms::metrics::Metrics,
 }
 
 impl Metrics {
-    /// Counters of the server with that name.
+    /// The server name appears in labels as a hash.
     pub fn new(server: &str) -> Self {
         Self {
             operations: Family::default(),
@@ -49,7 +47,6 @@ impl Metrics {
         }
     }
 
-    /// Makes them part of `/metrics`.
     pub fn register(&self, registry: &mut Registry) {
         let name = |name: &str| format!("apiserver_storage_transformation_{name}");
         registry.register(name("operations"), "Values encrypted and decrypted", self.operations.clone());
@@ -58,7 +55,7 @@ impl Metrics {
         self.kms.register(registry);
     }
 
-    /// A value was encrypted or decrypted, or could not be.
+    /// Counts an encryption or decryption, and records its latency if it succeeded.
     pub fn transformed(&self, resource: &str, direction: &'static str, prefix: &str, took: Duration, succeeded: bool) {
         let status = if succeeded { "OK" } else { "unknown-non-grpc" };
         let (resource, transformer_prefix) = (resource.to_owned(), prefix.to_owned());

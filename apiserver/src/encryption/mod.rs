@@ -35,31 +35,30 @@ use chain::Place;
 pub use config::{ConfigError, Rules};
 use metrics::Metrics;
 
-/// Where the configuration is, and how it is kept.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// The file.
+    /// Path to the EncryptionConfiguration.
     pub path: PathBuf,
     /// Whether the file is read again when it changes.
     pub automatic_reload: bool,
-    /// Name of this server, for its counters.
+    /// Name of this server, for metric labels.
     pub server: String,
-    /// What keys begin with in the store: a value is bound to its key.
+    /// The store's key prefix. Needed because a ciphertext is bound to its full key.
     pub root: Root,
 }
 
-/// Why encryption cannot begin.
+/// Failure to load the encryption configuration at startup.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The file cannot be read.
     #[error("read encryption configuration {0}")]
     Read(PathBuf, #[source] std::io::Error),
-    /// What it says cannot be used.
+    /// The configuration is invalid.
     #[error("{0}")]
     Config(PathBuf, #[source] ConfigError),
 }
 
-/// Turns values into stored ones and back. Cheap to clone; the default stores them as they are.
+/// Encrypts and decrypts stored values. Cheap to clone; the default does not encrypt.
 #[derive(Clone, Default)]
 pub struct Encryption {
     configured: Option<Arc<Configured>>,
@@ -75,10 +74,10 @@ struct Configured {
 }
 
 impl Encryption {
-    /// Reads the configuration, and reads it again whenever it changes if that is asked for.
+    /// Loads the configuration and, with `automatic_reload`, polls it for changes.
     ///
     /// # Errors
-    /// It cannot be read, or breaks its rules.
+    /// The file is unreadable or invalid.
     pub fn start(
         settings: Settings,
         registry: &mut Registry,
@@ -97,7 +96,7 @@ impl Encryption {
         metrics.reloads.in_force(&hash);
         let force = Force { rules: watch::channel(Arc::default()).0, metrics: metrics.clone(), shutdown: shutdown.clone() };
         if let Err(error) = force.prime(&rules).await {
-            // Plugins may start after this server; what needs them waits.
+            // Not fatal: a plugin may start after this server.
             tracing::warn!(error, "KMS provider is unhealthy");
         }
         force.put(rules);
@@ -122,16 +121,16 @@ impl Encryption {
         reload.ok_or("automatic reload is off")?.lock().await.look(jiff::Timestamp::now()).await
     }
 
-    /// Wakes when another configuration is in force; never without one.
+    /// Subscribes to configuration changes. Never fires if encryption is not configured.
     #[must_use]
     pub fn changes(&self) -> Changes {
         Changes(self.configured.as_ref().map(|configured| configured.rules.clone()))
     }
 
-    /// A value as it is stored under a key.
+    /// Encrypts a value for storage under `key`.
     ///
     /// # Errors
-    /// The provider cannot encrypt it.
+    /// The provider fails to encrypt it.
     pub fn seal(&self, resource: &Resource, key: &str, value: Bytes) -> Result<Bytes, String> {
         self.with(resource, key, |chain| match chain {
             Some((chain, place)) => chain.seal(&value, place),
@@ -139,18 +138,18 @@ impl Encryption {
         })
     }
 
-    /// What is wrong with key management services; `None` where the server has no check of them.
+    /// The result of the KMS health check; `None` if the check does not apply.
     #[must_use]
     pub fn health(&self) -> Option<Result<(), String>> {
         let configured = self.configured.as_ref()?;
         let rules = Arc::clone(&configured.rules.borrow());
         let problems = rules.services.iter().enumerate().filter_map(|(index, service)| Some((index, service.problem()?)));
         let words = kms::joined(problems.map(|(index, problem)| format!("kms-provider-{index}: {problem}")).collect());
-        // A configuration that may come to name such services has their check from the beginning.
+        // A reload may add KMS providers, so with automatic reload the check exists from startup.
         (configured.reloads || !rules.services.is_empty()).then(|| words.map_or(Ok(()), Err))
     }
 
-    /// Has decrypted what [`Encryption::open`] needs for a value: asked before it, for each value.
+    /// Decrypts and caches a value's KMS seed, if it has one. Call this before [`Encryption::open`] for each value.
     pub async fn unlock(&self, stored: &Bytes) {
         let Some(configured) = self.configured.as_ref().filter(|_| stored.starts_with(kms::PREFIX.as_bytes())) else { return };
         let rules = Arc::clone(&configured.rules.borrow());
@@ -159,10 +158,10 @@ impl Encryption {
         }
     }
 
-    /// A value that was stored under a key, as it was; one that a kube-apiserver has stored in its own form, as this server does.
+    /// Decrypts a value stored under `key`, converting kube-apiserver's storage encoding to the native one.
     ///
     /// # Errors
-    /// No provider can read it.
+    /// No provider can decrypt it.
     pub fn open(&self, resource: &Resource, key: &str, stored: &Bytes) -> Result<Opened, String> {
         let opened = self.with(resource, key, |chain| match chain {
             Some((chain, place)) => chain.open(stored, place),
@@ -182,7 +181,7 @@ impl Encryption {
     }
 }
 
-/// Puts configurations in force.
+/// Activates configurations.
 struct Force {
     rules: watch::Sender<Arc<Rules>>,
     metrics: Metrics,
@@ -190,18 +189,18 @@ struct Force {
 }
 
 impl Force {
-    /// Asks all key management services of a configuration how they are.
+    /// Runs the initial health check of every KMS provider in `rules`.
     async fn prime(&self, rules: &Rules) -> Result<(), String> {
         let checks = rules.services.iter().map(|service| service.check(&self.metrics.kms));
         let checked = futures::future::join_all(checks).await;
         kms::joined(checked.into_iter().filter_map(Result::err).collect()).map_or(Ok(()), Err)
     }
 
-    /// From now on this one holds; its services are asked again and again.
+    /// Activates `rules` and starts polling their KMS providers.
     fn put(&self, rules: Rules) {
         for service in &rules.services {
             let changes = self.rules.clone();
-            // Whoever could not read a value looks again, as after a change.
+            // Signal a configuration change, so that subscribers retry unreadable values.
             let wake = move || changes.send_modify(|_| {});
             service.keep(self.metrics.kms.clone(), wake, self.shutdown.clone());
         }
@@ -209,11 +208,11 @@ impl Force {
     }
 }
 
-/// Changes of the configuration, as one hears of them.
+/// A subscription to configuration changes.
 pub struct Changes(Option<watch::Receiver<Arc<Rules>>>);
 
 impl Changes {
-    /// Waits for the next; for ever where none can come.
+    /// Waits for the next change. Never completes if no change is possible.
     pub async fn next(&mut self) {
         if let Some(rules) = &mut self.0
             && rules.changed().await.is_ok()

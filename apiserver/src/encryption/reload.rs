@@ -8,12 +8,12 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Force, config::Rules, metrics};
 
-/// How often the file is looked at.
+/// Poll interval of the file.
 const PERIOD: Duration = Duration::from_secs(60);
-/// How soon a file that could not be used is looked at again.
+/// Poll interval after a failed reload.
 const RETRY: Duration = Duration::from_secs(5);
 
-/// A file and what was read from it last.
+/// The configuration file and the hash of its active contents.
 pub struct Reload {
     path: PathBuf,
     hash: String,
@@ -21,12 +21,12 @@ pub struct Reload {
 }
 
 impl Reload {
-    /// A file of which something was read already.
+    /// `hash` identifies the contents that are already loaded.
     pub fn new(path: PathBuf, hash: String, force: Force) -> Self {
         Self { path, hash, force }
     }
 
-    /// Looks at the file, and puts in force what is new in it.
+    /// Reads the file and activates it if it has changed.
     pub async fn look(&mut self, now: Timestamp) -> Result<(), String> {
         let read = tokio::fs::read(&self.path).await.map_err(|error| error.to_string());
         let parsed = read.and_then(|text| {
@@ -38,7 +38,7 @@ impl Reload {
             Ok(Some((hash, rules)))
         });
         let parsed = match parsed {
-            // Who cannot write with the new one goes on with the one before.
+            // Keep the previous configuration if a KMS provider in the new one is unhealthy.
             Ok(Some((hash, rules))) => self.force.prime(&rules).await.map(|()| Some((hash, rules))),
             parsed => parsed,
         };
@@ -59,7 +59,7 @@ impl Reload {
     }
 }
 
-/// Looks at the file again and again.
+/// Polls the file until shutdown.
 pub async fn run(reload: Arc<Mutex<Reload>>, shutdown: CancellationToken) {
     let mut wait = PERIOD;
     loop {

@@ -5,17 +5,17 @@ use std::fmt;
 use kontiki_api::field::FieldError;
 use serde_json::json;
 
-/// A resource of a group; `*` stands for every one.
+/// An API group and resource. `*` is a wildcard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupResource {
-    /// Group; empty for the core's.
+    /// Empty for the core group.
     pub group: String,
-    /// Plural.
+    /// The plural name.
     pub resource: String,
 }
 
 impl GroupResource {
-    /// Reads `deployments.apps`, `*.apps`, `*.` or `*.*`.
+    /// Parses `deployments.apps`, `*.apps`, `*.` or `*.*`.
     pub fn parse(text: &str) -> Self {
         let (resource, group) = text.split_once('.').unwrap_or((text, ""));
         Self { group: group.to_owned(), resource: resource.to_owned() }
@@ -42,7 +42,7 @@ impl fmt::Display for GroupResource {
     }
 }
 
-/// One list may name a resource once, and no wildcard beside what it covers.
+/// Rejects duplicates within a list, and entries that a wildcard in the same list covers.
 pub fn check_overlaps(path: &str, names: &[String]) -> Vec<FieldError> {
     let resources: Vec<GroupResource> = names.iter().map(|name| GroupResource::parse(name)).collect();
     let (mut twice, mut covered) = (false, false);
@@ -63,7 +63,7 @@ pub fn check_overlaps(path: &str, names: &[String]) -> Vec<FieldError> {
     twice.into_iter().chain(covered).collect()
 }
 
-/// What can be named.
+/// Rejects resource names that are malformed or cannot be encrypted.
 pub fn check_names(path: &str, names: &[String]) -> Vec<FieldError> {
     let check = |(index, name): (usize, &String)| {
         let detail = problem(name)?;

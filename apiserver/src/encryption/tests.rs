@@ -23,12 +23,11 @@ use crate::{
 const SECRETS: &str = "/api/v1/namespaces/default/secrets";
 const KEY: &str = "/registry/secrets/default/s";
 
-/// A key of 32 bytes, all of them that one.
+/// A base64-encoded key that repeats `byte` 32 times.
 fn secret(byte: u8) -> String {
     BASE64_STANDARD.encode([byte; 32])
 }
 
-/// One rule for some resources.
 fn rule(resources: &[&str], providers: &[Value]) -> Value {
     json!({ "resources": resources, "providers": providers })
 }
@@ -85,7 +84,7 @@ fn contains(bytes: &[u8], text: &str) -> bool {
 }
 
 #[test]
-fn a_value_is_bound_to_its_key_as_the_store_has_it() {
+fn ciphertext_is_bound_to_full_store_key_including_prefix() {
     let secrets = kontiki_api::registry::of(&kontiki_api::resources::SECRETS).unwrap();
     let rules = watch::channel(rules(&[rule(&["secrets"], &[keys("aesgcm", &[("one", 1)])])])).1;
     let [usual, other] =
@@ -97,7 +96,7 @@ fn a_value_is_bound_to_its_key_as_the_store_has_it() {
 }
 
 #[tokio::test]
-async fn a_secret_lies_encrypted_and_is_read_in_plain() {
+async fn secret_is_stored_encrypted_and_served_decrypted() {
     for (provider, prefix) in
         [("aescbc", "k8s:enc:aescbc:v1:one:"), ("aesgcm", "k8s:enc:aesgcm:v1:one:"), ("secretbox", "k8s:enc:secretbox:v1:one:")]
     {
@@ -108,7 +107,7 @@ async fn a_secret_lies_encrypted_and_is_read_in_plain() {
         assert!(bytes.starts_with(prefix.as_bytes()), "{provider}");
         assert!(!contains(&bytes, "Secret") && !contains(&bytes, "aGlkZGVu"), "{provider}");
         assert_eq!(read(&handle, "s").await.json(), created);
-        // Of other resources it says nothing.
+        // Resources without a rule are stored in plaintext.
         let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "m"}, "data": {"a": "seen"}});
         ask(&handle, Method::POST, "/api/v1/namespaces/default/configmaps", &map).await;
         assert!(contains(&stored(&handle, "/registry/configmaps/default/m").await, "seen"));
@@ -116,7 +115,7 @@ async fn a_secret_lies_encrypted_and_is_read_in_plain() {
 }
 
 #[tokio::test]
-async fn a_stale_key_is_replaced_by_a_write_that_changes_nothing() {
+async fn no_op_update_reencrypts_stale_value() {
     let plain = rules(&[rule(&["secrets"], &[json!({"identity": {}}), keys("aescbc", &[("one", 1)])])]);
     let (handle, sender) = server(plain).await;
     let first = create(&handle, "s").await;
@@ -128,16 +127,16 @@ async fn a_stale_key_is_replaced_by_a_write_that_changes_nothing() {
         assert_eq!(answer.code, StatusCode::OK);
         answer.json()["metadata"]["resourceVersion"].clone()
     };
-    // What lies as it shall is left alone.
+    // A value written by the first provider is not rewritten.
     assert_eq!(unchanged(&handle).await, first["metadata"]["resourceVersion"]);
     let mut last = first["metadata"]["resourceVersion"].clone();
     for (providers, prefix) in [
         (vec![keys("aescbc", &[("one", 1)]), json!({"identity": {}})], "k8s:enc:aescbc:v1:one:"),
-        // A second key that is known comes first, and the first one goes.
+        // Rotate to a new key.
         (vec![keys("aescbc", &[("two", 2), ("one", 1)])], "k8s:enc:aescbc:v1:two:"),
-        // Another provider.
+        // Switch to another provider.
         (vec![keys("secretbox", &[("three", 3)]), keys("aescbc", &[("two", 2)])], "k8s:enc:secretbox:v1:three:"),
-        // And back to plain.
+        // Turn encryption off.
         (vec![json!({"identity": {}}), keys("secretbox", &[("three", 3)])], "{\"kind\":\"Secret\""),
     ] {
         sender.send_replace(rules(&[rule(&["secrets"], &providers)]));
@@ -151,13 +150,13 @@ async fn a_stale_key_is_replaced_by_a_write_that_changes_nothing() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_decrypted_is_an_error_until_its_key_is_back() {
+async fn undecryptable_object_returns_500_until_key_is_restored() {
     let one = || rules(&[rule(&["secrets"], &[keys("aesgcm", &[("one", 1)])])]);
     let (handle, sender) = server(one()).await;
     create(&handle, "s").await;
     create(&handle, "t").await;
     let sealed = stored(&handle, KEY).await;
-    // Somebody moves it to where it does not belong; the server reads what others write.
+    // Copy the ciphertext to another key directly in the store, so that it fails authentication.
     let moved = pb::PutRequest { key: Bytes::from_static(b"/registry/secrets/default/u"), value: sealed, ..Default::default() };
     handle.server().options.kv.put(moved).await.unwrap();
     let failed = read(&handle, "u").await;
@@ -175,13 +174,13 @@ async fn what_cannot_be_decrypted_is_an_error_until_its_key_is_back() {
         let answer = ask(&handle, method, &format!("{SECRETS}/u"), &body).await;
         assert_eq!(answer.code, StatusCode::INTERNAL_SERVER_ERROR);
     }
-    // Others are not harmed, in this namespace and elsewhere.
+    // Other objects, and lists of other namespaces, are unaffected.
     assert_eq!(read(&handle, "t").await.code, StatusCode::OK);
     assert_eq!(ask(&handle, Method::GET, "/api/v1/namespaces/kube-system/secrets", &Value::Null).await.code, StatusCode::OK);
     let gone = pb::DeleteRangeRequest { key: Bytes::from_static(b"/registry/secrets/default/u"), ..Default::default() };
     handle.server().options.kv.delete_range(gone).await.unwrap();
     assert_eq!(ask(&handle, Method::GET, SECRETS, &Value::Null).await.code, StatusCode::OK);
-    // Without the key, what it has written is lost to this server, and found again with it.
+    // Removing a key makes its values unreadable; restoring it makes them readable again.
     sender.send_replace(rules(&[rule(&["secrets"], &[keys("aesgcm", &[("two", 2)])])]));
     let sealed = stored(&handle, "/registry/secrets/default/t").await;
     let again = pb::PutRequest { key: Bytes::from_static(b"/registry/secrets/default/t"), value: sealed, ..Default::default() };
@@ -194,7 +193,7 @@ async fn what_cannot_be_decrypted_is_an_error_until_its_key_is_back() {
 }
 
 #[tokio::test]
-async fn a_server_without_a_configuration_says_that_a_value_is_encrypted() {
+async fn reading_encrypted_value_without_configuration_fails() {
     let handle = testing::server().await;
     let value = Bytes::from_static(b"k8s:enc:aescbc:v1:one:xyz");
     let put = pb::PutRequest { key: Bytes::from_static(KEY.as_bytes()), value, ..Default::default() };
@@ -204,7 +203,7 @@ async fn a_server_without_a_configuration_says_that_a_value_is_encrypted() {
 }
 
 #[tokio::test]
-async fn wildcards_cover_what_no_rule_names() {
+async fn wildcard_rules_cover_unlisted_resources() {
     let all = rules(&[
         rule(&["configmaps"], &[json!({"identity": {}})]),
         rule(&["*.apps"], &[keys("aescbc", &[("apps", 1)])]),
@@ -220,7 +219,7 @@ async fn wildcards_cover_what_no_rule_names() {
         json!({"apiVersion": "apps/v1", "kind": "ControllerRevision", "metadata": {"name": "r"}, "data": {}, "revision": 1});
     ask(&handle, Method::POST, "/apis/apps/v1/namespaces/default/controllerrevisions", &revision).await;
     assert!(stored(&handle, "/registry/controllerrevisions/default/r").await.starts_with(b"k8s:enc:aescbc:v1:apps:"));
-    // An address is an object too, though a Service's transaction writes it.
+    // An IPAddress is encrypted too, although it is written in the Service's transaction.
     let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "s"},
         "spec": {"clusterIP": "10.96.0.77", "ports": [{"port": 80}]}});
     ask(&handle, Method::POST, "/api/v1/namespaces/default/services", &service).await;
@@ -230,7 +229,7 @@ async fn wildcards_cover_what_no_rule_names() {
 }
 
 #[tokio::test]
-async fn a_changed_file_is_read_again_and_a_wrong_one_changes_nothing() {
+async fn changed_file_is_reloaded_and_invalid_file_is_ignored() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("encryption.yaml");
     let write = |rules: &[Value]| std::fs::write(&path, configuration(rules)).unwrap();
@@ -261,7 +260,7 @@ async fn a_changed_file_is_read_again_and_a_wrong_one_changes_nothing() {
 }
 
 #[tokio::test]
-async fn what_is_encrypted_and_decrypted_is_counted() {
+async fn transformations_are_counted_in_metrics() {
     let (_sender, receiver) = watch::channel(rules(&[rule(&["secrets"], &[keys("aescbc", &[("one", 1)])])]));
     let metrics = Metrics::new("a");
     let mut registry = Registry::default();
@@ -283,7 +282,7 @@ async fn what_is_encrypted_and_decrypted_is_counted() {
 }
 
 #[test]
-fn mistakes_are_told_in_kubernetes_words_and_tell_no_secret() {
+fn validation_errors_match_kubernetes_and_redact_secrets() {
     let identity = || json!({"identity": {}});
     let short = || json!({"aescbc": {"keys": [{"name": "a", "secret": "c2hvcnQ="}]}});
     for (entries, expected) in [
@@ -343,7 +342,7 @@ fn mistakes_are_told_in_kubernetes_words_and_tell_no_secret() {
 }
 
 #[test]
-fn a_key_is_the_same_with_the_end_of_its_line() {
+fn trailing_newline_in_key_is_ignored() {
     let secrets = kontiki_api::registry::of(&kontiki_api::resources::SECRETS).unwrap();
     let [bare, with_end] = ["", "\r\n"].map(|end| {
         let provider = json!({ "aesgcm": { "keys": [{ "name": "one", "secret": format!("{}{end}", secret(1)) }] } });

@@ -11,39 +11,36 @@ use crate::{
     request::RequestInfo,
 };
 
-/// Where a request belongs.
+/// The FlowSchema, priority level and flow assigned to a request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Class {
     /// Name of the FlowSchema.
     pub schema: String,
-    /// Its UID.
     pub schema_uid: String,
     /// Name of the priority level.
     pub level: String,
-    /// Its UID.
     pub level_uid: String,
-    /// What tells flows of the schema apart.
+    /// The flow distinguisher: a user name, a namespace, or empty.
     pub flow: String,
 }
 
-/// What a priority level may do.
+/// A parsed PriorityLevelConfiguration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LevelSpec {
-    /// UID of the object.
     pub uid: String,
-    /// Never waits.
+    /// Whether requests bypass concurrency limits and queuing.
     pub exempt: bool,
-    /// Share of all seats.
+    /// `nominalConcurrencyShares`.
     pub shares: u32,
-    /// Percent of its seats that others may use meanwhile.
+    /// Percentage of the nominal seats that other levels may borrow.
     pub lendable: u32,
-    /// Percent of its seats that it may borrow beside them; `None`: whatever is lent.
+    /// Borrowing limit as a percentage of the nominal seats; `None` means no limit.
     pub borrowing: Option<u32>,
-    /// Queues, hand size, requests a queue; `None` refuses what cannot run.
+    /// Queue count, hand size and queue length limit. With `None`, excess requests are rejected.
     pub queuing: Option<(usize, usize, usize)>,
 }
 
-/// All of it.
+/// All FlowSchemas, in precedence order, and all priority levels.
 #[derive(Clone, Debug)]
 pub struct Configuration {
     schemas: Vec<Schema>,
@@ -156,7 +153,7 @@ impl ResourceRule {
 
 impl PathRule {
     fn covers(&self, info: &RequestInfo) -> bool {
-        // A path stands for all below it too, with a star or without.
+        // A path also matches its subpaths, with or without a trailing `*`.
         let under = |own: &String| {
             let folder = own.trim_end_matches('*').trim_end_matches('/');
             info.path.strip_prefix(folder).is_some_and(|rest| rest.starts_with('/'))
@@ -184,7 +181,7 @@ impl Default for Configuration {
 }
 
 impl Configuration {
-    /// Reads objects of both kinds. The mandatory ones are there even if somebody has deleted them.
+    /// Parses FlowSchemas and PriorityLevelConfigurations, adding any mandatory ones that are missing.
     #[must_use]
     pub fn of(objects: &[Value]) -> Self {
         let mut configuration = Self { schemas: Vec::new(), levels: BTreeMap::new() };
@@ -209,13 +206,13 @@ impl Configuration {
         configuration
     }
 
-    /// Names of the schemas that lead to a level.
+    /// Names of the FlowSchemas that reference a priority level.
     pub fn schemas_of<'a>(&'a self, level: &'a str) -> impl Iterator<Item = &'a str> {
         let leads = move |schema: &&Schema| schema.spec.priority_level_configuration.name == level;
         self.schemas.iter().filter(leads).map(|schema| schema.metadata.name.as_str())
     }
 
-    /// The first schema that covers a request.
+    /// Classifies a request by the first matching FlowSchema.
     #[must_use]
     pub fn classify(&self, user: &UserInfo, info: &RequestInfo) -> Class {
         let covers = |schema: &&Schema| schema.spec.rules.iter().any(|rules| rules.covers(user, info));
@@ -259,7 +256,7 @@ mod tests {
     use http::Method;
 
     #[test]
-    fn requests_fall_where_kubernetes_has_them_fall() {
+    fn default_classification_matches_kubernetes() {
         let configuration = Configuration::default();
         let node = UserInfo::authenticated("system:node:n", ["system:nodes"]);
         let account = |namespace: &str| UserInfo::service_account(namespace, "a", "");
@@ -296,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn what_must_be_there_is_there() {
+    fn empty_configuration_includes_mandatory_objects() {
         let configuration = Configuration::of(&[]);
         assert_eq!(configuration.levels.keys().collect::<Vec<_>>(), ["catch-all", "exempt"]);
         let info = RequestInfo::parse(&Method::GET, &"/api/v1/pods".parse().unwrap());
@@ -304,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_stands_for_those_below_it() {
+    fn non_resource_url_matches_subpaths() {
         let schema = |path: &str| {
             let info = RequestInfo::parse(&Method::GET, &path.parse().unwrap());
             Configuration::default().classify(&UserInfo::anonymous(), &info).schema

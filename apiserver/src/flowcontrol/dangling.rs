@@ -19,11 +19,11 @@ use crate::{
     storage::{Guard, Outcome},
 };
 
-/// Wait before what failed is tried again.
+/// Delay before a failed update is retried.
 const RETRY: Duration = Duration::from_millis(500);
 const CONDITION: &str = "Dangling";
 
-/// Follows schemas and levels until `cancel`.
+/// Reconciles the condition whenever FlowSchemas or priority levels change, until cancelled.
 pub async fn run(server: &ApiServer, cancel: CancellationToken) {
     let followed = [FLOW_SCHEMAS, PRIORITY_LEVEL_CONFIGURATIONS].map(|key| server.storage.caches.of(registry::of(&key)?));
     let [Some(schemas), Some(levels)] = followed else { return };
@@ -46,7 +46,7 @@ fn values(cache: &ResourceCache) -> Vec<Value> {
     cache.snapshot().values().map(|object| object.encoded.value()).collect()
 }
 
-/// Writes what is not written yet; whether all of it is.
+/// Updates every outdated condition. Returns whether all updates succeeded.
 async fn tell_all(server: &ApiServer, schemas: &[Value], levels: &BTreeSet<String>) -> bool {
     let Some(resource) = registry::of(&FLOW_SCHEMAS) else { return true };
     let mut is_done = true;
@@ -69,7 +69,7 @@ fn level(schema: &Value) -> &str {
     text(schema, "/spec/priorityLevelConfiguration/name")
 }
 
-/// The condition without its time.
+/// The desired condition, without `lastTransitionTime`.
 fn condition(schema: &Value, levels: &BTreeSet<String>) -> [(&'static str, String); 4] {
     let (status, reason, end) = if levels.contains(level(schema)) {
         ("False", "Found", "and it exists")
@@ -108,7 +108,7 @@ mod tests {
     };
 
     #[tokio::test]
-    async fn a_schema_says_whether_its_level_exists() {
+    async fn dangling_condition_tracks_priority_level_existence() {
         let handle = server().await;
         let follower = handle.clone();
         tokio::spawn(async move { run(follower.server(), CancellationToken::new()).await });

@@ -3,7 +3,7 @@
 use kontiki_api::resources::{FLOW_SCHEMAS, PRIORITY_LEVEL_CONFIGURATIONS, ResourceKey};
 use serde_json::{Value, json};
 
-/// Name, shares, lendable percent, queues and hand size; no queues: refuse.
+/// Name, shares, lendable percent, and (queues, hand size). A level without queues rejects excess requests.
 type LimitedLevel = (&'static str, u32, u32, Option<(u32, u32)>);
 const LEVELS: [LimitedLevel; 7] = [
     ("catch-all", 5, 0, None),
@@ -15,17 +15,17 @@ const LEVELS: [LimitedLevel; 7] = [
     ("global-default", 20, 50, Some((128, 6))),
 ];
 const QUEUE_LENGTH: u32 = 50;
-/// What a server cannot be without.
+/// Names of the FlowSchemas and priority levels that always exist.
 const MANDATORY: [&str; 2] = ["exempt", "catch-all"];
 
-/// Both kinds, levels first.
+/// All default priority levels, followed by all default FlowSchemas.
 pub fn objects() -> Vec<(ResourceKey, Value)> {
     let levels = std::iter::once(exempt_level()).chain(LEVELS.iter().map(limited_level));
     let levels = levels.map(|level| (PRIORITY_LEVEL_CONFIGURATIONS, level));
     levels.chain(schemas().into_iter().map(|schema| (FLOW_SCHEMAS, schema))).collect()
 }
 
-/// Those that are in force even where they are not stored.
+/// The objects that apply even if they are missing from the store.
 pub fn mandatory() -> Vec<Value> {
     let named = |object: &Value| MANDATORY.iter().any(|name| object["metadata"]["name"] == *name);
     objects().into_iter().map(|(_, object)| object).filter(named).collect()
@@ -78,7 +78,7 @@ fn resource(verbs: &[&str], group: &str, resources: &[&str], cluster: bool) -> V
     rule
 }
 
-/// Rules for everything that some subjects do.
+/// A rule that matches every request of the given subjects.
 fn everything(subjects: Vec<Value>) -> Value {
     json!({
         "subjects": subjects,

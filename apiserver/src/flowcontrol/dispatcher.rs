@@ -21,7 +21,7 @@ use crate::{auth::UserInfo, limits::REQUEST_DEADLINE, request::RequestInfo};
 /// Longest wait for a seat.
 const WAIT_MAX: Duration = Duration::from_secs(REQUEST_DEADLINE.as_secs() / 4);
 
-/// The gate.
+/// Admits, queues or rejects requests according to their priority level.
 pub struct Dispatcher {
     state: Mutex<State>,
     metrics: Metrics,
@@ -46,7 +46,7 @@ struct Running {
     since: Instant,
 }
 
-/// Held while a request waits: whoever drops it before its turn was decided has gone.
+/// Held while a request is queued. Counts it as cancelled if dropped before dispatch or timeout.
 struct WaitGuard<'a> {
     gate: &'a Dispatcher,
     class: &'a Class,
@@ -62,17 +62,17 @@ impl Drop for WaitGuard<'_> {
     }
 }
 
-/// Held while a request is worked on, or waits.
+/// A request's seats or queue position, released on drop.
 pub struct Permit {
     gate: Arc<Dispatcher>,
     level: String,
     id: u64,
-    /// Counted since its turn has come.
+    /// Updates the execution gauges. Set once the request is dispatched.
     seats: Option<Seats>,
 }
 
 impl Dispatcher {
-    /// A gate with that many seats and the default configuration.
+    /// Creates a dispatcher with `seats` in total and the default configuration.
     pub fn new(seats: u32, registry: &mut prometheus_client::registry::Registry) -> Self {
         let gate = Self {
             state: Mutex::default(),
@@ -84,10 +84,10 @@ impl Dispatcher {
         gate
     }
 
-    /// Takes over another configuration; who waits goes on waiting.
+    /// Applies a new configuration. Queued requests stay queued.
     pub fn configure(&self, configuration: Configuration) {
         let mut state = self.state.lock();
-        // Whoever writes a level may give it any number of shares.
+        // Shares are user-defined and unbounded, so sum them in 64 bits.
         let total = configuration.levels.values().map(|level| u64::from(level.shares)).sum::<u64>().max(1);
         for (name, spec) in &configuration.levels {
             let nominal = (u64::from(self.seats) * u64::from(spec.shares)).div_ceil(total);
@@ -102,12 +102,12 @@ impl Dispatcher {
         self.serve(&mut state);
     }
 
-    /// Where a request belongs.
+    /// Assigns a request to a FlowSchema, priority level and flow.
     pub fn classify(&self, user: &UserInfo, info: &RequestInfo) -> Class {
         self.state.lock().configuration.classify(user, info)
     }
 
-    /// How the levels are, one line each.
+    /// Renders the state of each priority level as a table row.
     pub fn dump(&self) -> String {
         let state = self.state.lock();
         let rows = state.levels.iter().map(|(name, level)| {
@@ -118,7 +118,7 @@ impl Dispatcher {
         dump::table(rows)
     }
 
-    /// Waits for seats; 429 where there are none in time.
+    /// Waits for seats. Returns 429 if the request cannot be queued or times out.
     pub async fn enter(self: &Arc<Self>, class: &Class, seats: u32) -> Result<Permit, Status> {
         let began = Instant::now();
         let flow = self.hasher.hash_one((&class.schema, &class.flow));
@@ -140,7 +140,7 @@ impl Dispatcher {
         Ok(permit)
     }
 
-    /// Takes seats, or a place in a queue and the news of one's turn.
+    /// Acquires seats immediately, or enqueues the request and returns a receiver that fires on dispatch.
     fn arrive(
         self: &Arc<Self>,
         class: &Class,
@@ -173,7 +173,7 @@ impl Dispatcher {
         Ok((permit, Some(receiver)))
     }
 
-    /// Lets everybody in who fits.
+    /// Dispatches queued requests while seats are available.
     fn serve(&self, state: &mut State) {
         let names: Vec<String> =
             state.levels.iter().filter(|(_, level)| level.waiting() > 0).map(|(name, _)| name.clone()).collect();
@@ -184,7 +184,7 @@ impl Dispatcher {
                 state.in_use += next.seats;
                 state.running.insert(next.id, Running { seats: next.seats, queue: Some(queue), since: Instant::now() });
                 if let Some(turn) = state.waiting.remove(&next.id) {
-                    // Who has left meanwhile gives the seats back by dropping the permit.
+                    // If the request was cancelled, dropping its permit releases the seats.
                     let _ = turn.send(());
                 }
             }
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_level_that_is_full_makes_its_own_requests_wait() {
+    async fn full_level_queues_only_its_own_requests() {
         let gate = Arc::new(Dispatcher::new(49, &mut Registry::default()));
         // 49 seats over 245 shares: leader-election has 2 and lends none.
         let (one, other) = (gate.enter(&class("leader-election", "a"), 1).await.unwrap(), class("leader-election", "b"));
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn a_level_may_have_any_number_of_shares() {
+    fn maximum_shares_do_not_overflow() {
         let (gate, mut configuration) = (Dispatcher::new(600, &mut Registry::default()), Configuration::default());
         for level in configuration.levels.values_mut() {
             (level.shares, level.borrowing) = (u32::MAX, Some(u32::MAX));
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_cannot_wait_is_refused() {
+    async fn full_level_without_queues_returns_429() {
         let gate = Arc::new(Dispatcher::new(49, &mut Registry::default()));
         let mut held = Vec::new();
         let refused = loop {

@@ -4,7 +4,6 @@
 
 use super::{level::Level, metrics::Tally};
 
-/// One line.
 pub type Row = [String; 10];
 
 const HEAD: [&str; 10] = [
@@ -19,10 +18,10 @@ const HEAD: [&str; 10] = [
     "TimedoutRequests",
     "CancelledRequests",
 ];
-/// Least width of a column that is not the last.
+/// Minimum width of every column except the last.
 const WIDTH_MIN: usize = 8;
 
-/// What there is to say of a level.
+/// Formats the state and request counts of a priority level.
 pub fn row(name: &str, level: &Level, is_leaving: bool, tally: &Tally) -> Row {
     let is_idle = level.waiting() == 0 && tally.executing == 0;
     [
@@ -39,7 +38,7 @@ pub fn row(name: &str, level: &Level, is_leaving: bool, tally: &Tally) -> Row {
     ]
 }
 
-/// All lines below their head, with commas and in columns.
+/// Renders the header and rows as aligned, comma-separated columns.
 pub fn table(rows: impl Iterator<Item = Row>) -> String {
     let rows: Vec<Row> = std::iter::once(HEAD.map(str::to_owned)).chain(rows).collect();
     let width = |column: usize| rows.iter().map(|row| row[column].len() + 2).max().unwrap_or(0).max(WIDTH_MIN);
@@ -63,7 +62,7 @@ mod tests {
     use crate::flowcontrol::{Class, Dispatcher};
 
     #[tokio::test]
-    async fn people_see_who_waits_and_who_has_gone() {
+    async fn dump_shows_executing_and_cancelled_requests() {
         let gate = Arc::new(Dispatcher::new(1, &mut Registry::default()));
         let class = Class { schema: "global-default".into(), level: "global-default".into(), ..Class::default() };
         let held = gate.enter(&class, 1).await;

@@ -4,24 +4,23 @@ use std::collections::VecDeque;
 
 use super::config::LevelSpec;
 
-/// Seconds that a request is thought to take when it is dispatched; put right when it has ended.
+/// Estimated request duration in seconds, charged at dispatch and corrected on completion.
 const GUESS: f64 = 0.003;
 
-/// Why a request is not served.
+/// The reason for rejecting a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Refusal {
-    /// Its queue is full.
     QueueFull,
     /// The level does not queue, and all its seats are taken.
     ConcurrencyLimit,
-    /// It has waited too long.
+    /// The request exceeded the maximum queue wait.
     TimeOut,
-    /// Its client has gone while it waited.
+    /// The client cancelled the request while it was queued.
     Cancelled,
 }
 
 impl Refusal {
-    /// As metrics name it.
+    /// Value of the `reason` metric label.
     pub fn reason(self) -> &'static str {
         match self {
             Self::QueueFull => "queue-full",
@@ -32,19 +31,17 @@ impl Refusal {
     }
 }
 
-/// A request that waits.
+/// A queued request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Waiting {
-    /// Which one.
     pub id: u64,
-    /// Seats that it needs.
     pub seats: u32,
 }
 
 #[derive(Debug, Default)]
 struct Queue {
     waiting: VecDeque<Waiting>,
-    /// Seat-seconds that its requests have used, as far as they count against it.
+    /// Virtual time for fair queuing: the seat-seconds charged to this queue.
     used: f64,
     executing: u32,
 }
@@ -52,20 +49,19 @@ struct Queue {
 /// The state of a level.
 #[derive(Debug, Default)]
 pub struct Level {
-    /// What it may do.
     pub spec: LevelSpec,
-    /// Its own seats.
+    /// Nominal concurrency limit, in seats.
     pub nominal: u32,
     /// Seats in use.
     pub in_use: u32,
     queues: Vec<Queue>,
     waiting: usize,
-    /// Use of the queue that was served last: what an idle queue begins with.
+    /// Virtual time of the last dispatch. A queue that becomes active starts no earlier than this.
     served: f64,
 }
 
 impl Level {
-    /// Takes over another specification; who waits goes on waiting.
+    /// Applies a new spec. Queued requests stay queued.
     pub fn set(&mut self, spec: LevelSpec, nominal: u32) {
         let queues = spec.queuing.map_or(0, |(queues, ..)| queues);
         while self.queues.len() < queues {
@@ -74,33 +70,33 @@ impl Level {
         (self.spec, self.nominal) = (spec, nominal);
     }
 
-    /// Seats that others may use now.
+    /// Idle seats that other levels may currently borrow.
     #[must_use]
     pub fn lends(&self) -> u32 {
         (self.nominal * self.spec.lendable / 100).min(self.nominal.saturating_sub(self.in_use))
     }
 
-    /// Whether that many seats can be taken, when others lend `lent`.
+    /// Whether `seats` more fit, given `lent` seats available from other levels.
     #[must_use]
     pub fn fits(&self, seats: u32, lent: u32) -> bool {
-        // Nothing bounds these percents.
+        // `borrowingLimitPercent` has no upper bound.
         let bound = self.spec.borrowing.map_or(u32::MAX, |percent| self.nominal.saturating_mul(percent) / 100);
         self.in_use + seats <= self.nominal + lent.min(bound)
     }
 
-    /// Number of requests that wait.
+    /// Number of queued requests.
     #[must_use]
     pub fn waiting(&self) -> usize {
         self.waiting
     }
 
-    /// Number of queues in which somebody waits.
+    /// Number of non-empty queues.
     #[must_use]
     pub fn active_queues(&self) -> usize {
         self.queues.iter().filter(|queue| !queue.waiting.is_empty()).count()
     }
 
-    /// Lets a request wait, in the least loaded queue of its flow's hand; the queue.
+    /// Adds a request to the least loaded queue in its flow's hand and returns that queue's index.
     pub fn enqueue(&mut self, request: Waiting, flow: u64) -> Result<usize, Refusal> {
         let Some((queues, hand, length)) = self.spec.queuing else { return Err(Refusal::ConcurrencyLimit) };
         let load = |queue: &Queue| queue.waiting.iter().map(|waiting| waiting.seats).sum::<u32>() + queue.executing;
@@ -111,7 +107,7 @@ impl Level {
             return Err(Refusal::QueueFull);
         }
         if queue.waiting.is_empty() && queue.executing == 0 {
-            // Having asked for nothing saves up nothing.
+            // An idle queue accumulates no credit.
             queue.used = queue.used.max(self.served);
         }
         queue.waiting.push_back(request);
@@ -119,7 +115,7 @@ impl Level {
         Ok(chosen)
     }
 
-    /// The next request that can run, and its queue; its seats are taken.
+    /// Dequeues the next request if it fits and occupies its seats. Also returns its queue's index.
     pub fn dispatch(&mut self, lent: u32) -> Option<(Waiting, usize)> {
         let candidates = self.queues.iter().enumerate().filter(|(_, queue)| !queue.waiting.is_empty());
         let (index, _) = candidates.min_by(|(_, one), (_, other)| one.used.total_cmp(&other.used))?;
@@ -137,7 +133,7 @@ impl Level {
         Some((next, index))
     }
 
-    /// Gives seats back after that many seconds.
+    /// Releases the seats of a request that ran for `took` seconds.
     pub fn finish(&mut self, seats: u32, queue: Option<usize>, took: f64) {
         self.in_use = self.in_use.saturating_sub(seats);
         if let Some(queue) = queue.and_then(|index| self.queues.get_mut(index)) {
@@ -146,7 +142,7 @@ impl Level {
         }
     }
 
-    /// Takes a request out that does not want to wait any longer.
+    /// Removes a cancelled or timed-out request from its queue.
     pub fn leave(&mut self, id: u64) {
         for queue in &mut self.queues {
             let before = queue.waiting.len();
@@ -156,7 +152,7 @@ impl Level {
     }
 }
 
-/// A flow's hand: distinct queues, dealt by its hash like cards.
+/// Shuffle sharding: picks `hand` distinct queues from the flow's hash.
 fn deal(flow: u64, queues: usize, hand: usize) -> Vec<usize> {
     let mut entropy = flow;
     let mut dealt: Vec<usize> = Vec::with_capacity(hand);
@@ -199,7 +195,7 @@ mod tests {
         }
 
         #[test]
-        fn seats_are_never_oversold(requests in prop::collection::vec((1_u32..4, any::<u64>()), 1..60)) {
+        fn seats_in_use_never_exceed_the_limit(requests in prop::collection::vec((1_u32..4, any::<u64>()), 1..60)) {
             let mut level = level(5, 8);
             let mut running: Vec<(u32, usize)> = Vec::new();
             for (id, (seats, flow)) in requests.into_iter().enumerate() {
@@ -217,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn a_greedy_flow_waits_for_a_modest_one() {
+    fn light_flow_is_dispatched_before_heavy_flow() {
         // One queue for each flow.
         let mut level = Level::default();
         level.set(LevelSpec { queuing: Some((64, 1, 3)), ..LevelSpec::default() }, 1);
@@ -233,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_queue_refuses_and_seats_are_borrowed_while_they_are_lent() {
+    fn full_queue_rejects_and_lent_seats_are_borrowed() {
         let mut level = level(1, 1);
         for id in 0..3 {
             level.enqueue(Waiting { id, seats: 1 }, 0).unwrap();

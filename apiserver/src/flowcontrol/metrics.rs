@@ -43,7 +43,7 @@ impl Labels {
     }
 }
 
-/// What a request takes while it is worked on.
+/// Counts a request and its seats as executing until dropped.
 pub struct Seats {
     _executing: InFlight,
     taken: Gauge,
@@ -56,22 +56,20 @@ impl Drop for Seats {
     }
 }
 
-/// What has become of the requests of a level.
+/// Request counts of one priority level.
 #[derive(Debug, Default)]
 pub struct Tally {
-    /// Those that are worked on.
+    /// Current count. The other fields are cumulative.
     pub executing: i64,
-    /// Those that were let in.
     pub dispatched: u64,
-    /// Those for which there was no room.
+    /// Rejected because of a full queue or the concurrency limit.
     pub refused: u64,
-    /// Those that waited too long.
+    /// Timed out while queued.
     pub timed_out: u64,
-    /// Those whose clients did not wait.
+    /// Cancelled by the client while queued.
     pub cancelled: u64,
 }
 
-/// The counters.
 pub struct Metrics {
     dispatched: Family<Labels, Counter>,
     refused: Family<RefusalLabels, Counter>,
@@ -109,12 +107,12 @@ impl Metrics {
         self.nominal.get_or_create(&LevelLabels { priority_level: level.to_owned() }).set(i64::from(seats));
     }
 
-    /// A request waits as long as the answer is held.
+    /// Counts a request as queued until the returned guard is dropped.
     pub fn waits(&self, class: &Class) -> InFlight {
         InFlight::begin(&self.waiting.get_or_create(&Labels::of(class)))
     }
 
-    /// A request is worked on as long as the answer is held.
+    /// Records a dispatch, and counts the request as executing until the returned guard is dropped.
     pub fn dispatched(&self, class: &Class, seats: u32, waited: Duration) -> Seats {
         let flow = Labels::of(class);
         self.dispatched.get_or_create(&flow).inc();
@@ -125,7 +123,7 @@ impl Metrics {
         Seats { _executing: executing, taken, seats }
     }
 
-    /// Counts a level's requests, which these schemas have led there.
+    /// Sums a priority level's request counts over the given FlowSchemas.
     pub fn tally<'a>(&self, level: &str, schemas: impl Iterator<Item = &'a str>) -> Tally {
         let mut tally = Tally::default();
         for schema in schemas {

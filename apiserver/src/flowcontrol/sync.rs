@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use super::{Configuration, Dispatcher};
 use crate::cache::{Caches, ResourceCache};
 
-/// Follows the watch cache until `cancel`. Until it is filled, and while it holds nothing, the defaults are in force.
+/// Spawns a task that syncs from the watch cache until cancelled. The defaults apply while the cache is unsynced or empty.
 pub fn start(caches: Arc<Caches>, gate: Arc<Dispatcher>, cancel: CancellationToken) {
     tokio::spawn(async move {
         tokio::select! {

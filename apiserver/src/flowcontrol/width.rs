@@ -4,12 +4,12 @@ use kontiki_api::registry;
 
 use crate::{authorization::Attributes, request::RequestInfo, storage::Storage};
 
-/// Objects that one seat is good for.
+/// Listed objects per seat.
 const OBJECTS_A_SEAT: usize = 100;
-/// Most seats of one list.
+/// Maximum seats for one list request.
 const SEATS_MAX: usize = 10;
 
-/// Seats of a request.
+/// Estimates the number of seats that a request needs.
 #[must_use]
 pub fn seats(info: &RequestInfo, storage: &Storage) -> u32 {
     if info.verb != "list" {
@@ -20,7 +20,7 @@ pub fn seats(info: &RequestInfo, storage: &Storage) -> u32 {
     let objects = resource.and_then(|resource| storage.caches.of(resource)).map_or(0, |cache| cache.len());
     let limit = if info.is_list_whole() { 0 } else { info.parameter("limit").parse().unwrap_or(0) };
     let seats = of_list(objects, limit);
-    // One object is found by its key, however many there are: so nodes ask for each Secret of their pods.
+    // A list by name is a key lookup, whatever the collection size. Kubelets read their pods' Secrets this way.
     let has_place = !info.namespace.is_empty() || resource.is_some_and(|resource| !resource.key.namespaced);
     if seats > 1 && has_place && !Attributes::of_request(info).name.is_empty() { 1 } else { seats }
 }
@@ -39,7 +39,7 @@ mod tests {
     use crate::{auth::UserInfo, testing};
 
     #[test]
-    fn a_large_list_is_wide() {
+    fn list_seats_grow_with_object_count() {
         let widths = [(0, 0), (100, 0), (101, 0), (5000, 0), (5000, 150)].map(|(objects, limit)| of_list(objects, limit));
         assert_eq!(widths, [1, 1, 2, 10, 2]);
     }

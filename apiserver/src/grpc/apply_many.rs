@@ -20,9 +20,9 @@ use super::{
 use crate::{auth::Peer, service::ApiServer};
 
 const PATH: &str = "/kontiki.api.v1.Resources/ApplyMany";
-/// Objects of one stream that are in progress or wait for their turn to be returned.
+/// Maximum objects per stream that are in progress or have an unsent response.
 const OBJECTS_MAX: usize = 64;
-/// Total size of those objects at which no further one is read.
+/// Reading pauses when the pending objects reach this total size.
 const BYTES_MAX: usize = 8 << 20;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -38,7 +38,7 @@ pub(crate) fn keep_credentials<B>(request: &mut Request<B>, peer: &Peer) {
     }
 }
 
-/// What an object can affect or be affected by.
+/// The identity of an object, used to order dependent applies.
 #[derive(Debug, Default)]
 struct Scope {
     group: String,
@@ -71,7 +71,7 @@ impl Scope {
         )
     }
 
-    /// The namespace to which the object belongs, or which it is.
+    /// The object's namespace or, for a Namespace, its name.
     fn extent(&self) -> Option<&str> {
         if self.group.is_empty() && self.plural == "namespaces" { Some(&self.name) } else { self.namespace.as_deref() }
     }

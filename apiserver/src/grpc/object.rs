@@ -118,14 +118,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn json_survives_a_struct() {
+    fn json_round_trips_through_protobuf_struct() {
         let json = r#"{"a":[1,-2,2.5,9007199254740992,true,null,"é"],"b":{"c":{}}}"#;
         let object = from_rest(Bytes::from_static(json.as_bytes()), Encoding::Value).unwrap();
         assert_eq!(Payload::new(Some(object)).unwrap().body, json);
     }
 
     #[test]
-    fn what_is_not_one_json_object_is_rejected() {
+    fn non_finite_numbers_and_missing_or_multiple_encodings_are_rejected() {
         for number in [f64::NAN, f64::INFINITY] {
             assert_eq!(to_json(prost_types::Value { kind: Some(Kind::NumberValue(number)) }).unwrap_err().code, 400);
         }

@@ -110,7 +110,7 @@ pub(super) fn relay(
     Reply::until_shutdown(caller.server(), messages)
 }
 
-/// Serves `Exec` or `Attach`, as `kind` is `exec` or `attach`.
+/// Serves `Exec` or `Attach`. `kind` is the subresource: `exec` or `attach`.
 pub(super) async fn session(caller: &Caller, mut requests: Requests, kind: &'static str) -> Result<Reply, Status> {
     let Some(Input::Start(start)) = requests.first::<pb::ExecRequest>().await?.message else {
         return Err(Status::bad_request("the first message must be start"));

@@ -18,7 +18,7 @@ use super::{
 
 const ERROR_STREAM: u32 = 1;
 const DATA_STREAM: u32 = 3;
-/// First words of control frames: the control bit, version 3, and the type. That of a data frame is its stream's ID.
+/// First 32 bits of control frames: the control bit, version 3, and the type. A data frame starts with its stream ID instead.
 const SYN_STREAM: u32 = 0x8003_0001;
 const RST_STREAM: u32 = 0x8003_0003;
 /// Flag of the last frame that one side sends on a stream.

@@ -72,7 +72,7 @@ impl AsRef<[u8]> for Reserved {
     }
 }
 
-/// What the next bytes of the stream are.
+/// Parser state: the next expected part of the stream.
 enum State {
     Header,
     Message(usize, Option<Reservation>),

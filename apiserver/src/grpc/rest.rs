@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn no_field_changes_what_is_addressed() {
+    fn message_fields_cannot_inject_path_segments() {
         for (resource, name, code) in [
             (resource("a", "pods", ""), "", 400),
             (resource("a", "pods", ""), "b/status", 400),
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn no_field_adds_a_parameter() {
+    fn message_fields_cannot_inject_query_parameters() {
         let (pods, odd) = (resource("a", "pods", ""), "?watch=true&b=# +é");
         let info = RestRequest::object(Method::GET, Some(&pods), odd).unwrap().parameter("x", odd).info().unwrap();
         assert_eq!((info.verb.as_str(), info.name.as_str()), ("get", odd));

@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_error_is_shortened_to_what_clients_accept() {
+    fn long_error_is_truncated_to_the_metadata_limit() {
         let invalid = |count: usize| {
             let errors: Vec<_> = (0..count).map(|index| FieldError::required(format!("spec.ports[{index}].é"), "")).collect();
             Status::invalid("", "Service", "x", &errors)
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn warnings_are_read_as_they_were_written() {
+    fn warnings_round_trip_through_headers() {
         let (texts, mut headers) = (["unknown field \"a\\b\"", "é"], HeaderMap::new());
         warnings::write(&mut headers, &texts);
         assert_eq!(read_warnings(&headers).collect::<Vec<_>>(), texts);

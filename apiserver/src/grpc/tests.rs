@@ -25,7 +25,7 @@ fn call_of<B>(path: &str, body: B) -> Request<B> {
 }
 
 #[tokio::test]
-async fn a_client_of_the_first_release_gets_lists_and_watches() {
+async fn first_release_client_can_get_list_and_watch() {
     let grpc = Grpc::new(testing::server().await);
     let mut admin = released::resources_client::ResourcesClient::new(channel(&grpc, UserInfo::apiserver()));
     let resource = Some(released::Resource { version: "v1".into(), resource: "namespaces".into(), ..Default::default() });
@@ -46,7 +46,7 @@ async fn a_client_of_the_first_release_gets_lists_and_watches() {
 }
 
 #[tokio::test]
-async fn an_anonymous_user_does_not_learn_which_resources_exist() {
+async fn anonymous_user_cannot_discover_which_resources_exist() {
     let grpc = Grpc::new(testing::server().await);
     let json = r#"{"apiVersion":"example.com/v1","kind":"Foo","metadata":{"name":"a"}}"#;
     let foos = pb::Resource { group: "example.com".into(), version: "v1".into(), resource: "foos".into(), ..Default::default() };
@@ -63,7 +63,7 @@ async fn an_anonymous_user_does_not_learn_which_resources_exist() {
 }
 
 #[test]
-fn a_call_on_a_rest_path_is_for_a_backend() {
+fn grpc_request_on_rest_path_is_not_handled_as_grpc() {
     assert!(is_grpc(&call_of("/kontiki.api.v1.Resources/Get", ())));
     assert!(!is_grpc(&call_of("/api/v1/namespaces/default/services/a/proxy/shop.Cart/Get", ())));
     assert!(!is_grpc(&call_of("/apis/example.com/v1/carts", ())));

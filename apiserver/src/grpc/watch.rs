@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_line_without_an_end_ends_the_watch() {
+    async fn oversized_event_line_fails_with_413() {
         let mut body = chunked(&vec![b' '; LINE_BYTES_MAX + 1], 1 << 20);
         assert_eq!(next_line(&mut body, &mut BytesMut::new()).await.unwrap_err().code, 413);
     }

@@ -20,23 +20,22 @@ use crate::{
     storage::{Guard, Seen, keys, store_failure},
 };
 
-/// How often another choice is made.
+/// Maximum retries after allocation conflicts.
 const ATTEMPTS: u32 = 32;
 
-/// What one write of a Service chooses.
+/// Allocation state of one Service write, kept across retries.
 pub struct Allocation<'a> {
     server: &'a ApiServer,
     is_dry_run: bool,
     random: u64,
-    /// Of the addresses' objects; made when a Service needs them.
+    /// UIDs for the IPAddress objects, generated on first use.
     uids: LazyLock<[String; 2]>,
-    /// Keys of ports that were taken when this write last lost.
+    /// Store keys of the node ports that were allocated at the last conflict.
     ports: BTreeSet<String>,
     attempts: u32,
 }
 
 impl<'a> Allocation<'a> {
-    /// Nothing is chosen yet.
     pub fn new(server: &'a ApiServer, is_dry_run: bool) -> Self {
         Self {
             server,
@@ -56,11 +55,11 @@ impl<'a> Allocation<'a> {
         completed.map_err(|errors| Status::invalid(SERVICES.group, SERVICES.kind, &name, &errors))
     }
 
-    /// Fills in what a Service lacks and says which keys its write takes and gives back. Nobody is refused for a network of which
-    /// this server has not heard yet.
+    /// Assigns missing cluster IPs and node ports, and returns the keys that the write claims and releases. Syncs the cache
+    /// before rejecting, in case a ServiceCIDR is new.
     pub async fn guard(&self, service: &mut Value, old: Option<&Value>) -> Result<Guard, Status> {
         let asked = service.clone();
-        // The write itself finds out whether a few keys are free.
+        // Fast path: with few keys, the transaction itself checks that they are free.
         if let Ok(guard) = self.choose(service, old, &self.ports)
             && guard.take.len() <= if self.is_dry_run { 0 } else { Guard::UNSEEN_MAX }
         {
@@ -75,7 +74,7 @@ impl<'a> Allocation<'a> {
         if refusals.is_empty() { Ok(Guard { seen: Some(seen), ..guard }) } else { Err(to_status(meta::name(service), refusals)) }
     }
 
-    /// `ports` are the keys of those that are known to be taken.
+    /// `ports` holds the store keys of the node ports known to be allocated.
     fn choose(&self, service: &mut Value, old: Option<&Value>, ports: &BTreeSet<String>) -> Result<Guard, Status> {
         let known = registry::of(&IP_ADDRESSES).and_then(|resource| self.server.storage.caches.of(resource));
         let taken = |key: &str| ports.contains(key) || known.as_ref().is_some_and(|cache| cache.get(key).is_some());
@@ -96,10 +95,10 @@ impl<'a> Allocation<'a> {
         addresses::allocate(service, old, &choice).map_err(|refusal| to_status(&name, vec![refusal]))
     }
 
-    /// Goes on after keys were taken by somebody else.
+    /// Prepares a retry after another write claimed a key first.
     ///
     /// # Errors
-    /// What was asked for by name is taken, or nothing was free for too long.
+    /// An explicitly requested IP or port is already allocated, or the retries are exhausted.
     pub async fn on_conflict(&mut self, name: &str, refusals: Vec<Refusal>) -> Result<(), Status> {
         if !refusals.is_empty() {
             return Err(to_status(name, refusals));
@@ -113,7 +112,7 @@ impl<'a> Allocation<'a> {
         Ok(())
     }
 
-    /// The keys of all ports that are taken now.
+    /// Reads the keys of all allocated node ports from the store.
     async fn allocated_ports(&self) -> Result<(BTreeSet<String>, Seen), Status> {
         let request = pb::RangeRequest {
             key: Bytes::from_static(NODE_PORTS_PREFIX.as_bytes()),
@@ -127,7 +126,7 @@ impl<'a> Allocation<'a> {
     }
 }
 
-/// What a client is told.
+/// Converts allocation failures to a 422, or to a 500 if one is internal.
 fn to_status(name: &str, refusals: Vec<Refusal>) -> Status {
     let mut errors = Vec::new();
     for refusal in refusals {

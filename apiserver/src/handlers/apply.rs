@@ -33,41 +33,38 @@ use crate::{
 
 /// Media type of the patch.
 pub const MEDIA_TYPE: &str = "application/apply-patch+yaml";
-/// How often a creation is tried while it is told that the object exists: admission may say so too, and for ever.
+/// Maximum create attempts on `AlreadyExists`. Bounded because an admission webhook can return that reason indefinitely.
 const CREATE_ATTEMPTS: u32 = 4;
 
-/// What is applied.
+/// A parsed apply request.
 pub struct Applied {
     config: Value,
-    /// Options of the request.
     pub options: WriteOptions,
-    /// Keys that the document gives twice.
+    /// Messages about duplicate keys in the YAML document.
     repeated: Vec<String>,
     now: Timestamp,
 }
 
-/// Where it is applied.
+/// The resource or subresource that an apply targets.
 pub struct Target {
-    /// Type of the objects there, if they are of a built-in kind.
+    /// The schema of a built-in kind.
     pub type_: Option<&'static Type>,
-    /// The resource, whose other versions' owners count too; none for what only a path makes.
+    /// Used to convert managed fields from other versions. `None` for a synthesized object such as a Scale.
     pub resource: Option<&'static Resource>,
-    /// Version of the definition, if they are custom resources.
+    /// The CRD version of a custom resource.
     pub custom: Option<Arc<Served>>,
-    /// Their group and version.
     pub api_version: String,
-    /// Their kind.
     pub kind: &'static str,
-    /// Subresource of the path.
+    /// Empty for the main resource.
     pub subresource: &'static str,
-    /// Fields that the path does not set.
+    /// Fields that this endpoint does not write.
     pub ignored: FieldSet,
 }
 
-/// Reads the request.
+/// Parses an apply request.
 ///
 /// # Errors
-/// 422 for its options, 400 for its body.
+/// 422 for invalid options, 400 for an invalid body.
 pub fn read(call: &Call) -> Result<Applied, Status> {
     let options = options::of_write(call, "PatchOptions", true)?;
     let undecodable = |error: &str| Status::bad_request(format!("error decoding YAML: {error}"));
@@ -81,10 +78,10 @@ pub fn read(call: &Call) -> Result<Applied, Status> {
 }
 
 impl Applied {
-    /// What becomes of the live object.
+    /// Merges the applied configuration into the live object.
     ///
     /// # Errors
-    /// See [`managed::apply`]; and 400 for a document that gives keys twice, where nobody wants that.
+    /// See [`managed::apply`]. Also 400 for duplicate keys with `fieldValidation=Strict`.
     pub fn onto(&self, live: Option<&Value>, target: &Target, warnings: &Warnings) -> Result<Value, Status> {
         let object = self.merged(live, target)?;
         match self.options.validation {
@@ -123,7 +120,7 @@ impl Applied {
     }
 }
 
-/// Applies to a part of an object.
+/// Handles server-side apply of an object or subresource.
 pub async fn apply(server: &ApiServer, call: &Call, resource: &'static Resource, part: Part) -> Result<Response<Body>, Status> {
     let applied = read(call)?;
     let target = Target {
@@ -162,7 +159,7 @@ pub async fn apply(server: &ApiServer, call: &Call, resource: &'static Resource,
             return Err(Status::conflict(resource.key.group, resource.key.plural, &call.info.name, &why));
         }
         match write::create_object(server, call, resource, object, Owners::Applied).await {
-            // Somebody else was faster: apply to theirs.
+            // The object was created concurrently; retry as an update.
             Err(status) if status.reason == "AlreadyExists" && attempt < CREATE_ATTEMPTS => attempt += 1,
             created => return created,
         }

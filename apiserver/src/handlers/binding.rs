@@ -19,7 +19,7 @@ use crate::{
     storage::{Guard, Outcome},
 };
 
-/// create of `binding`: the scheduler's word on which node a pod runs. `resource` is that of the path: pods, or bindings.
+/// Handles the creation of a Binding, which assigns a pod to a node. `resource` is `pods` or `bindings`, depending on the path.
 pub async fn bind(server: &ApiServer, call: &Call, resource: &'static Resource) -> Result<Response<Body>, Status> {
     let pods = kontiki_api::registry::of(&PODS).ok_or_else(Status::no_such_path)?;
     let part = pods.subresource("binding").ok_or_else(Status::no_such_path)?;
@@ -27,7 +27,7 @@ pub async fn bind(server: &ApiServer, call: &Call, resource: &'static Resource) 
     check_namespace(&mut binding, pods, &call.info.namespace)?;
     let name = meta::name(&binding).to_owned();
     let name = name.as_str();
-    // The path of a binding that is no pod's names none.
+    // The `bindings` path contains no name to compare.
     if !call.info.subresource.is_empty() && name != call.info.name {
         return Err(Status::bad_request("name in URL does not match name in Binding object"));
     }
@@ -47,7 +47,7 @@ pub async fn bind(server: &ApiServer, call: &Call, resource: &'static Resource) 
     binding_answer(call)
 }
 
-/// A pod is bound to a node, which has a name. Kubernetes tells what is wrong as a failure of its own.
+/// The target must be a Node with a name. Kubernetes reports violations as 500.
 fn check_target(binding: &Value) -> Result<(), Status> {
     let (kind, name) = (text(binding, "/target/kind"), text(binding, "/target/name"));
     let mut errors = Vec::new();
@@ -73,7 +73,7 @@ fn binding_answer(call: &Call) -> Result<Response<Body>, Status> {
     Ok(response::json(StatusCode::CREATED, &status))
 }
 
-/// The pod on its node, with the labels and annotations of the binding.
+/// Returns the pod with its node assigned and the Binding's labels and annotations copied.
 fn bound(mut pod: Value, binding: &Value, now: Timestamp) -> Result<Value, Status> {
     let conflict = |why: &str| Status::conflict("", "pods/binding", meta::name(&pod), why);
     let wanted = [

@@ -26,10 +26,10 @@ const DISCARD_BYTES_MAX: usize = 256 << 20;
 /// How long the response to an oversized body waits for the upload to end.
 const DISCARD_WAIT: Duration = Duration::from_secs(1);
 
-/// Reads a body that is on its way. One that comes in one piece, as most do, is not copied.
+/// Reads a request body. One that arrives in a single chunk, as most do, is not copied.
 ///
 /// # Errors
-/// 413 for one that is too long, 504 for one that does not come in time, 400 where it breaks off.
+/// 413 if it is too large, 504 on timeout, 400 if the stream fails.
 pub async fn receive<B>(mut body: B) -> Result<Bytes, Status>
 where
     B: http_body::Body<Data = Bytes> + Unpin + Send + 'static,
@@ -38,7 +38,7 @@ where
     let reading = async {
         let Some(first) = next_piece(&mut body).await? else { return Ok(Bytes::new()) };
         let Some(mut piece) = next_piece(&mut body).await? else { return within_limit(first.len()).map(|()| first) };
-        // What is announced is not there yet: the system gives room as it is filled.
+        // Reserving the declared length is safe: the OS commits memory only as it is written.
         let announced = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX).min(BODY_BYTES_MAX);
         let mut whole = Vec::with_capacity(first.len() + piece.len() + announced);
         whole.extend_from_slice(&first);
@@ -101,7 +101,7 @@ pub(crate) fn within_limit(bytes: usize) -> Result<(), Status> {
     if bytes > BODY_BYTES_MAX { Err(Status::request_entity_too_large(BODY_BYTES_MAX)) } else { Ok(()) }
 }
 
-/// Media type of a body, in small letters and without parameters.
+/// The body's media type, in lowercase and without parameters.
 #[must_use]
 pub fn media_type(call: &Call) -> Cow<'_, str> {
     let media = call.headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
@@ -109,10 +109,10 @@ pub fn media_type(call: &Call) -> Cow<'_, str> {
     if media.bytes().any(|byte| byte.is_ascii_uppercase()) { media.to_ascii_lowercase().into() } else { media.into() }
 }
 
-/// The body as JSON: YAML and protobuf are converted. `kind` is what the endpoint expects, for error messages.
+/// The body as JSON: YAML and protobuf are converted. `kind` is the expected kind, for error messages.
 ///
 /// # Errors
-/// 400 for what cannot be read, 415 for another encoding.
+/// 400 for a malformed body, 415 for an unsupported media type.
 pub fn json(call: &Call, kind: &str) -> Result<Bytes, Status> {
     match &*media_type(call) {
         "" | "application/json" => Ok(call.body.clone()),
@@ -122,7 +122,7 @@ pub fn json(call: &Call, kind: &str) -> Result<Bytes, Status> {
     }
 }
 
-/// What was sent, a patch as it is; `None` where it cannot be read.
+/// The object or patch exactly as sent; `None` if it cannot be parsed.
 #[must_use]
 pub fn as_sent(call: &Call) -> Option<Value> {
     if call.info.verb != "patch" {
@@ -134,7 +134,7 @@ pub fn as_sent(call: &Call) -> Option<Value> {
     }
 }
 
-/// The body as it was sent, whatever it is.
+/// Parses the body without applying a schema.
 ///
 /// # Errors
 /// As [`json`].
@@ -143,16 +143,16 @@ pub fn value(call: &Call, kind: &str) -> Result<Value, Status> {
     serde_json::from_slice(&body).map_err(|error| decode::unparsable(kind, &body, &decode::go_syntax_error(&error, &body)))
 }
 
-/// An object that is sent to be answered, not to be kept.
+/// Decodes a created object that is not persisted, such as a review.
 ///
 /// # Errors
-/// As [`decode`], and 422 for the request's options.
+/// As [`decode`], and 422 for invalid options.
 pub fn decode_new(call: &Call, resource: &Resource) -> Result<Value, Status> {
     let options = options::of_write(call, "CreateOptions", false)?;
     decode(call, resource, options.validation)
 }
 
-/// What the path of a subresource takes, to be answered and not to be kept.
+/// Decodes a subresource's request object that is not persisted, such as a Binding.
 ///
 /// # Errors
 /// As [`decode_new`].
@@ -166,7 +166,7 @@ pub fn decode_part(call: &Call, resource: &Resource, part: &Subresource) -> Resu
     Ok(object)
 }
 
-/// The object that is to be written. What is odd about it the client is told, whatever becomes of it.
+/// Decodes the object to write. Decoding warnings reach the client even if the write fails.
 ///
 /// # Errors
 /// As [`json`] and [`Resource::decode`].
@@ -197,7 +197,7 @@ fn from_yaml(call: &Call, kind: &str) -> Result<yaml::Document, Status> {
 }
 
 fn read_yaml(call: &Call, resource: &Resource, validation: FieldValidation) -> Result<Decoded, Status> {
-    // JSON keeps only one of two fields of a name: what the YAML had twice is told here.
+    // Conversion to JSON drops duplicate keys, so they are reported here.
     let document = from_yaml(call, resource.key.kind)?;
     let body = document.value.to_string();
     match validation {
@@ -222,7 +222,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_body_is_read_up_to_its_limit_however_it_is_cut() {
+    async fn body_size_limit_is_independent_of_chunking() {
         for (pieces, length, code) in [
             (0, 0, None),
             (1, 5, None),
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_body_that_drips_gains_no_time_by_it() {
+    async fn slow_body_does_not_extend_the_deadline() {
         let drops = futures::stream::unfold((), |()| async {
             tokio::time::sleep(BODY_DEADLINE / 7).await;
             Some((Ok::<_, std::convert::Infallible>(Frame::data(Bytes::from_static(b" "))), ()))

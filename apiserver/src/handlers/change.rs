@@ -23,7 +23,7 @@ use crate::{
     storage::{Guard, keys},
 };
 
-/// A change of one part of an object: the same for each attempt to commit it.
+/// The inputs of an update that stay the same across commit attempts.
 pub(super) struct Change<'a> {
     pub server: &'a ApiServer,
     pub resource: &'static Resource,
@@ -32,24 +32,24 @@ pub(super) struct Change<'a> {
     pub request: &'a Request<'a>,
 }
 
-/// What becomes of an object that is changed.
+/// An admitted and validated update, ready to commit.
 pub(super) struct Decided {
     pub object: Value,
-    /// Further keys that the change takes or gives back.
+    /// Additional keys that the update claims or releases.
     pub guard: Guard,
-    /// Whether nothing keeps the object any more, whose deletion was asked for: it goes.
+    /// Whether the update deletes the object: it is terminating and has no finalizers or grace period left.
     pub is_last: bool,
 }
 
 impl Change<'_> {
-    /// What becomes of an object when `new` was asked for in place of `old`: admitted, prepared, validated, admitted.
+    /// Runs mutating admission, the strategy's preparation, validation and validating admission on an update from `old` to `new`.
     pub async fn decide(&self, mut new: Value, old: &Value, hooks: &Hooks<'_>) -> Result<Decided, Status> {
         self.check_preconditions(&new, old)?;
         if matches!(meta::resource_version(&new), "" | "0") {
             meta::copy(&mut new, old, "resourceVersion");
         }
         object::before_update(&mut new, old);
-        // What admission adds is nobody's.
+        // Update `managedFields` first, so that fields set by admission have no manager.
         let mut errors = match self.owners {
             Owners::Written(manager) => ownership::updated(self.resource, self.part, old, &mut new, manager, Timestamp::now()),
             Owners::Applied => Vec::new(),
@@ -67,7 +67,7 @@ impl Change<'_> {
         errors.extend(self.resource.strategy.validate_version(&new, Some(old)));
         refuse(self.resource, &new, &errors)?;
         let strategy = self.resource.stored().strategy;
-        // Built-in kinds look at their specification, custom ones at their metadata.
+        // Warnings of built-in kinds depend on the spec; those of custom resources depend on the metadata.
         let has_changed = !strategy.has_generation() || meta::generation(&new) != meta::generation(old);
         if self.part == Part::Main && (has_changed || strategy.custom().is_some()) {
             strategy.warnings(&new, Some(old)).into_iter().for_each(|warning| self.request.warn(warning));
@@ -87,17 +87,17 @@ impl Change<'_> {
         }
         if matches!(sent, "" | "0") && self.resource.stored().needs_version() {
             let error = FieldError::invalid("metadata.resourceVersion", &json!(0), "must be specified for an update");
-            // Here Kubernetes names the resource in the kind's place.
+            // Kubernetes puts the resource name instead of the kind in this error.
             return Err(Status::invalid(key.group, key.plural, name, &[error]));
         }
-        // For a patch the object's identity is no condition but something that cannot change.
+        // In a patch, the UID is an immutable field rather than a precondition.
         if !self.request.is_patch && !meta::uid(new).is_empty() && meta::uid(new) != meta::uid(old) {
             return Err(other_object(self.resource, new, meta::uid(old)));
         }
         Ok(())
     }
 
-    /// Restores what this part may not change, and says what is wrong with the rest.
+    /// Resets the fields that this endpoint may not change, and returns the validation errors.
     fn prepare(&self, new: &mut Value, old: &Value) -> Vec<FieldError> {
         let strategy = self.resource.stored().strategy;
         match self.part {
@@ -120,7 +120,7 @@ impl Change<'_> {
                 errors
             }
             Part::Finalize => {
-                // Metadata counts as well: people take its finalizers off this way too.
+                // Keep metadata changes: users also remove `metadata.finalizers` through this subresource.
                 new["status"] = old["status"].clone();
                 let mut errors = object::validate_object_meta_update(new, old, strategy);
                 errors.extend(strategy.validate_part_update(self.part.name(), new, old));
@@ -129,13 +129,13 @@ impl Change<'_> {
             Part::Named(name) => {
                 let sent = meta::text(new, "uid").to_owned();
                 strategy.prepare_for_part_update(name, new, old);
-                // No part of an object is a way to end it.
+                // A subresource update cannot start or alter a deletion.
                 ["deletionTimestamp", "deletionGracePeriodSeconds"].into_iter().for_each(|field| meta::copy(new, old, field));
                 strategy.complete_update(name, new, old, Timestamp::now());
                 if strategy.has_generation() {
                     object::count_generation(new, old, strategy.counted_metadata());
                 }
-                // An object that is gone may have been meant, whose name this one has.
+                // Validate the submitted UID: the client may have meant a deleted object with the same name.
                 meta::set(new, "uid", sent);
                 let mut errors = object::validate_object_meta_update(new, old, strategy);
                 errors.extend(strategy.validate_part_update(name, new, old));
@@ -145,11 +145,11 @@ impl Change<'_> {
     }
 }
 
-/// The answer to an update that names another UID than the object has; none has that is not there.
+/// The 409 for an update whose UID does not match. `found` is empty if the object does not exist.
 pub(super) fn other_object(resource: &Resource, sent: &Value, found: &str) -> Status {
     let (name, wanted) = (meta::name(sent), meta::uid(sent));
     let stored = keys::object(resource, meta::namespace(sent), name);
-    // Kubernetes keeps custom resources below another path than built-in kinds, and tells it so.
+    // Kubernetes' message includes the `/registry` prefix only for custom resources.
     let prefix = if resource.strategy.custom().is_some() { "" } else { "/registry" };
     let stored = stored.strip_prefix(prefix).unwrap_or(&stored);
     let why = format!(
@@ -159,7 +159,7 @@ pub(super) fn other_object(resource: &Resource, sent: &Value, found: &str) -> St
     Status::conflict(resource.key.group, resource.key.plural, name, &why)
 }
 
-/// Whether an object whose deletion was asked for waits for nobody any more.
+/// Whether a terminating object has no grace period or finalizers left.
 fn is_finished(resource: &Resource, object: &Value) -> bool {
     let grace = meta::get(object, "deletionGracePeriodSeconds").and_then(Value::as_i64).unwrap_or(0);
     let none = |list: Option<&Value>| list.and_then(Value::as_array).is_none_or(Vec::is_empty);

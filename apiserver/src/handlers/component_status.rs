@@ -22,10 +22,10 @@ use crate::{
 
 /// Namespace of the components' Leases.
 const NAMESPACE: &str = "kube-system";
-/// Components that hold a Lease.
+/// Pairs of component name and leader election Lease name.
 const LED: [(&str, &str); 2] = [("controller-manager", "kube-controller-manager"), ("scheduler", "kube-scheduler")];
 
-/// get and list.
+/// Handles `get` and `list`.
 pub fn answer(server: &ApiServer, call: &Call, resource: &'static Resource) -> Result<Response<Body>, Status> {
     let accepted = negotiate::accept(&call.headers, resource)?;
     let all = statuses(server);

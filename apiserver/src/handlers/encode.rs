@@ -25,7 +25,7 @@ use crate::{
     storage::Page,
 };
 
-/// How much of each object a table's row carries.
+/// Parses `includeObject`, which selects how much of each object a table row embeds.
 pub fn include_object(info: &RequestInfo) -> Result<IncludeObject, Status> {
     let text = info.parameter("includeObject");
     IncludeObject::parse(text).ok_or_else(|| {
@@ -34,7 +34,7 @@ pub fn include_object(info: &RequestInfo) -> Result<IncludeObject, Status> {
     })
 }
 
-/// One object that was written or made now.
+/// Encodes a response with one uncached object, such as the result of a write.
 pub fn object(
     code: StatusCode,
     resource: &Resource,
@@ -51,13 +51,13 @@ pub fn object(
     }
     let mut value = encoded.value();
     if !is_stored {
-        // What a dry run would create has no version.
+        // An object from a dry-run create has no resourceVersion.
         meta::remove(&mut value, "resourceVersion");
     }
     value_in(code, &shown(resource, value, accepted, include), accepted)
 }
 
-/// One object of the cache.
+/// Encodes a response with one cached object, reusing its cached protobuf.
 pub fn cached(
     code: StatusCode,
     resource: &Resource,
@@ -78,12 +78,12 @@ fn whole(code: StatusCode, accepted: &Accepted, body: Bytes) -> Response<Body> {
     response::with_body(code, accepted.encoding.media_type(), response::full(body))
 }
 
-/// An object that is to be shown.
+/// An object to encode.
 #[derive(Clone, Copy)]
 pub(super) enum Source<'a> {
-    /// One of the cache, which keeps what is made of it.
+    /// A cache entry, which memoizes its encodings.
     Cached(&'a CachedObject),
-    /// One that nobody else gets.
+    /// An object used only by this response.
     Own(&'a Encoded),
 }
 
@@ -95,7 +95,7 @@ impl<'a> Source<'a> {
         }
     }
 
-    /// The object as it was asked for, where its bytes lead there without being decoded.
+    /// The requested representation, if it can be produced without decoding the object.
     pub(super) fn without_decoding(self, resource: &Resource, accepted: &Accepted) -> Option<Bytes> {
         if accepted.pretty || accepted.form == Form::Object && resource.conversion.is_some() {
             return None;
@@ -128,7 +128,7 @@ fn shown(resource: &Resource, value: Value, accepted: &Accepted, include: Includ
     }
 }
 
-/// Any value in the encoding that was asked for.
+/// Encodes any value in the negotiated media type.
 pub fn value_in(code: StatusCode, value: &Value, accepted: &Accepted) -> Result<Response<Body>, Status> {
     let failed = |error: &dyn std::fmt::Display| Status::internal_error(error.to_string());
     let body = match accepted.encoding {
@@ -137,14 +137,14 @@ pub fn value_in(code: StatusCode, value: &Value, accepted: &Accepted) -> Result<
         Encoding::Yaml => Bytes::from(yaml::encode(value)),
         Encoding::Protobuf => match protobuf::encode_any(value) {
             Some(body) => body,
-            // A kind without protobuf is answered in JSON, and says so.
+            // A kind without a protobuf schema falls back to JSON, with the matching `Content-Type`.
             None => return Ok(response::json(code, value)),
         },
     };
     Ok(response::with_body(code, accepted.encoding.media_type(), response::full(body)))
 }
 
-/// A failure in the encoding that was asked for.
+/// Encodes an error in the negotiated media type.
 #[must_use]
 pub fn status(status: &Status, accepted: &Accepted) -> Response<Body> {
     let plain = response::status(status);
@@ -163,7 +163,7 @@ pub fn status(status: &Status, accepted: &Accepted) -> Response<Body> {
     }
 }
 
-/// A page of a list, piece by piece. Objects themselves are sent as the cache's own bytes.
+/// Encodes a list page as chunks that reference the cache's bytes where possible.
 pub fn list(resource: &Resource, page: &Page, accepted: &Accepted, include: IncludeObject) -> Result<Response<Body>, Status> {
     let metadata = list_metadata(&json!(page.revision.to_string()), &page.continue_token, page.remaining);
     if accepted.encoding == Encoding::Protobuf
@@ -192,7 +192,7 @@ pub fn list(resource: &Resource, page: &Page, accepted: &Accepted, include: Incl
         let list = serde_json::from_slice(&parts.concat()).map_err(|error| Status::internal_error(error.to_string()))?;
         return value_in(StatusCode::OK, &list, accepted);
     }
-    // What has no protobuf is answered in JSON, and says so.
+    // Also the fallback when protobuf was requested but is unavailable.
     Ok(response::of_pieces(StatusCode::OK, Encoding::Json.media_type(), parts))
 }
 
@@ -211,7 +211,7 @@ fn json_pieces(resource: &Resource, page: &Page) -> Vec<Bytes> {
     chunks.collect()
 }
 
-/// `None` where the cache's objects have no messages of that form.
+/// `None` if the cached objects have no protobuf encoding in this form.
 fn protobuf_pieces(resource: &Resource, page: &Page, form: &Form, metadata: &Map<String, Value>) -> Option<Vec<Bytes>> {
     let objects = page.objects.iter();
     let (version, kind, messages): (_, _, Option<Vec<Bytes>>) = match form {
@@ -227,7 +227,7 @@ fn protobuf_pieces(resource: &Resource, page: &Page, form: &Form, metadata: &Map
     Some(protobuf::list(&version, &kind, metadata, messages?))
 }
 
-/// An object as it stands in a list: the list names kind and version.
+/// Strips `kind` and `apiVersion`, which list items omit.
 fn item(mut object: Value) -> Value {
     if let Some(members) = object.as_object_mut() {
         members.retain(|name, _| name != "kind" && name != "apiVersion");
@@ -235,7 +235,7 @@ fn item(mut object: Value) -> Value {
     object
 }
 
-/// `meta.k8s.io/v1`.
+/// Qualifies a version with its group, as in `meta.k8s.io/v1`.
 pub fn meta_version(version: &str) -> String {
     format!("meta.k8s.io/{version}")
 }

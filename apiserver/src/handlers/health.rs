@@ -15,21 +15,21 @@ use crate::{
     service::{ApiServer, Call},
 };
 
-/// A check's name and what is wrong, if something is.
+/// A check's name, and its error if it failed.
 pub type Check = (&'static str, Option<String>);
 
-/// What has to have happened for a step of kube-apiserver's start to be done.
+/// The condition under which a post-start hook counts as finished.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Needs {
-    /// Who answers has done it.
+    /// Always finished once the server accepts requests.
     Nothing,
-    /// The watch cache is filled.
+    /// The watch cache has synced.
     Cache,
-    /// What every cluster has is there.
+    /// The default cluster objects have been created.
     Bootstrap,
 }
 
-/// The steps of kube-apiserver's start, in its order.
+/// kube-apiserver's post-start hooks, in its order.
 const START: [(&str, Needs); 31] = [
     ("poststarthook/start-apiserver-admission-initializer", Needs::Nothing),
     ("poststarthook/generic-apiserver-start-informers", Needs::Cache),
@@ -68,7 +68,7 @@ fn unless(good: bool, problem: &str) -> Option<String> {
     (!good).then(|| problem.to_owned())
 }
 
-/// What everything needs: an answer, a place for the log, the store.
+/// The checks common to all health endpoints.
 fn basics(server: &ApiServer) -> [Check; 3] {
     let leader = server.options.kv.leadership().borrow().leader_id.is_some();
     [("ping", None), ("log", None), ("etcd", unless(leader, "the store has no leader"))]
@@ -113,17 +113,17 @@ pub fn unreadable_secrets(server: &ApiServer) -> Option<UnreadableSecrets> {
     Some(UnreadableSecrets { is_majority: unreadable > readable, message })
 }
 
-/// What `/livez` checks. A server that is still starting is given its time: nobody should end it for that.
+/// The `/livez` checks. Post-start hooks always pass, so that a server is not restarted while it is starting.
 pub fn liveness(server: &ApiServer) -> Vec<Check> {
     basics(server).into_iter().chain(START.map(|(name, _)| (name, None))).collect()
 }
 
-/// What `/healthz` checks.
+/// The `/healthz` checks.
 pub fn health(server: &ApiServer) -> Vec<Check> {
     basics(server).into_iter().chain(encryption(server)).chain(start(server)).collect()
 }
 
-/// What `/readyz` checks.
+/// The `/readyz` checks.
 pub fn readiness(server: &ApiServer) -> Vec<Check> {
     let [ping, log, store] = basics(server);
     let readiness = ("etcd-readiness", store.1.clone());
@@ -136,11 +136,11 @@ pub fn readiness(server: &ApiServer) -> Vec<Check> {
     first.chain(start(server)).chain([shutdown]).collect()
 }
 
-/// How often each check went which way: kind of the question, name, `success` or `error`.
+/// Result counts, keyed by endpoint, check name, and `success` or `error`.
 #[derive(Default)]
 pub struct CheckCounts(Mutex<BTreeMap<(&'static str, &'static str, &'static str), u64>>);
 
-/// The checks as metrics, for objectives of a service's level.
+/// Renders the checks as service level indicator (SLI) metrics.
 /// <https://kubernetes.io/docs/reference/instrumentation/slis/>
 pub fn slis(server: &ApiServer) -> String {
     let mut text = "# HELP kubernetes_healthcheck [STABLE] This metric records the result of a single healthcheck.\n\
@@ -162,7 +162,7 @@ pub fn slis(server: &ApiServer) -> String {
     text
 }
 
-/// Answers with all checks, or with the one that the path names.
+/// Responds with the result of all checks, or of the one named in the path.
 pub fn answer(call: &Call, checks: &[Check], path: &[&str]) -> Result<Response<Body>, Status> {
     if path.is_empty() {
         let excluded: Vec<&str> = call.info.every("exclude").collect();
@@ -184,7 +184,8 @@ fn plain(code: StatusCode, text: String) -> Response<Body> {
     response
 }
 
-/// Whether all is well, and the answer. What is wrong is for those alone who may ask for that check: anybody may ask for all.
+/// Returns whether all checks pass, and the response text. Failure reasons are withheld because this endpoint is public, unlike
+/// those of individual checks.
 fn told(name: &str, checks: &[Check], excluded: &[&str], is_verbose: bool) -> (bool, String) {
     let (mut text, mut is_well) = (String::new(), true);
     for (check, problem) in checks {
@@ -219,7 +220,7 @@ mod tests {
     use crate::testing::{self, send};
 
     #[test]
-    fn one_check_that_fails_is_told_and_may_be_left_out() {
+    fn failed_check_is_reported_and_can_be_excluded() {
         let checks = [("ping", None), ("etcd", Some("secret".to_owned()))];
         let failed = "[+]ping ok\n[-]etcd failed: reason withheld\nreadyz check failed\n";
         assert_eq!(told("readyz", &checks, &[], false), (false, failed.to_owned()));
@@ -229,7 +230,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn checks_are_found_by_kube_apiservers_names() {
+    async fn checks_use_kube_apiserver_names() {
         let handle = testing::server().await;
         for path in [
             "/healthz/etcd",

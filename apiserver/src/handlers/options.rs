@@ -13,20 +13,20 @@ use crate::service::Call;
 /// Options of a create, update or patch.
 #[derive(Clone, Debug, Default)]
 pub struct WriteOptions {
-    /// Nothing is to be stored.
     pub dry_run: bool,
-    /// What is done about fields that the kind does not have.
+    /// `fieldValidation`: how unknown and duplicate fields are handled.
     pub validation: FieldValidation,
-    /// Who owns the fields that are set.
+    /// The field manager; derived from `User-Agent` by default.
     pub manager: String,
-    /// Whether an apply takes fields of others.
+    /// Whether an apply takes ownership of conflicting fields.
     pub force: bool,
 }
 
-/// Options of a call. `kind` is `CreateOptions`, `UpdateOptions` or `PatchOptions`; `is_apply` for an apply patch.
+/// Parses a request's write options. `kind` is `CreateOptions`, `UpdateOptions` or `PatchOptions`; `is_apply` is set for an apply
+/// patch.
 ///
 /// # Errors
-/// 422, with every mistake.
+/// 422 with all validation errors.
 pub fn of_write(call: &Call, kind: &str, is_apply: bool) -> Result<WriteOptions, Status> {
     let info = &call.info;
     let mut errors = Vec::new();

@@ -14,8 +14,8 @@ use serde_json::Value;
 
 use super::write::Part;
 
-/// Notes who owns the fields of an object that is created, as it was asked for and defaulted. Returns what is wrong with owners
-/// that it has brought along.
+/// Records `manager` as the owner of a new object's submitted and defaulted fields. Returns the validation errors of any
+/// submitted `managedFields`.
 pub fn created(resource: &Resource, object: &mut Value, manager: &str, now: Timestamp) -> Vec<FieldError> {
     let api_version = resource.key.api_version();
     let writer = Writer { manager, api_version: &api_version, subresource: "", now };
@@ -29,7 +29,7 @@ pub fn created(resource: &Resource, object: &mut Value, manager: &str, now: Time
     }
 }
 
-/// Notes owners in an object as the resource serves it, which is where the writer has written; it is stored with them.
+/// Runs `note` on the object converted to the request's version, then copies the resulting `managedFields` back.
 fn in_written_version<R>(resource: &Resource, object: &mut Value, note: impl FnOnce(&mut Value) -> R) -> R {
     if resource.conversion.is_none() {
         return note(object);
@@ -40,8 +40,8 @@ fn in_written_version<R>(resource: &Resource, object: &mut Value, note: impl FnO
     noted
 }
 
-/// Notes who owns the fields that an update of a part of an object changes, as it was asked for and defaulted. Returns what is
-/// wrong with owners that were sent.
+/// Records `manager` as the owner of the fields that an update changes, including defaulted ones. Returns the validation errors
+/// of any submitted `managedFields`.
 pub fn updated(resource: &Resource, part: Part, old: &Value, new: &mut Value, manager: &str, now: Timestamp) -> Vec<FieldError> {
     let api_version = resource.key.api_version();
     let writer = Writer { manager, api_version: &api_version, subresource: part.name(), now };
@@ -57,7 +57,7 @@ pub fn updated(resource: &Resource, part: Part, old: &Value, new: &mut Value, ma
     }
 }
 
-/// Metadata that a status update does not set either: none for most kinds. `.` stands for all of it.
+/// Metadata fields that a status update does not write; none for most kinds. `.` means all metadata.
 fn metadata_beside_status(kind: &str) -> &'static [&'static str] {
     match kind {
         "Deployment" => &["labels"],
@@ -74,11 +74,11 @@ fn metadata_beside_status(kind: &str) -> &'static [&'static str] {
     }
 }
 
-/// Labels that a job gets with its name and UID.
+/// Labels that the server generates from a Job's name and UID.
 const GENERATED_LABELS: [&str; 4] =
     ["batch.kubernetes.io/controller-uid", "batch.kubernetes.io/job-name", "controller-uid", "job-name"];
 
-/// Labels of a new job that have no value yet: nobody has asked for them.
+/// A new Job's generated labels that are still empty placeholders. The client does not own them.
 fn awaited(resource: &Resource, object: &Value) -> FieldSet {
     if resource.key != JOBS {
         return FieldSet::default();
@@ -90,11 +90,11 @@ fn awaited(resource: &Resource, object: &Value) -> FieldSet {
     FieldSet::of(&paths.iter().map(<[_; 3]>::as_slice).collect::<Vec<_>>())
 }
 
-/// Fields that a path does not set, whatever is sent to it.
+/// The fields that an endpoint never writes, whatever the request contains.
 #[must_use]
 pub fn ignored(resource: &Resource, part: Part) -> FieldSet {
     match part {
-        // Who asks for a certificate never changes what for.
+        // The spec of a CertificateSigningRequest is immutable.
         Part::Main if resource.key.kind == "CertificateSigningRequest" => FieldSet::of(&[&["spec"], &["status"]]),
         Part::Main | Part::Finalize if resource.subresource("status").is_some() => FieldSet::of(&[&["status"]]),
         Part::Named("approval") => FieldSet::of(&[&["spec"], &["status", "certificate"]]),

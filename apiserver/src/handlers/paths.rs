@@ -17,7 +17,7 @@ use crate::{
     service::{ApiServer, Call},
 };
 
-/// Answers a path that is no resource.
+/// Handles a request for a non-resource path.
 pub async fn answer(server: &ApiServer, call: &Call) -> Result<Response<Body>, Status> {
     if !matches!(call.info.verb.as_str(), "get" | "head") {
         return Err(Status::method_not_allowed());
@@ -81,7 +81,7 @@ fn groups(served: &Served) -> Value {
     aggregation::discovery::group_list(discovery::api_group_list(&served.resources()), &served.others)
 }
 
-/// The answer with a document of some name and media type that is about everything, and is kept for that.
+/// Responds with a cached discovery document, building it with `make` if necessary.
 async fn kept(
     server: &ApiServer,
     call: &Call,
@@ -93,12 +93,12 @@ async fn kept(
     Ok(server.documents.get(name, served, line).await?.answer(call, media))
 }
 
-/// What people read more often than programs.
+/// Responds with pretty-printed JSON, for documents that are mostly read by people.
 fn indented(document: &Value) -> Response<Body> {
     response::json_bytes(StatusCode::OK, Bytes::from(format!("{document:#}")))
 }
 
-/// A document about the issuer of tokens, which anybody who may see it may keep for a while.
+/// Responds with an OIDC discovery document or key set that clients may cache for `life`.
 fn published(media: &'static str, document: &Value, life: Duration) -> Response<Body> {
     let body = response::full(Bytes::from(document.to_string()));
     let mut response = response::with_body(StatusCode::OK, HeaderValue::from_static(media), body);
@@ -118,7 +118,7 @@ fn found(call: &Call, document: Option<impl Serialize>) -> Result<Response<Body>
     Ok(response::json_bytes(StatusCode::OK, Bytes::from(serde_json::to_string(&document).map_err(failed)? + "\n")))
 }
 
-/// The version of aggregated discovery that a client asks for; `None` if it wants the legacy form.
+/// The aggregated discovery version requested in `Accept`; `None` for the legacy form.
 fn aggregated_form(call: &Call) -> Option<&'static str> {
     let accept = call.headers.get(header::ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
     for entry in accept.split(',') {
@@ -138,7 +138,7 @@ fn aggregated_media(form: &str) -> String {
     format!("application/json;g=apidiscovery.k8s.io;v={form};as=APIGroupDiscoveryList")
 }
 
-/// There is no message of protobuf for lists of groups and versions: who does not ask for YAML gets JSON, which says what it is.
+/// Group and version lists are not served as protobuf, so anything but YAML is answered with JSON.
 fn is_yaml(call: &Call) -> Result<bool, Status> {
     Ok(negotiate::accept_without_tables(&call.headers)?.encoding == Encoding::Yaml)
 }

@@ -18,7 +18,6 @@ use crate::{
     storage::{ListOptions, VersionMatch, continue_token},
 };
 
-/// get.
 pub async fn get(server: &ApiServer, call: &Call, resource: &'static Resource) -> Result<Response<Body>, Status> {
     let accepted = negotiate::accept(&call.headers, resource)?;
     let info = &call.info;
@@ -36,17 +35,16 @@ pub async fn get(server: &ApiServer, call: &Call, resource: &'static Resource) -
     encode::cached(StatusCode::OK, resource, &object, &accepted, encode::include_object(info)?)
 }
 
-/// list.
 pub async fn list(server: &ApiServer, call: &Call, resource: &'static Resource) -> Result<Response<Body>, Status> {
     let accepted = negotiate::accept(&call.headers, resource)?;
     let page = server.storage.list(resource, &options(resource, &call.info)?).await?;
     encode::list(resource, &page, &accepted, encode::include_object(&call.info)?)
 }
 
-/// A resource version of a request; 0 where there is none.
+/// Parses a `resourceVersion` parameter; 0 if it is empty.
 ///
 /// # Errors
-/// Kubernetes answers one that is no number with 500.
+/// 500 if it is not a valid number, as in Kubernetes.
 pub fn parse_version(text: &str) -> Result<i64, Status> {
     if text.is_empty() {
         return Ok(0);
@@ -61,15 +59,15 @@ pub fn parse_version(text: &str) -> Result<i64, Status> {
     text.parse().map_err(|_| wrong("value out of range"))
 }
 
-/// An integer of a request.
+/// Parses an integer query parameter.
 ///
 /// # Errors
-/// 400: it is none.
+/// 400 if it is not an integer.
 pub fn parse_integer(text: &str) -> Result<i64, Status> {
     text.parse().map_err(|_| Status::bad_request(format!("strconv.ParseInt: parsing {text:?}: invalid syntax")))
 }
 
-/// Selectors of a request.
+/// Parses and validates a request's label and field selectors.
 pub fn selectors(resource: &Resource, info: &RequestInfo) -> Result<(LabelSelector, FieldSelector), Status> {
     let labels = LabelSelector::parse(info.parameter("labelSelector")).map_err(Status::bad_request)?;
     let mut fields = FieldSelector::parse(info.parameter("fieldSelector")).map_err(Status::bad_request)?;
@@ -77,7 +75,7 @@ pub fn selectors(resource: &Resource, info: &RequestInfo) -> Result<(LabelSelect
         let path = match term.path.as_str() {
             "metadata.name" => continue,
             "metadata.namespace" if resource.key.namespaced || !has_own_fields(resource) => continue,
-            // Its name before Kubernetes 1.0.
+            // Legacy alias from before Kubernetes 1.0.
             "spec.host" if resource.key == PODS => "spec.nodeName",
             path => path,
         };
@@ -95,13 +93,13 @@ pub fn selectors(resource: &Resource, info: &RequestInfo) -> Result<(LabelSelect
     Ok((labels, fields))
 }
 
-/// Whether a kind says by itself which fields selectors may name.
+/// Whether a kind defines its own selectable fields.
 fn has_own_fields(resource: &Resource) -> bool {
     let strategy = resource.stored().strategy;
     !strategy.selectable_fields().is_empty() || strategy.custom().is_some()
 }
 
-/// Kinds without fields of their own, and two others, have other words for one that no selector may name.
+/// Kubernetes' error message for an unsupported field selector, which varies by kind.
 fn unknown_field(resource: &Resource, path: &str) -> String {
     if resource.key == JOBS {
         format!("field label {path:?} not supported for Job")
@@ -114,7 +112,7 @@ fn unknown_field(resource: &Resource, path: &str) -> String {
     }
 }
 
-/// Everything that a list asks for.
+/// Parses and validates the query parameters of a list.
 pub fn options(resource: &Resource, info: &RequestInfo) -> Result<ListOptions, Status> {
     check_words(info)?;
     let (labels, fields) = selectors(resource, info)?;
@@ -132,12 +130,12 @@ pub fn options(resource: &Resource, info: &RequestInfo) -> Result<ListOptions, S
     })
 }
 
-/// How the version of a list is meant.
+/// Determines the `resourceVersion` semantics of a list.
 /// <https://kubernetes.io/docs/reference/using-api/api-concepts/#semantics-for-get-and-list>
 fn version_match(info: &RequestInfo, limit: usize) -> Result<VersionMatch, Status> {
     let (given, token) = (info.parameter("resourceVersion"), info.parameter("continue"));
     if !token.is_empty() && !matches!(given, "" | "0") {
-        // What is wrong with the token is told first.
+        // An invalid token takes precedence over this error.
         continue_token::decode(token, "")?;
         return Err(Status::bad_request("specifying resource version is not allowed when using continue"));
     }
@@ -146,13 +144,13 @@ fn version_match(info: &RequestInfo, limit: usize) -> Result<VersionMatch, Statu
     Ok(match (info.parameter("resourceVersionMatch"), given) {
         (_, "") => VersionMatch::Newest,
         ("Exact", _) => VersionMatch::Exact(version),
-        // Without a word about it, pages are of that very version.
+        // Without `resourceVersionMatch`, a paginated list defaults to `Exact`.
         ("", _) if limit > 0 && version > 0 => VersionMatch::Exact(version),
         _ => VersionMatch::NotOlderThan(version),
     })
 }
 
-/// Refuses words that do not go together.
+/// Rejects invalid combinations of list options.
 fn check_words(info: &RequestInfo) -> Result<(), Status> {
     let (given, matched) = (info.parameter("resourceVersion"), info.parameter("resourceVersionMatch"));
     let mut errors = Vec::new();
@@ -192,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn every_pair_of_version_and_match_has_its_meaning() {
+    fn list_options_select_version_semantics_or_are_rejected() {
         for (query, expected) in [
             ("", VersionMatch::Newest),
             ("resourceVersion=0", VersionMatch::NotOlderThan(0)),

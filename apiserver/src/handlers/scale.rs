@@ -41,7 +41,7 @@ const COLUMNS: &[Column] = &[
     AGE,
 ];
 
-/// JSON pointers to a workload's replicas: wanted and real.
+/// JSON pointers to a workload's desired and observed replica counts.
 fn replica_paths(resource: &Resource) -> (String, String) {
     let scale = resource.strategy.custom().and_then(|served| served.version().scale.clone());
     scale.map_or_else(
@@ -50,12 +50,12 @@ fn replica_paths(resource: &Resource) -> (String, String) {
     )
 }
 
-/// Where a workload has the replicas that are wanted, as owners of fields name it.
+/// The dotted path of the desired replica count, for managed fields.
 fn owned_path(resource: &Resource) -> String {
     replica_paths(resource).0.trim_start_matches('/').replace('/', ".")
 }
 
-/// Sets a value at a JSON pointer, making the objects on the way.
+/// Sets a value at a JSON pointer, creating intermediate objects.
 fn set_at(object: &mut Value, pointer: &str, value: Value) {
     let mut place = object;
     for step in pointer.split('/').filter(|step| !step.is_empty()) {
@@ -88,7 +88,7 @@ fn scale_of(resource: &Resource, object: &Value) -> Value {
     json!({ "kind": "Scale", "apiVersion": "autoscaling/v1", "metadata": metadata, "spec": spec, "status": status })
 }
 
-/// The selector as text; a replication controller's is a map, the others' a label selector.
+/// The selector as a string. A ReplicationController stores a map; other built-in kinds store a LabelSelector.
 fn selector_of(resource: &Resource, object: &Value) -> String {
     if let Some(served) = resource.strategy.custom() {
         let path = served.version().scale.as_ref().map(|scale| scale.label_selector.clone()).unwrap_or_default();
@@ -100,7 +100,7 @@ fn selector_of(resource: &Resource, object: &Value) -> String {
     LabelSelector::from_value(&selector).to_string()
 }
 
-/// In the form that the client asked for.
+/// Converts a Scale to the negotiated representation.
 fn shown(scale: Value, accepted: &Accepted, include: IncludeObject) -> Value {
     let count = |pointer: &str| json!(scale.at(pointer).and_then(Value::as_i64).unwrap_or(0));
     match &accepted.form {
@@ -121,7 +121,7 @@ enum Change {
     Apply(apply::Applied, Target),
 }
 
-/// get, update and patch of `scale`.
+/// Handles `get`, `update` and `patch` of `scale`.
 pub async fn answer(server: &ApiServer, call: &Call, resource: &'static Resource) -> Result<Response<Body>, Status> {
     let (namespace, name) = (call.info.namespace.as_str(), call.info.name.as_str());
     if call.info.verb == "get" {
@@ -129,7 +129,7 @@ pub async fn answer(server: &ApiServer, call: &Call, resource: &'static Resource
         let object = server.storage.get(resource, namespace, name).await?.encoded.value();
         let wanted = replica_paths(resource).0;
         if resource.strategy.custom().is_some() && object.at(&wanted).is_none_or(Value::is_null) {
-            // Who scales would take no number for none: switched off.
+            // An autoscaler would read a missing count as zero, which disables scaling.
             let path = wanted.replace('/', ".");
             return Err(Status::internal_error(format!("the spec replicas field {path:?} does not exist")));
         }
@@ -220,7 +220,8 @@ fn read(call: &Call, resource: &Resource, expected: Expected<'static>) -> Result
     Ok((Change::Patch(write::patch_type(call, resource)?), options::of_write(call, "PatchOptions", false)?))
 }
 
-/// The workload as it is to be stored. Who validates sees its `Scale`, not what a client says of the status or of labels.
+/// Runs admission and returns the workload to store. Validating admission receives a `Scale` derived from it, without the
+/// client's status or labels.
 async fn admitted(
     server: &ApiServer,
     request: &Request<'_>,
@@ -235,7 +236,7 @@ async fn admitted(
     Ok(object)
 }
 
-/// The workload with the replicas, and their owners, that a `Scale` asks for.
+/// Applies a `Scale`'s replica count and managed fields to the workload.
 fn scaled(resource: &Resource, mut object: Value, before: &Value, scale: &Value) -> Result<Value, Status> {
     let name = meta::name(&object).to_owned();
     let version = meta::resource_version(scale);
@@ -264,7 +265,7 @@ fn scaled(resource: &Resource, mut object: Value, before: &Value, scale: &Value)
         managed::from_scale(scale, &mut object, &owned_path(resource), &resource.key.api_version());
     }
     if let Some(old) = old {
-        // The definition may allow less than a Scale does.
+        // The CRD's schema may be stricter than Scale validation.
         let errors = cel::evaluate(resource.stored().strategy, |strategy| strategy.validate_update(&object, &old));
         write::refuse(resource, &object, &errors)?;
     }
@@ -277,7 +278,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_scale_tells_replicas_and_selector() {
+    fn scale_reports_replicas_and_selector() {
         let resource = kontiki_api::registry::of(&kontiki_api::resources::DEPLOYMENTS).unwrap();
         for selector in [json!({"matchLabels": {"app": "x"}}), json!({"app": "x"})] {
             let scale = scale_of(resource, &json!({"metadata": {"name": "a"}, "spec": {"replicas": 3, "selector": selector}}));

@@ -29,24 +29,22 @@ use crate::{
     storage::{Guard, Outcome, Transaction, Written, is_too_large, taken},
 };
 
-/// How often another name is made up.
+/// Maximum attempts to find a free name from `generateName`.
 const NAME_ATTEMPTS: u32 = 8;
 
-/// Which part of an object a write is about.
+/// The part of an object that a write targets: the main resource or a subresource.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
     /// Everything but status.
     Main,
-    /// Status.
     Status,
     /// A namespace's finalizers.
     Finalize,
-    /// What another subresource names, such as a request's approval.
+    /// Any other subresource, such as a CertificateSigningRequest's `approval`.
     Named(&'static str),
 }
 
 impl Part {
-    /// Part that a subresource names.
     #[must_use]
     pub fn of(subresource: &'static str) -> Self {
         match subresource {
@@ -69,16 +67,15 @@ impl Part {
     }
 }
 
-/// How the owners of fields are noted.
+/// How a write updates `managedFields`.
 #[derive(Clone, Copy, Debug)]
 pub enum Owners<'a> {
-    /// The manager owns what the write changes.
+    /// This field manager takes ownership of the changed fields.
     Written(&'a str),
-    /// They came out of an apply.
+    /// Server-side apply has already computed them.
     Applied,
 }
 
-/// create.
 pub async fn create(server: &ApiServer, call: &Call, resource: &'static Resource) -> Result<Response<Body>, Status> {
     let options = options::of_write(call, "CreateOptions", false)?;
     let mut attempt = 1;
@@ -86,7 +83,7 @@ pub async fn create(server: &ApiServer, call: &Call, resource: &'static Resource
         let mut object = body::decode(call, resource, options.validation)?;
         check_namespace(&mut object, resource, &call.info.namespace)?;
         resource.strategy.set_defaults(&mut object);
-        // A name that is made up may be taken; then another is.
+        // Retry with a new generated name on a conflict.
         let is_last = !meta::name(&object).is_empty() || attempt == NAME_ATTEMPTS;
         match create_object(server, call, resource, object, Owners::Written(&options.manager)).await {
             Err(status) if !is_last && status.reason == "AlreadyExists" => attempt += 1,
@@ -95,7 +92,7 @@ pub async fn create(server: &ApiServer, call: &Call, resource: &'static Resource
     }
 }
 
-/// Creates an object as it was asked for and defaulted.
+/// Admits, validates and stores a new object that is already decoded and defaulted.
 pub async fn create_object(
     server: &ApiServer,
     call: &Call,
@@ -141,7 +138,7 @@ pub async fn create_object(
     call.warnings.extend(strategy.warnings(&object, None));
     let guard = hooks.begin_create(&mut object).await?;
     server.admission.validate(&request, &object, &Value::Null).await?;
-    // The store is the last to refuse, in Kubernetes too.
+    // Checked last, because Kubernetes checks this in its storage layer.
     if has_version && !call.is_dry_run()? {
         return Err(Status::failure(500, "", "resourceVersion should not be set on objects to be created"));
     }
@@ -151,7 +148,7 @@ pub async fn create_object(
     encode::object(StatusCode::CREATED, resource, &encoded, &accepted, encode::include_object(&call.info)?)
 }
 
-/// Takes away owners that stand twice, and says so.
+/// Removes duplicate `ownerReferences` and returns a warning if there were any.
 pub(super) fn dedup_owners(object: &mut Value, is_admitted: bool) -> Option<String> {
     let twice = object::dedup_owners(object);
     let when = if is_admitted { " after mutating admission happens" } else { "" };
@@ -187,13 +184,13 @@ async fn store_new(
         match created? {
             None => return Err(namespace::ended(server.admission.context(), request).await),
             Some(Written::Stored(encoded) | Written::Removed(encoded) | Written::Unchanged(encoded)) => return Ok(encoded),
-            // Admission is not asked about the next choice: a quota would be charged twice.
+            // Admission is not rerun for the new allocation, because quota would be charged twice.
             Some(Written::Taken(refusals)) => (object, guard) = Box::pin(hooks.retry_create(refusals)).await?,
         }
     }
 }
 
-/// What a dry run of a creation comes to.
+/// The result of a dry-run create, including the check for a name conflict.
 async fn as_if_stored(server: &ApiServer, request: &Request<'_>, object: &Value) -> Result<Encoded, Status> {
     match server.storage.get(request.resource, request.namespace, request.name).await {
         Ok(found) => return Err(taken(request.resource, request.name, found.header.is_deleting)),
@@ -204,7 +201,7 @@ async fn as_if_stored(server: &ApiServer, request: &Request<'_>, object: &Value)
     Encoded::from_value(&object, 0).map_err(|error| Status::internal_error(error.to_string()))
 }
 
-/// Fills in the request's namespace, and refuses another. What is in no namespace loses one that it names.
+/// Defaults the object's namespace to the request's and rejects a mismatch. Clears the namespace of a cluster-scoped object.
 pub fn check_namespace(object: &mut Value, resource: &Resource, namespace: &str) -> Result<(), Status> {
     if !resource.key.namespaced {
         meta::remove(object, "namespace");
@@ -229,7 +226,7 @@ pub(super) fn refusal(resource: &Resource, object: &Value, errors: &[FieldError]
     Status::invalid(key.group, key.kind, meta::name(object), errors)
 }
 
-/// Refuses an object that has no name, or another one than the path.
+/// Rejects an object whose name is missing or differs from the one in the path.
 pub fn check_name(object: &Value, call: &Call) -> Result<(), Status> {
     let (name, wanted) = (meta::name(object), &call.info.name);
     match name {
@@ -241,7 +238,7 @@ pub fn check_name(object: &Value, call: &Call) -> Result<(), Status> {
     }
 }
 
-/// update of a part.
+/// Handles `update` of an object or subresource.
 pub async fn update(server: &ApiServer, call: &Call, resource: &'static Resource, part: Part) -> Result<Response<Body>, Status> {
     let options = options::of_write(call, "UpdateOptions", false)?;
     let read = || {
@@ -252,7 +249,7 @@ pub async fn update(server: &ApiServer, call: &Call, resource: &'static Resource
         call.warnings.extend(dedup_owners(&mut sent, false));
         Ok::<_, Status>(sent)
     };
-    // What is wrong with the body is told first. Few updates need it a second time.
+    // Decode up front so that body errors take precedence. Only retries and create-on-update decode again.
     let (mut first, owners) = (Some(read()?), Owners::Written(&options.manager));
     let sent = |_: &Value| Ok(resource.to_stored(first.take().map_or_else(read, Ok)?));
     match change_with(server, call, resource, part, owners, sent).await {
@@ -263,12 +260,13 @@ pub async fn update(server: &ApiServer, call: &Call, resource: &'static Resource
     }
 }
 
-/// Whether a change has not found its object. Admission may refuse one that is there with the same code.
+/// Whether an update failed because the object does not exist. The code alone is not enough, because admission can also return
+/// 404.
 pub(super) fn is_missing(status: &Status, call: &Call, resource: &Resource) -> bool {
     *status == Status::not_found(resource.key.group, resource.key.plural, &call.info.name)
 }
 
-/// An update of an object that is not there creates it, for the kinds that say so.
+/// Creates a missing object on update, for kinds that allow it.
 async fn create_by_update(
     server: &ApiServer,
     call: &Call,
@@ -284,7 +282,7 @@ async fn create_by_update(
     create_object(server, call, resource, object, owners).await
 }
 
-/// patch of a part.
+/// Handles `patch` of an object or subresource.
 pub async fn patch(server: &ApiServer, call: &Call, resource: &'static Resource, part: Part) -> Result<Response<Body>, Status> {
     if body::media_type(call) == apply::MEDIA_TYPE {
         return apply::apply(server, call, resource, part).await;
@@ -303,7 +301,7 @@ pub async fn patch(server: &ApiServer, call: &Call, resource: &'static Resource,
     .await
 }
 
-/// Kind of a patch of a resource or a part of it, from its media type.
+/// Determines the patch type from `Content-Type`. Custom resources do not support strategic merge patch.
 pub fn patch_type(call: &Call, resource: &Resource) -> Result<PatchType, Status> {
     let found = PatchType::from_media_type(&body::media_type(call));
     if resource.strategy.custom().is_some() {
@@ -316,7 +314,7 @@ pub fn patch_type(call: &Call, resource: &Resource) -> Result<PatchType, Status>
     found.ok_or_else(unknown)
 }
 
-/// Changes a part of an object to what `compute` makes of its newest state.
+/// Updates an object or subresource with the result of `compute` on its latest state, retrying on concurrent writes.
 pub async fn change_with(
     server: &ApiServer,
     call: &Call,

@@ -10,7 +10,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_damaged_document_is_read_or_refused() {
+    fn corrupted_documents_are_decoded_or_rejected_without_panic() {
         let yaml = "---\none: &one {a: 0644, 'b': [yes, 1_0.5, ~]}\nall:\n  <<: [*one]\n  a: !!str ü # why\n  c: |\n    text\n\
                     list:\n- \"x\\u00e9\"\n- ? k\n  : >-\n    0x1F\n";
         for valid in [yaml, r#"{"a": [1, -2.5e3, null, {"ü": "\u00e9"}], "a": true}"#] {

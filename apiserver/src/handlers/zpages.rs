@@ -15,7 +15,7 @@ use crate::{
     warnings,
 };
 
-/// Paths that are neither the API's groups nor checks.
+/// Served paths other than named API groups and health checks.
 const FIXED: [&str; 13] = [
     "/.well-known/openid-configuration",
     "/api",
@@ -32,7 +32,7 @@ const FIXED: [&str; 13] = [
     "/apis/",
 ];
 
-/// Every path that leads to something, in order. `groups` is an `APIGroupList`.
+/// All served paths, sorted. `groups` is an `APIGroupList`.
 pub fn paths(server: &ApiServer, groups: &Value) -> Vec<String> {
     let mut paths: Vec<String> = FIXED.map(str::to_owned).into();
     for group in groups["groups"].as_array().into_iter().flatten() {
@@ -50,14 +50,12 @@ pub fn paths(server: &ApiServer, groups: &Value) -> Vec<String> {
     paths
 }
 
-/// `/statusz`.
 pub fn statusz(server: &ApiServer, call: &Call, groups: &Value) -> Result<Response<Body>, Status> {
     let paths = paths(server, groups);
     let paths: Vec<&str> = paths.iter().map(String::as_str).collect();
     zpages::statusz(component(server), &paths, jiff::Timestamp::now(), accept(call)).map(answer)
 }
 
-/// `/flagz`.
 pub fn flagz(server: &ApiServer, call: &Call) -> Result<Response<Body>, Status> {
     zpages::flagz(component(server), &server.options.settings.flags, accept(call)).map(answer)
 }
@@ -89,7 +87,7 @@ mod tests {
     use crate::testing::{self, send};
 
     #[tokio::test]
-    async fn the_server_lists_its_paths_and_tells_what_it_is() {
+    async fn root_and_statusz_list_the_served_paths() {
         let handle = testing::server().await;
         let index = send(&handle, Method::GET, "/", &[], "").await.json();
         let listed = index["paths"].as_array().into_iter().flatten();

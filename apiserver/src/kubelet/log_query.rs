@@ -7,17 +7,17 @@ use crate::{handlers::read::parse_integer, request::RequestInfo};
 const NEGATIVE: &str = "must be greater than or equal to 0";
 const TOO_SMALL: &str = "must be greater than 0";
 
-/// The query for the kubelet.
+/// Validates the log options and returns the query parameters for the kubelet.
 ///
 /// # Errors
-/// 400 for what is no number or time, 422 for what makes no sense.
+/// 400 for a malformed number or time, 422 for out-of-range or conflicting values.
 pub(super) fn read(info: &RequestInfo) -> Result<Vec<(&'static str, String)>, Status> {
     let number = |name: &'static str| -> Result<_, Status> {
         let number = info.query.get(name).map(|text| parse_integer(text)).transpose()?;
         Ok(number.map(|number| (name, number)))
     };
     let since_seconds = number("sinceSeconds")?;
-    // Old clients send null for no time.
+    // Old clients send `null` for an unset time.
     let since_time = info.query.get("sinceTime").filter(|text| !matches!(text.as_str(), "" | "null"));
     let since_time = since_time.map(|text| read_time(text, false)).transpose().map_err(Status::bad_request)?;
     let (tail, limit) = (number("tailLines")?, number("limitBytes")?);
@@ -59,14 +59,14 @@ mod tests {
     }
 
     #[test]
-    fn the_kubelet_is_told_what_is_wanted() {
+    fn log_options_are_normalized_for_the_kubelet() {
         let told = read("follow&previous=0&timestamps=yes&tailLines=0&sinceTime=2026-01-02T03:04:05%2B01:00&pretty=1").unwrap();
         let expected = [("follow", "true"), ("timestamps", "true"), ("tailLines", "0"), ("sinceTime", "2026-01-02T02:04:05Z")];
         assert_eq!(told, expected.map(|(name, value)| (name, value.to_owned())));
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused() {
+    fn invalid_log_options_are_rejected() {
         for (query, code, message) in [
             ("tailLines=x", 400, "strconv.ParseInt: parsing \"x\": invalid syntax"),
             ("sinceTime=x", 400, r#"parsing time "x" as "2006-01-02T15:04:05Z07:00": cannot parse "x" as "2006""#),

@@ -19,13 +19,13 @@ use crate::{response::Body, service::Call};
 const BINARY: &str = "binary.k8s.io";
 const BASE64: &str = "base64.binary.k8s.io";
 
-/// Whether the client wants messages.
+/// Whether the request is a WebSocket upgrade.
 pub fn is_asked_for(headers: &HeaderMap) -> bool {
     let upgrade = headers.get(header::UPGRADE).and_then(|value| value.to_str().ok());
     upgrade.is_some_and(|value| value.eq_ignore_ascii_case("websocket")) && headers.contains_key(header::SEC_WEBSOCKET_KEY)
 }
 
-/// The protocol that both sides know; none where the client names none.
+/// Negotiates the subprotocol; empty if the client offers none.
 fn protocol(headers: &HeaderMap) -> Result<&'static str, Status> {
     let offered = headers.get_all(header::SEC_WEBSOCKET_PROTOCOL).into_iter().filter_map(|value| value.to_str().ok());
     let offered: Vec<&str> = offered.flat_map(|list| list.split(',').map(str::trim)).collect();
@@ -40,7 +40,7 @@ fn message(protocol: &str, piece: Bytes) -> Message {
     if protocol == BASE64 { Message::text(STANDARD.encode(piece)) } else { Message::Binary(piece) }
 }
 
-/// Takes the connection over and sends the log's pieces as they come.
+/// Upgrades the connection and streams each log chunk as a message.
 pub fn answer(call: &Call, log: Incoming) -> Result<Response<Body>, Status> {
     let protocol = protocol(&call.headers)?;
     let key = call.headers.get(header::SEC_WEBSOCKET_KEY).and_then(|key| key.to_str().ok());
@@ -61,13 +61,13 @@ pub fn answer(call: &Call, log: Incoming) -> Result<Response<Body>, Status> {
                     return;
                 }
             }
-            // The regular end; the client may be gone.
+            // Normal closure. Errors are ignored because the client may have disconnected.
             let _ = sink.send(Message::Close(Some(CloseFrame { code: CloseCode::Normal, reason: Default::default() }))).await;
             let _ = sink.close().await;
         };
         tokio::select! {
             () = send => {}
-            // A client that hangs up wants no more.
+            // Stop when the client disconnects.
             () = async { while let Some(Ok(_)) = source.next().await {} } => {}
         }
     });
@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_as_the_client_wants_them() {
+    fn subprotocol_is_negotiated_and_selects_message_encoding() {
         let mut headers = HeaderMap::new();
         assert_eq!(protocol(&headers).unwrap(), "");
         assert!(!is_asked_for(&headers));

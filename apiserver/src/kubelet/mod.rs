@@ -35,43 +35,43 @@ use crate::{
     tcp::prepare,
 };
 
-/// A node that does not answer the connection is given up after this time.
+/// Timeout for the TCP connection and TLS handshake with a kubelet.
 const CONNECT_DEADLINE: std::time::Duration = std::time::Duration::from_secs(5);
-/// Port of the kubelet where the node does not say.
+/// Default kubelet port, used if the Node's status has none.
 const PORT: u16 = 10250;
-/// In which order a node's addresses are tried, unless somebody says otherwise: names may lead nowhere from here.
+/// Default preference order of node address types. IPs come first because names may not resolve from the API server.
 pub const ADDRESS_TYPES: [&str; 5] = ["InternalIP", "ExternalIP", "InternalDNS", "ExternalDNS", "Hostname"];
-/// Bytes of a refusal that are read.
+/// Maximum size of a kubelet's error response body.
 const REFUSAL_BYTES_MAX: usize = 64 * 1024;
 
 /// Connects to kubelets.
 pub struct KubeletClient {
     connector: TlsConnector,
-    /// The same, whoever answers.
+    /// Like `connector`, but skips server certificate verification.
     unverified: TlsConnector,
 }
 
 impl KubeletClient {
-    /// With whom it trusts, and who has the certificate that kubelets know, if there is one.
+    /// Creates a client that verifies kubelets according to `trust` and presents the optional client certificate `identity`.
     ///
     /// # Errors
-    /// What is no PEM or cannot be used.
+    /// The CA bundle has no usable certificate.
     pub fn new(trust: Trust<'_>, identity: Option<Arc<dyn ResolvesClientCert>>) -> Result<Self, String> {
         let connector = |trust| tls::config(trust, identity.clone()).map(TlsConnector::from);
         Ok(Self { connector: connector(trust)?, unverified: connector(Trust::Anyone)? })
     }
 
-    /// One that asks a kubelet whose certificate nobody vouches for any more.
+    /// A client that skips certificate verification, for `insecureSkipTLSVerifyBackend`.
     fn unverified(&self) -> Self {
         Self { connector: self.unverified.clone(), unverified: self.unverified.clone() }
     }
 
-    /// TLS as kubelets know it.
+    /// The TLS connector for kubelets, including the client certificate.
     pub fn connector(&self) -> TlsConnector {
         self.connector.clone()
     }
 
-    /// Reads what a kubelet answers, as a whole, within a deadline.
+    /// Sends a GET to a kubelet and reads the whole response body within `deadline`.
     pub async fn get(
         &self,
         address: &str,
@@ -122,12 +122,12 @@ async fn fetch(server: &ApiServer, key: &ResourceKey, namespace: &str, name: &st
     Ok(server.storage.get(resource, namespace, name).await?.encoded.value())
 }
 
-/// The pod that a request is about.
+/// Fetches the pod named in the request.
 async fn pod(server: &ApiServer, call: &Call) -> Result<Value, Status> {
     fetch(server, &PODS, &call.info.namespace, &call.info.name).await
 }
 
-/// Where a pod runs.
+/// Resolves the kubelet address of a pod's node.
 async fn target(server: &ApiServer, pod: &Value) -> Result<Target, Status> {
     let node = text(pod, "/spec/nodeName");
     if node.is_empty() {
@@ -153,7 +153,7 @@ pub fn address_of(node: &Value, types: &[String]) -> Option<(String, u16)> {
     Some((text(address, "/address").to_owned(), port))
 }
 
-/// The container that a request means.
+/// Validates the requested container name, or defaults to the pod's only container.
 fn container(pod: &Value, asked: &str) -> Result<String, Status> {
     let lists = ["initContainers", "containers", "ephemeralContainers"].map(|list| pod["spec"][list].as_array());
     let names: Vec<&str> = lists.into_iter().flatten().flatten().filter_map(|one| one["name"].as_str()).collect();
@@ -194,7 +194,7 @@ fn request(
     Ok(request)
 }
 
-/// What a kubelet says, of which a refusal needs no more than the beginning.
+/// Reads a kubelet's error body; empty if it is unreadable or exceeds [`REFUSAL_BYTES_MAX`].
 async fn said<B>(body: B) -> Bytes
 where
     B: hyper::body::Body<Data = Bytes>,
@@ -204,12 +204,12 @@ where
     body.map(http_body_util::Collected::to_bytes).unwrap_or_default()
 }
 
-/// The answer where a kubelet gives none.
+/// The error for an unreachable kubelet.
 fn out_of_reach(what: &str, why: &str) -> Status {
     Status::failure(500, "", format!("{what}: {why}"))
 }
 
-/// Why the kubelet shows no log of a pod.
+/// Converts a kubelet's error response for a log request to a Status.
 fn no_log(code: StatusCode, said: &str, pod: &str) -> Status {
     let (reason, words) = match code.as_u16() {
         400 => return Status::bad_request(said),
@@ -223,11 +223,11 @@ fn no_log(code: StatusCode, said: &str, pod: &str) -> Status {
         }
         code => ("", format!("the server responded with the status code {code} but did not return more information")),
     };
-    // Two spaces stand around a verb that is not known.
+    // The space after `(` matches Kubernetes, whose message has an empty verb there.
     Status::failure(code.as_u16(), reason, format!("{words} ( pods/log {pod})"))
 }
 
-/// The answer of a kubelet that takes no connection over. Clients read it as it comes: the reason is all that it says.
+/// Relays a kubelet's rejection of an upgrade unchanged, because clients use the raw body as the error message.
 async fn turned_down<B>(response: Response<B>) -> Result<Response<Body>, Status>
 where
     B: hyper::body::Body<Data = Bytes>,
@@ -245,13 +245,13 @@ where
     Ok(answer)
 }
 
-/// get of `pods/log`.
+/// Handles `get` of `pods/log`.
 pub async fn logs(server: &ApiServer, call: &Call) -> Result<Response<Body>, Status> {
     let query = log_query::read(&call.info)?;
     let pod = pod(server, call).await?;
     let container = container(&pod, call.info.parameter("container"))?;
     if text(&pod, "/spec/nodeName").is_empty() {
-        // Nothing has been written yet.
+        // An unscheduled pod has no logs.
         let mut answer = Response::new(response::full(Bytes::new()));
         *answer.status_mut() = StatusCode::NO_CONTENT;
         return Ok(answer);
@@ -277,7 +277,7 @@ pub async fn logs(server: &ApiServer, call: &Call) -> Result<Response<Body>, Sta
     Ok(answer)
 }
 
-/// get and create of `pods/exec` and `pods/attach`.
+/// Handles `get` and `create` of `pods/exec` and `pods/attach`.
 pub async fn session(server: &ApiServer, call: &Call, kind: &str, options: &Value) -> Result<Response<Body>, Status> {
     let pod = pod(server, call).await?;
     let container = container(&pod, text(options, "/container"))?;
@@ -290,7 +290,7 @@ pub async fn session(server: &ApiServer, call: &Call, kind: &str, options: &Valu
     join(server, call, &target, &path, &query).await
 }
 
-/// get and create of `pods/portforward`.
+/// Handles `get` and `create` of `pods/portforward`.
 pub async fn port_forward(server: &ApiServer, call: &Call, options: &Value) -> Result<Response<Body>, Status> {
     let target = target(server, &pod(server, call).await?).await?;
     let ports = options["ports"].as_array().into_iter().flatten();
@@ -336,7 +336,7 @@ async fn join(
     call.spawn_session(async move {
         match tokio::try_join!(upgrade, far) {
             Ok((near, far)) => {
-                // Either side may end the session as it likes.
+                // Errors are ignored, because either side may disconnect abruptly.
                 let _ = tokio::io::copy_bidirectional(&mut TokioIo::new(near), &mut TokioIo::new(far)).await;
             }
             Err(error) => tracing::debug!(%error, "cannot upgrade the streaming connection"),
@@ -354,7 +354,7 @@ mod tests {
     use crate::testing::extension::{Authority, Extension};
 
     #[test]
-    fn the_container_that_is_meant() {
+    fn container_name_is_validated_or_defaulted() {
         let one = json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "a"}]}});
         assert_eq!(container(&one, "").unwrap(), "a");
         assert_eq!(container(&one, "x").unwrap_err().message, "container x is not valid for pod p");
@@ -363,14 +363,14 @@ mod tests {
         of_three.iter().for_each(|(list, name)| several["spec"][list] = json!([{ "name": name }]));
         assert_eq!((container(&several, "").unwrap(), container(&several, "e").unwrap()), ("a".to_owned(), "e".to_owned()));
         several["spec"]["containers"] = json!([{"name": "a"}, {"name": "b"}]);
-        // kubectl alone looks at the annotation.
+        // Only kubectl honours this annotation.
         several["metadata"]["annotations"]["kubectl.kubernetes.io/default-container"] = json!("b");
         let refused = container(&several, "").unwrap_err().message;
         assert_eq!(refused, "a container name must be specified for pod p, choose one of: [i a b e]");
     }
 
     #[test]
-    fn a_node_is_asked_at_the_address_that_is_preferred() {
+    fn node_address_follows_type_preference() {
         let address = |kind: &str, address: &str| json!({ "type": kind, "address": address });
         let known = [address("Hostname", "a"), address("ExternalIP", "192.0.2.7"), address("InternalIP", "10.1.0.5")];
         let found = |known: &[Value], types: &[&str]| {
@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_kubelet_whose_certificate_is_not_good_is_asked_by_those_who_bear_it() {
+    async fn only_unverified_client_accepts_untrusted_kubelet_certificate() {
         let log = |_| async { Response::new(Full::new(Bytes::from("a line"))) };
         let (kubelet, stranger) = (Extension::start(&["localhost"], None, log).await, Authority::new());
         let identity = stranger.sign("kube-apiserver", &[]).resolver().unwrap();
@@ -395,7 +395,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_that_is_down_is_told_in_words_that_programs_look_for() {
+    async fn connection_refused_error_matches_go_format() {
         let port = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().port();
         let client = KubeletClient::new(Trust::Anyone, None).unwrap();
         let refused = client.get("127.0.0.1", port, "/", 100, CONNECT_DEADLINE).await.unwrap_err();
@@ -403,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn who_gets_no_log_hears_why() {
+    fn kubelet_log_errors_map_to_kubernetes_messages() {
         let told = |code: u16, said: &str| no_log(StatusCode::from_u16(code).unwrap(), said, "p").message;
         assert_eq!(told(400, "container \"c\" is waiting"), "container \"c\" is waiting");
         assert_eq!(told(500, "no disk"), "Internal error occurred: no disk");
@@ -412,7 +412,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_a_kubelet_says_of_a_session_that_cannot_be_is_passed_on() {
+    async fn kubelet_upgrade_rejection_is_relayed() {
         let refused = |code: u16| Response::builder().status(code).body(Full::new(Bytes::from("container not found (\"c\")")));
         let answer = turned_down(refused(500).unwrap()).await.unwrap();
         assert_eq!(answer.status(), StatusCode::INTERNAL_SERVER_ERROR);

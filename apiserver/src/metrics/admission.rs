@@ -15,12 +15,12 @@ use prometheus_client::{
 
 use crate::admission::Operation;
 
-/// The two phases, as metrics name them.
+/// The admission phase, reported in the `type` label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// Objects may be changed.
+    /// Mutating admission.
     Admit,
-    /// Objects may only be refused.
+    /// Validating admission.
     Validate,
 }
 
@@ -64,7 +64,6 @@ static WEBHOOKS: LazyLock<Family<Labels, Histogram>> = LazyLock::new(|| histogra
 static POLICIES: LazyLock<Family<PolicyLabels, Counter>> = LazyLock::new(Family::default);
 static POLICY_SECONDS: LazyLock<Family<PolicyLabels, Histogram>> = LazyLock::new(|| histograms(policy_seconds));
 
-/// Makes them part of `/metrics`.
 pub fn register(registry: &mut Registry) {
     let name = |name: &str| format!("apiserver_admission_{name}_admission_duration_seconds");
     registry.register(name("step"), "Latency of an admission phase", STEPS.clone());
@@ -75,20 +74,19 @@ pub fn register(registry: &mut Registry) {
     registry.register(name("check_duration_seconds"), "Admission policy evaluation latency", POLICY_SECONDS.clone());
 }
 
-/// What one plugin takes, or a phase as a whole; each series is looked up once.
+/// Latency histograms of one plugin or of whole phases. Each series is looked up once and cached.
 pub struct Times {
-    /// Of the plugin; none for a phase.
+    /// The plugin name; `None` for whole phases.
     name: Option<&'static str>,
     known: [OnceLock<Histogram>; 16],
 }
 
 impl Times {
-    /// Nothing was measured yet.
     pub fn new(name: Option<&'static str>) -> Self {
         Self { name, known: array::from_fn(|_| OnceLock::new()) }
     }
 
-    /// Takes note of what began then and ends now.
+    /// Records the time elapsed since `began`.
     pub fn observe(&self, phase: Phase, operation: Operation, rejected: bool, began: Instant) {
         let index = phase as usize | usize::from(rejected) << 1 | (operation as usize) << 2;
         let histogram = self.known[index].get_or_init(|| {
@@ -107,13 +105,13 @@ fn step(phase: Phase, operation: Operation, rejected: bool) -> StepLabels {
     StepLabels { operation: operation.name(), rejected, r#type }
 }
 
-/// A webhook was asked then and has answered, or not.
+/// Records the latency of a webhook call, whether or not it succeeded.
 pub fn observe_webhook(name: &str, phase: Phase, operation: Operation, rejected: bool, began: Instant) {
     let labels = Labels { name: name.to_owned(), step: step(phase, operation, rejected) };
     WEBHOOKS.get_or_create(&labels).observe(began.elapsed().as_secs_f64());
 }
 
-/// A policy was evaluated for a binding, and refused the request or not.
+/// Records the result and latency of evaluating a policy for one binding.
 pub fn observe_policy(policy: &str, binding: &str, rejected: bool, began: Instant) {
     let enforcement_action = if rejected { "deny" } else { "allow" };
     let (policy, policy_binding) = (policy.to_owned(), binding.to_owned());

@@ -12,14 +12,13 @@ use prometheus_client::{metrics::histogram::Histogram, registry::Registry};
 static COMPILATION: LazyLock<Histogram> = LazyLock::new(usual);
 static EVALUATION: LazyLock<Histogram> = LazyLock::new(usual);
 
-/// Makes them part of `/metrics`.
 pub fn register(registry: &mut Registry) {
     let name = |name: &str| format!("apiserver_cel_{name}_duration_seconds");
     registry.register(name("compilation"), "Time to compile a CRD schema that has CEL rules", COMPILATION.clone());
     registry.register(name("evaluation"), "Time to validate an object whose CRD has CEL rules", EVALUATION.clone());
 }
 
-/// Checks an object by its strategy, which evaluates its rules.
+/// Runs the validation `check`, and records its latency if the strategy has CEL rules.
 pub fn evaluate(strategy: &dyn Strategy, check: impl FnOnce(&dyn Strategy) -> Vec<FieldError>) -> Vec<FieldError> {
     if !has_rules(strategy) {
         return check(strategy);
@@ -30,7 +29,7 @@ pub fn evaluate(strategy: &dyn Strategy, check: impl FnOnce(&dyn Strategy) -> Ve
     errors
 }
 
-/// The first who asks has them compiled.
+/// Compiles the rules on first use and records the compilation time.
 fn has_rules(strategy: &dyn Strategy) -> bool {
     let Some(served) = strategy.custom() else { return false };
     if served.version().is_compiled() {

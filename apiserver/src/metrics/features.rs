@@ -6,8 +6,8 @@ use prometheus_client::{
     registry::Registry,
 };
 
-/// Name, stage, and whether it is open: what nodes declare that they can (`kontiki_api::kinds::pod::features`) and who
-/// asks for it, and gates whose fields are dropped (`closed` in `lib/api/src/schema`).
+/// Name, stage, and whether the gate is enabled. Covers node-declared features (`kontiki_api::kinds::pod::features`) and the gate
+/// that enables them, and gates whose fields are dropped (`closed` in `lib/api/src/schema`).
 const GATES: [(&str, &str, bool); 8] = [
     ("ContainerStopSignals", "ALPHA", false),
     ("CoordinatedLeaderElection", "BETA", false),
@@ -25,7 +25,6 @@ struct Labels {
     stage: &'static str,
 }
 
-/// Makes them part of `/metrics`.
 pub fn register(registry: &mut Registry) {
     let gates = Family::<Labels, Gauge>::default();
     for (name, stage, is_open) in GATES {

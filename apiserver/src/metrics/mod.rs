@@ -14,7 +14,7 @@ pub use requests::Requests;
 
 use prometheus_client::metrics::gauge::Gauge;
 
-/// Something that is under way as long as this is held.
+/// Increments a gauge until dropped.
 pub(crate) struct InFlight(Gauge);
 
 impl InFlight {

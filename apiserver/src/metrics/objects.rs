@@ -14,7 +14,7 @@ use prometheus_client::{
 
 use crate::cache::Caches;
 
-/// What the caches hold.
+/// Collects object counts, event counts and APIService availability from the caches.
 pub struct Objects(pub Arc<Caches>);
 
 impl fmt::Debug for Objects {
@@ -32,7 +32,7 @@ impl Collector for Objects {
             let labels = [("group", key.group), ("resource", key.plural)];
             ConstGauge::new(count(cache.snapshot().len())).encode(counts.encode_family(&labels)?)?;
         }
-        // The same under the name that it had before v1.34.
+        // The same metric under its name before Kubernetes v1.34.
         let mut counts = encoder.encode_descriptor("apiserver_storage_objects", "Stored objects", None, MetricType::Gauge)?;
         for cache in &caches {
             let key = &cache.resource.key;

@@ -23,10 +23,10 @@ use serde_json::Value;
 
 use crate::cache::Caches;
 
-/// The page.
+/// Renders `/metrics/resources`.
 ///
 /// # Errors
-/// None that a reader could mend.
+/// Encoding the metrics fails.
 pub fn page(caches: &Arc<Caches>) -> Result<String, Error> {
     let mut registry = Registry::default();
     registry.register_collector(Box::new(Pods(Arc::clone(caches))));
@@ -74,7 +74,7 @@ impl Collector for Pods {
     }
 }
 
-/// Whether a pod still holds what it asked for.
+/// Whether a pod is reported. Scheduled pods that have finished hold no resources.
 fn counts(pod: &Value) -> bool {
     text(pod, "/spec/nodeName").is_empty() || !matches!(text(pod, "/status/phase"), "Succeeded" | "Failed")
 }

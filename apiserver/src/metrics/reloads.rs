@@ -20,15 +20,15 @@ struct Configuration {
     hash: String,
 }
 
-/// Time that a configuration was last read, in seconds since 1970.
+/// A Unix timestamp in seconds.
 type SecondsGauge = Gauge<f64, std::sync::atomic::AtomicU64>;
 
-/// A hash as labels have it.
+/// Formats a hash for a label value, as `sha256:HEX`.
 pub fn hash(bytes: &[u8]) -> String {
     format!("sha256:{}", hex::encode(Sha256::digest(bytes)))
 }
 
-/// The counters of one file.
+/// Reload metrics of one configuration file.
 #[derive(Clone)]
 pub struct Reloads {
     reloads: Family<Reload, Counter>,
@@ -38,7 +38,7 @@ pub struct Reloads {
 }
 
 impl Reloads {
-    /// Those of the server with that name.
+    /// The server name appears in labels as a hash.
     pub fn new(server: &str) -> Self {
         Self {
             reloads: Family::default(),
@@ -48,7 +48,7 @@ impl Reloads {
         }
     }
 
-    /// Makes them part of `/metrics`; `prefix` says which file they are about.
+    /// Registers the metrics under a name `prefix` that identifies the configuration file.
     pub fn register(&self, prefix: &str, registry: &mut Registry) {
         let name = |name: &str| format!("{prefix}_{name}");
         registry.register(name("automatic_reloads"), "Automatic configuration reloads", self.reloads.clone());
@@ -57,14 +57,14 @@ impl Reloads {
         registry.register(name("last_config_info"), "Hash of the configuration in effect", self.configuration.clone());
     }
 
-    /// A configuration is in force.
+    /// Records the hash of the active configuration.
     pub fn in_force(&self, hash: &str) {
         self.configuration.clear();
         let labels = Configuration { apiserver_id_hash: self.server.clone(), hash: hash.to_owned() };
         self.configuration.get_or_create(&labels).set(1);
     }
 
-    /// The file has changed, and was taken or refused.
+    /// Records the result and time of a reload attempt.
     pub fn reloaded(&self, succeeded: bool, now: Timestamp) {
         let status = if succeeded { "success" } else { "failure" };
         let labels = Reload { status, apiserver_id_hash: self.server.clone() };

@@ -22,22 +22,22 @@ use prometheus_client::{
 use super::InFlight;
 use crate::request::RequestInfo;
 
-/// Upper bounds in seconds, kube-apiserver's. Service levels are measured from the third on, 50 ms.
+/// kube-apiserver's latency buckets, in seconds. The SLI histogram starts at the third, 50 ms.
 pub(super) const SECONDS: [f64; 23] = [
     0.005, 0.025, 0.05, 0.1, 0.2, 0.4, 0.6, 0.8, 1.0, 1.25, 1.5, 2.0, 3.0, 4.0, 5.0, 6.0, 8.0, 10.0, 15.0, 20.0, 30.0, 45.0, 60.0,
 ];
-/// Upper bounds in bytes.
+/// Response size buckets, in bytes.
 const BYTES: [f64; 7] = [1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9];
-/// What media types of server-side apply begin with.
+/// Prefix of the server-side apply media types.
 const APPLY: &str = "application/apply-patch";
-/// Resources of which v1.36 warns that they will go.
+/// Resources that are deprecated in Kubernetes v1.36.
 const DEPRECATED: [ResourceKey; 2] = [ENDPOINTS, COMPONENT_STATUSES];
-/// How long the store may take to say how large it is.
+/// Timeout for querying the store's size.
 const STORE_DEADLINE: Duration = Duration::from_secs(1);
-/// Subresources that are connections.
+/// Subresources reported with the verb `CONNECT`.
 const CONNECTIONS: [&str; 5] = ["log", "exec", "portforward", "attach", "proxy"];
 
-/// What is asked for.
+/// Labels shared by the request metrics.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
 struct Labels {
     component: &'static str,
@@ -89,7 +89,6 @@ struct Kind {
     request_kind: &'static str,
 }
 
-/// The counters.
 pub struct Requests {
     answers: Family<Answered, Counter>,
     seconds: Family<Asked, Histogram>,
@@ -105,7 +104,7 @@ pub struct Requests {
     known: RwLock<HashMap<Asked, Arc<Series>, ahash::RandomState>>,
 }
 
-/// Counters of requests for the same thing.
+/// Cached metric handles for one label set.
 pub struct Series {
     asked: Asked,
     seconds: OnceLock<Seconds>,
@@ -113,15 +112,14 @@ pub struct Series {
     answers: Mutex<Vec<(u16, Counter)>>,
 }
 
-/// How long answers take.
+/// Latency histograms of one label set.
 struct Seconds {
     all: Histogram,
-    /// Service levels are about requests that are no dry run.
+    /// `None` for dry runs, which the SLI excludes.
     sli: Option<Histogram>,
 }
 
 impl Requests {
-    /// Makes them part of `/metrics`.
     pub fn register(registry: &mut Registry) -> Self {
         let in_flight = Family::<Kind, Gauge>::default();
         let gauge = |request_kind| in_flight.get_or_create(&Kind { request_kind }).clone();
@@ -156,7 +154,7 @@ impl Requests {
         metrics
     }
 
-    /// Counters of a request. Of what is not served, only that is counted: clients may ask for any number of things.
+    /// Returns a request's series. Unserved resources get empty labels, so that clients cannot inflate cardinality.
     pub(crate) fn of(&self, info: &RequestInfo, headers: &HeaderMap, is_served: bool) -> Arc<Series> {
         let asked = Asked::of(info, headers, is_served);
         if let Some(series) = self.known.read().get(&asked) {
@@ -177,10 +175,10 @@ impl Requests {
         Arc::clone(self.known.write().entry(asked.clone()).or_insert_with(new))
     }
 
-    /// Takes note of an answer that begins now; `bytes` is its length, where that is known.
+    /// Records a response as it starts. `bytes` is its length, if known.
     pub(crate) fn count(&self, series: &Series, code: StatusCode, took: Duration, bytes: Option<u64>) {
         let request = &series.asked.request;
-        // A watch lasts as long as its client likes.
+        // The client determines a watch's duration, so it has no meaningful latency.
         if request.verb != "WATCH" {
             let seconds = series.seconds.get_or_init(|| Seconds {
                 all: self.seconds.get_or_create(&series.asked).clone(),
@@ -207,24 +205,24 @@ impl Requests {
         answers.push((code, counter));
     }
 
-    /// A request that is worked on as long as the answer is held.
+    /// Counts a request as in flight until the returned guard is dropped.
     pub(crate) fn in_flight(&self, info: &RequestInfo) -> InFlight {
         let reads = matches!(info.verb.as_str(), "get" | "list" | "watch");
         InFlight::begin(if reads { &self.reading } else { &self.changing })
     }
 
-    /// A watch that is open as long as the answer is held.
+    /// Counts a watch as open until the returned guard is dropped.
     pub(crate) fn long_running(&self, info: &RequestInfo, headers: &HeaderMap) -> InFlight {
         InFlight::begin(&self.long_running.get_or_create(&Asked::of(info, headers, true).request))
     }
 
-    /// A request was refused or given up, so that there is time for others.
+    /// Counts a request that was rejected or aborted to protect the server.
     pub(crate) fn count_termination(&self, series: &Series, code: u16) {
         let labels = Terminated { code, request: series.asked.request.clone() };
         self.terminations.get_or_create(&labels).inc();
     }
 
-    /// Asks the store how large it is; one that does not answer in time stays as large as it was.
+    /// Updates the store size gauge. Keeps the previous value on error or timeout.
     pub(crate) async fn set_storage_bytes(&self, kv: &dyn Kv) {
         if let Ok(Ok(status)) = tokio::time::timeout(STORE_DEADLINE, kv.status()).await {
             self.storage_bytes.set(status.db_size);
@@ -259,7 +257,7 @@ impl Asked {
     }
 }
 
-/// A verb as kube-apiserver's metrics have it: mostly the method.
+/// kube-apiserver's `verb` label, which is usually the HTTP method.
 fn verb(info: &RequestInfo, headers: &HeaderMap) -> &'static str {
     if info.is_resource && CONNECTIONS.contains(&info.subresource.as_str()) {
         return "CONNECT";

@@ -23,14 +23,13 @@ static REQUESTS: LazyLock<Family<Labels, Counter>> = LazyLock::new(Family::defau
 static ERRORS: LazyLock<Family<Labels, Counter>> = LazyLock::new(Family::default);
 static DURATIONS: LazyLock<Family<Labels, Histogram>> = LazyLock::new(|| histograms(|| Histogram::new(SECONDS)));
 
-/// Makes them part of `/metrics`.
 pub fn register(registry: &mut Registry) {
     registry.register("etcd_requests", "Store requests by operation and resource", REQUESTS.clone());
     registry.register("etcd_request_errors", "Store requests that failed or got no response", ERRORS.clone());
     registry.register("etcd_request_duration_seconds", "Store request latency", DURATIONS.clone());
 }
 
-/// Waits for the store's answer, and takes note of how long that was.
+/// Awaits a store request and records its count, latency and any error.
 pub async fn timed<T, E>(
     operation: &'static str,
     resource: &Resource,

@@ -16,26 +16,26 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{ANSWER_BYTES_MAX, Answer, Identity, Target, broken_off, connect, endpoints::Endpoints};
 
-/// Connections with one server that wait at most, as with Kubernetes.
+/// Maximum idle connections per server, as in Kubernetes.
 const WAITING_MAX: usize = 25;
-/// How long each waits. Most servers end them after a minute and a half.
+/// Idle timeout. Most servers close idle connections after 90 seconds.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// How old one gets: the certificate that it began with may be good no longer.
+/// Maximum connection age, because the certificate used in the handshake may have become invalid.
 const AGE_MAX: Duration = Duration::from_secs(300);
 
-/// Whom a connection is with, and who has vouched for it.
+/// Pool key: the peer and the TLS settings of a connection.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Server {
     address: String,
     host: String,
     authorities: Vec<u8>,
     insecure: bool,
-    /// The certificate that it was shown.
+    /// The client certificate presented to the server.
     shown: Vec<u8>,
 }
 
 impl Server {
-    /// A target at one of its addresses.
+    /// The pool key for one of a target's addresses.
     #[must_use]
     pub fn of(address: &str, target: &Target, identity: Option<&Identity>) -> Self {
         let (host, authorities) = (target.host.clone(), target.authorities.clone());
@@ -44,16 +44,15 @@ impl Server {
     }
 }
 
-/// A connection that takes requests one by one.
+/// An open HTTP/1.1 connection, which serves one request at a time.
 pub struct Open<Body> {
-    /// The way in.
     pub sender: SendRequest<Body>,
     begun: Instant,
-    /// Since when it waits.
+    /// When the connection became idle.
     since: Instant,
 }
 
-/// Connections of one kind of client, whose requests have such bodies.
+/// A connection pool for requests with the body type `Body`.
 pub struct Connections<Body = Full<Bytes>> {
     waiting: Mutex<HashMap<Server, Vec<Open<Body>>>>,
     endpoints: Endpoints,
@@ -76,12 +75,12 @@ where
     Body: hyper::body::Body<Data = Bytes> + Send + 'static,
     Body::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
-    /// Addresses in the order in which they are to be tried.
+    /// Shuffles the addresses and moves recently unresponsive ones to the end.
     pub fn in_order(&self, addresses: Vec<String>) -> Vec<String> {
         self.endpoints.in_order(addresses)
     }
 
-    /// A connection that waits.
+    /// Takes an idle connection from the pool, discarding expired ones.
     pub fn take(&self, server: &Server) -> Option<Open<Body>> {
         let mut waiting = self.waiting.lock();
         let open = waiting.get_mut(server)?;
@@ -89,10 +88,10 @@ where
         open.pop()
     }
 
-    /// A new connection with one of these addresses, and which.
+    /// Connects to one of `addresses` and returns that address with the connection.
     ///
     /// # Errors
-    /// None of them lets this server in.
+    /// Every connection attempt fails.
     pub async fn open(
         &self,
         addresses: &[String],
@@ -107,13 +106,13 @@ where
         Ok((address, Open { sender, begun: Instant::now(), since: Instant::now() }))
     }
 
-    /// Takes note of an address that has kept silent: it is asked last from now on, and over a new connection.
+    /// Marks an address as unresponsive, so that it is tried last, and drops its idle connections.
     pub fn keeps_silent(&self, address: &str) {
         self.endpoints.keeps_silent(address);
         self.waiting.lock().retain(|other, _| other.address != address);
     }
 
-    /// Lets a connection wait, and forgets servers that nobody has asked for long.
+    /// Returns a connection to the pool, and evicts servers whose connections have all timed out.
     fn keep(&self, server: Server, open: Open<Body>) {
         let mut waiting = self.waiting.lock();
         waiting.retain(|_, open| open.last().is_some_and(|open| open.since.elapsed() < PATIENCE));
@@ -123,7 +122,7 @@ where
         }
     }
 
-    /// Lets a connection wait once its answer was read to the end, by whomever that is for.
+    /// Returns a connection to the pool once its response body has been fully read.
     pub fn keep_when_read(self: &Arc<Self>, server: Server, mut open: Open<Body>) {
         let connections = Arc::clone(self);
         tokio::spawn(async move {
@@ -134,18 +133,18 @@ where
     }
 }
 
-/// Why there is no answer.
+/// A failed request.
 enum Failure {
-    /// The server has ended the connection before it said anything.
+    /// The server closed the connection before responding.
     Ended(String),
     Other(String),
 }
 
 impl Connections {
-    /// Asks one of these addresses, over a connection that waits or a new one; `config` says how that is secured.
+    /// Sends a request to one of `addresses` over an idle or new connection. `config` builds the TLS configuration for a new one.
     ///
     /// # Errors
-    /// None could be reached, or the answer did not come in time or could not be read.
+    /// No address is reachable, or the response times out or cannot be read.
     pub(super) async fn ask(
         &self,
         addresses: Vec<String>,
@@ -169,7 +168,7 @@ impl Connections {
         answer.map_err(|(Failure::Ended(error) | Failure::Other(error))| error)
     }
 
-    /// Puts a question and lets the connection wait.
+    /// Sends a request, reads the response and returns the connection to the pool.
     async fn exchange(
         &self,
         server: Server,
@@ -210,7 +209,7 @@ mod tests {
     use super::*;
     use crate::testing::eventually;
 
-    /// A server that ends each connection after so many answers, and counts connections.
+    /// Starts a server that counts connections and closes each after `answers` responses.
     async fn server(answers: usize) -> (String, Arc<AtomicUsize>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (address, count) = (listener.local_addr().unwrap().to_string(), Arc::new(AtomicUsize::new(0)));
@@ -237,7 +236,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_connection_takes_one_question_after_the_other() {
+    async fn connection_is_reused_until_the_server_closes_it() {
         for (answers, expected) in [(usize::MAX, 1), (1, 4), (2, 2)] {
             let ((address, count), connections) = (server(answers).await, Connections::default());
             for _ in 0..4 {
@@ -249,7 +248,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_has_kept_silent_is_asked_last() {
+    async fn address_that_timed_out_is_tried_last() {
         let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let ((there, _), silent) = (server(usize::MAX).await, silent.local_addr().unwrap().to_string());
         let connections = Connections::default();
@@ -261,7 +260,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_connection_waits_once_its_answer_was_read() {
+    async fn connection_returns_to_pool_after_response_is_read() {
         let ((address, count), connections) = (server(usize::MAX).await, Arc::new(Connections::default()));
         let target = Target::of_client_config(&serde_json::json!({"url": "http://x"})).unwrap();
         let key = Server::of(&address, &target, None);

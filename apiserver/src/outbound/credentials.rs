@@ -8,23 +8,23 @@ use http::HeaderValue;
 
 use super::{Identity, Target, kubeconfig, reload::Reloading};
 
-/// What one server is shown.
+/// The credentials presented to one server.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Credential {
-    /// `Authorization`.
+    /// Value of the `Authorization` header.
     pub authorization: Option<HeaderValue>,
-    /// Certificate and key.
+    /// Client certificate and key.
     pub identity: Option<Identity>,
 }
 
-/// What each server is shown, as the files say it at the moment.
+/// Credentials by server name. Referenced files are reloaded periodically.
 #[derive(Clone, Debug, Default)]
 pub struct Credentials(Option<Reloading<Known>>);
 
 #[derive(Debug, PartialEq, Eq)]
 struct Known {
     by_server: BTreeMap<String, Credential>,
-    /// That of the current context, for those that no name means.
+    /// The current context's credentials, used if no user name matches.
     others: Option<Credential>,
 }
 
@@ -38,10 +38,10 @@ impl PartialEq for Credentials {
 impl Eq for Credentials {}
 
 impl Credentials {
-    /// Reads a kubeconfig; `read` reads a file that it names, by a path as it stands there.
+    /// Parses a kubeconfig. `read` reads a file that it refers to, by the path as written there.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// The kubeconfig is invalid, or a file that it refers to cannot be read.
     pub fn parse(text: &[u8], read: impl Fn(&Path) -> io::Result<Vec<u8>> + Send + Sync + 'static) -> Result<Self, String> {
         let text = text.to_vec();
         let known = Reloading::new(move || {
@@ -52,7 +52,7 @@ impl Credentials {
         Ok(Self(Some(known)))
     }
 
-    /// What a server is shown.
+    /// The credentials to present to `target`.
     #[must_use]
     pub fn of(&self, target: &Target) -> Option<Credential> {
         self.0.as_ref()?.at(Instant::now()).of(target).cloned()
@@ -60,7 +60,7 @@ impl Credentials {
 }
 
 impl Known {
-    /// A server's own name counts before `*.` and the end of it, both before `*`. The usual port may be left out.
+    /// Matches the exact name first, then `*.SUFFIX` wildcards, then `*`. Port 443 may be omitted.
     fn of(&self, target: &Target) -> Option<&Credential> {
         let named = self.named(&format!("{}:{}", target.host, target.port));
         let named = named.or_else(|| self.named(&target.host).filter(|_| target.port == 443));
@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_nearest_name_counts() {
+    fn most_specific_server_name_wins() {
         let users = ["a.n.svc:8443", "a.n.svc", "*.svc", "*", "other"];
         let users: Vec<String> = users.iter().map(|name| format!("{{name: '{name}', user: {{token: '{name}'}}}}")).collect();
         let parse = |text: String| Credentials::parse(text.as_bytes(), |_| Ok(Vec::new())).unwrap();

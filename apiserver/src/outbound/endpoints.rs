@@ -10,21 +10,21 @@ use parking_lot::Mutex;
 use rand::seq::SliceRandom;
 use tokio::time::Instant;
 
-/// How long an endpoint that has kept silent is asked last.
+/// How long an unresponsive endpoint is tried last.
 const DISTRUST: Duration = Duration::from_secs(60);
-/// How long an endpoint has for a connection before another is tried beside it.
+/// Delay before the next endpoint is tried in parallel with a pending connection attempt.
 const HEAD_START: Duration = Duration::from_millis(500);
-/// Endpoints that are tried for one request.
+/// Maximum endpoints tried per request.
 const TRIED_MAX: usize = 5;
-/// Endpoints whose silence is remembered.
+/// Maximum unresponsive endpoints tracked.
 const SILENT_MAX: usize = 1024;
 
-/// What is known of endpoints.
+/// Unresponsive endpoints, each with the time of its last timeout.
 #[derive(Debug, Default)]
 pub(super) struct Endpoints(Mutex<HashMap<String, Instant>>);
 
 impl Endpoints {
-    /// Addresses in the order in which they are to be tried.
+    /// Shuffles the addresses and moves recently unresponsive ones to the end.
     pub(super) fn in_order(&self, mut addresses: Vec<String>) -> Vec<String> {
         let mut silent = self.0.lock();
         silent.retain(|_, since| since.elapsed() < DISTRUST);
@@ -33,7 +33,7 @@ impl Endpoints {
         addresses
     }
 
-    /// Takes note of an endpoint that said nothing when it was waited for.
+    /// Marks an endpoint as unresponsive.
     pub(super) fn keeps_silent(&self, address: &str) {
         let mut silent = self.0.lock();
         if silent.len() < SILENT_MAX {
@@ -41,10 +41,10 @@ impl Endpoints {
         }
     }
 
-    /// Connects with one of these, tried in their order: each once the one before has failed, or has kept silent for a while.
+    /// Tries the addresses in order, starting each attempt when an earlier one fails or after [`HEAD_START`].
     ///
     /// # Errors
-    /// None lets it. The first refusal is told.
+    /// The first error, if every attempt fails.
     pub(super) async fn connect<'a, C>(
         &self,
         addresses: &[String],
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_endpoint_that_keeps_silent_is_asked_last_from_then_on() {
+    async fn unresponsive_endpoint_is_tried_last() {
         let (endpoints, addresses) = (Endpoints::default(), ["gone", "closed", "there"].map(str::to_owned));
         let connect = |address: String| {
             let tried = async move {

@@ -181,7 +181,7 @@ mod tests {
     use crate::testing::extension::{Extension, json as answer_json};
 
     #[test]
-    fn the_current_context_names_server_and_user() {
+    fn current_context_selects_cluster_and_user() {
         let text = "{current-context: b, contexts: [{name: b, context: {cluster: two, user: me}}], clusters: [\
             {name: one, cluster: {server: 'https://one'}}, {name: two, cluster: {server: 'http://two:81/x', certificate-authority: ca}}],\
             users: [{name: me, user: {token: t}}]}";
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_may_have_an_answer_in_a_moment_is_asked_again() {
+    async fn only_temporary_failures_are_retried() {
         for (code, expected) in [(500, 2), (503, 1)] {
             let asked = Arc::new(AtomicUsize::new(0));
             let count = Arc::clone(&asked);
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_certificate_may_be_of_another_name() {
+    async fn tls_server_name_overrides_the_verified_host_name() {
         let webhook = Extension::start(&["webhook.example"], None, |_| async { answer_json(200, &serde_json::json!({})) }).await;
         let config = webhook.client_config("/");
         for (name, is_good) in [("webhook.example", true), ("", false)] {

@@ -13,7 +13,7 @@ use serde_json::Value;
 use super::{Answer, Target};
 use crate::call::Call;
 
-/// Whether a target is the API.
+/// Whether the target is the `default/kubernetes` Service on port 443.
 pub(super) fn is_meant(target: &Target) -> bool {
     let service = target.service.as_ref().map(|(namespace, name)| (namespace.as_str(), name.as_str()));
     target.port == 443 && service == Some(("default", "kubernetes"))
@@ -21,21 +21,21 @@ pub(super) fn is_meant(target: &Target) -> bool {
 
 type Ask = dyn Fn(Call) -> BoxFuture<'static, Result<Answer, String>> + Send + Sync;
 
-/// The way back to the server whose storage asks.
+/// Lets the storage layer send in-process requests to the API server that owns it.
 #[derive(Clone, Default)]
 pub struct Loopback(Arc<OnceLock<Box<Ask>>>);
 
 impl Loopback {
     /// Sets the function that serves loopback requests.
     pub fn lead_to(&self, ask: impl Fn(Call) -> BoxFuture<'static, Result<Answer, String>> + Send + Sync + 'static) {
-        // A storage has one server, and no other comes after it.
+        // Set only once: each storage belongs to one server.
         let _ = self.0.set(Box::new(ask));
     }
 
-    /// Posts JSON to a path of the API.
+    /// Posts JSON to an API path.
     ///
     /// # Errors
-    /// There is no such path, or no answer in time.
+    /// The path is invalid, the server is still starting, or the request times out.
     pub(super) async fn ask(&self, path: &str, body: &Value, deadline: Duration) -> Result<Answer, String> {
         let path = path.parse::<http::Uri>().map_err(|error| format!("invalid path {path:?}: {error}"))?;
         let mut call = Call::internal(Method::POST, path, body);

@@ -48,25 +48,24 @@ pub use self::{
 };
 use crate::{storage::Storage, tcp::prepare};
 
-/// How long a connection may take to come about.
+/// Timeout for establishing a connection.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(5);
-/// Largest answer that is read.
+/// Maximum response body size.
 pub const ANSWER_BYTES_MAX: usize = 6 << 20;
 
-/// Certificate and key that this server shows, as PEM.
+/// A client certificate and private key, as PEM.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// Chain.
+    /// The certificate chain.
     pub certificate: Vec<u8>,
-    /// Key.
     pub key: Vec<u8>,
 }
 
 impl Identity {
-    /// Shows them at each handshake, as they are here.
+    /// Builds a resolver that presents this certificate in every handshake.
     ///
     /// # Errors
-    /// What is no PEM, or does not fit together.
+    /// The PEM is invalid, or the key does not match the certificate.
     pub fn resolver(&self) -> Result<Arc<dyn ResolvesClientCert>, String> {
         let chain = CertificateDer::pem_slice_iter(&self.certificate).collect::<Result<Vec<_>, _>>();
         let chain = chain.map_err(|error| format!("{error:?}"))?;
@@ -76,32 +75,32 @@ impl Identity {
     }
 }
 
-/// Where a request goes and whom it trusts.
+/// The destination and TLS settings of an outbound request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Target {
-    /// Name that the server's certificate must have, unless somebody says another, and the `Host` of the request.
+    /// The host for the `Host` header and, by default, for certificate verification.
     pub host: String,
-    /// The name that the certificate must have instead, where somebody says one.
+    /// If non-empty, replaces `host` in certificate verification.
     pub certificate_name: String,
-    /// Port of the Service or URL, as messages name it.
+    /// The port of the Service or URL, which may differ from the endpoint's port.
     pub port: u16,
-    /// Path, with a slash at its beginning.
+    /// Starts with a slash.
     pub path: String,
-    /// The Service, where it is one: namespace and name.
+    /// Namespace and name, if the target is a Service.
     pub service: Option<(String, String)>,
-    /// Authorities, as PEM.
+    /// The CA bundle, as PEM.
     pub authorities: Vec<u8>,
-    /// No certificate is refused.
+    /// Whether to skip server certificate verification.
     pub insecure: bool,
-    /// The proxy that leads there, where somebody names one; the environment's may, where it is empty.
+    /// The proxy URL. If empty, `HTTPS_PROXY` and `NO_PROXY` apply.
     pub proxy: String,
 }
 
 impl Target {
-    /// Reads the `clientConfig` of a webhook.
+    /// Parses the `clientConfig` of a webhook.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// `caBundle` is not base64, or `url` is invalid.
     pub fn of_client_config(config: &Value) -> Result<Self, String> {
         let bundle = config["caBundle"].as_str().unwrap_or_default();
         let authorities =
@@ -143,7 +142,7 @@ impl Target {
         })
     }
 
-    /// Reads an APIService whose server is a Service elsewhere; `None` for one that this server serves itself.
+    /// Parses an APIService that is backed by a Service; `None` for a local one.
     #[must_use]
     pub fn of_api_service(object: &Value) -> Option<Result<Self, String>> {
         let spec = &object["spec"];
@@ -155,7 +154,7 @@ impl Target {
         Some(Self::of_client_config(&config).map(|target| Self { insecure, ..target }))
     }
 
-    /// Whom it trusts: where no authority is named, those that the machine trusts.
+    /// How the server's certificate is verified. Without a CA bundle, the system roots are used.
     #[must_use]
     pub fn trust(&self) -> tls::Trust<'_> {
         match &self.authorities {
@@ -165,7 +164,7 @@ impl Target {
         }
     }
 
-    /// The path with the parameter that tells a webhook how long it has, in whole seconds.
+    /// Appends the webhook `timeout` parameter to the path, rounded up to whole seconds.
     #[must_use]
     pub fn path_with_timeout(&self, deadline: Duration) -> String {
         let separator = if self.path.contains('?') { '&' } else { '?' };
@@ -173,7 +172,7 @@ impl Target {
         format!("{}{separator}timeout={seconds}s", self.path)
     }
 
-    /// Host and port, as URLs and headers have them.
+    /// `HOST:PORT`, with brackets around an IPv6 address.
     #[must_use]
     pub fn authority(&self) -> String {
         let Self { host, port, .. } = self;
@@ -184,14 +183,14 @@ impl Target {
         HeaderValue::try_from(self.authority()).map_err(|_| "invalid host".to_owned())
     }
 
-    /// The address, as messages quote it.
+    /// The full URL, for error messages.
     #[must_use]
     pub fn url(&self, path: &str) -> String {
         format!("https://{}{path}", self.authority())
     }
 }
 
-/// Sends a request to one of the addresses of a target; the connection is for it alone.
+/// Sends a request to one address of a target over a new, unpooled connection.
 async fn send(
     address: &str,
     target: &Target,
@@ -203,7 +202,7 @@ async fn send(
     sender.send_request(request).await.map_err(|error| broken_off(&error))
 }
 
-/// A new connection with a target, in plain text where there is no configuration of TLS.
+/// Connects to a target, in plaintext if `config` is `None`.
 async fn connect<B>(address: &str, target: &Target, config: Option<Arc<ClientConfig>>) -> Result<http1::SendRequest<B>, String>
 where
     B: hyper::body::Body<Data = Bytes> + Send + 'static,
@@ -229,7 +228,7 @@ async fn dial(address: &str) -> Result<TcpStream, String> {
     Ok(stream)
 }
 
-/// Whether nobody is at an address any more, not even a machine that says that nobody listens there.
+/// Whether an address is unreachable or times out. A refused connection does not count, because its host is up.
 pub async fn has_vanished(address: &str) -> bool {
     use std::io::ErrorKind::{HostUnreachable, NetworkUnreachable, TimedOut};
     match tokio::time::timeout(CONNECT_DEADLINE, TcpStream::connect(address)).await {
@@ -254,24 +253,22 @@ where
     Ok(sender)
 }
 
-/// A server that ends the connection in place of an answer has sent, in Go's words, nothing but an end.
+/// Formats an HTTP error. A connection that closes before the response is reported as `EOF`, as in Go.
 pub(crate) fn broken_off(error: &hyper::Error) -> String {
     let cause = std::error::Error::source(error).and_then(|cause| cause.downcast_ref::<std::io::Error>());
     let is_end = cause.is_some_and(|cause| cause.kind() == std::io::ErrorKind::UnexpectedEof);
     if is_end || error.is_incomplete_message() { "EOF".to_owned() } else { error.to_string() }
 }
 
-/// An answer that was read as a whole.
+/// A fully buffered response.
 pub struct Answer {
-    /// Code.
     pub code: StatusCode,
-    /// Headers.
     pub headers: HeaderMap,
-    /// Body, within [`ANSWER_BYTES_MAX`].
+    /// At most [`ANSWER_BYTES_MAX`] bytes.
     pub body: Bytes,
 }
 
-/// Sends a request and reads the answer.
+/// Sends a request over a new connection and reads the whole response within `deadline`.
 pub async fn exchange(
     address: &str,
     target: &Target,
@@ -288,7 +285,7 @@ pub async fn exchange(
     answered.unwrap_or_else(|_| Err("context deadline exceeded".to_owned()))
 }
 
-/// Posts JSON and reads JSON, within a deadline. Errors are the client's: they name method and address.
+/// Posts JSON and parses the JSON response within `deadline`. Transport errors include the method and URL, as in Go's client.
 pub async fn post_json(
     storage: &Storage,
     target: &Target,
@@ -325,10 +322,10 @@ pub async fn post_json(
     understand(answered.map_err(|error| format!("Post {url:?}: {error}"))?)
 }
 
-/// The object in an answer, or what the answer means by having none.
+/// Parses the JSON object in a response.
 ///
 /// # Errors
-/// In the words of kube-apiserver's client.
+/// The status is an error, or the body is empty or malformed. Messages match kube-apiserver's client.
 pub fn understand(answer: Answer) -> Result<Value, String> {
     let Answer { code, headers, body } = answer;
     if !code.is_success() {
@@ -341,7 +338,7 @@ pub fn understand(answer: Answer) -> Result<Value, String> {
     read(&body).map_err(|error| format!("couldn't get version/kind; json parse error: {error}"))
 }
 
-/// The object in an answer. What is no JSON at all would be one text in YAML, which Kubernetes reads as well.
+/// Parses a response body. Non-JSON text is treated as a string, because Kubernetes would parse it as a YAML scalar.
 fn read(body: &[u8]) -> Result<Value, String> {
     let answer = match serde_json::from_slice(body) {
         Err(error) if body.trim_ascii_start().starts_with(b"{") => return Err(go_syntax_error(&error, body)),
@@ -351,7 +348,7 @@ fn read(body: &[u8]) -> Result<Value, String> {
     if matches!(answer, Value::Object(_) | Value::Null) { Ok(answer) } else { Err(not_an_object(&answer)) }
 }
 
-/// What a server that is no API server means by its code; one that answers as API servers do says it itself.
+/// The message for an error response: that of its Status body, or else a generic one for the code.
 fn refusal(code: u16, body: &str) -> String {
     let said: Status = serde_json::from_str(body).unwrap_or_default();
     if said.kind == "Status" && said.status != "Success" && !said.message.is_empty() {
@@ -375,7 +372,7 @@ fn refusal(code: u16, body: &str) -> String {
     }
 }
 
-/// Go's words for what the kernel says.
+/// Formats a socket error as Go does.
 pub(crate) fn reason(error: &std::io::Error) -> String {
     match error.kind() {
         std::io::ErrorKind::ConnectionRefused => "connection refused".to_owned(),
@@ -402,14 +399,14 @@ mod tests {
     }
 
     #[test]
-    fn without_an_authority_the_machine_decides() {
+    fn system_roots_are_used_without_ca_bundle() {
         let target = |config: Value| Target::of_client_config(&config).unwrap();
         assert!(matches!(target(json!({"url": "https://h.example"})).trust(), tls::Trust::Machine));
         assert!(matches!(target(json!({"url": "https://h.example", "caBundle": "eA=="})).trust(), tls::Trust::Authorities(b"x")));
     }
 
     #[test]
-    fn bad_answers_are_told_in_kubernetes_words() {
+    fn bad_responses_produce_kubernetes_error_messages() {
         assert_eq!(read(b"{\"a\": 1}"), Ok(json!({"a": 1})));
         assert_eq!(read(b"{"), Err("unexpected end of JSON input".to_owned()));
         let of_text = read(b"<html>").unwrap_err();

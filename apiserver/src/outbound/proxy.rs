@@ -29,17 +29,17 @@ use tower::Service;
 
 use super::{Target, broken_off, dial, greet, tls};
 
-/// A way to a server: directly, or through a proxy that is spoken to under TLS.
+/// The transport to a server: plain TCP, or TLS to an HTTPS proxy.
 pub(super) type Route = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
-/// What the environment said when somebody was asked first.
+/// `HTTPS_PROXY` and `NO_PROXY`, read on first use.
 static ENVIRONMENT: LazyLock<Matcher> = LazyLock::new(|| {
     let value = |names: [&str; 2]| names.into_iter().find_map(|name| std::env::var(name).ok().filter(|value| !value.is_empty()));
     let proxy = value(["HTTPS_PROXY", "https_proxy"]).unwrap_or_default();
     Matcher::builder().https(proxy).no(value(["NO_PROXY", "no_proxy"]).unwrap_or_default()).build()
 });
 
-/// The proxy that leads to a target, if one does.
+/// The proxy to use for a target, if any.
 pub(super) fn of(target: &Target) -> Option<Intercept> {
     if target.proxy.is_empty() {
         return of_environment(&ENVIRONMENT, target);
@@ -47,7 +47,7 @@ pub(super) fn of(target: &Target) -> Option<Intercept> {
     Matcher::builder().all(target.proxy.as_str()).build().intercept(&uri(target)?)
 }
 
-/// Nobody else knows where this machine's own addresses lead.
+/// Loopback addresses and Services bypass the environment's proxy.
 fn of_environment(environment: &Matcher, target: &Target) -> Option<Intercept> {
     let is_here = target.host == "localhost" || target.host.parse().is_ok_and(|address: IpAddr| address.is_loopback());
     if is_here || target.service.is_some() { None } else { environment.intercept(&uri(target)?) }
@@ -57,7 +57,7 @@ fn uri(target: &Target) -> Option<Uri> {
     Uri::builder().scheme("https").authority(target.authority()).path_and_query("/").build().ok()
 }
 
-/// A connection with a target that a proxy makes. Who vouches for the target vouches for the proxy too.
+/// Connects to a target through a proxy. An HTTPS proxy is verified with the target's TLS configuration.
 pub(super) async fn connect(proxy: &Intercept, target: &Target, config: &Arc<ClientConfig>) -> Result<Route, String> {
     let (uri, failed) = (proxy.uri(), |error: String| format!("proxyconnect tcp: {error}"));
     let host = uri.host().unwrap_or_default();
@@ -93,7 +93,7 @@ async fn socks(address: String, proxy: &Intercept, target: &Target) -> Result<Tc
     Ok(stream.into_inner())
 }
 
-/// Has a proxy lead a connection on to a target.
+/// Opens a tunnel to the target with HTTP `CONNECT`.
 async fn tunnel<S>(stream: S, proxy: &Intercept, target: &Target) -> Result<S, String>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -110,7 +110,7 @@ where
         return Err(answer.status().canonical_reason().unwrap_or("unknown status code").to_owned());
     }
     let stream = hyper::upgrade::on(answer).await.map_err(|error| error.to_string())?;
-    // The server says nothing before it is spoken to, so that nothing of it was read.
+    // The client sends first in TLS, so no bytes from the server have been buffered.
     let stream = stream.downcast::<TokioIo<S>>().map_err(|_| "the proxy tunnel has an unexpected stream type".to_owned())?;
     Ok(stream.io.into_inner())
 }
@@ -133,7 +133,7 @@ mod tests {
         testing::extension::{Extension, acceptor, json as answer_json},
     };
 
-    /// Leads a client on to whom it asks for, and tells what it asked.
+    /// Serves one `CONNECT` tunnel and sends the request head to `asked`.
     async fn lead(near: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, asked: mpsc::Sender<String>) {
         let (mut near, mut head) = (BufReader::new(near), String::new());
         while !head.ends_with("\r\n\r\n") {
@@ -145,7 +145,7 @@ mod tests {
         let _ = copy_bidirectional(&mut near, &mut far).await;
     }
 
-    /// The same by SOCKS, to whoever says that he is `me`.
+    /// Serves one SOCKS5 tunnel for the user `me` and sends the target address to `asked`.
     async fn lead_by_socks(mut near: TcpStream, asked: mpsc::Sender<String>) {
         let mut heard = [0; 32];
         near.read_exact(&mut heard[..3]).await.unwrap();
@@ -163,7 +163,7 @@ mod tests {
         let _ = copy_bidirectional(&mut near, &mut far).await;
     }
 
-    /// Asks a webhook by way of a proxy of this scheme: what that one was asked for.
+    /// Calls a webhook through a proxy with this scheme. Returns the webhook's port and the request that the proxy received.
     async fn asked_by(scheme: &str) -> (u16, String) {
         let webhook = Extension::start(&["localhost"], None, |_| async { answer_json(200, &json!({"known": true})) }).await;
         let acceptor = acceptor(&webhook.authority.sign("proxy", &["localhost"]), None);
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_webhook_is_asked_by_way_of_the_proxy_that_its_kubeconfig_names() {
+    async fn webhook_is_called_through_kubeconfig_proxy_url() {
         for scheme in ["http", "https"] {
             let (port, head) = asked_by(scheme).await;
             assert!(head.starts_with(&format!("CONNECT localhost:{port} HTTP/1.1\r\n")), "{head}");
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_outside_is_reached_by_the_environments_proxy() {
+    fn environment_proxy_applies_only_to_external_hosts() {
         let environment = Matcher::builder().https("proxy.example:3128").no("10.0.0.0/8,.inner.example").build();
         let is_led = |config: serde_json::Value| {
             let target = Target::of_client_config(&config).unwrap();

@@ -8,10 +8,10 @@ use std::{
 
 use parking_lot::Mutex;
 
-/// How long what was read is good, as with client-go.
+/// Reload interval, as in client-go.
 const GOOD_FOR: Duration = Duration::from_secs(60);
 
-/// What some files say.
+/// A value loaded from files and reloaded on access once it is stale.
 pub(super) struct Reloading<T>(Arc<Source<T>>);
 
 struct Source<T> {
@@ -20,16 +20,16 @@ struct Source<T> {
 }
 
 impl<T> Reloading<T> {
-    /// Reads for the first time.
+    /// Loads the initial value.
     ///
     /// # Errors
-    /// What is wrong with the files.
+    /// `read` fails.
     pub(super) fn new(read: impl Fn() -> Result<T, String> + Send + Sync + 'static) -> Result<Self, String> {
         let last = Mutex::new((Instant::now(), Arc::new(read()?)));
         Ok(Self(Arc::new(Source { read: Box::new(read), last })))
     }
 
-    /// What they say now, or did when they could be read last.
+    /// Returns the value, reloading it if stale. Keeps the previous value if the reload fails.
     pub(super) fn at(&self, now: Instant) -> Arc<T> {
         let mut last = self.0.last.lock();
         if now.saturating_duration_since(last.0) >= GOOD_FOR {
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_has_changed_counts_after_a_minute_and_what_is_broken_does_not() {
+    fn value_reloads_after_a_minute_and_survives_failed_reload() {
         let times = AtomicUsize::new(0);
         let reread = Reloading::new(move || match times.fetch_add(1, Ordering::Relaxed) {
             1 => Err("gone".to_owned()),

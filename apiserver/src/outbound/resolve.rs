@@ -12,7 +12,7 @@ use serde_json::Value;
 use super::Target;
 use crate::storage::{Storage, keys};
 
-/// Label of an endpoint slice that names its Service.
+/// The EndpointSlice label that holds the Service's name.
 const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 
 /// The addresses that serve a port of a Service: its ready endpoints.
@@ -39,7 +39,7 @@ pub fn endpoints(service: &Value, slices: &[Value], port: u16) -> Result<Vec<Soc
     if found.is_empty() { Err(none()) } else { Ok(found) }
 }
 
-/// Where a target can be reached: addresses, or a name with its port.
+/// Resolves a target to `IP:PORT` or `HOST:PORT` addresses.
 pub async fn addresses(storage: &Storage, target: &Target) -> Result<Vec<String>, String> {
     let Some((namespace, name)) = &target.service else {
         return Ok(vec![target.authority()]);
@@ -48,7 +48,7 @@ pub async fn addresses(storage: &Storage, target: &Target) -> Result<Vec<String>
     let services = registry::of(&SERVICES).ok_or_else(missing)?;
     let service = match storage.get_cached(services, namespace, name) {
         Ok(service) => service,
-        // It may be newer than what this member has heard of.
+        // The Service may not have reached this server's cache yet.
         Err(_) => {
             storage.catch_up().await.map_err(|status| status.message)?;
             storage.get_cached(services, namespace, name).map_err(|_| missing())?
@@ -63,7 +63,7 @@ pub async fn addresses(storage: &Storage, target: &Target) -> Result<Vec<String>
     Ok(found.iter().map(ToString::to_string).collect())
 }
 
-/// The endpoint slices of a Service.
+/// The cached EndpointSlices of a Service.
 #[must_use]
 pub fn slices(storage: &Storage, namespace: &str, service: &str) -> Vec<Value> {
     let Some((resource, cache)) = registry::of(&ENDPOINT_SLICES).and_then(|slices| Some((slices, storage.caches.of(slices)?)))
@@ -82,7 +82,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_service_is_its_ready_endpoints() {
+    fn service_resolves_to_its_ready_endpoints() {
         let service =
             json!({"metadata": {"name": "s"}, "spec": {"ports": [{"name": "a", "port": 443}, {"name": "b", "port": 80}]}});
         let slice = json!({"ports": [{"name": "a", "port": 8443}], "endpoints": [

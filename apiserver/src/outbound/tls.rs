@@ -14,21 +14,22 @@ use rustls::{
     server::ParsedCertificate,
 };
 
-/// Whom a connection trusts.
+/// How a server's certificate is verified.
 #[derive(Clone, Copy, Debug)]
 pub enum Trust<'a> {
-    /// Who shows a certificate of these authorities, as PEM.
+    /// Against this PEM CA bundle.
     Authorities(&'a [u8]),
-    /// Who shows a certificate of an authority that this machine trusts.
+    /// Against the system's root CAs.
     Machine,
-    /// Everybody, because somebody who may has said so; signatures are still checked.
+    /// Any certificate is accepted, as explicitly configured. Handshake signatures are still checked.
     Anyone,
 }
 
-/// A configuration that trusts so, and shows the certificate that `identity` gives at each handshake.
+/// Builds a client configuration that verifies servers according to `trust` and gets its certificate from `identity` in each
+/// handshake.
 ///
 /// # Errors
-/// What is no PEM or cannot be used.
+/// The CA bundle has no usable certificate.
 pub fn config(trust: Trust<'_>, identity: Option<Arc<dyn ResolvesClientCert>>) -> Result<Arc<ClientConfig>, String> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider));
@@ -37,7 +38,7 @@ pub fn config(trust: Trust<'_>, identity: Option<Arc<dyn ResolvesClientCert>>) -
         Trust::Anyone => builder.dangerous().with_custom_certificate_verifier(kontiki_store::tls::anyone(provider)),
         Trust::Machine => {
             let mut roots = RootCertStore::empty();
-            // Authorities that cannot be read vouch for nobody.
+            // Unparsable CA certificates are skipped.
             roots.add_parsable_certificates(MACHINES_AUTHORITIES.iter().cloned());
             builder.with_root_certificates(roots)
         }
@@ -52,7 +53,7 @@ pub fn config(trust: Trust<'_>, identity: Option<Arc<dyn ResolvesClientCert>>) -
         None => builder.with_no_client_auth(),
         Some(identity) => {
             let mut config = builder.with_client_cert_resolver(identity);
-            // A session that is taken up again keeps the certificate that it began with, renewed or not.
+            // A resumed session would keep the old client certificate after renewal.
             config.resumption = Resumption::disabled();
             config
         }
@@ -60,16 +61,16 @@ pub fn config(trust: Trust<'_>, identity: Option<Arc<dyn ResolvesClientCert>>) -
     Ok(Arc::new(config))
 }
 
-/// Authorities that this machine trusts, read once: there may be a webhook to ask for every write.
+/// The system's root CAs, loaded once because every write may call a webhook.
 static MACHINES_AUTHORITIES: LazyLock<Vec<CertificateDer<'static>>> =
     LazyLock::new(|| rustls_native_certs::load_native_certs().certs);
 
-/// A failed handshake in Go's words.
+/// Formats a handshake error as Go does.
 #[must_use]
 pub fn reason(error: &std::io::Error) -> String {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
     match inner {
-        // An authority of the same name with another key is another one.
+        // A CA with the same name but a different key is also an unknown authority.
         Some(rustls::Error::InvalidCertificate(
             rustls::CertificateError::UnknownIssuer | rustls::CertificateError::BadSignature,
         )) => "tls: failed to verify certificate: x509: certificate signed by unknown authority".to_owned(),
@@ -78,8 +79,8 @@ pub fn reason(error: &std::io::Error) -> String {
     }
 }
 
-/// Trusts whom an authority vouches for, and whoever shows a certificate that was itself named: many servers sign for themselves,
-/// with a certificate that says it is an authority, which the usual rules do not take from a server.
+/// Accepts certificates that chain to the CA bundle or are themselves in it. Many servers use a self-signed CA certificate, which
+/// webpki rejects as a server certificate.
 #[derive(Debug)]
 struct Authorities {
     known: Vec<CertificateDer<'static>>,
@@ -87,7 +88,7 @@ struct Authorities {
 }
 
 impl Authorities {
-    /// Those that cannot be read vouch for nobody, as with Kubernetes: bundles have hundreds. One has to be good.
+    /// Skips unparsable certificates, as Kubernetes does, since a bundle may have hundreds. At least one must be valid.
     fn new(known: Vec<CertificateDer<'static>>, provider: Arc<CryptoProvider>) -> Result<Self, String> {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(known.iter().cloned());
@@ -96,7 +97,7 @@ impl Authorities {
     }
 }
 
-/// Whether a certificate that needs nobody's word is for that name, and holds now.
+/// Checks the validity period and server name of a directly trusted certificate.
 fn check_own(certificate: &CertificateDer<'_>, name: &ServerName<'_>, now: UnixTime) -> Result<(), rustls::Error> {
     let parsed = x509_parser::parse_x509_certificate(certificate).map_err(|_| CertificateError::BadEncoding)?.1;
     let (now, validity) = (now.as_secs().cast_signed(), parsed.validity());
@@ -159,7 +160,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_server_may_vouch_for_itself_with_a_certificate_that_was_named() {
+    async fn self_signed_certificate_in_ca_bundle_is_accepted() {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::new(["hook.example.com".to_owned()]).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -172,7 +173,7 @@ mod tests {
         for (trusted, name, is_trusted) in
             [(&own, "hook.example.com", true), (&own, "other.example.com", false), (&other, "hook.example.com", false)]
         {
-            // Nor does it matter what else is in a bundle.
+            // An unparsable certificate in the bundle is ignored.
             let bundle = format!("-----BEGIN CERTIFICATE-----\neA==\n-----END CERTIFICATE-----\n{}", trusted.pem());
             let connector = TlsConnector::from(config(Trust::Authorities(bundle.as_bytes()), None).unwrap());
             let (ours, theirs) = tokio::io::duplex(1 << 16);

@@ -8,10 +8,10 @@ use std::{
 
 use parking_lot::Mutex;
 
-/// Answers that are remembered at most. Beyond that new ones are not, until old ones have ended.
+/// Cache capacity. When full, new entries are dropped until old ones expire.
 const REMEMBERED_MAX: usize = 4096;
 
-/// Answers by what was asked, each with the moment at which it ends.
+/// A bounded map whose entries each have an expiry time.
 #[derive(Debug)]
 pub struct TtlCache<K, V>(Mutex<HashMap<K, (Instant, V)>>);
 
@@ -22,12 +22,12 @@ impl<K, V> Default for TtlCache<K, V> {
 }
 
 impl<K: Eq + Hash, V: Clone> TtlCache<K, V> {
-    /// What was answered, if that is still good.
+    /// Returns the value unless it has expired.
     pub fn get(&self, question: &K, now: Instant) -> Option<V> {
         self.0.lock().get(question).filter(|(end, _)| *end > now).map(|(_, answer)| answer.clone())
     }
 
-    /// Keeps an answer for so long.
+    /// Caches a value with the TTL `good_for`, unless the cache is full.
     pub fn insert(&self, question: K, answer: V, good_for: Duration, now: Instant) {
         let mut answers = self.0.lock();
         if answers.len() >= REMEMBERED_MAX {
@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_ends_and_makes_room() {
+    fn expired_entries_free_capacity() {
         let (remembered, now, minute) = (TtlCache::default(), Instant::now(), Duration::from_secs(60));
         (0..REMEMBERED_MAX).for_each(|question| remembered.insert(question, "early", minute, now));
         remembered.insert(REMEMBERED_MAX, "no room", minute, now);

@@ -8,15 +8,15 @@ use serde_json::Value;
 use super::expression::Scope;
 use crate::admission::Request;
 
-/// Longer values are cut off, in bytes.
+/// Values are truncated to this many bytes.
 const VALUE_BYTES_MAX: usize = 10 * 1024;
 
-/// Annotations by `POLICY/KEY`. Bindings with different parameters may give one several values.
+/// Annotations by `POLICY/KEY`. Bindings with different parameters may produce several values for one key.
 #[derive(Debug, Default)]
 pub struct Annotations(BTreeMap<String, Vec<String>>);
 
-/// What a policy says with one set of parameters: keys with their texts, up to an expression that failed or gave neither a text nor null.
-/// Pure.
+/// Evaluates a policy's `auditAnnotations` for one parameter object. Returns the key-value pairs up to the first error, and that
+/// error. With `ignores`, evaluation errors are skipped but a result other than string or null still fails. Pure.
 pub fn texts(policy: &Value, scope: &Scope<'_>, ignores: bool) -> (Vec<(String, String)>, Option<String>) {
     let mut texts = Vec::new();
     for annotation in policy["spec"]["auditAnnotations"].as_array().into_iter().flatten() {
@@ -32,7 +32,7 @@ pub fn texts(policy: &Value, scope: &Scope<'_>, ignores: bool) -> (Vec<(String, 
 }
 
 impl Annotations {
-    /// Adds what a policy says.
+    /// Adds a policy's annotations, skipping duplicate values.
     pub fn add(&mut self, policy: &str, texts: Vec<(String, String)>) {
         for (key, text) in texts {
             let values = self.0.entry(format!("{policy}/{key}")).or_default();
@@ -42,7 +42,7 @@ impl Annotations {
         }
     }
 
-    /// Hands them to the request's event.
+    /// Adds the annotations to the request's audit event.
     pub fn publish(self, request: &Request<'_>) {
         for (key, values) in self.0 {
             request.annotate(key, values.join(", "));
@@ -50,7 +50,7 @@ impl Annotations {
     }
 }
 
-/// Text of an annotation; `None` where there is to be none.
+/// Converts an expression's result to an annotation value; `None` for null or a blank string.
 fn value_of(expression: &str, value: &CelValue) -> Result<Option<String>, String> {
     match value {
         CelValue::String(text) => {
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_annotation_is_a_text_or_none() {
+    fn annotation_value_must_be_string_or_null() {
         let of = |value: Value| value_of("e", &crate::webhook::conditions::dynamic(&value));
         assert_eq!(of(json!(" high ")), Ok(Some("high".to_owned())));
         assert_eq!((of(json!("  ")), of(Value::Null)), (Ok(None), Ok(None)));

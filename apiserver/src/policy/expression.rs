@@ -10,22 +10,21 @@ use serde_json::Value;
 
 use crate::webhook::conditions;
 
-/// How deep variables may refer to one another.
+/// Maximum depth of references between variables.
 const DEPTH_MAX: usize = 50;
 
-/// Variables of a request, and those of a policy.
+/// The CEL variables of a request, plus a policy's `params` and `variables`.
 pub struct Scope<'a> {
     base: &'a BTreeMap<String, CelValue>,
     params: CelValue,
     expressions: BTreeMap<String, &'a str>,
     known: RefCell<BTreeMap<String, Result<CelValue, EvalError>>>,
     depth: Cell<usize>,
-    /// What variables have cost that no expression has paid for yet.
+    /// Cost of evaluated variables that has not been charged to an expression's budget yet.
     owed: Cell<u64>,
 }
 
 impl<'a> Scope<'a> {
-    /// The scope of a policy's expressions.
     #[must_use]
     pub fn new(base: &'a BTreeMap<String, CelValue>, policy: &'a Value, params: &Value) -> Self {
         let variables = policy["spec"]["variables"].as_array().into_iter().flatten();
@@ -43,10 +42,10 @@ impl<'a> Scope<'a> {
         }
     }
 
-    /// Evaluates an expression.
+    /// Evaluates an expression, charging its cost and that of newly evaluated variables to `budget`.
     ///
     /// # Errors
-    /// In Kubernetes' words.
+    /// Evaluation fails or exceeds the budget. Messages match Kubernetes.
     pub fn evaluate(&self, source: &str, budget: &mut Budget) -> Result<CelValue, String> {
         let value = conditions::evaluate(source, self, budget);
         budget.spend(self.owed.take()).map_err(|_| conditions::OUT_OF_BUDGET.to_owned())?;
@@ -67,7 +66,7 @@ impl Variables for Scope<'_> {
             return Some(Err(EvalError::new(format!("{name} refers to itself"))));
         }
         self.depth.set(self.depth.get() + 1);
-        // A variable has the bound of an expression to itself, not what is left to the one that uses it first.
+        // Each variable gets its own per-expression cost limit, independent of the expression that first uses it.
         let mut own = Budget::new(Budget::PER_CALL);
         let short = name.trim_start_matches("variables.");
         let value = match conditions::compile(source) {

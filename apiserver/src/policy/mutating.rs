@@ -24,10 +24,10 @@ use crate::{
     webhook::{Prefilter, authorizer::CelAuthorizer, conditions, from_version, in_version, keep_kind, matching, namespace_of},
 };
 
-/// What an object says of its kind.
+/// The `TypeMeta` fields.
 const TYPE: [&str; 2] = ["apiVersion", "kind"];
 
-/// Policies that may change an object.
+/// The admission plugin that runs MutatingAdmissionPolicies.
 #[derive(Default)]
 pub struct MutatingAdmissionPolicy(Prefilter);
 
@@ -35,7 +35,7 @@ fn text<'a>(value: &'a Value, pointer: &str) -> &'a str {
     value.at(pointer).and_then(Value::as_str).unwrap_or_default()
 }
 
-/// The object with what an apply configuration sets: lists and maps are merged as their schema says.
+/// Merges an apply configuration into the object, following the schema's list and map types.
 fn applied(resource: &Resource, object: &Value, configuration: &Value) -> Result<Value, String> {
     let set = |owned: &Owned<'_>| managed::mutate(owned, object, configuration);
     let merged = match (resource.strategy.custom(), resource.type_()) {
@@ -44,7 +44,7 @@ fn applied(resource: &Resource, object: &Value, configuration: &Value) -> Result
         (None, None) => Err("the kind has no schema".to_owned()),
     };
     let mut merged = merged.map_err(|error| format!("error applying patch: {error}"))?;
-    // What it says of its own kind means nothing.
+    // An apply configuration cannot change `apiVersion` or `kind`.
     for field in TYPE {
         if let Some(own) = object.get(field) {
             merged[field] = own.clone();
@@ -53,7 +53,7 @@ fn applied(resource: &Resource, object: &Value, configuration: &Value) -> Result
     Ok(merged)
 }
 
-/// What one mutation makes of an object. Pure.
+/// Applies one mutation to an object. Pure.
 fn mutated(resource: &Resource, object: &Value, mutation: &Value, scope: &Scope<'_>) -> Result<Value, String> {
     let mut budget = Budget::new(Budget::PER_OBJECT);
     match text(mutation, "/patchType") {
@@ -66,7 +66,7 @@ fn mutated(resource: &Resource, object: &Value, mutation: &Value, scope: &Scope<
         "JSONPatch" => {
             let patch = scope.evaluate(text(mutation, "/jsonPatch/expression"), &mut budget)?;
             let patch = to_json(&patch).filter(Value::is_array).ok_or("the expression did not return a list of JSONPatch")?;
-            // A test that fails is the policy's way to leave an object alone.
+            // A failed `test` operation is not an error; it leaves the object unchanged.
             let patched = patch::json_patch_if_tests_hold(object, patch.to_string().as_bytes());
             patched.map(|patched| patched.unwrap_or_else(|| object.clone())).map_err(|error| {
                 let (JsonPatchError::Unreadable(why) | JsonPatchError::TooMuch(why) | JsonPatchError::Unfit(why)) = error;
@@ -82,7 +82,7 @@ fn denied(request: &Request<'_>, bound: &Bound, error: &str) -> Status {
     let message = format!("policy '{policy}' with binding '{binding}' denied request: {error}");
     let mut status = request.forbidden("").with_cause("", message.clone(), "");
     status.message = message;
-    // Without its parameters a policy has not said anything of the object.
+    // If the parameters could not be resolved, the object was never evaluated, so the reason stays `Forbidden`.
     if bound.parameters.is_ok() {
         "Invalid".clone_into(&mut status.reason);
     }
@@ -118,7 +118,7 @@ impl Plugin for MutatingAdmissionPolicy {
             if bound.policy["spec"]["reinvocationPolicy"] == "IfNeeded" {
                 hooks.wait(name);
             }
-            // A policy that wants it sees even what it has changed itself.
+            // With `IfNeeded`, a policy is reinvoked even after its own changes.
             if changed {
                 hooks.changed();
             }
@@ -128,7 +128,7 @@ impl Plugin for MutatingAdmissionPolicy {
     }
 }
 
-/// Applies one policy, if it has a say; whether it has changed the object.
+/// Applies one policy. Returns whether it changed the object, or `None` if it did not match.
 async fn apply(
     context: &Context,
     request: &Request<'_>,
@@ -155,7 +155,7 @@ async fn apply(
     Ok(Some(changed))
 }
 
-/// A field that the kind has not is a mistake in the policy, whatever that wants done about failures.
+/// Rejects unknown fields that a mutation introduced, regardless of `failurePolicy`.
 fn refuse_unknown_fields(resource: &Resource, made: &Value, seen: &Value) -> Result<(), Status> {
     // A subresource may have a kind of its own.
     let unknown = if seen["kind"] == resource.key.kind { resource.unknown_fields(made) } else { Vec::new() };
@@ -165,8 +165,8 @@ fn refuse_unknown_fields(resource: &Resource, made: &Value, seen: &Value) -> Res
     Err(Status::internal_error(strict_error(&unknown)))
 }
 
-/// What a policy makes of an object; `None` where it has no say. If it ignores failures, what has not failed counts.
-/// Pure.
+/// Runs a policy's mutations; `None` if it did not match. With `failurePolicy: Ignore`, failed mutations are skipped and the rest
+/// apply. Pure.
 fn run(
     request: &Request<'_>,
     bound: &Bound,
@@ -191,7 +191,7 @@ fn run(
         }
         has_say = true;
         for mutation in bound.policy["spec"]["mutations"].as_array().into_iter().flatten() {
-            // Each mutation sees what the ones before it have made.
+            // Each mutation receives the result of the previous ones.
             let base = conditions::variables(rights, request, bound.matched, &current, old, namespace);
             match mutated(bound.matched, &current, mutation, &Scope::new(&base, &bound.policy, params)) {
                 Ok(next) => current = next,

@@ -16,39 +16,35 @@ use crate::{
     webhook::{Prefilter, matching::Matcher},
 };
 
-/// A policy under a binding, ready to be evaluated.
+/// A policy paired with one of its bindings, ready to be evaluated.
 pub struct Bound {
-    /// The policy.
     pub policy: Arc<Value>,
-    /// The binding.
     pub binding: Arc<Value>,
-    /// The resource as which the policy sees the request.
+    /// The resource, in the API version that the policy's rules matched. Objects are converted to it for evaluation.
     pub matched: &'static Resource,
-    /// Parameters: one evaluation each; null where the policy takes none.
+    /// The policy is evaluated once per parameter object. A single null if it takes no parameters.
     pub parameters: Result<Vec<Value>, String>,
 }
 
 impl Bound {
-    /// Name of the policy.
     #[must_use]
     pub fn policy_name(&self) -> &str {
         meta::name(&self.policy)
     }
 
-    /// Name of the binding.
     #[must_use]
     pub fn binding_name(&self) -> &str {
         meta::name(&self.binding)
     }
 
-    /// Whether a failure to evaluate lets the request through.
+    /// Whether the request is admitted if evaluation fails.
     #[must_use]
     pub fn ignores_failures(&self) -> bool {
         self.policy["spec"]["failurePolicy"] == "Ignore"
     }
 }
 
-/// Everything that applies, in the order of the policies' names.
+/// Returns all matching policy and binding pairs, ordered by policy name.
 pub async fn select(
     context: &Context,
     kinds: (&ResourceKey, &ResourceKey),
@@ -65,7 +61,7 @@ pub async fn select(
     bound
 }
 
-/// The policies and bindings that match, with the resource as which they do.
+/// Returns the matching policy and binding pairs, each with the matched resource.
 fn applying(
     context: &Context,
     (policies, bindings): (&ResourceKey, &ResourceKey),
@@ -92,12 +88,12 @@ fn applying(
     bound
 }
 
-/// The resource as which `MatchResources` matches a request.
+/// Returns the matched resource if a `MatchResources` matches the request.
 fn matches(matcher: &Matcher<'_>, resources: &Value, object: &Value, old: &Value) -> Option<&'static Resource> {
     matcher.resource(&resources["resourceRules"], resources).filter(|_| lets_in(matcher, resources, object, old))
 }
 
-/// As [`matches`] for a binding, which without rules of its own matches all that the policy does.
+/// Like [`matches`], for a binding. A binding without resource rules inherits its policy's.
 fn narrows(matcher: &Matcher<'_>, resources: &Value, object: &Value, old: &Value) -> bool {
     if resources["resourceRules"].as_array().is_some_and(|rules| !rules.is_empty()) {
         return matches(matcher, resources, object, old).is_some();
@@ -105,12 +101,12 @@ fn narrows(matcher: &Matcher<'_>, resources: &Value, object: &Value, old: &Value
     lets_in(matcher, resources, object, old)
 }
 
-/// Whether neither a selector nor an exclusion of `MatchResources` keeps a request out.
+/// Whether the request passes the selectors and exclusion rules of a `MatchResources`.
 fn lets_in(matcher: &Matcher<'_>, resources: &Value, object: &Value, old: &Value) -> bool {
     matcher.is_selected_by(resources, object, old) && matcher.resource(&resources["excludeResourceRules"], resources).is_none()
 }
 
-/// The parameters that a binding refers to, in the version that its policy names.
+/// Resolves a binding's `paramRef`, in the API version of the policy's `paramKind`.
 async fn parameters(context: &Context, policy: &Value, binding: &Value, request: &Request<'_>) -> Result<Vec<Value>, String> {
     let (kind, reference) = (&policy["spec"]["paramKind"], &binding["spec"]["paramRef"]);
     if kind.is_null() || reference.is_null() {

@@ -17,10 +17,10 @@ use tokio_util::sync::CancellationToken;
 
 use crate::storage::{Guard, Outcome, Storage};
 
-/// Wait before what failed is tried again.
+/// Delay before a failed status update is retried.
 const RETRY: Duration = Duration::from_millis(500);
 
-/// Follows the policies until `cancel`.
+/// Reconciles policy statuses until `cancel` is triggered.
 pub async fn run(storage: Storage, cancel: CancellationToken) {
     let Some(resource) = registry::of(&VALIDATING_ADMISSION_POLICIES) else { return };
     let Some(cache) = storage.caches.of(resource) else { return };
@@ -78,7 +78,7 @@ mod tests {
     };
 
     #[tokio::test]
-    async fn a_policy_is_told_what_its_expressions_name_wrongly() {
+    async fn policy_status_reports_type_checking_warnings() {
         let handle = server().await;
         let path = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicies";
         let rule =

@@ -29,7 +29,7 @@ async fn post(handle: &Handle, path: &str, body: &Value) -> Answer {
     testing::send(handle, Method::POST, path, &[], body.to_string()).await
 }
 
-/// Makes an object that requests are judged by, and waits until the cache has it.
+/// Creates an object that admission depends on, and waits until it is cached.
 async fn configure(handle: &Handle, path: &str, body: &Value) {
     let made = post(handle, path, body).await;
     assert_eq!(made.code, 201, "{}", made.json());
@@ -57,7 +57,7 @@ fn map(name: &str, labels: Value, data: Value) -> Value {
     json!({ "metadata": { "name": name, "labels": labels }, "data": data })
 }
 
-/// Two maps that are parameters: each speaks of the objects of one name.
+/// Starts a server with two parameter ConfigMaps, each of which applies to one object name.
 async fn with_parameters() -> Handle {
     let handle = testing::server().await;
     for (name, about) in [("one", "x"), ("other", "y")] {
@@ -71,7 +71,7 @@ fn selected() -> Value {
 }
 
 #[tokio::test]
-async fn conditions_are_asked_for_each_parameter() {
+async fn match_conditions_are_evaluated_per_parameter() {
     let handle = with_parameters().await;
     let conditions = json!([{ "name": "about", "expression": "object.metadata.name == params.data.about" }]);
     let validations = json!([{ "expression": "false", "messageExpression": "'says ' + params.data.value" }]);
@@ -88,7 +88,7 @@ async fn conditions_are_asked_for_each_parameter() {
 }
 
 #[tokio::test]
-async fn mutations_are_made_for_the_parameters_whose_conditions_hold() {
+async fn mutations_apply_only_for_parameters_that_match_conditions() {
     let handle = with_parameters().await;
     let conditions = json!([{ "name": "about", "expression": "object.metadata.name == params.data.about" }]);
     let mutation = json!({ "patchType": "ApplyConfiguration", "applyConfiguration": { "expression": "Object{data: {'says': params.data.value}}" } });
@@ -102,7 +102,7 @@ async fn mutations_are_made_for_the_parameters_whose_conditions_hold() {
 }
 
 #[tokio::test]
-async fn missing_parameters_refuse_also_where_a_binding_only_warns() {
+async fn missing_parameters_deny_even_if_binding_only_warns() {
     let handle = testing::server().await;
     let policy = policy(json!({ "validations": [{ "expression": "true" }] }));
     configure(&handle, &format!("{POLICIES}/validatingadmissionpolicies"), &policy).await;
@@ -114,7 +114,7 @@ async fn missing_parameters_refuse_also_where_a_binding_only_warns() {
 }
 
 #[tokio::test]
-async fn ways_to_pods_can_be_closed() {
+async fn policy_can_deny_pod_proxy_requests() {
     let handle = testing::server().await;
     let rule = json!({ "apiGroups": [""], "apiVersions": ["v1"], "operations": ["CONNECT"], "resources": ["pods/proxy"] });
     let validations = json!([{ "expression": "!object.path.startsWith('/secret')", "message": "closed" }]);
@@ -133,7 +133,7 @@ async fn ways_to_pods_can_be_closed() {
 }
 
 #[tokio::test]
-async fn a_new_namespace_has_its_parameters_in_itself() {
+async fn namespace_creation_resolves_parameters_in_the_new_namespace() {
     let handle = testing::server().await;
     let rule = json!({ "apiGroups": [""], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": ["namespaces"] });
     let spec = json!({ "matchConstraints": { "resourceRules": [rule] }, "validations": [{ "expression": "true" }] });
@@ -146,7 +146,7 @@ async fn a_new_namespace_has_its_parameters_in_itself() {
 }
 
 #[tokio::test]
-async fn no_policy_makes_another_kind_of_an_object() {
+async fn mutation_cannot_change_object_kind() {
     let applied =
         |expression: &str| json!({ "patchType": "ApplyConfiguration", "applyConfiguration": { "expression": expression } });
     let patched = |expression: &str| json!({ "patchType": "JSONPatch", "jsonPatch": { "expression": expression } });
@@ -154,7 +154,7 @@ async fn no_policy_makes_another_kind_of_an_object() {
         (applied("Object{kind: 'Secret'}"), 201),
         (patched("[JSONPatch{op: 'remove', path: '/kind'}]"), 201),
         (patched("[JSONPatch{op: 'replace', path: '/kind', value: 'Secret'}]"), 500),
-        // Nor does an object get fields that its kind has not.
+        // A mutation cannot add unknown fields either.
         (patched("[JSONPatch{op: 'add', path: '/dota', value: {'a': 'b'}}]"), 500),
     ] {
         let handle = testing::server().await;
@@ -169,7 +169,7 @@ async fn no_policy_makes_another_kind_of_an_object() {
 }
 
 #[tokio::test]
-async fn policies_protect_webhooks_and_not_themselves() {
+async fn policies_apply_to_webhook_configurations_but_not_to_policy_bindings() {
     let handle = testing::server().await;
     let rule = json!({ "apiGroups": ["*"], "apiVersions": ["*"], "operations": ["CREATE"], "resources": ["*"] });
     let spec =
@@ -184,7 +184,7 @@ async fn policies_protect_webhooks_and_not_themselves() {
 }
 
 #[tokio::test]
-async fn who_deletes_with_others_is_not_named_and_who_evicts_deletes_nothing() {
+async fn delete_collection_has_no_request_name_and_eviction_skips_delete_policies() {
     let handle = testing::server().await;
     let rule = json!({ "apiGroups": [""], "apiVersions": ["v1"], "operations": ["DELETE"], "resources": ["configmaps", "pods"] });
     let named = "!has(request.name) && request.options.dryRun == ['All'] && oldObject.metadata.name == 'a'";
@@ -213,7 +213,7 @@ async fn who_deletes_with_others_is_not_named_and_who_evicts_deletes_nothing() {
 }
 
 #[tokio::test]
-async fn what_only_an_authorization_webhook_allows_counts_in_expressions() {
+async fn cel_authorizer_uses_authorization_webhooks() {
     let extension = Extension::start(&["localhost"], None, |request: Request<Bytes>| async move {
         let review: Value = serde_json::from_slice(request.body()).unwrap();
         let allowed = review["spec"]["resourceAttributes"]["verb"] == "tickle";
@@ -247,7 +247,7 @@ async fn what_only_an_authorization_webhook_allows_counts_in_expressions() {
 }
 
 #[tokio::test]
-async fn no_policy_changes_who_has_asked_for_a_certificate() {
+async fn mutation_cannot_change_csr_requester() {
     let handle = testing::server().await;
     let rule = json!({ "apiGroups": ["*"], "apiVersions": ["*"], "operations": ["CREATE"], "resources": ["*"] });
     let expression = "[JSONPatch{op: 'add', path: '/spec/username', value: 'system:node:a'}]";
@@ -266,7 +266,7 @@ async fn no_policy_changes_who_has_asked_for_a_certificate() {
 }
 
 #[tokio::test]
-async fn rights_in_a_namespace_count_in_expressions_about_that_namespace() {
+async fn cel_authorizer_applies_role_bindings_to_their_namespace_object() {
     const GROUP: &str = "rbac.authorization.k8s.io";
     let handle = testing::server().await;
     let roles = format!("/apis/{GROUP}/v1/namespaces/default");
@@ -293,7 +293,7 @@ async fn rights_in_a_namespace_count_in_expressions_about_that_namespace() {
 }
 
 #[tokio::test]
-async fn no_selector_of_objects_selects_a_connection() {
+async fn object_selector_never_matches_connect_requests() {
     let handle = testing::server().await;
     let rule = json!({ "apiGroups": [""], "apiVersions": ["v1"], "operations": ["CONNECT"], "resources": ["pods/proxy"] });
     let selector = json!({ "matchExpressions": [{ "key": "spared", "operator": "DoesNotExist" }] });
@@ -307,7 +307,7 @@ async fn no_selector_of_objects_selects_a_connection() {
 }
 
 #[tokio::test]
-async fn parameters_come_in_the_version_that_the_policy_names() {
+async fn parameters_are_converted_to_param_kind_version() {
     let schema = json!({ "openAPIV3Schema": { "type": "object" } });
     let version = |name: &str| json!({ "name": name, "served": true, "storage": name == "v1", "schema": schema });
     let definition = json!({ "metadata": { "name": "foos.example.com" }, "spec": {
@@ -336,7 +336,7 @@ async fn parameters_come_in_the_version_that_the_policy_names() {
 }
 
 #[tokio::test]
-async fn a_request_for_a_token_is_judged_and_shortened_with_what_it_leaves_out() {
+async fn token_request_is_defaulted_before_admission_and_capped_after() {
     let settings = Settings { token_life_max: Duration::from_secs(1000), ..Settings::default() };
     let handle = testing::server_of(Options { settings, ..testing::options() }).await;
     let rule =
@@ -357,7 +357,7 @@ async fn a_request_for_a_token_is_judged_and_shortened_with_what_it_leaves_out()
 }
 
 #[tokio::test]
-async fn a_service_is_judged_with_the_address_and_the_ports_that_it_is_given() {
+async fn service_is_validated_with_allocated_ip_and_node_ports() {
     let handle = testing::server().await;
     let rule = json!({ "apiGroups": [""], "apiVersions": ["v1"], "operations": ["CREATE", "UPDATE"], "resources": ["services"] });
     let given = "object.spec.clusterIP != 'None' && object.spec.ports.all(port, port.nodePort >= 30000)";
@@ -377,7 +377,7 @@ async fn a_service_is_judged_with_the_address_and_the_ports_that_it_is_given() {
 }
 
 #[tokio::test]
-async fn a_scale_is_judged_as_it_will_be_whatever_its_sender_says() {
+async fn scale_is_validated_with_stored_status_not_client_status() {
     let handle = testing::server().await;
     let rule = json!({ "apiGroups": ["apps"], "apiVersions": ["v1"], "operations": ["UPDATE"], "resources": ["*/scale"] });
     let validations = json!([{ "expression": "object.status.selector != 'app=a' || object.spec.replicas <= 3" }]);
@@ -398,7 +398,7 @@ async fn a_scale_is_judged_as_it_will_be_whatever_its_sender_says() {
 }
 
 #[tokio::test]
-async fn what_a_policy_takes_out_of_the_status_of_a_claim_needs_no_right() {
+async fn claim_status_fields_removed_by_mutation_need_no_permission() {
     const GROUP: &str = "rbac.authorization.k8s.io";
     let handle = testing::server().await;
     let (roles, parts) = (format!("/apis/{GROUP}/v1/namespaces/default"), ["resourceclaims/status"]);

@@ -22,14 +22,14 @@ use crate::{
     webhook::{Prefilter, authorizer::CelAuthorizer, conditions, in_version, matching, namespace_of},
 };
 
-/// Annotation of the audit event with what failed.
+/// Key of the audit annotation that records a failed validation.
 const AUDIT: &str = "validation.policy.admission.k8s.io/validation_failure";
 
-/// Policies that may refuse an object.
+/// The admission plugin that enforces validating policies.
 #[derive(Default)]
 pub struct ValidatingAdmissionPolicy(Prefilter);
 
-/// A validation that does not hold.
+/// A failed validation.
 #[derive(Debug, PartialEq, Eq)]
 struct Refusal {
     message: String,
@@ -38,23 +38,23 @@ struct Refusal {
 }
 
 impl Refusal {
-    /// What failed, and refuses for that.
+    /// A denial caused by an evaluation or configuration error.
     fn failed(message: String) -> Self {
         Self { message, reason: "Invalid".to_owned(), expression_index: 0 }
     }
 }
 
-/// What a policy says of an object.
+/// The result of evaluating a policy against an object.
 #[derive(Default)]
 struct Verdict {
     refusals: Vec<Refusal>,
-    /// Texts for the audit log by their keys.
+    /// Audit annotations, as key and value.
     annotations: Vec<(String, String)>,
-    /// Why one cannot be made.
+    /// The error from evaluating an audit annotation, if any.
     mistake: Option<String>,
 }
 
-/// What a policy says with one set of parameters. Pure.
+/// Evaluates a policy with one parameter object. Pure.
 fn say(policy: &Value, base: &BTreeMap<String, CelValue>, params: &Value, ignores: bool) -> Verdict {
     let scope = Scope::new(base, policy, params);
     match conditions::all_hold(&policy["spec"]["matchConditions"], &scope) {
@@ -112,9 +112,9 @@ fn code(reason: &str) -> u16 {
     }
 }
 
-/// The refusal of a request, in kube-apiserver's words.
+/// Builds the denial, with the same message as kube-apiserver.
 fn denied(request: &Request<'_>, bound: &Bound, refusal: &Refusal) -> Status {
-    // What is wrong with a policy itself is no binding's.
+    // A policy configuration error is not attributed to a binding.
     let is_policys = refusal.message.starts_with("failed to configure policy: ");
     let binding = if is_policys { String::new() } else { format!(" with binding '{}'", bound.binding_name()) };
     let message = format!("ValidatingAdmissionPolicy '{}'{binding} denied request: {}", bound.policy_name(), refusal.message);
@@ -124,7 +124,7 @@ fn denied(request: &Request<'_>, bound: &Bound, refusal: &Refusal) -> Status {
     status
 }
 
-/// Does what a binding wants done about a refusal.
+/// Applies the binding's `validationActions` to a failed validation.
 fn enforce(request: &Request<'_>, bound: &Bound, refusal: &Refusal) -> Result<(), Status> {
     let actions: Vec<&str> =
         bound.binding["spec"]["validationActions"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
@@ -159,7 +159,7 @@ impl Plugin for ValidatingAdmissionPolicy {
     async fn validate(&self, context: &Context, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
         let keys = (&VALIDATING_ADMISSION_POLICIES, &VALIDATING_ADMISSION_POLICY_BINDINGS);
         let (mut allowed, mut annotations, rights) = (Ok(()), Annotations::default(), CelAuthorizer::of(context));
-        // The first refusal is told, warnings and annotations are those of all.
+        // Return the first denial, but collect warnings and annotations from all policies.
         for bound in select(context, keys, &self.0, request, object, old).await {
             let began = Instant::now();
             let answer = Box::pin(ask(context, request, &bound, &rights, (object, old), &mut annotations)).await;
@@ -171,7 +171,7 @@ impl Plugin for ValidatingAdmissionPolicy {
     }
 }
 
-/// Evaluates a policy on the object in the version for which it was written.
+/// Evaluates a policy on the object, converted to the API version that the policy matched.
 async fn ask(
     context: &Context,
     request: &Request<'_>,
@@ -186,12 +186,12 @@ async fn ask(
     let parameters = match &bound.parameters {
         Ok(parameters) => parameters,
         Err(_) if ignores => return Ok(()),
-        // Whatever a binding wants done about refusals.
+        // Denied regardless of the binding's `validationActions`.
         Err(error) => return Err(denied(request, bound, &Refusal::failed(error.clone()))),
     };
     let namespace = namespace_of(context, request);
     let base = conditions::variables(rights, request, bound.matched, &object, &old, namespace.as_ref());
-    // The first refusal is told; what is to be warned of or written down is so all the same.
+    // Return the first denial, but still emit all warnings and audit annotations.
     let mut allowed = Ok(());
     for params in parameters {
         let verdict = rights.evaluate(context, || say(&bound.policy, &base, params, ignores)).await;
@@ -199,7 +199,7 @@ async fn ask(
             allowed = allowed.and(enforce(request, bound, refusal));
         }
         annotations.add(bound.policy_name(), verdict.annotations);
-        // Whatever a binding wants done about refusals: an annotation that cannot be made refuses.
+        // A failed audit annotation denies the request regardless of the binding's `validationActions`.
         if let Some(mistake) = verdict.mistake {
             allowed = allowed.and(Err(denied(request, bound, &Refusal::failed(mistake))));
         }
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn validations_refuse_in_kubernetes_words() {
+    fn validation_messages_match_upstream() {
         check(json!({"expression": "object.spec.replicas == 1"}), false, &[]);
         check(json!({"expression": "object.spec.replicas > 1"}), false, &["failed expression: object.spec.replicas > 1"]);
         check(
@@ -228,7 +228,7 @@ mod tests {
             false,
             &["got 1"],
         );
-        // A message that cannot be made gives way to the usual one.
+        // A failing `messageExpression` falls back to the default message.
         check(
             json!({"expression": "object.spec.replicas > 1", "messageExpression": "'got ' + object.spec.replicas"}),
             false,
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_that_is_made_is_one_line_of_bounded_length_once_trimmed() {
+    fn message_expression_must_yield_one_bounded_line_after_trimming() {
         let longest = "x".repeat(5 * 1024);
         for (made, told) in [(format!("{longest}\\n"), longest.as_str()), (format!("{longest}x"), "no"), ("a\\nb".into(), "no")] {
             check(json!({"expression": "false", "message": "no", "messageExpression": format!("'{made}'")}), false, &[told]);

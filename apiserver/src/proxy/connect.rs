@@ -19,10 +19,10 @@ use crate::{
     tcp::prepare,
 };
 
-/// How long a connection may take to come about.
+/// Timeout for the TCP connect, and again for the TLS handshake.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
 
-/// Sends a request; returns with the head of the answer.
+/// Sends a request and returns once the response headers arrive.
 pub async fn send(server: &ApiServer, target: &Target, request: Request<Outgoing>) -> Result<Response<Incoming>, String> {
     let stream = within(&target.host, target.port, async {
         let stream = TcpStream::connect((target.host.as_str(), target.port)).await.map_err(|error| error.to_string())?;
@@ -56,6 +56,6 @@ where
     sender.send_request(request).await.map_err(|error| error.to_string())
 }
 
-/// TLS with whatever certificate a pod has: users' own servers have no authority that this server could know. The
-/// address comes from the API's objects, and what is asked was allowed to the caller.
+/// TLS connector that accepts any certificate, because the API server has no CA for user workloads. The address comes from API
+/// objects, and the request is already authorized.
 static ANY: LazyLock<Result<TlsConnector, String>> = LazyLock::new(|| tls::config(Trust::Anyone, None).map(TlsConnector::from));

@@ -31,7 +31,7 @@ const LINKS: [(&str, &[&str]); 24] = [
     ("source", &["src"]),
 ];
 
-/// The page with every link replaced by what `rewrite` makes of it.
+/// Returns the page with every link mapped through `rewrite`.
 pub fn rewrite(page: &[u8], rewrite: impl Fn(&str) -> String) -> Vec<u8> {
     let mut out = Vec::with_capacity(page.len() + page.len() / 8);
     let mut rest = page;
@@ -60,7 +60,7 @@ fn run(text: &[u8], within: impl Fn(u8) -> bool) -> usize {
     text.iter().position(|byte| !within(*byte)).unwrap_or(text.len())
 }
 
-/// Writes one tag, which begins at `<`, and says how long it was.
+/// Writes one tag, starting at `<`, and returns the number of input bytes consumed.
 fn tag(text: &[u8], rewrite: &impl Fn(&str) -> String, out: &mut Vec<u8>) -> usize {
     let name_length = run(&text[1..], |byte| byte.is_ascii_alphanumeric());
     let name = String::from_utf8_lossy(&text[1..=name_length]).to_ascii_lowercase();
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn links_are_found_and_nothing_else_changes() {
+    fn only_links_are_rewritten() {
         check(r#"<a href="/x">test</a>"#, r#"<a href="P/x">test</a>"#);
         check("<IMG alt='a > b' SRC=/i.png><p title=\"/x\">", "<IMG alt='a > b' SRC=P/i.png><p title=\"/x\">");
         check(
@@ -129,7 +129,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_comes_no_byte_is_lost(page in "[<>a-z \"'=/!-]{0,80}") {
+        fn identity_rewrite_preserves_arbitrary_input(page in "[<>a-z \"'=/!-]{0,80}") {
             prop_assert_eq!(rewrite(page.as_bytes(), str::to_owned), page.as_bytes());
         }
     }

@@ -29,10 +29,10 @@ use crate::{
     service::{ApiServer, Call},
 };
 
-/// Methods that are passed on.
+/// HTTP methods that are proxied.
 const METHODS: [Method; 7] =
     [Method::GET, Method::POST, Method::PUT, Method::PATCH, Method::DELETE, Method::HEAD, Method::OPTIONS];
-/// What another origin may do with an answer is for the API server to say.
+/// CORS headers stripped from backend responses: only the API server sets the CORS policy.
 const CROSS_ORIGIN: [&str; 6] = [
     "access-control-allow-credentials",
     "access-control-allow-headers",
@@ -41,22 +41,22 @@ const CROSS_ORIGIN: [&str; 6] = [
     "access-control-expose-headers",
     "access-control-max-age",
 ];
-/// Pages whose links are rewritten are read as a whole up to here; longer ones pass as they are.
+/// Largest page that is buffered for link rewriting. Larger pages are forwarded unchanged.
 const PAGE_BYTES_MAX: usize = 8 << 20;
 
-/// Whether the body of such a request is passed on as it comes.
+/// Whether this is a `proxy` request, whose body is streamed to the backend.
 #[must_use]
 pub fn is_proxied(info: &RequestInfo) -> bool {
     info.is_resource && info.subresource == "proxy" && info.group.is_empty()
 }
 
-/// What a path names behind `proxy`.
+/// Returns the part of the path after `proxy`.
 #[must_use]
 pub fn path_behind(path: &str) -> &str {
     rewrite::split(path).map_or("", |path| path.rest)
 }
 
-/// Answers a request for `proxy`.
+/// Handles a request for the `proxy` subresource.
 pub async fn answer(server: &ApiServer, call: &Call, resource: &Resource) -> Result<Response<Body>, Status> {
     if !METHODS.contains(&call.info.method) {
         return Err(Status::method_not_allowed());
@@ -90,7 +90,7 @@ pub async fn answer(server: &ApiServer, call: &Call, resource: &Resource) -> Res
     }
 }
 
-/// A path that ends at `proxy` names a folder.
+/// Redirects a path that ends in `proxy` to the same path with a trailing slash.
 fn redirect(path: &str, query: &str) -> Result<Response<Body>, Status> {
     let location = if query.is_empty() { format!("{path}/") } else { format!("{path}/?{query}") };
     let location = HeaderValue::from_str(&location).map_err(|error| Status::bad_request(error.to_string()))?;
@@ -100,7 +100,7 @@ fn redirect(path: &str, query: &str) -> Result<Response<Body>, Status> {
     Ok(answer)
 }
 
-/// The answer as the client gets it.
+/// Converts the backend's response for the client: filters headers and rewrites links.
 async fn incoming(found: Response<Incoming>, page: &Page) -> Result<Response<Body>, Status> {
     let (mut head, body) = found.into_parts();
     passthrough::clean(&mut head.headers);
@@ -136,7 +136,7 @@ fn is_plain_html(headers: &HeaderMap) -> bool {
     media == "text/html" && text(header::CONTENT_ENCODING).is_empty()
 }
 
-/// A page, and what is left of a body that is longer than a page may be.
+/// Buffers a page. Also returns the unread remainder if the body exceeds `PAGE_BYTES_MAX`.
 async fn read_page(mut body: Incoming) -> Result<(Bytes, Option<Incoming>), hyper::Error> {
     let mut read = Vec::new();
     while let Some(frame) = body.frame().await {

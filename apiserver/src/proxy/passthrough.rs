@@ -12,7 +12,7 @@ use crate::{
     service::Call,
 };
 
-/// Headers that concern one connection alone.
+/// Headers that apply to a single connection and are not forwarded.
 const HOP_BY_HOP: [&str; 8] = [
     "connection",
     "keep-alive",
@@ -23,16 +23,16 @@ const HOP_BY_HOP: [&str; 8] = [
     "trailer",
     "transfer-encoding",
 ];
-/// A body on its way to the other side.
+/// The body of a request to the backend.
 pub type Outgoing = UnsyncBoxBody<Bytes, BodyError>;
 
-/// Whether a request wants to take its connection over.
+/// Whether the request is a connection upgrade.
 pub fn is_upgrade(headers: &HeaderMap) -> bool {
     let connection = headers.get_all(header::CONNECTION).iter().filter_map(|value| value.to_str().ok());
     connection.flat_map(|value| value.split(',')).any(|token| token.trim().eq_ignore_ascii_case("upgrade"))
 }
 
-/// The request as the other side gets it.
+/// Builds the request to send to the backend.
 pub fn outgoing(call: &Call, path: &str, upgrading: bool) -> Result<Request<Outgoing>, Status> {
     let info = &call.info;
     let path = if path.is_empty() { "/" } else { path };
@@ -49,7 +49,7 @@ pub fn outgoing(call: &Call, path: &str, upgrading: bool) -> Result<Request<Outg
     let named = connection_headers(&call.headers);
     for (name, value) in &call.headers {
         let hop = HOP_BY_HOP.contains(&name.as_str()) || named.contains(name);
-        // The caller's own rights end here: the other side must not be able to use them.
+        // Strip the caller's credentials, so that the backend cannot reuse them.
         let secret = *name == header::AUTHORIZATION || name.as_str().starts_with("impersonate-");
         let upgrade = upgrading && (*name == header::CONNECTION || *name == header::UPGRADE);
         if upgrade || (!hop && !secret && *name != header::UPGRADE) {
@@ -72,7 +72,7 @@ pub fn outgoing(call: &Call, path: &str, upgrading: bool) -> Result<Request<Outg
     Ok(request)
 }
 
-/// Over HTTP/2 each cookie may come in a header of its own; who speaks HTTP/1.1 reads one such header.
+/// HTTP/2 allows one header per cookie, but an HTTP/1.1 backend expects a single `Cookie` header.
 fn join_cookies(headers: &mut HeaderMap) {
     let cookies: Vec<&[u8]> = headers.get_all(header::COOKIE).iter().map(HeaderValue::as_bytes).collect();
     if cookies.len() > 1
@@ -82,18 +82,18 @@ fn join_cookies(headers: &mut HeaderMap) {
     }
 }
 
-/// The body of a request that has none.
+/// An empty request body.
 pub fn nothing() -> Outgoing {
     Empty::new().map_err(|never| match never {}).boxed_unsync()
 }
 
-/// Headers that `Connection` names: they are for one connection too.
+/// Returns the headers listed in `Connection`, which are also hop-by-hop.
 fn connection_headers(headers: &HeaderMap) -> Vec<HeaderName> {
     let values = headers.get_all(header::CONNECTION).iter().filter_map(|value| value.to_str().ok());
     values.flat_map(|value| value.split(',')).filter_map(|token| token.trim().parse().ok()).collect()
 }
 
-/// Takes out of an answer what concerns the connection behind it.
+/// Removes hop-by-hop headers from a backend response.
 pub fn clean(headers: &mut HeaderMap) {
     for name in connection_headers(headers) {
         headers.remove(name);
@@ -103,12 +103,12 @@ pub fn clean(headers: &mut HeaderMap) {
     }
 }
 
-/// A body that streams through.
+/// Streams a backend's response body to the client.
 pub fn body(body: Incoming) -> Body {
     body.map_err(|error| Box::new(error) as BodyError).boxed_unsync()
 }
 
-/// Joins a client's connection to one that the other side has taken over; the answer that says so.
+/// Relays between the upgraded client and backend connections, and returns the 101 response.
 #[must_use]
 pub fn switch(call: &Call, near: hyper::upgrade::OnUpgrade, mut found: Response<Incoming>) -> Response<Body> {
     let far = hyper::upgrade::on(&mut found);
@@ -122,7 +122,7 @@ pub fn switch(call: &Call, near: hyper::upgrade::OnUpgrade, mut found: Response<
 async fn join(near: hyper::upgrade::OnUpgrade, far: hyper::upgrade::OnUpgrade) {
     match tokio::try_join!(near, far) {
         Ok((near, far)) => {
-            // Either side may end the session as it likes.
+            // Errors are ignored: either side may close the session abruptly.
             let _ = tokio::io::copy_bidirectional(&mut TokioIo::new(near), &mut TokioIo::new(far)).await;
         }
         Err(error) => tracing::debug!(%error, "cannot upgrade the proxied connection"),

@@ -6,12 +6,12 @@ use url::Url;
 use super::target::Target;
 use crate::service::Call;
 
-/// A path below `proxy`.
+/// A request path, split after its `proxy` segment.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Split<'a> {
     /// Up to and including `proxy`.
     pub prefix: &'a str,
-    /// What follows, with its slash; empty where nothing does.
+    /// The remainder, including its leading slash. May be empty.
     pub rest: &'a str,
 }
 
@@ -36,24 +36,23 @@ pub fn split(path: &str) -> Option<Split<'_>> {
     (segments == wanted && inside).then_some(Split { prefix: path, rest: "" })
 }
 
-/// What is known of a page whose links are rewritten.
+/// Context for rewriting the links of a page.
 pub struct Page {
     prefix: String,
-    /// How the client reached this server.
+    /// The host that the client used to reach the API server.
     host: String,
-    /// Where the page comes from.
+    /// The backend's `host:port`.
     source: String,
 }
 
 impl Page {
-    /// The page that `call` asks for.
     pub fn new(call: &Call, prefix: &str, target: &Target) -> Self {
         let host = call.headers.get(header::HOST).and_then(|value| value.to_str().ok());
         let host = host.map_or_else(|| call.info.authority.clone(), str::to_owned);
         Self { prefix: prefix.to_owned(), host, source: format!("{}:{}", target.host, target.port) }
     }
 
-    /// Tells the other side how it was reached.
+    /// Sets the `X-Forwarded-*` headers for the backend.
     pub fn announce(&self, headers: &mut HeaderMap, rest: &str) {
         let rest = if rest.is_empty() { "/" } else { rest };
         for (name, value) in [
@@ -67,8 +66,8 @@ impl Page {
         }
     }
 
-    /// A link of the page as the client must follow it: links to other hosts and relative ones stay. The host that
-    /// the client asked stays in what named it; what names the page's own becomes a path.
+    /// Rewrites a link to go through the proxy. Relative links and links to other hosts are unchanged. A link to the API server
+    /// keeps its host; a link to the backend becomes an absolute path.
     pub fn link(&self, link: &str) -> String {
         if link.starts_with('/') && !link.starts_with("//") {
             return self.through(link);
@@ -115,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn links_lead_through_the_proxy_again() {
+    fn links_are_rewritten_to_go_through_the_proxy() {
         let through = "/api/v1/namespaces/n/pods/p/proxy";
         for (link, wanted) in [
             ("/a/b?c=d", format!("{through}/a/b?c=d")),

@@ -13,16 +13,14 @@ use serde_json::Value;
 
 use crate::{kubelet, service::ApiServer, storage::ListOptions};
 
-/// Where to.
+/// The backend of a proxied request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Target {
-    /// Address.
+    /// An IP address.
     pub host: String,
-    /// Port.
     pub port: u16,
-    /// Whether TLS is spoken.
     pub tls: bool,
-    /// Whether it is a kubelet's own port, which wants this server's certificate.
+    /// Whether this is the kubelet port, which requires the API server's client certificate.
     pub kubelet: bool,
 }
 
@@ -47,7 +45,7 @@ fn items<'a>(value: &'a Value, pointer: &str) -> impl Iterator<Item = &'a Value>
     value.at(pointer).and_then(Value::as_array).into_iter().flatten()
 }
 
-/// A pod's own address; its first declared port where none is named.
+/// Resolves a pod to its IP. The port defaults to the first declared container port.
 pub async fn pod(server: &ApiServer, namespace: &str, id: &str) -> Result<Target, Status> {
     let (scheme, name, port) = split(id).ok_or_else(|| Status::bad_request(format!("invalid pod request {id:?}")))?;
     of_pod(&fetch(server, &PODS, namespace, name).await?, scheme, port)
@@ -69,10 +67,10 @@ fn of_pod(pod: &Value, scheme: &str, port: &str) -> Result<Target, Status> {
     Ok(Target { host: address.to_owned(), port: number, tls: scheme == "https", kubelet: false })
 }
 
-/// Whether it is an address of somebody in the cluster: not this machine's own, not one of many.
+/// Whether the address may be proxied to: a unicast IP that is not loopback, link-local or unspecified.
 fn is_reachable(address: &str) -> bool {
     let Ok(address) = address.parse::<IpAddr>() else { return false };
-    // An IPv4 address may be written as one of IPv6, and leads to the same place.
+    // An IPv4-mapped IPv6 address reaches the same host as the IPv4 address.
     let address = address.to_canonical();
     let link_local = match address {
         IpAddr::V4(address) => address.is_link_local() || address.is_broadcast(),
@@ -81,7 +79,7 @@ fn is_reachable(address: &str) -> bool {
     !address.is_loopback() && !address.is_unspecified() && !address.is_multicast() && !link_local
 }
 
-/// A ready endpoint of the service's port, which is named or numbered.
+/// Resolves a Service port, given by name or number, to a random ready endpoint.
 pub async fn service(server: &ApiServer, namespace: &str, id: &str) -> Result<Target, Status> {
     let (scheme, name, port) = split(id).ok_or_else(|| Status::bad_request(format!("invalid service request {id:?}")))?;
     let service = fetch(server, &SERVICES, namespace, name).await?;
@@ -94,7 +92,7 @@ pub async fn service(server: &ApiServer, namespace: &str, id: &str) -> Result<Ta
     let slices: Vec<Value> = page.objects.iter().map(|object| object.encoded.value()).collect();
     let mut found = endpoints(&slices, namespace, &port);
     let pods = registry::of(&PODS).ok_or_else(Status::no_such_path)?;
-    // Who writes slices may name any address: only a pod's own is reached.
+    // An EndpointSlice can contain any address, so only accept one that belongs to the referenced pod.
     let is_its_own = |endpoint: &Endpoint<'_>| {
         let pod = server.storage.get_cached(pods, namespace, endpoint.pod);
         pod.is_ok_and(|pod| has_address(&pod.encoded.value(), endpoint.address))
@@ -113,7 +111,7 @@ fn has_address(pod: &Value, address: &str) -> bool {
     items(pod, "/status/podIPs").any(|own| own["ip"] == address)
 }
 
-/// The name of the port that a number stands for; a name stands for itself.
+/// Maps a Service port number to its name. A name is returned unchanged.
 fn port_name(service: &Value, name: &str, port: &str) -> Result<String, Status> {
     let Ok(number) = port.parse::<u64>() else { return Ok(port.to_owned()) };
     let found = items(service, "/spec/ports").find(|port| port["port"].as_u64() == Some(number));
@@ -125,7 +123,7 @@ fn any_endpoint(slices: &[Value]) -> bool {
     slices.iter().any(|slice| items(slice, "/endpoints").next().is_some())
 }
 
-/// Where a slice says that a pod is.
+/// A pod's address according to an EndpointSlice, not yet verified against the pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Endpoint<'a> {
     pod: &'a str,
@@ -133,7 +131,7 @@ struct Endpoint<'a> {
     port: u16,
 }
 
-/// Ready endpoints that are said to be pods of the namespace.
+/// Returns the ready endpoints whose `targetRef` is a pod in the namespace.
 fn endpoints<'a>(slices: &'a [Value], namespace: &str, port: &str) -> Vec<Endpoint<'a>> {
     let mut found = Vec::new();
     for slice in slices {
@@ -152,19 +150,19 @@ fn endpoints<'a>(slices: &'a [Value], namespace: &str, port: &str) -> Vec<Endpoi
     found
 }
 
-/// The node's kubelet, or another port of the node.
+/// Resolves a node to its kubelet, or to another port on the node.
 pub async fn node(server: &ApiServer, id: &str) -> Result<Target, Status> {
     let (scheme, name, port) = split(id).ok_or_else(|| Status::bad_request(format!("invalid node request {id:?}")))?;
     let node = fetch(server, &NODES, "", name).await?;
     of_kubelet(numbered(&node, &server.options.settings.kubelet_addresses), scheme, port)
 }
 
-/// Where a node's kubelet is, in digits: the first address of one of these types that is no name.
+/// Returns the kubelet's IP and port from the first of `types` that has an allowed IP. Hostnames are skipped.
 fn numbered(node: &Value, types: &[String]) -> Option<(String, u16)> {
     types.iter().filter_map(|one| kubelet::address_of(node, std::slice::from_ref(one))).find(|(address, _)| is_reachable(address))
 }
 
-/// `kubelet`: the address and port of the node's.
+/// `kubelet` is the address and port of the node's kubelet.
 fn of_kubelet(kubelet: Option<(String, u16)>, scheme: &str, port: &str) -> Result<Target, Status> {
     let address = kubelet.filter(|(address, _)| is_reachable(address));
     let (host, own) = address.ok_or_else(|| Status::bad_request("address not allowed"))?;
@@ -183,7 +181,7 @@ mod tests {
     use crate::{auth::UserInfo, testing};
 
     #[test]
-    fn names_carry_scheme_and_port() {
+    fn target_name_is_split_into_scheme_name_and_port() {
         assert_eq!(split("web"), Some(("", "web", "")));
         assert_eq!(split("web:http"), Some(("", "web", "http")));
         assert_eq!(split("https:web:8443"), Some(("https", "web", "8443")));
@@ -194,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_asked_at_an_address_and_not_at_its_name() {
+    fn node_resolves_to_ip_not_hostname() {
         let addresses = [("Hostname", "one"), ("InternalIP", "10.0.0.5"), ("ExternalIP", "192.0.2.5")];
         let addresses = addresses.map(|(kind, address)| json!({"type": kind, "address": address}));
         let node = json!({"status": {"addresses": addresses}});
@@ -204,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_is_asked_at_its_first_declared_port() {
+    fn pod_port_defaults_to_first_declared_port() {
         let mut pod = json!({
             "spec": {"containers": [{"name": "a"}, {"name": "b", "ports": [{"containerPort": 8080}]}]},
             "status": {"podIP": "10.244.0.2"},
@@ -221,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_leads_to_ready_pods_by_the_ports_name() {
+    fn service_resolves_to_ready_pods_by_port_name() {
         let service = json!({"spec": {"ports": [{"name": "http", "port": 80}, {"name": "https", "port": 443}]}});
         assert_eq!(port_name(&service, "web", "443").unwrap(), "https");
         assert_eq!(port_name(&service, "web", "other").unwrap(), "other");
@@ -242,7 +240,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_slice_leads_to_pods_alone_whatever_it_names() {
+    async fn endpoint_address_must_belong_to_referenced_pod() {
         let handle = testing::server().await;
         let post = async |path: &str, object: Value| {
             let (code, body) = testing::call(&handle, &UserInfo::apiserver(), Method::POST, path, &object).await;
@@ -270,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_asked_at_its_kubelet() {
+    fn node_port_defaults_to_kubelet_port() {
         let target = |scheme: &str, port: &str| of_kubelet(Some(("10.1.0.5".to_owned(), 10250)), scheme, port);
         let kubelet = Target { host: "10.1.0.5".into(), port: 10250, tls: true, kubelet: true };
         assert_eq!(target("", "").unwrap(), kubelet);

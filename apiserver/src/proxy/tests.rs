@@ -11,7 +11,7 @@ use tokio::{
 use super::*;
 use crate::{auth::UserInfo, testing};
 
-/// Answers one connection with `answer`, and tells what was asked.
+/// Serves one connection with `answer`. Returns the port and a task that yields the received request.
 async fn pod(answer: &'static str) -> (u16, tokio::task::JoinHandle<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -35,7 +35,7 @@ fn call(method: Method, path: &str, headers: &[(&'static str, &str)]) -> Call {
 }
 
 #[tokio::test]
-async fn a_request_travels_and_its_links_come_back_through_the_proxy() {
+async fn request_is_forwarded_and_response_links_are_rewritten() {
     let handle = testing::server().await;
     let (port, asked) = pod(
         "HTTP/1.1 200 OK\r\nContent-Type: text/html; charset=utf-8\r\nConnection: close\r\nAccess-Control-Allow-Origin: *\r\n\r\n<a href=\"/x\">y</a>",
@@ -71,7 +71,7 @@ async fn a_request_travels_and_its_links_come_back_through_the_proxy() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_reached_is_told_in_kubernetes_words() {
+async fn unresolvable_target_errors_match_upstream() {
     let handle = testing::server().await;
     let admin = UserInfo::apiserver();
     let service = json!({
@@ -91,7 +91,7 @@ async fn what_cannot_be_reached_is_told_in_kubernetes_words() {
 }
 
 #[test]
-fn cookies_that_came_one_by_one_travel_in_one_header() {
+fn separate_cookie_headers_are_joined() {
     let call = call(Method::GET, "/api/v1/namespaces/default/pods/p/proxy/", &[("cookie", "a=1"), ("cookie", "b=2")]);
     let request = passthrough::outgoing(&call, "/", false).unwrap();
     let cookies: Vec<&str> = request.headers().get_all(header::COOKIE).iter().map(|value| value.to_str().unwrap()).collect();

@@ -7,29 +7,22 @@ use serde_json::{Value, json};
 
 use crate::aggregation::{Backend, Documents, Extension};
 
-/// The group.
 pub const GROUP: &str = "metrics.k8s.io";
-/// Its version.
 pub const VERSION: &str = "v1beta1";
 
-/// One of the two resources.
+/// A resource of the metrics API: nodes or pods.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Kind {
-    /// Plural.
     pub plural: &'static str,
-    /// Kind.
     pub kind: &'static str,
-    /// Whether it lies in a namespace.
     pub namespaced: bool,
 }
 
-/// Nodes.
 pub const NODES: Kind = Kind { plural: "nodes", kind: "NodeMetrics", namespaced: false };
-/// Pods.
 pub const PODS: Kind = Kind { plural: "pods", kind: "PodMetrics", namespaced: true };
 const VERBS: [&str; 2] = ["get", "list"];
 
-/// The group as the aggregator knows it; metrics-server registers it with these priorities.
+/// The group's aggregator entry, with the same priorities as metrics-server.
 #[must_use]
 pub fn extension() -> Extension {
     let resources = [NODES, PODS].map(|kind| {
@@ -65,7 +58,7 @@ pub fn resource_list() -> Value {
     })
 }
 
-/// The schemas of the kinds, with references below `prefix`.
+/// The OpenAPI schemas. `prefix` is prepended to each `$ref`.
 fn schemas(prefix: &str) -> Value {
     let name = |kind: &str| format!("io.k8s.metrics.pkg.apis.metrics.v1beta1.{kind}");
     let reference = |name: &str| json!({ "$ref": format!("{prefix}{name}") });
@@ -99,7 +92,7 @@ fn schemas(prefix: &str) -> Value {
     })
 }
 
-/// The paths; `answer` makes an answer that refers to a schema.
+/// The OpenAPI paths. `answer` builds the response object for a schema name.
 fn paths(answer: impl Fn(&str) -> Value) -> Value {
     let mut paths = json!({});
     let base = format!("/apis/{GROUP}/{VERSION}");
@@ -140,19 +133,18 @@ static V3: LazyLock<Value> = LazyLock::new(|| {
 
 static V3_HASH: LazyLock<String> = LazyLock::new(|| discovery::hash(V3.to_string().as_bytes()));
 
-/// Its part of OpenAPI v2.
+/// The group's part of the OpenAPI v2 document.
 #[must_use]
 pub fn openapi_v2() -> &'static Value {
     &V2
 }
 
-/// Its OpenAPI v3 document.
 #[must_use]
 pub fn openapi_v3() -> &'static Value {
     &V3
 }
 
-/// The hash that the address of the document carries.
+/// The hash in the URL of the OpenAPI v3 document.
 #[must_use]
 pub fn openapi_hash() -> &'static str {
     &V3_HASH

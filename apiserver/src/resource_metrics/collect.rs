@@ -22,28 +22,28 @@ use crate::{
     storage::Storage,
 };
 
-/// Figures that are younger are not read again.
+/// A snapshot younger than this is served without scraping.
 const FRESH: Duration = Duration::from_secs(10);
-/// A reading that is older says nothing about now.
+/// A reading older than this is not used to compute rates.
 const STALE: Duration = Duration::from_secs(90);
-/// Between the first two readings of a node.
+/// Delay between the first two scrapes of a node.
 const FIRST_WINDOW: Duration = Duration::from_secs(1);
-/// How long a kubelet may take.
+/// Timeout for scraping one kubelet.
 const NODE_DEADLINE: Duration = Duration::from_secs(3);
-/// How long somebody who asks waits for a round.
+/// How long a request waits for a scrape round.
 const ROUND_DEADLINE: Duration = Duration::from_secs(8);
-/// Kubelets that are read at once.
+/// Maximum number of concurrent scrapes.
 const AT_ONCE: usize = 32;
-/// Largest answer of a kubelet: far above what a full node has.
+/// Size limit of a kubelet response, far above that of a full node.
 const ANSWER_BYTES_MAX: usize = 4 << 20;
-/// Path of the figures.
+/// The kubelet endpoint to scrape.
 const PATH: &str = "/metrics/resource";
 
-/// What all nodes and pods use, as far as it is known.
+/// Resource usage of all successfully scraped nodes and their pods.
 #[derive(Debug, Default)]
 pub struct Snapshot {
     pub(super) taken: Option<Instant>,
-    /// By the name of the node.
+    /// Keyed by node name.
     pub nodes: BTreeMap<String, NodeUsage>,
 }
 
@@ -53,14 +53,14 @@ impl Snapshot {
     }
 }
 
-/// The way to the figures.
+/// Handle to the scraping task.
 pub struct Collector {
     wanted: mpsc::Sender<()>,
     found: watch::Receiver<Arc<Snapshot>>,
 }
 
 impl Collector {
-    /// Begins to wait for questions, until `cancel`. `kubelets`: who asks them, and at which types of addresses.
+    /// Spawns a task that scrapes on demand until `cancel`. `kubelets` holds the client and the preferred node address types.
     #[must_use]
     pub fn start(storage: Storage, kubelets: Option<(Arc<KubeletClient>, Vec<String>)>, cancel: CancellationToken) -> Self {
         let (wanted, mut questions) = mpsc::channel(1);
@@ -85,23 +85,23 @@ impl Collector {
         Self { wanted, found }
     }
 
-    /// What is used now.
+    /// Returns the current usage, scraping first if the snapshot is stale.
     pub async fn snapshot(&self) -> Arc<Snapshot> {
         let mut found = self.found.clone();
         let now = Arc::clone(&found.borrow_and_update());
         if now.is_fresh() {
             return now;
         }
-        // Full means that a round is asked for already.
+        // A full channel means that a scrape is already requested.
         let _ = self.wanted.try_send(());
-        // What is old is better than nothing.
+        // On timeout, return the stale snapshot.
         let _ = tokio::time::timeout(ROUND_DEADLINE, found.changed()).await;
         let latest = found.borrow();
         Arc::clone(&latest)
     }
 }
 
-/// Reads every node, those without an earlier reading twice.
+/// Scrapes every node. A node without a previous reading is scraped twice.
 async fn round(
     storage: &Storage,
     kubelet: &KubeletClient,

@@ -25,7 +25,7 @@ use crate::{
     storage::ListOptions,
 };
 
-/// Answers a request for the group.
+/// Handles a request for `metrics.k8s.io`.
 pub async fn answer(server: &ApiServer, call: &Call, _: &Extension) -> Result<Response<Body>, Status> {
     let info = &call.info;
     if !info.is_resource {
@@ -68,7 +68,7 @@ async fn list(server: &ApiServer, call: &Call, resource: &'static Resource, kind
     Ok(page?.objects.iter().filter_map(|object| metrics(kind, &object.encoded.value(), &snapshot, now)).collect())
 }
 
-/// What an object uses, as an object of the API; `None` where that is not known. Pure.
+/// Builds the NodeMetrics or PodMetrics of an object, or `None` if its usage is unknown. Pure.
 fn metrics(kind: Kind, object: &Value, snapshot: &Snapshot, now: Timestamp) -> Option<Value> {
     let name = meta::name(object);
     let mut metadata = json!({ "name": name, "creationTimestamp": meta::time(now) });
@@ -97,7 +97,7 @@ fn put_time<T>(metrics: &mut Value, measured: &Measured<T>) -> Option<()> {
     Some(())
 }
 
-/// A span as Go writes it.
+/// Formats a duration in Go syntax, such as `1m15.25s`.
 fn window(milliseconds: i64) -> String {
     let (minutes, rest) = (milliseconds / 60_000, milliseconds % 60_000);
     let seconds = format!("{}.{:03}", rest / 1000, rest % 1000);
@@ -117,7 +117,7 @@ fn memory(usage: &Usage) -> String {
     format!("{}Ki", usage.memory_bytes / 1024)
 }
 
-/// One object or a list in the form that was asked for.
+/// Renders an object or a list in the negotiated form.
 fn shown(kind: Kind, mut items: Vec<Value>, accepted: &Accepted, include: IncludeObject, single: bool) -> Value {
     match &accepted.form {
         Form::Table(version) => in_table(&items, &encode::meta_version(version), include),
@@ -132,7 +132,7 @@ fn shown(kind: Kind, mut items: Vec<Value>, accepted: &Accepted, include: Includ
         Form::Object if single => items.pop().unwrap_or_default(),
         Form::Object => {
             for item in items.iter_mut().filter_map(Value::as_object_mut) {
-                // The list says it for all.
+                // List items omit their type metadata.
                 item.remove("kind");
                 item.remove("apiVersion");
             }
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn objects_and_tables_are_as_metrics_server_makes_them() {
+    fn objects_and_tables_match_metrics_server() {
         let now = Timestamp::UNIX_EPOCH;
         let node = json!({ "metadata": { "name": "w", "labels": { "a": "b" } } });
         let found = metrics(api::NODES, &node, &snapshot(), now).unwrap();

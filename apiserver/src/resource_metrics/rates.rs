@@ -4,39 +4,36 @@ use std::collections::{BTreeMap, HashMap};
 
 use super::readings::{Counters, Reading};
 
-/// What something used.
+/// CPU and memory usage of a node or container.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// Billionths of a processor.
     pub cpu_nanocores: u64,
-    /// Bytes of memory.
+    /// Working set size.
     pub memory_bytes: u64,
 }
 
-/// Usage at a time, over a span.
+/// Usage measured over a time window.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Measured<T> {
-    /// End of the span, in milliseconds since the epoch.
+    /// End of the window, in milliseconds since the epoch.
     pub at: i64,
-    /// Its length.
     pub window_ms: i64,
-    /// The usage.
     pub usage: T,
 }
 
 /// Containers of a pod by name.
 pub type Containers = BTreeMap<String, Usage>;
 
-/// What a node and its pods used.
+/// Resource usage of a node and its pods.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeUsage {
-    /// The node; `None` before two readings told of it.
+    /// `None` until the node appears in two readings.
     pub node: Option<Measured<Usage>>,
-    /// Its pods, by namespace and name.
+    /// Keyed by namespace and name.
     pub pods: HashMap<(String, String), Measured<Containers>>,
 }
 
-/// The usage between an older reading and a newer one. A container that began in between counts from its start.
+/// Computes the usage between two readings. A container that started in between is measured from its start time.
 #[must_use]
 pub fn between(older: &Reading, newer: &Reading) -> NodeUsage {
     let node = newer.node.as_ref().and_then(|after| of(older.node.as_ref(), after));
@@ -45,7 +42,7 @@ pub fn between(older: &Reading, newer: &Reading) -> NodeUsage {
         let before = older.containers.get(&(namespace.clone(), pod.clone(), container.clone()));
         let Some(measured) = of(before, after) else { continue };
         let entry = pods.entry((namespace.clone(), pod.clone())).or_default();
-        // A pod's figures are as old as its oldest container's, and of the longest span.
+        // A pod gets the oldest timestamp and the longest window of its containers.
         entry.at = if entry.at == 0 { measured.at } else { entry.at.min(measured.at) };
         entry.window_ms = entry.window_ms.max(measured.window_ms);
         entry.usage.insert(container.clone(), measured.usage);
@@ -54,7 +51,7 @@ pub fn between(older: &Reading, newer: &Reading) -> NodeUsage {
 }
 
 fn of(before: Option<&Counters>, after: &Counters) -> Option<Measured<Usage>> {
-    // The counter of one that has begun anew since has begun at zero.
+    // A restart resets the counter to zero.
     let same = before.filter(|before| before.started_at == after.started_at && before.cpu_seconds <= after.cpu_seconds);
     let (cpu, since) = match same {
         Some(before) => (before.cpu_seconds, before.at),
@@ -93,11 +90,11 @@ mod tests {
     }
 
     #[test]
-    fn rates_are_of_the_time_between() {
+    fn rates_cover_the_window_between_readings() {
         let older = reading(counters(10.0, 0.0, 20_000), &[("a", counters(1.0, 5.0, 20_000)), ("b", counters(9.0, 5.0, 20_000))]);
         let newer = reading(
             counters(15.0, 0.0, 30_000),
-            // `b` has begun anew at 28 s, `c` for the first time at 25 s, `d` tells no start.
+            // `b` restarted at 28 s, `c` first started at 25 s, and `d` reports no start time.
             &[
                 ("a", counters(6.0, 5.0, 30_000)),
                 ("b", counters(1.0, 28.0, 30_000)),

@@ -8,26 +8,24 @@ pub type ContainerKey = (String, String, String);
 /// Counters of one container, or of a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Counters {
-    /// Seconds of processor time since the start.
+    /// Cumulative CPU time since the start.
     pub cpu_seconds: f64,
-    /// Bytes of memory in use.
+    /// Working set size.
     pub memory_bytes: f64,
-    /// When it began, in seconds since the epoch; 0 where that is not known.
+    /// Start time in seconds since the epoch; 0 if unknown.
     pub started_at: f64,
     /// When this was measured, in milliseconds since the epoch.
     pub at: i64,
 }
 
-/// What a kubelet tells.
+/// One scrape of a kubelet.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Reading {
-    /// The node as a whole.
     pub node: Option<Counters>,
-    /// Its containers.
     pub containers: BTreeMap<ContainerKey, Counters>,
 }
 
-/// Reads the text format; lines about other things, and damaged ones, are passed over.
+/// Parses the Prometheus text format, skipping unrelated metrics and malformed lines.
 #[must_use]
 pub fn parse(text: &str) -> Reading {
     let mut reading = Reading::default();
@@ -70,7 +68,7 @@ fn sample(line: &str) -> Option<Sample<'_>> {
     Some((name, labels, value, at))
 }
 
-/// Labels up to the closing brace, and what follows it.
+/// Parses labels up to the closing brace. Also returns the rest of the line.
 fn labels(mut rest: &str) -> Option<(Vec<(String, String)>, &str)> {
     let mut labels = Vec::new();
     loop {
@@ -106,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_text_of_a_kubelet_is_read_and_what_is_damaged_passed_over() {
+    fn parse_reads_counters_and_skips_malformed_lines() {
         let text = concat!(
             "# HELP node_cpu_usage_seconds_total [STABLE] x\n",
             "node_cpu_usage_seconds_total 12.5 1700000000000\n",

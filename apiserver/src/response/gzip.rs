@@ -24,20 +24,20 @@ use parking_lot::{Mutex, RwLock};
 use super::{Body, BodyError};
 use crate::negotiate;
 
-/// Shorter answers are not compressed; kube-apiserver's threshold.
+/// Smaller responses are not compressed. Same threshold as kube-apiserver.
 pub(super) const BYTES_MIN: u64 = 128 * 1024;
-/// What is made at once, at least, unless it is the end.
+/// Minimum size of a compressed chunk, except for the last.
 const PIECE_BYTES: usize = 16 * 1024;
-/// What a file begins with: deflate, no name or time, the fastest way, from no system in particular.
+/// The gzip header: deflate, no file name or timestamp, fastest compression, unknown OS.
 const BEGINNING: [u8; 10] = [0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 4, 255];
-/// Pieces up to so many bytes are compared; longer ones are the same if they lie in the same place.
+/// Chunks up to this size are compared by content, larger ones by address.
 const SHORT_BYTES: usize = 32;
 
-/// The pieces of an answer, before it is compressed. The first is its own; what follows others may get too.
+/// The uncompressed chunks of a response. The first is specific to it; the rest may be shared with other responses.
 #[derive(Clone)]
 pub struct Plain(pub(super) Arc<Vec<Bytes>>);
 
-/// The answer compressed, where the client takes that and it is large enough to pay.
+/// Compresses the response if the client accepts gzip and the body is large enough.
 #[must_use]
 pub fn compress(request: &http::HeaderMap, response: Response<Body>) -> Response<Body> {
     let length = response.body().size_hint().exact().unwrap_or(0);
@@ -54,18 +54,18 @@ pub fn compress(request: &http::HeaderMap, response: Response<Body>) -> Response
     Response::from_parts(head, body)
 }
 
-/// Whether the client of a request gets a body of so many bytes compressed.
+/// Whether a body of `length` bytes should be compressed for this request.
 pub(super) fn pays(request: &http::HeaderMap, length: u64) -> bool {
     length > BYTES_MIN && negotiate::accepts_gzip(request)
 }
 
-/// Says in the headers of an answer that its body is compressed.
+/// Sets the headers of a gzip-encoded response.
 pub(super) fn announce(headers: &mut http::HeaderMap) {
     headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
     headers.append(header::VARY, HeaderValue::from_static("Accept-Encoding"));
 }
 
-/// A body that nobody else gets.
+/// Compresses a body that is not shared with other responses.
 fn alone(body: Body) -> Body {
     let encoder = Some(GzEncoder::new(Vec::new(), Compression::fast()));
     let compressed = futures::stream::try_unfold((body, encoder), async |(mut body, mut encoder)| {
@@ -89,7 +89,7 @@ fn alone(body: Body) -> Body {
     StreamBody::new(compressed).boxed_unsync()
 }
 
-/// A body whose first piece is its own.
+/// Compresses the first chunk separately, and shares the rest with concurrent responses.
 fn joined(pieces: Arc<Vec<Bytes>>) -> Body {
     let first = pieces.first().cloned().unwrap_or_default();
     let rest = Rest::join(pieces);
@@ -115,7 +115,7 @@ fn joined(pieces: Arc<Vec<Bytes>>) -> Body {
     StreamBody::new(compressed).boxed_unsync()
 }
 
-/// The beginning of a file, up to the end of its first piece: what follows is compressed without knowing it.
+/// Returns the gzip header and the compressed first chunk, flushed so that independently compressed data can follow.
 fn begin(first: &[u8]) -> std::io::Result<Vec<u8>> {
     let mut encoder = DeflateEncoder::new(BEGINNING.to_vec(), Compression::fast());
     encoder.write_all(first)?;
@@ -123,7 +123,7 @@ fn begin(first: &[u8]) -> std::io::Result<Vec<u8>> {
     Ok(std::mem::take(encoder.get_mut()))
 }
 
-/// The end of a file: checksum and length of what is in it, the length as far as 32 bits say it.
+/// Returns the gzip trailer: the CRC-32 and the uncompressed length modulo 2^32.
 fn end(first: &[u8], rest: &Crc) -> [u8; 8] {
     let mut all = Crc::new();
     all.update(first);
@@ -131,7 +131,7 @@ fn end(first: &[u8], rest: &Crc) -> [u8; 8] {
     (u64::from(all.sum()) | u64::from(all.amount()) << 32).to_le_bytes()
 }
 
-/// What follows the first piece, compressed by whoever needs the next part of it first.
+/// The shared chunks after the first. Each part is compressed lazily by the first response that needs it.
 struct Rest {
     pieces: Arc<Vec<Bytes>>,
     made: RwLock<Made>,
@@ -141,7 +141,7 @@ struct Rest {
 #[derive(Default)]
 struct Made {
     pieces: Vec<Bytes>,
-    /// Of everything, once it is made.
+    /// Checksum of all shared chunks, set once compression is complete.
     sum: Option<Arc<Crc>>,
 }
 
@@ -151,7 +151,7 @@ struct Maker {
     next: usize,
 }
 
-/// Those that are under way, by a hash of their pieces.
+/// Compressions in progress, keyed by a hash of their chunks.
 #[derive(Default)]
 struct InProgress {
     hasher: ahash::RandomState,
@@ -161,7 +161,7 @@ struct InProgress {
 static UNDER_WAY: LazyLock<InProgress> = LazyLock::new(InProgress::default);
 
 impl Rest {
-    /// The one that is under way with the same pieces, or a new one.
+    /// Joins the compression in progress for the same chunks, or starts a new one.
     fn join(pieces: Arc<Vec<Bytes>>) -> Arc<Self> {
         let mut hasher = UNDER_WAY.hasher.build_hasher();
         pieces.iter().skip(1).for_each(|piece| identity(piece).hash(&mut hasher));
@@ -184,13 +184,13 @@ impl Rest {
         rest
     }
 
-    /// Whether these pieces follow the first: they are alive on both sides, so that no other can lie in their place.
+    /// Whether all chunks after the first are identical. Both sets are alive, so their addresses cannot have been reused.
     fn is_of(&self, pieces: &[Bytes]) -> bool {
         let same = |(one, other): (&Bytes, &Bytes)| identity(one) == identity(other);
         self.pieces.len() == pieces.len() && self.pieces.iter().zip(pieces).skip(1).all(same)
     }
 
-    /// A part of it, and with the last one the checksum of all.
+    /// Returns compressed chunk `number`. The last one comes with the overall checksum.
     async fn piece(&self, number: usize) -> std::io::Result<(Bytes, Option<Arc<Crc>>)> {
         if let Some(made) = self.made.read().piece(number) {
             return Ok(made);
@@ -208,7 +208,7 @@ impl Rest {
     }
 }
 
-/// What tells a piece from all others that are alive: what is in it, or where it lies.
+/// Identifies a live chunk: by content if it is short, otherwise by address.
 fn identity(piece: &Bytes) -> (usize, usize, &[u8]) {
     if piece.len() <= SHORT_BYTES { (piece.len(), 0, piece) } else { (piece.len(), piece.as_ptr().addr(), &[]) }
 }
@@ -221,7 +221,7 @@ impl Made {
 }
 
 impl Maker {
-    /// The next part, and with the last one the checksum of all.
+    /// Produces the next compressed chunk. The last one comes with the overall checksum.
     fn make(&mut self, pieces: &[Bytes]) -> std::io::Result<(Bytes, Option<Arc<Crc>>)> {
         while self.encoder.get_ref().len() < PIECE_BYTES {
             let Some(piece) = pieces.get(self.next) else {
@@ -243,7 +243,7 @@ mod tests {
 
     use super::*;
 
-    /// A list at a version; the objects are those of the cache.
+    /// The chunks of a list at `version`. Object buffers are shared, as they are with the cache.
     fn list(version: usize, objects: &[Bytes]) -> Arc<Vec<Bytes>> {
         let between = |object: &Bytes| [Bytes::from_static(b",{"), object.clone()];
         let mut pieces = vec![format!("{{\"version\":{version},\"items\":[").into()];
@@ -266,14 +266,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn lists_of_the_same_objects_are_compressed_once_and_each_is_whole() {
+    async fn lists_of_same_objects_share_compression_and_decompress_correctly() {
         for count in [0, 1, 300] {
             let mut objects = objects(count);
             let lists = [list(7, &objects), list(12345, &objects)];
             let rests = lists.clone().map(Rest::join);
             assert!(Arc::ptr_eq(&rests[0], &rests[1]));
             for list in &lists {
-                // By two at once: each goes on where the other has been.
+                // Two concurrent readers reuse each other's compressed chunks.
                 let (one, other) = tokio::join!(unpacked(joined(list.clone())), unpacked(joined(list.clone())));
                 assert_eq!(one, list.concat());
                 assert_eq!(other, one);
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_client_that_goes_away_keeps_nobody_from_the_rest() {
+    async fn client_disconnect_does_not_affect_shared_compression() {
         let list = list(7, &objects(300));
         let mut gone = joined(list.clone());
         assert!(gone.frame().await.unwrap().is_ok());

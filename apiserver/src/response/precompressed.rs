@@ -14,33 +14,33 @@ use hyper::body::{Frame, SizeHint};
 
 use super::{Body, BodyError, gzip};
 
-/// What is unpacked at once: a client that does not read holds no more.
+/// Bytes decompressed at a time, which bounds the memory held for a stalled client.
 const PIECE_BYTES: usize = 64 * 1024;
 
-/// A body in gzip.
+/// A gzip-compressed body.
 pub struct Precompressed {
     bytes: Bytes,
-    /// Bytes that it has unpacked.
+    /// Uncompressed length in bytes.
     length: usize,
 }
 
 impl Precompressed {
-    /// Compresses a body, and takes its time for that: it is sent many times.
+    /// Compresses at a higher level than streaming compression, because the body is sent many times.
     #[must_use]
     pub fn new(plain: &[u8]) -> Self {
         let mut encoder = GzEncoder::new(Vec::new(), Compression::new(4));
-        // Writing into memory does not fail.
+        // Writing to a `Vec` cannot fail.
         let bytes = encoder.write_all(plain).and_then(|()| encoder.finish()).unwrap_or_default();
         Self { bytes: bytes.into_boxed_slice().into(), length: plain.len() }
     }
 
-    /// Whether the client of a request gets it compressed.
+    /// Whether the body should be sent compressed for this request.
     #[must_use]
     pub fn suits(&self, request: &HeaderMap) -> bool {
         gzip::pays(request, self.length as u64)
     }
 
-    /// An answer with it, as it is.
+    /// Sets the compressed bytes as the body of `answer`.
     #[must_use]
     pub fn as_body_of(&self, answer: Response<Body>) -> Response<Body> {
         let mut answer = answer.map(|_| super::full(self.bytes.clone()));
@@ -48,7 +48,7 @@ impl Precompressed {
         answer
     }
 
-    /// What it was.
+    /// Returns a body that decompresses as it streams.
     #[must_use]
     pub fn unpacked(&self) -> Body {
         Unpacked { decoder: GzDecoder::new(self.bytes.clone().reader()), left: self.length }.boxed_unsync()
@@ -57,7 +57,7 @@ impl Precompressed {
 
 struct Unpacked {
     decoder: GzDecoder<Reader<Bytes>>,
-    /// Bytes that are still to come.
+    /// Remaining uncompressed bytes.
     left: usize,
 }
 

@@ -6,12 +6,12 @@ use tokio_tungstenite::{
     tungstenite::protocol::{Role, WebSocketConfig},
 };
 
-/// Longest message of a client, who has no more to say than that it is there.
+/// Size limit of a client message. Clients only need to send keepalives.
 const HEARD_BYTES_MAX: usize = 4096;
-/// What may wait for a client that does not read: more than the largest event. Answers to its pings would pile up without end.
+/// Write buffer limit, larger than any event. Without it, pongs to a client that does not read would accumulate without bound.
 const WAITING_BYTES_MAX: usize = 32 << 20;
 
-/// The server's end of a connection that has become such a socket.
+/// Wraps an upgraded connection as the server side of a WebSocket.
 pub async fn open<S: AsyncRead + AsyncWrite + Unpin>(connection: S) -> WebSocketStream<S> {
     let config = WebSocketConfig::default()
         .read_buffer_size(HEARD_BYTES_MAX)
@@ -29,14 +29,14 @@ mod tests {
     use super::*;
     use crate::testing::damage::damaged;
 
-    /// A client's frame, with a mask that changes nothing.
+    /// A client frame with an all-zero mask.
     fn frame(kind: u8, contents: &[u8]) -> Vec<u8> {
         let [high, low] = u16::try_from(contents.len()).unwrap().to_be_bytes();
         let length = if contents.len() < 126 { vec![0x80 | low] } else { vec![0xfe, high, low] };
         [vec![kind], length, vec![0; 4], contents.to_vec()].concat()
     }
 
-    /// The lengths of the messages that are heard of these bytes, and what ends them.
+    /// Returns the lengths of the messages decoded from `said`, and the error that ended the stream.
     async fn heard(said: &[u8]) -> (Vec<usize>, Option<Error>) {
         let (mut socket, mut lengths) = (open(tokio::io::join(said, tokio::io::sink())).await, Vec::new());
         loop {
@@ -49,7 +49,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_long_message_is_refused_however_it_is_cut() {
+    async fn oversized_message_is_rejected_even_if_fragmented() {
         let most = vec![0; HEARD_BYTES_MAX];
         assert_eq!(heard(&frame(0x82, &most)).await.0, [HEARD_BYTES_MAX]);
         let announced = frame(0x82, &vec![0; HEARD_BYTES_MAX + 1])[..8].to_vec();
@@ -60,14 +60,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_waits_for_a_client_is_bounded() {
+    async fn write_buffer_is_bounded() {
         let mut socket = open(tokio::io::join(tokio::io::empty(), tokio::io::sink())).await;
         assert!(socket.send(Message::binary(vec![0_u8; crate::limits::BODY_BYTES_MAX * 6])).await.is_ok());
         assert!(socket.send(Message::binary(vec![0_u8; WAITING_BYTES_MAX])).await.is_err());
     }
 
     #[tokio::test]
-    async fn damaged_frames_come_to_an_end_and_make_nothing_up() {
+    async fn corrupt_frames_terminate_and_yield_no_more_than_the_input() {
         let frames = [frame(0x81, "grüß".as_bytes()), frame(0x02, &[7; 130]), frame(0x89, b"ping"), frame(0x80, b"end")];
         let valid = [frames.concat(), frame(0x88, b"\x03\xe8bye")].concat();
         assert_eq!(heard(&valid).await.0, [6, 133]);

@@ -37,36 +37,35 @@ use crate::{
 const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(10);
 /// How long a client may take to send a request's headers.
 const HEADER_DEADLINE: Duration = Duration::from_secs(30);
-/// A connection without a request for this long is asked to go, as kube-apiserver does it: clients close theirs by then.
+/// Idle connections are shut down gracefully after this, as in kube-apiserver. Clients normally close theirs by then.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
-/// Headers of one request over HTTP/1.1, for which room is made each time. A proxy names each group of a user in one; nobody is in
-/// more groups than some thousand.
+/// Maximum number of HTTP/1.1 headers; space for them is allocated per request. A proxy sends one header per group, and a user
+/// may be in a thousand or so.
 const HEADERS_MAX: usize = 2000;
-/// Bytes of the headers of one request: what kube-apiserver takes.
+/// Total header size limit of a request, as in kube-apiserver.
 const HEADER_BYTES_MAX: u32 = 1 << 20;
-/// Streams that one HTTP/2 connection may have open. An agent watches each Secret and ConfigMap of its pods over the same one.
+/// Maximum concurrent streams per HTTP/2 connection. An agent watches all Secrets and ConfigMaps of its pods over one connection.
 const STREAMS_MAX: u32 = 1000;
-/// Bytes of bodies that wait in one HTTP/2 connection, as kube-apiserver has it: those of requests whose turn has not come may not
-/// hold up the ones whose turn it is.
+/// HTTP/2 connection window, as in kube-apiserver. The unread bodies of queued requests must not block executing requests.
 const WAITING_BYTES_MAX: u32 = 25 << 20;
 
-/// Takes connections, and says who is at their other end.
+/// Terminates TLS and identifies the peer by its client certificate.
 #[derive(Clone)]
 pub(super) struct Acceptor {
     pub tls: Arc<rustls::ServerConfig>,
     pub clients: Clients,
 }
 
-/// What a connection leads to.
+/// The handlers that serve a connection.
 #[derive(Clone)]
 pub(super) struct Server {
     pub handle: Handle,
     pub grpc: Grpc,
-    /// Whose port it came in by, if not the API's.
+    /// The component whose port accepted the connection; `None` for the API port.
     pub component: Option<Component>,
 }
 
-/// Serves a connection that was accepted.
+/// Performs the TLS handshake on an accepted connection and serves it.
 pub(super) async fn serve(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     address: Option<SocketAddr>,
@@ -83,23 +82,23 @@ pub(super) async fn serve(
     converse(stream, Session { server, client, address, calls, leaving }, IDLE_TIMEOUT).await;
 }
 
-/// What all requests of a connection have in common.
+/// State shared by all requests on a connection.
 struct Session {
     server: Server,
     client: Peer,
     address: Option<SocketAddr>,
     calls: RequestExecutor,
-    /// Cancelled for this connection alone, or with the server.
+    /// Triggers graceful shutdown of this connection. A child of the server's shutdown token.
     leaving: CancellationToken,
 }
 
-/// Speaks HTTP, with a client that may be without a request for so long.
+/// Serves HTTP until the connection closes, is shut down, or has no request for `idle_timeout`.
 async fn converse(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, conversation: Session, idle_timeout: Duration) {
     let conversation = Arc::new(conversation);
     let (calls, leaving) = (conversation.calls.clone(), conversation.leaving.clone());
     let service = service_fn(move |request| {
         let (conversation, turn) = (Arc::clone(&conversation), conversation.calls.begin());
-        // Boxed, for hyper moves what it gets several times.
+        // Boxed because hyper moves the future several times.
         Box::pin(async move { Ok::<_, Infallible>(TrackedBody::wrap(turn, conversation.answer(request).await)) })
     });
     let mut builder = auto::Builder::new(calls.clone());
@@ -127,7 +126,7 @@ async fn converse(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, 
     serving.as_mut().graceful_shutdown();
     tokio::select! {
         _ = poll_fn(|context| stream.poll_turn(serving.as_mut(), context)) => {}
-        // Who does not go is sent away.
+        // Force-close the connection if the client ignores the graceful shutdown.
         () = calls.idle(idle_timeout) => {}
     }
 }
@@ -141,7 +140,7 @@ impl Session {
         }
         let (is_head, id) = (request.method() == Method::HEAD, audit::identify(request.headers_mut()));
         let origin = settings.origins.of(request.headers());
-        // A browser asks what it may send without saying who its user is.
+        // CORS preflight requests carry no credentials.
         let is_preflight = origin.is_some() && request.method() == Method::OPTIONS;
         let mut answer = if is_preflight { response::nothing() } else { self.authenticated(request).await };
         if let Some(origin) = origin {
@@ -161,7 +160,7 @@ impl Session {
         let server = self.server.handle.server();
         let now = Timestamp::now();
         if self.client.has_ended(now) {
-            // It may have another certificate by now, which it shows to the next connection.
+            // Force a reconnect, so that the client can present a renewed certificate.
             self.leaving.cancel();
         }
         let found = server.authenticator.authenticate(&self.client, request.uri().path(), request.headers(), now).await;

@@ -8,10 +8,10 @@ use crate::{proxy, request::RequestInfo};
 
 const FLAGS: [&str; 4] = ["stdin", "stdout", "stderr", "tty"];
 
-/// The options that a request gives.
+/// Builds the options object of `kind` from the request's query or path.
 ///
 /// # Errors
-/// 400 for ports that are none.
+/// 400 for an invalid port.
 pub fn options(kind: &str, info: &RequestInfo) -> Result<Value, Status> {
     let mut options = json!({ "kind": kind, "apiVersion": "v1" });
     match kind {
@@ -36,7 +36,7 @@ pub fn options(kind: &str, info: &RequestInfo) -> Result<Value, Status> {
         _ => {
             let path = percent_decode_str(proxy::path_behind(&info.path)).decode_utf8_lossy();
             if !path.is_empty() {
-                // Whoever is behind may read several slashes as one: a policy sees one.
+                // The backend may collapse leading slashes, so admission must get the collapsed path.
                 options["path"] = json!(format!("/{}", path.trim_start_matches('/')));
             }
         }
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn options_are_those_of_their_kind() {
+    fn options_are_parsed_according_to_kind() {
         for (kind, path, expected) in [
             (
                 "PodExecOptions",

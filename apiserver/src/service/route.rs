@@ -24,7 +24,7 @@ use crate::{
     response::{self, Body},
 };
 
-/// Headers that say how a request was sorted.
+/// Response headers that report the request's API Priority and Fairness classification.
 const FLOW_SCHEMA_UID: &str = "x-kubernetes-pf-flowschema-uid";
 const PRIORITY_LEVEL_UID: &str = "x-kubernetes-pf-prioritylevel-uid";
 
@@ -38,7 +38,7 @@ fn error_response(call: &Call, status: &Status) -> Response<Body> {
 }
 
 impl ApiServer {
-    /// Answers a request, whatever happens to it.
+    /// Handles a request. Errors and panics become Status responses.
     pub(crate) async fn handle(&self, mut call: Call, notes: EarlyAnnotations) -> Response<Body> {
         let began = std::time::Instant::now();
         let series = self.counters.of(&call.info, &call.headers, self.serves(&call.info));
@@ -66,7 +66,7 @@ impl ApiServer {
             Some(entry) => audit::end_entry(entry, &call, response).await,
             None => response,
         };
-        // What others answer passes as it is.
+        // Proxied responses are forwarded unchanged.
         if self.passes_on(&call.info) {
             return response;
         }
@@ -74,7 +74,7 @@ impl ApiServer {
         response::compress(&call.headers, response)
     }
 
-    /// Who speaks, and when it is their turn.
+    /// Applies impersonation, then flow control.
     async fn admitted(&self, call: &mut Call) -> Result<Response<Body>, Status> {
         if let Some(other) = Impersonation::of(&call.headers)? {
             self.impersonate(call, &other).await?;
@@ -99,7 +99,7 @@ impl ApiServer {
         let entered = self.gate.enter(class, flowcontrol::seats(&call.info, &self.storage)).await;
         let permit = entered.map_err(|status| self.given_up(call, status))?;
         let _in_flight = self.counters.in_flight(&call.info);
-        // A watch holds its seat until its answer begins, for as long as it likes; one that somebody else answers holds none.
+        // A watch has no timeout and holds its seat until the response starts. A proxied watch releases it immediately.
         let permit = (call.info.verb != "watch" || !self.passes_on(&call.info)).then_some(permit);
         let answer = if call.info.verb == "watch" {
             self.authorized(call).await
@@ -115,16 +115,16 @@ impl ApiServer {
         answer
     }
 
-    /// Counts a request that came to nothing, and returns what it is told.
+    /// Counts a request that flow control or a timeout terminated, and returns `status`.
     fn given_up(&self, call: &Call, status: Status) -> Status {
         let series = self.counters.of(&call.info, &call.headers, self.serves(&call.info));
         self.counters.count_termination(&series, status.code);
         status
     }
 
-    /// Reads the body, unless it is passed on. Before its user may make the request it would be memory for everybody to take; now
-    /// there are as many as there are seats. That of a read means nothing, and who may only read, as strangers do, would hold a
-    /// seat with it.
+    /// Reads the body unless the request is proxied. Runs after authorization, so unauthorized clients cannot consume memory and
+    /// flow control seats bound the buffered bodies. The body of a read is ignored, or a read-only or anonymous client could use
+    /// it to hold a seat.
     pub(super) async fn receive(&self, call: &mut Call) -> Result<(), Status> {
         if !self.passes_on(&call.info)
             && let Some(coming) = call.coming.get_mut().take()
@@ -166,24 +166,24 @@ impl ApiServer {
     async fn of_resource(&self, call: &Call, resource: &'static Resource) -> Result<Response<Body>, Status> {
         self.storage.filled().await?;
         let info = &call.info;
-        // Rights in a namespace say nothing of what lies in none.
+        // Permissions in a namespace must not grant access to cluster-scoped resources.
         let is_itself = resource.key == NAMESPACES && info.name == info.namespace;
         if !resource.key.namespaced && !info.namespace.is_empty() && !is_itself {
             return Err(Status::no_such_path());
         }
-        // Of all namespaces together there are only lists.
+        // Only list and watch work across all namespaces.
         if resource.key.namespaced
             && resource.is_stored()
             && info.namespace.is_empty()
             && !matches!(info.verb.as_str(), "list" | "watch")
         {
-            // Nothing serves such a path of a custom resource, whatever the method.
+            // For a custom resource, such a path is 404 for any method.
             let is_served = info.name.is_empty() && resource.strategy.custom().is_none();
             return Err(if is_served { Status::method_not_allowed() } else { Status::no_such_path() });
         }
-        // What is asked for less often, or does more, has its own room: a request for an object is copied with all that is not boxed.
+        // Rare or large handlers are boxed: unboxed futures enlarge the future that is moved for every request.
         if !info.subresource.is_empty() {
-            // On the old paths of watches every method takes the right to watch alone, which is none to do anything else.
+            // On the deprecated `/watch/` paths, any method is authorized as `watch`, which must not permit other operations.
             if info.verb == "watch" {
                 return Err(Status::no_such_path());
             }
@@ -220,8 +220,7 @@ impl ApiServer {
         }
     }
 
-    /// The resource that a path names. One that this server does not know may be of a definition that it has not heard
-    /// of yet.
+    /// Looks up a resource. On a miss, waits for the cache to catch up, in case its CRD was just created.
     pub async fn find(&self, group: &str, version: &str, plural: &str) -> Result<&'static Resource, Status> {
         let known = || registry::find(group, version, plural).or_else(|| self.storage.caches.custom.find(group, version, plural));
         if let Some(resource) = known() {
@@ -235,7 +234,7 @@ impl ApiServer {
 
     async fn subresource(&self, call: &Call, resource: &'static Resource) -> Result<Response<Body>, Status> {
         let info = &call.info;
-        // What is done in a pod or by whoever is behind it cannot be tried out.
+        // Connect requests have side effects in the backend, so they cannot be dry-run.
         if info.is_connection() && info.query.contains_key("dryRun") {
             return Err(Status::bad_request("dryRun is not supported"));
         }
@@ -262,7 +261,7 @@ impl ApiServer {
                 token_request::set_defaults(&mut request);
                 let asked = admission::Request::of(call, resource, Operation::Create, &info.name)?;
                 self.admission.mutate(&asked, &mut request, &Value::Null).await?;
-                // Not before: a node that names no audience is judged by that.
+                // Only after the mutating phase, which must see whether a node requested no audience.
                 token_request::complete(&self.authenticator, &info.name, &mut request);
                 self.admission.validate(&asked, &request, &Value::Null).await?;
                 call.warnings.extend(token_request::shorten(&mut request, self.options.settings.token_life_max));
@@ -284,7 +283,7 @@ impl ApiServer {
                 self.may_connect(call).await?;
                 crate::kubelet::port_forward(self, call, &options).await
             }
-            // What leads to a node or a pod is no part of the object.
+            // Connect subresources are not views of the stored object.
             _ if part.kind.ends_with("Options") => Err(Status::no_such_path()),
             (_, "get") => read::get(self, call, resource).await,
             (name, "update") => write::update(self, call, resource, write::Part::of(name)).await,
@@ -293,14 +292,14 @@ impl ApiServer {
         }
     }
 
-    /// What a connection asks for once admission has agreed.
+    /// Runs admission on a connect request and returns the resulting options.
     async fn admit_connection(&self, call: &Call, resource: &'static Resource, kind: &str) -> Result<Value, Status> {
         let mut options = connection::options(kind, &call.info)?;
         self.admit(call, resource, Operation::Connect, &call.info.name, &mut options).await?;
         Ok(options)
     }
 
-    /// Admission of what is not stored: connections and reviews.
+    /// Runs admission for objects that are not stored: connect options and reviews.
     async fn admit(
         &self,
         call: &Call,
@@ -321,7 +320,7 @@ impl ApiServer {
         let accepted = negotiate::accept_without_tables(&call.headers)?;
         let mut review = body::decode_new(call, resource)?;
         write::check_namespace(&mut review, resource, &call.info.namespace)?;
-        // Nobody may give most of them a name, but whoever judges them is told one.
+        // Most reviews must not have a name, but admission receives any name that was set.
         let name = meta::name(&review).to_owned();
         self.admit(call, resource, Operation::Create, &name, &mut review).await?;
         let answer = if key.group == "authentication.k8s.io" {

@@ -9,9 +9,9 @@ use kontiki_api::status::Status;
 use serde::{Deserialize, Serialize};
 
 const VERSION: &str = "meta.k8s.io/v1";
-/// Stands for "now".
+/// Sentinel revision for the current state.
 const NOW: i64 = -1;
-/// Longer tokens hold no key.
+/// A longer token cannot hold a valid key.
 const TOKEN_BYTES_MAX: usize = 4096;
 
 #[derive(Serialize, Deserialize)]
@@ -24,16 +24,16 @@ struct Wire {
     start: String,
 }
 
-/// What a token says.
+/// A decoded continue token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Token {
     /// First key of the page.
     pub start: String,
-    /// Revision of the list; `None` for what is there now.
+    /// Revision of the list; `None` for the current state.
     pub revision: Option<i64>,
 }
 
-/// The token for a page that begins with a key below `prefix`.
+/// Encodes a token for the page that begins at `start`, a key under `prefix`.
 #[must_use]
 pub fn encode(prefix: &str, start: &str, revision: Option<i64>) -> String {
     let start = start.strip_prefix(prefix).unwrap_or(start).to_owned();
@@ -41,10 +41,10 @@ pub fn encode(prefix: &str, start: &str, revision: Option<i64>) -> String {
     BASE64_URL_SAFE_NO_PAD.encode(serde_json::to_vec(&wire).unwrap_or_default())
 }
 
-/// Reads a token for a list of the keys below `prefix`.
+/// Decodes a token for a list of the keys under `prefix`.
 ///
 /// # Errors
-/// 400, in the words of Kubernetes.
+/// 400, with the same messages as Kubernetes.
 pub fn decode(text: &str, prefix: &str) -> Result<Token, Status> {
     let refuse = |why: &str| Status::bad_request(format!("invalid continue token: continue key is not valid: {why}"));
     if text.len() > TOKEN_BYTES_MAX {
@@ -77,7 +77,7 @@ mod tests {
     const PREFIX: &str = "/registry/pods/a/";
 
     #[test]
-    fn a_token_leads_to_where_the_list_stopped() {
+    fn token_round_trips() {
         for revision in [Some(7), None] {
             let token = decode(&encode(PREFIX, "/registry/pods/a/x\0", revision), PREFIX).unwrap();
             assert_eq!(token, Token { start: "/registry/pods/a/x\0".into(), revision });
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn no_token_leads_out_of_its_list() {
+    fn malformed_and_path_traversal_tokens_are_rejected() {
         let forged = |start: &str, revision: i64, version: &str| {
             let text = serde_json::json!({"v": version, "rv": revision, "start": start}).to_string();
             decode(&BASE64_URL_SAFE_NO_PAD.encode(text), PREFIX)
@@ -102,12 +102,12 @@ mod tests {
     }
 
     #[test]
-    fn every_revision_below_zero_stands_for_now() {
+    fn negative_revision_means_current_state() {
         assert_eq!(decode(&encode(PREFIX, "x", Some(-5)), PREFIX).unwrap().revision, None);
     }
 
     #[test]
-    fn a_damaged_token_is_refused_or_stays_in_its_list() {
+    fn corrupt_token_is_rejected_or_stays_within_prefix() {
         use crate::testing::damage::damaged;
         let valid = encode(PREFIX, "a./.b/..c/d\0", Some(10));
         let outside = damaged(valid.as_bytes(), 2000).into_iter().map(|text| String::from_utf8_lossy(&text).into_owned());

@@ -15,12 +15,12 @@ use super::{
 };
 use crate::metrics::store::timed;
 
-/// How long to look for what became of a creation: the next leader is there within a second.
+/// Timeout for resolving a create with an unknown outcome. A new leader is normally elected within a second.
 const OUTCOME_DEADLINE: Duration = Duration::from_secs(5);
-/// About how long until a store without a leader is asked again.
+/// Average retry delay while the store has no leader.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// An object that is to be created, encoded.
+/// An encoded object, ready to be created.
 pub struct NewObject {
     key: String,
     name: String,
@@ -30,23 +30,23 @@ pub struct NewObject {
 }
 
 impl NewObject {
-    /// Decodes it again.
+    /// Decodes the object in its served version.
     #[must_use]
     pub fn value(&self) -> Value {
         serde_json::from_slice(&self.served).unwrap_or_default()
     }
 }
 
-/// What became of a creation.
+/// The result of a create transaction.
 enum CreateOutcome {
-    /// Done at this revision.
+    /// Committed at this revision.
     Created(i64),
-    /// Something did not hold that has to.
+    /// A comparison failed.
     Refused(pb::TxnResponse),
 }
 
 impl Storage {
-    /// Makes an object ready to be created.
+    /// Encodes an object for creation, in its served and storage versions.
     pub async fn prepare(&self, resource: &Resource, object: Value) -> Result<NewObject, Status> {
         let (name, uid) = (meta::name(&object).to_owned(), meta::uid(&object).to_owned());
         let key = keys::object(resource, meta::namespace(&object), &name);
@@ -54,7 +54,7 @@ impl Storage {
         Ok(NewObject { key, name, uid, served, stored })
     }
 
-    /// Creates an object, which must have no stored one. `None`: something else does not hold that has to.
+    /// Creates an object that must not exist yet. Returns `None` if one of the `holds` conditions fails.
     pub async fn create(
         &self,
         resource: &Resource,
@@ -85,7 +85,7 @@ impl Storage {
         }
     }
 
-    /// Commits a creation. One that did not get to the store is sent again: leaders come and go.
+    /// Commits a create. Resends it once if it was lost, for example in a leader change.
     async fn insert(&self, resource: &Resource, key: &str, uid: &str, request: pb::TxnRequest) -> Result<CreateOutcome, Status> {
         let before = self.caches.current_revision();
         let error = match timed("create", resource, self.kv.txn(request.clone())).await {
@@ -100,7 +100,7 @@ impl Storage {
         }
         match timed("create", resource, self.kv.txn(request)).await {
             Ok(answer) => match first_pair(&answer) {
-                // The first attempt came late.
+                // The first attempt was committed late.
                 Some(pair) if self.is(resource, key, &pair, uid).await => Ok(CreateOutcome::Created(pair.create_revision)),
                 _ => Ok(CreateOutcome::of(answer)),
             },
@@ -111,9 +111,9 @@ impl Storage {
         }
     }
 
-    /// When an object was created, where the store has not said whether it was; `Some(None)` if it was not, and `None` if that
-    /// cannot be told. The history since `before` shows it under its UID, whatever others have made of it: to create it a second
-    /// time could bring back what they have deleted.
+    /// Resolves a create with an unknown outcome. Returns its revision, `Some(None)` if it was not committed, or `None` if that
+    /// cannot be determined. Searches the history since `before` for the UID, because a blind retry could resurrect an object
+    /// that another client has since deleted.
     async fn created_at(&self, resource: &Resource, key: &str, uid: &str, before: i64) -> Option<Option<i64>> {
         if *self.cut_off.borrow() {
             return None;
@@ -143,13 +143,13 @@ impl Storage {
         tokio::time::timeout(OUTCOME_DEADLINE, look).await.ok()?
     }
 
-    /// Whether a value of the store is the object of that UID.
+    /// Whether a stored value is the object with this UID.
     async fn is(&self, resource: &Resource, key: &str, pair: &mvccpb::KeyValue, uid: &str) -> bool {
         self.current(resource, key, pair).await.is_ok_and(|found| found.object.uid() == uid)
     }
 }
 
-/// The name of a new object is taken. Whoever waits for the one that has it to go is told that it does.
+/// Builds the `AlreadyExists` error, noting whether the existing object is being deleted.
 #[must_use]
 pub fn taken(resource: &Resource, name: &str, is_deleting: bool) -> Status {
     let mut status = Status::already_exists(resource.key.group, resource.key.plural, name);

@@ -10,12 +10,12 @@ use kontiki_store::{error::Error, kv::Kv};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// How long a lease is given to further Events at most; and no longer than a twentieth of their life.
+/// Maximum time that a lease is reused for new Events. Reuse is also capped at 5% of the TTL.
 const SHARED_MAX: Duration = Duration::from_secs(60);
-/// Most Events that share a lease: they end in one write.
+/// Maximum number of Events per lease. They are all deleted in one write when it expires.
 const EVENTS_MAX: u32 = 1000;
 
-/// The leases of Events.
+/// Grants and reuses store leases for Events.
 #[derive(Debug)]
 pub struct EventLeases {
     life: Duration,
@@ -25,22 +25,22 @@ pub struct EventLeases {
 #[derive(Clone, Copy, Debug)]
 struct Lease {
     id: i64,
-    /// Until then it lasts for an Event's whole life.
+    /// Until this time, the lease still covers a full Event TTL.
     good_until: Instant,
     events: u32,
 }
 
 impl EventLeases {
-    /// Leases for Events that live so long; zero is for ever.
+    /// `life` is the Event TTL. Zero disables expiry.
     #[must_use]
     pub fn new(life: Duration) -> Self {
         Self { life, last: Mutex::default() }
     }
 
-    /// A lease that lasts for an Event's whole life from now on; none where Events live for ever.
+    /// Returns the ID of a lease that covers a full Event TTL, or 0 if expiry is disabled.
     ///
     /// # Errors
-    /// The store grants none.
+    /// The store fails to grant a lease.
     pub async fn next(&self, kv: &dyn Kv) -> Result<i64, Error> {
         if self.life.is_zero() {
             return Ok(0);
@@ -50,7 +50,7 @@ impl EventLeases {
             lease.events += 1;
             return Ok(lease.id);
         }
-        // Leases last for whole seconds.
+        // Lease TTLs are whole seconds.
         let shared = Duration::from_secs(self.life.as_secs() / 20).min(SHARED_MAX);
         let ttl = (self.life + shared).as_secs().cast_signed();
         let id = kv.lease_grant(pb::LeaseGrantRequest { ttl, id: 0 }).await?.id;
@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn events_that_live_for_ever_have_no_lease() {
+    async fn zero_ttl_grants_no_lease() {
         let kv = crate::testing::options().kv;
         assert_eq!(EventLeases::new(Duration::ZERO).next(&*kv).await.ok(), Some(0));
     }

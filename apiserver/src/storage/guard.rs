@@ -13,37 +13,34 @@ use super::{
 };
 use crate::addresses::Refusal;
 
-/// Keys that one list of a transaction writes.
+/// Maximum number of guard writes in one operation list of a transaction.
 const WRITES_AT_ONCE: usize = 64;
 
-/// The keys of one write.
+/// The keys that one write claims and releases.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Guard {
-    /// Keys that must be free, and are taken.
+    /// Keys to claim. They must not exist yet.
     pub take: Vec<Claim>,
-    /// Keys that are given back.
+    /// Keys to delete.
     pub release: Vec<String>,
-    /// Where those to take were seen to be free; needed for more than [`Guard::UNSEEN_MAX`] of them.
+    /// The range read that found the keys in `take` free. Required for more than [`Guard::UNSEEN_MAX`] keys.
     pub seen: Option<Seen>,
 }
 
-/// A key that is taken, and what stands there from then on.
+/// A key to claim and the value to store under it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Claim {
-    /// The key.
     pub key: String,
-    /// The value.
     pub value: Bytes,
-    /// What is told if somebody else has it; nothing, if another key would do as well.
+    /// The error to report if the key is taken; `None` if another key can be allocated instead.
     pub refusal: Option<Refusal>,
 }
 
-/// A look at all keys below a prefix. The write fails if any has come there since.
+/// A prior read of all keys under a prefix. The write fails if a key has been created there since.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Seen {
-    /// What the keys begin with.
     pub prefix: &'static str,
-    /// The store's revision at the look.
+    /// The store revision of the read.
     pub revision: i64,
 }
 
@@ -67,7 +64,7 @@ impl Seen {
 }
 
 impl Guard {
-    /// Keys that one write can take without a look at them before.
+    /// Maximum number of keys that a write can claim without a prior range read.
     pub const UNSEEN_MAX: usize = 32;
 
     /// The claims that are compared one by one.
@@ -77,7 +74,7 @@ impl Guard {
 }
 
 impl Storage {
-    /// A claim that is an object is stored as objects of its resource are.
+    /// Adds the guard's comparisons and writes. A claim that is an API object is encrypted like others of its resource.
     pub(super) fn add_guard(&self, request: &mut pb::TxnRequest, guard: &Guard) -> Result<(), Status> {
         request.compare.extend(guard.unseen().map(|claim| is_absent(&claim.key)).chain(guard.seen.map(Seen::is_still_so)));
         let mut writes = Vec::with_capacity(guard.take.len() + guard.release.len());
@@ -94,7 +91,7 @@ impl Storage {
     }
 }
 
-/// Writes, many of them in transactions within.
+/// Splits writes into nested transactions if there are too many for one list.
 fn bundled(writes: Vec<pb::RequestOp>) -> Vec<pb::RequestOp> {
     if writes.len() <= WRITES_AT_ONCE {
         return writes;
@@ -106,13 +103,13 @@ fn bundled(writes: Vec<pb::RequestOp>) -> Vec<pb::RequestOp> {
     writes.chunks(WRITES_AT_ONCE).map(within).collect()
 }
 
-/// Asks a transaction that fails for the object, and for what may have been in the way of its claims.
+/// Makes the transaction's failure branch read the object and any keys that conflict with its claims.
 pub(super) fn ask_for_taken(request: &mut pb::TxnRequest, key: &str, guard: &Guard) {
     request.failure.push(get(key));
     request.failure.extend(guard.unseen().map(|claim| get(&claim.key)).chain(guard.seen.map(Seen::ask_for_newcomer)));
 }
 
-/// What is to be told of the keys that [`ask_for_taken`] has found taken.
+/// Returns the errors for the keys that [`ask_for_taken`] found taken.
 pub(super) fn refusals(answer: &pb::TxnResponse, guard: &Guard) -> Vec<Refusal> {
     let answers = answer.responses.iter().skip(1);
     let taken = guard.unseen().zip(answers).filter(|(_, response)| pair(response).is_some());
@@ -129,7 +126,7 @@ mod tests {
     use crate::{storage::Written, testing};
 
     #[tokio::test]
-    async fn keys_that_were_seen_free_are_not_taken_once_somebody_has_come_there() {
+    async fn claim_fails_if_a_key_was_created_after_the_range_read() {
         let handle = testing::server().await;
         let (storage, resource) = (&handle.server().storage, registry::of(&CONFIG_MAPS).unwrap());
         let create = async |name: &str, revision: i64| {

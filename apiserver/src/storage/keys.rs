@@ -10,14 +10,14 @@ pub fn object(resource: &Resource, namespace: &str, name: &str) -> String {
     if resource.key.namespaced { format!("{prefix}{namespace}/{name}") } else { format!("{prefix}{name}") }
 }
 
-/// Prefix of the keys in a namespace, or of all where it is empty.
+/// Key prefix of a namespace, or of all namespaces if `namespace` is empty.
 #[must_use]
 pub fn collection(resource: &Resource, namespace: &str) -> String {
     let prefix = &resource.prefix;
     if namespace.is_empty() || !resource.key.namespaced { prefix.clone() } else { format!("{prefix}{namespace}/") }
 }
 
-/// The first key after all that begin with `prefix`.
+/// The exclusive end of the key range with this prefix.
 #[must_use]
 pub fn range_end(prefix: &str) -> Bytes {
     let mut end = prefix.as_bytes().to_vec();
@@ -37,7 +37,7 @@ mod tests {
     };
 
     #[test]
-    fn keys_are_kube_apiservers() {
+    fn key_layout_matches_kube_apiserver() {
         let key = |key: &ResourceKey, namespace| object(registry::of(key).unwrap(), namespace, "x");
         assert_eq!(key(&PODS, "default"), "/registry/pods/default/x");
         assert_eq!(key(&NODES, ""), "/registry/minions/x");

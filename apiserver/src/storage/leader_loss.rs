@@ -6,7 +6,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::limits::CUT_OFF_AFTER;
 
-/// Tells when this member has been without a leader for too long, and when it has one again.
+/// Returns a flag that is set after `CUT_OFF_AFTER` without a leader, and cleared when there is one again.
 pub fn follow(mut leadership: watch::Receiver<Leadership>, shutdown: CancellationToken) -> watch::Receiver<bool> {
     let (sender, receiver) = watch::channel(false);
     tokio::spawn(async move {

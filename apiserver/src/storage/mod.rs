@@ -33,58 +33,57 @@ pub use guard::{Claim, Guard, Seen};
 pub use read::{ListOptions, Page, VersionMatch};
 pub use write::{Condition, Outcome, Transaction, Written};
 
-/// Objects in the store and in the cache beside it. Cheap to clone.
+/// Access to API objects through the store and the watch caches. Cheap to clone.
 #[derive(Clone)]
 pub struct Storage {
-    /// The store.
     pub kv: Arc<dyn Kv>,
-    /// The caches that it feeds.
+    /// Watch caches, fed from `kv`.
     pub caches: Arc<Caches>,
-    /// How values lie in the store.
+    /// Encryption at rest.
     pub encryption: Encryption,
-    /// How long Events lie there.
+    /// Leases that expire Events.
     pub event_leases: Arc<EventLeases>,
-    /// Whether this member has been without a leader for too long: what it has may be old, and it may not say so.
+    /// Whether this member has had no leader for too long. Its data may be stale and must not be served as current.
     pub cut_off: watch::Receiver<bool>,
-    /// The ways to the webhooks that convert objects and admit them.
+    /// Connections to conversion and admission webhooks.
     pub connections: Arc<Connections>,
-    /// The way to those of them that are behind this server itself.
+    /// Transport for webhooks that are reached through this server itself.
     pub loopback: Loopback,
 }
 
 impl Storage {
-    /// A value as it is put under a key.
+    /// Encrypts a value for storage under `key`, if encryption is configured.
     fn seal(&self, resource: &Resource, key: &str, value: Bytes) -> Result<Bytes, Status> {
         self.encryption.seal(resource, key, value).map_err(Status::internal_error)
     }
 
-    /// A value that was found under a key.
+    /// Decrypts a value read from `key`, if it is encrypted.
     fn open(&self, resource: &Resource, key: &str, stored: &Bytes) -> Result<Opened, Status> {
         self.encryption.open(resource, key, stored).map_err(Status::internal_error)
     }
 }
 
-/// What the API says of a write when nobody knows whether it was done, in Kubernetes' words. It names no time after which to ask
-/// again: clients would send the write a second time by themselves.
+/// The error for a write with an unknown outcome, as in Kubernetes. It has no `Retry-After`, which would make clients resend the
+/// write automatically.
 #[must_use]
 pub fn unknown_outcome(error: &StoreError) -> Status {
     Status::failure(500, "", error.to_string())
 }
 
-/// Whether the store has refused an object for its size. It is kept without the owners of its fields then, if that is enough.
+/// Whether the store rejected an object as too large. The caller then retries without `managedFields`.
 #[must_use]
 pub fn is_too_large(status: &Status) -> bool {
     status.code == 500 && status.message == StoreError::RequestTooLarge.to_string()
 }
 
-/// What the API says when the store cannot do something.
+/// Maps a store error to an API Status.
 #[must_use]
 pub fn store_failure(error: &StoreError) -> Status {
     let message = error.to_string();
     if message.contains("required revision has been compacted") {
         return Status::expired("The resourceVersion for the provided list is too old.");
     }
-    // The request was not: the store takes less than that.
+    // Not 413: the request was within the API limit, but the store's limit is lower.
     if matches!(error, StoreError::RequestTooLarge) {
         return Status::failure(500, "", message);
     }
@@ -102,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_too_large_for_the_store_is_told_in_its_words() {
+    fn too_large_error_keeps_the_store_message() {
         let status = store_failure(&StoreError::RequestTooLarge);
         assert_eq!((status.code, status.reason.as_str()), (500, ""));
         assert_eq!(status.message, "etcdserver: request is too large");

@@ -20,32 +20,30 @@ use crate::{
 /// How long a read waits for this member to catch up.
 const CATCH_UP_DEADLINE: Duration = Duration::from_secs(3);
 
-/// How `resourceVersion` of a list is meant.
+/// The `resourceVersion` semantics of a list.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum VersionMatch {
-    /// The newest state.
+    /// A consistent read of the latest state.
     #[default]
     Newest,
-    /// Whatever the cache has, at least this.
+    /// The cached state, at this revision or later.
     NotOlderThan(i64),
-    /// Exactly this.
+    /// The state at exactly this revision.
     Exact(i64),
 }
 
-/// What to list.
+/// Scope, filters and pagination of a list.
 #[derive(Clone, Debug, Default)]
 pub struct ListOptions {
     /// Namespace; empty for all.
     pub namespace: String,
-    /// Labels.
     pub labels: LabelSelector,
-    /// Fields.
     pub fields: FieldSelector,
-    /// Most objects; 0 for all.
+    /// Maximum page size; 0 for no limit.
     pub limit: usize,
-    /// Continues a list.
+    /// Token from the previous page; empty for the first.
     pub continue_token: String,
-    /// At which version.
+    /// Ignored if `continue_token` is set.
     pub version: VersionMatch,
 }
 
@@ -60,17 +58,17 @@ impl ListOptions {
 pub struct Page {
     /// Objects in the order of their keys.
     pub objects: Vec<Arc<CachedObject>>,
-    /// Version at which the list is true.
+    /// The revision at which the list is consistent.
     pub revision: i64,
     /// Token of the next page; empty on the last.
     pub continue_token: String,
-    /// Number of objects after this page, where it is known.
+    /// Number of objects after this page, if known.
     pub remaining: Option<usize>,
 }
 
-/// Message to one whose continue token is older than what history is left.
+/// Error message for a continue token whose revision has been compacted.
 const INCONSISTENT_CONTINUE: &str = "The provided continue parameter is too old to display a consistent list result. You can start a new list without the continue parameter, or use the continue token in this response to retrieve the remainder of the results. Continuing with the provided token results in an inconsistent list - objects that were created, modified, or deleted between the time the first chunk was returned and now may show up in the list.";
-/// Objects that are read from history at a time while a selector looks for its own.
+/// Batch size for reading history when the list has a selector.
 const HISTORY_CHUNK: usize = 500;
 
 impl Storage {
@@ -79,10 +77,10 @@ impl Storage {
         self.caches.of(resource).ok_or_else(missing)
     }
 
-    /// Waits until the caches are filled, without which nobody knows what there is or what bounds it.
+    /// Waits for the initial cache sync. Until then, neither objects nor the policies that constrain them are available.
     ///
     /// # Errors
-    /// 429, as kube-apiserver has it: clients ask again by themselves.
+    /// 429, as in kube-apiserver, which clients retry automatically.
     pub async fn filled(&self) -> Result<(), Status> {
         if self.caches.current_revision() > 0 {
             return Ok(());
@@ -94,9 +92,9 @@ impl Storage {
         }
     }
 
-    /// Waits until the cache has everything that any member has acknowledged.
+    /// Waits until the cache includes every write that any member has acknowledged.
     pub async fn catch_up(&self) -> Result<i64, Status> {
-        // Nothing has been done yet, so a client may ask again, and a change of leader is over within a second.
+        // Safe to retry: there are no side effects yet, and a leader change completes within a second.
         let again = |status: Status| status.with_retry_after(1);
         let unreachable = || again(Status::service_unavailable("the store has no leader or is not responding"));
         let mut cut_off = self.cut_off.clone();
@@ -120,14 +118,14 @@ impl Storage {
         }
     }
 
-    /// One object in its newest state.
+    /// Returns the latest state of an object (a consistent read).
     pub async fn get(&self, resource: &Resource, namespace: &str, name: &str) -> Result<Arc<CachedObject>, Status> {
         self.catch_up().await?;
         let object = self.get_cached(resource, namespace, name)?;
         self.serve_anew(resource, object).await
     }
 
-    /// One object as the cache has it now.
+    /// Returns an object from the cache, which may be stale.
     pub fn get_cached(&self, resource: &Resource, namespace: &str, name: &str) -> Result<Arc<CachedObject>, Status> {
         let key = keys::object(resource, namespace, name);
         let cache = self.cache(resource)?;
@@ -137,7 +135,7 @@ impl Storage {
         })
     }
 
-    /// Refuses what would have to show objects that this server cannot read.
+    /// Fails if any object under `prefix` cannot be decrypted or decoded.
     pub fn all_readable(&self, resource: &Resource, prefix: &str) -> Result<(), Status> {
         match self.cache(resource)?.first_unreadable(prefix) {
             Some((key, why)) => Err(unreadable(&key, &why)),
@@ -145,7 +143,7 @@ impl Storage {
         }
     }
 
-    /// One page of a list.
+    /// Returns one page of a list, in the served version.
     pub async fn list(&self, resource: &'static Resource, options: &ListOptions) -> Result<Page, Status> {
         if resource.strategy.custom().is_some() && options.fields.looks_inside() {
             return self.list_converted(resource, options).await;
@@ -155,8 +153,8 @@ impl Storage {
         Ok(page)
     }
 
-    /// A list whose selector names fields of the served version, which the stored one may not have: all of it, as a
-    /// page may take more objects than it shows.
+    /// Lists with a field selector on the served version, whose fields the storage version may lack. Ignores `limit`, because
+    /// objects can only be filtered after conversion.
     async fn list_converted(&self, resource: &'static Resource, options: &ListOptions) -> Result<Page, Status> {
         let wider = ListOptions { fields: FieldSelector::default(), limit: 0, ..options.clone() };
         let mut page = self.list_stored(resource, &wider).await?;
@@ -180,7 +178,7 @@ impl Storage {
                     self.wait_for(revision).await?;
                 }
                 let cache = self.cache(resource)?;
-                // A token expires as history does, also where nothing has changed since.
+                // A token expires with compaction, even if nothing has changed since.
                 let known = if options.continue_token.is_empty() {
                     cache.snapshot_at(revision, self.caches.current_revision())
                 } else {
@@ -199,12 +197,12 @@ impl Storage {
         }
         self.all_readable(resource, &prefix)?;
         let revision = self.caches.current_revision();
-        // The snapshot may hold changes after `revision`; the list must be true at what it says.
+        // The snapshot may include changes after `revision`, and the list must match the revision that it reports.
         let (snapshot, last) = self.cache(resource)?.snapshot_and_revision();
         Ok(self.page(resource, options, &prefix, &start, &snapshot, revision.max(last)))
     }
 
-    /// A page of a snapshot; a snapshot that has further pages is kept for them.
+    /// Returns a page of a snapshot, and retains the snapshot if more pages follow.
     fn page(
         &self,
         resource: &'static Resource,
@@ -231,7 +229,7 @@ impl Storage {
         page
     }
 
-    /// A list at a revision of the past, from the store, which reads no more than the page needs.
+    /// Lists at a past revision from the store, reading only as much as the page needs.
     async fn list_history(
         &self,
         resource: &'static Resource,
@@ -254,7 +252,7 @@ impl Storage {
             };
             let answer = match timed("list", resource, self.kv.range(request)).await {
                 Ok(answer) => answer,
-                // What was gathered for this page is not sent, so the list goes on where the page began.
+                // The partial page is discarded, so the list must resume at its start.
                 Err(error) => return Err(history_failure(&error, options, prefix, start)),
             };
             let read = i64::try_from(answer.kvs.len()).unwrap_or(i64::MAX);
@@ -284,12 +282,12 @@ impl Storage {
     }
 }
 
-/// What a list says of an object that this server cannot read.
+/// The list error for an object that cannot be decrypted or decoded.
 fn unreadable(key: &str, why: &str) -> Status {
     Status::internal_error(format!("unable to transform key {key:?}: {why}"))
 }
 
-/// Why the past cannot be read: when it is compacted, the rest of a list can still be had as it is now.
+/// Maps a failed history read to a Status. After a compaction, it includes a token to continue from the current state.
 fn history_failure(error: &StoreError, options: &ListOptions, prefix: &str, from: &str) -> Status {
     let status = store_failure(error);
     if status.code != 410 || options.continue_token.is_empty() {
@@ -301,12 +299,12 @@ fn history_failure(error: &StoreError, options: &ListOptions, prefix: &str, from
 }
 
 impl Page {
-    /// The least key after that of its last object.
+    /// The smallest key after the page's last object.
     fn next_key(&self) -> Option<String> {
         self.objects.last().map(|last| format!("{}\0", last.key))
     }
 
-    /// Says that there is more after the page's last object.
+    /// Sets the continue token and remaining count on a page that is not the last.
     fn finish(&mut self, prefix: &str, remaining: Option<usize>) {
         if let Some(next) = self.next_key() {
             self.continue_token = continue_token::encode(prefix, &next, Some(self.revision));

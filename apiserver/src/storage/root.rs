@@ -17,10 +17,10 @@ use kontiki_store::{
 };
 use tokio::sync::{mpsc, watch};
 
-/// What keys begin with everywhere else in this server.
+/// The default prefix, which the rest of this server always uses.
 const USUAL: &str = "/registry";
 
-/// What keys begin with in the store: a slash at its beginning, and none at its end.
+/// The key prefix in the store, with a leading slash and no trailing slash.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Root(Arc<str>);
 
@@ -31,24 +31,24 @@ impl Default for Root {
 }
 
 impl Root {
-    /// As kube-apiserver takes it: slashes around it say nothing.
+    /// Normalizes `prefix` as kube-apiserver does: leading and trailing slashes are ignored.
     #[must_use]
     pub fn new(prefix: &str) -> Self {
         Self(prefix.split('/').filter(|step| !step.is_empty()).flat_map(|step| ["/", step]).collect::<String>().into())
     }
 
-    /// A store in which this is the usual root.
+    /// Wraps `store` so that this prefix appears as `/registry`.
     #[must_use]
     pub fn within(&self, store: Arc<dyn Kv>) -> Arc<dyn Kv> {
         if *self.0 == *USUAL { store } else { Arc::new(Rooted { root: self.clone(), store }) }
     }
 
-    /// A key as the store has it, to which encrypted values are bound.
+    /// Returns the actual store key, which encryption uses as authenticated data.
     pub(crate) fn stored<'a>(&self, key: &'a str) -> Cow<'a, str> {
         key.strip_prefix(USUAL).map_or(key.into(), |rest| [&self.0, rest].concat().into())
     }
 
-    /// Makes a key and the end of its range the store's. One that is no path is shared with all: that of compactions.
+    /// Translates request keys to store keys. The compaction key has no prefix and is shared by all clusters.
     fn send<const N: usize>(&self, keys: [&mut Bytes; N]) {
         for key in keys {
             if let Some(rest) = key.strip_prefix(USUAL.as_bytes()) {
@@ -57,7 +57,7 @@ impl Root {
         }
     }
 
-    /// Makes a key of the store this server's; empty, where it is another cluster's.
+    /// Translates a store key back. Clears it if it belongs to another cluster.
     fn receive(&self, key: &mut Bytes) {
         match key.strip_prefix(self.0.as_bytes()).filter(|rest| rest.starts_with(b"/")) {
             Some(rest) => *key = [USUAL.as_bytes(), rest].concat().into(),
@@ -206,7 +206,7 @@ mod tests {
     const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
     #[tokio::test]
-    async fn clusters_that_share_a_store_see_nothing_of_each_other() {
+    async fn clusters_sharing_a_store_are_isolated() {
         let store = testing::options().kv;
         let mut servers = Vec::new();
         for prefix in ["/registry", "/registry/a/", "b", "/bb"] {
@@ -224,7 +224,7 @@ mod tests {
             }
             assert_eq!(testing::call(server, &user, Method::DELETE, &format!("{MAPS}/gone"), &Value::Null).await.0, 200);
         }
-        // The usual one is the last to write: its keys are those that the others know as their own.
+        // The cluster with the default prefix writes last: its store keys equal the other clusters' internal keys.
         let patch = json!({"data": {"last": "yes"}});
         let (_, last) = testing::call(&servers[0].1, &user, Method::PATCH, &format!("{MAPS}/one"), &patch).await;
         let exact =

@@ -23,20 +23,20 @@ use super::{
 };
 use crate::{addresses::Refusal, metrics::store::timed};
 
-/// How often a change is computed again before the caller is told.
+/// Maximum number of attempts before a conflict is returned to the caller.
 const ATTEMPTS_MAX: usize = 64;
-/// Wait before the third attempt, and before each one after it so much longer, with jitter. The second one begins at once: the answer
-/// that refused the first has the object.
+/// Step of the linear, jittered backoff from the third attempt on. The second attempt is immediate, because the failed
+/// transaction returns the current object.
 const ATTEMPT_DELAY: Duration = Duration::from_millis(2);
 
-/// What must be so for a key to be put or removed.
+/// A precondition for a put or delete.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Condition {
-    /// There is no such key.
+    /// The key does not exist.
     Absent(String),
-    /// There is such a key.
+    /// The key exists.
     Present(String),
-    /// The key was changed last at this revision.
+    /// The key was last modified at this revision.
     At(String, i64),
 }
 
@@ -50,29 +50,29 @@ impl Condition {
     }
 }
 
-/// What a write has left.
+/// The result of a write.
 #[derive(Debug)]
 pub enum Written {
-    /// The object under its new version.
+    /// The object with its new resourceVersion.
     Stored(Encoded),
-    /// The object as whoever removed it is to see it; it is gone.
+    /// The final state of the deleted object, to return to the client.
     Removed(Encoded),
-    /// Nothing had to be written.
+    /// The write was a no-op.
     Unchanged(Encoded),
-    /// Keys of the guard were taken by somebody else: what is to be told of each for which no other would do.
+    /// Some of the guard's keys were already taken. Holds an error for each key that has no substitute.
     Taken(Vec<Refusal>),
 }
 
-/// What is to become of an object.
+/// The change to commit for an object.
 pub enum Outcome {
-    /// It is stored so.
+    /// Store this state.
     Store(Value, Guard),
-    /// It is removed, and shown so for the last time.
+    /// Delete the object and return this as its final state.
     Remove(Value, Guard),
 }
 
 impl Storage {
-    /// The store's lease for an object that is written now; 0 for one that does not end by itself.
+    /// Returns the lease ID to write an object with; 0 if the resource does not expire.
     pub(super) async fn lease(&self, resource: &Resource) -> Result<i64, Status> {
         if resource.stored_as != EVENTS {
             return Ok(0);
@@ -80,8 +80,8 @@ impl Storage {
         self.event_leases.next(&*self.kv).await.map_err(|error| store_failure(&error))
     }
 
-    /// An object's bytes for clients and for the store: the same ones, unless it is stored as another version. Then clients
-    /// get what reading it back would give them.
+    /// Encodes an object for the client and for the store. If the storage version differs, the client gets the round-tripped
+    /// object, as a later read would return it.
     pub(super) async fn both_bytes(&self, resource: &Resource, object: Value) -> Result<(Bytes, Bytes), Status> {
         match self.to_stored(resource, &object).await? {
             Cow::Borrowed(_) => {
@@ -95,15 +95,15 @@ impl Storage {
         }
     }
 
-    /// Begins to change or remove an object.
+    /// Starts a transaction to update or delete an object.
     pub async fn begin<'a>(&'a self, resource: &'a Resource, namespace: &str, name: &str) -> Result<Transaction<'a>, Status> {
         let key = keys::object(resource, namespace, name);
         let cached = self.caches.of(resource).and_then(|cache| cache.get(&key));
-        // A change from a stale object fails its compare and is computed again from the answer;
-        // but an error computed from one must not be told before a fresh read.
+        // A change based on a stale object fails its compare and is recomputed from the response. An error based on one must be
+        // confirmed by a fresh read before it is returned.
         let fresh = cached.is_none();
         let (current, served) = match cached {
-            // How it lies in the store is asked when nothing else is a reason to write it.
+            // Whether it needs re-encryption is checked only if the write would otherwise be a no-op.
             Some(object) => {
                 let current = Current { object: object.encoded.clone(), stale: false };
                 (current, self.serve_anew(resource, object).await?.encoded.clone())
@@ -118,7 +118,7 @@ impl Storage {
         Ok(Transaction { storage: self, resource, key, current, served, decoded: OnceLock::new(), fresh, attempt: 0 })
     }
 
-    /// A stored object as a resource serves it.
+    /// Converts a stored object to the resource's served version.
     async fn serve(&self, resource: &Resource, stored: &Encoded) -> Result<Encoded, Status> {
         if resource.strategy.custom().is_none() {
             return Ok(stored.clone());
@@ -126,8 +126,8 @@ impl Storage {
         encode(&stored_bytes(&self.to_served(resource, stored.value()).await?), stored.resource_version())
     }
 
-    /// Changes or removes an object. `change` sees the current object, with its resource version,
-    /// and may be called several times.
+    /// Updates or deletes an object. `change` receives the current object, with its resourceVersion, and may be called several
+    /// times.
     pub async fn change(
         &self,
         resource: &Resource,
@@ -144,12 +144,12 @@ impl Storage {
         }
     }
 
-    /// Puts a value that is no object under a key, if everything holds; whether it did.
+    /// Puts a raw value if all conditions hold. Returns whether they held.
     pub async fn put_if(&self, holds: &[Condition], key: &str, value: Bytes) -> Result<bool, Status> {
         self.act_if(holds, put(key, value, 0)).await
     }
 
-    /// Removes a key that is no object's, if everything holds; whether it did.
+    /// Deletes a raw key if all conditions hold. Returns whether they held.
     pub async fn delete_if(&self, holds: &[Condition], key: &str) -> Result<bool, Status> {
         self.act_if(holds, delete(key)).await
     }
@@ -160,8 +160,8 @@ impl Storage {
         self.kv.txn(request).await.map(|answer| answer.succeeded).map_err(|error| store_failure(&error))
     }
 
-    /// Commits a transaction that changes the revision which it compares: it can succeed only once, and is sent again where it is
-    /// not known what became of it. Then it also returns what is to be told if the answer does not show what the first attempt did.
+    /// Commits a compare-and-swap transaction. It can succeed only once, so it is resent if its outcome is unknown. After a
+    /// resend, also returns the error to report if the response does not reveal the first attempt's outcome.
     async fn decide(
         &self,
         operation: &'static str,
@@ -201,22 +201,22 @@ impl Storage {
     }
 }
 
-/// An object as the store has it.
+/// An object in its storage version.
 pub(super) struct Current {
     pub(super) object: Encoded,
-    /// Whether it lies there in a way in which it shall no longer.
+    /// Whether its stored form is outdated, so that even a no-op update must rewrite it.
     stale: bool,
 }
 
-/// An object on its way to another state: decide from [`Transaction::object`], then [`Transaction::commit`], and again
-/// while that says that the object was another by then.
+/// An optimistic read-modify-write of one object. Compute the change from [`Transaction::object`], call [`Transaction::commit`],
+/// and repeat while that returns `None`.
 pub struct Transaction<'a> {
     storage: &'a Storage,
     resource: &'a Resource,
     key: String,
-    /// The object as it is stored.
+    /// The object in its storage version.
     current: Current,
-    /// As the resource serves it, in bytes and, while somebody decides, decoded.
+    /// The object in its served version. `decoded` caches its decoded form while a change is computed.
     served: Encoded,
     decoded: OnceLock<Value>,
     /// Whether `current` was read after the transaction began.
@@ -225,13 +225,13 @@ pub struct Transaction<'a> {
 }
 
 impl Transaction<'_> {
-    /// The object to decide from, with its resource version.
+    /// The object to base the change on, with its resourceVersion.
     #[must_use]
     pub fn object(&self) -> &Value {
         self.decoded.get_or_init(|| self.served.value())
     }
 
-    /// The same, for whoever makes the next state out of it.
+    /// Like `object`, but returns an owned value to modify.
     pub fn take_object(&mut self) -> Value {
         self.decoded.take().unwrap_or_else(|| self.served.value())
     }
@@ -242,11 +242,11 @@ impl Transaction<'_> {
         self.current.object.resource_version()
     }
 
-    /// Commits what was decided. `None`: the object has changed, or the decision was an error made from an old one;
-    /// decide again.
+    /// Commits the outcome. Returns `None` if the outcome, including an error, was based on a stale object and must be
+    /// recomputed.
     pub async fn commit(&mut self, outcome: Result<Outcome, Status>) -> Result<Option<Written>, Status> {
         let outcome = match outcome {
-            // Admission may have asked others, and is not to ask them twice about the same.
+            // Retry only if the object has changed, so that webhooks are not called twice with the same input.
             Err(error) if !self.fresh => return if self.is_current().await? { Err(error) } else { Ok(None) },
             outcome => outcome?,
         };
@@ -282,7 +282,7 @@ impl Transaction<'_> {
         if let Some(revision) = done {
             return encode(&shown, revision).map(if written.is_some() { Written::Stored } else { Written::Removed }).map(Some);
         }
-        // To decide anew could do a second time what the first attempt has done, and others have changed since.
+        // The first attempt may have succeeded and been overwritten, so recomputing could apply the change twice.
         if let Some(unknown) = unknown {
             return Err(unknown);
         }
@@ -298,14 +298,14 @@ impl Transaction<'_> {
             0 => self.decide_from(self.storage.current(self.resource, &self.key, &pair).await?).await?,
             repeated => {
                 tokio::time::sleep(ATTEMPT_DELAY.mul_f64(repeated as f64 * rand::random_range(0.5..1.5))).await;
-                // Where many write, what was there before the wait is old by now.
+                // Re-read: under contention, the object has probably changed during the backoff.
                 self.is_current().await?;
             }
         }
         Ok(None)
     }
 
-    /// Leaves the object alone, for a dry run. `None`: it has changed; decide again.
+    /// Finishes a dry run without writing. Returns `None` if the object has changed and the caller must recompute.
     pub async fn leave(&mut self) -> Result<Option<Written>, Status> {
         let is_current = self.fresh || self.is_current().await?;
         Ok(is_current.then(|| Written::Unchanged(self.served.clone())))
@@ -317,12 +317,12 @@ impl Transaction<'_> {
         Ok(self.current.object.is_stored_as(&stored) && !self.current.stale)
     }
 
-    /// A refusal that names the object.
+    /// Builds an error Status for this object.
     fn refusal(&self, make: fn(&str, &str, &str) -> Status) -> Status {
         make(self.resource.key.group, self.resource.key.plural, self.key.rsplit('/').next().unwrap_or_default())
     }
 
-    /// Reads the object; whether it is still the one from which was decided.
+    /// Re-reads the object and returns whether its resourceVersion is unchanged.
     async fn is_current(&mut self) -> Result<bool, Status> {
         let current = self.storage.read(self.resource, &self.key).await?.ok_or_else(|| self.refusal(Status::not_found))?;
         let is_same = current.object.resource_version() == self.resource_version();
@@ -354,13 +354,13 @@ pub(super) fn pair(response: &pb::ResponseOp) -> Option<&mvccpb::KeyValue> {
     }
 }
 
-/// The object that [`ask_for_taken`] has asked for.
+/// Returns the object read by the failure branch that [`ask_for_taken`] added.
 pub(super) fn first_pair(answer: &pb::TxnResponse) -> Option<mvccpb::KeyValue> {
     answer.responses.first().and_then(pair).cloned()
 }
 
-/// The revision at which an earlier attempt has done what this one was refused, as far as the object shows that: it is as it was
-/// to be `written`, or the one that was changed last at `revision` is gone.
+/// Returns the revision if a failed resend shows that the first attempt succeeded: the stored value equals `written`, or, for a
+/// delete, the object last modified at `revision` is gone.
 fn done_before(answer: &pb::TxnResponse, written: Option<&Bytes>, revision: i64) -> Option<i64> {
     match (written, first_pair(answer)) {
         (Some(written), Some(pair)) => (pair.value == *written && pair.mod_revision != revision).then_some(pair.mod_revision),

@@ -2,10 +2,10 @@
 
 use proptest::{collection::vec, prelude::*, sample::Index, strategy::ValueTree, test_runner::TestRunner};
 
-/// Longest piece that is cut out or put in.
+/// Maximum length of a removed or inserted chunk.
 const PIECE_MAX: usize = 24;
 
-/// So many copies with one to three injuries each, the same in every run. None is as it was.
+/// Returns `count` deterministic copies with one to three corruptions each. All differ from `valid`.
 pub fn damaged(valid: &[u8], count: usize) -> Vec<Vec<u8>> {
     let injuries = vec((0..8_u8, any::<Index>(), any::<Index>(), any::<u8>()), 1..4);
     let mut runner = TestRunner::deterministic();

@@ -26,9 +26,9 @@ use crate::{
     outbound::{Identity, kubeconfig::Server},
 };
 
-/// An authority that signs certificates.
+/// A self-signed test CA.
 pub struct Authority {
-    /// Its certificate, as PEM.
+    /// PEM-encoded.
     pub certificate: String,
     issuer: Issuer<'static, KeyPair>,
 }
@@ -42,7 +42,7 @@ impl Authority {
         Self { certificate, issuer: Issuer::new(parameters, key) }
     }
 
-    /// A certificate with a common name, for whoever is reached by these names.
+    /// Issues a certificate with `names` as its subject alternative names.
     pub fn sign(&self, common_name: &str, names: &[&str]) -> Identity {
         let key = KeyPair::generate().unwrap();
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
@@ -52,21 +52,21 @@ impl Authority {
         Identity { certificate: certificate.pem().into_bytes(), key: key.serialize_pem().into_bytes() }
     }
 
-    /// Its certificate as a `caBundle`.
+    /// Returns the CA certificate as a `caBundle`.
     pub fn bundle(&self) -> String {
         BASE64_STANDARD.encode(&self.certificate)
     }
 }
 
-/// A running server; it ends with the runtime of its test.
+/// A running server. It stops with the test's runtime.
 pub struct Extension {
-    /// Its port on loopback.
+    /// Listening port on loopback.
     pub port: u16,
-    /// Whom its clients must trust.
+    /// The CA that signed the serving certificate.
     pub authority: Authority,
 }
 
-/// Takes connections under TLS. With `clients` it wants certificates of that authority.
+/// Builds a TLS acceptor. If `clients` is set, it requires client certificates from that CA.
 pub fn acceptor(own: &Identity, clients: Option<&Authority>) -> TlsAcceptor {
     let chain = CertificateDer::pem_slice_iter(&own.certificate).collect::<Result<Vec<_>, _>>().unwrap();
     let key = PrivateKeyDer::from_pem_slice(&own.key).unwrap();
@@ -84,11 +84,11 @@ pub fn acceptor(own: &Identity, clients: Option<&Authority>) -> TlsAcceptor {
     TlsAcceptor::from(Arc::new(builder.with_single_cert(chain, key).unwrap()))
 }
 
-/// Header in which a handler finds the common name of the certificate that a client showed.
+/// Request header that passes the client certificate's common name to the handler.
 pub const CLIENT: &str = "test-client";
 
 impl Extension {
-    /// Starts one for these names. With `clients` it wants certificates of that authority.
+    /// Starts a server with a certificate for `names`. If `clients` is set, it requires client certificates from that CA.
     pub async fn start<H, F>(names: &[&str], clients: Option<&Authority>, handler: H) -> Self
     where
         H: Fn(Request<Bytes>) -> F + Clone + Send + Sync + 'static,
@@ -102,7 +102,7 @@ impl Extension {
             while let Ok((stream, _)) = listener.accept().await {
                 let (acceptor, handler) = (acceptor.clone(), handler.clone());
                 tokio::spawn(async move {
-                    // Some clients are to be refused.
+                    // Some tests expect the handshake to fail.
                     let Ok(stream) = acceptor.accept(stream).await else { return };
                     let shown = stream.get_ref().1.peer_certificates().and_then(|chain| certificate::user(chain.first()?));
                     let service = service_fn(move |request: Request<Incoming>| {
@@ -123,14 +123,14 @@ impl Extension {
         Self { port, authority }
     }
 
-    /// A `clientConfig` that leads to a path of it.
+    /// Returns a `clientConfig` for `path` on this server.
     pub fn client_config(&self, path: &str) -> serde_json::Value {
         serde_json::json!({ "url": format!("https://localhost:{}{path}", self.port), "caBundle": self.authority.bundle() })
     }
 }
 
 impl Extension {
-    /// A path of it, as a kubeconfig names it.
+    /// Returns a parsed kubeconfig for `path` on this server.
     pub fn in_kubeconfig(&self, path: &str) -> Server {
         let config = self.client_config(path);
         let cluster = serde_json::json!({ "server": config["url"], "certificate-authority-data": config["caBundle"] });
@@ -139,7 +139,7 @@ impl Extension {
     }
 }
 
-/// An answer with a body of JSON.
+/// Builds a JSON response.
 pub fn json(code: u16, value: &serde_json::Value) -> Response<Full<Bytes>> {
     let response = Response::builder().status(code).header("content-type", "application/json");
     response.body(Full::new(Bytes::from(value.to_string()))).unwrap()

@@ -13,33 +13,32 @@ use kontiki_store::{
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
-/// The store.
 #[derive(Default)]
 pub struct FaultyStore {
-    /// The same store without faults.
+    /// The underlying store, without faults.
     pub whole: MemoryStore,
-    /// Whether the answer to each transaction that has changed something is lost.
+    /// Drops the response to every successful transaction.
     loses_answers: bool,
-    /// Whether the next transaction does not get there.
+    /// Drops the next transaction before it reaches the store.
     pub loses_request: AtomicBool,
-    /// Whether there is room for no transaction.
+    /// Fails all transactions with `NoSpace`.
     pub is_full: AtomicBool,
-    /// Whether whoever reads gets no answer.
+    /// Makes range requests hang.
     pub is_silent: AtomicBool,
-    /// Whether nobody can say which revision is the newest.
+    /// Fails `read_index` with `NoLeader`.
     pub has_no_leader: AtomicBool,
-    /// How often somebody was told so.
+    /// Number of `read_index` calls that failed with `NoLeader`.
     pub reads_refused: AtomicUsize,
-    /// The revisions up to which somebody has asked to compact.
+    /// The revisions of all compaction requests.
     pub compactions: Mutex<Vec<i64>>,
-    /// Whether what watches are to hear is held back, where it can be.
+    /// Pauses watch delivery while true. `None` if this store cannot lag.
     lags: Option<watch::Sender<bool>>,
     others: Mutex<Option<Others>>,
-    /// A part of keys, and how many more transactions on such keys somebody else makes first.
+    /// A key substring, and how many more transactions on matching keys lose a race to an identical one.
     forestalled: Mutex<(&'static str, usize)>,
 }
 
-/// What others do about the time of the next request for a key.
+/// A concurrent action to run around the next request for a key.
 struct Others {
     key: String,
     moment: Moment,
@@ -54,37 +53,37 @@ enum Moment {
 }
 
 impl FaultyStore {
-    /// One that loses answers.
+    /// A store that drops the responses to successful transactions.
     pub fn forgetful() -> Self {
         Self { loses_answers: true, ..Self::default() }
     }
 
-    /// One of several ways into a store, which can lag behind it.
+    /// A simulated member of a shared store, whose watches can be made to lag.
     pub fn member_of(whole: &MemoryStore) -> Self {
         Self { whole: whole.clone(), lags: Some(watch::Sender::new(false)), ..Self::default() }
     }
 
-    /// Holds back what a member's watches are to hear, or lets it go on.
+    /// Pauses or resumes this member's watch delivery.
     pub fn set_lagging(&self, is_lagging: bool) {
         self.lags.as_ref().unwrap().send_replace(is_lagging);
     }
 
-    /// Lets others act just before the next transaction on a key.
+    /// Runs `act` just before the next transaction on `key`.
     pub fn before(&self, key: &str, act: impl Future<Output = ()> + Send + 'static) {
         *self.others.lock() = Some(Others { key: key.to_owned(), moment: Moment::BeforeTransaction, act: Box::pin(act) });
     }
 
-    /// Lets others act after the next transaction on a key, before whoever has sent it hears of anything.
+    /// Runs `act` after the next transaction on `key`, before its response is returned.
     pub fn after(&self, key: &str, act: impl Future<Output = ()> + Send + 'static) {
         *self.others.lock() = Some(Others { key: key.to_owned(), moment: Moment::AfterTransaction, act: Box::pin(act) });
     }
 
-    /// Lets others act after the next read that begins at a key.
+    /// Runs `act` after the next range read that starts at `key`.
     pub fn after_read(&self, key: &str, act: impl Future<Output = ()> + Send + 'static) {
         *self.others.lock() = Some(Others { key: key.to_owned(), moment: Moment::AfterRead, act: Box::pin(act) });
     }
 
-    /// Lets somebody else do the same just before each of the next transactions on keys that have this part.
+    /// Makes the next `times` transactions on keys containing `part` lose a race to an identical transaction.
     pub fn forestall(&self, part: &'static str, times: usize) {
         *self.forestalled.lock() = (part, times);
     }

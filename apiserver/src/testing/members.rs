@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::service::{self, Handle, Options};
 
-/// A log that no power cut befalls.
+/// An in-memory Raft log that never loses writes.
 #[derive(Default)]
 struct Log(Mutex<(BTreeMap<u64, Vec<u8>>, Held)>);
 
@@ -61,13 +61,13 @@ impl Device for Log {
 
 type Entrance = mpsc::Sender<std::io::Result<Connection>>;
 
-/// Streams between members. Whoever is cut off has none, and gets none.
+/// In-memory connections between members. A partitioned member loses its connections and cannot open new ones.
 struct Network {
     entrances: Mutex<BTreeMap<String, Entrance>>,
     cut_off: watch::Sender<BTreeSet<String>>,
 }
 
-/// One member's way out.
+/// One member's dialer.
 struct Way {
     network: Arc<Network>,
     from: String,
@@ -79,7 +79,7 @@ impl Dial for Way {
         Box::pin(async move {
             let mut cut_off = network.cut_off.subscribe();
             let is_cut = move |cut_off: &BTreeSet<String>, host: &str| cut_off.contains(&from) || cut_off.contains(host);
-            // Over a link that is cut nobody answers.
+            // Dialing across a partition hangs.
             let whole = cut_off.wait_for(|cut_off| !is_cut(cut_off, &host)).await;
             drop(whole.map_err(IoError::other)?);
             let entrance = network.entrances.lock().get(&host).cloned().ok_or(std::io::ErrorKind::ConnectionRefused)?;
@@ -99,10 +99,10 @@ impl Dial for Way {
     }
 }
 
-/// The servers; all of them end with it.
+/// A three-member test cluster.
 pub struct Servers {
     network: Arc<Network>,
-    /// The API servers.
+    /// The API servers, indexed by member.
     pub handles: Vec<Handle>,
     stores: Vec<Store>,
     _folder: tempfile::TempDir,
@@ -113,7 +113,7 @@ fn name(member: usize) -> String {
 }
 
 impl Servers {
-    /// Three of them, with a leader and full caches.
+    /// Starts three servers and waits for a leader and synced caches.
     pub async fn start() -> Self {
         let folder = tempfile::tempdir().unwrap();
         let network = Arc::new(Network { entrances: Mutex::default(), cut_off: watch::Sender::default() });
@@ -131,19 +131,19 @@ impl Servers {
         Self { network, handles, stores, _folder: folder }
     }
 
-    /// Cuts a member off from the others, in both directions.
+    /// Partitions a member from the others, in both directions.
     pub fn cut_off(&self, member: usize) {
         self.network.cut_off.send_modify(|cut_off| {
             cut_off.insert(name(member));
         });
     }
 
-    /// Makes the network whole.
+    /// Removes all partitions.
     pub fn heal(&self) {
         self.network.cut_off.send_modify(BTreeSet::clear);
     }
 
-    /// A member that leads nobody, as all see it.
+    /// Waits for a leader and returns the index of a follower.
     pub async fn follower(&self) -> usize {
         use kontiki_store::kv::Kv;
         let mut leadership = self.stores[0].leadership();

@@ -39,12 +39,12 @@ pub fn options() -> Options {
     }
 }
 
-/// A server whose caches are filled, with the namespaces that every cluster has.
+/// Starts a server with synced caches and the system namespaces.
 pub async fn server() -> Handle {
     server_of(options()).await
 }
 
-/// Another server over a store that has everything already.
+/// Starts an additional server on an already initialized store.
 pub async fn another(options: Options) -> Handle {
     let handle = service::start(options, Registry::default(), CancellationToken::new());
     let caches = &handle.server().storage.caches;
@@ -52,7 +52,7 @@ pub async fn another(options: Options) -> Handle {
     handle
 }
 
-/// The same with options of its own.
+/// Like `server`, with custom options.
 pub async fn server_of(options: Options) -> Handle {
     let handle = another(options).await;
     for name in ["default", "kube-system", "kube-public", "kube-node-lease"] {
@@ -63,7 +63,7 @@ pub async fn server_of(options: Options) -> Handle {
     handle
 }
 
-/// One JSON request.
+/// Sends a JSON request as `user`.
 pub async fn call(handle: &Handle, user: &UserInfo, method: Method, path: &str, body: &Value) -> (StatusCode, Value) {
     let media = if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
     let body = if body.is_null() { Bytes::new() } else { Bytes::from(body.to_string()) };
@@ -74,7 +74,7 @@ pub async fn call(handle: &Handle, user: &UserInfo, method: Method, path: &str, 
     (code, serde_json::from_slice(&body).unwrap_or(Value::Null))
 }
 
-/// Asks until there is an answer, while background work goes on.
+/// Polls until the closure returns `Some`, yielding to background tasks. Panics after 10 seconds.
 pub async fn eventually<T>(mut ask: impl AsyncFnMut() -> Option<T>) -> T {
     let wait = async {
         loop {
@@ -87,7 +87,7 @@ pub async fn eventually<T>(mut ask: impl AsyncFnMut() -> Option<T>) -> T {
     tokio::time::timeout(std::time::Duration::from_secs(10), wait).await.unwrap()
 }
 
-/// An answer as it came.
+/// A raw, buffered response.
 pub struct Answer {
     pub code: StatusCode,
     pub headers: http::HeaderMap,
@@ -95,13 +95,13 @@ pub struct Answer {
 }
 
 impl Answer {
-    /// The body as JSON; null where it is none.
+    /// Parses the body as JSON; null if it is invalid.
     pub fn json(&self) -> Value {
         serde_json::from_slice(&self.body).unwrap_or(Value::Null)
     }
 }
 
-/// A request of the API server itself with any headers.
+/// Sends a request with arbitrary headers as the API server's own user.
 pub async fn send(handle: &Handle, method: Method, path: &str, headers: &[(&str, &str)], body: impl Into<Bytes>) -> Answer {
     let mut request = Request::builder().method(method).uri(path);
     for (name, value) in headers {

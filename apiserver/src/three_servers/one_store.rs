@@ -18,7 +18,7 @@ use crate::{
     testing::{self, faulty::FaultyStore},
 };
 
-/// Time between the starts of two servers, and so between their attempts to compact.
+/// Interval between server starts, and therefore between their compaction attempts.
 const APART: Duration = Duration::from_secs(100);
 
 struct Server {
@@ -27,14 +27,14 @@ struct Server {
 }
 
 impl Server {
-    /// The one that makes the namespaces.
+    /// Starts the first server, which creates the system namespaces.
     async fn first() -> Self {
         let member = Arc::new(FaultyStore::member_of(&MemoryStore::new()));
         let handle = testing::server_of(Options { kv: Arc::<FaultyStore>::clone(&member), ..testing::options() }).await;
         Self { handle, member }
     }
 
-    /// One more over the same store, a while later.
+    /// Starts another server on the same store after `APART`.
     async fn another(&self) -> Self {
         sleep(APART).await;
         let member = Arc::new(FaultyStore::member_of(&self.member.whole));
@@ -49,7 +49,7 @@ impl Server {
         [first, second, third]
     }
 
-    /// Hears of all that was written so far, and of nothing more.
+    /// Catches up with the store, then pauses this server's feed.
     async fn fall_behind(&self) {
         self.handle.server().storage.catch_up().await.unwrap();
         self.member.set_lagging(true);
@@ -59,14 +59,14 @@ impl Server {
         testing::call(&self.handle, &UserInfo::apiserver(), method, &format!("{MAPS}/{name}"), body).await
     }
 
-    /// Merges data into a map; the map as it is then.
+    /// Merges `data` into a ConfigMap and returns the result.
     async fn patch(&self, name: &str, data: Value) -> Value {
         let (code, patched) = self.write(Method::PATCH, name, &json!({"data": data})).await;
         assert_eq!(code, StatusCode::OK, "{patched}");
         patched
     }
 
-    /// What a watch tells in five seconds: the type of each event, with a name or the code of an error.
+    /// Watches for five seconds. Returns each event's type with the object name or error code.
     async fn watched(&self, from: i64) -> Vec<String> {
         let answer = get(&self.handle, &format!("{MAPS}?watch=true&timeoutSeconds=5&resourceVersion={from}")).await;
         assert_eq!(answer.code, StatusCode::OK);
@@ -83,7 +83,7 @@ impl Server {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_change_from_a_stale_cache_is_computed_again() {
+async fn change_based_on_stale_cache_is_recomputed() {
     let [first, second, lagging] = Server::three().await;
     create(&first.handle, "a").await;
     let mut stale = first.patch("a", json!({"k": "old"})).await;
@@ -93,17 +93,17 @@ async fn a_change_from_a_stale_cache_is_computed_again() {
     let patched = lagging.patch("a", json!({"mine": "1"})).await;
     assert_eq!(patched["data"], json!({"k": "new", "mine": "1"}), "what another has written stays");
 
-    // By the cache this changes nothing.
+    // A no-op according to the stale cache.
     let mut newest = lagging.patch("a", json!({"k": "old"})).await;
     assert_eq!(newest["data"], json!({"k": "old", "mine": "1"}));
     assert!(version(&newest) > version(&patched));
 
-    // By the cache this names the wrong version.
+    // The resourceVersion matches the store but not the stale cache.
     newest["data"] = json!({"k": "updated"});
     let (code, updated) = lagging.write(Method::PUT, "a", &newest).await;
     assert_eq!((code, &updated["data"]), (StatusCode::OK, &newest["data"]), "{updated}");
 
-    // And this the right one.
+    // The resourceVersion matches the stale cache but not the store.
     stale["data"] = json!({"k": "lost"});
     let (code, refused) = lagging.write(Method::PUT, "a", &stale).await;
     assert_eq!(code, StatusCode::CONFLICT, "{refused}");
@@ -115,7 +115,7 @@ async fn a_change_from_a_stale_cache_is_computed_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_server_that_lags_answers_if_it_catches_up_within_three_seconds() {
+async fn lagging_server_responds_if_it_catches_up_within_three_seconds() {
     let [first, second, lagging] = Server::three().await;
     for (name, lag, code) in [("soon", 2900, StatusCode::OK), ("late", 3100, StatusCode::GATEWAY_TIMEOUT)] {
         lagging.fall_behind().await;
@@ -144,14 +144,14 @@ async fn a_server_that_lags_answers_if_it_catches_up_within_three_seconds() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_watch_from_before_a_server_began_comes_from_history_until_that_is_compacted() {
+async fn watch_from_before_server_start_uses_history_until_compacted() {
     let first = Server::first().await;
     let second = first.another().await;
     let from = create(&first.handle, "a").await;
     create(&second.handle, "b").await;
     assert_eq!(first.write(Method::DELETE, "a", &Value::Null).await.0, StatusCode::OK);
     let changed = version(&second.patch("b", json!({"k": "v"})).await);
-    // Its window has none of this.
+    // The new server's event window has none of these changes.
     let late = second.another().await;
 
     let all = ["ADDED b", "DELETED a", "MODIFIED b", "ADDED c"];
@@ -168,7 +168,7 @@ async fn a_watch_from_before_a_server_began_comes_from_history_until_that_is_com
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_server_compacts_what_is_five_minutes_old_and_another_takes_over() {
+async fn one_server_compacts_every_five_minutes_and_another_takes_over() {
     let begun = Instant::now();
     let until = |seconds: u64| sleep_until(begun + Duration::from_secs(seconds));
     // The first tries at 300 s, the second at 400 s, the third at 500 s, and each again every 300 s.

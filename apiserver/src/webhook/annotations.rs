@@ -4,14 +4,13 @@ use serde_json::json;
 
 use crate::admission::Request;
 
-/// A webhook's place among all: which time they are asked, and which of them it is.
+/// Identifies a webhook invocation in audit annotation keys.
 #[derive(Clone, Copy, Debug)]
 pub struct Place {
-    /// 0, or 1 where it is asked again.
+    /// 0, or 1 for a reinvocation.
     pub round: usize,
-    /// From 0, in the order of all webhooks that may change objects, or of those that check this one.
+    /// Zero-based position among all mutating webhooks, or among the validating webhooks that match the request.
     pub index: usize,
-    /// Whether it may change the object.
     pub mutating: bool,
 }
 
@@ -21,18 +20,18 @@ impl Place {
         format!("{prefix}{phase}.webhook.admission.k8s.io/round_{}_index_{}", self.round, self.index)
     }
 
-    /// The webhook failed, which its policy ignores.
+    /// Records that the webhook failed with `failurePolicy: Ignore`.
     pub fn failed_open(self, request: &Request<'_>, webhook: &str) {
         request.annotate(self.key("failed-open."), webhook);
     }
 
-    /// A mutating webhook was asked, and changed the object or not.
+    /// Records that a mutating webhook was called, and whether it changed the object.
     pub fn mutated(self, request: &Request<'_>, configuration: &str, webhook: &str, mutated: bool) {
         let value = json!({ "configuration": configuration, "webhook": webhook, "mutated": mutated });
         request.annotate(self.key(""), value.to_string());
     }
 
-    /// How it changed the object: a JSON patch.
+    /// Records the JSON patch that the webhook returned.
     pub fn patched(self, request: &Request<'_>, configuration: &str, webhook: &str, patch: &[u8]) {
         let key = format!("patch.webhook.admission.k8s.io/round_{}_index_{}", self.round, self.index);
         request.annotate_contents(key, || {

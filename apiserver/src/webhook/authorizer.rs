@@ -19,11 +19,11 @@ use crate::{
     authorization::{Attributes, Authorizer, Decision, chain::AuthorizerChain},
 };
 
-/// What expressions about one request know of rights.
+/// Authorization checks for the expressions of one request, with cached webhook decisions.
 #[derive(Default)]
 pub struct CelAuthorizer {
     authorizer: Arc<Authorizer>,
-    /// Who else is asked, where a webhook is.
+    /// The full authorizer chain, if it includes a webhook.
     others: Option<Arc<AuthorizerChain>>,
     answers: Mutex<Answers>,
 }
@@ -31,22 +31,22 @@ pub struct CelAuthorizer {
 #[derive(Default)]
 struct Answers {
     known: Vec<(Question, Decision)>,
-    /// What an evaluation has ended with.
+    /// The pending check that aborted the evaluation.
     open: Option<Question>,
 }
 
-/// Whether a user may do something.
+/// An authorization check: the user and the request attributes.
 type Question = (UserInfo, Attributes);
 
 impl CelAuthorizer {
-    /// Nothing is known yet but what roles say.
+    /// Creates an authorizer with no cached decisions.
     #[must_use]
     pub fn of(context: &Context) -> Arc<Self> {
         let others = context.access.authorities.have_webhook().then(|| Arc::clone(&context.access.authorities));
         Arc::new(Self { authorizer: Arc::clone(&context.access.authorizer), others, answers: Mutex::default() })
     }
 
-    /// Evaluates expressions that may ask for rights, as often as it takes to know them.
+    /// Runs `judge` repeatedly until all its authorization checks are resolved.
     pub async fn evaluate<T>(&self, context: &Context, judge: impl Fn() -> T) -> T {
         loop {
             let verdict = judge();
@@ -65,7 +65,7 @@ impl CelAuthorizer {
         if let Some((_, known)) = answers.known.iter().find(|(known, _)| *known == question) {
             return Ok(known.clone());
         }
-        // One after the other: what comes of an answer may be that nobody wants to know the next.
+        // Resolve one check at a time: its decision may short-circuit the next.
         answers.open.get_or_insert(question);
         Err(EvalError::new("the authorization webhook has not responded yet"))
     }
@@ -79,7 +79,7 @@ enum Step {
     Resource,
 }
 
-/// `authorizer` and what its functions return.
+/// The CEL value of `authorizer` and of the check builders that its functions return.
 #[derive(Clone)]
 pub struct Check {
     rights: Arc<CelAuthorizer>,
@@ -205,7 +205,7 @@ impl Host for Check {
             (Step::Resource, "subresource", [value]) => (*value).clone_into(&mut next.subresource),
             (Step::Resource, "namespace", [value]) => (*value).clone_into(&mut next.namespace),
             (Step::Resource, "name", [value]) => (*value).clone_into(&mut next.name),
-            // What cannot be read limits nothing.
+            // An invalid selector is treated as absent.
             (Step::Resource, "fieldSelector", [value]) => next.fields = FieldSelector::parse(value).unwrap_or_default(),
             (Step::Resource, "labelSelector", [value]) => next.labels = LabelSelector::parse(value).unwrap_or_default(),
             (Step::Path | Step::Resource, "check", [verb]) => return self.decide(verb),

@@ -19,18 +19,18 @@ use super::{
 };
 use crate::admission::Request;
 
-/// Compiled expressions that are kept.
+/// Capacity of the compiled expression cache.
 const PROGRAMS_MAX: usize = 10_000;
-/// What the match conditions of one webhook or policy may cost together.
+/// Total CEL cost budget for the match conditions of one webhook or policy.
 const BUDGET: u64 = 2_500_000;
-/// What is said once expressions have cost too much together.
+/// Error message for an exhausted cost budget.
 pub const OUT_OF_BUDGET: &str = "validation failed due to running out of cost budget, no further validation rules will be run";
 
 type Compiled = Result<Program, Arc<Issues>>;
 
 static PROGRAMS: LazyLock<Mutex<HashMap<String, Compiled>>> = LazyLock::new(Mutex::default);
 
-/// An expression about a request, compiled without the types of its objects.
+/// Compiles and caches an admission expression, with all variables typed as `dyn`.
 pub fn compile(source: &str) -> Compiled {
     let mut programs = PROGRAMS.lock();
     if let Some(known) = programs.get(source) {
@@ -43,7 +43,8 @@ pub fn compile(source: &str) -> Compiled {
     for name in ["authorizer", "authorizer.requestResource"] {
         environment = environment.with(name, Type::Dyn);
     }
-    // Its types were judged when it was written down. Here all are `dyn`, and a list of the request's name and a text is mixed.
+    // The expression was type-checked when it was stored. With `dyn` variables, `[request.name, 'q']` fails as a mixed-type list,
+    // so fall back to parsing only.
     let compiled = Program::compile(source, &environment).or_else(|_| Program::parse(source)).map_err(Arc::new);
     if programs.len() >= PROGRAMS_MAX {
         programs.clear();
@@ -52,13 +53,13 @@ pub fn compile(source: &str) -> Compiled {
     compiled
 }
 
-/// JSON as a value of unknown type.
+/// Converts JSON to a dynamically typed CEL value.
 #[must_use]
 pub fn dynamic(json: &Value) -> CelValue {
     from_json(json, &Type::Dyn, &NoTypes)
 }
 
-/// The variables of a request.
+/// Builds the CEL variables for a request.
 #[must_use]
 pub fn variables(
     rights: &Arc<CelAuthorizer>,
@@ -84,7 +85,7 @@ pub fn variables(
 /// Evaluates one of several expressions that share a budget.
 ///
 /// # Errors
-/// In Kubernetes' words.
+/// Compilation, evaluation and budget errors, with the same messages as Kubernetes.
 pub fn evaluate(expression: &str, variables: &dyn Variables, budget: &mut Budget) -> Result<CelValue, String> {
     if budget.is_exhausted() {
         return Err(OUT_OF_BUDGET.to_owned());
@@ -96,10 +97,10 @@ pub fn evaluate(expression: &str, variables: &dyn Variables, budget: &mut Budget
     value.map_err(|error| format!("expression '{expression}' resulted in error: {error}"))
 }
 
-/// Whether all conditions hold. One that is false decides; an error counts only if none is false.
+/// Whether all conditions are true. A false condition takes precedence over evaluation errors.
 ///
 /// # Errors
-/// Which conditions failed, and how.
+/// The aggregated errors of the failed conditions.
 pub fn all_hold(conditions: &Value, variables: &dyn Variables) -> Result<bool, String> {
     let mut budget = Budget::new(BUDGET);
     let mut errors = Vec::new();
@@ -119,7 +120,7 @@ pub fn all_hold(conditions: &Value, variables: &dyn Variables) -> Result<bool, S
     }
 }
 
-/// A map of text to values, as `params` of a policy or its `variables` are.
+/// Builds a CEL map with string keys, such as a policy's `params` or `variables`.
 #[must_use]
 pub fn map(entries: impl IntoIterator<Item = (String, CelValue)>) -> CelValue {
     CelValue::map(entries.into_iter().map(|(name, value)| (Key::text(&name), value)).collect())
@@ -134,7 +135,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn conditions_see_the_request_and_its_user() {
+    fn conditions_can_access_request_and_user() {
         let pods = registry::of(&PODS).unwrap();
         let user = UserInfo::authenticated("ann", ["devs"]);
         let request = Request::new(&user, pods, Operation::Create, "default", "p");
@@ -161,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_may_list_pods_as_far_as_a_selector_limits_them_to_its_own() {
+    fn authorizer_allows_node_to_list_pods_only_with_own_field_selector() {
         let (pods, node) = (registry::of(&PODS).unwrap(), UserInfo::authenticated("system:node:n", ["system:nodes"]));
         let request = Request::new(&node, pods, Operation::Create, "default", "p");
         let variables = variables(&Arc::default(), &request, pods, &Value::Null, &Value::Null, None);

@@ -31,10 +31,10 @@ use crate::{
     outbound::{self, Credentials, Target},
 };
 
-/// What a webhook may take that says nothing else.
+/// Default `timeoutSeconds` of a webhook.
 const DEADLINE_SECONDS: u64 = 10;
 
-/// Webhooks that may change an object.
+/// The admission plugin that calls mutating webhooks.
 pub struct MutatingAdmissionWebhook(State);
 
 impl MutatingAdmissionWebhook {
@@ -45,7 +45,7 @@ impl MutatingAdmissionWebhook {
     }
 }
 
-/// Webhooks that may refuse one.
+/// The admission plugin that calls validating webhooks.
 pub struct ValidatingAdmissionWebhook(State);
 
 impl ValidatingAdmissionWebhook {
@@ -59,11 +59,11 @@ impl ValidatingAdmissionWebhook {
 /// One webhook of a configuration, whose rules match a request.
 struct Webhook {
     configuration: Arc<Value>,
-    /// Its place in the configuration.
+    /// Index within `configuration`.
     index: usize,
-    /// Its place among the webhooks of all configurations.
+    /// Index among the webhooks of all configurations.
     position: usize,
-    /// The resource as which it wants to see the request.
+    /// The resource, in the API version that the webhook's rules matched.
     matched: &'static Resource,
 }
 
@@ -93,8 +93,8 @@ fn hooks(configuration: &Value) -> impl Iterator<Item = &Value> {
     configuration["webhooks"].as_array().into_iter().flatten()
 }
 
-/// The object of a request as another version of its kind shows it. Custom resources are admitted in the version of the request,
-/// all others as they are stored.
+/// Converts a request's object to the API version of `to`. During admission, custom resources are in the request's version and
+/// built-in resources in their storage version.
 pub async fn in_version(context: &Context, own: &Resource, to: &'static Resource, object: &Value) -> Result<Value, Status> {
     if object.is_null() || object["kind"] != own.key.kind {
         return Ok(object.clone());
@@ -106,7 +106,7 @@ pub async fn in_version(context: &Context, own: &Resource, to: &'static Resource
     }
 }
 
-/// The way back: what became of an object that was shown in a version, defaulted.
+/// The inverse of `in_version`: converts a mutated object back and applies defaults.
 pub async fn from_version(context: &Context, own: &'static Resource, shown: &Resource, object: Value) -> Result<Value, Status> {
     if object["kind"] != own.key.kind {
         return Ok(object);
@@ -122,33 +122,33 @@ pub async fn from_version(context: &Context, own: &'static Resource, shown: &Res
     Ok(object)
 }
 
-/// What a webhook plugin keeps between requests.
+/// State of a webhook plugin that persists across requests.
 struct State {
     prefilter: Prefilter,
     credentials: Credentials,
 }
 
-/// A request whose webhooks are chosen.
+/// A request and the webhooks whose rules match it.
 struct Dispatch<'a> {
     context: &'a Context,
     request: &'a Request<'a>,
     credentials: &'a Credentials,
     matcher: Matcher<'a>,
-    /// In the order of their configurations' names.
+    /// Ordered by configuration name.
     webhooks: Vec<Webhook>,
     rights: Arc<CelAuthorizer>,
 }
 
-/// How a call ended.
+/// An unsuccessful webhook call.
 enum Failure {
-    /// The webhook could not be asked or did not answer as it must.
+    /// The call failed or the response was invalid. Subject to `failurePolicy`.
     Calling(String),
-    /// It said no, or the request may not go on whatever the policy is.
+    /// The webhook denied the request, or it must be rejected regardless of `failurePolicy`.
     Refused(Box<Status>),
 }
 
 impl<'a> Dispatch<'a> {
-    /// With the webhooks of a kind of configurations; `None` where the rules of none match.
+    /// Selects webhooks from the configurations of resource `key`. Returns `None` if no rules match.
     fn new(context: &'a Context, request: &'a Request<'a>, key: &ResourceKey, state: &'a State) -> Option<Self> {
         let configurations = lookup::all_decoded(&context.storage, key);
         let State { prefilter, credentials } = state;
@@ -178,7 +178,7 @@ impl<'a> Dispatch<'a> {
         })
     }
 
-    /// Whether selectors and conditions of a webhook let it see the request.
+    /// Whether the webhook's selectors and match conditions match the request.
     async fn matches(&self, webhook: &Webhook, object: &Value, old: &Value) -> Result<bool, Status> {
         let (hook, matched) = (webhook.hook(), webhook.matched);
         if !self.matcher.is_selected_by(hook, object, old) {
@@ -229,7 +229,7 @@ impl<'a> Dispatch<'a> {
         if answer.allowed { Ok(answer) } else { Err(Failure::Refused(Box::new(review::refusal(name, &answer.result)))) }
     }
 
-    /// What a failure means for the request.
+    /// Applies the webhook's `failurePolicy` to a failure.
     fn judge(&self, webhook: &Webhook, place: Place, failure: Failure) -> Result<(), Status> {
         match failure {
             Failure::Refused(status) => Err(*status),
@@ -246,7 +246,7 @@ impl<'a> Dispatch<'a> {
         }
     }
 
-    /// A client says itself how long its request may take: by leaving a webhook no time it must not get past it.
+    /// Fails once the request deadline has passed. Otherwise a client could bypass a fail-open webhook with a short timeout.
     fn still_in_time(&self) -> Result<(), Status> {
         if self.request.until.is_some_and(|until| until <= tokio::time::Instant::now()) {
             return Err(Status::timeout("request did not complete within requested timeout", 0));
@@ -254,7 +254,7 @@ impl<'a> Dispatch<'a> {
         Ok(())
     }
 
-    /// Asks one mutating webhook, if it has a say; whether it has changed the object.
+    /// Calls one mutating webhook. Returns whether it changed the object, or `None` if it does not match.
     async fn mutate(&self, webhook: &Webhook, place: Place, object: &mut Value, old: &Value) -> Result<Option<bool>, Status> {
         if !self.matches(webhook, object, old).await? {
             return Ok(None);
@@ -302,7 +302,7 @@ impl<'a> Dispatch<'a> {
     }
 }
 
-/// An object stays what it is, whatever a webhook makes of it: it gets back a kind that it has lost, and another is refused.
+/// Restores `apiVersion` and `kind` if a patch removed them, and rejects a patch that changed them.
 pub fn keep_kind(patched: &mut Value, seen: &Value) -> Result<(), Status> {
     const TYPE: [&str; 2] = ["apiVersion", "kind"];
     for field in TYPE {
@@ -318,7 +318,7 @@ pub fn keep_kind(patched: &mut Value, seen: &Value) -> Result<(), Status> {
     let part = |object: &Value, field: &str| object[field].as_str().unwrap_or_default().to_owned();
     let (made, wanted) = (part(patched, "apiVersion"), part(seen, "apiVersion"));
     let made = made.rsplit('/').next().unwrap_or_default();
-    // Within the server kinds have a group and no version.
+    // The upstream message names the internal type, which has a group but no version.
     let wanted = wanted.split_once('/').map_or("core", |(group, _)| group.split('.').next().unwrap_or_default());
     let (made, wanted) = (format!("({made}.{})", part(patched, "kind")), format!("({wanted}.{})", part(seen, "kind")));
     Err(Status::failure(500, "", format!("converting {made} to {wanted}: unknown conversion")))
@@ -372,7 +372,7 @@ impl Plugin for ValidatingAdmissionWebhook {
 
     async fn validate(&self, context: &Context, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
         let Some(dispatch) = Dispatch::new(context, request, &VALIDATING_WEBHOOK_CONFIGURATIONS, &self.0) else { return Ok(()) };
-        // Nobody is asked where the conditions of one cannot be judged.
+        // Match first: no webhook is called if any match condition fails the request.
         let mut asked = Vec::new();
         for webhook in &dispatch.webhooks {
             asked.extend(dispatch.matches(webhook, object, old).await?.then_some(webhook));

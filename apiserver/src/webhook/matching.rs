@@ -15,16 +15,16 @@ use crate::{
     cache::CachedObject,
 };
 
-/// A request with what else decides who has a say in it. Nothing is copied or decoded for that.
+/// A request with the context needed to match it. Matching copies and decodes no objects.
 pub struct Matcher<'a> {
     request: &'a Request<'a>,
-    /// The other served versions of its resource: what matches one of them matches this one too.
+    /// The other served versions of the resource, for `matchPolicy: Equivalent`.
     equivalents: Vec<&'static Resource>,
     namespace: Option<Arc<CachedObject>>,
 }
 
 impl<'a> Matcher<'a> {
-    /// For a request, as the cache has things now.
+    /// Creates a matcher from the current cache contents.
     #[must_use]
     pub fn new(context: &Context, request: &'a Request<'a>) -> Self {
         let own = request.resource;
@@ -36,7 +36,8 @@ impl<'a> Matcher<'a> {
         Self { request, equivalents, namespace: cached_namespace(context, request) }
     }
 
-    /// The resource as which some rules want to see the request: its own, or by the `matchPolicy` of whoever has them another version.
+    /// Returns the resource that `rules` match: the request's own, or an equivalent version if the `matchPolicy` of `owner`
+    /// allows it.
     #[must_use]
     pub fn resource(&self, rules: &Value, owner: &Value) -> Option<&'static Resource> {
         let request = self.request;
@@ -59,14 +60,14 @@ impl<'a> Matcher<'a> {
     #[must_use]
     pub fn is_selected_by(&self, owner: &Value, object: &Value, old: &Value) -> bool {
         let selector = &owner["objectSelector"];
-        // What a connection asks for cannot have labels, so it does not lack one either.
+        // Connect options cannot have labels, so even a `DoesNotExist` selector does not match.
         if self.request.operation == Operation::Connect && !LabelSelector::from_value(selector).is_empty() {
             return false;
         }
         self.namespace_matches(&owner["namespaceSelector"], object, old) && object_matches(selector, object, old)
     }
 
-    /// Objects outside of namespaces always match, a namespace by its own labels.
+    /// A Namespace is matched by its own labels. Other cluster-scoped objects always match.
     fn namespace_matches(&self, selector: &Value, object: &Value, old: &Value) -> bool {
         let request = self.request;
         if selector.as_object().is_none_or(serde_json::Map::is_empty) {
@@ -87,7 +88,7 @@ fn built_in_versions(own: &Resource) -> impl Iterator<Item = &'static Resource> 
     registry::all().iter().filter(|other| other.prefix == own.prefix && other.is_stored())
 }
 
-/// Whether some rules match a request that is like this one but for its version, its name and its objects.
+/// Whether any rule could match the request, ignoring its version, name and objects.
 pub(super) fn may_match(rules: &Value, request: &Request<'_>) -> bool {
     // All versions of a custom resource have one group and one plural.
     let mut keys = built_in_versions(request.resource).chain([request.resource]).map(|resource| resource.key);
@@ -102,7 +103,7 @@ fn cached_namespace(context: &Context, request: &Request<'_>) -> Option<Arc<Cach
     context.storage.get_cached(registry::of(&NAMESPACES)?, "", request.namespace).ok()
 }
 
-/// The namespace of a request, without what is of no use to expressions.
+/// Returns the request's Namespace for CEL, without `managedFields` and `ownerReferences`.
 #[must_use]
 pub fn namespace_of(context: &Context, request: &Request<'_>) -> Option<Value> {
     let mut namespace = cached_namespace(context, request)?.encoded.value_without_owners();
@@ -118,7 +119,7 @@ fn has(list: &Value, word: &str) -> bool {
 fn rule_matches(rule: &Value, key: &ResourceKey, subresource: &str, operation: &str) -> bool {
     let is_in_scope = || match rule["scope"].as_str() {
         Some("Namespaced") => key.namespaced,
-        // A namespace lies in no namespace, whatever the request says.
+        // A Namespace is cluster-scoped, even though its requests carry a namespace.
         Some("Cluster") => !key.namespaced,
         _ => true,
     };
@@ -139,7 +140,7 @@ fn resource_matches(resources: &Value, plural: &str, subresource: &str) -> bool 
     })
 }
 
-/// Whether a `LabelSelector` matches labels; one that is absent or cannot be read matches all or nothing.
+/// Whether a `LabelSelector` matches an object. An absent selector matches everything, an invalid one nothing.
 fn selector_matches(selector: &Value, object: &Value) -> bool {
     if selector.is_null() {
         return true;
@@ -154,7 +155,7 @@ fn object_matches(selector: &Value, object: &Value, old: &Value) -> bool {
     is_empty || [object, old].into_iter().any(|object| !object.is_null() && selector_matches(selector, object))
 }
 
-/// Whether a request is about the configuration of admission itself: no webhook is asked about that.
+/// Whether the request is for an admission configuration resource, for which webhooks are never called.
 #[must_use]
 pub fn is_exempt(request: &Request<'_>) -> bool {
     const CONFIGURATIONS: [&str; 2] = ["validatingwebhookconfigurations", "mutatingwebhookconfigurations"];
@@ -172,8 +173,8 @@ fn is_about(request: &Request<'_>, plurals: &[&str]) -> bool {
     request.resource.key.group == "admissionregistration.k8s.io" && plurals.contains(&request.resource.key.plural)
 }
 
-/// Whether policies have no say: in what policies there are, and where somebody only asks who he is or what he may do. They do have
-/// one in what webhooks there are, which some protect.
+/// Whether the request is exempt from policies: policies, their bindings, and authentication and authorization reviews. Webhook
+/// configurations are not exempt, so that policies can protect them.
 #[must_use]
 pub fn is_beyond_policies(request: &Request<'_>) -> bool {
     matches!(request.resource.key.group, "authentication.k8s.io" | "authorization.k8s.io") || is_about(request, &POLICIES)
@@ -189,7 +190,7 @@ mod tests {
     use crate::{auth::UserInfo, testing};
 
     #[tokio::test]
-    async fn rules_of_another_version_match_unless_they_are_to_be_exact_and_names_narrow_them() {
+    async fn rules_honour_match_policy_and_resource_names() {
         let (handle, user) = (testing::server().await, UserInfo::apiserver());
         let (new, old) = (HORIZONTAL_POD_AUTOSCALERS, HORIZONTAL_POD_AUTOSCALERS_V1);
         let request = Request::new(&user, registry::of(&new).unwrap(), Operation::Create, "default", "a");
@@ -209,7 +210,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_object_is_selected_by_the_labels_of_its_namespace_and_a_namespace_by_its_own() {
+    async fn namespace_selector_matches_namespace_labels() {
         let (handle, user) = (testing::server().await, UserInfo::apiserver());
         handle.server().storage.catch_up().await.unwrap();
         let labels = json!({"kubernetes.io/metadata.name": "default"});
@@ -230,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_match_groups_versions_resources_and_parts() {
+    fn rules_match_resources_subresources_operations_and_scope() {
         let rule = |resources: Value| json!({"apiGroups": [""], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": resources});
         for (resources, part, expected) in [
             (json!(["pods"]), "", true),
@@ -252,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn selectors_match_the_object_or_what_it_was() {
+    fn object_selector_matches_new_or_old_object() {
         let selector = json!({"matchLabels": {"a": "1"}});
         let (with, without) = (json!({"metadata": {"labels": {"a": "1"}}}), json!({"metadata": {}}));
         assert!(object_matches(&selector, &without, &with) && !object_matches(&selector, &without, &Value::Null));

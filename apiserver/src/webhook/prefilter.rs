@@ -8,22 +8,22 @@ use serde_json::Value;
 use super::matching;
 use crate::admission::Request;
 
-/// Prefix of a resource's keys, which its equivalent versions share; its group and plural; subresource; operation.
+/// Cache key: storage prefix (shared by equivalent versions), group, plural, subresource and operation.
 type Kind = [&'static str; 5];
 
-/// What is known of one state of the objects that have the rules.
+/// Cached match results for one snapshot of the configurations or policies.
 #[derive(Default)]
 pub struct Prefilter(RwLock<Known>);
 
 #[derive(Default)]
 struct Known {
-    /// The objects; while this is held no others come to lie in their place.
+    /// The snapshot, compared by address. The weak reference prevents that address from being reused.
     of: Weak<Vec<Arc<Value>>>,
     kinds: ahash::HashMap<Kind, bool>,
 }
 
 impl Prefilter {
-    /// Whether a request may match the rules of some objects; `rules` has the lists of rules of one of them.
+    /// Whether the request may match any object in `all`. `rules` extracts an object's rule lists.
     pub fn may_match(&self, all: &Arc<Vec<Arc<Value>>>, rules: fn(&Value) -> Vec<&Value>, request: &Request<'_>) -> bool {
         if all.is_empty() {
             return false;
@@ -45,7 +45,7 @@ impl Prefilter {
     }
 }
 
-/// `None` for a subresource that the resource does not have: nothing is kept that a client could make up.
+/// Returns `None` for an unknown subresource, so that clients cannot grow the cache with arbitrary names.
 fn kind(request: &Request<'_>) -> Option<Kind> {
     let resource = request.resource;
     let mut parts = resource.subresources.iter().map(|part| part.name).chain([""]);
@@ -66,7 +66,7 @@ mod tests {
     use crate::{admission::Operation, auth::UserInfo};
 
     #[test]
-    fn each_kind_of_request_has_its_own_answer_until_the_rules_change() {
+    fn results_are_cached_per_request_kind_until_rules_change() {
         let (prefilter, user) = (Prefilter::default(), UserInfo::apiserver());
         let asked = |group: &str, plural: &str| {
             let all = Arc::new(vec![Arc::new(json!([{"apiGroups": [group], "resources": [plural], "operations": ["UPDATE"]}]))]);

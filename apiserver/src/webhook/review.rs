@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use crate::{admission::Request, auth::UserInfo};
 
-/// A user as reviews carry it.
+/// Encodes a user as the `userInfo` of a review.
 #[must_use]
 pub fn user_info(user: &UserInfo) -> Value {
     let mut info = json!({ "username": user.name });
@@ -22,17 +22,17 @@ pub fn user_info(user: &UserInfo) -> Value {
     info
 }
 
-/// The form in which a webhook wants to be asked.
+/// The AdmissionReview version used for a webhook.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Form {
     /// `admission.k8s.io/v1`.
     V1,
-    /// `admission.k8s.io/v1beta1`, whose answers nobody looked at closely.
+    /// `admission.k8s.io/v1beta1`, whose responses are validated less strictly.
     V1Beta1,
 }
 
 impl Form {
-    /// The first one that a webhook names and this server knows.
+    /// Returns the first supported version in the webhook's `admissionReviewVersions`.
     #[must_use]
     pub fn of(hook: &Value) -> Self {
         let mut named = hook["admissionReviewVersions"].as_array().into_iter().flatten().filter_map(Value::as_str);
@@ -50,7 +50,8 @@ impl Form {
     }
 }
 
-/// The question. `matched` is the resource as the webhook wants to see it, objects are in its version.
+/// Builds the AdmissionReview request. The objects must be in the API version of `matched`, the resource that the webhook
+/// matched.
 #[must_use]
 pub fn question(form: Form, uid: &str, request: &Request<'_>, matched: &Resource, object: &Value, old: &Value) -> Value {
     let kind_of = |resource: &Resource| {
@@ -84,25 +85,24 @@ pub fn question(form: Form, uid: &str, request: &Request<'_>, matched: &Resource
     json!({ "kind": "AdmissionReview", "apiVersion": form.api_version(), "request": asked })
 }
 
-/// What a webhook said.
+/// A webhook's parsed response.
 #[derive(Debug, Default, PartialEq)]
 pub struct Answer {
-    /// Whether the request may go on.
     pub allowed: bool,
     /// JSON patch; empty for none.
     pub patch: Vec<u8>,
-    /// Why not.
+    /// The `status` that explains a denial; null if absent.
     pub result: Value,
     /// Texts of `Warning:` headers.
     pub warnings: Vec<String>,
-    /// For the audit event.
+    /// Audit annotations, as key and value.
     pub annotations: Vec<(String, String)>,
 }
 
-/// Reads an answer.
+/// Parses and validates a webhook's response.
 ///
 /// # Errors
-/// It is none, in the words that follow `received invalid webhook response: `.
+/// The response is invalid. The caller prefixes the message with `received invalid webhook response: `.
 pub fn answer(form: Form, uid: &str, review: &Value, mutating: bool) -> Result<Answer, String> {
     let Some(response) = review.get("response").filter(|response| response.is_object()) else {
         return Err("webhook response was absent".to_owned());
@@ -123,7 +123,7 @@ pub fn answer(form: Form, uid: &str, review: &Value, mutating: bool) -> Result<A
     })
 }
 
-/// Whether an answer is to this question, and has only what belongs together.
+/// Validates a v1 response: its UID, its type, and the consistency of its patch fields.
 fn check(uid: &str, review: &Value, response: &Value, mutating: bool) -> Result<(), String> {
     let found = response["uid"].as_str().unwrap_or_default();
     if found != uid {
@@ -148,7 +148,7 @@ fn check(uid: &str, review: &Value, response: &Value, mutating: bool) -> Result<
     Ok(())
 }
 
-/// The Status of a refusal.
+/// Builds the Status for a webhook's denial.
 #[must_use]
 pub fn refusal(webhook: &str, result: &Value) -> Status {
     let mut status: Status = serde_json::from_value(result.clone()).unwrap_or_default();
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_are_taken_at_their_word_or_refused() {
+    fn valid_responses_are_parsed_and_invalid_ones_rejected() {
         let good =
             answer(Form::V1, "1", &reply(json!({"uid": "1", "allowed": true, "patch": "W10=", "patchType": "JSONPatch"})), true)
                 .unwrap();
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn older_webhooks_are_asked_in_their_form() {
+    fn v1beta1_is_negotiated_and_validated_leniently() {
         let form = |versions: &[&str]| Form::of(&json!({ "admissionReviewVersions": versions }));
         assert_eq!([form(&["v2", "v1beta1", "v1"]), form(&["v1", "v1beta1"])], [Form::V1Beta1, Form::V1]);
         let said = json!({"response": {"allowed": true, "patch": "W10="}});
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals_have_kubernetes_words() {
+    fn denial_messages_match_upstream() {
         let message = |result: Value| refusal("w", &result).message;
         assert_eq!(message(Value::Null), "admission webhook \"w\" denied the request without explanation");
         assert_eq!(message(json!({"reason": "Bad"})), "admission webhook \"w\" denied the request: Bad");

@@ -33,7 +33,7 @@ fn map(name: &str, labels: Value) -> Value {
     json!({ "metadata": { "name": name, "labels": labels }, "data": { "a": "b" } })
 }
 
-/// Answers reviews by their path: refuses, patches, says nothing, or speaks nonsense.
+/// A test webhook that denies, patches, hangs or returns an invalid response, depending on the path.
 async fn webhook(request: Request<Bytes>) -> Response<Full<Bytes>> {
     let review: Value = serde_json::from_slice(request.body()).unwrap_or_default();
     let mut response = json!({ "uid": review["request"]["uid"], "allowed": true });
@@ -45,7 +45,7 @@ async fn webhook(request: Request<Bytes>) -> Response<Full<Bytes>> {
             response["warnings"] = json!(["mind the label"]);
         }
         "/patch" => {
-            // It knows nothing of how owners of fields are written.
+            // The patch also makes `managedFields` invalid.
             let patch = json!([
                 { "op": "add", "path": "/data/mutated", "value": review["request"]["operation"] },
                 { "op": "add", "path": "/metadata/managedFields/0/operation", "value": "Mutate" },
@@ -58,7 +58,7 @@ async fn webhook(request: Request<Bytes>) -> Response<Full<Bytes>> {
             response["patchType"] = json!("JSONPatch");
             response["patch"] = json!(BASE64_STANDARD.encode(patch.to_string()));
         }
-        // Notes how many containers have mounts.
+        // Records how many containers have volume mounts.
         "/mounts" => {
             let containers = review["request"]["object"]["spec"]["containers"].as_array().unwrap();
             let count = containers.iter().filter(|container| container["volumeMounts"].is_array()).count();
@@ -66,7 +66,7 @@ async fn webhook(request: Request<Bytes>) -> Response<Full<Bytes>> {
             response["patchType"] = json!("JSONPatch");
             response["patch"] = json!(BASE64_STANDARD.encode(patch.to_string()));
         }
-        // Notes what a new object says of itself that only the server can say, or does what no webhook may.
+        // Records how many server-assigned fields are set, or returns an invalid patch selected by the `do` label.
         "/seen" => {
             let metadata = &review["request"]["object"]["metadata"];
             let seen = ["name", "uid", "creationTimestamp"].iter().filter(|field| metadata.get(**field).is_some());
@@ -84,7 +84,7 @@ async fn webhook(request: Request<Bytes>) -> Response<Full<Bytes>> {
             let token = request.headers().get("authorization").and_then(|token| token.to_str().ok());
             response["allowed"] = json!(token == Some("Bearer mine"));
         }
-        // Has less time than the ten seconds that its configuration says.
+        // Allows the request only if the timeout is below the configured ten seconds.
         "/hurry" => response["allowed"] = json!(request.uri().query().is_some_and(|query| query.len() == "timeout=9s".len())),
         "/silent" => std::future::pending().await,
         "/broken" => return answer_json(500, &json!({ "x": 1 })),
@@ -105,7 +105,7 @@ fn hook(name: &str, client: Value, own: Value) -> Value {
     hook
 }
 
-/// Makes a configuration and waits until it is in force: the cache hears of it a moment later.
+/// Creates a webhook configuration and waits until it is cached, and thus in effect.
 async fn configure(handle: &Handle, kind: &str, hooks: &[Value]) {
     let plural = format!("{}s", kind.to_lowercase());
     let body = json!({ "metadata": { "name": "hooks" }, "webhooks": hooks });
@@ -116,7 +116,7 @@ async fn configure(handle: &Handle, kind: &str, hooks: &[Value]) {
 }
 
 #[tokio::test]
-async fn validating_webhooks_refuse_and_their_failures_count_as_their_policy_says() {
+async fn validating_webhooks_deny_and_honour_failure_policy() {
     let handle = testing::server().await;
     let server = Extension::start(&["localhost"], None, webhook).await;
     let at = |path: &str| server.client_config(path);
@@ -171,7 +171,7 @@ async fn validating_webhooks_refuse_and_their_failures_count_as_their_policy_say
 }
 
 #[tokio::test]
-async fn what_is_not_stored_is_reviewed_under_its_own_name() {
+async fn bindings_and_reviews_are_admitted_with_their_name_and_resource() {
     let handle = testing::server().await;
     let server = Extension::start(&["localhost"], None, |request: Request<Bytes>| async move {
         let review: Value = serde_json::from_slice(request.body()).unwrap();
@@ -226,7 +226,7 @@ async fn each_change_is_reviewed_once() {
 }
 
 #[tokio::test]
-async fn mutating_webhooks_patch_what_is_stored() {
+async fn mutating_webhook_patches_are_persisted() {
     let handle = testing::server().await;
     let server = Extension::start(&["localhost"], None, webhook).await;
     let rules =
@@ -248,7 +248,7 @@ async fn mutating_webhooks_patch_what_is_stored() {
 }
 
 #[tokio::test]
-async fn a_new_object_is_shown_without_what_the_server_decides_and_stays_what_and_where_it_is() {
+async fn webhook_gets_no_server_assigned_fields_and_cannot_change_kind_or_namespace() {
     let handle = testing::server().await;
     let server = Extension::start(&["localhost"], None, webhook).await;
     let all = json!({ "objectSelector": {} });
@@ -272,7 +272,7 @@ async fn a_new_object_is_shown_without_what_the_server_decides_and_stays_what_an
 }
 
 #[tokio::test]
-async fn what_loses_its_kind_by_a_webhook_is_of_that_kind_all_the_same() {
+async fn kind_removed_by_webhook_is_restored() {
     let (handle, server) = (testing::server().await, Extension::start(&["localhost"], None, webhook).await);
     let hooks = [hook("seen.example.com", server.client_config("/seen"), json!({}))];
     configure(&handle, "MutatingWebhookConfiguration", &hooks).await;
@@ -281,7 +281,7 @@ async fn what_loses_its_kind_by_a_webhook_is_of_that_kind_all_the_same() {
 }
 
 #[tokio::test]
-async fn what_a_webhook_adds_is_completed_like_the_rest() {
+async fn injected_container_is_defaulted_by_reinvoked_plugins() {
     let handle = testing::server().await;
     let server = Extension::start(&["localhost"], None, webhook).await;
     let account = json!({ "metadata": { "name": "default" } });
@@ -310,7 +310,7 @@ async fn what_a_webhook_adds_is_completed_like_the_rest() {
     assert_eq!(pod["metadata"]["annotations"]["mounts"], "2", "who wants it sees what was added: {pod}");
 }
 
-/// Converts by what the version calls the field: `v1` has `host`, `v2` has `address`.
+/// A conversion webhook that maps `host` in `v1` to `address` in `v2` and back.
 async fn converter(request: Request<Bytes>) -> Response<Full<Bytes>> {
     let review: Value = serde_json::from_slice(request.body()).unwrap();
     let wanted = &review["request"]["desiredAPIVersion"];
@@ -318,7 +318,7 @@ async fn converter(request: Request<Bytes>) -> Response<Full<Bytes>> {
         let mut object = object.clone();
         let (from, to) = if wanted == "example.com/v2" { ("host", "address") } else { ("address", "host") };
         object["apiVersion"] = wanted.clone();
-        // The way there and back leaves a trace.
+        // Makes a round trip observable.
         object["metadata"]["labels"]["via"] = json!(from);
         if let Some(value) = object["spec"].as_object_mut().and_then(|spec| spec.remove(from)) {
             object["spec"][to] = value;
@@ -334,7 +334,7 @@ async fn converter(request: Request<Bytes>) -> Response<Full<Bytes>> {
 }
 
 #[tokio::test]
-async fn a_conversion_webhook_turns_versions_into_one_another() {
+async fn conversion_webhook_converts_between_versions() {
     let handle = testing::server().await;
     let server = Extension::start(&["localhost"], None, converter).await;
     let version = |name: &str, storage: bool, field: &str| {
@@ -391,7 +391,7 @@ async fn a_conversion_webhook_turns_versions_into_one_another() {
 }
 
 #[tokio::test]
-async fn a_webhook_hears_how_much_time_its_request_has_left() {
+async fn webhook_timeout_is_capped_by_request_deadline() {
     let (handle, server) = (testing::server().await, Extension::start(&["localhost"], None, webhook).await);
     configure(&handle, "ValidatingWebhookConfiguration", &[hook("hurry.example.com", server.client_config("/hurry"), json!({}))])
         .await;
@@ -402,7 +402,7 @@ async fn a_webhook_hears_how_much_time_its_request_has_left() {
 }
 
 #[tokio::test]
-async fn nobody_gets_past_a_webhook_by_leaving_it_no_time() {
+async fn short_request_timeout_does_not_bypass_fail_open_webhook() {
     let server = Extension::start(&["localhost"], None, webhook).await;
     for kind in ["MutatingWebhookConfiguration", "ValidatingWebhookConfiguration"] {
         let handle = testing::server().await;
@@ -416,7 +416,7 @@ async fn nobody_gets_past_a_webhook_by_leaving_it_no_time() {
 }
 
 #[tokio::test]
-async fn webhooks_are_shown_what_a_kubeconfig_has_for_them() {
+async fn webhook_calls_use_kubeconfig_credentials() {
     let server = Extension::start(&["localhost"], None, webhook).await;
     let webhooks = "{apiVersion: apiserver.config.k8s.io/v1, kind: WebhookAdmissionConfiguration, kubeConfigFile: /users}";
     let plugin = format!("{{name: ValidatingAdmissionWebhook, configuration: {webhooks}}}");
@@ -434,7 +434,7 @@ async fn webhooks_are_shown_what_a_kubeconfig_has_for_them() {
 }
 
 #[tokio::test]
-async fn the_api_itself_leads_to_webhooks_of_aggregated_servers() {
+async fn webhook_behind_kubernetes_service_is_called_over_loopback() {
     let handle = testing::server().await;
     let client =
         json!({ "service": { "namespace": "default", "name": "kubernetes", "path": "/apis/validators.example.com/v1/reviews" } });

@@ -11,7 +11,7 @@ use serde_json::Value;
 use super::super::{Context, Request, lookup};
 use crate::authorization::{Attributes, Decision};
 
-/// Kinds of volumes that were Kubernetes' own once, and the drivers that have taken them over.
+/// In-tree volume types and the CSI drivers they are migrated to.
 const TAKEN_OVER: [(&str, &str); 7] = [
     ("awsElasticBlockStore", "ebs.csi.aws.com"),
     ("azureDisk", "disk.csi.azure.com"),
@@ -22,7 +22,7 @@ const TAKEN_OVER: [(&str, &str); 7] = [
     ("vsphereVolume", "csi.vsphere.vmware.com"),
 ];
 
-/// Refuses a request for a token of a pod that is for somebody else.
+/// Rejects a TokenRequest whose audience is neither referenced by the pod nor authorized for the node.
 pub async fn check(context: &Context, request: &Request<'_>, token: &Value, pod: &Value) -> Result<(), Status> {
     let audiences: Vec<&str> = items(token, "/spec/audiences").filter_map(Value::as_str).collect();
     let audience = match audiences.as_slice() {
@@ -57,7 +57,7 @@ fn items<'a>(object: &'a Value, pointer: &str) -> impl Iterator<Item = &'a Value
     object.at(pointer).and_then(Value::as_array).into_iter().flatten()
 }
 
-/// Whether a volume of the pod is for somebody: it shows such a token, or its storage driver wants them.
+/// Whether a pod volume references `audience`, in a projected token or in its CSIDriver's `tokenRequests`.
 async fn is_named(context: &Context, namespace: &str, pod: &Value, audience: &str) -> Result<bool, String> {
     let is_meant = |token: &Value| text(token, "/audience") == audience;
     let mut errors: Vec<String> = Vec::new();
@@ -78,7 +78,7 @@ async fn is_named(context: &Context, namespace: &str, pod: &Value, audience: &st
     }
 }
 
-/// The storage driver that a volume is of, if it is of one.
+/// The CSIDriver of a volume, if it has one.
 async fn driver(context: &Context, namespace: &str, pod: &Value, volume: &Value) -> Result<Option<Value>, String> {
     let claim = match text(volume, "/persistentVolumeClaim/claimName") {
         "" if volume.get("ephemeral").is_some() => format!("{}-{}", meta::name(pod), text(volume, "/name")),
@@ -97,7 +97,7 @@ async fn driver(context: &Context, namespace: &str, pod: &Value, volume: &Value)
     find(context, &CSI_DRIVERS, "csidriver.storage.k8s.io", "", &driver).await.map(Some)
 }
 
-/// The driver that a source of storage names, or that has taken over its kind; empty where there is none.
+/// The CSI driver that a volume source specifies or is migrated to; empty if there is none.
 fn driver_name(source: &Value) -> &str {
     let is_there = |kind: &str| source.get(kind).is_some_and(Value::is_object);
     match text(source, "/csi/driver") {
@@ -122,7 +122,7 @@ mod tests {
     use crate::{auth::UserInfo, testing};
 
     #[tokio::test]
-    async fn a_node_gets_tokens_for_those_whom_its_pod_names_or_whom_it_was_allowed() {
+    async fn token_audience_must_be_referenced_by_pod_or_authorized() {
         let handle = testing::server().await;
         let admin = UserInfo::authenticated("admin", ["system:masters"]);
         let create = async |path: &str, object: Value| {

@@ -19,7 +19,6 @@ use crate::auth::user;
 /// Namespace of the nodes' leases.
 const LEASES: &str = "kube-node-lease";
 
-/// The plugin.
 pub struct NodeRestriction;
 
 #[async_trait]
@@ -57,7 +56,7 @@ impl Plugin for NodeRestriction {
     }
 }
 
-/// The pod that a request of a node speaks of without being about the Pod object itself.
+/// Name of the pod that an Eviction or TokenRequest refers to.
 fn bound_pod<'a>(request: &'a Request<'_>, object: &'a Value) -> Option<&'a str> {
     match (request.resource.key.plural, request.subresource) {
         ("pods", "eviction") => Some(request.name),
@@ -66,16 +65,16 @@ fn bound_pod<'a>(request: &'a Request<'_>, object: &'a Value) -> Option<&'a str>
     }
 }
 
-/// What the decision needs beside the request.
+/// Inputs to the decision, in addition to the request.
 struct Facts<'a> {
     node: &'a str,
     /// The pod that [`bound_pod`] names.
     pod: Option<&'a Value>,
-    /// The node's own object.
+    /// The requester's Node object.
     itself: Option<&'a Value>,
 }
 
-/// Why a node may not.
+/// The reason for rejecting a node's request.
 #[derive(Debug, PartialEq, Eq)]
 enum Refusal {
     Forbidden(String),
@@ -146,7 +145,7 @@ impl Facts<'_> {
         forbid(format!("node {:?} is not allowed to update fields other than status.quantity and status.conditions", self.node))
     }
 
-    /// A node asks for tokens only on behalf of its pods.
+    /// A node may request only tokens that are bound to its own pods.
     fn check_token(&self, request: &Request<'_>, object: &Value) -> Result<(), Refusal> {
         if request.operation != Operation::Create {
             return Ok(());
@@ -171,7 +170,7 @@ impl Facts<'_> {
         Ok(())
     }
 
-    /// A node asks for certificates only in its own name.
+    /// A node may request kubelet certificates only for its own name.
     fn check_certificate(&self, request: &Request<'_>, object: &Value) -> Result<(), Refusal> {
         let kubelets = ["kubernetes.io/kubelet-serving", "kubernetes.io/kube-apiserver-client-kubelet"];
         if request.operation != Operation::Create || !kubelets.contains(&text(object, "/spec/signerName")) {

@@ -57,7 +57,7 @@ pub fn check(node: &str, request: &Request<'_>, object: &Value, old: &Value) -> 
     }
 }
 
-/// Labels that differ and that a node may not set or take away.
+/// Changed labels that a node may not set or remove.
 fn forbidden_labels<'a>(new: &'a Value, old: &'a Value) -> BTreeSet<&'a str> {
     let labels = |object: &'a Value| object.at("/metadata/labels").and_then(Value::as_object);
     let (new, old) = (labels(new), labels(old));

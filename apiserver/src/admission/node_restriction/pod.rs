@@ -86,7 +86,7 @@ impl Facts<'_> {
     }
 }
 
-/// What of the API a pod refers to, if anything.
+/// The first type of API resource that the pod references, if any.
 fn referenced(pod: &Value) -> Option<&'static str> {
     let present = |value: &Value, field: &str| value.get(field).is_some_and(|value| !value.is_null());
     if !text(pod, "/spec/serviceAccountName").is_empty() {

@@ -23,7 +23,7 @@ fn check(path: (&str, &str, &str), operation: Operation, name: &str, object: &Va
 }
 
 #[test]
-fn a_node_writes_its_own_node_lease_and_pods() {
+fn node_may_write_only_its_own_node_lease_and_pods() {
     use Operation::{Create, Delete, Update};
     let (none, mine, others) = (Value::Null, json!({"spec": {"nodeName": "n"}}), json!({"spec": {"nodeName": "m"}}));
     let token = |uid: &str| json!({"spec": {"boundObjectRef": {"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": uid}}});
@@ -85,7 +85,7 @@ fn a_node_writes_its_own_node_lease_and_pods() {
 }
 
 #[test]
-fn a_node_sets_the_labels_of_kubelets_and_of_users() {
+fn node_may_set_only_kubelet_and_unreserved_labels() {
     let create = |label: &str| {
         check(("", "nodes", ""), Operation::Create, "n", &json!({"metadata": {"labels": {label: "x"}}}), &Value::Null)
     };
@@ -101,7 +101,7 @@ fn a_node_sets_the_labels_of_kubelets_and_of_users() {
 }
 
 #[test]
-fn a_node_names_no_source_of_its_configuration() {
+fn node_cannot_set_config_source() {
     let node = |source: Value| json!({"metadata": {"name": "n"}, "spec": {"configSource": source}});
     let (some, none) = (node(json!({"configMap": {"name": "a"}})), node(Value::Null));
     let write = |operation: Operation, new: &Value, old: &Value| check(("", "nodes", ""), operation, "n", new, old).is_ok();
@@ -111,7 +111,7 @@ fn a_node_names_no_source_of_its_configuration() {
 }
 
 #[test]
-fn a_mirror_pod_refers_to_nothing() {
+fn mirror_pod_cannot_reference_api_objects() {
     let owner = json!({"apiVersion": "v1", "kind": "Node", "name": "n", "uid": "1", "controller": true});
     let pod = |volumes: Value, owner: &Value| {
         json!({

@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use crate::admission::{Context, Operation, Plugin, Request};
 
-/// What is counted together.
+/// The scope of a token bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 enum Type {
     Server,
@@ -26,16 +26,16 @@ enum Type {
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct Limit {
     r#type: Type,
-    /// Events in a second.
+    /// Sustained rate, in Events per second.
     qps: u32,
-    /// Events at once.
+    /// Capacity of the token bucket.
     burst: u32,
-    /// Whom it remembers, each with what it may still write.
+    /// Maximum number of buckets to track; 0 means 4096.
     #[serde(default)]
     cache_size: usize,
 }
 
-/// Its configuration.
+/// Configuration of `EventRateLimit`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Limits {
@@ -46,7 +46,7 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// What is wrong with it, if anything.
+    /// Validates the configuration and returns the first error.
     pub fn check(&self) -> Result<(), String> {
         if self.limits.is_empty() {
             return Err("limits: Invalid value: []: must not be empty".to_owned());
@@ -62,7 +62,7 @@ impl Limits {
     }
 }
 
-/// What somebody may still write.
+/// A token bucket: the tokens that were left at time `at`.
 #[derive(Clone, Copy, Debug)]
 struct Allowance {
     events: f64,
@@ -70,7 +70,7 @@ struct Allowance {
 }
 
 impl Limit {
-    /// Whether one more event is allowed now, and what is left then.
+    /// Tries to take one token. Returns whether it succeeded, and the updated bucket.
     fn take(&self, left: Option<Allowance>, now: Instant) -> (bool, Allowance) {
         let most = f64::from(self.burst);
         let events = left.map_or(most, |left| {
@@ -81,7 +81,7 @@ impl Limit {
         (allowed, Allowance { events: if allowed { events - 1.0 } else { events }, at: now })
     }
 
-    /// Time after which everybody has all again.
+    /// Time for an empty bucket to refill completely.
     fn full_after(&self) -> Duration {
         Duration::from_secs_f64(f64::from(self.burst) / f64::from(self.qps))
     }
@@ -91,13 +91,11 @@ impl Limit {
     }
 }
 
-/// The plugin.
 pub struct EventRateLimit {
     limits: Vec<(Limit, Mutex<HashMap<String, Allowance>>)>,
 }
 
 impl EventRateLimit {
-    /// With these limits.
     #[must_use]
     pub fn new(limits: Limits) -> Self {
         Self { limits: limits.limits.into_iter().map(|limit| (limit, Mutex::default())).collect() }
@@ -130,7 +128,7 @@ impl Plugin for EventRateLimit {
             if !allowed {
                 reached.push(format!("limit reached on type {:?} for key {key}", limit.r#type));
             }
-            // Who has all again need not be remembered; if all are busy, one is forgotten.
+            // Full buckets need no entry. If dropping them frees no space, evict an arbitrary one.
             if known.len() >= limit.places() && !known.contains_key(&key) {
                 let full = limit.full_after();
                 known.retain(|_, left| now.saturating_duration_since(left.at) < full);
@@ -157,7 +155,7 @@ fn key(of: Type, request: &Request<'_>, event: &Value) -> String {
         Type::Namespace => request.namespace.to_owned(),
         Type::User => request.user.name.clone(),
         Type::SourceAndObject => {
-            // The stored form of either version of events.
+            // Events of both API groups arrive here in the storage version.
             let (source, about) = (&event["source"], &event["involvedObject"]);
             let parts =
                 [&source["component"], &source["host"], &about["kind"], &about["namespace"], &about["name"], &about["uid"]];
@@ -172,7 +170,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_allowance_is_used_up_and_comes_back() {
+    fn token_bucket_drains_and_refills_up_to_burst() {
         let limit = Limit { r#type: Type::Server, qps: 2, burst: 3, cache_size: 0 };
         let start = Instant::now();
         let mut left = None;

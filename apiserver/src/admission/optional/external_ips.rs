@@ -6,7 +6,6 @@ use serde_json::Value;
 
 use crate::admission::{Context, Operation, Plugin, Request};
 
-/// The plugin.
 pub struct DenyServiceExternalIPs;
 
 #[async_trait]

@@ -20,7 +20,7 @@ pub use tolerations::{PodTolerationRestriction, Tolerations, merge as merge_tole
 use super::{Operation, Request};
 use kontiki_api::resources::PODS;
 
-/// Whether a pod itself is made or changed.
+/// Whether the request creates or updates a pod, excluding subresources.
 fn writes_pod(request: &Request<'_>) -> bool {
     matches!(request.operation, Operation::Create | Operation::Update) && request.is(&PODS)
 }

@@ -13,7 +13,7 @@ fn lies_in_one(request: &Request<'_>) -> bool {
     !request.namespace.is_empty() && !matches!(request.resource.key, ResourceKey { group: "", plural: "namespaces", .. })
 }
 
-/// They are refused, also where they are changed or deleted.
+/// Rejects creates, updates and deletes in a namespace that does not exist.
 pub struct NamespaceExists;
 
 #[async_trait]
@@ -38,7 +38,7 @@ impl Plugin for NamespaceExists {
     }
 }
 
-/// The namespace is made for them.
+/// Creates a missing namespace when an object is created in it.
 pub struct NamespaceAutoProvision;
 
 #[async_trait]
@@ -60,7 +60,7 @@ impl Plugin for NamespaceAutoProvision {
             return Ok(());
         }
         match context.create_namespace(request.namespace).await {
-            // Somebody may have been faster.
+            // A concurrent request may have created it.
             Err(status) if status.reason != "AlreadyExists" => Err(request.forbidden(status.message)),
             _ => Ok(()),
         }

@@ -13,7 +13,8 @@ use crate::admission::{Context, Operation, Plugin, Request, lookup};
 const ANNOTATION: &str = "scheduler.alpha.kubernetes.io/node-selector";
 const EVERYWHERE: &str = "clusterDefaultNodeSelector";
 
-/// Selectors by namespace: what its pods may select. That of all namespaces without an annotation is what their pods get.
+/// Allowed node selector labels, by namespace. The `clusterDefaultNodeSelector` entry is the default selector for namespaces
+/// without the annotation.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Selectors {
@@ -21,7 +22,6 @@ pub struct Selectors {
     by_namespace: BTreeMap<String, String>,
 }
 
-/// The plugin.
 pub struct PodNodeSelector(pub Selectors);
 
 type Labels = BTreeMap<String, String>;
@@ -70,7 +70,7 @@ impl PodNodeSelector {
     }
 }
 
-/// What a pod selects itself, which has to agree with its namespace.
+/// Returns the pod's node selector, or an error if it conflicts with the namespace's.
 fn agreeing(request: &Request<'_>, pod: &Value, wanted: &Labels) -> Result<Labels, Status> {
     let own = pod["spec"]["nodeSelector"].as_object().into_iter().flatten();
     let own: Labels = own.map(|(key, value)| (key.clone(), value.as_str().unwrap_or_default().to_owned())).collect();

@@ -11,7 +11,6 @@ use crate::{
     authorization::{Attributes, Decision},
 };
 
-/// The plugin.
 pub struct OwnerReferencesPermissionEnforcement;
 
 #[async_trait]
@@ -25,7 +24,7 @@ impl Plugin for OwnerReferencesPermissionEnforcement {
     }
 
     fn handles(&self, request: &Request<'_>) -> bool {
-        // A pod's status changes no owners, whatever a kubelet sends.
+        // A pod status update cannot change owner references, regardless of what the kubelet sends.
         matches!(request.operation, Operation::Create | Operation::Update) && !request.is_part(&PODS, "status")
     }
 
@@ -62,7 +61,7 @@ impl Plugin for OwnerReferencesPermissionEnforcement {
     }
 }
 
-/// Why somebody may not do something, as Go prints a reason and an error.
+/// If the action is not authorized, returns the reason and error, formatted as in kube-apiserver.
 async fn refusal(context: &Context, user: &UserInfo, wanted: Attributes) -> Option<String> {
     match context.access.decide(user, &wanted).await {
         Decision::Allowed(_) => None,
@@ -79,7 +78,7 @@ fn text<'a>(owner: &'a Value, field: &str) -> &'a str {
     owner[field].as_str().unwrap_or_default()
 }
 
-/// Owners whose deletion now waits for this object, and did not before.
+/// Owner references on which this request sets `blockOwnerDeletion`.
 fn held_up<'a>(object: &'a Value, old: &Value) -> Vec<&'a Value> {
     let holds = |owner: &Value| owner["blockOwnerDeletion"] == true;
     let before = |owner: &Value| owners(old).iter().any(|known| known["uid"] == owner["uid"] && holds(known));

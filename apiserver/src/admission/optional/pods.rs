@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::{tolerations::merge, writes_pod};
 use crate::admission::{Context, Operation, Plugin, Request};
 
-/// Every container's image is asked for again: who may not pull it does not run it because it is on the node already.
+/// Forces `imagePullPolicy: Always`, so that a user without pull credentials cannot run an image that is cached on the node.
 pub struct AlwaysPullImages;
 
 #[async_trait]
@@ -47,7 +47,7 @@ impl Plugin for AlwaysPullImages {
 
 const CONTAINERS: [&str; 3] = ["initContainers", "containers", "ephemeralContainers"];
 
-/// Shows each pull policy of a pod with its path.
+/// Visits each image pull policy of a pod, with its field path.
 fn each_image(pod: &mut Value, mut show: impl FnMut(String, &mut Value)) {
     for list in CONTAINERS {
         for (index, container) in pod["spec"][list].as_array_mut().into_iter().flatten().enumerate() {
@@ -70,7 +70,7 @@ fn has_new_image(pod: &Value, old: &Value) -> bool {
     images(pod).iter().any(|image| !known.contains(image))
 }
 
-/// Pods that use a device tolerate the taint of its name, by which its nodes keep others away.
+/// Adds a toleration for each extended resource that a pod requests, for dedicated nodes tainted with the resource's name.
 pub struct ExtendedResourceToleration;
 
 #[async_trait]
@@ -100,7 +100,7 @@ impl Plugin for ExtendedResourceToleration {
     }
 }
 
-/// Pods keep away from each other on nodes alone, not in whole zones.
+/// Rejects required pod anti-affinity with a topology key other than `kubernetes.io/hostname`.
 pub struct LimitPodHardAntiAffinityTopology;
 
 #[async_trait]

@@ -31,7 +31,7 @@ fn pod(name: &str, more: Value) -> Value {
 }
 
 #[tokio::test]
-async fn optional_plugins_do_nothing_until_they_are_wanted() {
+async fn optional_plugins_are_disabled_by_default() {
     let handle = with("NodeRestriction", "").await;
     let (_, made) = post(&handle, PODS, pod("a", json!({}))).await;
     assert_eq!(made["spec"]["containers"][0]["imagePullPolicy"], "IfNotPresent", "{made}");
@@ -45,7 +45,7 @@ async fn images_are_always_pulled() {
 }
 
 #[tokio::test]
-async fn pods_bear_the_taints_of_their_devices() {
+async fn extended_resource_request_adds_toleration() {
     let handle = with("ExtendedResourceToleration", "").await;
     let amounts = json!({ "example.com/gpu": "1" });
     let container = json!({ "name": "c", "image": "a", "resources": { "requests": amounts, "limits": amounts } });
@@ -55,7 +55,7 @@ async fn pods_bear_the_taints_of_their_devices() {
 }
 
 #[tokio::test]
-async fn pods_keep_away_from_each_other_on_nodes_alone() {
+async fn hard_anti_affinity_is_limited_to_hostname_topology() {
     let handle = with("LimitPodHardAntiAffinityTopology", "").await;
     let away = |key: &str| {
         let term = json!({ "topologyKey": key, "labelSelector": {} });
@@ -67,7 +67,7 @@ async fn pods_keep_away_from_each_other_on_nodes_alone() {
 }
 
 #[tokio::test]
-async fn services_take_no_addresses_of_others() {
+async fn service_external_ips_are_denied() {
     let handle = with("DenyServiceExternalIPs", "").await;
     let service = |more: Value| {
         let mut service = json!({ "metadata": { "name": "s" }, "spec": { "ports": [{ "port": 80 }] } });
@@ -82,14 +82,14 @@ async fn services_take_no_addresses_of_others() {
 }
 
 #[tokio::test]
-async fn a_namespace_comes_with_its_first_object() {
+async fn namespace_is_auto_provisioned_on_first_create() {
     let handle = with("NamespaceAutoProvision", "").await;
     let (code, made) = post(&handle, "/api/v1/namespaces/new/configmaps", json!({ "metadata": { "name": "a" } })).await;
     assert_eq!(code, 201, "{made}");
 }
 
 #[tokio::test]
-async fn a_namespace_says_where_its_pods_run() {
+async fn pod_node_selector_is_merged_and_enforced() {
     let selectors = "{clusterDefaultNodeSelector: 'disk=fast', default: 'disk=fast,zone=a'}";
     let handle = with(
         "PodNodeSelector",
@@ -108,7 +108,7 @@ async fn a_namespace_says_where_its_pods_run() {
 }
 
 #[tokio::test]
-async fn a_cluster_says_which_taints_pods_bear() {
+async fn cluster_default_tolerations_and_allowlist_are_applied() {
     let known = "{key: a, operator: Exists}, {key: node.kubernetes.io/not-ready, operator: Exists}, {key: node.kubernetes.io/unreachable, operator: Exists}";
     let configuration = format!("{{default: [{{key: a, operator: Exists}}], whitelist: [{known}]}}");
     let handle =
@@ -121,7 +121,7 @@ async fn a_cluster_says_which_taints_pods_bear() {
 }
 
 #[tokio::test]
-async fn events_come_as_fast_as_they_may() {
+async fn events_over_rate_limit_get_429() {
     let limit = "{name: EventRateLimit, configuration: {limits: [{type: Namespace, qps: 1, burst: 1}]}}";
     let handle = with("EventRateLimit", limit).await;
     let event = json!({ "metadata": { "generateName": "e" }, "involvedObject": { "namespace": "default" } });
@@ -134,7 +134,7 @@ async fn events_come_as_fast_as_they_may() {
 }
 
 #[tokio::test]
-async fn who_holds_an_owner_up_may_finalize_it() {
+async fn block_owner_deletion_requires_finalizers_permission() {
     let handle = with("OwnerReferencesPermissionEnforcement", "").await;
     let role = json!({
         "metadata": { "name": "makers" },

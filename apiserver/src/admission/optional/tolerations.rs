@@ -11,20 +11,19 @@ use crate::admission::{Context, Operation, Plugin, Request, lookup};
 const DEFAULTS: &str = "scheduler.alpha.kubernetes.io/defaultTolerations";
 const ALLOWED: &str = "scheduler.alpha.kubernetes.io/tolerationsWhitelist";
 
-/// What holds in namespaces that say nothing.
+/// Cluster-wide settings, used for namespaces without the annotations.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Tolerations {
     #[serde(rename = "apiVersion")]
     version: String,
     kind: String,
-    /// What each pod gets.
+    /// Tolerations added to each new pod.
     pub default: Vec<Value>,
-    /// What pods may bear; anything, where it is empty.
+    /// Allowed tolerations; an empty list allows all.
     pub whitelist: Vec<Value>,
 }
 
-/// The plugin.
 pub struct PodTolerationRestriction(pub Tolerations);
 
 #[async_trait]
@@ -71,7 +70,7 @@ impl Plugin for PodTolerationRestriction {
     }
 }
 
-/// Tolerations that an annotation of a namespace lists; `None` where there is none.
+/// Parses the tolerations in a namespace annotation; `None` if the annotation is absent.
 fn said(namespace: &Value, annotation: &str) -> Result<Option<Vec<Value>>, Status> {
     match meta::annotation(namespace, annotation) {
         None => Ok(None),
@@ -80,7 +79,7 @@ fn said(namespace: &Value, annotation: &str) -> Result<Option<Vec<Value>>, Statu
     }
 }
 
-/// Adds tolerations to a pod; of two of which one covers the other only that one stays.
+/// Adds tolerations to a pod, dropping any that a broader one covers.
 pub fn merge(pod: &mut Value, added: Vec<Value>) {
     if added.is_empty() {
         return;
@@ -97,7 +96,7 @@ pub fn merge(pod: &mut Value, added: Vec<Value>) {
     pod["spec"]["tolerations"] = Value::Array(merged);
 }
 
-/// Whether one toleration bears all that another bears.
+/// Whether `wide` tolerates every taint that `narrow` does.
 fn covers(wide: &Value, narrow: &Value) -> bool {
     let text = |toleration: &Value, field: &str| toleration[field].as_str().unwrap_or_default().to_owned();
     let operator =
@@ -121,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_wider_toleration_stays() {
+    fn merge_keeps_the_broader_toleration() {
         let exists = |key: &str, effect: &str| json!({ "key": key, "operator": "Exists", "effect": effect });
         let equal = json!({ "key": "a", "operator": "Equal", "value": "b", "effect": "NoSchedule" });
         let merged = |own: Vec<Value>, added: Vec<Value>| {

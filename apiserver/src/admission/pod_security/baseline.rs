@@ -23,7 +23,7 @@ const CAPABILITIES: [&str; 13] = [
     "SETUID",
     "SYS_CHROOT",
 ];
-/// Names, and the minor version that let them in.
+/// Allowed sysctls, each with the first Kubernetes minor version that allows it.
 const SYSCTLS: [(&str, u32); 12] = [
     ("kernel.shm_rmid_forced", 0),
     ("net.ipv4.ip_local_port_range", 0),
@@ -148,7 +148,7 @@ pub fn proc_mount(pod: &Pod<'_>) -> Option<Finding> {
     finding("procMount", detail)
 }
 
-/// `engine`: the type of container engines is let in.
+/// `engine` also allows the `container_engine_t` type.
 pub fn selinux(pod: &Pod<'_>, engine: bool) -> Option<Finding> {
     let bad_type = |options: &Value| {
         let own = text(options, "/type");
@@ -188,7 +188,7 @@ pub fn seccomp_annotations(pod: &Pod<'_>) -> Option<Finding> {
     finding("seccompProfile", format!("forbidden {} {}", plural("annotation", bad.len()), bad.join(", ")))
 }
 
-/// Whether a profile is one of those that confine.
+/// Whether a seccomp profile's type is `RuntimeDefault` or `Localhost`.
 pub fn confines(profile: &Value) -> bool {
     matches!(text(profile, "/type"), "RuntimeDefault" | "Localhost")
 }

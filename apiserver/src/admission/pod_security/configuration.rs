@@ -7,24 +7,19 @@ use serde_json::Value;
 use super::policy::{LevelVersion, Policy, level, minor};
 use crate::admission::configuration::{ConfigurationError, check_kind, of_plugin};
 
-/// What holds where a namespace says nothing, and whom nobody asks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Configuration {
     /// Levels of namespaces that have no labels.
     pub defaults: Policy,
-    /// Whose pods are let in as they are.
     pub exemptions: Exemptions,
 }
 
-/// Users, namespaces and runtime classes that are not looked at.
+/// Names of the users, namespaces and RuntimeClasses that are exempt from all checks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename_all = "camelCase", deny_unknown_fields)]
 pub struct Exemptions {
-    /// By name.
     pub usernames: Vec<String>,
-    /// By name.
     pub namespaces: Vec<String>,
-    /// By name.
     pub runtime_classes: Vec<String>,
 }
 
@@ -53,7 +48,7 @@ struct Defaults {
 }
 
 impl Configuration {
-    /// Reads what stands in an `AdmissionConfiguration`.
+    /// Parses the plugin's section of an `AdmissionConfiguration`.
     pub fn parse(text: Value) -> Result<Self, ConfigurationError> {
         let File { api_version, kind, defaults, exemptions } = of_plugin("PodSecurity", text)?;
         check_kind("PodSecurityConfiguration of pod-security.admission.config.k8s.io/v1", &kind, &api_version)?;

@@ -32,7 +32,7 @@ struct EvaluationLabels {
 static EVALUATIONS: LazyLock<Family<EvaluationLabels, Counter>> = LazyLock::new(Family::default);
 static EXEMPTIONS: LazyLock<Family<RequestLabels, Counter>> = LazyLock::new(Family::default);
 
-/// Makes them part of `/metrics`. What most clusters count is there from the beginning, for alerts on it.
+/// Registers the metrics. The most common series start at zero, so that alerts can rely on them.
 pub fn register(registry: &mut Registry) {
     for request_operation in ["create", "update"] {
         let request = RequestLabels { request_operation, resource: "pod", subresource: String::new() };
@@ -56,13 +56,13 @@ fn labels(request: &Request<'_>) -> RequestLabels {
     }
 }
 
-/// A pod was judged by a level. `mode` is `enforce`, `audit` or `warn`.
+/// Counts an evaluation. `mode` is `enforce`, `audit` or `warn`.
 pub fn evaluated(request: &Request<'_>, mode: &'static str, policy: LevelVersion, allowed: bool) {
     EVALUATIONS.get_or_create(&evaluation(labels(request), mode, policy, allowed)).inc();
 }
 
 fn evaluation(request: RequestLabels, mode: &'static str, policy: LevelVersion, allowed: bool) -> EvaluationLabels {
-    // Nothing is older or newer about letting everything in.
+    // The privileged level is the same in every version.
     let is_latest = policy.level == Level::Privileged;
     let policy_version = match policy.minor.filter(|_| !is_latest) {
         None => "latest".to_owned(),
@@ -73,7 +73,7 @@ fn evaluation(request: RequestLabels, mode: &'static str, policy: LevelVersion, 
     EvaluationLabels { decision, mode, policy_level: policy.level.name(), policy_version, request }
 }
 
-/// Nobody looked at it.
+/// Counts an exempt request.
 pub fn exempted(request: &Request<'_>) {
     EXEMPTIONS.get_or_create(&labels(request)).inc();
 }
@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_never_counted_is_there_all_the_same() {
+    fn common_series_are_exported_before_first_use() {
         let mut registry = Registry::default();
         register(&mut registry);
         let text = kontiki_metrics::text(&registry).unwrap();

@@ -29,7 +29,7 @@ use pod::Pod;
 use policy::{LevelVersion, Policy, Violations, evaluate};
 use runtime::Runtime;
 
-/// Workloads, and where their pods' template is.
+/// Group, resource and JSON pointer to the pod template of each workload kind.
 const WORKLOADS: [(&str, &str, &str); 8] = [
     ("", "podtemplates", "/template"),
     ("", "replicationcontrollers", "/spec/template"),
@@ -40,12 +40,11 @@ const WORKLOADS: [(&str, &str, &str); 8] = [
     ("batch", "jobs", "/spec/template"),
     ("batch", "cronjobs", "/spec/jobTemplate/spec/template"),
 ];
-/// Annotation of the audit event: by which level a pod was judged.
+/// Audit annotation that records the enforced level and version.
 const ENFORCED: &str = "pod-security.kubernetes.io/enforce-policy";
-/// Pods that a warning about a namespace names.
+/// Maximum number of existing pods to check when a namespace's enforce level changes.
 const NAMED_MAX: usize = 3000;
 
-/// The plugin.
 pub struct PodSecurity(pub Configuration);
 
 #[async_trait]
@@ -100,7 +99,7 @@ impl Plugin for PodSecurity {
     }
 }
 
-/// Where the template of a workload's pods is.
+/// JSON pointer to the pod template, if the request is for a workload.
 fn template_of(request: &Request<'_>) -> Option<&'static str> {
     let key = &request.resource.key;
     let known = WORKLOADS.iter().find(|(group, plural, _)| *group == key.group && *plural == key.plural);
@@ -135,14 +134,14 @@ fn judge(request: &Request<'_>, policy: &Policy, pod: &Pod<'_>, enforce: bool) -
     Ok(())
 }
 
-/// Lets in what nobody looks at, and says why.
+/// Counts an exemption and records its reason in an audit annotation.
 fn exempt(request: &Request<'_>, what: &str) {
     metrics::exempted(request);
     request.annotate("pod-security.kubernetes.io/exempt", what);
 }
 
 impl PodSecurity {
-    /// Refuses labels that mean nothing, and warns of pods that a stricter level would not let in.
+    /// Rejects invalid Pod Security labels, and warns about existing pods that violate a stricter enforce level.
     fn check_namespace(&self, context: &Context, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
         let (policy, errors) = Policy::of(object, self.0.defaults);
         let (before, known) = Policy::of(old, self.0.defaults);
@@ -170,7 +169,7 @@ impl PodSecurity {
         Ok(())
     }
 
-    /// Whether pods of that class are not looked at; `holder` has the pod's `spec`.
+    /// Whether the RuntimeClass of a pod or pod template is exempt.
     fn is_exempt_class(&self, holder: &Value) -> bool {
         let class = text(holder, "/spec/runtimeClassName");
         self.0.exemptions.runtime_classes.iter().any(|exempt| exempt == class)

@@ -9,7 +9,7 @@ use super::runtime::Runtime;
 
 const LISTS: [&str; 3] = ["initContainers", "containers", "ephemeralContainers"];
 
-/// A pod or a template of one.
+/// A pod or pod template.
 pub struct Pod<'a> {
     pub annotations: Vec<(&'a str, &'a str)>,
     pub spec: &'a Value,
@@ -18,14 +18,14 @@ pub struct Pod<'a> {
     pub runtime: Runtime,
 }
 
-/// What one check found.
+/// A violation reported by one check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
     pub reason: String,
     pub detail: String,
 }
 
-/// A finding, if there is something to say.
+/// Builds the result of a failed check; always `Some`.
 pub fn finding(reason: &str, detail: String) -> Option<Finding> {
     Some(Finding { reason: reason.to_owned(), detail })
 }
@@ -51,13 +51,13 @@ impl<'a> Pod<'a> {
         self.spec["hostUsers"] == false
     }
 
-    /// Names of the containers that a condition holds for, in order.
+    /// Names of the containers that satisfy `condition`, in order.
     pub fn containers_where(&self, condition: impl Fn(&Value) -> bool) -> Vec<&'a str> {
         let named = self.containers.iter().filter(|container| condition(container));
         named.map(|container| container["name"].as_str().unwrap_or_default()).collect()
     }
 
-    /// `pod`, `container "a"` or both: who says something in its security context that a condition calls bad.
+    /// Describes which security contexts set `field` to a value that matches `bad`: `pod`, `container "a"` or both.
     pub fn setters(&self, field: &str, bad: impl Fn(&Value) -> bool) -> Option<String> {
         let says = |holder: &Value| holder["securityContext"].get(field).is_some_and(|value| !value.is_null() && bad(value));
         let containers = self.containers_where(says);
@@ -71,7 +71,7 @@ impl<'a> Pod<'a> {
         (!setters.is_empty()).then(|| setters.join(" and "))
     }
 
-    /// What pod and containers say in that field of their security context.
+    /// The values of `field` in the security contexts of the pod and its containers.
     pub fn said(&self, field: &str) -> impl Iterator<Item = &'a Value> {
         let holders = std::iter::once(self.spec).chain(self.containers.clone());
         let field = field.to_owned();
@@ -84,7 +84,7 @@ pub fn counted(noun: &str, names: &[&str]) -> String {
     format!("{} {}", plural(noun, names.len()), quoted(names))
 }
 
-/// A noun, in the plural unless it is one.
+/// Pluralizes `noun` unless `count` is 1.
 pub fn plural(noun: &str, count: usize) -> String {
     if count == 1 { noun.to_owned() } else { format!("{noun}s") }
 }
@@ -94,12 +94,12 @@ pub fn quoted<T: AsRef<str>>(names: impl IntoIterator<Item = T>) -> String {
     names.into_iter().map(|name| format!("\"{}\"", name.as_ref())).collect::<Vec<_>>().join(", ")
 }
 
-/// Texts, sorted, each once.
+/// Sorts and deduplicates strings.
 pub fn sorted<'a>(values: impl Iterator<Item = &'a str>) -> BTreeSet<&'a str> {
     values.collect()
 }
 
-/// Whether an update brings something else to run, or one more to run it. Nothing else of a pod that counts can change.
+/// Whether an update changes an image or adds a container. All other checked fields are immutable.
 pub fn differs(new: &Value, old: &Value) -> bool {
     let images = |pod: &Value, list: &str| -> Vec<Value> {
         let containers = pod["spec"][list].as_array().into_iter().flatten();

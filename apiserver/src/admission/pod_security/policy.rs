@@ -11,25 +11,25 @@ use super::{
     restricted, runtime,
 };
 
-/// What a level has to be.
+/// Error message for an invalid level.
 pub const LEVELS: &str = "must be one of privileged, baseline, restricted";
-/// What a version has to be.
+/// Error message for an invalid version.
 pub const VERSIONS: &str = "must be \"latest\" or \"v1.x\"";
 
-/// How strict.
+/// A Pod Security Standards level, ordered by strictness.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
-    /// Anything goes.
+    /// Unrestricted.
     #[default]
     Privileged,
-    /// Nothing that is known to reach the node.
+    /// Prevents known privilege escalations.
     Baseline,
-    /// Hardened.
+    /// Enforces pod hardening best practices.
     Restricted,
 }
 
 impl Level {
-    /// As labels name it.
+    /// The value used in namespace labels.
     pub fn name(self) -> &'static str {
         match self {
             Self::Privileged => "privileged",
@@ -39,7 +39,7 @@ impl Level {
     }
 }
 
-/// A level as some minor version of Kubernetes has it.
+/// A level as defined in a given Kubernetes minor version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LevelVersion {
     pub level: Level,
@@ -48,12 +48,12 @@ pub struct LevelVersion {
 }
 
 impl LevelVersion {
-    /// Whether this level refuses more than another, or may.
+    /// Whether this policy might reject pods that `other` allows.
     pub fn is_stricter(self, other: Self) -> bool {
         self.level > Level::Privileged && (self.level >= other.level || self.minor != other.minor)
     }
 
-    /// Whether it has what came with that minor version.
+    /// Whether this version includes the checks introduced in `minor`.
     fn has(self, minor: u32) -> bool {
         self.minor.is_none_or(|own| own >= minor)
     }
@@ -69,7 +69,7 @@ impl fmt::Display for LevelVersion {
     }
 }
 
-/// What a namespace's labels say.
+/// A namespace's effective level for each mode.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Policy {
     pub enforce: LevelVersion,
@@ -78,8 +78,8 @@ pub struct Policy {
 }
 
 impl Policy {
-    /// Reads the labels of a namespace, before what holds where they say nothing; what is wrong with them counts as the
-    /// strictest.
+    /// Reads a namespace's labels, falling back to `defaults`. Also returns errors for invalid labels; an invalid enforce level
+    /// counts as `restricted`.
     pub fn of(namespace: &Value, defaults: Self) -> (Self, Vec<FieldError>) {
         let mut errors = Vec::new();
         let mut mode = |mode: &str, mut found: LevelVersion| {
@@ -87,7 +87,7 @@ impl Policy {
             if let Some(text) = meta::label(namespace, &key) {
                 found.level = level(text).unwrap_or_else(|| {
                     errors.push(wrong(&key, text, LEVELS));
-                    // What is enforced wrongly is as strict as can be; what is noted wrongly is not noted.
+                    // On an invalid level, `enforce` fails closed; `audit` and `warn` fail open.
                     if mode == "enforce" { Level::Restricted } else { Level::Privileged }
                 });
             }
@@ -103,7 +103,7 @@ impl Policy {
         let Self { enforce, audit, warn } = defaults;
         let mut policy = Self { enforce: mode("enforce", enforce), audit: mode("audit", audit), warn: mode("warn", warn) };
         let label = |mode: &str| meta::label(namespace, &format!("pod-security.kubernetes.io/{mode}"));
-        // Whoever makes a workload is told what will be refused of its pods.
+        // Default `warn` to the enforce level, so that creating a workload warns if its pods will be rejected.
         if label("warn").is_none() && label("enforce").and_then(level).is_some() && policy.enforce.level > policy.warn.level {
             policy.warn.level = policy.enforce.level;
             if label("warn-version").is_none() {
@@ -113,7 +113,7 @@ impl Policy {
         (policy, errors)
     }
 
-    /// What labels ask for in vain, where a namespace is exempt.
+    /// Formats the non-privileged modes set by labels, for the warning that an exempt namespace ignores them.
     pub fn told(&self, namespace: &Value) -> String {
         let is_labelled = |mode: &str| {
             let label = |suffix: &str| meta::label(namespace, &format!("pod-security.kubernetes.io/{mode}{suffix}"));
@@ -124,7 +124,7 @@ impl Policy {
         told.map(|(mode, wanted)| format!("{mode}={wanted}")).collect::<Vec<_>>().join(", ")
     }
 
-    /// Whether nothing is looked at.
+    /// Whether all modes are `privileged`, so that no checks apply.
     pub fn is_privileged(&self) -> bool {
         [self.enforce, self.audit, self.warn].iter().all(|mode| mode.level == Level::Privileged)
     }
@@ -134,7 +134,7 @@ fn wrong(key: &str, value: &str, why: &str) -> FieldError {
     FieldError::invalid(format!("metadata.labels[{key}]"), &json!(value), why)
 }
 
-/// The level of that name.
+/// Parses a level name.
 pub fn level(text: &str) -> Option<Level> {
     match text {
         "privileged" => Some(Level::Privileged),
@@ -144,7 +144,7 @@ pub fn level(text: &str) -> Option<Level> {
     }
 }
 
-/// The minor of `v1.25`; `Some(None)` for the latest.
+/// Parses the minor number of a version such as `v1.25`; `Some(None)` for `latest`.
 pub fn minor(text: &str) -> Option<Option<u32>> {
     if text == "latest" {
         return Some(None);
@@ -155,7 +155,7 @@ pub fn minor(text: &str) -> Option<Option<u32>> {
     if plain { digits.parse().ok().map(Some) } else { None }
 }
 
-/// What a pod breaks.
+/// The checks that a pod failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violations(Vec<Finding>);
 
@@ -166,19 +166,19 @@ impl Violations {
         texts.collect::<Vec<_>>().join(", ")
     }
 
-    /// The reasons alone.
+    /// The reasons without details.
     pub fn reasons(&self) -> String {
         self.0.iter().map(|finding| finding.reason.clone()).collect::<Vec<_>>().join(", ")
     }
 }
 
-/// What a pod breaks of a level, `None` if nothing: the baseline's checks first, each level's in the order of their names.
+/// Returns a pod's violations of `policy`, if any. Baseline checks come first; each level's checks are ordered by name.
 pub fn evaluate(policy: LevelVersion, pod: &Pod<'_>) -> Option<Violations> {
     let has = |minor| policy.has(minor);
     let baseline = policy.level >= Level::Baseline;
     let restricted = policy.level == Level::Restricted;
     let windows = has(25) && pod.is_windows();
-    // Root of a user namespace of its own is not root of the node.
+    // Root in a pod's user namespace is not root on the node.
     let mapped = has(35) && pod.has_own_users();
     let when = |condition: bool, check: fn(&Pod<'_>) -> Option<Finding>| if condition { check(pod) } else { None };
     let hardened_capabilities = restricted && has(22);

@@ -10,7 +10,7 @@ use crate::storage::Storage;
 /// The kubelet's handler for plain processes.
 const PROCESS_HANDLER: &str = "process";
 
-/// What a pod's RuntimeClass selects.
+/// The runtime that a pod's RuntimeClass selects.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Runtime {
     /// Containers from images. Also the runtime of a pod without a RuntimeClass.
@@ -18,7 +18,7 @@ pub enum Runtime {
     Containers,
     /// Plain processes.
     Processes,
-    /// The RuntimeClass does not exist, so the pod may have started with any handler, or may yet.
+    /// The RuntimeClass does not exist, so the pod's handler cannot be determined.
     Unknown,
 }
 

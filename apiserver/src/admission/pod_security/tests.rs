@@ -41,7 +41,7 @@ fn a_plain_pod_is_baseline_and_not_restricted() {
 }
 
 #[test]
-fn a_check_that_a_level_takes_over_moves_to_its_place() {
+fn proc_mount_check_is_ordered_with_restricted_checks_from_v1_35() {
     let mut pod = hardened();
     pod["spec"]["containers"][0]["securityContext"] = json!({"procMount": "Unmasked", "capabilities": {"drop": ["ALL"]}});
     let reasons = |text: &str| evaluate(level(text), &Pod::of(&pod)).unwrap().reasons();
@@ -50,7 +50,7 @@ fn a_check_that_a_level_takes_over_moves_to_its_place() {
 }
 
 #[test]
-fn old_levels_read_the_seccomp_annotations_of_containers_that_are_there() {
+fn old_versions_check_seccomp_annotations_of_existing_containers_only() {
     let annotations = json!({"container.seccomp.security.alpha.kubernetes.io/c": "unconfined"});
     let pod = |name: &str| json!({"metadata": {"annotations": annotations}, "spec": {"containers": [{"name": name}]}});
     assert!(broken("baseline:v1.18", &pod("c")).starts_with("seccompProfile"));
@@ -58,7 +58,7 @@ fn old_levels_read_the_seccomp_annotations_of_containers_that_are_there() {
 }
 
 #[test]
-fn each_check_refuses_in_kubernetes_words() {
+fn violations_use_kubernetes_messages() {
     let context = |context: Value| json!({"spec": {"containers": [{"name": "c", "securityContext": context}]}});
     let of_pod = |context: Value| json!({"spec": {"securityContext": context, "containers": []}});
     for (pod, expected) in [
@@ -117,7 +117,7 @@ fn each_check_refuses_in_kubernetes_words() {
 }
 
 #[test]
-fn a_version_has_the_checks_of_its_time() {
+fn checks_depend_on_policy_version() {
     let tcp = json!({"spec": {"securityContext": {"sysctls": [{"name": "net.ipv4.tcp_rmem"}]}}});
     assert_eq!(broken("baseline:v1.31", &tcp), "forbidden sysctls (net.ipv4.tcp_rmem)");
     assert_eq!(broken("baseline:v1.32", &tcp), "");
@@ -131,7 +131,7 @@ fn a_version_has_the_checks_of_its_time() {
 }
 
 #[test]
-fn a_pod_that_is_in_already_runs_nothing_else() {
+fn update_is_rechecked_only_if_images_or_containers_change() {
     let pod = |image: &str, deadline: u32| json!({"spec": {"activeDeadlineSeconds": deadline, "containers": [{"image": image}]}});
     assert!(pod::differs(&pod("b", 1), &pod("a", 1)));
     assert!(!pod::differs(&pod("a", 1), &pod("a", 2)));
@@ -141,7 +141,7 @@ fn a_pod_that_is_in_already_runs_nothing_else() {
 }
 
 #[test]
-fn labels_that_mean_nothing_are_refused_and_existing_pods_warned_of() {
+fn invalid_labels_are_rejected_and_existing_violations_warn() {
     let labels = json!({"pod-security.kubernetes.io/enforce": "strict", "pod-security.kubernetes.io/warn-version": "1.2"});
     let (policy, errors) = Policy::of(&json!({"metadata": {"labels": labels}}), Policy::default());
     let texts: Vec<String> = errors.iter().map(ToString::to_string).collect();
@@ -165,7 +165,7 @@ fn labels_that_mean_nothing_are_refused_and_existing_pods_warned_of() {
 }
 
 #[tokio::test]
-async fn a_cluster_has_levels_and_exemptions() {
+async fn cluster_defaults_and_exemptions_are_applied() {
     let configuration = json!({
         "apiVersion": "pod-security.admission.config.k8s.io/v1", "kind": "PodSecurityConfiguration",
         "defaults": {"enforce": "baseline", "enforce-version": "v1.30"},

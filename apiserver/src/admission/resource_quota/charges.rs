@@ -20,34 +20,33 @@ use crate::{
     storage::{Guard, Outcome, Storage, Transaction},
 };
 
-/// What quotas are charged for.
+/// A write to be charged against quotas.
 pub struct Charge {
-    /// Resource of the object.
     pub key: ResourceKey,
-    /// The object as it will be.
+    /// The new object.
     pub object: Value,
-    /// The object as it is; null where it is created.
+    /// The stored object; null on create.
     pub old: Value,
-    /// What tells whether a claim of devices is charged as something else already.
+    /// Used to detect ResourceClaim devices that are already charged as extended resources.
     pub extended: ExtendedResources,
-    /// A status is changed: it is charged whether it fits or not.
+    /// Status updates are charged even if they exceed the quota.
     pub is_status: bool,
-    /// Nothing is stored, nor charged.
+    /// Checks the quota without charging it.
     pub dry_run: bool,
 }
 
-/// Why an object is not to come.
+/// The reason a charge was rejected.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Refusal {
-    /// It does not fit, in Kubernetes' words.
+    /// A quota rejects the charge; holds Kubernetes' error message.
     Exceeds(String),
-    /// Nobody could tell.
+    /// The quotas could not be evaluated.
     Unknown(Box<Status>),
 }
 
 type Reply = oneshot::Sender<Result<(), Refusal>>;
 
-/// Who waits for the quotas of a namespace.
+/// Pending charges against the quotas of one namespace.
 #[derive(Default)]
 pub struct ChargeQueue {
     waiting: Mutex<Vec<(Charge, Reply)>>,
@@ -55,8 +54,8 @@ pub struct ChargeQueue {
 }
 
 impl ChargeQueue {
-    /// Charges an object, with all that waits by then. Whoever has the turn lets a task decide, which goes on where a client does
-    /// not: what was charged would be charged again for the others.
+    /// Charges an object in a batch with all other pending charges. The lock holder evaluates the batch in a spawned task that
+    /// survives a client disconnect; otherwise the other requests could be charged twice.
     pub async fn submit(&self, storage: &Storage, namespace: &str, charge: Charge) -> Result<(), Refusal> {
         let (told, mut answer) = oneshot::channel();
         self.waiting.lock().push((charge, told));
@@ -69,7 +68,7 @@ impl ChargeQueue {
                 answer_all(&storage, &namespace, waiting).await;
                 drop(turn);
             });
-            // Where it has failed nobody was answered.
+            // If the task failed, no verdict was sent; that is handled below.
             let _ = decided.await;
             verdict = answer.try_recv();
         }
@@ -79,7 +78,7 @@ impl ChargeQueue {
 }
 
 async fn answer_all(storage: &Storage, namespace: &str, waiting: Vec<(Charge, Reply)>) {
-    // Whoever has gone meanwhile stores nothing.
+    // Skip cancelled requests: they will not store their objects.
     let (charges, callers): (Vec<_>, Vec<_>) = waiting.into_iter().filter(|(_, told)| !told.is_closed()).unzip();
     let verdicts = settle(storage, namespace, &charges).await;
     for (told, verdict) in callers.into_iter().zip(verdicts) {
@@ -96,10 +95,10 @@ impl Charge {
     }
 }
 
-/// What a charge adds to each quota, or why it does not fit.
+/// The usage that a charge adds to each quota, or the rejection message.
 type Verdict = Result<Vec<List>, String>;
 
-/// Decides on charges in their order, and writes what they add to the quotas.
+/// Evaluates charges in order and writes the added usage to the quotas.
 async fn settle(storage: &Storage, namespace: &str, charges: &[Charge]) -> Vec<Result<(), Refusal>> {
     match charge_all(storage, namespace, charges).await {
         Ok(verdicts) => verdicts.into_iter().map(|verdict| verdict.map(drop).map_err(Refusal::Exceeds)).collect(),
@@ -115,7 +114,7 @@ async fn charge_all(storage: &Storage, namespace: &str, charges: &[Charge]) -> R
     }
     let now = Timestamp::now();
     let mut verdicts = decide(charges, &quotas, now);
-    // What the cache says may be old, which is no reason to refuse anything.
+    // Never reject a charge based on a stale cache.
     if verdicts.iter().any(Result::is_err) && !are_current(&mut quotas).await? {
         verdicts = decide(charges, &quotas, now);
     }
@@ -133,7 +132,7 @@ async fn charge_all(storage: &Storage, namespace: &str, charges: &[Charge]) -> R
     Ok(verdicts)
 }
 
-/// A quota that has just been deleted bounds nothing.
+/// Maps NotFound to `None`: a quota that was just deleted does not apply.
 fn unless_gone<T>(result: Result<T, Status>) -> Result<Option<T>, Status> {
     match result {
         Err(status) if status.code == 404 => Ok(None),
@@ -141,7 +140,7 @@ fn unless_gone<T>(result: Result<T, Status>) -> Result<Option<T>, Status> {
     }
 }
 
-/// Decides on each charge as if those before it had been written.
+/// Evaluates each charge as if the preceding ones had been written.
 fn decide(charges: &[Charge], quotas: &[Transaction<'_>], now: Timestamp) -> Vec<Verdict> {
     let mut quotas: Vec<Value> = quotas.iter().map(|quota| quota.object().clone()).collect();
     let decide = |charge: &Charge| {
@@ -152,7 +151,7 @@ fn decide(charges: &[Charge], quotas: &[Transaction<'_>], now: Timestamp) -> Vec
     charges.iter().map(decide).collect()
 }
 
-/// Whether all quotas were as the store has them; from then on they are.
+/// Refreshes the quotas from the store and returns whether all were already current.
 async fn are_current(quotas: &mut Vec<Transaction<'_>>) -> Result<bool, Status> {
     let mut are_current = true;
     for mut quota in std::mem::take(quotas) {
@@ -163,14 +162,14 @@ async fn are_current(quotas: &mut Vec<Transaction<'_>>) -> Result<bool, Status> 
     Ok(are_current)
 }
 
-/// What charges add to a quota together.
+/// Total usage that the accepted charges add to the quota at `index`.
 fn sum<'a>(verdicts: impl Iterator<Item = &'a Verdict>, index: usize) -> List {
     let mut sum = List::default();
     verdicts.flatten().filter_map(|added| added.get(index)).for_each(|added| sum.add_all(added));
     sum
 }
 
-/// Writes what a quota is charged for. Where it has changed meanwhile it is decided anew who fits.
+/// Writes a quota's added usage. On a conflict, re-evaluates the charges and retries.
 async fn write(
     quota: &mut Transaction<'_>,
     index: usize,
@@ -211,7 +210,7 @@ fn use_more(quota: &mut Value, added: &List) {
     }
 }
 
-/// Takes charges back, because another quota refused; what fails here the controller mends.
+/// Rolls back charges that another quota rejected. If this fails, the quota controller's recount corrects the usage.
 async fn give_back(storage: &Storage, namespace: &str, name: &str, excess: &List) {
     let Some(resource) = registry::of(&RESOURCE_QUOTAS) else { return };
     if excess.0.is_empty() {
@@ -239,7 +238,7 @@ mod tests {
     use super::*;
     use crate::{auth::UserInfo, storage::keys, testing};
 
-    /// A server with quotas `a` and `b` for ConfigMaps, of which one is there.
+    /// A server with ConfigMap count quotas `a` and `b`, each with a usage of 1.
     async fn with_quotas(hard: &str) -> crate::service::Handle {
         let handle = testing::server().await;
         let user = UserInfo::apiserver();
@@ -270,7 +269,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_comes_at_the_same_time_is_charged_in_one_write() {
+    async fn batch_of_charges_is_written_in_one_update() {
         let handle = with_quotas("3").await;
         let key = keys::object(registry::of(&RESOURCE_QUOTAS).unwrap(), "default", "b");
         let writes = async || {
@@ -286,7 +285,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn whose_client_goes_away_decides_for_the_others_all_the_same() {
+    async fn batch_completes_when_lock_holder_is_cancelled() {
         let handle = with_quotas("9").await;
         let (storage, line) = (&handle.server().storage, ChargeQueue::default());
         let turn = Arc::clone(&line.turn).lock_owned().await;

@@ -9,7 +9,7 @@ fn items<'a>(value: &'a Value, pointer: &str) -> impl Iterator<Item = &'a Value>
     value.at(pointer).and_then(Value::as_array).into_iter().flatten()
 }
 
-/// Where a pod refers to a secret, and to which.
+/// Secret references in the environment of the containers in `list`, as (location, Secret name) pairs.
 fn references(pod: &Value, list: &str, what: &str) -> Vec<(String, String)> {
     let mut found = Vec::new();
     for container in items(pod, &format!("/spec/{list}")) {
@@ -28,10 +28,10 @@ fn references(pod: &Value, list: &str, what: &str) -> Vec<(String, String)> {
 
 const LISTS: [(&str, &str); 2] = [("initContainers", "init container"), ("containers", "container")];
 const EPHEMERAL: (&str, &str) = ("ephemeralContainers", "ephemeral container");
-/// Where sources of volumes name one.
+/// JSON pointers to Secret names within a volume source.
 const IN_SOURCES: [&str; 3] = ["/secretName", "/secretRef/name", "/nodePublishSecretRef/name"];
 
-/// Whether a pod names any secret: for its images, its containers or its volumes.
+/// Whether a pod references any Secret, in its image pull secrets, containers or volumes.
 pub fn named(pod: &Value) -> bool {
     let names = |value: &Value, pointer: &str| !text(value, pointer).is_empty();
     let in_containers = LISTS.iter().chain([&EPHEMERAL]).any(|(list, what)| !references(pod, list, what).is_empty());
@@ -43,7 +43,7 @@ pub fn named(pod: &Value) -> bool {
     in_containers || in_volumes || items(pod, "/spec/imagePullSecrets").any(|secret| names(secret, "/name"))
 }
 
-/// Refuses a secret that the account does not list, if the account limits its pods.
+/// Rejects Secrets that the ServiceAccount does not list, if it enforces mountable secrets.
 pub fn check(pod: &Value, account: &Value, ephemeral: bool) -> Result<(), String> {
     let limited = matches!(meta::annotation(account, ENFORCE), Some("1" | "t" | "T" | "true" | "TRUE" | "True"));
     if !limited {
@@ -90,7 +90,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn whatever_names_a_secret_is_found() {
+    fn secret_references_in_volumes_are_detected() {
         let volume = |volume: Value| named(&json!({"spec": {"volumes": [volume]}}));
         assert!(volume(json!({"name": "v", "rbd": {"secretRef": {"name": "s"}}})));
         assert!(volume(
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limited_account_lets_its_pods_use_what_it_lists() {
+    fn enforce_mountable_secrets_allows_only_listed_secrets() {
         let account = |value: &str| json!({"metadata": {"name": "a", "annotations": {(ENFORCE): value}}, "secrets": [{"name": "mine"}], "imagePullSecrets": [{"name": "pull"}]});
         let volume = |name: &str| json!({"spec": {"volumes": [{"name": "v", "secret": {"secretName": name}}]}});
         let variable = json!({"spec": {"containers": [{"name": "c", "env": [{"name": "E", "valueFrom": {"secretKeyRef": {"name": "other"}}}]}]}});

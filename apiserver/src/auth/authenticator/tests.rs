@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::*;
 use crate::auth::{reviews, token_request};
 
-/// Objects by plural and name; the cache knows none, so that the store is always asked.
+/// Objects by plural and name. The cache is empty, so every lookup reads the store.
 struct Fixed(BTreeMap<(&'static str, &'static str), Value>);
 
 #[async_trait]
@@ -57,7 +57,7 @@ fn bearer(token: &str) -> HeaderMap {
 }
 
 #[tokio::test]
-async fn a_requested_token_is_good_until_it_expires() {
+async fn requested_token_is_valid_until_expiry() {
     let authenticator = authenticator(&[account(), pod("2", "builder"), ("nodes", "n", json!({"metadata": {"uid": "3"}}))]);
     let reference = json!({"apiVersion": "v1", "kind": "Pod", "name": "web", "uid": "2"});
     let answer = request(&authenticator, json!({"expirationSeconds": 3607, "boundObjectRef": reference})).await.unwrap();
@@ -72,7 +72,7 @@ async fn a_requested_token_is_good_until_it_expires() {
 }
 
 #[tokio::test]
-async fn a_pod_that_read_its_token_once_is_known_after_an_hour() {
+async fn extended_pod_token_is_accepted_as_stale_after_an_hour() {
     let known = authenticator(&[account(), pod("2", "builder")]);
     let authenticator = known.with(&Settings::default());
     let reference = json!({"apiVersion": "v1", "kind": "Pod", "name": "web"});
@@ -93,7 +93,7 @@ async fn a_pod_that_read_its_token_once_is_known_after_an_hour() {
 }
 
 #[tokio::test]
-async fn a_token_falls_with_its_pod() {
+async fn token_is_invalidated_when_bound_object_is_deleted() {
     let mut authenticator = authenticator(&[account(), pod("2", "builder")]);
     let reference = json!({"kind": "Pod", "name": "web"});
     let answer = request(&authenticator, json!({"boundObjectRef": reference})).await.unwrap();
@@ -108,7 +108,7 @@ async fn a_token_falls_with_its_pod() {
 }
 
 #[tokio::test]
-async fn a_token_is_good_under_the_name_that_the_issuer_had() {
+async fn token_from_former_issuer_is_accepted() {
     let mut authenticator = authenticator(&[account()]);
     let answer = request(&authenticator, json!({})).await.unwrap();
     let headers = bearer(answer["status"]["token"].as_str().unwrap());
@@ -123,7 +123,7 @@ async fn a_token_is_good_under_the_name_that_the_issuer_had() {
 }
 
 #[tokio::test]
-async fn requests_that_make_no_sense_are_refused() {
+async fn invalid_token_requests_are_rejected() {
     let authenticator = authenticator(&[account(), pod("2", "other")]);
     let pod = |uid: &str| json!({"apiVersion": "v1", "kind": "Pod", "name": "web", "uid": uid});
     let cases = [
@@ -148,7 +148,7 @@ async fn requests_that_make_no_sense_are_refused() {
 }
 
 #[tokio::test]
-async fn who_shows_nothing_is_anonymous_and_a_certificate_speaks_first() {
+async fn no_credentials_is_anonymous_and_certificate_takes_precedence() {
     let authenticator = authenticator(&[account()]);
     let now = at("2026-01-01T00:00:00Z");
     let nothing = authenticator.authenticate(&Peer::default(), "/", &HeaderMap::new(), now).await.unwrap().user;
@@ -162,7 +162,7 @@ async fn who_shows_nothing_is_anonymous_and_a_certificate_speaks_first() {
 }
 
 #[tokio::test]
-async fn a_certificate_is_good_until_it_ends_however_long_its_connection_lasts() {
+async fn certificate_expiry_is_enforced_on_open_connections() {
     let front_proxy = Some(Arc::new(FrontProxy::default()));
     let authenticator = authenticator(&[account()]).with_front_proxy(front_proxy);
     let admin = UserInfo::authenticated("admin", [""; 0]);
@@ -176,7 +176,7 @@ async fn a_certificate_is_good_until_it_ends_however_long_its_connection_lasts()
         assert_eq!(user("2026-01-01T00:00:00Z").await, Ok(name.to_owned()));
         assert_eq!(user("2026-01-01T00:00:01Z").await, Err(Status::unauthorized()));
     }
-    // Whoever watches over a cluster is told before certificates end.
+    // The metric lets operators alert before certificates expire.
     let mut registry = prometheus_client::registry::Registry::default();
     authenticator.metrics.register(&mut registry);
     authenticator.authenticate(&peer, "/", &HeaderMap::new(), at("2025-12-31T23:15:00Z")).await.unwrap();
@@ -186,7 +186,7 @@ async fn a_certificate_is_good_until_it_ends_however_long_its_connection_lasts()
 }
 
 #[tokio::test]
-async fn a_browsers_web_socket_shows_its_token_as_a_protocol() {
+async fn web_socket_subprotocol_token_authenticates() {
     let authenticator = authenticator(&[account()]);
     let answer = request(&authenticator, json!({})).await.unwrap();
     let token = base64::prelude::BASE64_URL_SAFE_NO_PAD.encode(answer["status"]["token"].as_str().unwrap());
@@ -201,7 +201,7 @@ async fn a_browsers_web_socket_shows_its_token_as_a_protocol() {
 }
 
 #[tokio::test]
-async fn who_shows_nothing_may_be_let_in_at_some_paths() {
+async fn anonymous_access_can_be_limited_to_paths() {
     let settings = Settings { anonymous: Anonymous::Paths(vec!["/livez".into()]), ..Settings::default() };
     let authenticator = authenticator(&[]).with(&settings);
     let now = at("2026-01-01T00:00:00Z");
@@ -212,7 +212,7 @@ async fn who_shows_nothing_may_be_let_in_at_some_paths() {
 }
 
 #[tokio::test]
-async fn a_token_review_tells_whose_a_token_is() {
+async fn token_review_checks_token_and_audiences() {
     let authenticator = authenticator(&[account()]);
     let now = at("2026-01-01T00:00:00Z");
     let token = request(&authenticator, json!({"audiences": ["vault"]})).await.unwrap()["status"]["token"].clone();
@@ -232,7 +232,7 @@ async fn a_token_review_tells_whose_a_token_is() {
 }
 
 #[tokio::test]
-async fn a_front_proxy_names_users_and_nobody_else_does() {
+async fn user_headers_are_trusted_only_from_front_proxy() {
     let front_proxy = Some(Arc::new(FrontProxy::default()));
     let authenticator = authenticator(&[account()]).with_front_proxy(front_proxy);
     let now = at("2026-01-01T00:00:00Z");
@@ -254,7 +254,7 @@ async fn a_front_proxy_names_users_and_nobody_else_does() {
 }
 
 #[tokio::test]
-async fn a_token_of_the_file_is_good_for_this_server_alone() {
+async fn static_token_is_valid_only_for_api_server_audiences() {
     let token_file = TokenFile::parse(b"secret,ann,1,admins").unwrap();
     let (authenticator, now) = (authenticator(&[]).with(&Settings { token_file, ..Settings::default() }), Timestamp::UNIX_EPOCH);
     let user =
@@ -270,7 +270,7 @@ async fn a_token_of_the_file_is_good_for_this_server_alone() {
     }
 }
 
-/// What the cache has, and what the store has.
+/// Separate contents for the cache and the store, in that order.
 struct Apart(Fixed, Fixed);
 
 #[async_trait]
@@ -293,7 +293,7 @@ fn fixed(objects: &[(&'static str, &'static str, Value)]) -> Fixed {
 }
 
 #[tokio::test]
-async fn a_token_is_for_the_account_and_the_pod_of_now_whatever_the_cache_has() {
+async fn token_request_ignores_stale_cache() {
     let mut authenticator = authenticator(&[]);
     let anew = ("serviceaccounts", "builder", json!({"metadata": {"uid": "5"}}));
     authenticator.objects = Arc::new(Apart(fixed(&[account(), pod("2", "builder")]), fixed(&[anew, pod("6", "builder")])));
@@ -305,7 +305,7 @@ async fn a_token_is_for_the_account_and_the_pod_of_now_whatever_the_cache_has() 
 }
 
 #[tokio::test]
-async fn a_token_review_knows_the_tokens_that_nodes_join_with() {
+async fn token_review_accepts_bootstrap_tokens_if_enabled() {
     let mut secret = json!({"type": "bootstrap.kubernetes.io/token", "metadata": {}, "data": {}});
     let data = [("token-id", "abcdef"), ("token-secret", "0123456789abcdef"), ("usage-bootstrap-authentication", "true")];
     for (key, value) in data {
@@ -323,7 +323,7 @@ async fn a_token_review_knows_the_tokens_that_nodes_join_with() {
 }
 
 #[tokio::test]
-async fn a_damaged_token_speaks_for_nobody() {
+async fn corrupted_token_is_rejected() {
     let authenticator = authenticator(&[account()]);
     let answer = request(&authenticator, json!({})).await.unwrap();
     let (valid, now) = (answer["status"]["token"].as_str().unwrap(), at("2026-01-01T00:00:10Z"));

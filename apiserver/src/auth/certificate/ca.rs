@@ -15,7 +15,6 @@ use x509_parser::{
 
 use super::TlsError;
 
-/// Some authorities' certificates.
 #[derive(Debug)]
 pub(super) struct CaBundle {
     verifier: Arc<dyn ClientCertVerifier>,
@@ -23,7 +22,7 @@ pub(super) struct CaBundle {
 }
 
 impl CaBundle {
-    /// Those in PEM files.
+    /// Parses CA certificates from PEM bundles.
     pub(super) fn new(pems: &[&[u8]], provider: &Arc<CryptoProvider>) -> Result<Self, TlsError> {
         let certificates = pems.iter().flat_map(|pem| CertificateDer::pem_slice_iter(pem));
         let certificates = certificates.collect::<Result<Vec<_>, _>>().map_err(TlsError::NotPem)?;
@@ -35,18 +34,18 @@ impl CaBundle {
         Ok(Self { verifier: builder.allow_unauthenticated().build()?, certificates })
     }
 
-    /// What rustls makes of them.
+    /// The rustls verifier that uses these CAs as roots.
     pub(super) fn verifier(&self) -> &dyn ClientCertVerifier {
         &*self.verifier
     }
 
-    /// Whether a client's certificate is good at a time.
+    /// Whether a client certificate chains to one of the CAs and is valid at `now`.
     pub(super) fn has_signed(&self, leaf: &CertificateDer<'_>, others: &[CertificateDer<'_>], now: UnixTime) -> bool {
         self.verifier.verify_client_cert(leaf, others, now).is_ok() || self.has_signed_plainly(leaf, now)
     }
 
-    /// The same for a certificate of X.509's first version, which rustls refuses and Kubernetes takes: `openssl x509 -req` makes
-    /// them unless it is told otherwise. They have no extensions, and are signed by an authority itself.
+    /// Verifies an X.509 v1 certificate, which rustls rejects but Kubernetes accepts; `openssl x509 -req` creates them by
+    /// default. It has no extensions and must be signed directly by one of the CAs.
     fn has_signed_plainly(&self, leaf: &CertificateDer<'_>, now: UnixTime) -> bool {
         let Ok((_, leaf)) = X509Certificate::from_der(leaf) else { return false };
         let Ok(now) = ASN1Time::from_timestamp(now.as_secs().cast_signed()) else { return false };

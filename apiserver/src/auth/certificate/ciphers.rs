@@ -12,8 +12,8 @@ fn is_of(suite: CipherSuite, cipher: &str) -> bool {
     suite.as_str().is_some_and(|name| name.contains(cipher))
 }
 
-/// Ciphers in the server's order; for TLS 1.2 those that are named, if any is. Usual lists also name some that are never
-/// spoken here.
+/// Cipher suites in the server's order of preference. A non-empty `named` restricts those of TLS 1.2. Unsupported names, which
+/// common lists include, are ignored.
 pub(super) fn provider(named: &[String]) -> CryptoProvider {
     let mut provider = rustls::crypto::ring::default_provider();
     let is_wanted = |suite: CipherSuite| named.is_empty() || named.iter().any(|name| is_of_suite(name, suite));
@@ -22,10 +22,10 @@ pub(super) fn provider(named: &[String]) -> CryptoProvider {
     provider
 }
 
-/// Shakes hands with a client.
+/// Performs the server side of a TLS handshake.
 ///
 /// # Errors
-/// It goes away, or no agreement is reached.
+/// The client disconnects, or negotiation fails.
 pub async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
     mut config: Arc<ServerConfig>,
     stream: S,

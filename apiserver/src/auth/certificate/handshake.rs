@@ -11,10 +11,10 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::ca::CaBundle;
 
-/// Takes every certificate.
+/// Accepts any certificate; the chain is verified after the handshake.
 #[derive(Debug)]
 pub(super) struct Handshake {
-    /// Whom clients are told of.
+    /// The CAs advertised to clients.
     known: CaBundle,
     algorithms: WebPkiSupportedAlgorithms,
 }

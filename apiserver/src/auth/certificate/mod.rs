@@ -27,16 +27,16 @@ pub use self::sni::{SniCertificate, SniResolver};
 use self::{ca::CaBundle, handshake::Handshake};
 use super::{FrontProxy, UserInfo, user::CREDENTIAL_ID};
 
-/// Attribute of a subject that is the user's UID.
+/// OID of the subject attribute that holds the user's UID.
 const UID: [u64; 8] = [1, 3, 6, 1, 4, 1, 57_683, 2];
 
-/// Why TLS cannot be set up.
+/// A TLS configuration error.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    /// A file of authorities is not there.
+    /// A CA file cannot be read.
     #[error("read {0}")]
     Read(PathBuf, #[source] std::io::Error),
-    /// The CA is no PEM of certificates.
+    /// The CA bundle is not valid PEM.
     #[error("client CA: no certificates in PEM")]
     NotPem(#[source] rustls_pki_types::pem::Error),
     /// The CA cannot be used.
@@ -47,18 +47,17 @@ pub enum TlsError {
     Tls(#[from] rustls::Error),
 }
 
-/// How this server speaks TLS, and what it makes of its clients' certificates.
+/// The server's TLS configuration and client certificate verification.
 #[derive(Clone)]
 pub struct Tls {
-    /// For the handshake.
     pub config: Arc<ServerConfig>,
-    /// For afterwards.
+    /// Verifies client certificates after the handshake.
     pub clients: Clients,
-    /// Authority of users, as PEM; empty where there is none.
+    /// Client CA bundle, as PEM; empty if none is configured.
     pub client_authority: Arc<[u8]>,
 }
 
-/// Sorts clients by who has signed their certificates.
+/// Classifies clients as users or front proxies by the CA that signed their certificate.
 #[derive(Clone)]
 pub struct Clients(Arc<TrustedCas>);
 
@@ -67,36 +66,36 @@ struct TrustedCas {
     front_proxy: Option<(CaBundle, Arc<FrontProxy>)>,
 }
 
-/// Who is at the other end of a connection.
+/// The TLS identity of a connection's client.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Peer {
-    /// The user whom its certificate names.
+    /// The user that the certificate identifies.
     pub user: Option<Arc<UserInfo>>,
-    /// Whether it may name users in headers.
+    /// Whether its user identity headers are trusted.
     pub is_front_proxy: bool,
-    /// Whether it has shown a certificate that makes it no user.
+    /// Whether it presented a certificate that fails verification against the client CA.
     pub is_stranger: bool,
-    /// When the first of the certificates that it has shown ends.
+    /// The earliest expiry time in the presented chain.
     pub ends: Option<Timestamp>,
 }
 
 impl Peer {
-    /// Whether its certificate is good no more: a connection may last longer.
+    /// Whether the certificate has expired; a connection can outlive it.
     #[must_use]
     pub fn has_ended(&self, now: Timestamp) -> bool {
         self.ends.is_some_and(|ends| now > ends)
     }
 }
 
-/// TLS 1.3 and, unless that is the least, 1.2; HTTP/2 and HTTP/1.1. Certificates of clients are asked for where there is an authority
-/// of users or of front proxies, as PEM.
+/// Configures TLS 1.3 and, unless disabled, TLS 1.2, with HTTP/2 and HTTP/1.1. Requests client certificates if there is a client
+/// CA (`users`, as PEM) or a front proxy CA.
 pub fn server_config(users: Option<&[u8]>, front_proxy: Option<Arc<FrontProxy>>, serving: &Serving) -> Result<Tls, TlsError> {
     let versions = [&rustls::version::TLS13, &rustls::version::TLS12];
     let versions = if serving.only_tls13 { &versions[..1] } else { &versions[..] };
     let provider = Arc::new(ciphers::provider(&serving.cipher_suites));
     let authority = |pem: Option<&[u8]>| pem.map(|pem| CaBundle::new(&[pem], &provider)).transpose();
     let proxies = front_proxy.as_ref().map(|front_proxy| front_proxy.authority.as_bytes());
-    // Clients are told of both authorities, for they choose their certificates by that.
+    // Advertise both CAs, because clients use this list to select a certificate.
     let both: Vec<&[u8]> = users.into_iter().chain(proxies).collect();
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider)).with_protocol_versions(versions)?;
     let builder = if both.is_empty() {
@@ -116,13 +115,13 @@ pub fn server_config(users: Option<&[u8]>, front_proxy: Option<Arc<FrontProxy>>,
 }
 
 impl Clients {
-    /// What is known of front proxies.
+    /// The request header authentication settings, if configured.
     #[must_use]
     pub fn front_proxy(&self) -> Option<&Arc<FrontProxy>> {
         self.0.front_proxy.as_ref().map(|(_, known)| known)
     }
 
-    /// Who has shown a chain, whose key the handshake has seen.
+    /// Verifies a client's chain. The handshake must already have proven possession of its private key.
     #[must_use]
     pub fn peer(&self, chain: &[CertificateDer<'_>], now: UnixTime) -> Peer {
         let Some((leaf, others)) = chain.split_first() else { return Peer::default() };
@@ -130,26 +129,26 @@ impl Clients {
         let is_front_proxy = self.0.front_proxy.as_ref().is_some_and(|(authority, front_proxy)| {
             authority.has_signed(leaf, others, now) && is_allowed(leaf, &front_proxy.allowed_names)
         });
-        // One that had ended already has no part in it.
+        // Ignore certificates that have already expired: they are not part of the verified path.
         let ends = chain.iter().filter_map(end).filter(|end| end.as_second() >= now.as_secs().cast_signed()).min();
         Peer { user: if is_user { user(leaf).map(Arc::new) } else { None }, is_front_proxy, is_stranger: !is_user, ends }
     }
 }
 
-/// When a certificate ends; `None` for one that does not, which says the last second of the year 9999.
+/// A certificate's expiry time; `None` if it never expires (`notAfter` is the last second of 9999).
 fn end(certificate: &CertificateDer<'_>) -> Option<Timestamp> {
     let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
     Timestamp::from_second(parsed.validity().not_after.timestamp()).ok()
 }
 
-/// Whether the certificate's common name is one of these, or these are none.
+/// Whether the certificate's common name is in `names`. An empty list allows any name.
 fn is_allowed(certificate: &CertificateDer<'_>, names: &[String]) -> bool {
     let Ok((_, parsed)) = X509Certificate::from_der(certificate) else { return false };
     let name = parsed.subject().iter_common_name().next().and_then(|name| name.as_str().ok()).unwrap_or_default();
     names.is_empty() || names.iter().any(|allowed| allowed == name)
 }
 
-/// The user whom a verified certificate names; `None` if it names nobody.
+/// The user that a verified certificate identifies; `None` if the common name is missing or the UID is invalid.
 #[must_use]
 pub fn user(certificate: &CertificateDer<'_>) -> Option<UserInfo> {
     let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
@@ -164,7 +163,7 @@ pub fn user(certificate: &CertificateDer<'_>) -> Option<UserInfo> {
     let mut uids = subject.iter_by_oid(&attribute);
     if let Some(uid) = uids.next() {
         user.uid = uid.as_str().ok()?.to_owned();
-        // Of two nobody knows which it is.
+        // Reject an ambiguous or empty UID.
         if uids.next().is_some() || user.uid.is_empty() {
             return None;
         }

@@ -13,25 +13,25 @@ use rustls::server::ResolvesServerCert;
 
 use super::{FrontProxy, Tls, TlsError, server_config};
 
-/// Where authorities stand, as PEM.
+/// Paths of the PEM CA bundles.
 pub struct CaFiles {
-    /// Who signs certificates of users, unless they are known by tokens alone.
+    /// The client CA; `None` disables client certificate authentication.
     pub users: Option<PathBuf>,
-    /// Who signs those of front proxies, and what is known of these otherwise.
+    /// The front proxy CA and the other request header settings.
     pub front_proxy: Option<(PathBuf, Arc<FrontProxy>)>,
 }
 
-/// How the server speaks TLS, whatever the files say.
+/// TLS settings that do not depend on the CA files.
 pub struct Serving {
-    /// Gives its certificate.
+    /// Provides the serving certificate.
     pub resolver: Arc<dyn ResolvesServerCert>,
     /// Whether TLS 1.2 is refused.
     pub only_tls13: bool,
-    /// Names of the cipher suites that TLS 1.2 may have; none is all.
+    /// Allowed TLS 1.2 cipher suites; empty allows all.
     pub cipher_suites: Vec<String>,
 }
 
-/// TLS as the files say it at each connection.
+/// A TLS configuration that checks the CA files for changes on each connection.
 pub struct ReloadingTls {
     files: CaFiles,
     serving: Serving,
@@ -39,9 +39,9 @@ pub struct ReloadingTls {
 }
 
 struct Last {
-    /// The files that were read last, whether they were any good or not.
+    /// File stamps at the last load attempt, successful or not.
     stamps: [Option<Stamp>; 2],
-    /// What the last good ones have said.
+    /// The last valid configuration.
     tls: Tls,
 }
 
@@ -62,18 +62,18 @@ impl CaFiles {
 }
 
 impl ReloadingTls {
-    /// Reads the files for the first time.
+    /// Loads the initial configuration.
     ///
     /// # Errors
-    /// They are not there, or are no authorities.
+    /// A file cannot be read or is not a valid CA bundle.
     pub fn new(files: CaFiles, serving: Serving) -> Result<Arc<Self>, TlsError> {
-        // What changes while it is read is read again.
+        // Take the stamps first, so that a change during the read triggers a reload.
         let stamps = files.stamps();
         let tls = files.tls(&serving)?;
         Ok(Arc::new(Self { files, serving, last: Mutex::new(Last { stamps, tls }) }))
     }
 
-    /// For a connection that begins now.
+    /// Returns the configuration for a new connection, reloading it if the files changed.
     #[must_use]
     pub fn now(&self) -> Tls {
         let stamps = self.files.stamps();

@@ -14,21 +14,21 @@ use x509_parser::{
     prelude::{FromDer, X509Certificate},
 };
 
-/// A certificate that is shown to some clients.
+/// A serving certificate for specific server names.
 #[derive(Debug)]
 pub struct SniCertificate {
     /// The certificate and its key.
     pub identity: Arc<ReloadingCert>,
-    /// Names that it is for, `*.example.com` among them; without any, those that stand in it.
+    /// Server names, possibly wildcards such as `*.example.com`. If empty, the certificate's own names are used.
     pub names: Vec<String>,
 }
 
-/// Shows each client the certificate of the name that it asks for.
+/// Selects the certificate that matches the client's SNI name.
 #[derive(Debug)]
 pub struct SniResolver {
-    /// For all other names, and for clients that ask for none.
+    /// The default certificate, for unmatched names and clients without SNI.
     pub usual: Arc<ReloadingCert>,
-    /// Of two for the same name, the first counts.
+    /// If several match a name, the first wins.
     pub others: Vec<SniCertificate>,
 }
 
@@ -54,7 +54,7 @@ impl ResolvesServerCert for SniResolver {
     }
 }
 
-/// The common name of a certificate, and its further names.
+/// A certificate's common name and DNS subject alternative names.
 fn names_in(identity: &CertifiedKey) -> Vec<String> {
     let Some((_, parsed)) = identity.cert.first().and_then(|leaf| X509Certificate::from_der(leaf).ok()) else {
         return Vec::new();
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_is_shown_the_certificate_of_the_name_that_it_calls() {
+    fn certificate_is_selected_by_sni_name() {
         let folder = tempfile::tempdir().unwrap();
         let named = |name: &str, names: &[&str]| SniCertificate {
             identity: identity(folder.path(), name),

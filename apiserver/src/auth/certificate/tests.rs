@@ -32,7 +32,7 @@ fn a_subject_may_have_one_uid() {
         let mut params = CertificateParams::default();
         params.distinguished_name = rcgen::DistinguishedName::new();
         params.distinguished_name.push(DnType::CommonName, "ann");
-        // A name holds one attribute of a kind; a second one comes by a further set, which rcgen does not make.
+        // Duplicate UIDs are not tested: rcgen keeps only one attribute of each type.
         uids.iter().for_each(|uid| params.distinguished_name.push(DnType::CustomDnType(UID.to_vec()), *uid));
         params.self_signed(&key).unwrap().der().clone()
     };
@@ -80,7 +80,7 @@ fn serving(resolver: Arc<dyn ResolvesServerCert>) -> Serving {
 }
 
 #[test]
-fn a_front_proxys_certificate_names_no_user_and_a_users_makes_no_front_proxy() {
+fn front_proxy_and_user_certificates_are_not_interchangeable() {
     let (users, proxies) = (Authority::new("users"), Authority::new("proxies"));
     let peer = |front_proxy: Option<&[&str]>, leaf: CertificateDer<'static>| {
         let front_proxy = front_proxy.map(|names| {
@@ -101,7 +101,7 @@ fn a_front_proxys_certificate_names_no_user_and_a_users_makes_no_front_proxy() {
 }
 
 #[test]
-fn without_an_authority_of_users_no_certificate_names_one() {
+fn no_certificate_authenticates_a_user_without_client_ca() {
     let proxies = Authority::new("proxies");
     let front_proxy = Arc::new(FrontProxy { authority: proxies.pem.clone(), ..FrontProxy::default() });
     for front_proxy in [None, Some(front_proxy)] {
@@ -113,7 +113,7 @@ fn without_an_authority_of_users_no_certificate_names_one() {
 }
 
 #[test]
-fn an_authority_that_is_added_counts_for_the_next_connection() {
+fn added_ca_applies_to_next_connection() {
     let (before, added) = (self::Authority::new("before"), self::Authority::new("added"));
     let folder = tempfile::tempdir().unwrap();
     let users = folder.path().join("ca.crt");
@@ -129,7 +129,7 @@ fn an_authority_that_is_added_counts_for_the_next_connection() {
     assert_eq!((is_known(&before), is_known(&added)), (true, false));
     write(&(before.pem.clone() + &added.pem));
     assert_eq!((is_known(&before), is_known(&added)), (true, true));
-    // Servers elsewhere are told.
+    // The new CA is also published to aggregated API servers.
     assert_eq!(Trust::default().renewed(&followed.now()).client_authority, before.pem.clone() + &added.pem);
     write("-----BEGIN CERTIFICATE-----");
     assert!(is_known(&added), "half a file ends nobody's access");
@@ -138,7 +138,7 @@ fn an_authority_that_is_added_counts_for_the_next_connection() {
 }
 
 #[test]
-fn a_peer_ends_with_the_first_of_its_certificates() {
+fn peer_expires_with_earliest_unexpired_certificate() {
     let users = self::Authority::new("users");
     let ending = |year: i32| {
         let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
@@ -154,9 +154,9 @@ fn a_peer_ends_with_the_first_of_its_certificates() {
     assert_eq!(ends(&[]), None);
 }
 
-/// An authority.
+/// The test CA certificate.
 const AUTHORITY: &[u8] = include_bytes!("authority.pem");
-/// A certificate of X.509's first version that it has signed for ann, and its key: as `openssl x509 -req` makes them.
+/// An X.509 v1 certificate for `ann`, signed by the test CA with `openssl x509 -req`, and its key.
 const FIRST_VERSION: &[u8] = include_bytes!("first_version.pem");
 
 /// One certificate and its key, for either side of a handshake.
@@ -186,7 +186,7 @@ impl ResolvesClientCert for Own {
     }
 }
 
-/// Who a client is that shows a certificate; an error where the handshake fails.
+/// Runs a handshake with the client's certificate. Returns the user name and whether the certificate is untrusted.
 fn shake_hands(client: Arc<Own>) -> Result<(Option<String>, bool), rustls::Error> {
     let key = KeyPair::generate().unwrap();
     let server = CertificateParams::new(vec!["localhost".to_owned()]).unwrap().self_signed(&key).unwrap().der().clone();
@@ -214,7 +214,7 @@ fn shake_hands(client: Arc<Own>) -> Result<(Option<String>, bool), rustls::Error
 }
 
 #[test]
-fn a_certificate_of_the_first_version_names_its_user_and_a_strangers_ends_no_handshake() {
+fn v1_certificate_authenticates_and_untrusted_certificate_completes_handshake() {
     let certificate = CertificateDer::from_pem_slice(FIRST_VERSION).unwrap();
     let key = PrivateKeyDer::from_pem_slice(FIRST_VERSION).unwrap();
     assert_eq!(shake_hands(Own::new(certificate.clone(), &key)), Ok((Some("ann".to_owned()), false)));
@@ -227,7 +227,7 @@ fn a_certificate_of_the_first_version_names_its_user_and_a_strangers_ends_no_han
 }
 
 #[tokio::test]
-async fn clients_get_the_cipher_that_kubernetes_gives_them() {
+async fn cipher_suite_preference_matches_kubernetes() {
     use rustls::crypto::ring::cipher_suite::{
         TLS13_AES_128_GCM_SHA256 as SHORT, TLS13_AES_256_GCM_SHA384 as LONG, TLS13_CHACHA20_POLY1305_SHA256 as CHACHA,
     };
@@ -250,7 +250,7 @@ async fn clients_get_the_cipher_that_kubernetes_gives_them() {
 }
 
 #[test]
-fn tls_1_2_may_be_refused() {
+fn tls_1_2_can_be_disabled() {
     let answer = |only_tls13: bool| {
         let tls = server_config(Some(AUTHORITY), None, &Serving { only_tls13, ..serving(Arc::new(NoCertificate)) }).unwrap();
         let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -263,12 +263,12 @@ fn tls_1_2_may_be_refused() {
         server.process_new_packets().unwrap_err()
     };
     assert!(matches!(answer(true), rustls::Error::PeerIncompatible(_)));
-    // It is spoken then, and there is no certificate to show.
+    // TLS 1.2 is accepted; the handshake fails later because there is no serving certificate.
     assert!(matches!(answer(false), rustls::Error::General(_)));
 }
 
 #[test]
-fn tls_1_2_has_the_ciphers_that_are_named_and_known() {
+fn tls_1_2_uses_only_configured_and_supported_cipher_suites() {
     let named = ["TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256", "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305", "TLS_RSA_WITH_AES_128_CBC_SHA"];
     let serving = Serving { cipher_suites: named.map(str::to_owned).into(), ..serving(Arc::new(NoCertificate)) };
     let tls = server_config(None, None, &serving).unwrap();
@@ -279,7 +279,7 @@ fn tls_1_2_has_the_ciphers_that_are_named_and_known() {
 }
 
 #[test]
-fn a_damaged_certificate_names_nobody_else() {
+fn corrupted_certificate_never_authenticates_as_another_user() {
     let users = Authority::new("users");
     let tls = server_config(Some(users.pem.as_bytes()), None, &serving(Arc::new(NoCertificate))).unwrap();
     let named = |leaf: Vec<u8>| {

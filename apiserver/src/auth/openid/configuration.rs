@@ -25,7 +25,6 @@ use crate::{
 const GROUP: &str = "apiserver.config.k8s.io/";
 const VERSIONS: [&str; 3] = ["v1", "v1beta1", "v1alpha1"];
 const KIND: &str = "AuthenticationConfiguration";
-/// Issuers at most.
 const ISSUERS_MAX: usize = 64;
 
 static ABOUT_CLAIMS: LazyLock<Environment> =
@@ -39,41 +38,36 @@ static ABOUT_USERS: LazyLock<Environment> = LazyLock::new(|| {
     Environment::new(Arc::new(types)).with("user", Type::object("kubernetes.UserInfo"))
 });
 
-/// Why a configuration cannot be used.
+/// An invalid authentication configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// It cannot be read.
+    /// The file cannot be parsed.
     #[error("authentication configuration: {0}")]
     Syntax(#[from] kontiki_yaml::Error),
-    /// It is of another kind.
+    /// Unexpected `kind` or `apiVersion`.
     #[error("authentication configuration: expected {KIND} of {GROUP}v1, found {kind:?} of {version:?}")]
-    Kind {
-        /// What was found.
-        kind: String,
-        /// In which version.
-        version: String,
-    },
-    /// It breaks rules.
+    Kind { kind: String, version: String },
+    /// Validation failed.
     #[error("authentication configuration: {}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "))]
     Invalid(Vec<FieldError>),
 }
 
-/// Who may come, and how.
+/// A validated authentication configuration.
 #[derive(Clone, Debug, Default)]
 pub struct AuthenticationConfig {
-    /// Who signs users' tokens.
+    /// Trusted JWT issuers.
     pub issuers: Vec<Issuer>,
-    /// Where who shows nothing is let in, if the file says so.
+    /// Anonymous access settings, if the file specifies them.
     pub anonymous: Option<Anonymous>,
-    /// The file itself, to be read again when it changes.
+    /// The source file, which is reloaded when it changes.
     pub file: Option<ConfigurationFile>,
 }
 
 impl AuthenticationConfig {
-    /// Reads YAML or JSON. `own` issues the tokens of service accounts, and nobody else may.
+    /// Parses YAML or JSON. `own` is the ServiceAccount token issuer, whose URL no JWT issuer may use.
     ///
     /// # Errors
-    /// It is no AuthenticationConfiguration, or breaks its rules.
+    /// The text is not a valid AuthenticationConfiguration.
     pub fn parse(text: &[u8], own: &str) -> Result<Self, ConfigError> {
         let file: File = kontiki_yaml::from_slice_strict(text)?;
         let version = file.api_version.strip_prefix(GROUP).unwrap_or_default();
@@ -86,7 +80,7 @@ impl AuthenticationConfig {
     }
 }
 
-/// Collects mistakes while it reads.
+/// Converts the file and accumulates validation errors.
 struct Reader<'a> {
     own: &'a str,
     errors: Vec<FieldError>,
@@ -101,7 +95,7 @@ impl Reader<'_> {
         self.errors.push(FieldError::required(field, why));
     }
 
-    /// Tells each that was there before; `field` names one by its place.
+    /// Reports each duplicate value; `field` builds the field path from an index.
     fn unique<'t>(&mut self, texts: impl Iterator<Item = &'t str>, field: impl Fn(usize) -> String) {
         let mut seen = BTreeSet::new();
         for (index, text) in texts.enumerate() {
@@ -265,7 +259,8 @@ impl Reader<'_> {
         program.map_err(|why| self.invalid(at, expression, why)).ok()
     }
 
-    /// Where a fact stands, if it is said. What has a prefix has to say so, be it an empty one.
+    /// Compiles a claim mapping; `None` if it is unset or invalid. With `has_prefix`, `claim` requires an explicit, possibly
+    /// empty, `prefix`.
     fn mapping(&mut self, at: &str, mapping: &Mapping, has_prefix: bool) -> Option<Source> {
         match (mapping.claim.as_str(), mapping.expression.as_str()) {
             ("", "") => None,
@@ -306,7 +301,7 @@ impl Reader<'_> {
         extra.iter().enumerate().filter_map(one).collect()
     }
 
-    /// Whose name is a mail address has to be known to own it.
+    /// A username expression that uses `claims.email` requires a use of `claims.email_verified`.
     fn check_mail(&mut self, at: &str, jwt: &Jwt) {
         let username = jwt.claim_mappings.username.expression.as_str();
         let extra = jwt.claim_mappings.extra.iter().map(|extra| extra.value_expression.as_str());
@@ -320,7 +315,7 @@ impl Reader<'_> {
     }
 }
 
-/// Whether an expression looks at a claim by its name.
+/// Whether an expression references the named claim.
 fn names_claim(expression: &str, claim: &str) -> bool {
     let is_whole = |rest: &str| !rest.starts_with(|next: char| next.is_ascii_alphanumeric() || next == '_');
     ["claims.", "claims.?"].iter().any(|access| {
@@ -329,7 +324,7 @@ fn names_claim(expression: &str, claim: &str) -> bool {
     })
 }
 
-/// Why something cannot be the key of a further fact.
+/// Validates the key of an extra attribute; returns the error message, if any.
 fn key_mistake(key: &str) -> Option<&'static str> {
     let (domain, path) = key.split_once('/').unwrap_or_default();
     let is_under = |owner: &str| domain.strip_suffix(owner).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'));
@@ -358,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn expressions_say_who_somebody_is() {
+    fn cel_expressions_validate_claims_and_map_them_to_user() {
         let users = parse(
             r#"
 jwt:
@@ -396,7 +391,7 @@ anonymous: {enabled: true, conditions: [{path: /livez}]}
     }
 
     #[test]
-    fn mistakes_have_their_fields() {
+    fn validation_errors_include_field_paths() {
         let refused = |text: &str, wanted: &[&str]| {
             let told = parse(text).unwrap_err().to_string();
             wanted.iter().for_each(|part| assert!(told.contains(part), "{part}: {told}"));

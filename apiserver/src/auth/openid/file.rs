@@ -86,7 +86,6 @@ pub(super) struct Extra {
 }
 
 impl Mapping {
-    /// Whether it says nothing.
     pub(super) fn is_empty(&self) -> bool {
         self.claim.is_empty() && self.expression.is_empty()
     }

@@ -2,14 +2,14 @@
 
 use super::issuer::{ALGORITHMS, Issuer, Source, document, url_mistake};
 
-/// What the flags say.
+/// The values of the `--oidc-*` flags.
 #[derive(Clone, Debug, Default)]
 pub struct Settings {
     /// `--oidc-issuer-url`.
     pub issuer_url: String,
     /// `--oidc-client-id`.
     pub client_id: String,
-    /// What `--oidc-ca-file` holds, as PEM; the machine's own authorities where empty.
+    /// PEM contents of `--oidc-ca-file`; if empty, the system's root CAs are used.
     pub authorities: Vec<u8>,
     /// `--oidc-username-claim`.
     pub username_claim: String,
@@ -26,10 +26,10 @@ pub struct Settings {
 }
 
 impl Issuer {
-    /// Reads the flags; `None` where they name no issuer.
+    /// Builds an issuer from the flags; `None` if they configure none.
     ///
     /// # Errors
-    /// Every mistake, in a sentence with the flag's name.
+    /// Returns all validation errors, each naming its flag.
     pub fn of_flags(settings: Settings) -> Result<Option<Self>, Vec<String>> {
         if settings.issuer_url.is_empty() && settings.client_id.is_empty() {
             return Ok(None);
@@ -57,7 +57,7 @@ impl Issuer {
         if !mistakes.is_empty() {
             return Err(mistakes);
         }
-        // Names of one issuer must not be taken for another's; those of mail addresses are told apart already.
+        // The default prefix prevents name collisions between issuers; email addresses are already unique.
         let prefix = match settings.username_prefix.as_str() {
             "-" => String::new(),
             "" if settings.username_claim != "email" => format!("{}#", settings.issuer_url),
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_says_who_somebody_is() {
+    fn claims_are_validated_and_mapped_to_user() {
         let issuer = Issuer::of_flags(settings()).unwrap().unwrap();
         let good = json!({"exp": 100, "aud": ["x", "kube"], "sub": "ann", "groups": "dev", "team": "a", "jti": "7"});
         let user = |change: Value| {
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_told_together() {
+    fn all_flag_errors_are_reported_together() {
         assert!(Issuer::of_flags(Settings::default()).unwrap().is_none());
         let wrong = Settings {
             issuer_url: "http://id.example".into(),

@@ -9,7 +9,7 @@ use serde_json::{Map, Value, json};
 
 use crate::auth::{UserInfo, user};
 
-/// Algorithms whose signatures may be believed: none where the key that verifies can also sign.
+/// Supported signature algorithms. Symmetric ones are excluded, because their verification key can also sign.
 pub(super) const ALGORITHMS: [(&str, Algorithm); 8] = [
     ("RS256", Algorithm::RS256),
     ("RS384", Algorithm::RS384),
@@ -21,57 +21,54 @@ pub(super) const ALGORITHMS: [(&str, Algorithm); 8] = [
     ("PS512", Algorithm::PS512),
 ];
 
-/// An issuer of users' tokens.
+/// The configuration of one trusted issuer.
 #[derive(Clone, Debug)]
 pub struct Issuer {
-    /// Its name in tokens.
+    /// The expected `iss` claim.
     pub url: String,
-    /// Address of the document that says where its keys are.
+    /// URL of the discovery document.
     pub document: String,
-    /// Whom its server's certificate must be of, as PEM; the machine's own authorities where empty.
+    /// PEM CA bundle for the issuer's TLS certificate; if empty, the system's root CAs are used.
     pub authorities: Vec<u8>,
-    /// Algorithms of signatures that are believed.
+    /// Accepted signature algorithms.
     pub algorithms: Vec<Algorithm>,
-    /// Whom tokens may be meant for: one of them is enough.
+    /// A token must have at least one of these audiences.
     pub(super) audiences: Vec<String>,
-    /// Where a user's name stands.
     pub(super) username: Source,
-    /// Where the groups stand.
     pub(super) groups: Option<Source>,
-    /// Where the UID stands.
     pub(super) uid: Option<Source>,
-    /// Further facts about a user, each by its key.
+    /// Expressions for the user's extra attributes, by key.
     pub(super) extra: Vec<(String, Program)>,
-    /// Claims that a token must have.
+    /// Required claims and their values.
     pub(super) required: Vec<(String, String)>,
-    /// What must hold of the claims.
+    /// Validation rules for the claims.
     pub(super) claim_rules: Vec<Rule>,
-    /// What must hold of the user that is made of them.
+    /// Validation rules for the resulting user.
     pub(super) user_rules: Vec<Rule>,
 }
 
-/// Where a fact about a user stands in a token.
+/// The source of a user attribute in a token.
 #[derive(Clone, Debug)]
 pub(super) enum Source {
-    /// In a claim, which something is put before.
+    /// A claim's value, with a prefix prepended.
     Claim { name: String, prefix: String },
-    /// In what an expression makes of all claims.
+    /// The result of a CEL expression over the claims.
     Expression(Program),
 }
 
-/// Something that must hold, and what is said if it does not.
+/// A CEL validation rule and its failure message.
 #[derive(Clone, Debug)]
 pub(super) struct Rule {
     pub(super) program: Program,
     pub(super) message: String,
 }
 
-/// The address below which an issuer has its document, unless somebody says otherwise.
+/// The default URL of an issuer's discovery document.
 pub(super) fn document(issuer: &str) -> String {
     format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/'))
 }
 
-/// Why an address cannot be an issuer's.
+/// Validates an issuer URL; returns the error message, if any.
 pub(super) fn url_mistake(url: &str) -> Option<&'static str> {
     let Some(rest) = url.strip_prefix("https://") else { return Some("URL scheme must be https") };
     let host = rest.split(['/', '?', '#']).next().unwrap_or_default();
@@ -83,14 +80,14 @@ pub(super) fn url_mistake(url: &str) -> Option<&'static str> {
     mistakes.into_iter().find_map(|(is_wrong, why)| is_wrong.then_some(why))
 }
 
-/// The claims of a token, for who looks up one and for expressions about all.
+/// A token's claims, both as JSON and as CEL variables.
 struct Claims<'a> {
     all: &'a Map<String, Value>,
     variables: BTreeMap<String, CelValue>,
 }
 
 impl Issuer {
-    /// The user whom a token with these claims speaks for, or why it speaks for nobody.
+    /// Validates a token's claims and maps them to a user.
     pub(super) fn user(&self, claims: &Map<String, Value>, now: Timestamp) -> Result<UserInfo, String> {
         self.verify(claims, now).map_err(|why| format!("oidc: verify token: {why}"))?;
         let variables = variable("claims", &Value::Object(claims.clone()));
@@ -103,7 +100,7 @@ impl Issuer {
         }
         check(&self.claim_rules, &claims.variables)?;
         if !self.user_rules.is_empty() {
-            // As Kubernetes has it, rules see the groups that the issuer gives, and not yet `system:authenticated`.
+            // As in Kubernetes, the rules are evaluated before `system:authenticated` is added to the groups.
             let user = json!({ "username": name, "groups": groups, "uid": uid, "extra": extra });
             check(&self.user_rules, &variable("user", &user))?;
         }
@@ -164,7 +161,7 @@ impl Claims<'_> {
 }
 
 impl Source {
-    /// The one text that stands there.
+    /// Evaluates the source to a single string.
     fn text(&self, claims: &Claims<'_>) -> Result<String, String> {
         match self {
             Self::Claim { name, prefix } => match claims.text(name) {
@@ -178,7 +175,7 @@ impl Source {
         }
     }
 
-    /// All texts that stand there; none where the claim is missing.
+    /// Evaluates the source to a list of strings; empty if the claim is missing.
     fn texts(&self, claims: &Claims<'_>) -> Result<Vec<String>, String> {
         match self {
             Self::Claim { name, prefix } => {
@@ -208,7 +205,7 @@ fn check(rules: &[Rule], variables: &BTreeMap<String, CelValue>) -> Result<(), S
     Ok(())
 }
 
-/// A text or several; what is empty is left out.
+/// Reads a string or a list of strings, dropping empty ones.
 fn texts(value: Option<&Value>) -> Result<Vec<String>, String> {
     let items = match value {
         None | Some(Value::Null) => &[],

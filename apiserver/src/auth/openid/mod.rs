@@ -34,15 +34,15 @@ use super::{
 };
 use crate::outbound::{self, Target, tls};
 
-/// How long the issuer may take for one answer.
+/// Timeout of one request to the issuer.
 const DEADLINE: Duration = Duration::from_secs(30);
-/// Before it is asked again that did not answer.
+/// Delay before retrying a failed request.
 const PAUSE: Duration = Duration::from_secs(10);
-/// The least time between two questions for its keys, whatever tokens name.
+/// Minimum interval between key fetches, however many tokens have unknown key IDs.
 const KEYS_PAUSE: Duration = Duration::from_secs(1);
-/// Keys that were taken back are forgotten after so long.
+/// Key refresh interval; bounds how long a revoked key stays trusted.
 const REFRESH: Duration = Duration::from_secs(3600);
-/// How long a request waits for a key that may be new.
+/// Maximum time that a request with an unknown key ID waits for a key refresh.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 /// One of the issuer's keys.
@@ -54,20 +54,20 @@ struct Key {
 /// Verifies tokens of one issuer.
 pub struct OpenId {
     issuer: Issuer,
-    /// Whether it has said where its keys are.
+    /// Whether discovery has succeeded.
     is_found: watch::Sender<bool>,
     keys: watch::Sender<Arc<Vec<Key>>>,
     wanted: Notify,
 }
 
 impl OpenId {
-    /// Begins to look for the issuer.
+    /// Starts discovery and key refresh in the background.
     #[must_use]
     pub fn start(issuer: Issuer, shutdown: CancellationToken) -> Arc<Self> {
         Self::start_with(issuer, KEYS_PAUSE, shutdown)
     }
 
-    /// `pause` is the time between two questions for keys at least.
+    /// `pause` is the minimum interval between key fetches.
     fn start_with(issuer: Issuer, pause: Duration, shutdown: CancellationToken) -> Arc<Self> {
         let own =
             Arc::new(Self { issuer, is_found: watch::Sender::default(), keys: watch::Sender::default(), wanted: Notify::new() });
@@ -95,17 +95,17 @@ impl OpenId {
                 }
             };
             tokio::time::sleep(pause).await;
-            // Who has asked for a key since is heard now.
+            // A refresh requested during the pause ends this wait immediately.
             let _ = tokio::time::timeout(rest, self.wanted.notified()).await;
         }
     }
 
-    /// Waits until the issuer was found.
+    /// Waits until discovery succeeds.
     async fn ready(&self) {
         let _ = self.is_found.subscribe().wait_for(|is_found| *is_found).await;
     }
 
-    /// Where its keys are.
+    /// Fetches the discovery document and returns its `jwks_uri`.
     async fn place(&self) -> Result<String, String> {
         let document = self.get(&self.issuer.document).await?;
         if document["issuer"] != self.issuer.url.as_str() {
@@ -118,7 +118,7 @@ impl OpenId {
     async fn fetch(&self) -> Result<Vec<Key>, String> {
         let set = self.get(&self.place().await?).await?;
         let keys = set["keys"].as_array().into_iter().flatten();
-        // Others are for something else than signatures.
+        // Skip keys that do not parse, such as those not meant for signatures.
         let keys = keys.filter_map(|key| serde_json::from_value::<Jwk>(key.clone()).ok());
         Ok(keys.filter_map(|key| Some(Key { decoding: DecodingKey::from_jwk(&key).ok()?, id: key.common.key_id })).collect())
     }
@@ -140,7 +140,7 @@ impl OpenId {
         serde_json::from_slice(&answer.body).map_err(|error| format!("Get {url:?}: {error}"))
     }
 
-    /// The user of a token; `None` for a token of somebody else.
+    /// Authenticates a token; `None` if it is not from this issuer.
     pub async fn user(&self, token: &str, now: Timestamp) -> Option<Result<UserInfo, String>> {
         if token.len() > TOKEN_BYTES_MAX || unverified_issuer(token)? != self.issuer.url {
             return None;
@@ -156,7 +156,7 @@ impl OpenId {
         Some(self.issuer.user(&claims, now))
     }
 
-    /// What a token says that one of the keys has signed.
+    /// Returns a token's claims if its signature is valid.
     fn verify(&self, token: &str) -> Option<Map<String, Value>> {
         let header = jsonwebtoken::decode_header(token).ok()?;
         let algorithm = Some(header.alg).filter(|algorithm| self.issuer.algorithms.contains(algorithm))?;
@@ -167,13 +167,13 @@ impl OpenId {
             .map(|decoded| decoded.claims)
     }
 
-    /// Whether a token may be signed with a key that is new: a bad signature of a known one is no reason to wait.
+    /// Whether a token's key ID is missing or unknown. A bad signature with a known key does not warrant a refresh.
     fn lacks_key_of(&self, token: &str) -> bool {
         let named = jsonwebtoken::decode_header(token).ok().and_then(|header| header.kid);
         named.is_none_or(|name| !self.keys.borrow().iter().any(|key| key.id.as_ref() == Some(&name)))
     }
 
-    /// Lets the keys be fetched again, if that has not just been done.
+    /// Requests a rate-limited key refresh and waits for it, up to [`PATIENCE`].
     async fn wait_for_keys(&self) {
         let mut keys = self.keys.subscribe();
         self.wanted.notify_one();
@@ -181,7 +181,7 @@ impl OpenId {
     }
 }
 
-/// Who says that he has signed a token.
+/// A token's `iss` claim, without verifying the signature.
 fn unverified_issuer(token: &str) -> Option<String> {
     let claims: Value = serde_json::from_slice(&URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?).ok()?;
     claims["iss"].as_str().map(str::to_owned)

@@ -17,28 +17,27 @@ use crate::{
     metrics::reloads::{Reloads, hash},
 };
 
-/// How often the file is looked at.
+/// Interval at which the file is polled for changes.
 const PERIOD: Duration = Duration::from_secs(5);
-/// How long new issuers have to be found.
+/// Timeout for the discovery of all reloaded issuers.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The file that names the issuers.
+/// The authentication configuration file and the state needed to reload it.
 #[derive(Clone, Debug)]
 pub struct ConfigurationFile {
-    /// Where it is.
     pub path: PathBuf,
-    /// What it said when it was last read.
+    /// The contents at the last read.
     pub text: Vec<u8>,
-    /// Who issues the tokens of service accounts, and may not stand in it.
+    /// The ServiceAccount token issuer, which the file must not list.
     pub own: String,
-    /// Where who shows nothing is let in by it: that stays as it was at the start.
+    /// The anonymous access settings at startup, which a reload must not change.
     pub anonymous: Option<Anonymous>,
 }
 
-/// Issuers that count together.
+/// The issuers from one version of the configuration.
 struct IssuerSet {
     all: Arc<[Arc<OpenId>]>,
-    /// Ends their work.
+    /// Cancels their background tasks.
     ended: CancellationToken,
 }
 
@@ -49,16 +48,16 @@ impl IssuerSet {
     }
 }
 
-/// Those who are believed now.
+/// The currently trusted issuers.
 pub struct Issuers {
     now: RwLock<IssuerSet>,
     reloads: Reloads,
 }
 
-/// Why new issuers do not count.
+/// A reload failure.
 struct Refusal {
     error: String,
-    /// The same file may work later.
+    /// Whether a retry with the same file may succeed.
     is_temporary: bool,
 }
 
@@ -69,7 +68,7 @@ impl Refusal {
 }
 
 impl Issuers {
-    /// Begins with these, and follows their file. `server` is this server's name.
+    /// Starts the initial issuers and polls `file` for changes. `server` identifies this server in metrics.
     #[must_use]
     pub fn start(
         issuers: Vec<Issuer>,
@@ -88,13 +87,13 @@ impl Issuers {
         own
     }
 
-    /// They themselves.
+    /// Returns the current issuers.
     pub fn now(&self) -> Arc<[Arc<OpenId>]> {
         Arc::clone(&self.now.read().all)
     }
 
     async fn follow(self: Arc<Self>, mut file: ConfigurationFile, shutdown: CancellationToken) {
-        // What has changed since the start is seen at the first look.
+        // Always read the file on the first iteration, in case it changed since startup.
         let mut seen = None;
         loop {
             let found = Some(stamp(&file.path));
@@ -116,7 +115,7 @@ impl Issuers {
         }
     }
 
-    /// Reads the file again, and puts in force what is new in it.
+    /// Reloads the file and applies it if it changed.
     async fn look(&self, file: &mut ConfigurationFile, shutdown: &CancellationToken) -> Result<(), Refusal> {
         let text = tokio::fs::read(&file.path).await.map_err(Refusal::temporary)?;
         if text == file.text {
@@ -153,7 +152,7 @@ mod tests {
     use crate::auth::openid::tests::{Signer, start};
 
     #[tokio::test]
-    async fn whom_a_changed_file_names_is_believed_and_a_wrong_file_changes_nothing() {
+    async fn changed_file_replaces_issuers_and_invalid_file_is_ignored() {
         let (signer, folder) = (Signer::new(), tempfile::tempdir().unwrap());
         let (server, url, _) = start(&signer).await;
         let path = folder.path().join("authentication.yaml");

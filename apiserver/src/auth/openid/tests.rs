@@ -29,10 +29,10 @@ impl Signer {
     }
 }
 
-/// What an issuer publishes: its address and its keys.
+/// The URL and JWKS that the test issuer serves.
 type Published = Arc<Mutex<(String, Value)>>;
 
-/// An issuer with a signer's keys, and where it is.
+/// Starts an issuer that serves the signer's keys, and returns it with its URL.
 pub async fn start(signer: &Signer) -> (Extension, String, Published) {
     let published = Arc::new(Mutex::new((String::new(), signer.keys.web_keys())));
     let shown = Arc::clone(&published);
@@ -54,10 +54,9 @@ pub async fn start(signer: &Signer) -> (Extension, String, Published) {
     (server, url, published)
 }
 
-/// Aim: who shows a token of the issuer is its user, also when the issuer has new keys. Method: a server that hands out its
-/// documents; then it signs with another key.
+/// The test issuer rotates its signing key; tokens signed with the new key must authenticate without a restart.
 #[tokio::test]
-async fn a_user_is_known_by_the_issuers_keys_also_by_new_ones() {
+async fn tokens_authenticate_before_and_after_key_rotation() {
     let (first, second, stranger) = (Signer::new(), Signer::new(), Signer::new());
     let (server, url, published) = start(&first).await;
     let settings = Settings {

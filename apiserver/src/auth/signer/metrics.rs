@@ -12,7 +12,7 @@ use prometheus_client::{
     registry::Registry,
 };
 
-/// Bounds of the time that a call takes.
+/// Histogram buckets for call latency.
 const SECONDS: [f64; 14] = [0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0];
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
@@ -26,7 +26,6 @@ struct Call {
     code: String,
 }
 
-/// The counters.
 #[derive(Clone)]
 pub struct Metrics {
     seconds: Family<Call, Histogram>,
@@ -44,7 +43,6 @@ impl Default for Metrics {
 }
 
 impl Metrics {
-    /// Makes them part of `/metrics`.
     pub fn register(&self, registry: &mut Registry) {
         let name = |name: &str| format!("apiserver_externaljwt_{name}");
         registry.register(name("request_duration_seconds"), "Latency of calls to the external JWT signer", self.seconds.clone());
@@ -54,18 +52,18 @@ impl Metrics {
         registry.register(name("fetch_keys_data_timestamp"), "Time at which the signer last loaded its keys", self.data.clone());
     }
 
-    /// The signer was called.
+    /// Records the latency of a call.
     pub fn called(&self, method: &str, code: &str, took: Duration) {
         let labels = Call { method: format!("/v1.ExternalJWTSigner/{method}"), code: code.to_owned() };
         self.seconds.get_or_create(&labels).observe(took.as_secs_f64());
     }
 
-    /// A token was to be signed; `code` is that of a call that has failed.
+    /// Counts a signing attempt; `code` is the gRPC code if the call failed.
     pub fn signed(&self, code: Option<&str>, is_good: bool) {
         self.signed.get_or_create(&attempt(code, is_good)).inc();
     }
 
-    /// The keys were asked for; `time` is when their signer had heard of them, where they are good.
+    /// Counts a key fetch; `time` is the signer's data timestamp if the fetch succeeded.
     pub fn fetched(&self, code: Option<&str>, time: Option<SystemTime>) {
         self.fetched.get_or_create(&attempt(code, time.is_some())).inc();
         if let Some(time) = time {

@@ -18,7 +18,7 @@ use crate::{
     testing,
 };
 
-/// What a signer has: a key by its name, what it writes at the head of tokens, and whether the key is published.
+/// The test signer's state: key ID, key pair, the JWT header's `typ`, and whether the key is published.
 struct Secret {
     id: &'static str,
     pair: rcgen::KeyPair,
@@ -77,7 +77,7 @@ async fn is_good(handle: &Handle, token: &Value) -> bool {
 }
 
 #[tokio::test]
-async fn tokens_are_signed_by_whoever_has_the_key() {
+async fn external_signer_signs_tokens_and_rotates_keys() {
     let folder = tempfile::tempdir().unwrap();
     let socket = folder.path().join("signer");
     let secret = Arc::new(Mutex::new(Secret::new("one")));
@@ -85,7 +85,7 @@ async fn tokens_are_signed_by_whoever_has_the_key() {
     let mut registry = Registry::default();
     let notary = Notary(Arc::clone(&secret));
     let (life, ()) = tokio::join!(signer.begin(&mut registry), async {
-        // It begins after the server, which waits for it.
+        // Start the signer late, so that the client has to wait for it.
         let stream = UnixListenerStream::new(UnixListener::bind(&socket).unwrap());
         let server = tonic::transport::Server::builder().add_service(ExternalJwtSignerServer::new(notary));
         tokio::spawn(server.serve_with_incoming(stream));
@@ -112,7 +112,7 @@ async fn tokens_are_signed_by_whoever_has_the_key() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nobody_waits_again_for_a_signer_that_is_down() {
+async fn unavailable_signer_is_awaited_only_once() {
     let folder = tempfile::tempdir().unwrap();
     let signer = Arc::new(Signer::new(&folder.path().join("signer")));
     let begun = tokio::time::Instant::now();

@@ -39,7 +39,7 @@ fn sample() -> Index {
 }
 
 #[test]
-fn bindings_reach_their_subjects_in_their_namespace() {
+fn bindings_apply_to_their_subjects_within_their_scope() {
     let index = sample();
     let alice = UserInfo::authenticated("alice", ["readers"]);
     let bob = UserInfo::authenticated("bob", [""; 0]);
@@ -68,7 +68,7 @@ fn bindings_reach_their_subjects_in_their_namespace() {
 }
 
 #[test]
-fn a_change_replaces_what_a_binding_granted() {
+fn binding_update_replaces_previous_grants() {
     let mut index = sample();
     let alice = UserInfo::authenticated("alice", [""; 0]);
     let carol = UserInfo::authenticated("carol", [""; 0]);
@@ -86,7 +86,7 @@ fn a_change_replaces_what_a_binding_granted() {
 }
 
 #[test]
-fn aggregation_follows_labels() {
+fn aggregation_selects_roles_by_label() {
     let mut index = index(&[
         (
             "role",

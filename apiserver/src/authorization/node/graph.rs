@@ -13,30 +13,21 @@ use super::references;
 /// Kinds of objects in the graph.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Kind {
-    /// Pod.
     Pod,
-    /// Secret.
     Secret,
-    /// ConfigMap.
     ConfigMap,
-    /// ServiceAccount.
     ServiceAccount,
-    /// PersistentVolumeClaim.
     PersistentVolumeClaim,
-    /// PersistentVolume.
     PersistentVolume,
-    /// ResourceClaim.
     ResourceClaim,
-    /// VolumeAttachment.
     VolumeAttachment,
-    /// ResourceSlice.
     ResourceSlice,
 }
 
-/// An object: kind, namespace (empty where there is none), name.
+/// An object's kind, namespace (empty if cluster-scoped) and name.
 pub(super) type Vertex = (Kind, String, String);
 
-/// An object that leads to a node, and what it refers to.
+/// An object assigned to a node, with the objects it references.
 #[derive(Debug)]
 struct Source {
     node: String,
@@ -49,20 +40,20 @@ struct Volume {
     secrets: Vec<(String, String)>,
 }
 
-/// The graph.
+/// Tracks which objects each node may access.
 #[derive(Debug, Default)]
 pub struct Graph {
-    /// Pods, attachments and slices.
+    /// Pods, VolumeAttachments and ResourceSlices.
     sources: HashMap<Vertex, Source>,
-    /// How many sources of a node lead to an object.
+    /// Per node, the number of sources that reference each object.
     reached: HashMap<String, HashMap<Vertex, u32>>,
     volumes: HashMap<String, Volume>,
-    /// Volumes that need a secret.
+    /// Names of the PersistentVolumes that reference each Secret.
     by_secret: HashMap<(String, String), HashSet<String>>,
 }
 
 impl Graph {
-    /// All that it looks at of an object.
+    /// The object fields that the graph reads.
     pub const PARTS: Parts<'static> = Parts::Only(&[&[
         "metadata.name",
         "metadata.annotations",
@@ -71,7 +62,7 @@ impl Graph {
         "status.extendedResourceClaimStatus",
     ]]);
 
-    /// Takes in one change of a pod, volume, attachment or slice; `None` means deleted.
+    /// Applies a change to a Pod, PersistentVolume, VolumeAttachment or ResourceSlice; `None` means deleted.
     pub fn set(&mut self, plural: &str, namespace: &str, name: &str, object: Option<&Value>) {
         let kind = match plural {
             "pods" => Kind::Pod,
@@ -132,7 +123,7 @@ impl Graph {
         self.volumes.insert(name.to_owned(), Volume { claim, secrets });
     }
 
-    /// Whether a node has to do with an object.
+    /// Whether the graph has a path from the node to the object.
     #[must_use]
     pub fn leads_to(&self, node: &str, kind: Kind, namespace: &str, name: &str) -> bool {
         let Some(reached) = self.reached.get(node) else { return false };

@@ -13,7 +13,7 @@ pub use graph::{Graph, Kind};
 /// Namespace of the nodes' leases.
 const LEASES: &str = "kube-node-lease";
 
-/// Whether a node may do what it asks for. `rules` are those of the role `system:node`.
+/// Authorizes a node's request. `rules` are the rules of the `system:node` ClusterRole.
 #[must_use]
 pub fn authorize(graph: &Graph, rules: &[&PolicyRule], node: &str, request: &Attributes) -> Decision {
     match judge(graph, rules, node, request) {
@@ -23,7 +23,7 @@ pub fn authorize(graph: &Graph, rules: &[&PolicyRule], node: &str, request: &Att
 }
 
 fn judge(graph: &Graph, rules: &[&PolicyRule], node: &str, request: &Attributes) -> Result<(), String> {
-    // No name is also that of all nodes, and of the node of pods that have none.
+    // An empty name would match a list of all nodes, and the `spec.nodeName` of unscheduled pods.
     if node.is_empty() {
         return deny(r#"unknown node for user "system:node:""#);
     }
@@ -100,7 +100,7 @@ fn lease(node: &str, request: &Attributes) -> Result<(), String> {
     if request.namespace != LEASES {
         return deny(format!("can only access leases in the {LEASES:?} system namespace"));
     }
-    // The name of what is created is known to admission alone.
+    // A create has no name at authorization time; admission checks it.
     if verb != "create" && request.name != node {
         return deny("can only access node lease with the same name as the requesting node");
     }
@@ -140,7 +140,7 @@ fn resource_slice(graph: &Graph, node: &str, request: &Attributes) -> Result<(),
 
 fn own_node(node: &str, request: &Attributes) -> Result<(), String> {
     match (request.subresource.as_str(), request.verb.as_str()) {
-        // Which Node it writes is for the NodeRestriction plugin to see.
+        // The NodeRestriction plugin limits writes to the node's own object.
         ("", "create" | "update" | "patch") | ("status", "update" | "patch") => Ok(()),
         ("", "get" | "list" | "watch") if request.name == node => Ok(()),
         ("", "get" | "list" | "watch") if request.name.is_empty() => {
@@ -157,7 +157,7 @@ fn pod(graph: &Graph, node: &str, request: &Attributes) -> Result<(), String> {
         ("", "list" | "watch") if request.fields.required("spec.nodeName") == Some(node) => Ok(()),
         ("", "list" | "watch") if !request.name.is_empty() => is_related(graph, node, Kind::Pod, request),
         ("", "list" | "watch") => deny("can only list/watch pods with spec.nodeName field selector"),
-        // Whose pods these are is for the NodeRestriction plugin to see.
+        // The NodeRestriction plugin limits these to the node's own pods.
         ("", "create" | "delete") | ("status", "update" | "patch") | ("eviction", "create") => Ok(()),
         _ => deny(""),
     }

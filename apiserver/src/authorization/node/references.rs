@@ -15,7 +15,7 @@ fn items<'a>(object: &'a Value, pointer: &str) -> impl Iterator<Item = &'a Value
     object.at(pointer).and_then(Value::as_array).into_iter().flatten()
 }
 
-/// Objects of a pod's namespace that it names. A mirror pod, which a node makes itself, leads nowhere.
+/// The objects that a pod references in its namespace. Mirror pods grant no access, because nodes create them.
 pub(super) fn of_pod(namespace: &str, pod: &Value) -> Vec<Vertex> {
     if kontiki_api::object::meta::annotation(pod, MIRROR).is_some() {
         return Vec::new();
@@ -63,7 +63,7 @@ pub(super) fn of_pod(namespace: &str, pod: &Value) -> Vec<Vertex> {
     found
 }
 
-/// Secrets that a node needs to mount a volume of some kind: namespace, empty for that of the user, and name.
+/// Secrets needed to mount a volume source, as (namespace, name). An empty namespace means the pod's or claim's own.
 fn volume_secrets(source: &Value) -> impl Iterator<Item = (&str, &str)> {
     const REFERENCES: [&str; 4] = ["secretRef", "nodePublishSecretRef", "nodeStageSecretRef", "nodeExpandSecretRef"];
     source.as_object().into_iter().flatten().flat_map(|(kind, source)| {

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::*;
 
-/// What the graph is told of an object.
+/// Reduces an object to the fields that the graph receives.
 fn parts(object: &Value) -> Option<Value> {
     Graph::PARTS.decode(object.to_string().as_bytes()).ok()
 }
@@ -52,7 +52,7 @@ fn ask(graph: &Graph, path: &str, verb: &str, namespace: &str, name: &str, field
 }
 
 #[test]
-fn a_node_reads_what_its_pods_name() {
+fn node_can_access_objects_referenced_by_its_pods() {
     let graph = graph();
     for (path, verb, namespace, name, fields) in [
         ("secrets", "get", "a", "key", ""),
@@ -78,7 +78,7 @@ fn a_node_reads_what_its_pods_name() {
 }
 
 #[test]
-fn a_node_reads_nothing_of_others() {
+fn node_cannot_access_unrelated_objects() {
     let graph = graph();
     let stranger = "no relationship found between node 'n' and this object";
     for (path, verb, namespace, name, why) in [
@@ -107,7 +107,7 @@ fn a_node_reads_nothing_of_others() {
 }
 
 #[test]
-fn what_a_pod_named_goes_with_its_last_pod() {
+fn access_is_revoked_when_last_referencing_pod_is_deleted() {
     let mut graph = graph();
     let second = json!({"metadata": {"name": "q"}, "spec": {"nodeName": "n", "imagePullSecrets": [{"name": "key"}]}});
     graph.set("pods", "a", "q", Some(&second));
@@ -124,7 +124,7 @@ fn what_a_pod_named_goes_with_its_last_pod() {
 }
 
 #[test]
-fn claims_that_were_made_for_a_pod_are_found_in_its_status() {
+fn generated_resource_claims_are_read_from_pod_status() {
     let graph = graph();
     assert_eq!(
         ["made", "extended", "other"].map(|claim| graph.leads_to("n", Kind::ResourceClaim, "a", claim)),
@@ -133,7 +133,7 @@ fn claims_that_were_made_for_a_pod_are_found_in_its_status() {
 }
 
 #[test]
-fn a_node_without_a_name_reads_neither_all_nodes_nor_pods_that_wait() {
+fn node_with_empty_name_cannot_list_nodes_or_unscheduled_pods() {
     for (resource, fields) in [("nodes", ""), ("pods", "spec.nodeName=")] {
         let fields = FieldSelector::parse(fields).unwrap_or_default();
         let request = Attributes { verb: "list".into(), resource: resource.into(), fields, ..Attributes::default() };

@@ -12,7 +12,7 @@ use super::{PathAttributes, Selector, Spec};
 
 type Errors = Vec<FieldError>;
 
-/// All of them. `namespace` is that of the path.
+/// Returns all validation errors of a review. `namespace` comes from the request path.
 pub(super) fn all(key: &ResourceKey, namespace: &str, spec: &Spec, metadata: &Value) -> Errors {
     let is_local = *key == LOCAL_SUBJECT_ACCESS_REVIEWS;
     let mut errors = Vec::new();
@@ -55,7 +55,7 @@ fn check(spec: &Spec, about_self: bool, errors: &mut Errors) {
     }
 }
 
-/// Operators that nobody knows yet are let through: who asks may be newer than this server.
+/// Unknown operators are allowed, because the client may be newer than this server.
 fn check_selector(selector: &Selector, path: &str, errors: &mut Errors, check: fn(&At<'_>, &mut Errors)) {
     let requirements = selector.requirements.as_deref().unwrap_or_default();
     match (selector.raw_selector.is_empty(), requirements.is_empty()) {
@@ -75,7 +75,7 @@ fn check_selector(selector: &Selector, path: &str, errors: &mut Errors, check: f
     }
 }
 
-/// A review is nothing that stays: it has no name, and a namespace only where it is about one.
+/// Reviews are not stored, so their metadata must be empty, except for the namespace of a local review.
 fn named(metadata: &Value, is_local: bool) -> Option<FieldError> {
     let mut fields = metadata.as_object().into_iter().flatten().filter(|(_, value)| !value.is_null());
     let is_free = |field: &str| field == "managedFields" || is_local && field == "namespace";
@@ -85,7 +85,7 @@ fn named(metadata: &Value, is_local: bool) -> Option<FieldError> {
     })
 }
 
-/// What a review in a namespace asks that is not about this namespace.
+/// Errors for attributes of a LocalSubjectAccessReview that are outside its namespace.
 fn elsewhere(spec: &Spec, namespace: &str) -> Errors {
     let resource = spec.resource_attributes.as_ref().filter(|resource| resource.namespace != namespace).map(|resource| {
         let field = "spec.resourceAttributes.namespace";
@@ -95,7 +95,7 @@ fn elsewhere(spec: &Spec, namespace: &str) -> Errors {
     resource.into_iter().chain(path).collect()
 }
 
-/// A path that may not be asked about, quoted with the names that Kubernetes' own type has.
+/// The error for disallowed `nonResourceAttributes`, with the field names of Kubernetes' internal type.
 fn refused(path: &PathAttributes, why: &str) -> FieldError {
     FieldError::invalid("spec.nonResourceAttributes", &json!({"Path": path.path, "Verb": path.verb}), why)
 }
@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn selectors_are_checked_but_for_operators_of_later_versions() {
+    fn selectors_are_validated_but_unknown_operators_are_allowed() {
         let said = |name: &str, requirement: Value| {
             let spec = json!({"user": "a", "resourceAttributes": {name: {"requirements": [requirement]}}});
             let errors = all(&SUBJECT_ACCESS_REVIEWS, "", &Spec::deserialize(&spec).unwrap_or_default(), &json!({}));

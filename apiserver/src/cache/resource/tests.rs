@@ -28,7 +28,7 @@ fn put(cache: &ResourceCache, name: &str, revision: i64) {
 }
 
 #[test]
-fn a_position_sees_each_later_event_once() {
+fn window_returns_each_later_event_once() {
     let cache = cache();
     put(&cache, "x", 5);
     let mut window = cache.window_after(5).unwrap();
@@ -41,7 +41,7 @@ fn a_position_sees_each_later_event_once() {
 }
 
 #[test]
-fn what_has_left_the_window_is_too_old() {
+fn reading_evicted_events_fails_with_too_old() {
     let cache = cache();
     let mut slow = cache.window_after(0).unwrap();
     for revision in 1..=(WINDOW_EVENTS_MAX as i64 + 1) {
@@ -53,7 +53,7 @@ fn what_has_left_the_window_is_too_old() {
 }
 
 #[test]
-fn a_snapshot_does_not_move() {
+fn snapshot_is_unaffected_by_later_writes() {
     let cache = cache();
     put(&cache, "x", 1);
     let (before, revision) = cache.snapshot_and_revision();
@@ -66,7 +66,7 @@ fn taken(subscription: &Subscription) -> Vec<i64> {
 }
 
 #[test]
-fn a_watcher_hears_of_what_it_watches_and_of_nothing_else() {
+fn watcher_receives_only_events_in_its_scope() {
     let cache = Arc::new(cache());
     put(&cache, "x", 1);
     let name = |name: &str| Interest::Object(format!("/registry/configmaps/a/{name}"));
@@ -80,10 +80,9 @@ fn a_watcher_hears_of_what_it_watches_and_of_nothing_else() {
     assert_eq!((taken(&namespace), taken(&other)), (vec![2, 3], vec![]));
 }
 
-/// Aim: a write costs what its watchers cost, not what all watchers cost. Method: count who is told, with the pods
-/// of a thousand nodes watched.
+/// The cost of a write must not depend on unrelated watchers. Counts notifications with 1,000 per-node pod watches.
 #[test]
-fn a_write_touches_the_watchers_that_want_it() {
+fn write_notifies_only_matching_field_watchers() {
     let resource = registry::find("", "v1", "pods").unwrap();
     let cache = Arc::new(ResourceCache::new(resource, "/registry/pods/".into()));
     let field = resource.strategy.selectable_fields().iter().position(|field| *field == "spec.nodeName").unwrap();
@@ -96,7 +95,7 @@ fn a_write_touches_the_watchers_that_want_it() {
     };
     pod("n7", 1);
     assert_eq!(cache.watchers_told(), 1);
-    // It moves: who had it and who gets it are told.
+    // Moving the pod notifies the watchers of both the old and the new node.
     pod("n8", 2);
     assert_eq!(cache.watchers_told(), 3);
     assert_eq!((taken(&watchers[7]), taken(&watchers[8]), taken(&watchers[9])), (vec![1, 2], vec![2], vec![]));
@@ -105,9 +104,9 @@ fn a_write_touches_the_watchers_that_want_it() {
     assert_eq!(cache.watchers_told(), 3);
 }
 
-/// Aim: the same for who selects by a label. Method: a thousand values are watched in a namespace, one of them everywhere and elsewhere.
+/// Watches 1,000 label values in one namespace, and one of them also cluster-wide and in another namespace.
 #[test]
-fn a_write_touches_the_watchers_of_its_labels() {
+fn write_notifies_only_matching_label_watchers() {
     let cache = Arc::new(cache());
     let watch = |namespace: &str, selector: &str, revision: i64| {
         let selector = LabelSelector::parse(selector).unwrap();
@@ -130,7 +129,7 @@ fn a_write_touches_the_watchers_of_its_labels() {
 }
 
 #[test]
-fn who_is_too_slow_is_told_so() {
+fn slow_watcher_gets_too_old() {
     let cache = Arc::new(cache());
     let slow = cache.subscribe(Interest::Everything, 0).unwrap();
     for revision in 1..=(WINDOW_EVENTS_MAX as i64 + 2) {
@@ -140,17 +139,17 @@ fn who_is_too_slow_is_told_so() {
 }
 
 #[test]
-fn who_watched_before_the_cache_began_anew_is_told_so() {
+fn watcher_gets_too_old_after_cache_reset() {
     let cache = Arc::new(cache());
     let watcher = cache.subscribe(Interest::Everything, 0).unwrap();
-    // What happened between the two states is in no window.
+    // The window lacks the events between the old and the new state.
     cache.reset(Vec::new(), BTreeMap::new(), 9);
     put(&cache, "x", 10);
     assert_eq!(watcher.take(10).unwrap_err(), WindowError::TooOld);
 }
 
 #[test]
-fn who_falls_out_of_the_window_has_all_of_the_last_revision_that_it_has_heard_of() {
+fn take_never_splits_a_revision() {
     let cache = Arc::new(cache());
     let slow = cache.subscribe(Interest::Everything, 0).unwrap();
     for (name, revision) in [("x", 5), ("y", 5), ("z", 5), ("x", 6)] {

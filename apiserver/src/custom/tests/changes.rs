@@ -10,7 +10,7 @@ use super::*;
 const DEFINITION: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions/foos.example.com";
 
 #[tokio::test]
-async fn a_watch_ends_when_the_definition_says_something_else() {
+async fn watch_ends_when_crd_spec_changes() {
     let handle = established().await;
     ask(&handle, Method::POST, FOOS, foo(json!({"size": 1}))).await;
     let request = Request::get(format!("{FOOS}?watch=true")).body(Bytes::new()).unwrap();
@@ -26,7 +26,7 @@ async fn a_watch_ends_when_the_definition_says_something_else() {
 }
 
 #[tokio::test]
-async fn there_is_no_path_to_objects_outside_of_their_namespaces() {
+async fn namespaced_objects_are_not_addressable_without_namespace() {
     let handle = established().await;
     let all = "/apis/example.com/v1/foos";
     assert_eq!(ask(&handle, Method::GET, all, Value::Null).await.0, 200);
@@ -36,7 +36,7 @@ async fn there_is_no_path_to_objects_outside_of_their_namespaces() {
 }
 
 #[tokio::test]
-async fn no_part_of_an_object_takes_a_strategic_patch() {
+async fn strategic_merge_patch_is_rejected_for_objects_and_scale() {
     let handle = established().await;
     ask(&handle, Method::POST, FOOS, foo(json!({"size": 1}))).await;
     let accepted = "application/json-patch+json, application/merge-patch+json, application/apply-patch+yaml";
@@ -49,7 +49,7 @@ async fn no_part_of_an_object_takes_a_strategic_patch() {
 }
 
 #[tokio::test]
-async fn objects_that_were_read_before_are_as_the_definition_has_them_now() {
+async fn cached_objects_reflect_updated_crd_defaults() {
     let handle = established().await;
     ask(&handle, Method::POST, FOOS, foo(json!({"size": 1}))).await;
     let paths = [FOOS.to_owned(), FOOS.replace("v1", "v1beta1")];
@@ -76,7 +76,7 @@ async fn objects_that_were_read_before_are_as_the_definition_has_them_now() {
 }
 
 #[tokio::test]
-async fn each_version_of_an_object_is_made_once() {
+async fn conversion_is_cached_per_object_and_version() {
     let handle = established().await;
     ask(&handle, Method::POST, FOOS, foo(json!({"size": 1}))).await;
     let server = handle.server();
@@ -91,7 +91,7 @@ async fn each_version_of_an_object_is_made_once() {
 }
 
 #[tokio::test]
-async fn tables_show_objects_and_columns_as_they_are_now() {
+async fn tables_reflect_object_and_column_updates() {
     let handle = established().await;
     let mut columns = definition()["spec"].take();
     ask(&handle, Method::POST, FOOS, foo(json!({"size": 1}))).await;
@@ -108,7 +108,7 @@ async fn tables_show_objects_and_columns_as_they_are_now() {
 }
 
 #[tokio::test]
-async fn who_is_late_with_a_definition_that_went_leaves_the_objects_of_the_next_one_alone() {
+async fn stale_cleanup_keeps_objects_of_recreated_crd() {
     let handle = established().await;
     let mut earlier = ask(&handle, Method::GET, DEFINITION, Value::Null).await.1;
     earlier["metadata"]["uid"] = json!("earlier");
@@ -122,7 +122,7 @@ async fn who_is_late_with_a_definition_that_went_leaves_the_objects_of_the_next_
 }
 
 #[tokio::test]
-async fn who_watches_hears_of_the_objects_that_went_with_their_definition() {
+async fn watchers_receive_delete_events_on_crd_deletion() {
     let handle = established().await;
     let made = ask(&handle, Method::POST, FOOS, foo(json!({"size": 1}))).await.1;
     let path = format!("{FOOS}?watch=true&resourceVersion={}", made["metadata"]["resourceVersion"].as_str().unwrap());
@@ -140,7 +140,7 @@ async fn who_watches_hears_of_the_objects_that_went_with_their_definition() {
 }
 
 #[tokio::test]
-async fn a_definition_that_came_back_with_another_scope_while_nobody_looked_has_its_objects_in_namespaces() {
+async fn crd_replaced_with_namespaced_scope_serves_namespaced_objects() {
     let (handle, mut first) = (server().await, definition());
     first["spec"]["scope"] = json!("Cluster");
     assert_eq!(ask(&handle, Method::POST, DEFINITIONS, first).await.0, 201);

@@ -13,7 +13,7 @@ use crate::response::Body;
 
 const BETAS: &str = "/apis/example.com/v1beta1/namespaces/default/foos";
 
-/// A webhook that counts its questions, and can be out of order.
+/// A fake conversion webhook that counts requests and can be made to fail.
 struct Webhook {
     extension: Extension,
     asked: Arc<AtomicUsize>,
@@ -41,7 +41,7 @@ impl Webhook {
         Self { extension: Extension::start(&["localhost"], None, answer).await, asked, is_down }
     }
 
-    /// Lets it convert the definition's objects, which are stored as v1.
+    /// Configures this webhook on the CRD, whose storage version is v1.
     async fn convert(&self, handle: &Handle, reviews: &[&str]) {
         let webhook = json!({"clientConfig": self.extension.client_config("/"), "conversionReviewVersions": reviews});
         let change = json!({"spec": {"conversion": {"strategy": "Webhook", "webhook": webhook}}});
@@ -49,7 +49,7 @@ impl Webhook {
         assert_eq!(code, 200, "{body}");
     }
 
-    /// Questions since the last time.
+    /// Returns and resets the request count.
     fn questions(&self) -> usize {
         self.asked.swap(0, Ordering::SeqCst)
     }
@@ -67,7 +67,7 @@ async fn with_foos(names: &[&str]) -> (Handle, Webhook) {
 }
 
 #[tokio::test]
-async fn what_was_converted_is_served_while_the_webhook_is_down() {
+async fn cached_conversions_are_served_while_webhook_is_down() {
     let (handle, webhook) = with_foos(&["a", "b"]).await;
     let code = async |path: &str| ask(&handle, Method::GET, path, Value::Null).await.0;
     let list = async || {
@@ -93,7 +93,7 @@ async fn what_was_converted_is_served_while_the_webhook_is_down() {
 }
 
 #[tokio::test]
-async fn watchers_of_the_same_objects_ask_a_webhook_once() {
+async fn watchers_share_one_webhook_call() {
     let (handle, webhook) = with_foos(&["a", "b"]).await;
     let watch = async || -> Body {
         let request = Request::builder().uri(format!("{BETAS}?watch=true")).body(Bytes::new()).unwrap();
@@ -117,7 +117,7 @@ async fn watchers_of_the_same_objects_ask_a_webhook_once() {
 }
 
 #[tokio::test]
-async fn the_api_itself_leads_to_converters_of_aggregated_servers() {
+async fn webhook_on_kubernetes_service_is_routed_to_the_api_server() {
     let (handle, _) = with_foos(&["a"]).await;
     let service = json!({"namespace": "default", "name": "kubernetes", "path": "/apis/converters.example.com/v1/reviews"});
     let change = json!({"spec": {"conversion": {"webhook": {"clientConfig": {"url": null, "service": service}}}}});

@@ -14,34 +14,34 @@ use sha2::{Digest, Sha256};
 
 use crate::encryption::cipher::{Algorithm, Cipher, TOO_SHORT};
 
-/// Bytes of a seed, of what is added to it for each value, and of the key that comes out.
+/// Length in bytes of a seed, of the per-value HKDF info, and of the derived key.
 const SEED: usize = 32;
-/// Bytes of an encrypted seed, and of a key's name.
+/// Maximum length in bytes of an encrypted seed and of a key ID.
 const NAME_MAX: usize = 1024;
-/// Bytes of all annotations.
+/// Maximum total size of the annotations, in bytes.
 const ANNOTATIONS_MAX: usize = 32 * 1024;
 
-/// What a decrypted source is used for.
+/// A decrypted data encryption key (DEK) source.
 pub enum DataKey {
-    /// Each value has a key that is made from it.
+    /// A seed from which a key is derived for each value.
     Seed(hkdf::Prk),
-    /// It is the key of all values.
+    /// An AES-GCM key used directly for all values.
     Key(Box<dyn Cipher>),
 }
 
 impl DataKey {
-    /// A new seed.
+    /// Generates a random seed and also returns its raw bytes.
     pub fn generate() -> (Self, Bytes) {
         let seed: [u8; SEED] = rand::random();
         (Self::of_seed(&seed), Bytes::copy_from_slice(&seed))
     }
 
-    /// The seed is as good as random: there is nothing to extract from it, only to expand.
+    /// The seed is uniformly random, so the HKDF extract step is skipped.
     fn of_seed(seed: &[u8]) -> Self {
         Self::Seed(hkdf::Prk::new_less_safe(hkdf::HKDF_SHA256, seed))
     }
 
-    /// What a plugin has decrypted.
+    /// Builds the key from a DEK source that the plugin has decrypted.
     pub fn new(kind: EncryptedDekSourceType, source: &[u8]) -> Result<Self, String> {
         let wrong = |what: &str| format!("invalid {what} length {} used for key generation", source.len());
         match kind {
@@ -51,7 +51,7 @@ impl DataKey {
         }
     }
 
-    /// Encrypts; `place` is where the value will lie.
+    /// Encrypts with the store key `place` as associated data.
     pub fn encrypt(&self, plain: &[u8], place: &[u8]) -> Result<Bytes, String> {
         match self {
             Self::Seed(seed) => {
@@ -63,7 +63,7 @@ impl DataKey {
         }
     }
 
-    /// Decrypts what lay there.
+    /// Decrypts a value read from the store key `place`.
     pub fn decrypt(&self, stored: &[u8], place: &[u8]) -> Result<Vec<u8>, String> {
         match self {
             Self::Seed(seed) => {
@@ -75,7 +75,7 @@ impl DataKey {
     }
 }
 
-/// The key of one value.
+/// Derives the key for one value.
 fn derived(seed: &hkdf::Prk, info: &[u8; SEED]) -> Result<Box<dyn Cipher>, String> {
     let mut key = [0; SEED];
     let expanded = seed.expand(&[&info[..]], hkdf::HKDF_SHA256).and_then(|stream| stream.fill(&mut key));
@@ -83,7 +83,7 @@ fn derived(seed: &hkdf::Prk, info: &[u8; SEED]) -> Result<Box<dyn Cipher>, Strin
     cipher.ok_or_else(|| "failed to derive a key from KDF".to_owned())
 }
 
-/// Reads what stands behind the prefix.
+/// Decodes and validates the envelope that follows the provider prefix.
 pub fn decode(stored: Bytes) -> Result<EncryptedObject, String> {
     let object = EncryptedObject::decode(stored).map_err(|error| error.to_string())?;
     if object.encrypted_data.is_empty() {
@@ -93,7 +93,7 @@ pub fn decode(stored: Bytes) -> Result<EncryptedObject, String> {
     Ok(object)
 }
 
-/// Checks what a plugin has said of a source.
+/// Validates an envelope's DEK source, key ID and annotations.
 pub fn check(object: &EncryptedObject) -> Result<(), String> {
     if EncryptedDekSourceType::try_from(object.encrypted_dek_source_type).is_err() {
         return Err(format!("unknown encryptedDEKSourceType: {}", object.encrypted_dek_source_type));
@@ -112,7 +112,7 @@ fn check_length(what: &str, length: usize) -> Result<(), String> {
     }
 }
 
-/// Checks the name of a plugin's key; what is wrong in a word and in a sentence.
+/// Validates a key ID. The error holds a metric label and a message.
 pub fn check_key_id(key_id: &str) -> Result<(), (&'static str, String)> {
     let code = if key_id.is_empty() { "empty" } else { "too_long" };
     check_length("keyID", key_id.len()).map_err(|why| (code, why))
@@ -131,7 +131,7 @@ fn check_annotations(annotations: &HashMap<String, Bytes>) -> Result<(), String>
     Ok(())
 }
 
-/// Names a source: two values with the same have the same seed.
+/// Cache key of an envelope's DEK source. Envelopes with equal IDs share a seed.
 pub fn source_id(object: &EncryptedObject) -> [u8; 32] {
     let mut annotations: Vec<_> = object.annotations.iter().collect();
     annotations.sort();
@@ -155,7 +155,7 @@ mod tests {
     const PLAIN: &[u8] = br#"{"kind":"Secret","apiVersion":"v1","metadata":{"name":"s"},"data":{"a":"dmFsdWU="}}"#;
     const PLACE: &[u8] = b"/registry/secrets/default/s";
 
-    /// Sources and values made by the transformer of Kubernetes v1.36 from the text above, at the place above.
+    /// Pairs of DEK source and envelope, produced by Kubernetes v1.36 from `PLAIN` at store key `PLACE`.
     const FROM_KUBERNETES: [(&str, &str); 2] = [
         (
             "6Q+WOmdT3xlnQa1ZgIXmCMudfTvCiZazzLqsbojysW0=",
@@ -168,7 +168,7 @@ mod tests {
     ];
 
     #[test]
-    fn what_kubernetes_has_encrypted_is_read() {
+    fn decrypts_kubernetes_envelopes() {
         for (source, stored) in
             FROM_KUBERNETES.map(|(source, stored)| (BASE64_STANDARD.decode(source), BASE64_STANDARD.decode(stored)))
         {
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_plugin_says_is_checked() {
+    fn envelope_fields_from_plugin_are_validated() {
         let good = EncryptedObject { key_id: "one".into(), encrypted_dek_source: "a".into(), ..EncryptedObject::default() };
         let annotated = |name: &str, size: usize| EncryptedObject {
             annotations: [(name.to_owned(), vec![0; size].into())].into(),

@@ -37,7 +37,6 @@ struct Key {
     apiserver_id_hash: String,
 }
 
-/// The counters.
 #[derive(Clone)]
 pub struct Metrics {
     seconds: Family<Call, Histogram>,
@@ -48,7 +47,7 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    /// Counters of a server, which labels name by a hash.
+    /// `server` is the value of the `apiserver_id_hash` label.
     pub fn new(server: String) -> Self {
         Self {
             seconds: histograms(|| doubling(1e-4, 20)),
@@ -59,7 +58,6 @@ impl Metrics {
         }
     }
 
-    /// Makes them part of `/metrics`.
     pub fn register(&self, registry: &mut Registry) {
         let name = |name: &str| format!("apiserver_envelope_encryption_{name}");
         registry.register(name("kms_operations_latency_seconds"), "Latency of calls to KMS plugins", self.seconds.clone());
@@ -69,25 +67,25 @@ impl Metrics {
         registry.register(name("key_id_hash_status_last_timestamp_seconds"), help, self.keys.clone());
     }
 
-    /// A plugin was called.
+    /// Records the latency and status of a plugin call.
     pub fn called(&self, provider: &str, method: &str, code: &str, took: Duration) {
         let method_name = format!("/v2.KeyManagementService/{method}");
         let labels = Call { provider_name: provider.to_owned(), method_name, grpc_status_code: code.to_owned() };
         self.seconds.get_or_create(&labels).observe(took.as_secs_f64());
     }
 
-    /// A plugin has named a key that can be none.
+    /// Counts an invalid key ID in a Status response.
     pub fn wrong_key(&self, provider: &str, error: &'static str) {
         self.wrong_keys.get_or_create(&Wrong { provider_name: provider.to_owned(), error }).inc();
     }
 
-    /// So many seeds are remembered.
+    /// Sets the size of the DEK source cache.
     pub fn remembered(&self, provider: &str, sources: usize) {
         let labels = Provider { provider_name: provider.to_owned() };
         self.sources.get_or_create(&labels).set(i64::try_from(sources).unwrap_or(i64::MAX));
     }
 
-    /// A plugin has named its key; `before` is the one that it had, which is told no longer.
+    /// Records the key ID in a Status response, and removes the series of the previous key `before` if it differs.
     pub fn key_named(&self, provider: &str, key: &str, before: Option<&str>, now: Timestamp) {
         let labels = |key: &str| Key {
             provider_name: provider.to_owned(),

@@ -29,17 +29,17 @@ use super::{chain::Opened, metrics::hash};
 
 pub use plugin::Address;
 
-/// What values of all plugins begin with; a plugin's name and a colon follow.
+/// Prefix of KMS-encrypted values, followed by the provider name and a colon.
 pub const PREFIX: &str = "k8s:enc:kms:v2:";
-/// How often a plugin is asked how it is, and how often while it is not well.
+/// Status poll intervals for a healthy and an unhealthy plugin.
 const PERIOD: (Duration, Duration) = (Duration::from_secs(20), Duration::from_secs(3));
-/// How long a seed encrypts after the plugin has last confirmed its key.
+/// How long a seed remains valid for writes after the plugin last confirmed its key ID.
 const EXPIRES_AFTER: SignedDuration = SignedDuration::from_mins(3);
 
-/// What new values are encrypted with.
+/// The seed used to encrypt new values.
 struct Current {
     key: Arc<DataKey>,
-    /// The envelope without its value.
+    /// Template envelope with empty `encrypted_data`.
     envelope: EncryptedObject,
     expires: Timestamp,
 }
@@ -47,12 +47,12 @@ struct Current {
 #[derive(Default)]
 struct State {
     current: Option<Current>,
-    /// The protocol's version that the plugin has named first.
+    /// The KMS API version that the plugin first reported.
     version: String,
     problem: Option<String>,
 }
 
-/// A plugin and what it has decrypted.
+/// A KMS provider: the plugin client and its cache of decrypted seeds.
 pub struct Service {
     plugin: Plugin,
     state: Mutex<State>,
@@ -60,22 +60,22 @@ pub struct Service {
 }
 
 impl Service {
-    /// A plugin that nobody has asked yet.
+    /// Does not contact the plugin.
     pub fn new(address: Address) -> Self {
         Self { plugin: Plugin::new(address), state: Mutex::default(), seeds: Mutex::default() }
     }
 
-    /// Its name in the configuration.
+    /// The provider name in the configuration.
     pub fn name(&self) -> &str {
         &self.plugin.address.name
     }
 
-    /// What was wrong when the plugin was last asked.
+    /// The error from the last health check, if any.
     pub fn problem(&self) -> Option<String> {
         self.state.lock().problem.clone()
     }
 
-    /// A value in its envelope; `place` is where it will lie.
+    /// Encrypts a value into an envelope bound to the store key `place`.
     pub fn seal(&self, value: &[u8], place: &[u8], now: Timestamp) -> Result<Bytes, String> {
         let (key, envelope) = {
             let state = self.state.lock();
@@ -90,7 +90,7 @@ impl Service {
         Ok(EncryptedObject { encrypted_data: key.encrypt(value, place)?, ..envelope }.encode_to_vec().into())
     }
 
-    /// A value out of its envelope, whose seed [`Service::unlock`] has had decrypted.
+    /// Decrypts an envelope. [`Service::unlock`] must have cached its seed.
     pub fn open(&self, stored: &Bytes, place: &[u8]) -> Result<Opened, String> {
         let object = envelope::decode(stored.clone())?;
         let known = self.seeds.lock().get(&envelope::source_id(&object));
@@ -103,7 +103,7 @@ impl Service {
         Ok(Opened { value, stale: self.state.lock().current.as_ref().is_some_and(differs) })
     }
 
-    /// Has the seed of a value decrypted, unless it is known already what comes of it.
+    /// Calls the plugin to decrypt an envelope's seed, unless a result or error is already cached.
     pub async fn unlock(&self, stored: &Bytes, metrics: &Metrics) {
         let Ok(object) = envelope::decode(stored.clone()) else { return };
         let id = envelope::source_id(&object);
@@ -129,10 +129,10 @@ impl Service {
         metrics.remembered(self.name(), seeds.len());
     }
 
-    /// Asks the plugin how it is, and takes another seed if it has another key.
+    /// Checks the plugin's status, and rotates the seed if its key ID has changed.
     ///
     /// # Errors
-    /// What is wrong with the plugin; the seed before stays until it expires.
+    /// The plugin is unhealthy. The current seed remains in use until it expires.
     pub async fn check(&self, metrics: &Metrics) -> Result<(), String> {
         let checked = self.look(metrics).await;
         self.state.lock().problem = checked.as_ref().err().cloned();
@@ -157,7 +157,7 @@ impl Service {
         words.map_or(Ok(()), |words| Err(format!("kmsv2 Provider {name} is not healthy, error: {words}")))
     }
 
-    /// Goes on with the seed if the plugin's key is still the same, or takes another.
+    /// Extends the seed's validity if the key ID is unchanged; otherwise generates a new seed.
     async fn renew(&self, key_id: &str, metrics: &Metrics) -> Result<(), String> {
         let now = Timestamp::now();
         let expires = now.saturating_add(EXPIRES_AFTER).unwrap_or(now);
@@ -194,8 +194,8 @@ impl Service {
         Ok(())
     }
 
-    /// Asks the plugin again and again until `shutdown`, or until no configuration names it any more; `wake` is called when
-    /// values that could not be decrypted may be now.
+    /// Spawns a task that polls the plugin until `shutdown` or until the provider is dropped. Calls `wake` when failed
+    /// decryptions should be retried.
     pub fn keep(self: &Arc<Self>, metrics: Metrics, wake: impl Fn() + Send + 'static, shutdown: CancellationToken) {
         let (service, mut was_well) = (Arc::downgrade(self), self.problem().is_none());
         tokio::spawn(async move {
@@ -220,7 +220,7 @@ impl Service {
 }
 
 impl State {
-    /// What is wrong with what a plugin says of itself.
+    /// Validates the health and API version in a Status response, and returns the errors.
     fn judge(&mut self, status: &StatusResponse) -> Vec<String> {
         let mut errors = Vec::new();
         let StatusResponse { version, healthz, .. } = status;
@@ -244,7 +244,7 @@ impl State {
     }
 }
 
-/// Several errors as one, as Kubernetes joins them.
+/// Joins errors in the format of Kubernetes' aggregate errors.
 pub fn joined(errors: Vec<String>) -> Option<String> {
     match errors.as_slice() {
         [] => None,

@@ -14,26 +14,24 @@ use tonic::{Code, Response, Status, transport::Channel};
 
 use super::metrics::Metrics;
 
-/// Where a plugin listens, and how long it may take.
+/// Connection settings of a KMS plugin.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Address {
-    /// Its name in the configuration.
+    /// The provider name in the configuration.
     pub name: String,
-    /// Its socket; an `@` at the beginning stands for a socket without a file.
+    /// Unix socket path. A leading `@` denotes an abstract socket.
     pub path: PathBuf,
-    /// For each call.
+    /// Applies to each call.
     pub timeout: Duration,
 }
 
-/// A plugin.
 pub struct Plugin {
-    /// Where it is.
     pub address: Address,
     client: OnceLock<KeyManagementServiceClient<Channel>>,
 }
 
 impl Plugin {
-    /// Nothing is connected before the first call.
+    /// Connects lazily, on the first call.
     pub fn new(address: Address) -> Self {
         Self { address, client: OnceLock::new() }
     }
@@ -42,7 +40,7 @@ impl Plugin {
         self.client.get_or_init(|| KeyManagementServiceClient::new(plugin::channel(&self.address.path))).clone()
     }
 
-    /// Whether it works, and which key it uses.
+    /// Returns the plugin's health and current key ID.
     pub async fn status(&self, metrics: &Metrics) -> Result<pb::StatusResponse, String> {
         let mut client = self.client();
         self.call("Status", metrics, Box::pin(client.status(pb::StatusRequest {}))).await
@@ -60,7 +58,7 @@ impl Plugin {
         self.call("Decrypt", metrics, Box::pin(client.decrypt(request))).await
     }
 
-    /// `call` is boxed: every request for an encrypted object has room for one.
+    /// Callers box `call`, which would otherwise enlarge the future of every request for an encrypted object.
     async fn call<T>(
         &self,
         method: &str,

@@ -11,17 +11,17 @@ use std::{
 
 use super::envelope::DataKey;
 
-/// Seeds that are remembered: one for each start of a server and each key of its plugin since all was written anew.
+/// Cache capacity. Each server start and each key rotation adds a seed, which is needed until its values are rewritten.
 const SEEDS_MAX: usize = 4096;
-/// Wait before the first and between later attempts to decrypt what could not be.
+/// Initial and maximum backoff for retrying failed decryptions.
 const AGAIN: (Duration, Duration) = (Duration::from_secs(20), Duration::from_secs(640));
 
-/// What a plugin has made of a seed, or why nothing.
+/// A decrypted seed, or the plugin's error.
 pub type Decrypted = Result<Arc<DataKey>, String>;
 
 struct Entry {
     decrypted: Decrypted,
-    /// Number of its last use.
+    /// Sequence number of the last access, for LRU eviction.
     used: u64,
 }
 
@@ -34,7 +34,7 @@ pub struct Seeds {
 }
 
 impl Seeds {
-    /// What is known of a seed.
+    /// Returns the cached result and marks it as recently used.
     pub fn get(&mut self, id: &[u8; 32]) -> Option<Decrypted> {
         self.uses += 1;
         let entry = self.entries.get_mut(id)?;
@@ -42,7 +42,7 @@ impl Seeds {
         Some(entry.decrypted.clone())
     }
 
-    /// Remembers a seed; the one that was used longest ago makes room.
+    /// Caches a result, evicting the least recently used entry at capacity.
     pub fn put(&mut self, id: [u8; 32], decrypted: Decrypted) {
         self.uses += 1;
         self.entries.insert(id, Entry { decrypted, used: self.uses });
@@ -53,12 +53,12 @@ impl Seeds {
         }
     }
 
-    /// How many are remembered.
+    /// Number of successfully decrypted seeds.
     pub fn len(&self) -> usize {
         self.entries.values().filter(|entry| entry.decrypted.is_ok()).count()
     }
 
-    /// Forgets what could not be decrypted if it is time to ask for it again; whether there was any.
+    /// Evicts the failed entries if a retry is due. Returns whether any were evicted.
     pub fn try_again(&mut self, now: Instant, has_recovered: bool) -> bool {
         if self.entries.values().all(|entry| entry.decrypted.is_ok()) {
             self.again = None;
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_used_stays_when_there_is_no_room() {
+    fn full_cache_evicts_least_recently_used_seed() {
         let mut seeds = Seeds::default();
         for number in 0..SEEDS_MAX {
             seeds.put(id(number), Ok(Arc::new(DataKey::generate().0)));
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn what_failed_is_tried_again_less_and_less_often() {
+    fn failed_seeds_are_retried_with_exponential_backoff() {
         let (mut seeds, start) = (Seeds::default(), Instant::now());
         let mut tried = Vec::new();
         for second in 0..200 {

@@ -28,7 +28,7 @@ use crate::{
 const PLAIN: &[u8] = br#"{"kind":"Secret","apiVersion":"v1","metadata":{"name":"s"},"data":{"a":"dmFsdWU="}}"#;
 const PLACE: &str = "/registry/secrets/default/s";
 
-/// Writes ciphertexts that are the plaintext backwards behind the key's name.
+/// A fake KMS plugin that encrypts by reversing the bytes. Holds the current key ID.
 #[derive(Clone)]
 struct Backwards(Arc<Mutex<String>>);
 
@@ -55,7 +55,7 @@ impl KeyManagementService for Backwards {
     }
 }
 
-/// A plugin that ends with the token.
+/// Starts the fake plugin. Cancelling the returned token stops it.
 fn plugin(socket: &Path, key: &Arc<Mutex<String>>) -> CancellationToken {
     let _ = std::fs::remove_file(socket);
     let (stream, stop) = (UnixListenerStream::new(UnixListener::bind(socket).unwrap()), CancellationToken::new());
@@ -65,7 +65,7 @@ fn plugin(socket: &Path, key: &Arc<Mutex<String>>) -> CancellationToken {
     stop
 }
 
-/// What a server begins with that is configured to encrypt Secrets by the plugin.
+/// Starts one server's encryption, configured to encrypt Secrets with the plugin.
 async fn start(folder: &Path) -> Encryption {
     let kms = json!({ "apiVersion": "v2", "name": "back", "endpoint": format!("unix://{}", folder.join("socket").display()) });
     let rule = json!({ "resources": ["secrets"], "providers": [{ "kms": kms }, { "identity": {} }] });
@@ -86,7 +86,7 @@ async fn open(encryption: &Encryption, stored: &Bytes) -> Result<Opened, String>
 }
 
 #[tokio::test]
-async fn a_value_is_read_by_every_server_that_has_the_plugin() {
+async fn servers_sharing_a_plugin_decrypt_each_others_values() {
     let folder = tempfile::tempdir().unwrap();
     let key = Arc::new(Mutex::new("one".to_owned()));
     let _plugin = plugin(&folder.path().join("socket"), &key);
@@ -98,13 +98,13 @@ async fn a_value_is_read_by_every_server_that_has_the_plugin() {
     for server in [&one, &other] {
         assert_eq!(open(server, &stored).await.unwrap(), Opened { value: PLAIN.into(), stale: false });
     }
-    // It cannot be moved, and one that was not encrypted is still read.
+    // The value is bound to its store key, and plaintext values remain readable.
     assert_eq!(
         other.open(secrets(), "/registry/secrets/default/t", &stored).unwrap_err(),
         "cipher: message authentication failed"
     );
     assert!(open(&one, &PLAIN.into()).await.unwrap().stale);
-    // Another key makes old values stale, as soon as a server has heard of it.
+    // Old values are stale once a server has observed the key rotation.
     *key.lock() = "two".to_owned();
     let again = start(folder.path()).await;
     assert!(open(&again, &stored).await.unwrap().stale);
@@ -113,7 +113,7 @@ async fn a_value_is_read_by_every_server_that_has_the_plugin() {
 }
 
 #[tokio::test]
-async fn another_key_brings_another_seed_and_silence_ends_writes() {
+async fn key_change_rotates_seed_and_expired_seed_fails_writes() {
     let folder = tempfile::tempdir().unwrap();
     let (socket, key) = (folder.path().join("socket"), Arc::new(Mutex::new("one".to_owned())));
     let running = plugin(&socket, &key);
@@ -143,7 +143,7 @@ async fn another_key_brings_another_seed_and_silence_ends_writes() {
 }
 
 #[tokio::test]
-async fn what_could_not_be_decrypted_is_tried_again_when_the_plugin_is_back() {
+async fn failed_decryption_is_retried_after_plugin_recovers() {
     let folder = tempfile::tempdir().unwrap();
     let (socket, key) = (folder.path().join("socket"), Arc::new(Mutex::new("one".to_owned())));
     let running = plugin(&socket, &key);
@@ -163,7 +163,7 @@ async fn what_could_not_be_decrypted_is_tried_again_when_the_plugin_is_back() {
 }
 
 #[tokio::test]
-async fn a_server_shows_what_another_has_encrypted() {
+async fn server_serves_secret_encrypted_by_another_server() {
     let folder = tempfile::tempdir().unwrap();
     let _plugin = plugin(&folder.path().join("socket"), &Arc::new(Mutex::new("one".to_owned())));
     let (encryption, other) = (start(folder.path()).await, start(folder.path()).await);

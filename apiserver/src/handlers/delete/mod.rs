@@ -26,7 +26,7 @@ use crate::{
     storage::{Guard, Outcome, Storage, Written},
 };
 
-/// delete.
+/// Handles `delete`.
 pub async fn one(server: &ApiServer, call: &Call, resource: &'static Resource) -> Result<Response<Body>, Status> {
     let accepted = negotiate::accept(&call.headers, resource)?;
     let options = Options::of(call)?;
@@ -43,12 +43,12 @@ pub async fn one(server: &ApiServer, call: &Call, resource: &'static Resource) -
             let status = Status::success(key.group, key.plural, meta::name(&object), meta::uid(&object));
             call.record_status(&status);
             let mut status = serde_json::to_value(&status).map_err(|error| Status::internal_error(error.to_string()))?;
-            // Kubernetes says it in the answer's head alone.
+            // Kubernetes omits `code` from this response body.
             status.as_object_mut().and_then(|members| members.remove("code"));
             encode::value_in(StatusCode::OK, &status, &accepted)
         }
         Deleted::Begun(encoded) => {
-            // Kubernetes says that it is not done yet only to those who ask in this old way.
+            // Kubernetes returns 202 only for the deprecated `orphanDependents=false`.
             let code = if options.orphan_dependents == Some(false) { StatusCode::ACCEPTED } else { StatusCode::OK };
             encode::object(code, resource, &encoded, &accepted, encode::include_object(&call.info)?)
         }
@@ -60,7 +60,7 @@ enum Deleted {
     Begun(Encoded),
 }
 
-/// A deletion as admission sees it.
+/// Builds the admission request for a deletion.
 fn admission_request<'a>(
     call: &'a Call,
     resource: &'static Resource,
@@ -78,7 +78,7 @@ fn admission_request<'a>(
     Ok(request)
 }
 
-/// Deletes an object for which admission was asked as for something else: nobody is asked again.
+/// Deletes an object without running admission, for a request that was already admitted, such as an eviction.
 pub async fn admitted(
     server: &ApiServer,
     resource: &'static Resource,
@@ -90,7 +90,7 @@ pub async fn admitted(
     run(server, None, resource, namespace, name, &options).await.map(drop)
 }
 
-/// Deletes an object, or begins to. Without a request no admission is asked.
+/// Deletes an object or marks it for deletion. Skips admission if `request` is `None`.
 async fn run(
     server: &ApiServer,
     request: Option<&Request<'_>>,
@@ -123,7 +123,7 @@ async fn run(
                 let encoded = encoded.map_err(|error| Status::internal_error(error.to_string()))?;
                 return Ok(Deleted::Begun(encoded));
             }
-            // What has an end is seen to end before it is gone, also where that is now.
+            // Even with a zero grace period, watchers must see `deletionTimestamp` set before the object is removed.
             Ok(Outcome::Remove(object, _)) if begins && meta::is_deleting(&object) => {
                 match transaction.commit(Ok(Outcome::Store(object, Guard::default()))).await? {
                     Some(Written::Stored(ended)) => return remove(server, resource, namespace, name, ended).await,
@@ -141,7 +141,7 @@ async fn run(
     }
 }
 
-/// Removes an object that has ended, unless somebody has put a finalizer on it meanwhile.
+/// Removes an object that was just marked for deletion, unless a finalizer was added concurrently.
 async fn remove(
     server: &ApiServer,
     resource: &'static Resource,
@@ -159,7 +159,7 @@ async fn remove(
     });
     match removal.await {
         Ok(Written::Removed(encoded)) => Ok(Deleted::Gone(encoded)),
-        // Its node was faster.
+        // Another client, typically the kubelet, removed it first.
         Err(status) if status.code == 404 => Ok(Deleted::Gone(ended)),
         Err(status) => Err(status),
         Ok(Written::Stored(encoded) | Written::Unchanged(encoded)) => Ok(Deleted::Begun(encoded)),
@@ -167,7 +167,8 @@ async fn remove(
     }
 }
 
-/// Deletes an object, or begins to, by order of the server itself: no admission is asked. Another of its name stays.
+/// Deletes an object or marks it for deletion on the server's own behalf, skipping admission. Returns 404 if it was recreated
+/// with another UID.
 pub async fn without_admission(storage: &Storage, resource: &Resource, object: &CachedObject) -> Result<(), Status> {
     let now = Timestamp::now();
     let change = |current: Value| {
@@ -179,10 +180,10 @@ pub async fn without_admission(storage: &Storage, resource: &Resource, object: &
     storage.change(resource, object.namespace(), object.name(), change).await.map(drop)
 }
 
-/// Deletions of one collection that wait for the disks together.
+/// Concurrent deletions per collection, which can share a disk sync.
 const DELETIONS_AT_ONCE: usize = 16;
 
-/// deletecollection: each object in its own transaction; those that are gone meanwhile are no error.
+/// Handles `deletecollection`, with one transaction per object. Objects that are already deleted are ignored.
 pub async fn collection(server: &ApiServer, call: &Call, resource: &'static Resource) -> Result<Response<Body>, Status> {
     let accepted = negotiate::accept(&call.headers, resource)?;
     let options = Options::of(call)?;

@@ -13,37 +13,37 @@ use crate::{
     handlers::{body, read},
 };
 
-/// What is to become of what depends on the object.
+/// `propagationPolicy`: how the garbage collector treats dependents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Propagation {
-    /// It goes after the object.
+    /// Dependents are deleted after the owner.
     Background,
-    /// It goes before the object.
+    /// Dependents are deleted before the owner.
     Foreground,
-    /// It stays.
+    /// Dependents are kept.
     Orphan,
 }
 
-/// What a deletion asks for.
+/// Parsed `DeleteOptions`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Options {
     pub grace_period_seconds: Option<i64>,
     pub uid: Option<String>,
     pub resource_version: Option<String>,
-    /// `None`: as the object's finalizers and its kind say.
+    /// If `None`, the object's finalizers and its kind's default decide.
     pub propagation: Option<Propagation>,
     /// The deprecated `orphanDependents`.
     pub orphan_dependents: Option<bool>,
     pub dry_run: bool,
-    /// As admission sees them.
+    /// The `DeleteOptions` object passed to admission.
     pub shown: Value,
 }
 
 impl Options {
-    /// Reads a call.
+    /// Parses the options of a delete request.
     ///
     /// # Errors
-    /// 400 for what cannot be read, 422 for words that do not go together.
+    /// 400 if they are malformed, 422 if they are invalid or conflict.
     pub(super) fn of(call: &Call) -> Result<Self, Status> {
         let sent = if call.body.is_empty() {
             of_query(call)?
@@ -51,12 +51,12 @@ impl Options {
             decode::decode_delete_options(&body::json(call, "DeleteOptions")?)?
         };
         let options = Self::of_object(&sent).map(|options| Self { shown: shown(sent), ..options });
-        // A dry run that is asked for in the query of a deletion with a body is one all the same: nothing is lost by it.
+        // Honour `dryRun` in the query even if there is a body, because that is the safe choice.
         let queried = call.dry_run_option().map_err(|error| refuse(&[error]))?;
         options.map(|options| Self { dry_run: options.dry_run || queried, ..options }).map_err(|errors| refuse(&errors))
     }
 
-    /// What somebody has asked for in another way than by a deletion.
+    /// Parses options embedded in another request, such as an Eviction.
     pub(super) fn from_value(sent: &Value, dry_run: bool) -> Result<Self, Status> {
         let options = Self::of_object(sent).map_err(|errors| refuse(&errors))?;
         Ok(Self { dry_run: options.dry_run || dry_run, ..options })
@@ -88,7 +88,7 @@ impl Options {
             return Err(errors);
         }
         Ok(Self {
-            // A deletion cannot be told to have happened: less than nothing is as soon as can be.
+            // A negative grace period is treated as one second.
             grace_period_seconds: sent["gracePeriodSeconds"].as_i64().map(|seconds| if seconds < 0 { 1 } else { seconds }),
             uid: precondition("uid"),
             resource_version: precondition("resourceVersion"),

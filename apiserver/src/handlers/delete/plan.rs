@@ -17,18 +17,18 @@ use crate::{
     storage::{Guard, Outcome},
 };
 
-/// Finalizers through which the garbage collector sees what is to become of dependents.
+/// Finalizers that pass the propagation policy to the garbage collector.
 const FOREGROUND: &str = "foregroundDeletion";
 const ORPHAN: &str = "orphan";
-/// Kinds whose dependents stay unless a deletion says otherwise, for old clients' sake.
+/// Kinds that orphan their dependents by default, for backward compatibility.
 const ORPHANING: [(&str, &str); 2] = [("", "ReplicationController"), ("batch", "Job")];
 
-/// The object that is stored, if its deletion waits for somebody; or its removal.
+/// Removes the object, or stores it as terminating if a finalizer or grace period is pending.
 pub(super) fn next(resource: &Resource, old: Value, options: &Options, now: Timestamp) -> Result<Outcome, Status> {
     check_preconditions(resource, &old, options)?;
     let left = meta::get(&old, "deletionGracePeriodSeconds").and_then(Value::as_i64);
     let left = left.filter(|left| *left > 0 && meta::is_deleting(&old));
-    // An end that is under way can be hurried, and nothing else.
+    // During a graceful deletion, another delete can only shorten the grace period.
     if left.is_some_and(|left| options.grace_period_seconds.is_none_or(|seconds| seconds >= left)) {
         return Ok(Outcome::Store(old, Guard::default()));
     }
@@ -53,10 +53,10 @@ pub(super) fn next(resource: &Resource, old: Value, options: &Options, now: Time
     };
     let waits = |list: Option<&Value>| list.and_then(Value::as_array).is_some_and(|list| !list.is_empty());
     let begins = !meta::is_deleting(&object);
-    // Of a namespace alone these are finalizers; elsewhere it is a field like any other. Its first deletion only begins its end.
+    // `spec.finalizers` blocks deletion only for a Namespace, whose first delete always just marks it as terminating.
     let is_emptied = resource.key != NAMESPACES || !(begins || waits(object.at("/spec/finalizers")));
     let is_gone = seconds == 0 && is_emptied && !waits(meta::get(&object, "finalizers"));
-    // What may take its time is shown with its end also where that is now.
+    // Kinds with graceful deletion get a `deletionTimestamp` even when they are removed immediately.
     if (begins || left.is_some()) && (!is_gone || grace.is_some()) {
         set_end(resource, &mut object, seconds, deadline);
     }
@@ -68,9 +68,9 @@ pub(super) fn next(resource: &Resource, old: Value, options: &Options, now: Time
     Ok(Outcome::Store(object, guard))
 }
 
-/// Notes when an object ends. That it does is a new generation of it.
+/// Sets the deletion timestamp and grace period. Starting a deletion increments the generation.
 fn set_end(resource: &Resource, object: &mut Value, seconds: i64, deadline: Timestamp) {
-    // These two are ended by code of their own in Kubernetes, which knows neither grace nor generations.
+    // Kubernetes has separate delete logic for these two kinds, which sets neither the grace period nor the generation.
     let is_plain = ![NAMESPACES, CUSTOM_RESOURCE_DEFINITIONS].contains(&resource.key);
     if is_plain && resource.strategy.has_generation() && !meta::is_deleting(object) {
         let generation = meta::generation(object) + 1;
@@ -82,19 +82,19 @@ fn set_end(resource: &Resource, object: &mut Value, seconds: i64, deadline: Time
     }
 }
 
-/// The grace that is left, and its end, where less of it is given than at first: both count from the first request.
+/// Returns the shortened grace period and its deadline, both measured from the first delete request.
 fn hurried(object: &Value, left: i64, seconds: i64, now: Timestamp) -> (i64, Timestamp) {
     let end = object["metadata"]["deletionTimestamp"].as_str().and_then(|end| end.parse::<Timestamp>().ok());
     let end = end.and_then(|end| end.checked_sub(SignedDuration::from_secs(left.saturating_sub(seconds))).ok());
     match end.filter(|end| *end >= now) {
         Some(end) => (seconds, end),
-        // What is late ends in an orderly way all the same, if that was asked for.
+        // The new deadline has passed. Keep one second if a nonzero period was requested, so that the deletion stays graceful.
         None => (seconds.min(1), now),
     }
 }
 
 fn check_preconditions(resource: &Resource, object: &Value, options: &Options) -> Result<(), Status> {
-    // Here Kubernetes names the kind in the resource's place.
+    // Kubernetes puts the kind instead of the resource name in this error.
     let conflict = |why: &str| Err(Status::conflict(resource.key.group, resource.key.kind, meta::name(object), why));
     if let Some(wanted) = options.uid.as_deref().filter(|wanted| *wanted != meta::uid(object)) {
         return conflict(&format!(
@@ -111,7 +111,7 @@ fn check_preconditions(resource: &Resource, object: &Value, options: &Options) -
     Ok(())
 }
 
-/// What surprises those who delete a job and say nothing about its pods.
+/// Warns that deleting a Job without a propagation policy orphans its pods.
 pub(super) fn warning(resource: &Resource, options: &Options) -> Option<&'static str> {
     let is_told = resource.key == JOBS && options.orphan_dependents.is_none() && options.propagation.is_none();
     is_told.then_some(
@@ -120,9 +120,9 @@ pub(super) fn warning(resource: &Resource, options: &Options) -> Option<&'static
     )
 }
 
-/// Sets or takes away the finalizers that say what is to become of dependents.
+/// Adds or removes the `orphan` and `foregroundDeletion` finalizers according to the propagation policy.
 fn set_propagation(resource: &Resource, object: &mut Value, options: &Options) {
-    // Nobody looks for dependents of events, and so nobody would take the finalizers away.
+    // The garbage collector ignores Events and would never remove these finalizers.
     let has_dependents = ![EVENTS, EVENTS_V1].contains(&resource.key);
     let current: Vec<String> = meta::finalizers(object).map(str::to_owned).collect();
     let has = |name: &str| current.iter().any(|known| known == name);
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_running_pod_gets_its_grace_and_a_waiting_one_goes_at_once() {
+    fn scheduled_pod_gets_grace_period_and_unscheduled_pod_is_removed() {
         let running = json!({"metadata": {"name": "a"}, "spec": {"nodeName": "n", "terminationGracePeriodSeconds": 7}});
         let Outcome::Store(object, _) = outcome("pods", "", running.clone(), &Options::default()) else { panic!() };
         assert_eq!(object["metadata"]["deletionTimestamp"], "1970-01-01T00:00:07Z");
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn an_end_under_way_can_only_be_hurried() {
+    fn grace_period_can_only_be_shortened() {
         let now: Timestamp = "2026-01-01T00:01:00Z".parse().unwrap();
         let meta = json!({"deletionTimestamp": "2026-01-01T00:01:30Z", "deletionGracePeriodSeconds": 60});
         let pod = json!({"metadata": meta, "spec": {"nodeName": "n"}, "status": {"phase": "Succeeded"}});
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn dependents_stay_where_the_deletion_or_the_kind_says_so() {
+    fn propagation_finalizers_follow_policy_and_kind_default() {
         let finalizers = |plural: &str, group: &str, options: &Options, before: Value| match outcome(
             plural,
             group,
@@ -230,14 +230,14 @@ mod tests {
     }
 
     #[test]
-    fn who_deletes_a_job_is_told_that_its_pods_stay() {
+    fn deleting_job_without_policy_warns_about_orphaned_pods() {
         let told = |plural, group, options: Options| warning(registry::find(group, "v1", plural).unwrap(), &options).is_some();
         assert!(told("jobs", "batch", Options::default()) && !told("deployments", "apps", Options::default()));
         assert!(!told("jobs", "batch", Options { propagation: Some(Propagation::Orphan), ..Options::default() }));
     }
 
     #[test]
-    fn another_objects_uid_is_a_conflict() {
+    fn uid_precondition_mismatch_returns_409() {
         let options = Options { uid: Some("b".into()), ..Options::default() };
         let resource = registry::find("", "v1", "configmaps").unwrap();
         let refused = next(resource, json!({"metadata": {"name": "x", "uid": "a"}}), &options, Timestamp::UNIX_EPOCH);

@@ -44,7 +44,7 @@ fn managers(object: &Value) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn an_object_is_applied_created_changed_and_shared() {
+async fn apply_creates_updates_and_detects_conflicts() {
     let handle = testing::server().await;
     let path = &format!("{DEPLOYMENTS}/web");
     let created = apply(&handle, path, "fieldManager=one", &deployment(Some(1))).await;
@@ -58,7 +58,7 @@ async fn an_object_is_applied_created_changed_and_shared() {
     assert_eq!(refused.json()["details"]["causes"][0]["reason"], "FieldManagerConflict");
     let forced = apply(&handle, path, "fieldManager=two&force=true", &deployment(Some(2))).await.json();
     assert_eq!((&forced["spec"]["replicas"], &forced["metadata"]["generation"]), (&json!(2), &json!(2)));
-    // An omitted field that nobody else owns gets its default again.
+    // An omitted field with no other manager reverts to its default.
     let less = apply(&handle, path, "fieldManager=two", &deployment(None)).await.json();
     assert_eq!(less["spec"]["replicas"], 1);
     let changed = merge(&handle, path, &json!({"spec": {"paused": true}})).await.json();
@@ -72,7 +72,7 @@ async fn an_object_is_applied_created_changed_and_shared() {
 }
 
 #[tokio::test]
-async fn parts_have_owners_of_their_own() {
+async fn subresources_have_separate_managed_fields_entries() {
     let handle = testing::server().await;
     let path = &format!("{DEPLOYMENTS}/web");
     assert_eq!(post(&handle, &format!("{DEPLOYMENTS}?fieldManager=maker"), &deployment(Some(1))).await.code, StatusCode::CREATED);
@@ -88,13 +88,13 @@ async fn parts_have_owners_of_their_own() {
     let object = get(&handle, path).await.json();
     assert_eq!((object["spec"]["replicas"].as_i64(), managers(&object).len()), (Some(4), 3));
     assert!(managers(&object).contains(&"hpa Apply scale".to_owned()), "{:?}", managers(&object));
-    // An empty list gives all fields free.
+    // An empty list clears all field ownership.
     let freed = merge(&handle, path, &json!({"metadata": {"managedFields": []}})).await.json();
     assert_eq!(managers(&freed), Vec::<String>::new());
 }
 
 #[tokio::test]
-async fn what_is_asked_of_an_apply_is_checked() {
+async fn invalid_apply_requests_are_rejected() {
     let handle = with_maps(&["a"]).await;
     let config = config_map("a");
     for (query, code, message) in [
@@ -123,7 +123,7 @@ async fn what_is_asked_of_an_apply_is_checked() {
 }
 
 #[tokio::test]
-async fn owners_of_two_versions_see_each_other() {
+async fn field_ownership_is_tracked_across_api_versions() {
     let handle = testing::server().await;
     let path = |version: &str| format!("/apis/autoscaling/{version}/namespaces/default/horizontalpodautoscalers/a");
     let scaler = |version: &str, spec: Value| {
@@ -148,14 +148,14 @@ async fn owners_of_two_versions_see_each_other() {
     assert_eq!(message, "Apply failed with 1 conflict: conflict with \"one\": .spec.targetCPUUtilizationPercentage");
     let forced = apply(&handle, &path("v2"), "fieldManager=two&force=true", &other).await.json();
     assert_eq!(managers(&forced), ["one Apply ", "two Apply "]);
-    // A change by v1 takes the wish from its owner in v2.
+    // An update through v1 takes the CPU target from its v2 manager.
     let changed = merge(&handle, &path("v1"), &json!({"spec": {"targetCPUUtilizationPercentage": 70}})).await.json();
     assert_eq!(managers(&changed), ["one Apply ", "tool Update "], "{changed}");
     assert_eq!(get(&handle, &path("v2")).await.json()["spec"]["metrics"], metric(70));
 }
 
 #[tokio::test]
-async fn what_was_there_before_the_first_apply_is_owned_as_far_as_the_path_reaches() {
+async fn first_status_apply_assigns_no_manager_to_existing_spec() {
     let handle = testing::server().await;
     let path = &format!("{DEPLOYMENTS}/web");
     post(&handle, DEPLOYMENTS, &deployment(Some(1))).await;
@@ -168,7 +168,7 @@ async fn what_was_there_before_the_first_apply_is_owned_as_far_as_the_path_reach
 }
 
 #[tokio::test]
-async fn labels_of_a_job_are_owned_unless_the_server_makes_them_up() {
+async fn server_generated_job_labels_have_no_manager() {
     let handle = testing::server().await;
     let jobs = "/apis/batch/v1/namespaces/default/jobs";
     let owned = async |name: &str, labels: Value| {
@@ -182,7 +182,7 @@ async fn labels_of_a_job_are_owned_unless_the_server_makes_them_up() {
 }
 
 #[tokio::test]
-async fn what_has_outgrown_the_annotation_of_kubectl_is_applied_without_it() {
+async fn oversized_last_applied_annotation_is_dropped() {
     const ANNOTATION: &str = "kubectl.kubernetes.io/last-applied-configuration";
     let handle = testing::server().await;
     let (mut before, mut config) = (config_map("a"), config_map("a"));
@@ -203,7 +203,7 @@ async fn an_apply_cannot_change_the_uid() {
     assert_eq!(refused["message"], "ConfigMap \"a\" is invalid: metadata.uid: Invalid value: \"another\": field is immutable");
 }
 
-/// A webhook that refuses with the codes of the store.
+/// A webhook that denies requests with the same codes as storage errors.
 async fn like_the_store(request: http::Request<Bytes>) -> http::Response<Full<Bytes>> {
     let review: Value = serde_json::from_slice(request.body()).unwrap();
     let (code, reason) = if review["request"]["operation"] == "CREATE" { (409, "AlreadyExists") } else { (404, "NotFound") };
@@ -212,7 +212,7 @@ async fn like_the_store(request: http::Request<Bytes>) -> http::Response<Full<By
 }
 
 #[tokio::test]
-async fn an_apply_ends_with_what_a_webhook_says_whatever_its_code() {
+async fn apply_returns_webhook_denials_with_404_or_409() {
     let handle = with_maps(&["a"]).await;
     let webhook = Extension::start(&["localhost"], None, like_the_store).await;
     let hook = json!({

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// Makes `class` the default one, which objects with that `spec` get from then on, unless their `field` names another.
+/// Creates `class` as the default and checks that later objects with `spec` get it in `field`, unless they set another class.
 async fn check_default(classes: &str, class: &Value, objects: &str, spec: &Value, field: &str) {
     let handle = testing::server().await;
     let class_of = async |name: &str, own: Option<&str>| {

@@ -3,7 +3,7 @@ use super::*;
 use crate::auth::UserInfo;
 
 #[tokio::test]
-async fn who_may_read_a_pod_may_not_run_commands_in_it() {
+async fn exec_requires_create_permission_even_over_get() {
     let handle = testing::server().await;
     let path = "/api/v1/namespaces/default/pods/a/exec?command=id";
     for (user, verb) in [("reader", "get"), ("operator", "*")] {
@@ -30,7 +30,7 @@ async fn who_may_read_a_pod_may_not_run_commands_in_it() {
 }
 
 #[tokio::test]
-async fn the_right_to_watch_is_none_to_send_anything() {
+async fn post_to_watch_path_is_rejected() {
     let handle = testing::server().await;
     for (path, code) in [("pods/a/proxy/x", StatusCode::NOT_FOUND), ("pods", StatusCode::METHOD_NOT_ALLOWED)] {
         let path = format!("/api/v1/watch/namespaces/default/{path}");

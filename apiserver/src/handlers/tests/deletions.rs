@@ -11,7 +11,7 @@ async fn patch(handle: &Handle, path: &str, body: &Value) -> Answer {
     testing::send(handle, Method::PATCH, path, &headers, body.to_string()).await
 }
 
-/// A config map whose deletion waits for a finalizer.
+/// Starts a server with a terminating ConfigMap that a finalizer blocks.
 async fn with_waiting_map() -> Handle {
     let handle = testing::server().await;
     let map = json!({"metadata": {"name": "a", "finalizers": ["example.com/wait"]}});
@@ -21,7 +21,7 @@ async fn with_waiting_map() -> Handle {
 }
 
 #[tokio::test]
-async fn the_query_names_the_object_that_is_to_go() {
+async fn delete_checks_preconditions_from_query() {
     let handle = with_maps(&["a"]).await;
     for (query, words) in [("uid=another", "the UID in the precondition (another)"), ("resourceVersion=1", "the ResourceVersion")]
     {
@@ -36,7 +36,7 @@ async fn the_query_names_the_object_that_is_to_go() {
 }
 
 #[tokio::test]
-async fn whoever_takes_the_last_finalizer_sees_what_they_made() {
+async fn removing_last_finalizer_deletes_and_returns_updated_object() {
     let handle = with_waiting_map().await;
     let path = format!("{MAPS}/a");
     let change = json!({"metadata": {"finalizers": null}, "data": {"k": "new"}});
@@ -53,7 +53,7 @@ async fn whoever_takes_the_last_finalizer_sees_what_they_made() {
 }
 
 #[tokio::test]
-async fn a_name_is_taken_until_its_object_is_gone() {
+async fn create_conflicts_with_terminating_or_existing_object() {
     let handle = with_waiting_map().await;
     for query in ["", "?dryRun=All"] {
         let refused = post(&handle, &format!("{MAPS}{query}"), &config_map("a")).await;
@@ -67,7 +67,7 @@ async fn a_name_is_taken_until_its_object_is_gone() {
 }
 
 #[tokio::test]
-async fn no_update_begins_a_deletion() {
+async fn update_cannot_set_deletion_timestamp() {
     let handle = with_maps(&["a"]).await;
     let change = json!({"metadata": {"deletionTimestamp": "2020-01-01T00:00:00Z"}});
     let refused = patch(&handle, &format!("{MAPS}/a"), &change).await;
@@ -77,7 +77,7 @@ async fn no_update_begins_a_deletion() {
 }
 
 #[tokio::test]
-async fn finalizing_a_namespace_takes_both_kinds_of_finalizers_off_and_leaves_its_status() {
+async fn namespace_finalize_updates_both_finalizer_lists_but_not_status() {
     let (handle, path) = (testing::server().await, "/api/v1/namespaces/n");
     let namespace = json!({"metadata": {"name": "n", "finalizers": ["example.com/wait"]}});
     assert_eq!(post(&handle, "/api/v1/namespaces", &namespace).await.code, StatusCode::CREATED);
@@ -94,7 +94,7 @@ async fn finalizing_a_namespace_takes_both_kinds_of_finalizers_off_and_leaves_it
 }
 
 #[tokio::test]
-async fn an_eviction_that_is_not_meant_leaves_the_pod_as_it_is() {
+async fn dry_run_or_invalid_eviction_leaves_pod_unchanged() {
     let handle = testing::server().await;
     post(&handle, "/api/v1/namespaces/default/serviceaccounts", &json!({"metadata": {"name": "default"}})).await;
     let pod = json!({"metadata": {"name": "a"}, "spec": {"containers": [{"name": "c", "image": "i"}]}});
@@ -112,7 +112,7 @@ async fn an_eviction_that_is_not_meant_leaves_the_pod_as_it_is() {
 }
 
 #[tokio::test]
-async fn a_namespace_without_finalizers_goes_at_the_second_deletion() {
+async fn namespace_without_finalizers_is_removed_by_second_delete() {
     let (handle, path) = (testing::server().await, "/api/v1/namespaces/n");
     let namespace = json!({"metadata": {"name": "n"}, "spec": {"finalizers": []}});
     assert_eq!(post(&handle, "/api/v1/namespaces", &namespace).await.code, StatusCode::CREATED);
@@ -124,7 +124,7 @@ async fn a_namespace_without_finalizers_goes_at_the_second_deletion() {
     assert_eq!(get(&handle, path).await.code, StatusCode::NOT_FOUND);
 }
 
-/// A server with a pod `a` that outlives its deletion, and the pod's path.
+/// Starts a server with a pod `a` that has a finalizer. Also returns the pod's path.
 async fn with_lasting_pod() -> (Handle, &'static str) {
     let handle = testing::server().await;
     post(&handle, "/api/v1/namespaces/default/serviceaccounts", &json!({"metadata": {"name": "default"}})).await;
@@ -135,7 +135,7 @@ async fn with_lasting_pod() -> (Handle, &'static str) {
 }
 
 #[tokio::test]
-async fn a_pod_that_is_evicted_again_is_a_target_since_the_first_time() {
+async fn repeated_eviction_keeps_disruption_target_transition_time() {
     let ((handle, path), since) = (with_lasting_pod().await, "2020-01-01T00:00:00Z");
     let target = json!({"type": "DisruptionTarget", "status": "True", "lastTransitionTime": since});
     let marked = patch(&handle, &format!("{path}/status"), &json!({"status": {"conditions": [target]}})).await;
@@ -147,7 +147,7 @@ async fn a_pod_that_is_evicted_again_is_a_target_since_the_first_time() {
 }
 
 #[tokio::test]
-async fn an_eviction_is_no_unsafe_deletion() {
+async fn eviction_rejects_unsafe_delete_option() {
     let (handle, path) = with_lasting_pod().await;
     let option = "ignoreStoreReadErrorWithClusterBreakingPotential";
     let eviction = json!({"metadata": {"name": "a"}, "deleteOptions": {option: true}});

@@ -7,7 +7,7 @@ use super::*;
 const PROTOBUF: (&str, &str) = ("accept", "application/vnd.kubernetes.protobuf,application/json");
 
 #[tokio::test]
-async fn protobuf_goes_in_and_comes_out() {
+async fn protobuf_is_accepted_in_requests_and_served_in_responses() {
     let handle = with_maps(&["a"]).await;
     let sent = protobuf::encode::encode_any(&config_map("b")).unwrap();
     let headers = [PROTOBUF, ("content-type", "application/vnd.kubernetes.protobuf")];
@@ -36,7 +36,7 @@ async fn protobuf_goes_in_and_comes_out() {
 }
 
 #[tokio::test]
-async fn an_answer_is_a_line() {
+async fn json_response_is_one_newline_terminated_line() {
     let handle = with_maps(&["a"]).await;
     let table = [("accept", "application/json;as=Table;v=v1;g=meta.k8s.io")];
     let mut answers = vec![testing::send(&handle, Method::GET, MAPS, &table, "").await.body];
@@ -53,7 +53,7 @@ async fn an_answer_is_a_line() {
 }
 
 #[tokio::test]
-async fn a_document_that_is_named_by_its_hash_may_be_kept() {
+async fn openapi_document_requested_by_hash_is_cacheable() {
     let handle = testing::server().await;
     let index = get(&handle, "/openapi/v3").await.json();
     let address = index["paths"]["apis/apps/v1"]["serverRelativeURL"].as_str().unwrap();
@@ -64,7 +64,7 @@ async fn a_document_that_is_named_by_its_hash_may_be_kept() {
 }
 
 #[tokio::test]
-async fn forms_and_refusals() {
+async fn accept_header_selects_representation_or_returns_406() {
     let handle = with_maps(&["a"]).await;
     let ask = async |path: &str, accept: &str| testing::send(&handle, Method::GET, path, &[("accept", accept)], "").await;
     let table = ask(MAPS, "application/json;as=Table;v=v1;g=meta.k8s.io,application/json").await.json();
@@ -77,7 +77,7 @@ async fn forms_and_refusals() {
     let yaml = ask(&format!("{MAPS}/a"), "application/yaml").await;
     assert!(String::from_utf8_lossy(&yaml.body).contains("kind: ConfigMap"));
     assert_eq!(ask(MAPS, "application/cbor").await.code, StatusCode::NOT_ACCEPTABLE);
-    // A review makes no table.
+    // A review has no Table representation.
     let review = json!({"kind": "SelfSubjectAccessReview", "apiVersion": "authorization.k8s.io/v1",
         "spec": {"resourceAttributes": {"verb": "get", "resource": "pods"}}});
     let path = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews";
@@ -86,7 +86,7 @@ async fn forms_and_refusals() {
 }
 
 #[tokio::test]
-async fn what_there_is_can_be_had_as_yaml() {
+async fn discovery_is_served_as_yaml() {
     let handle = testing::server().await;
     let ask = async |path: &str, accept: &str| testing::send(&handle, Method::GET, path, &[("accept", accept)], "").await;
     for (path, kind) in
@@ -101,7 +101,7 @@ async fn what_there_is_can_be_had_as_yaml() {
 }
 
 #[tokio::test]
-async fn large_answers_are_compressed_for_those_who_ask() {
+async fn large_responses_are_gzipped_if_accepted() {
     use std::io::Read;
     let handle = testing::server().await;
     let mut large = config_map("large");
@@ -123,7 +123,7 @@ async fn large_answers_are_compressed_for_those_who_ask() {
 }
 
 #[tokio::test]
-async fn metadata_alone_and_deletions_are_the_same_in_every_encoding() {
+async fn partial_metadata_and_delete_events_match_in_json_and_protobuf() {
     use http_body_util::BodyExt;
     let handle = with_maps(&["a"]).await;
     let (path, partial) = (format!("{MAPS}/a"), "as=PartialObjectMetadata;v=v1;g=meta.k8s.io");
@@ -132,7 +132,7 @@ async fn metadata_alone_and_deletions_are_the_same_in_every_encoding() {
     let ask = async |path: &str, accept: &str| testing::send(&handle, Method::GET, path, &[("accept", accept)], "").await;
     let alone = |object: &Value| kontiki_api::table::partial_object_metadata(object, "meta.k8s.io/v1");
     let encoded = |object: &Value| protobuf::encode::encode_any(object).unwrap();
-    // The resource version is the first of the metadata that is sent, and protobuf's fields may stand in any order.
+    // Compare sorted bytes: the server writes resourceVersion first, and protobuf allows any field order.
     let sorted = |bytes: &[u8]| {
         let mut bytes = bytes.to_vec();
         bytes.sort_unstable();

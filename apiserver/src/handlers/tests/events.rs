@@ -15,7 +15,7 @@ async fn create(handle: &Handle, name: &str) {
 }
 
 #[tokio::test]
-async fn an_event_lives_from_its_last_time_on() {
+async fn event_ttl_restarts_on_each_update() {
     let settings = Settings { event_ttl: LIFE, ..Settings::default() };
     let handle = testing::server_of(Options { settings, ..testing::options() }).await;
     create(&handle, "again").await;
@@ -34,7 +34,7 @@ async fn an_event_lives_from_its_last_time_on() {
         };
         tokio::time::timeout(LIFE * 10, recurring).await.unwrap();
     }
-    // Nothing keeps it any more.
+    // Without further updates, the Event expires.
     testing::eventually(async || (get(&handle, &format!("{EVENTS}/again")).await.code == StatusCode::NOT_FOUND).then_some(()))
         .await;
 }

@@ -7,7 +7,7 @@ use crate::auth::UserInfo;
 
 const ACCOUNTS: &str = "/api/v1/namespaces/default/serviceaccounts";
 
-/// A token of a new account `a`.
+/// Creates the ServiceAccount `a` and returns a token for the audience `vault`.
 async fn token(handle: &Handle) -> String {
     let account = post(handle, ACCOUNTS, &json!({"metadata": {"name": "a"}})).await.json();
     handle.server().storage.wait_for(version(&account)).await.unwrap();
@@ -17,7 +17,7 @@ async fn token(handle: &Handle) -> String {
 }
 
 #[tokio::test]
-async fn who_asks_is_told_who_they_are_whatever_they_say() {
+async fn self_subject_review_returns_caller_and_ignores_submitted_status() {
     let (handle, path) = (testing::server().await, "/apis/authentication.k8s.io/v1/selfsubjectreviews");
     let mut ann = UserInfo::authenticated("ann", ["system:masters"]);
     ann.extra.insert("scopes".to_owned(), vec!["all".to_owned()]);
@@ -29,7 +29,7 @@ async fn who_asks_is_told_who_they_are_whatever_they_say() {
 }
 
 #[tokio::test]
-async fn a_token_that_was_requested_passes_a_review_for_its_audience_alone() {
+async fn token_review_accepts_only_the_requested_audience() {
     let handle = testing::server().await;
     let token = token(&handle).await;
     for (audience, user) in [("vault", json!("system:serviceaccount:default:a")), ("other", Value::Null)] {
@@ -42,7 +42,7 @@ async fn a_token_that_was_requested_passes_a_review_for_its_audience_alone() {
 }
 
 #[tokio::test]
-async fn the_issuer_of_a_token_leads_to_the_key_that_it_names() {
+async fn oidc_discovery_publishes_the_token_signing_key() {
     let handle = testing::server().await;
     let token = token(&handle).await;
     let part = |index: usize| -> Value {

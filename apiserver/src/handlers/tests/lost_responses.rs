@@ -5,7 +5,7 @@ use std::sync::{Arc, atomic::Ordering};
 use super::*;
 use crate::{service::Options, testing::faulty::FaultyStore};
 
-/// A server whose store loses answers, and one beside it that hears everything.
+/// Starts two servers on one store: the first loses store responses, the second does not.
 async fn servers() -> (Arc<FaultyStore>, Handle, Handle) {
     let kv = Arc::new(FaultyStore::forgetful());
     let handle = testing::server_of(Options { kv: Arc::clone(&kv) as _, ..testing::options() }).await;
@@ -21,7 +21,7 @@ async fn delete(handle: &Handle, path: &str) -> Answer {
     testing::send(handle, Method::DELETE, path, &[], "").await
 }
 
-/// What kube-apiserver says of an error of the store; clients send again by themselves what comes with a time to wait.
+/// Asserts kube-apiserver's response to a store error. It must have no `Retry-After`, or clients would resend automatically.
 fn assert_unknown(answer: &Answer) {
     let body = answer.json();
     assert_eq!((answer.code, &body["reason"]), (StatusCode::INTERNAL_SERVER_ERROR, &Value::Null), "{body}");
@@ -34,7 +34,7 @@ async fn put(handle: &Handle, map: &Value) -> Answer {
 }
 
 #[tokio::test]
-async fn a_change_whose_answer_was_lost_is_told_as_done() {
+async fn write_with_lost_response_is_reported_as_successful() {
     let (_, handle, _) = servers().await;
     let created = post(&handle, MAPS, &config_map("a")).await;
     assert_eq!((created.code, post(&handle, MAPS, &config_map("a")).await.code), (StatusCode::CREATED, StatusCode::CONFLICT));
@@ -48,7 +48,7 @@ async fn a_change_whose_answer_was_lost_is_told_as_done() {
 }
 
 #[tokio::test]
-async fn who_creates_hears_so_though_others_were_there_before_the_answer() {
+async fn create_with_lost_response_succeeds_despite_concurrent_writes() {
     let (kv, handle, other) = servers().await;
     let (changer, path) = (other.clone(), format!("{MAPS}/a"));
     let labels = json!({"metadata": {"labels": {"l": "1"}}});
@@ -61,7 +61,7 @@ async fn who_creates_hears_so_though_others_were_there_before_the_answer() {
     assert_eq!(created.json()["metadata"]["uid"], now["metadata"]["uid"]);
     assert!(version(&created.json()) < version(&now), "it is told as it was created");
 
-    // What others have deleted does not come back.
+    // A concurrently deleted object is not recreated.
     let (deleter, path) = (other.clone(), format!("{MAPS}/b"));
     kv.after("/registry/configmaps/default/b", async move {
         assert_eq!(delete(&deleter, &path).await.code, StatusCode::OK);
@@ -71,7 +71,7 @@ async fn who_creates_hears_so_though_others_were_there_before_the_answer() {
 }
 
 #[tokio::test]
-async fn what_did_not_get_to_the_store_is_created_all_the_same() {
+async fn create_is_retried_when_store_request_is_lost() {
     let (kv, handle, _) = servers().await;
     kv.loses_request.store(true, Ordering::Relaxed);
     assert_eq!(post(&handle, MAPS, &config_map("a")).await.code, StatusCode::CREATED);
@@ -79,7 +79,7 @@ async fn what_did_not_get_to_the_store_is_created_all_the_same() {
 }
 
 #[tokio::test]
-async fn a_patch_is_applied_once_though_others_change_the_object_before_the_answer() {
+async fn patch_with_lost_response_is_not_reapplied_after_concurrent_update() {
     let (kv, handle, other) = servers().await;
     let roles = "/apis/rbac.authorization.k8s.io/v1/namespaces/default/roles";
     let path = format!("{roles}/a");
@@ -97,7 +97,7 @@ async fn a_patch_is_applied_once_though_others_change_the_object_before_the_answ
 }
 
 #[tokio::test]
-async fn a_deletion_takes_no_other_object_of_the_name() {
+async fn delete_with_lost_response_keeps_recreated_object() {
     let (kv, handle, other) = servers().await;
     post(&handle, MAPS, &config_map("a")).await;
     let creator = other.clone();

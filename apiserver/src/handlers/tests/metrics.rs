@@ -32,7 +32,7 @@ async fn requests_are_counted_as_kubernetes_counts_them() {
     has(&page, &line(201, "", "configmaps", "resource", "POST", "v1"));
     has(&page, &line(200, "", "configmaps", "namespace", "LIST", "v1"));
     has(&page, &line(201, "All", "configmaps", "resource", "APPLY", "v1"));
-    // Service levels are about what is stored, and their first bound is 50 ms.
+    // The SLI histogram excludes dry runs, and its first bucket is 50 ms.
     let bounds = |metric: &str, verb: &str| -> Vec<&str> {
         let about = |line: &&str| line.contains("resource=\"configmaps\"") && line.contains(&format!("verb=\"{verb}\""));
         let buckets = page.lines().filter(|line| line.starts_with(&format!("apiserver_request_{metric}_seconds_bucket")));
@@ -41,7 +41,7 @@ async fn requests_are_counted_as_kubernetes_counts_them() {
     assert_eq!(bounds("duration", "POST")[..3], ["0.005", "0.025", "0.05"]);
     assert_eq!(bounds("sli_duration", "POST")[..2], ["0.05", "0.1"]);
     assert_eq!((bounds("duration", "APPLY").len(), bounds("sli_duration", "APPLY").len()), (24, 0));
-    // What clients invent becomes no label.
+    // Unknown names from clients do not become label values.
     has(&page, &line(404, "", "", "resource", "GET", ""));
     has(&page, "apiserver_storage_objects{resource=\"configmaps\"} 1");
     has(&page, "apiserver_current_inflight_requests{request_kind=\"mutating\"} 0");
@@ -51,7 +51,7 @@ async fn requests_are_counted_as_kubernetes_counts_them() {
     has(&page, &format!("apiserver_requested_deprecated_apis{{{deprecated}}} 1"));
     let took = "apiserver_admission_controller_admission_duration_seconds_count{name=\"NamespaceLifecycle\",operation=\"CREATE\"";
     assert!(page.contains(took), "{page}");
-    // Other tests ask stores too.
+    // Other tests share these metrics, so check only that the series exist.
     for (metric, operation) in
         [("requests_total", "create"), ("request_duration_seconds_count", "create"), ("requests_total", "list")]
     {
@@ -61,7 +61,7 @@ async fn requests_are_counted_as_kubernetes_counts_them() {
 }
 
 #[tokio::test]
-async fn pods_say_what_they_ask_for() {
+async fn resource_metrics_report_pod_requests_and_limits() {
     let handle = testing::server().await;
     let resources = json!({ "requests": { "cpu": "250m" }, "limits": { "cpu": "1", "memory": "1Ki" } });
     let spec = json!({ "containers": [{ "name": "c", "image": "i", "resources": resources }] });

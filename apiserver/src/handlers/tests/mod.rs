@@ -34,7 +34,7 @@ async fn post(handle: &Handle, path: &str, body: &Value) -> Answer {
     testing::send(handle, Method::POST, path, &[], body.to_string()).await
 }
 
-/// A server with these config maps.
+/// Starts a server with the named ConfigMaps.
 async fn with_maps(names: &[&str]) -> Handle {
     let handle = testing::server().await;
     for name in names {

@@ -8,7 +8,7 @@ use super::*;
 use crate::{service::Options, testing::faulty::FaultyStore};
 
 #[tokio::test]
-async fn pages_are_of_one_revision() {
+async fn all_pages_of_a_list_share_one_revision() {
     let handle = with_maps(&["a", "b", "c", "d"]).await;
     let first = get(&handle, &format!("{MAPS}?limit=2")).await.json();
     assert_eq!((names(&first), &first["metadata"]["remainingItemCount"]), (vec!["a", "b"], &json!(2)));
@@ -18,10 +18,10 @@ async fn pages_are_of_one_revision() {
     let second = get(&handle, &format!("{MAPS}?limit=2&continue={token}")).await.json();
     assert_eq!(names(&second), ["c", "d"]);
     assert_eq!((version(&second), second["metadata"].get("continue")), (version(&first), None));
-    // With a selector nobody knows how many remain.
+    // With a selector, `remainingItemCount` is omitted.
     let selected = get(&handle, &format!("{MAPS}?limit=1&fieldSelector=metadata.name!%3Da")).await.json();
     assert_eq!((names(&selected), selected["metadata"].get("remainingItemCount")), (vec!["b"], None));
-    // What the cache has at hand comes whole.
+    // With `resourceVersion=0`, the limit is ignored.
     let whole = get(&handle, &format!("{MAPS}?limit=1&resourceVersion=0")).await.json();
     assert_eq!((names(&whole), whole["metadata"].get("continue")), (vec!["a", "b", "bb", "d"], None));
     let first = get(&handle, &format!("{MAPS}?limit=1")).await.json();
@@ -31,7 +31,7 @@ async fn pages_are_of_one_revision() {
 }
 
 #[tokio::test]
-async fn the_past_is_listed_until_it_is_compacted() {
+async fn old_revision_can_be_listed_until_compacted() {
     let handle = with_maps(&["a", "b"]).await;
     let then = version(&get(&handle, MAPS).await.json());
     post(&handle, MAPS, &config_map("c")).await;
@@ -55,10 +55,10 @@ async fn the_past_is_listed_until_it_is_compacted() {
 }
 
 #[tokio::test]
-async fn a_page_whose_revision_is_compacted_while_it_is_read_is_offered_from_its_beginning() {
+async fn compaction_during_page_read_returns_token_for_page_start() {
     let kv = Arc::<FaultyStore>::default();
     let handle = testing::server_of(Options { kv: Arc::clone(&kv) as _, ..testing::options() }).await;
-    // More than is read from history at a time.
+    // More objects than fit in one read from the store's history.
     let all: Vec<String> = (100..700).map(|number| number.to_string()).collect();
     let mut then = 0;
     for name in &all {
@@ -79,7 +79,7 @@ async fn a_page_whose_revision_is_compacted_while_it_is_read_is_offered_from_its
 }
 
 #[tokio::test]
-async fn a_version_ahead_is_waited_for_and_then_refused() {
+async fn read_of_future_revision_waits_then_times_out() {
     let handle = with_maps(&["a"]).await;
     let ahead = version(&get(&handle, MAPS).await.json()) + 1;
     let paths = [format!("{MAPS}/a?resourceVersion={ahead}"), format!("{MAPS}?resourceVersion={ahead}")];
@@ -99,10 +99,10 @@ async fn a_version_ahead_is_waited_for_and_then_refused() {
     assert_eq!(names(&list.json()), ["a", "b"]);
 }
 
-/// Aim: whoever may do everything in one namespace does nothing outside of it. Method: resources of the cluster are asked for below
-/// a namespace, where roles of that namespace count.
+/// A namespaced path is authorized by that namespace's Roles, so serving cluster-scoped resources there would let a namespace
+/// admin escalate privileges.
 #[tokio::test]
-async fn what_lies_in_no_namespace_is_not_served_in_one() {
+async fn cluster_scoped_resources_are_not_served_under_a_namespace() {
     let handle = with_maps(&[]).await;
     for resource in ["api/v1/namespaces/default/nodes", "apis/rbac.authorization.k8s.io/v1/namespaces/default/clusterroles"] {
         for path in [format!("/{resource}"), format!("/{resource}/x")] {
@@ -117,7 +117,7 @@ async fn what_lies_in_no_namespace_is_not_served_in_one() {
     assert_eq!(get(&handle, "/api/v1/namespaces/default/namespaces/kube-system").await.code, StatusCode::NOT_FOUND);
 }
 
-/// Names and counts of what remains, page by page.
+/// Returns each page's concatenated names and `remainingItemCount`.
 async fn pages(handle: &Handle, path: &str) -> Vec<(String, Option<i64>)> {
     let (mut pages, mut token) = (Vec::new(), String::new());
     loop {
@@ -129,7 +129,7 @@ async fn pages(handle: &Handle, path: &str) -> Vec<(String, Option<i64>)> {
 }
 
 #[tokio::test]
-async fn each_page_says_how_many_follow_it_in_its_own_list() {
+async fn remaining_item_count_is_tracked_per_list() {
     let handle = with_maps(&["a", "b", "c", "d", "e"]).await;
     post(&handle, "/api/v1/namespaces/kube-public/configmaps", &config_map("f")).await;
     let page = |names: &str, remaining| (names.to_owned(), remaining);
@@ -163,9 +163,9 @@ async fn pods_are_listed_by_their_node_and_by_their_name() {
     assert_eq!([listed("", "spec.nodeName=").await, listed("", "spec.nodeName=n").await], ["", "ab ca"]);
 }
 
-/// The answers are those of a kube-apiserver of v1.36.
+/// The expected responses come from kube-apiserver v1.36.
 #[tokio::test]
-async fn each_kind_has_the_fields_that_kubernetes_selects_by() {
+async fn selectable_fields_match_kubernetes() {
     let handle = testing::server().await;
     let slices = "field label not supported for resource.k8s.io/v1, Kind=ResourceSlice: spec.x";
     for (path, refusal) in [
@@ -183,13 +183,13 @@ async fn each_kind_has_the_fields_that_kubernetes_selects_by() {
 }
 
 #[tokio::test]
-async fn an_object_that_could_never_be_decoded_does_not_seem_gone() {
+async fn undecodable_object_returns_500_instead_of_404() {
     let handle = with_maps(&["b"]).await;
     let options = handle.server().options.clone();
     let key = "/registry/configmaps/default/a";
     let broken = kontiki_proto::etcdserverpb::PutRequest { key: key.into(), value: "[]".into(), ..Default::default() };
     let then = options.kv.put(broken).await.unwrap().header.unwrap().revision;
-    // One server has heard of it, the other finds it as it starts.
+    // One server receives the object through its watch, the other in its initial list.
     let later = testing::another(options.clone()).await;
     for server in [&handle, &later] {
         for (path, code) in [("/a", 500), ("", 500), ("/b", 200)] {

@@ -18,7 +18,7 @@ fn node_port(port: Option<u64>) -> Value {
 }
 
 #[tokio::test]
-async fn who_asks_for_a_taken_port_is_told_and_who_does_not_gets_another() {
+async fn allocated_port_or_ip_is_rejected_if_requested_and_otherwise_skipped() {
     let handle = testing::server().await;
     let first = post(&handle, SERVICES, &service("a", node_port(Some(30_080)))).await.json();
     assert_eq!(first["spec"]["ports"][0]["nodePort"], 30_080);
@@ -27,7 +27,7 @@ async fn who_asks_for_a_taken_port_is_told_and_who_does_not_gets_another() {
     assert_eq!((refused.code.as_u16(), refused.json()["message"].as_str()), (422, Some(wanted)));
     let other = post(&handle, SERVICES, &service("b", node_port(None))).await.json();
     assert_ne!(other["spec"]["ports"][0]["nodePort"], 30_080);
-    // An update asks for what it names, too.
+    // An update that requests the port is rejected too.
     let mut moved = other.clone();
     moved["spec"]["ports"][0]["nodePort"] = json!(30_080);
     let media = [("content-type", "application/json")];
@@ -41,13 +41,13 @@ async fn who_asks_for_a_taken_port_is_told_and_who_does_not_gets_another() {
         "Service \"c\" is invalid: spec.clusterIPs: Invalid value: [\"{address}\"]: failed to allocate IP {address}: provided IP is already allocated"
     );
     assert_eq!(refused["message"], wanted);
-    // What is given back can be had again.
+    // A released port can be allocated again.
     testing::send(&handle, Method::DELETE, &format!("{SERVICES}/a"), &[], "").await;
     assert_eq!(post(&handle, SERVICES, &service("d", node_port(Some(30_080)))).await.code, StatusCode::CREATED);
 }
 
 #[tokio::test]
-async fn a_balancer_keeps_its_port_for_health_checks_while_it_needs_one() {
+async fn health_check_node_port_is_kept_while_traffic_policy_is_local() {
     let handle = testing::server().await;
     let spec = json!({ "type": "LoadBalancer", "externalTrafficPolicy": "Local", "ports": [{ "port": 80 }] });
     let created = post(&handle, SERVICES, &service("a", spec.clone())).await.json();
@@ -67,7 +67,7 @@ async fn a_balancer_keeps_its_port_for_health_checks_while_it_needs_one() {
 }
 
 #[tokio::test]
-async fn a_service_has_an_address_of_each_family_while_it_wants_both() {
+async fn dual_stack_service_allocates_and_releases_one_ip_per_family() {
     let service_networks = ServiceNetworks::parse("10.96.0.0/16,fd00::/112", [10, 0, 0, 1].into()).unwrap();
     let handle = testing::server_of(Options { service_networks, ..testing::options() }).await;
     let media = [("content-type", "application/merge-patch+json")];
@@ -87,7 +87,7 @@ async fn a_service_has_an_address_of_each_family_while_it_wants_both() {
         assert_eq!(object["metadata"]["labels"]["ipaddress.kubernetes.io/ip-family"], family, "{object}");
         assert_eq!(object["spec"]["parentRef"]["name"], "a");
     }
-    // Somebody else cannot have it, and is told so.
+    // Another Service cannot claim the IPv6 address.
     let same = json!({ "clusterIP": six, "ports": [{ "port": 80 }] });
     let refused = post(&handle, SERVICES, &service("b", same.clone())).await.json();
     assert!(refused["message"].as_str().unwrap().ends_with("provided IP is already allocated"), "{refused}");
@@ -106,24 +106,24 @@ async fn a_service_has_an_address_of_each_family_while_it_wants_both() {
 }
 
 #[tokio::test]
-async fn a_service_may_have_an_address_of_a_network_that_was_added() {
+async fn cluster_ip_can_come_from_an_added_service_cidr() {
     let handle = testing::server().await;
     let path = "/apis/networking.k8s.io/v1/servicecidrs";
     let cidr = json!({ "metadata": { "name": "more" }, "spec": { "cidrs": ["203.0.113.0/24"] } });
     assert_eq!(post(&handle, path, &cidr).await.code, StatusCode::CREATED);
     let asked = service("a", json!({ "clusterIP": "203.0.113.10", "ports": [{ "port": 80 }] }));
-    // No controller has called it ready yet.
+    // The ServiceCIDR has no Ready condition yet.
     assert_eq!(post(&handle, SERVICES, &asked).await.json()["spec"]["clusterIPs"], json!(["203.0.113.10"]));
 }
 
-/// A Service with so many ports, whose node ports follow `first` if that is given.
+/// A Service with `count` ports. If `first` is set, their node ports are consecutive from it.
 fn with_ports(name: &str, count: u64, first: Option<u64>) -> Value {
     let port = |port: u64| json!({ "name": format!("p{port}"), "port": 1 + port, "nodePort": first.map(|first| first + port) });
     service(name, json!({ "type": "NodePort", "ports": (0..count).map(port).collect::<Vec<_>>() }))
 }
 
 #[tokio::test]
-async fn a_service_comes_grows_and_goes_with_hundreds_of_node_ports() {
+async fn service_with_hundreds_of_node_ports_is_created_updated_and_deleted() {
     let handle = testing::server().await;
     let created = post(&handle, SERVICES, &with_ports("a", 200, Some(30_000))).await;
     assert_eq!(created.code, StatusCode::CREATED, "{}", created.json());
@@ -142,7 +142,7 @@ async fn a_service_comes_grows_and_goes_with_hundreds_of_node_ports() {
 }
 
 #[tokio::test]
-async fn a_dry_run_is_told_that_a_port_is_taken_and_takes_none() {
+async fn dry_run_reports_port_conflicts_and_allocates_nothing() {
     let handle = testing::server().await;
     let (dry, asked) = (format!("{SERVICES}?dryRun=All"), |name| service(name, node_port(Some(30_080))));
     assert_eq!(post(&handle, &dry, &asked("a")).await.code, StatusCode::CREATED);

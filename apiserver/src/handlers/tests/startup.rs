@@ -17,7 +17,7 @@ fn start(kv: &Arc<FaultyStore>) -> Handle {
 }
 
 #[tokio::test]
-async fn who_asks_before_the_cache_is_filled_waits_for_it() {
+async fn requests_wait_for_initial_cache_sync() {
     let kv = Arc::<FaultyStore>::default();
     let before = testing::server_of(Options { kv: Arc::clone(&kv) as _, ..testing::options() }).await;
     assert_eq!(post(&before, MAPS, &config_map("a")).await.code, StatusCode::CREATED);
@@ -34,7 +34,7 @@ async fn who_asks_before_the_cache_is_filled_waits_for_it() {
 }
 
 #[tokio::test]
-async fn a_server_that_cannot_fill_its_cache_says_so() {
+async fn unsynced_cache_returns_429() {
     let kv = Arc::<FaultyStore>::default();
     kv.is_silent.store(true, Ordering::Relaxed);
     let refused = get(&start(&kv), &format!("{MAPS}/a?resourceVersion=0")).await;

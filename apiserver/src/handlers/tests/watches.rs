@@ -28,7 +28,7 @@ async fn watch_all(handle: &Handle, path: &str, accept: &str) -> Watcher {
 }
 
 impl Watcher {
-    /// The next line; none at the end.
+    /// Parses the next event line; `None` at the end of the stream.
     async fn next(&mut self) -> Option<Value> {
         loop {
             if let Some(end) = self.rest.iter().position(|byte| *byte == b'\n') {
@@ -59,7 +59,7 @@ async fn label(handle: &Handle, name: &str, value: Value) -> i64 {
 }
 
 #[tokio::test]
-async fn a_watch_begins_with_the_state_and_marks_its_end() {
+async fn initial_events_end_with_an_annotated_bookmark() {
     let handle = with_maps(&["a", "b"]).await;
     let query = "sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=true";
     let mut watcher = watch(&handle, query, "application/json").await;
@@ -69,14 +69,14 @@ async fn a_watch_begins_with_the_state_and_marks_its_end() {
     assert_eq!(mark["object"]["metadata"]["annotations"]["k8s.io/initial-events-end"], "true");
     post(&handle, MAPS, &config_map("c")).await;
     assert_eq!(watcher.event().await, event("ADDED", "c"));
-    // Without the state only what comes is told.
+    // With `sendInitialEvents=false`, only later changes are sent.
     let mut silent = watch(&handle, "sendInitialEvents=false&resourceVersionMatch=NotOlderThan", "application/json").await;
     post(&handle, MAPS, &config_map("d")).await;
     assert_eq!(silent.event().await, event("ADDED", "d"));
 }
 
 #[tokio::test]
-async fn selectors_turn_changes_into_arrivals_and_departures() {
+async fn entering_and_leaving_a_selector_produce_added_and_deleted() {
     let handle = with_maps(&["a"]).await;
     let mut watcher = watch(&handle, "labelSelector=l%3D1", "application/json").await;
     label(&handle, "a", json!("1")).await;
@@ -92,11 +92,11 @@ async fn selectors_turn_changes_into_arrivals_and_departures() {
     assert_eq!((named.event().await, named.event().await), (event("ADDED", "b"), event("DELETED", "b")));
 }
 
-/// Changes of a large object that fill the cache's window more than once.
+/// Enough updates of a large object to overflow the cache's window.
 const CHANGES: usize = 50;
 
 #[tokio::test]
-async fn all_objects_of_one_write_are_told() {
+async fn watch_receives_all_objects_of_one_revision() {
     let service_networks = ServiceNetworks::parse("10.96.0.0/16,fd00::/112", [10, 0, 0, 1].into()).unwrap();
     let handle = testing::server_of(Options { service_networks, ..testing::options() }).await;
     let path = "/apis/networking.k8s.io/v1/ipaddresses?watch=true";
@@ -108,7 +108,7 @@ async fn all_objects_of_one_write_are_told() {
     let wanted: std::collections::BTreeSet<_> =
         made["spec"]["clusterIPs"].as_array().unwrap().iter().map(|address| event("ADDED", address.as_str().unwrap())).collect();
     let mut missing = wanted.clone();
-    // Addresses of the server's own Services may come before.
+    // IPAddresses of the server's own Services may arrive first.
     while !missing.is_empty() {
         let next = tokio::time::timeout(std::time::Duration::from_secs(10), watcher.event()).await.unwrap();
         missing.remove(&next);
@@ -117,7 +117,7 @@ async fn all_objects_of_one_write_are_told() {
 }
 
 #[tokio::test]
-async fn the_past_comes_from_history_and_what_is_compacted_ends_the_watch() {
+async fn old_events_come_from_store_history_until_compacted() {
     let handle = testing::server().await;
     let mut large = config_map("a");
     large["data"]["k"] = "x".repeat(400_000).into();
@@ -138,7 +138,7 @@ async fn the_past_comes_from_history_and_what_is_compacted_ends_the_watch() {
     }
     post(&handle, MAPS, &config_map("c")).await;
     assert_eq!(watcher.event().await, event("ADDED", "c"));
-    // Just before the oldest revision that is left: its change is there, but not what it changed.
+    // The first case resumes just before the compacted revision, whose event remains but has lost its previous value.
     let first = first.unwrap();
     for (compacted, from) in [(first, first - 1), (last, then)] {
         let request = kontiki_proto::etcdserverpb::CompactionRequest { revision: compacted, ..Default::default() };
@@ -201,7 +201,7 @@ async fn a_node_resumes_before_the_window_without_the_history_of_other_nodes() {
 }
 
 #[tokio::test]
-async fn a_watch_from_a_version_that_a_restored_store_does_not_have_ends() {
+async fn watch_from_revision_ahead_of_store_ends_with_expired() {
     let handle = with_maps(&["a"]).await;
     let mut watcher = watch(&handle, "resourceVersion=1000000&timeoutSeconds=5", "application/json").await;
     let error = watcher.next().await.expect("it waits for what never comes");
@@ -210,7 +210,7 @@ async fn a_watch_from_a_version_that_a_restored_store_does_not_have_ends() {
 }
 
 #[tokio::test]
-async fn a_quiet_watch_that_outlived_a_server_costs_the_next_one_no_watch_of_the_store() {
+async fn idle_watch_resumed_on_new_server_switches_to_the_cache() {
     let store = MemoryStore::new();
     let options = || Options { kv: Arc::new(store.clone()), ..testing::options() };
     let before = testing::server_of(options()).await;
@@ -231,7 +231,7 @@ async fn a_quiet_watch_that_outlived_a_server_costs_the_next_one_no_watch_of_the
 }
 
 #[tokio::test]
-async fn what_a_client_knows_is_not_told_again_by_a_server_that_hears_of_it_later() {
+async fn lagging_cache_does_not_resend_events_up_to_start_revision() {
     let handle = testing::server().await;
     let known = version(&post(&handle, MAPS, &config_map("a")).await.json());
     assert!(handle.server().storage.caches.current_revision() < known, "the cache lags behind");
@@ -243,7 +243,7 @@ async fn what_a_client_knows_is_not_told_again_by_a_server_that_hears_of_it_late
 }
 
 #[tokio::test]
-async fn frames_are_of_the_form_that_was_asked_for() {
+async fn watch_events_use_the_negotiated_representation() {
     let handle = with_maps(&["a"]).await;
     let mut tables = watch(&handle, "", "application/json;as=Table;v=v1;g=meta.k8s.io").await;
     let first = tables.next().await.unwrap();
@@ -254,7 +254,7 @@ async fn frames_are_of_the_form_that_was_asked_for() {
     let mut metadata = watch(&handle, "", "application/json;as=PartialObjectMetadata;v=v1;g=meta.k8s.io").await;
     assert_eq!(metadata.next().await.unwrap()["object"]["kind"], "PartialObjectMetadata");
     let mut protobuf = watch(&handle, "", "application/vnd.kubernetes.protobuf").await;
-    // Events that wait travel together, each with its length before it.
+    // Pending events share one chunk, each with a length prefix.
     let frames = protobuf.body.frame().await.unwrap().unwrap().into_data().unwrap();
     let mut rest = &frames[..];
     while let Some((length, behind)) = rest.split_first_chunk::<4>() {
@@ -266,7 +266,7 @@ async fn frames_are_of_the_form_that_was_asked_for() {
 }
 
 #[tokio::test]
-async fn bookmarks_come_and_a_watch_ends_in_time() {
+async fn watch_sends_bookmarks_and_ends_at_timeout() {
     let handle = with_maps(&["a"]).await;
     let mut watcher = watch(&handle, "allowWatchBookmarks=true&timeoutSeconds=3", "application/json").await;
     let began = tokio::time::Instant::now();
@@ -280,7 +280,7 @@ async fn bookmarks_come_and_a_watch_ends_in_time() {
 }
 
 #[tokio::test]
-async fn a_pod_that_is_forced_to_go_is_seen_to_end_first() {
+async fn force_deleted_pod_produces_modified_then_deleted() {
     let handle = testing::server().await;
     post(&handle, "/api/v1/namespaces/default/serviceaccounts", &json!({"metadata": {"name": "default"}})).await;
     let pods = "/api/v1/namespaces/default/pods";
@@ -298,7 +298,7 @@ async fn a_pod_that_is_forced_to_go_is_seen_to_end_first() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn nobody_sees_a_part_of_what_one_write_has_done() {
+async fn cache_applies_multi_object_revision_atomically() {
     use kontiki_proto::etcdserverpb as pb;
     const COUNT: usize = 1000;
     let handle = testing::server().await;
@@ -316,7 +316,7 @@ async fn nobody_sees_a_part_of_what_one_write_has_done() {
 }
 
 #[tokio::test]
-async fn a_watch_whose_time_is_up_ends_though_it_has_more_to_tell() {
+async fn watch_ends_at_timeout_despite_pending_events() {
     let handle = testing::server().await;
     let then = version(&get(&handle, MAPS).await.json());
     for number in 0..=crate::limits::WATCH_BATCH {
@@ -334,7 +334,7 @@ async fn a_watch_whose_time_is_up_ends_though_it_has_more_to_tell() {
 }
 
 #[tokio::test]
-async fn an_object_that_can_no_longer_be_decoded_is_neither_shown_as_it_was_nor_as_gone() {
+async fn corrupted_object_fails_reads_and_watches_with_500() {
     let handle = with_maps(&["a", "b"]).await;
     let then = version(&get(&handle, MAPS).await.json());
     let (key, value) = ("/registry/configmaps/default/a".into(), "[]".into());
@@ -349,7 +349,7 @@ async fn an_object_that_can_no_longer_be_decoded_is_neither_shown_as_it_was_nor_
 }
 
 #[tokio::test]
-async fn of_ten_thousand_watches_of_one_user_half_are_refused_and_others_are_served() {
+async fn per_user_watch_limit_rejects_excess_and_spares_other_users() {
     let handle = with_maps(&["a"]).await;
     let greedy = UserInfo::authenticated("greedy", ["system:masters"]);
     let mut open = Vec::new();

@@ -10,11 +10,11 @@ async fn put(handle: &Handle, path: &str, body: &Value) -> Answer {
 }
 
 #[tokio::test]
-async fn an_update_may_leave_out_what_its_kind_allows() {
+async fn resource_version_and_create_on_update_rules_depend_on_kind() {
     let handle = with_maps(&["a"]).await;
     let mut map = config_map("a");
     map["data"]["k"] = json!("w");
-    // Without a version, whatever is there is changed.
+    // Without a resourceVersion, the update is unconditional.
     assert_eq!(put(&handle, &format!("{MAPS}/a"), &map).await.json()["data"]["k"], "w");
     map["metadata"]["resourceVersion"] = json!("1");
     let stale = put(&handle, &format!("{MAPS}/a"), &map).await.json();
@@ -62,7 +62,7 @@ async fn a_dry_run_stores_nothing() {
 }
 
 #[tokio::test]
-async fn a_patch_in_a_dry_run_shows_what_it_would_do_and_stores_nothing() {
+async fn dry_run_patch_returns_result_without_storing_it() {
     let handle = with_maps(&["a"]).await;
     let before = get(&handle, MAPS).await.json();
     let applied = |name: &str| json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": {"k": "w"}});
@@ -81,7 +81,7 @@ async fn a_patch_in_a_dry_run_shows_what_it_would_do_and_stores_nothing() {
 }
 
 #[tokio::test]
-async fn a_name_that_is_made_up_and_taken_is_made_up_again_eight_times_in_all() {
+async fn generated_name_conflicts_are_retried_up_to_eight_attempts() {
     let store = Arc::new(FaultyStore::default());
     let handle = testing::server_of(crate::service::Options { kv: store.clone(), ..testing::options() }).await;
     let unnamed = json!({"metadata": {"generateName": "web-"}});
@@ -96,7 +96,7 @@ async fn a_name_that_is_made_up_and_taken_is_made_up_again_eight_times_in_all() 
 }
 
 #[tokio::test]
-async fn deletions_ask_for_what_goes_together() {
+async fn delete_options_are_validated_and_applied() {
     let handle = with_maps(&["a", "b"]).await;
     let delete =
         async |path: &str, options: Value| testing::send(&handle, Method::DELETE, path, &[], options.to_string()).await.json();
@@ -124,7 +124,7 @@ async fn deletions_ask_for_what_goes_together() {
 }
 
 #[tokio::test]
-async fn bodies_that_cannot_be_read_are_refused_in_kubernetes_words() {
+async fn malformed_bodies_are_rejected_with_kubernetes_errors() {
     let handle = with_maps(&["a"]).await;
     let text = [("content-type", "text/plain")];
     let refused = testing::send(&handle, Method::POST, MAPS, &text, "x").await;
@@ -141,7 +141,7 @@ async fn bodies_that_cannot_be_read_are_refused_in_kubernetes_words() {
 }
 
 #[tokio::test]
-async fn what_stands_twice_is_told() {
+async fn duplicate_fields_produce_warnings_or_strict_errors() {
     let handle = with_maps(&["a"]).await;
     let yaml = [("content-type", "application/yaml")];
     let body = "metadata:\n  name: b\n  name: c\ndata:\n  k: v\nmore: 1\ndata:\n  k: w\n";
@@ -161,7 +161,7 @@ async fn what_stands_twice_is_told() {
 }
 
 #[tokio::test]
-async fn tokens_and_bindings_are_for_whom_their_path_names() {
+async fn token_request_and_binding_must_match_their_path() {
     let handle = testing::server().await;
     let accounts = "/api/v1/namespaces/default/serviceaccounts";
     let account = post(&handle, accounts, &json!({"metadata": {"name": "a"}})).await.json();
@@ -184,7 +184,7 @@ async fn tokens_and_bindings_are_for_whom_their_path_names() {
 }
 
 #[tokio::test]
-async fn an_eviction_is_of_the_pod_that_was_meant() {
+async fn eviction_validates_delete_options_and_uid_precondition() {
     let handle = testing::server().await;
     let account = json!({"metadata": {"name": "default"}});
     post(&handle, "/api/v1/namespaces/default/serviceaccounts", &account).await;
@@ -202,7 +202,7 @@ async fn an_eviction_is_of_the_pod_that_was_meant() {
 }
 
 #[tokio::test]
-async fn all_pods_of_a_budget_may_be_evicted_at_once() {
+async fn concurrent_evictions_within_budget_all_succeed() {
     const PODS: usize = 60;
     let handle = testing::server().await;
     post(&handle, "/api/v1/namespaces/default/serviceaccounts", &json!({"metadata": {"name": "default"}})).await;
@@ -225,7 +225,7 @@ async fn all_pods_of_a_budget_may_be_evicted_at_once() {
         "observedGeneration": 1, "disruptionsAllowed": PODS, "currentHealthy": PODS, "desiredHealthy": 0, "expectedPods": PODS,
     });
     report(format!("{budgets}/b/status"), counts).await;
-    // Whoever lists the budgets waits until this server knows of them.
+    // A consistent list waits until the cache contains the budget.
     get(&handle, budgets).await;
     let evictions = (0..PODS).map(async |number| {
         let eviction = json!({"metadata": {"name": format!("p{number}")}});
@@ -236,7 +236,7 @@ async fn all_pods_of_a_budget_may_be_evicted_at_once() {
 }
 
 #[tokio::test]
-async fn a_patch_is_for_the_pod_that_was_meant() {
+async fn pod_subresource_patch_with_wrong_uid_is_rejected() {
     let handle = testing::server().await;
     post(&handle, "/api/v1/namespaces/default/serviceaccounts", &json!({"metadata": {"name": "default"}})).await;
     let pod = json!({"metadata": {"name": "a"}, "spec": {"containers": [{"name": "c", "image": "i"}]}});
@@ -255,7 +255,7 @@ async fn a_patch_is_for_the_pod_that_was_meant() {
 }
 
 #[tokio::test]
-async fn an_update_makes_a_lease_anew_that_is_gone_unless_it_means_that_very_one() {
+async fn update_creates_missing_lease_unless_uid_is_set() {
     let handle = testing::server().await;
     let path = "/apis/coordination.k8s.io/v1/namespaces/default/leases/a";
     let put =
@@ -268,7 +268,7 @@ async fn an_update_makes_a_lease_anew_that_is_gone_unless_it_means_that_very_one
     assert!(version(&made.json()) > 1);
 }
 
-/// A config map that names an owner of a field, of whose entry one thing is as given.
+/// A ConfigMap with one `managedFields` entry whose `field` is set to `value`.
 fn with_owner(name: &str, field: &str, value: &str) -> Value {
     let mut owner = json!({"manager": "other", "operation": "Apply", "apiVersion": "v1", "fieldsType": "FieldsV1",
         "fieldsV1": {"f:data": {"f:other": {}}}});
@@ -279,7 +279,7 @@ fn with_owner(name: &str, field: &str, value: &str) -> Value {
 }
 
 #[tokio::test]
-async fn owners_that_an_update_names_have_short_and_printable_names() {
+async fn update_rejects_long_or_unprintable_managed_fields_names() {
     let (handle, path) = (with_maps(&["a"]).await, format!("{MAPS}/a"));
     for (field, value, words) in [
         ("manager", "x".repeat(129), "Too long: may not be more than 128 bytes"),
@@ -291,7 +291,7 @@ async fn owners_that_an_update_names_have_short_and_printable_names() {
         assert_eq!(refused["details"]["causes"][0]["field"], format!("metadata.managedFields[0].{field}"));
         assert!(refused["message"].as_str().unwrap().ends_with(words), "{refused}");
     }
-    // Entries that cannot be read are not heard.
+    // Entries that cannot be parsed are ignored.
     for field in ["operation", "fieldsType"] {
         let kept = put(&handle, &path, &with_owner("a", field, "None")).await.json();
         assert_eq!(kept["metadata"]["managedFields"][0]["operation"], "Update", "{kept}");
@@ -300,7 +300,7 @@ async fn owners_that_an_update_names_have_short_and_printable_names() {
 }
 
 #[tokio::test]
-async fn owners_that_a_new_object_brings_along_have_short_names() {
+async fn create_rejects_overlong_field_manager_name() {
     let handle = testing::server().await;
     let refused = post(&handle, MAPS, &with_owner("a", "manager", &"x".repeat(129))).await.json();
     assert_eq!(refused["details"]["causes"][0]["field"], "metadata.managedFields[0].manager", "{refused}");

@@ -19,7 +19,7 @@ use crate::{
     negotiate::{Accepted, Encoding, Form},
 };
 
-/// Bytes of a frame beside its object, at most.
+/// Estimated framing overhead per event, in bytes.
 const FRAME_BYTES: usize = 40;
 
 /// Media type of a stream of events.
@@ -30,15 +30,15 @@ pub(super) fn media_type(accepted: &Accepted) -> HeaderValue {
     }
 }
 
-/// Makes one watcher's frames.
+/// Encodes and buffers one watcher's events.
 pub(super) struct Frames {
     resource: &'static Resource,
     accepted: Accepted,
     include: IncludeObject,
     columns_sent: bool,
-    /// Frames that were not taken yet.
+    /// Encoded frames that have not been sent yet.
     written: Vec<u8>,
-    /// How many are about to be written.
+    /// Number of upcoming frames, as a capacity hint.
     expected: usize,
     /// Set if the frames are gRPC messages.
     grpc: Option<EventWriter>,
@@ -53,7 +53,7 @@ impl Frames {
         include: IncludeObject,
         grpc: Option<EventWriter>,
     ) -> Self {
-        // An event is one line.
+        // Disable pretty-printing, because each JSON event must be one line.
         Self {
             resource,
             accepted: Accepted { pretty: false, ..accepted },
@@ -66,32 +66,32 @@ impl Frames {
         }
     }
 
-    /// Says how many frames are about to be written at most, so that room is made once.
+    /// Sets an upper bound on the number of upcoming frames, so that the buffer is allocated once.
     pub(super) fn expect(&mut self, frames: usize) {
         self.expected = frames;
     }
 
-    /// Whether they are enough for a piece of the answer.
+    /// Whether the buffer is large enough to send as a chunk.
     pub(super) fn is_full(&self) -> bool {
         self.written.len() >= WATCH_PIECE_BYTES
     }
 
-    /// The frames that were written since the last time.
+    /// Drains the buffer; `None` if it is empty.
     pub(super) fn take(&mut self) -> Option<Bytes> {
         (!self.written.is_empty()).then(|| std::mem::take(&mut self.written).into())
     }
 
-    /// An object that is there, came or changed.
+    /// Writes an `ADDED` or `MODIFIED` event.
     pub(super) fn state(&mut self, event_type: &str, object: &CachedObject) {
         self.object(event_type, Source::Cached(object));
     }
 
-    /// An object that went, as it was last, with the version of its going.
+    /// Writes a `DELETED` event: the object's last state, with the resourceVersion of the deletion.
     pub(super) fn deletion(&mut self, event: &Event, object: &CachedObject) {
         self.object("DELETED", Source::Own(&object.encoded.with_resource_version(event.revision)));
     }
 
-    /// Progress: everything up to a revision was sent. `initial_end` marks the end of the state.
+    /// Writes a `BOOKMARK`: all events up to `revision` have been sent. `initial_end` marks the end of the initial events.
     pub(super) fn bookmark(&mut self, revision: i64, initial_end: bool) {
         self.resource_version = revision;
         let mut metadata = json!({ "resourceVersion": revision.to_string() });
@@ -102,7 +102,7 @@ impl Frames {
         self.value("BOOKMARK", json!({ "kind": key.kind, "apiVersion": key.api_version(), "metadata": metadata }));
     }
 
-    /// Why the watch ends.
+    /// Writes the error that ends the watch.
     pub(super) fn error(&mut self, status: &Status) {
         match &self.grpc {
             Some(writer) => writer.fail(status),

@@ -81,7 +81,7 @@ impl Watch {
             key: Bytes::copy_from_slice(key.as_bytes()),
             range_end,
             start_revision: self.reached + 1,
-            // Where nothing happens any more the cache takes over all the same.
+            // Progress notifications let an idle watch advance and switch to the cache.
             progress_notify: true,
             prev_kv: true,
             ..pb::WatchCreateRequest::default()
@@ -126,10 +126,10 @@ impl Watch {
         }
     }
 
-    /// An event of the store's history; none where it names no object.
+    /// Decodes an event from the store's history; `None` if it has no object.
     ///
     /// # Errors
-    /// The object cannot be decrypted or decoded: who watches has to list, and is told why there too.
+    /// The object cannot be decrypted or decoded. The client must relist, which reports the error too.
     fn decode(&self, event: &mvccpb::Event) -> Result<Option<Event>, String> {
         let Some(pair) = &event.kv else { return Ok(None) };
         let Ok(key) = std::str::from_utf8(&pair.key) else { return Ok(None) };

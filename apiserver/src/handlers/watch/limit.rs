@@ -19,16 +19,16 @@ struct Open {
     of_user: HashMap<String, usize>,
 }
 
-/// One open watch; it is over when this is dropped.
+/// A slot for one open watch, released on drop.
 pub struct Place {
     watches: Arc<Watches>,
     user: String,
 }
 
-/// Takes a place.
+/// Acquires a watch slot.
 ///
 /// # Errors
-/// 429: the user, or all together, have as many as they may.
+/// 429 if the per-user or total limit is reached.
 pub fn take(watches: &Arc<Watches>, user: &str) -> Result<Place, Status> {
     let mut open = watches.open.lock();
     let count = open.of_user.get(user).copied().unwrap_or_default();
@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_user_cannot_take_every_place() {
+    fn watch_slots_are_limited_per_user() {
         let watches = Arc::new(Watches::default());
         let mut places: Vec<Place> = (0..WATCHES_OF_USER_MAX).map(|_| take(&watches, "greedy").unwrap()).collect();
         assert_eq!(take(&watches, "greedy").err().unwrap().code, 429);

@@ -38,12 +38,12 @@ use crate::{
     storage::{Storage, keys},
 };
 
-/// A last bookmark is sent this long before a watch ends, so that the next one begins near its end.
+/// A final bookmark is sent this long before the timeout, so that the client resumes from a recent revision.
 const LAST_BOOKMARK: Duration = Duration::from_secs(2);
-/// How long a watch goes on after its definition has changed or gone: it has yet to tell of the objects that went just before.
+/// How long a watch stays open after its CRD is changed or deleted, to deliver pending events such as its objects' deletions.
 const LAST_EVENTS: Duration = Duration::from_secs(1);
 
-/// The client went away, time is up, or history is gone: the watch ends.
+/// Signals the end of the watch: client disconnect, timeout or compacted history.
 struct Ended;
 
 struct Watch {
@@ -58,16 +58,16 @@ struct Watch {
     bookmarks: bool,
     deadline: Instant,
     sender: mpsc::Sender<Bytes>,
-    /// Whether each event is a message of a WebSocket.
+    /// Whether each event is sent as its own WebSocket message.
     is_socket: bool,
-    /// Everything up to this revision was sent, or concerns this client not.
+    /// All matching events up to this revision have been sent.
     reached: i64,
-    /// The client knows everything up to this revision from a list or from the store's history: a cache that lags behind
-    /// hears of it later.
+    /// The client has all changes up to this revision from a list or the store's history. They are skipped if a lagging cache
+    /// delivers them later.
     known: i64,
 }
 
-/// watch.
+/// Handles `watch`, as a streamed response or over WebSocket.
 pub async fn run(server: &ApiServer, call: &Call, resource: &'static Resource) -> Result<Response<Body>, Status> {
     let info = &call.info;
     let accepted = negotiate::accept_stream(&call.headers, resource)?;
@@ -96,7 +96,7 @@ pub async fn run(server: &ApiServer, call: &Call, resource: &'static Resource) -
     };
     let state = matches!(options.start, Start::Newest { state: true, .. } | Start::NotOlderThan { state: true, .. });
     match options.start {
-        // A client that names no version wants what is true now, not what this member last heard.
+        // Without a resourceVersion the watch must start at the latest state, so sync the cache first.
         Start::Newest { .. } => {
             server.storage.catch_up().await?;
         }
@@ -106,7 +106,7 @@ pub async fn run(server: &ApiServer, call: &Call, resource: &'static Resource) -
     if state {
         server.storage.all_readable(resource, &watch.prefix)?;
     }
-    // What was said of the objects before the watch began does not end it.
+    // Take the token after the sync, so that earlier CRD changes do not end this watch.
     let closed = cache.closed();
     let shutdown = server.shutdown.clone();
     let mut cut_off = server.storage.cut_off.clone();
@@ -158,9 +158,8 @@ impl Watch {
         }
     }
 
-    /// Ends a watch from a version that the store has not come to. The client has it from a history that is over, for the store was
-    /// restored from a copy: it would hear nothing until then, and never of what happened before. A server that only lags behind
-    /// catches up.
+    /// Ends the watch with 410 if `version` is ahead of the store, as after a restore from backup. The client would otherwise
+    /// miss every event up to that version. A cache that merely lags catches up instead.
     async fn look_for(&mut self, version: i64) -> Result<(), Ended> {
         if version <= self.storage.caches.current_revision() {
             return Ok(());
@@ -174,7 +173,7 @@ impl Watch {
         }
     }
 
-    /// Sends the state, if that is asked for.
+    /// Subscribes to the cache and sends the initial events, if requested.
     async fn begin(&mut self, state: bool, end_mark: bool) -> Result<Subscription, Ended> {
         let complete = self.storage.caches.current_revision();
         let (objects, last, subscription) = self.cache.snapshot_and_subscribe(self.interest.clone());
@@ -197,7 +196,7 @@ impl Watch {
         Ok(subscription)
     }
 
-    /// Those of some objects that are selected, as this watch's version of its resource has them: converted together.
+    /// Filters objects by the selectors and converts them to the watched API version in one batch.
     async fn selected_state(&mut self, mut objects: Vec<Arc<CachedObject>>) -> Result<Vec<Arc<CachedObject>>, Ended> {
         let selected = |object: &Arc<CachedObject>| object.selected(self.resource, &self.labels, &self.fields);
         if !self.looks_inside() {
@@ -214,14 +213,14 @@ impl Watch {
         }
     }
 
-    /// Sends events as the cache hears of them, until some have left its window.
+    /// Streams events from the cache. Returns `Ok` if the watcher falls out of the window.
     async fn follow_cache(&mut self, subscription: &Subscription) -> Result<(), Ended> {
         let mut next_bookmark = Instant::now() + BOOKMARK_PERIOD.mul_f64(rand::random_range(0.5..1.0));
         next_bookmark = next_bookmark.min(self.last_bookmark());
         let mut rested = Instant::now();
         let mut due = pin!(tokio::time::sleep_until(self.due(next_bookmark)));
         loop {
-            // What is in the queue now includes everything up to this revision.
+            // The queue already holds every event up to this revision.
             let complete = self.storage.caches.current_revision();
             loop {
                 let Ok(events) = subscription.take(WATCH_BATCH) else { return Ok(()) };
@@ -234,7 +233,7 @@ impl Watch {
                 }
                 self.send().await?;
                 let now = Instant::now();
-                // A client that never catches up would never come to the wait below.
+                // Check here too: a client that never catches up never reaches the `select!` below.
                 if now >= self.deadline {
                     return Err(Ended);
                 }
@@ -243,7 +242,7 @@ impl Watch {
             self.reached = self.reached.max(complete);
             let now = Instant::now();
             if self.bookmarks && now >= next_bookmark {
-                // A cache that was given up hears nothing of a definition that is made anew.
+                // A closed cache misses the events of a recreated CRD, so it must not report progress.
                 if !self.cache.closed().is_cancelled() {
                     self.frames.bookmark(self.reached, false);
                 }
@@ -271,7 +270,7 @@ impl Watch {
         }
     }
 
-    /// When there is something to do though nothing happens: a bookmark, or the end.
+    /// The next timer expiry: a bookmark or the deadline.
     fn due(&self, next_bookmark: Instant) -> Instant {
         if self.bookmarks { next_bookmark.min(self.deadline) } else { self.deadline }
     }
@@ -294,7 +293,7 @@ impl Watch {
         let (event_type, object) = match (now.filter(selected), before.filter(selected)) {
             (Some(object), None) => ("ADDED", object),
             (Some(object), Some(_)) => ("MODIFIED", object),
-            // One that is no longer selected is gone to this client too, and looks as it did.
+            // An object that stops matching is reported as deleted, with its previous state.
             (None, Some(before)) => ("DELETED", before),
             (None, None) => return Ok(()),
         };
@@ -308,7 +307,8 @@ impl Watch {
         self.send_if_full().await
     }
 
-    /// Whether the selector names fields of a custom resource, which each of its versions may have elsewhere.
+    /// Whether the field selector uses custom resource fields. Their paths can differ by version, so objects are converted before
+    /// matching.
     fn looks_inside(&self) -> bool {
         self.resource.strategy.custom().is_some() && self.fields.looks_inside()
     }
@@ -326,7 +326,7 @@ impl Watch {
         })
     }
 
-    /// An object as this watch's version of its resource has it.
+    /// Converts an object to the watched API version, ending the watch on failure.
     async fn served(&mut self, object: &Arc<CachedObject>) -> Result<Arc<CachedObject>, Ended> {
         match self.storage.serve_one(self.resource, Arc::clone(object)).await {
             Ok(object) => Ok(object),
@@ -344,7 +344,7 @@ impl Watch {
         if self.is_socket || self.frames.is_full() { self.send().await } else { Ok(()) }
     }
 
-    /// Sends the frames that were written.
+    /// Flushes the buffered frames to the client.
     async fn send(&mut self) -> Result<(), Ended> {
         let Some(frames) = self.frames.take() else { return Ok(()) };
         self.sender.send(frames).await.map_err(|_| Ended)

@@ -11,30 +11,29 @@ use kontiki_api::{
 
 use crate::{handlers::read, request::RequestInfo};
 
-/// Where a watch begins.
+/// The starting point of a watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Start {
-    /// With what is true now.
+    /// The store's latest revision.
     Newest {
-        /// Whether the state is sent.
+        /// Whether to send initial events for existing objects.
         state: bool,
-        /// Whether its end is marked.
+        /// Whether to send the `k8s.io/initial-events-end` bookmark.
         end_mark: bool,
     },
-    /// With what this member has, at least a version.
+    /// The cache's current state, once it has reached `version`.
     NotOlderThan {
-        /// The version.
         version: i64,
-        /// Whether the state is sent.
+        /// Whether to send initial events for existing objects.
         state: bool,
-        /// Whether its end is marked.
+        /// Whether to send the `k8s.io/initial-events-end` bookmark.
         end_mark: bool,
     },
-    /// With the changes after a version.
+    /// The first change after this revision.
     After(i64),
 }
 
-/// What a watch asks for.
+/// The parsed query of a watch request.
 #[derive(Debug)]
 pub(super) struct Options {
     pub labels: LabelSelector,
@@ -45,10 +44,10 @@ pub(super) struct Options {
 }
 
 impl Options {
-    /// Reads the query. A watch that does not say how long it wants to live does so for `life`, up to twice as long.
+    /// Parses the query. Without `timeoutSeconds`, the timeout is random between `life` and twice `life`.
     ///
     /// # Errors
-    /// 422 for words that do not go together, 400 for what cannot be read.
+    /// 422 for conflicting options, 400 for malformed ones.
     pub(super) fn of(resource: &Resource, info: &RequestInfo, life: Duration) -> Result<Self, Status> {
         let start = start(info)?;
         let (labels, fields) = read::selectors(resource, info)?;
@@ -60,7 +59,7 @@ impl Options {
             Ok(seconds) if seconds > 0 => Duration::from_secs(seconds),
             _ => life.mul_f64(rand::random_range(1.0..2.0)),
         };
-        // Nobody watches for longer than a week, and deadlines must stay within what a clock can hold.
+        // Cap at one week so that the deadline cannot overflow.
         let timeout = timeout.min(Duration::from_secs(7 * 24 * 3600));
         Ok(Self { labels, fields, start, bookmarks: info.flag("allowWatchBookmarks"), timeout })
     }
@@ -92,7 +91,7 @@ fn start(info: &RequestInfo) -> Result<Start, Status> {
         return Err(Status::invalid("meta.k8s.io", "ListOptions", "", &errors));
     }
     let version = read::parse_version(given)?;
-    // Without a word about it, a watch from no version begins with the state.
+    // By default, initial events are sent if resourceVersion is unset or 0.
     let state = if sent { info.flag("sendInitialEvents") } else { version == 0 };
     let end_mark = state && info.flag("allowWatchBookmarks");
     Ok(match given {
@@ -114,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn a_watch_begins_where_it_is_told() {
+    fn query_parameters_determine_watch_start() {
         let newest = |state, end_mark| Start::Newest { state, end_mark };
         let at_least = |version, state, end_mark| Start::NotOlderThan { version, state, end_mark };
         for (query, expected) in [
@@ -135,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn words_that_do_not_go_together_are_refused() {
+    fn conflicting_watch_options_are_rejected() {
         for (query, message) in [
             (
                 "sendInitialEvents=true",

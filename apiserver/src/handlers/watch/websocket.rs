@@ -22,17 +22,17 @@ use crate::{
     service::Call,
 };
 
-/// A client that waits for its connection to become a WebSocket.
+/// A pending WebSocket upgrade.
 pub(super) struct Socket {
     upgrade: OnUpgrade,
     accept_key: HeaderValue,
     protocol: Option<HeaderValue>,
 }
 
-/// The socket that a call offers; `None` for an ordinary one.
+/// Parses a WebSocket upgrade request; `None` for a plain request.
 ///
 /// # Errors
-/// 400: the offer is malformed.
+/// 400 if the handshake is malformed.
 pub(super) fn offered(call: &Call) -> Result<Option<Socket>, Status> {
     let text = |name: header::HeaderName| call.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
     if !text(header::UPGRADE).eq_ignore_ascii_case("websocket") {
@@ -42,14 +42,14 @@ pub(super) fn offered(call: &Call) -> Result<Option<Socket>, Status> {
     let upgrade = call.upgrade.lock().take().ok_or_else(|| refuse("Upgrade request required"))?;
     let key = call.headers.get(header::SEC_WEBSOCKET_KEY).ok_or_else(|| refuse("missing Sec-WebSocket-Key"))?;
     let accept_key = HeaderValue::from_str(&derive_accept_key(key.as_bytes())).map_err(|error| refuse(&error.to_string()))?;
-    // A client that offers one protocol gets it; frames are the same in all.
+    // Echo the subprotocol if the client offers exactly one. It does not affect the frames.
     let protocol = call.headers.get(header::SEC_WEBSOCKET_PROTOCOL).cloned();
     let protocol = protocol.filter(|value| !value.as_bytes().contains(&b','));
     Ok(Some(Socket { upgrade, accept_key, protocol }))
 }
 
 impl Socket {
-    /// Sends frames until they or the client end.
+    /// Returns the 101 response and spawns a task that sends frames until the watch ends or the client disconnects.
     pub(super) fn serve(self, call: &Call, frames: mpsc::Receiver<Bytes>, accepted: &Accepted) -> Response<Body> {
         let encoding = accepted.encoding;
         let upgrade = self.upgrade;
@@ -85,18 +85,18 @@ where
                     return;
                 }
             }
-            // What the client says is not listened to, only that it is there.
+            // Client messages are read only to detect a disconnect.
             said = source.next() => if !matches!(said, Some(Ok(_))) {
                 return;
             }
         }
     }
-    // Without a code clients take it for a connection that broke.
+    // Clients treat a close frame without a code as an abnormal closure.
     let _ = sink.send(Message::Close(Some(CloseFrame { code: CloseCode::Normal, reason: Default::default() }))).await;
     let _ = sink.close().await;
 }
 
-/// A message has its own length: a frame of protobuf is sent without the one that it begins with.
+/// WebSocket messages carry their own length, so a protobuf frame's length prefix is stripped.
 fn message(frame: Bytes, encoding: Encoding) -> Message {
     match (encoding, String::from_utf8(frame.to_vec())) {
         (Encoding::Json | Encoding::Yaml, Ok(line)) => Message::text(line),
@@ -111,13 +111,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_is_an_event() {
+    fn json_is_sent_as_text_and_protobuf_as_unprefixed_binary() {
         assert_eq!(message(Bytes::from_static(b"{}\n"), Encoding::Json), Message::text("{}\n"));
         assert_eq!(message(Bytes::from_static(b"\0\0\0\x01x"), Encoding::Protobuf), Message::binary("x"));
     }
 
     #[tokio::test]
-    async fn frames_arrive_as_messages_until_they_end() {
+    async fn frames_are_sent_as_messages_then_socket_closes_normally() {
         let (near, far) = tokio::io::duplex(1024);
         let (sender, frames) = mpsc::channel(4);
         let server = response::socket::open(near).await;

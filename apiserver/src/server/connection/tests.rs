@@ -14,12 +14,12 @@ fn admin() -> Peer {
     Peer { user: Some(UserInfo::apiserver().into()), ..Peer::default() }
 }
 
-/// How long a client may be without a request here.
+/// The idle timeout in these tests.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// Nothing takes so long.
+/// Generous timeout for any test step.
 const DEADLINE: Duration = Duration::from_secs(10);
 
-/// A client's end of a connection.
+/// Returns the client side of a new in-memory connection.
 fn connect(handle: &Handle, client: Peer) -> DuplexStream {
     connect_with(handle, client, PATIENCE)
 }
@@ -32,7 +32,7 @@ fn connect_with(handle: &Handle, client: Peer, patience: Duration) -> DuplexStre
     far
 }
 
-/// What somebody hears who says this, until the connection is closed.
+/// Sends raw request text and returns everything received until the connection closes.
 async fn heard(client: Peer, says: &str) -> String {
     let mut far = connect(&testing::server().await, client);
     far.write_all(says.as_bytes()).await.unwrap();
@@ -42,21 +42,21 @@ async fn heard(client: Peer, says: &str) -> String {
 }
 
 #[tokio::test]
-async fn a_body_is_awaited_from_those_alone_who_may_send_it() {
+async fn forbidden_request_is_rejected_before_its_body_is_read() {
     let begun = "POST /api/v1/namespaces/default/pods HTTP/1.1\r\nhost: a\r\ncontent-length: 1000\r\n\r\n{";
     let answer = heard(Peer::default(), begun).await;
     assert!(answer.starts_with("HTTP/1.1 403"), "{answer}");
 }
 
 #[tokio::test]
-async fn the_body_of_a_read_is_not_awaited() {
+async fn get_request_body_is_not_awaited() {
     let begun = "GET /version HTTP/1.1\r\nhost: a\r\nconnection: close\r\ncontent-length: 1000\r\n\r\n{";
     let answer = heard(admin(), begun).await;
     assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
 }
 
 #[tokio::test]
-async fn a_proxy_may_name_hundreds_of_groups() {
+async fn hundreds_of_group_headers_are_accepted() {
     let groups: String = (0..300).map(|group| format!("impersonate-group: g{group}\r\n")).collect();
     let asked = format!("GET /api/v1/pods HTTP/1.1\r\nhost: a\r\nconnection: close\r\nimpersonate-user: ann\r\n{groups}\r\n");
     let answer = heard(admin(), &asked).await;
@@ -64,7 +64,7 @@ async fn a_proxy_may_name_hundreds_of_groups() {
 }
 
 #[tokio::test]
-async fn floods_of_headers_and_huge_bodies_are_refused_before_their_end() {
+async fn header_floods_and_oversized_bodies_are_rejected_early() {
     let handle = testing::server().await;
     let head = "POST /api/v1/namespaces/default/configmaps HTTP/1.1\r\nhost: a\r\n";
     let long = format!("x: {}\r\n", "y".repeat(10_000));
@@ -88,14 +88,14 @@ async fn floods_of_headers_and_huge_bodies_are_refused_before_their_end() {
 }
 
 #[tokio::test]
-async fn who_has_a_certificate_that_ended_is_refused_and_sent_away() {
+async fn expired_client_certificate_is_rejected_and_connection_closed() {
     let client = Peer { ends: Some(Timestamp::UNIX_EPOCH), ..admin() };
     let answer = heard(client, "GET /api/v1/pods HTTP/1.1\r\nhost: a\r\n\r\n").await;
     assert!(answer.starts_with("HTTP/1.1 401"), "{answer}");
 }
 
 #[tokio::test]
-async fn who_asks_nothing_is_sent_away_and_who_watches_is_not() {
+async fn idle_connections_are_closed_but_watches_stay_open() {
     let handle = testing::server().await;
     let (mut silent, mut halting) = (connect(&handle, Peer::default()), connect(&handle, Peer::default()));
     halting.write_all(b"PRI * HT").await.unwrap();
@@ -117,7 +117,7 @@ async fn who_asks_nothing_is_sent_away_and_who_watches_is_not() {
 }
 
 #[tokio::test]
-async fn browsers_are_told_to_stay_with_tls_where_somebody_wants_that() {
+async fn hsts_header_is_sent_if_configured() {
     let mut options = testing::options();
     options.settings.transport_security = Some(http::HeaderValue::from_static("max-age=5"));
     let mut far = connect(&testing::server_of(options).await, Peer::default());
@@ -128,7 +128,7 @@ async fn browsers_are_told_to_stay_with_tls_where_somebody_wants_that() {
 }
 
 #[tokio::test]
-async fn pages_of_allowed_origins_may_ask_and_are_nobody_by_that() {
+async fn cors_allows_configured_origins_without_authenticating_them() {
     let mut options = testing::options();
     options.settings.origins = cors::Origins::matching(&[r"//shop\.example(:|$)".to_owned()]).unwrap();
     let server = testing::server_of(options).await;
@@ -146,10 +146,10 @@ async fn pages_of_allowed_origins_may_ask_and_are_nobody_by_that() {
     assert_eq!(ask("OPTIONS", "https://shop.example.org").await, (403, [false; 2]));
 }
 
-/// The head of a request that makes a config map, without its end.
+/// The unterminated headers of a ConfigMap create request.
 const POST: &str = "POST /api/v1/namespaces/default/configmaps HTTP/1.1\r\nhost: a\r\n";
 
-/// A connection on which a request is begun.
+/// Opens a connection and sends `POST` followed by `more`.
 async fn begun(handle: &Handle, more: &str) -> DuplexStream {
     let mut far = connect_with(handle, admin(), IDLE_TIMEOUT);
     far.write_all(format!("{POST}{more}").as_bytes()).await.unwrap();
@@ -162,14 +162,14 @@ async fn code(hears: &mut (impl AsyncRead + Unpin)) -> u16 {
     String::from_utf8_lossy(&line[9..]).parse().unwrap()
 }
 
-/// What a second client hears who makes a config map.
+/// Creates a ConfigMap over a separate connection and returns the status code.
 async fn code_of_another(handle: &Handle, name: &str) -> u16 {
     let body = serde_json::json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}}).to_string();
     code(&mut begun(handle, &format!("content-length: {}\r\n\r\n{body}", body.len())).await).await
 }
 
 #[tokio::test]
-async fn others_are_served_amid_bombs_depths_and_floods() {
+async fn abusive_requests_are_rejected_while_other_clients_are_served() {
     let handle = testing::server().await;
     let head = |media: &str, length: usize| format!("content-type: application/{media}\r\ncontent-length: {length}\r\n\r\n");
     let level = |level: usize| format!("a{level}: &a{level} [{}]\n", format!("*a{},", level - 1).repeat(9));
@@ -183,7 +183,7 @@ async fn others_are_served_amid_bombs_depths_and_floods() {
     ] {
         let (mut hears, mut says) = tokio::io::split(begun(&handle, &first).await);
         assert_eq!(code_of_another(&handle, name).await, 201, "{name}");
-        // The server need not listen to the end.
+        // The server may stop reading before the end.
         let saying = tokio::spawn(async move { says.write_all(rest.as_bytes()).await });
         assert_eq!(code(&mut hears).await, refusal, "{name}");
         assert_eq!(code_of_another(&handle, &format!("after-{name}")).await, 201, "{name}");
@@ -192,7 +192,7 @@ async fn others_are_served_amid_bombs_depths_and_floods() {
 }
 
 #[tokio::test]
-async fn slow_senders_hold_up_nobody_and_are_refused_in_the_end() {
+async fn slow_senders_time_out_without_blocking_other_clients() {
     let handle = testing::server().await;
     let mut slow = Vec::new();
     for _ in 0..20 {
