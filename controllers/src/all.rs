@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_kind_that_cannot_be_listed_holds_up_only_those_who_read_it() {
+    async fn unlistable_kind_blocks_only_controllers_that_read_it() {
         let mut replicas = set("ReplicaSet", "replicas");
         replicas["spec"]["replicas"] = json!(1);
         let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "a"}});

@@ -16,7 +16,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::model::Meta;
 
-/// A ClusterRole.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ClusterRole {
@@ -31,7 +30,7 @@ struct AggregationRule {
     cluster_role_selectors: Vec<Value>,
 }
 
-/// How it begins with the others.
+/// Starts the ClusterRole aggregation controller.
 pub fn start(
     context: &std::sync::Arc<crate::context::BaseContext>,
     cancel: CancellationToken,
@@ -39,11 +38,11 @@ pub fn start(
     Box::pin(run(context.options.client.clone(), cancel))
 }
 
-/// Writes rules until `cancel`.
+/// Runs until `cancel` is cancelled.
 async fn run(client: Client, cancel: CancellationToken) {
     let queue = Arc::new(WorkQueue::new("clusterrole_aggregation"));
     let changed = Arc::clone(&queue);
-    // Which roles select one another is seen when they are all there: one key stands for the whole work.
+    // Any role may select any other, so a single queue key reconciles them all.
     let on_change = move |_: &Change<ClusterRole>| changed.add(ObjectKey::new("", ""));
     let roles = Reflector::start(client.clone(), CLUSTER_ROLES, ReflectorOptions::default(), on_change, cancel.clone());
     roles.synced().await;
@@ -55,10 +54,10 @@ async fn run(client: Client, cancel: CancellationToken) {
 }
 
 async fn reconcile(client: &Client, roles: &[Arc<ClusterRole>]) -> Result<Option<Duration>, Error> {
-    // A role that cannot be written holds up no other.
+    // A failed write must not block the other roles.
     let mut result = Ok(None);
     for (role, rules) in plan(roles) {
-        // Somebody may have given it rules of its own meanwhile.
+        // The precondition protects against a concurrent edit that gave the role its own rules.
         let patch = Patch::Merge(json!({ "metadata": { "resourceVersion": role.resource_version }, "rules": rules }));
         let written = client.patch::<Value>(CLUSTER_ROLES, "", &role.name, None, patch).await;
         result = crate::run::gone(written.map(drop)).and(result);
@@ -66,7 +65,7 @@ async fn reconcile(client: &Client, roles: &[Arc<ClusterRole>]) -> Result<Option
     result
 }
 
-/// Roles whose rules are not what they select, and what these should be: by selectors, and for each by names.
+/// Returns each outdated aggregated role with its desired rules, ordered by selector and then by source role name.
 fn plan(roles: &[Arc<ClusterRole>]) -> Vec<(&Meta, Vec<Value>)> {
     let mut sorted: Vec<&Arc<ClusterRole>> = roles.iter().collect();
     sorted.sort_by(|one, other| one.metadata.name.cmp(&other.metadata.name));
@@ -95,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_role_gets_the_rules_of_those_that_it_selects_once() {
+    fn aggregated_role_gets_deduplicated_rules_of_selected_roles() {
         let role = |value: Value| Arc::new(serde_json::from_value::<ClusterRole>(value).unwrap());
         let (get, list) = (json!({"verbs": ["get"]}), json!({"verbs": ["list"]}));
         let part = |name: &str, rules: Value| role(json!({"metadata": {"name": name, "labels": {"to": "view"}}, "rules": rules}));
@@ -110,7 +109,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn rules_follow_the_order_of_selectors_though_another_role_cannot_be_written() {
+    async fn rules_are_aggregated_in_selector_order_despite_another_roles_write_error() {
         let role = |name: &str| {
             json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "ClusterRole",
                 "metadata": {"name": name, "labels": {"is": name}}, "rules": [{"verbs": [name]}]})

@@ -17,7 +17,7 @@ fn is_nothing(value: &Value) -> bool {
     }
 }
 
-/// Whether two values differ, where what is absent is as good as what is empty or 0.
+/// Whether two values differ, treating absent, empty and zero values as equal.
 fn differ(have: &Value, want: &Value) -> bool {
     match (have, want) {
         (Value::Object(have), Value::Object(want)) => {
@@ -33,14 +33,14 @@ fn differ(have: &Value, want: &Value) -> bool {
     }
 }
 
-/// Whether any field that `want` names is otherwise in `have`. What it does not name is somebody else's.
+/// Whether any top-level field of `want` differs in `have`. Other fields belong to other writers and are ignored.
 pub fn differs(have: &Value, want: &Value) -> bool {
     let fields = want.as_object().into_iter().flatten();
     fields.into_iter().any(|(name, value)| differ(&have[name], value))
 }
 
-/// Writes a status where it differs, null for what is to be absent. Returns the version written, if any; that the
-/// object is gone is no error.
+/// Merge-patches the status if it differs; null removes a field. Returns the updated object, or `None` if nothing changed or the
+/// object is gone.
 pub async fn write_status(
     context: &BaseContext,
     key: ResourceKey,
@@ -59,7 +59,7 @@ pub async fn write_status(
     }
 }
 
-/// Deletes an object only if it is still as it was judged.
+/// Delete options with preconditions on the observed UID and resourceVersion.
 pub fn only_version(uid: &str, version: &str) -> DeleteOptions {
     let preconditions = Preconditions { uid: Some(uid.to_owned()), resource_version: Some(version.to_owned()) };
     DeleteOptions { preconditions: Some(preconditions), ..DeleteOptions::default() }
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_written_where_nothing_differs() {
+    fn differs_ignores_unlisted_fields_and_zero_values() {
         let cases = [
             (json!({"a": 1, "theirs": 2}), json!({"a": 1}), false),
             (json!({"a": 1}), json!({"a": 2}), true),

@@ -27,7 +27,6 @@ const INITIAL_SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct BaseContext {
     /// The controller manager's configuration. Its client is the one for this term of leadership.
     pub options: Options,
-    /// Records events.
     pub recorder: Recorder,
     /// Notifies subscribers of deleted objects.
     pub deletions: Deletions,
@@ -44,7 +43,6 @@ impl BaseContext {
         Self { options, recorder, deletions: Deletions::default(), expectations: Expectations::default(), informers }
     }
 
-    /// The API client.
     pub fn client(&self) -> &Client {
         &self.options.client
     }

@@ -9,12 +9,12 @@ use crate::model::Meta;
 
 type Listener = Box<dyn Fn(&ResourceKey, &Meta) + Send + Sync>;
 
-/// The subscribers.
+/// The registered deletion listeners.
 #[derive(Default)]
 pub struct Deletions(RwLock<Vec<Listener>>);
 
 impl Deletions {
-    /// Calls `listener` with whatever goes; it must not block. What went while nobody was connected is not told.
+    /// Calls `listener` for each deleted object; it must not block. Deletions while the watch was disconnected are not reported.
     pub fn listen(&self, listener: impl Fn(&ResourceKey, &Meta) + Send + Sync + 'static) {
         self.0.write().push(Box::new(listener));
     }

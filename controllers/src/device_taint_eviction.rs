@@ -28,38 +28,31 @@ use crate::{
 
 context!(Context reads device_slices, resource_claims, pods);
 
-/// On a claim that was made for a pod's extended resources: nobody could say there what the pod tolerates.
+/// Annotation on a claim generated for a pod's extended resources. Users cannot set tolerations on it, so it is exempt.
 const EXTENDED: &str = "resource.kubernetes.io/extended-resource-claim";
 
-/// Part of a pool of devices.
+/// The fields of a ResourceSlice that eviction needs.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct DeviceSlice {
-    /// What all objects have.
     pub metadata: Meta,
-    /// The devices.
     pub spec: SliceSpec,
 }
 
-/// Devices of a pool.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct SliceSpec {
-    /// Their driver.
     pub driver: String,
-    /// Their pool.
     pub pool: Pool,
     #[serde(deserialize_with = "with_eviction_taints")]
     devices: Vec<Device>,
 }
 
-/// A pool.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct Pool {
-    /// Its name.
     pub name: String,
-    /// Slices of an earlier generation no longer count.
+    /// Slices with an older generation are ignored.
     generation: i64,
 }
 
@@ -72,7 +65,7 @@ struct Device {
 
 objects!(DeviceSlice);
 
-/// Devices that drive pods away; of all others, which may be many thousands, nothing is remembered.
+/// Keeps only the devices with `NoExecute` taints, so that thousands of others are not cached.
 fn with_eviction_taints<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Device>, D::Error> {
     let mut devices = Option::<Vec<Device>>::deserialize(deserializer)?.unwrap_or_default();
     devices.iter_mut().for_each(|device| device.taints.retain(|taint| taint.effect == NO_EXECUTE));
@@ -80,7 +73,7 @@ fn with_eviction_taints<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Ve
     Ok(devices)
 }
 
-/// The taints of a device that drive pods away. `slices` are those of its pool.
+/// Returns a device's `NoExecute` taints. `slices` are the ResourceSlices of its pool.
 fn taints<'a>(device: &Allocated, slices: &'a [Arc<DeviceSlice>]) -> &'a [Taint] {
     let newest = slices.iter().map(|slice| slice.spec.pool.generation).max();
     let present = slices.iter().filter(|slice| Some(slice.spec.pool.generation) == newest);
@@ -88,23 +81,23 @@ fn taints<'a>(device: &Allocated, slices: &'a [Arc<DeviceSlice>]) -> &'a [Taint]
     found.map_or(&[], |known| &known.taints)
 }
 
-/// When whoever has a device must leave it for these taints; `None` if he may stay.
+/// When these taints evict the pods that use `device`; `None` if they are tolerated indefinitely.
 fn due(device: &Allocated, taints: &[Taint], now: Timestamp) -> Option<Timestamp> {
     let of_taint = |taint: &Taint| {
         let added = taint.time_added.unwrap_or(now);
         let tolerating = device.tolerations.iter().filter(|one| one.effect == NO_EXECUTE && one.tolerates(taint));
         let times: Vec<Option<i64>> = tolerating.map(|one| one.toleration_seconds).collect();
-        // Who tolerates it without a limit does so whatever else he says.
+        // A toleration without `tolerationSeconds` overrides those with a limit.
         let seconds = times.into_iter().collect::<Option<Vec<i64>>>()?.into_iter().min().unwrap_or(0);
         Some(added.checked_add(SignedDuration::from_secs(seconds.max(0))).unwrap_or(Timestamp::MAX))
     };
     taints.iter().filter_map(of_taint).min()
 }
 
-/// Pods that are to go at some time, with their UIDs.
+/// Pods with a scheduled eviction, and their UIDs.
 type Waiting = Arc<Mutex<HashMap<ObjectKey, String>>>;
 
-/// Begins to let pods go.
+/// Starts the device taint eviction controller.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("device_taint_eviction");
     let users = |claim: &ResourceClaim| {
@@ -141,7 +134,7 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     })
 }
 
-/// When a pod with this UID must leave a claim's devices.
+/// The earliest eviction time that a claim's devices impose on the pod with this UID.
 fn leaves(context: &Context, claim: &ResourceClaim, uid: &str, now: Timestamp) -> Option<Timestamp> {
     let is_user = claim.pods().any(|(_, user)| user == uid);
     if !is_user || claim.metadata.annotation(EXTENDED) == "true" {
@@ -172,7 +165,7 @@ async fn reconcile(context: Arc<Context>, waiting: Waiting, key: ObjectKey) -> R
     };
     let claims = pod.device_claims().filter_map(|claim| context.resource_claims.get(&claim.namespace, &claim.name));
     let Some(due) = claims.filter_map(|claim| leaves(&context, &claim, &meta.uid, now)).min() else {
-        // Only what was to go can be told that it stays.
+        // Report a cancellation only if an eviction was scheduled.
         let was_to_go = waiting.lock().remove(&key);
         if was_to_go.is_some_and(|uid| uid == meta.uid) {
             tell("Cancelling deletion");
@@ -200,7 +193,7 @@ mod tests {
     use crate::testing;
 
     #[test]
-    fn pods_leave_after_the_time_that_their_claims_tolerate() {
+    fn eviction_time_follows_claim_toleration_seconds() {
         let at = |second| Timestamp::from_second(second).unwrap();
         let taint = Taint { time_added: Some(at(100)), ..Taint::new("broken", NO_EXECUTE) };
         let due = |tolerations: Value| {
@@ -216,7 +209,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_pod_leaves_a_device_that_breaks() {
+    async fn pod_using_a_tainted_device_is_marked_for_eviction() {
         let device = json!({"driver": "x.org", "pool": "p", "device": "gpu", "request": "r"});
         let claim = json!({"apiVersion": "resource.k8s.io/v1", "kind": "ResourceClaim", "metadata": {"name": "c", "namespace": "n"},
             "status": {"allocation": {"devices": {"results": [device]}}, "reservedFor": [{"resource": "pods", "name": "p", "uid": "u"}]}});

@@ -13,16 +13,15 @@ use kontiki_client::{Client, Error};
 use parking_lot::Mutex;
 use serde::{Deserialize, de::DeserializeOwned};
 
-/// A kind and what can be done with it.
+/// A served resource and its verbs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Served {
-    /// Its name.
     pub key: ResourceKey,
     verbs: Vec<String>,
 }
 
 impl Served {
-    /// Whether something can be done with it.
+    /// Whether the resource supports `verb`.
     pub fn can(&self, verb: &str) -> bool {
         self.verbs.iter().any(|own| own == verb)
     }
@@ -48,7 +47,7 @@ struct Version {
 }
 
 impl Group {
-    /// Its name with each of its versions, the preferred one first.
+    /// The (group, version) pairs, preferred version first.
     fn versions(self) -> impl Iterator<Item = (String, String)> {
         let Self { name, preferred_version: preferred, versions } = self;
         let others: Vec<_> = versions.into_iter().filter(|version| *version != preferred).collect();
@@ -71,15 +70,14 @@ struct Resource {
     verbs: Vec<String>,
 }
 
-/// Kinds that are built in.
 pub fn built_in() -> Vec<Served> {
     let verbs = |verbs: &[&str]| verbs.iter().map(|verb| (*verb).to_owned()).collect();
-    // One object that is served in several versions is found in the one that it is stored as.
+    // A resource that is served in several versions is listed only in its storage version.
     let stored = registry::all().iter().filter(|resource| resource.conversion.is_none());
     stored.map(|resource| Served { key: resource.key, verbs: verbs(resource.verbs) }).collect()
 }
 
-/// One text for ever: names of kinds are few, and the same ones come again.
+/// Interns a string by leaking it once. Resource names are few and recur, so the leak is small.
 fn interned(text: &str) -> &'static str {
     static TEXTS: LazyLock<Mutex<HashSet<&'static str>>> = LazyLock::new(Mutex::default);
     let mut texts = TEXTS.lock();
@@ -91,22 +89,21 @@ fn interned(text: &str) -> &'static str {
     text
 }
 
-/// Kinds that others add, as far as they could be found out.
+/// The possibly partial result of discovering CRDs and aggregated APIs.
 #[derive(Debug, Default)]
 pub struct Added {
-    /// The kinds.
     pub served: Vec<Served>,
-    /// Group versions whose server did not tell, and why.
+    /// The error of each group version whose discovery failed.
     pub failures: BTreeMap<String, String>,
 }
 
 impl Added {
-    /// Whether a kind may still be there although it was not found.
+    /// Whether discovery failed for the resource's group version, so that it may exist without being listed.
     pub fn may_have(&self, key: &ResourceKey) -> bool {
         self.failures.contains_key(&key.api_version())
     }
 
-    /// What is missing, in Kubernetes' words; `None` if nothing is.
+    /// Upstream's message for the discovery failures; `None` if there are none.
     pub fn problem(&self) -> Option<String> {
         if self.failures.is_empty() {
             return None;
@@ -117,8 +114,8 @@ impl Added {
     }
 }
 
-/// Kinds of group versions that are not built in, in their preferred versions, or in another one where that lacks them. A server that does
-/// not answer hides only its own.
+/// Discovers the resources that are not built in, each in the preferred version if that serves it. An unavailable aggregated API
+/// server affects only its own group versions.
 pub async fn added(client: &Client) -> Result<Added, Error> {
     let built_in = || registry::all().iter().map(|resource| resource.key);
     let groups: Groups = get(client, "/apis".to_owned()).await?;
@@ -134,7 +131,7 @@ pub async fn added(client: &Client) -> Result<Added, Error> {
                 let fresh = kinds(&group, &version, found).filter(|kind| seen.insert((kind.key.group, kind.key.plural)));
                 added.served.extend(fresh);
             }
-            // It has gone since it was listed.
+            // The group version was removed after it was listed.
             Err(error) if error.is_not_found() => {}
             Err(error) => {
                 added.failures.insert(format!("{group}/{version}"), error.to_string());
@@ -144,7 +141,7 @@ pub async fn added(client: &Client) -> Result<Added, Error> {
     Ok(added)
 }
 
-/// A resource of a group, in its preferred version or in another one where that lacks it; `None` where nobody serves such a one.
+/// Finds a matching resource in a group, trying the preferred version first. Returns `None` if none is served.
 pub async fn find(client: &Client, group: &str, is: impl Fn(&ResourceKey) -> bool) -> Result<Option<ResourceKey>, Error> {
     if group.is_empty() {
         return Ok(None);
@@ -160,7 +157,7 @@ pub async fn find(client: &Client, group: &str, is: impl Fn(&ResourceKey) -> boo
     Ok(None)
 }
 
-/// The resource of a kind, as an owner reference names it.
+/// Resolves an `apiVersion` and `kind`, as in an owner reference, to a resource.
 pub async fn of_kind(client: &Client, api_version: &str, kind: &str) -> Result<ResourceKey, Error> {
     let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
     let is = |served: &Served| served.key.kind == kind && served.key.group == group;
@@ -185,7 +182,7 @@ fn kinds<'a>(group: &'a str, version: &'a str, found: Resources) -> impl Iterato
     })
 }
 
-/// What was asked for, if it is there.
+/// Maps NotFound to `None`.
 fn there<T>(answer: Result<T, Error>) -> Result<Option<T>, Error> {
     match answer {
         Err(error) if error.is_not_found() => Ok(None),
@@ -204,7 +201,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn kinds_of_others_are_found_and_what_hides_is_told() {
+    fn custom_resources_are_parsed_and_discovery_failures_reported() {
         let document = r#"{"resources": [
             {"name": "foos", "kind": "Foo", "namespaced": true, "verbs": ["delete", "deletecollection", "list", "watch"]},
             {"name": "foos/status", "kind": "Foo", "namespaced": true, "verbs": ["get"]}]}"#;

@@ -17,19 +17,19 @@ use crate::{
 
 context!(Context reads pods);
 
-/// A pod that is still there after this time is not going.
+/// The condition is stale if the pod has not been deleted within this time.
 const STALE: SignedDuration = SignedDuration::from_mins(2);
-/// Reason of a node, which may take its time.
+/// The kubelet's reason. It never goes stale, because that termination can be slow.
 const BY_NODE: &str = "TerminationByKubelet";
 
-/// How long a pod is still believed to be going that nobody has deleted; `None` where nothing says that it is.
+/// Time until an active pod's `DisruptionTarget` condition goes stale; `None` if there is no condition to reset.
 fn stale_in(pod: &Pod, now: Timestamp) -> Option<Duration> {
     let marked = pod.condition("DisruptionTarget").filter(|one| one.status == "True" && one.reason != BY_NODE)?;
     let left = STALE - now.duration_since(marked.last_transition_time.unwrap_or_default());
     pod.is_active().then(|| Duration::try_from(left).unwrap_or_default())
 }
 
-/// Begins to take the condition back from pods that were not deleted after all.
+/// Starts the controller that resets stale conditions on pods that were never deleted.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("stale_pod_disruption");
     let add = Arc::clone(&queue);
@@ -46,13 +46,13 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     })
 }
 
-/// Notes why a pod is going.
+/// Sets the condition, with the reason for the pod's disruption.
 pub async fn mark(context: &BaseContext, pod: &Pod, reason: &str, message: &str) -> Result<(), Error> {
     write(context, pod, Some(("True", reason, message)), false).await
 }
 
-/// Notes that a pod has failed, which nobody else will ever say of it, and why, where it goes for a reason of the cluster's. Whoever
-/// waits for its end, as Jobs do, waits no more. One that has ended stays as it is.
+/// Marks a pod as Failed when no kubelet will, which unblocks controllers that await its termination, such as the Job controller.
+/// `why` sets the condition's reason and message. A terminal pod is left unchanged.
 pub async fn fail(context: &BaseContext, pod: &Pod, why: Option<(&str, &str)>) -> Result<(), Error> {
     if pod.has_ended() {
         return Ok(());
@@ -60,7 +60,7 @@ pub async fn fail(context: &BaseContext, pod: &Pod, why: Option<(&str, &str)>) -
     write(context, pod, why.map(|(reason, message)| ("True", reason, message)), true).await
 }
 
-/// Writes status, reason and message of the condition, and that the pod has failed.
+/// Patches the pod's status. `condition` is status, reason and message; `failed` sets the Failed phase.
 async fn write(context: &BaseContext, pod: &Pod, condition: Option<(&str, &str, &str)>, failed: bool) -> Result<(), Error> {
     let mut conditions = pod.status.conditions.clone();
     if let Some((status, reason, message)) = condition {
@@ -87,7 +87,7 @@ mod tests {
     use crate::testing;
 
     #[test]
-    fn a_disruption_that_did_not_come_is_taken_back() {
+    fn condition_goes_stale_after_two_minutes_only_on_active_pods() {
         let at = |second| Timestamp::from_second(second).unwrap_or_default();
         let pod = |status: &str, reason: &str, phase: &str, deleted: Option<Timestamp>| {
             let condition =
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_pod_that_stays_is_no_target_any_more() {
+    async fn stale_condition_is_reset_to_false() {
         let condition = json!([{"type": "DisruptionTarget", "status": "True", "reason": "EvictionByEvictionAPI",
             "lastTransitionTime": "2026-01-01T00:00:00Z"}]);
         let status = json!({"phase": "Running", "conditions": condition});

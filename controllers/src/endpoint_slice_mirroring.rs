@@ -28,16 +28,16 @@ context!(Context reads endpoint_slices, endpoints, services);
 const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
 /// Label of Endpoints that are not mirrored.
 const SKIP: &str = "endpointslice.kubernetes.io/skip-mirror";
-/// Annotation of Endpoints that are no endpoints but a lock.
+/// Annotation of Endpoints that are used as a leader election lock.
 const LEADER: &str = "control-plane.alpha.kubernetes.io/leader";
-/// Addresses of a subset that are mirrored.
+/// Maximum number of addresses mirrored per subset.
 const ADDRESSES_MAX: usize = 1000;
 
 fn list(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
 }
 
-/// An address in its usual form: people write those of version 6 in several ways, slices have only one.
+/// Canonicalizes an IP address. IPv6 addresses have several spellings, and slices use only the canonical one.
 fn usual(address: &str) -> String {
     address.parse::<IpAddr>().map_or_else(|_| address.to_owned(), |parsed| parsed.to_canonical().to_string())
 }
@@ -52,21 +52,21 @@ fn endpoint(address: &Value, ip: &str, ready: bool) -> Value {
     endpoint
 }
 
-/// An IP address, the UID of what it belongs to, and one of its names.
+/// IP address, target UID and hostname.
 type Identity<'a> = (&'a str, &'a str, &'a str);
 
-/// Addresses, with whether they are ready.
+/// The readiness of each address.
 type Addresses<'a> = BTreeMap<Identity<'a>, bool>;
 
-/// Ports, and the addresses that offer them with whether each is ready.
+/// A set of ports, and the addresses that serve them with their readiness.
 type Subset<'a> = (Vec<&'a Value>, Vec<(&'a Value, bool)>);
 
 fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
-/// The subsets as Kubernetes packs them: ports that the same addresses offer are together, and an address that is said both
-/// to be ready and not to be is not.
+/// Repacks subsets as Kubernetes does: ports served by the same addresses are grouped, and an address listed as both ready and
+/// not ready counts as not ready.
 fn packed(endpoints: &Endpoints) -> Vec<Subset<'_>> {
     let mut known: BTreeMap<Identity<'_>, &Value> = BTreeMap::new();
     let mut offers: Vec<(Option<&Value>, Addresses<'_>)> = Vec::new();
@@ -101,7 +101,7 @@ fn packed(endpoints: &Endpoints) -> Vec<Subset<'_>> {
     packed.collect()
 }
 
-/// The slices' endpoints that mirror some Endpoints.
+/// Converts an Endpoints object to groups of slice endpoints.
 pub fn mirror(endpoints: &Endpoints) -> Vec<Group> {
     let mut groups: BTreeMap<(String, String), Group> = BTreeMap::new();
     for (ports, addresses) in packed(endpoints) {
@@ -135,7 +135,7 @@ fn skipped(endpoints: &Endpoints) -> usize {
     packed(endpoints).iter().map(|(_, addresses)| addresses.len().saturating_sub(ADDRESSES_MAX)).sum()
 }
 
-/// Begins to mirror.
+/// Starts the controller.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("endpoint_slice_mirroring");
     run::enqueue_changed(&context.endpoints, &queue);
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_has_too_many_addresses_is_told_so() {
+    async fn too_many_addresses_record_an_event() {
         let addresses: Vec<_> =
             (0..1002).map(|number| json!({"ip": format!("10.0.{}.{}", number / 200, number % 200)})).collect();
         let meta = json!({"name": "s", "namespace": "n"});
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_annotation_that_is_taken_off_is_taken_off_the_slices_too() {
+    async fn annotation_removed_from_endpoints_is_removed_from_slices() {
         let of = |kind: &str, rest: Value| {
             let mut object = json!({"apiVersion": "v1", "kind": kind, "metadata": {"name": "s", "namespace": "n", "uid": kind}});
             object.as_object_mut().unwrap().extend(rest.as_object().unwrap().clone());

@@ -25,18 +25,16 @@ use crate::{
 
 context!(Context reads endpoints, services, pods);
 
-/// Label of those that are written here.
+/// Label on the Endpoints that this controller manages.
 const MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
 const MANAGER: &str = "endpoint-controller";
-/// Addresses of one object; what is beyond is left out, which an annotation says.
+/// Maximum number of addresses per object. Any excess is dropped, and the `OVER_CAPACITY` annotation is set.
 const ADDRESSES_MAX: usize = 1000;
 const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
 
-/// An Endpoints object.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct Endpoints {
-    /// What all objects have.
     pub metadata: Meta,
     /// Addresses and ports.
     pub subsets: Value,
@@ -61,7 +59,7 @@ fn address(service: &Service, pod: &Pod, ip: &str) -> Value {
     address
 }
 
-/// The subsets that a Service needs, and whether some addresses had to be left out. `pods` are those of its namespace.
+/// Returns a Service's desired subsets and whether they were truncated. `pods` are the pods in its namespace.
 pub fn subsets(service: &Service, pods: &[Arc<Pod>]) -> (Vec<Value>, bool) {
     let family = service.spec.ip_families.first().map_or("IPv4", String::as_str);
     let mut found: BTreeMap<String, (Vec<Value>, Subset)> = BTreeMap::new();
@@ -98,7 +96,7 @@ pub fn subsets(service: &Service, pods: &[Arc<Pod>]) -> (Vec<Value>, bool) {
     };
     let mut subsets = Vec::new();
     for (_, (ports, mut subset)) in found {
-        // Ready ones are worth more.
+        // Within a subset, ready addresses take priority.
         cut(&mut subset.ready);
         cut(&mut subset.unready);
         let mut whole = json!({});
@@ -112,7 +110,7 @@ pub fn subsets(service: &Service, pods: &[Arc<Pod>]) -> (Vec<Value>, bool) {
     (subsets, truncated)
 }
 
-/// Begins to write Endpoints.
+/// Starts the controller.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("endpoint");
     run::enqueue_changed(&context.services, &queue);
@@ -130,7 +128,7 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
 async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     let have = context.endpoints.get(&key.namespace, &key.name);
     let Some(service) = context.services.get(&key.namespace, &key.name) else {
-        // A Service takes its Endpoints along, whoever wrote them.
+        // Endpoints are deleted with their Service, even if they are user-managed.
         let Some(have) = have else { return Ok(None) };
         let options = DeleteOptions::with_uid(&have.metadata.uid);
         return gone(context.client().delete(ENDPOINTS, &key.namespace, &key.name, &options).await).map(|()| None);
@@ -166,9 +164,9 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     let written: Result<Endpoints, _> = match &have {
         Some(have) => {
             body["metadata"]["resourceVersion"] = json!(have.metadata.resource_version);
-            // Without it an update makes anew what went with its Service a moment ago.
+            // Without the UID, the update would recreate Endpoints that were just deleted with their Service.
             body["metadata"]["uid"] = json!(have.metadata.uid);
-            // These are others'.
+            // Preserve the fields that other clients manage.
             body["metadata"]["finalizers"] = json!(have.metadata.finalizers);
             body["metadata"]["ownerReferences"] = json!(have.metadata.owner_references);
             client.update(ENDPOINTS, &key.namespace, &key.name, &body).await
@@ -236,21 +234,21 @@ mod tests {
     }
 
     #[test]
-    fn there_is_a_limit() {
+    fn addresses_are_truncated_at_1000() {
         let pods: Vec<_> = (0..1001).map(|number| pod(number, "True")).collect();
         let (found, truncated) = subsets(&service(json!({})), &pods);
         assert_eq!((found[0]["addresses"].as_array().unwrap().len(), truncated), (1000, true));
     }
 
     #[test]
-    fn headless_services_without_ports_and_all_addresses() {
+    fn headless_service_without_ports_publishes_not_ready_addresses() {
         let (found, _) =
             subsets(&service(json!({"ports": [], "clusterIP": "None", "publishNotReadyAddresses": true})), &[pod(1, "False")]);
         assert_eq!((found[0]["addresses"].as_array().unwrap().len(), found[0].get("ports")), (1, None));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn addresses_go_while_a_service_is_being_deleted_and_finalizers_and_owners_stay() {
+    async fn terminating_service_drops_stale_addresses_but_keeps_finalizers_and_owners() {
         let metadata = json!({"name": "web", "namespace": "n", "deletionTimestamp": "2026-01-01T00:00:00Z"});
         let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": {"selector": {"app": "web"}}});
         let metadata = json!({"name": "web", "namespace": "n", "finalizers": ["a.io/b"], "ownerReferences": [{"uid": "o"}]});

@@ -21,7 +21,7 @@ fn key_of(owner: &Meta) -> OwnerKey {
     (owner.namespace.clone(), owner.uid.clone())
 }
 
-/// For how many pods each owner waits, and until when.
+/// The number of pods that each owner expects, and when the expectation expires.
 #[derive(Default)]
 pub struct Expectations(Mutex<HashMap<OwnerKey, (usize, Instant)>>);
 
@@ -32,7 +32,7 @@ pub struct PendingCreate<'a> {
 }
 
 impl PendingCreate<'_> {
-    /// The pod was made.
+    /// Keeps the expectation, because the create request succeeded.
     pub fn confirm(self) {
         std::mem::forget(self);
     }
@@ -54,7 +54,7 @@ impl Expectations {
         PendingCreate { expectations: self, owner }
     }
 
-    /// How long an owner has yet to wait at most; `None` where it need not. To be asked before its pods are read.
+    /// Time until the owner's expectations expire; `None` if it has none. Call this before reading its pods from the cache.
     pub fn wait_of(&self, owner: &Meta) -> Option<Duration> {
         let (_, until) = *self.0.lock().get(&key_of(owner))?;
         until.checked_duration_since(Instant::now()).filter(|left| !left.is_zero())
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_set_makes_its_pod_once_while_the_watch_stalls() {
+    async fn pod_is_created_once_while_the_watch_stalls() {
         let mut replicas = set("ReplicaSet");
         replicas["spec"]["replicas"] = json!(1);
         for owner in [replicas, set("DaemonSet")] {
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_set_that_waits_for_its_pod_still_sees_to_its_status() {
+    async fn status_is_updated_while_expectations_are_pending() {
         let mut replicas = set("ReplicaSet");
         replicas["spec"]["replicas"] = json!(1);
         for (owner, status) in [
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_owner_waits_for_what_was_made_and_not_for_ever() {
+    async fn expectation_ends_on_failure_watch_event_or_timeout() {
         let (expectations, owner) = (Expectations::default(), Meta::default());
         drop(expectations.expect_create(&owner));
         assert_eq!(expectations.wait_of(&owner), None, "it was refused");

@@ -135,59 +135,39 @@ informers! {
     pods: Pod = PODS, all(), indexers::pod_keys;
     /// ReplicaSets, by owner.
     replica_sets: Workload = REPLICA_SETS, all(), indexers::owner_keys;
-    /// ReplicationControllers.
     replication_controllers: ReplicationController = REPLICATION_CONTROLLERS, all(), indexers::no_keys;
-    /// Deployments.
     deployments: Workload = DEPLOYMENTS, all(), indexers::no_keys;
-    /// DaemonSets.
     daemon_sets: DaemonSet = DAEMON_SETS, all(), indexers::no_keys;
-    /// StatefulSets.
     stateful_sets: StatefulSet = STATEFUL_SETS, all(), indexers::no_keys;
     /// ControllerRevisions, by owner.
     controller_revisions: ControllerRevision = CONTROLLER_REVISIONS, all(), indexers::owner_keys;
     /// Jobs, by owner.
     jobs: Job = JOBS, all(), indexers::owner_keys;
-    /// CronJobs.
     cron_jobs: CronJob = CRON_JOBS, all(), indexers::no_keys;
-    /// PodDisruptionBudgets.
     budgets: PodDisruptionBudget = POD_DISRUPTION_BUDGETS, all(), indexers::no_keys;
-    /// ResourceQuotas.
     quotas: ResourceQuota = RESOURCE_QUOTAS, all(), indexers::no_keys;
-    /// HorizontalPodAutoscalers.
     autoscalers: HorizontalPodAutoscaler = HORIZONTAL_POD_AUTOSCALERS, all(), indexers::no_keys;
-    /// Services.
     services: Service = SERVICES, all(), indexers::no_keys;
-    /// EndpointSlices.
     endpoint_slices: Slice = ENDPOINT_SLICES, all(), indexers::service_keys;
-    /// Endpoints.
     endpoints: Endpoints = ENDPOINTS, all(), indexers::no_keys;
-    /// Namespaces.
     namespaces: Namespace = NAMESPACES, all(), indexers::no_keys;
-    /// ServiceAccounts.
     service_accounts: Bare = SERVICE_ACCOUNTS, all(), indexers::no_keys;
     /// ConfigMaps that hold the root CA certificate.
     config_maps: ConfigMap = CONFIG_MAPS, named(ROOT_CA), indexers::no_keys;
-    /// ServiceCIDRs.
     service_cidrs: ServiceCidr = SERVICE_CIDRS, all(), indexers::no_keys;
-    /// IPAddresses.
     ip_addresses: IpAddress = IP_ADDRESSES, all(), indexers::no_keys;
-    /// Nodes.
     nodes: Node = NODES, all(), indexers::no_keys;
     /// Leases of nodes.
     leases: Lease = LEASES, within("kube-node-lease"), indexers::no_keys;
     /// PersistentVolumes, by claim and by CSI volume handle.
     volumes: Volume = PERSISTENT_VOLUMES, all(), indexers::volume_keys;
-    /// PersistentVolumeClaims.
     claims: Claim = PERSISTENT_VOLUME_CLAIMS, all(), indexers::no_keys;
     /// ResourceClaims, by owner and by the pools of their devices.
     resource_claims: ResourceClaim = RESOURCE_CLAIMS, all(), indexers::claim_keys;
     /// ResourceSlices, by pool.
     device_slices: DeviceSlice = RESOURCE_SLICES, all(), indexers::device_slice_keys;
-    /// StorageClasses.
     storage_classes: StorageClass = STORAGE_CLASSES, all(), indexers::no_keys;
-    /// VolumeAttributesClasses.
     attributes_classes: Bare = VOLUME_ATTRIBUTES_CLASSES, all(), indexers::no_keys;
-    /// CSIDrivers.
     storage_drivers: Driver = CSI_DRIVERS, all(), indexers::no_keys;
     /// VolumeAttachments, by node and by volume.
     attachments: Attachment = VOLUME_ATTACHMENTS, all(), indexers::attachment_keys;

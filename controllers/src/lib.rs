@@ -66,32 +66,32 @@ use futures::future::BoxFuture;
 use kontiki_client::{Client, leader};
 use tokio_util::sync::CancellationToken;
 
-/// What the controllers need.
+/// Configuration of the controller manager.
 #[derive(Clone)]
 pub struct Options {
-    /// The API, as `system:kube-controller-manager`.
+    /// Authenticated as `system:kube-controller-manager`.
     pub client: Client,
-    /// Who asks for the Lease; unique.
+    /// Unique holder identity for leader election.
     pub identity: String,
-    /// Certificate of the API's authority, PEM.
+    /// The API server's CA certificate, in PEM.
     pub root_ca: String,
-    /// Signs certificates; without it requests for them wait.
+    /// Signs CSRs. Without it, no certificates are issued.
     pub signer: Option<std::sync::Arc<certificates::Signer>>,
-    /// Networks of pods, of which each node gets a part: one, or one of each family.
+    /// Cluster CIDRs from which nodes get their pod CIDRs: one, or one per IP family.
     pub pod_networks: Vec<node_ipam::Network>,
-    /// How long a token in a Secret that nobody has asked for may lie unused.
+    /// How long an auto-generated ServiceAccount token Secret may go unused before it is cleaned up.
     pub legacy_token_clean_up_period: Duration,
     /// Settings of the Vertical Pod Autoscaler; `None` disables it.
     pub vertical_autoscaler: Option<vertical_autoscaler::Settings>,
-    /// How long a node may be silent before it counts as not ready.
+    /// How long a node may go without a heartbeat before it counts as not ready.
     pub node_monitor_grace_period: Duration,
-    /// How fast pods are driven away from nodes that are not ready.
+    /// Rate limits for evicting pods from nodes that are not ready.
     pub eviction_rates: node_lifecycle::Rates,
-    /// When the pods of an unreachable node are replaced, unless an annotation says otherwise.
+    /// Delay before the pods of an unreachable node are replaced. An annotation can override it.
     pub failover_after: failover::Delay,
 }
 
-/// Campaigns for the Lease, and runs every controller while it holds it; ends with `cancel`.
+/// Takes part in leader election and runs every controller while leading. Returns when `cancel` fires.
 pub fn run(options: Options, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let lease = leader::LeaderOptions::new("kube-controller-manager", &options.identity);

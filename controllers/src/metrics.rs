@@ -52,7 +52,7 @@ static EVICTIONS: LazyLock<Family<ZoneLabels, Counter>> = LazyLock::new(Family::
 static SCALINGS: LazyLock<Family<ScaleLabels, Counter>> = LazyLock::new(Family::default);
 static SCALING_SECONDS: LazyLock<Family<ScaleLabels, Histogram>> = LazyLock::new(|| histograms(|| doubling(0.001, 15)));
 
-/// Makes them part of a process's `/metrics`.
+/// Registers the metrics for `/metrics`.
 pub fn register(registry: &mut Registry) {
     registry.register("job_controller_job_syncs", "Number of Job syncs by result", SYNCS.clone());
     registry.register("job_controller_job_sync_duration_seconds", "Duration of a Job sync", SYNC_SECONDS.clone());
@@ -76,7 +76,7 @@ fn mode(indexed: bool) -> &'static str {
     if indexed { "Indexed" } else { "NonIndexed" }
 }
 
-/// One look at a Job; it has failed unless it says otherwise before it is dropped.
+/// Records one Job sync when dropped. The result is `error` unless `succeed` was called.
 pub(crate) struct JobSync {
     labels: SyncLabels,
     began: Instant,
@@ -88,7 +88,7 @@ impl JobSync {
         Self { labels, began: Instant::now() }
     }
 
-    /// Pods were made or taken away.
+    /// Sets the `action` label from the numbers of pods created and deleted.
     pub(crate) fn changed_pods(&mut self, created: usize, deleted: usize) {
         if deleted > 0 {
             self.labels.action = "pods_deleted";
@@ -109,13 +109,13 @@ impl Drop for JobSync {
     }
 }
 
-/// A Job has ended.
+/// Counts a finished Job.
 pub(crate) fn job_finished(indexed: bool, success: bool, reason: &str) {
     let result = if success { "succeeded" } else { "failed" };
     FINISHED.get_or_create(&FinishLabels { completion_mode: mode(indexed), reason: reason.to_owned(), result }).inc();
 }
 
-/// So many more pods of a Job are in its numbers than before.
+/// Counts the pods that were just added to a Job's status counters.
 pub(crate) fn job_pods_finished(indexed: bool, succeeded: i64, failed: i64) {
     for (result, count) in [("succeeded", succeeded), ("failed", failed)] {
         if let Ok(count @ 1..) = u64::try_from(count) {
@@ -124,17 +124,17 @@ pub(crate) fn job_pods_finished(indexed: bool, succeeded: i64, failed: i64) {
     }
 }
 
-/// A Job was due so long ago when it was made.
+/// Records the delay between a Job's scheduled time and its creation.
 pub(crate) fn cron_job_started(late: Duration) {
     SKEW.observe(late.as_secs_f64());
 }
 
-/// Pods are driven away from a node of that zone.
+/// Counts a node in `zone` that was tainted for eviction.
 pub(crate) fn node_evicted(zone: String) {
     EVICTIONS.get_or_create(&ZoneLabels { zone }).inc();
 }
 
-/// An autoscaler was looked at; `change` is by how many replicas its target was scaled.
+/// Records an HPA reconciliation. `change` is the change in the target's replica count.
 pub(crate) fn autoscaler_reconciled(change: i64, failed: bool, began: Instant) {
     let action = match change {
         0 => "none",

@@ -26,47 +26,41 @@ use crate::{
 
 context!(Context reads namespaces);
 
-/// How soon, and how late, a namespace that still holds something is looked at again.
+/// Minimum and maximum requeue delay for a namespace that is not empty yet.
 const AGAIN: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(8));
-/// The finalizer that is ours.
+/// The finalizer that this controller removes.
 const FINALIZER: &str = "kubernetes";
 
-/// A Namespace.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct Namespace {
-    /// What all objects have.
     pub metadata: Meta,
-    /// Who must agree before it goes.
     pub spec: NamespaceSpec,
-    /// What is.
     pub status: Value,
 }
 
-/// Finalizers of a Namespace.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct NamespaceSpec {
-    /// Their names.
     pub finalizers: Vec<String>,
 }
 
 objects!(Namespace);
 
-/// What was found while a namespace was emptied.
+/// The result of one attempt to empty a namespace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
-    /// Why kinds could not be found out.
+    /// The discovery error, if any.
     pub discovery: Option<String>,
-    /// Why content could not be deleted.
+    /// Errors from deleting content.
     pub failures: Vec<String>,
-    /// Objects left, by `resource.group`.
+    /// Number of remaining objects, by `resource.group`.
     pub remaining: BTreeMap<String, usize>,
-    /// Objects that finalizers hold, by finalizer.
+    /// Number of remaining objects, by finalizer.
     pub finalizers: BTreeMap<String, usize>,
 }
 
-/// What is left of one kind.
+/// Counts of the remaining objects of one kind.
 #[derive(Debug, Default)]
 struct Left {
     objects: usize,
@@ -87,7 +81,7 @@ impl Progress {
     }
 }
 
-/// Conditions in order, and what they say when all is well.
+/// The condition types in order, each with its reason and message on success.
 const CONDITIONS: [(&str, &str, &str); 5] = [
     ("NamespaceDeletionDiscoveryFailure", "ResourcesDiscovered", "All resources successfully discovered"),
     ("NamespaceDeletionGroupVersionParsingFailure", "ParsedGroupVersions", "All legacy kube types successfully parsed"),
@@ -96,7 +90,7 @@ const CONDITIONS: [(&str, &str, &str); 5] = [
     ("NamespaceFinalizersRemaining", "ContentHasNoFinalizers", "All content-preserving finalizers finished"),
 ];
 
-/// The conditions that follow from what was found.
+/// Computes the namespace's conditions from the deletion progress.
 pub fn report(before: &[Condition], progress: &Progress, now: Timestamp) -> Vec<Condition> {
     let joined = |counts: &BTreeMap<String, usize>, between: &str| {
         counts.iter().map(|(name, count)| format!("{name} {between} {count} resource instances")).collect::<Vec<_>>().join(", ")
@@ -128,7 +122,7 @@ pub fn report(before: &[Condition], progress: &Progress, now: Timestamp) -> Vec<
     after
 }
 
-/// Begins to empty namespaces that are deleted.
+/// Starts the controller.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("namespace");
     let add = Arc::clone(&queue);
@@ -150,7 +144,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     if !context.namespaces.get("", name).is_some_and(|namespace| namespace.waits_for_us()) {
         return Ok(None);
     }
-    // Content is deleted by the namespace's name, which a new one may have by now.
+    // Bypass the cache: content is deleted by namespace name, and the namespace may have been recreated.
     let object: Value = match client.get(NAMESPACES, "", name).await {
         Err(error) if error.is_not_found() => return Ok(None),
         found => found?,
@@ -167,19 +161,20 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     if !is_empty {
         return Ok(Some(again(namespace.metadata.deletion_timestamp, Timestamp::now())));
     }
-    // With its version, so that no finalizer comes back that another has taken off meanwhile.
+    // Keep the resourceVersion, so that the update cannot restore a finalizer that another client has just removed.
     let mut object = written?.unwrap_or(object);
     let others: Vec<_> = namespace.spec.finalizers.iter().filter(|one| *one != FINALIZER).collect();
     object["spec"]["finalizers"] = json!(others);
     gone(client.update_subresource::<Value>(NAMESPACES, "", name, "finalize", &object).await.map(drop)).map(|()| None)
 }
 
-/// Deletes the pods of a namespace, and all else once they are gone; says whether nothing can be left, and what is to be told.
+/// Deletes a namespace's pods and, once they are gone, all other content. Returns whether it is known to be empty, and the
+/// progress to report.
 async fn empty_all(client: &Client, namespace: &str) -> (bool, Progress) {
     let mut progress = Progress::default();
     let pods = empty(client, PODS, true, namespace).await;
     if pods.as_ref().is_ok_and(|left| left.objects > 0) {
-        // As long as there are pods nothing else is touched, nor told.
+        // While pods remain, nothing else is deleted or reported.
         return (false, progress);
     }
     progress.note(PODS, pods);
@@ -202,13 +197,13 @@ async fn empty_all(client: &Client, namespace: &str) -> (bool, Progress) {
     (progress == Progress::default(), progress)
 }
 
-/// How soon to look again, by when the namespace was deleted: what has not gone for long is not about to go.
+/// The requeue delay. It grows with the time since deletion, because long-stuck content is unlikely to disappear soon.
 fn again(deleted: Option<Timestamp>, now: Timestamp) -> Duration {
     let age = Duration::try_from(now.duration_since(deleted.unwrap_or(now))).unwrap_or_default();
     (age / 10).clamp(AGAIN.0, AGAIN.1)
 }
 
-/// Deletes all objects of a kind, at once or, where its server cannot do that, one by one; returns what is left of them.
+/// Deletes all objects of a kind with `deletecollection`, or individually if that is unsupported. Counts the remaining objects.
 async fn empty(client: &Client, kind: ResourceKey, at_once: bool, namespace: &str) -> Result<Left, Error> {
     let body = br#"{"propagationPolicy":"Background"}"#.as_slice();
     let delete_all = async || client.request(Method::DELETE, kind.path(namespace, ""), "application/json", body.into()).await;
@@ -229,12 +224,12 @@ async fn empty(client: &Client, kind: ResourceKey, at_once: bool, namespace: &st
     Ok(left)
 }
 
-/// Looks at each object, page by page. A kind that is not there any more, or cannot be listed, has none.
+/// Visits each object of a paginated list. A kind that is not served or does not support `list` counts as empty.
 async fn each_object(client: &Client, kind: ResourceKey, namespace: &str, mut look: impl FnMut(Meta)) -> Result<(), Error> {
     if_served(pagination::each(client, kind, namespace, "", |object: Bare| look(object.metadata)).await).map(drop)
 }
 
-/// An answer, unless the server has no such thing or no such verb for it.
+/// Maps a 404 or 405 response to `None`.
 fn if_served<T>(answer: Result<T, Error>) -> Result<Option<T>, Error> {
     match answer {
         Err(error) if error.status().is_some_and(|status| matches!(status.code, 404 | 405)) => Ok(None),
@@ -252,7 +247,7 @@ mod tests {
             "metadata": {"name": "n", "deletionTimestamp": "2026-01-01T00:00:00Z", "labels": {"of": "me"}}})
     }
 
-    /// How often a path is asked for while a namespace ends, where a group has these versions, each with these resources.
+    /// Counts the requests to `path` while a namespace terminates, given an API group with these versions and resources.
     async fn asked(versions: [(&'static str, &'static str, Value); 2], more: (&'static str, Value), path: &str) -> usize {
         let names = json!([{"version": versions[0].0}, {"version": versions[1].0}]);
         let group = json!({"name": "example.com", "preferredVersion": names[0], "versions": names});
@@ -266,7 +261,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_only_an_older_version_of_a_group_has_goes_with_its_namespace() {
+    async fn resource_served_only_in_an_older_version_is_deleted() {
         let verbs = ["delete", "deletecollection", "list"];
         for (path, is_enabled) in
             [("v1/namespaces/n/new", true), ("v1alpha1/namespaces/n/old", true), ("v1alpha1/namespaces/n/new", false)]
@@ -281,7 +276,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_cannot_be_deleted_at_once_is_deleted_one_by_one() {
+    async fn resource_without_deletecollection_is_deleted_individually() {
         let versions = [
             ("v1", "/apis/example.com/v1", json!([resource("singles", &["delete", "list"])])),
             ("v2", "/apis/example.com/v2", json!([])),
@@ -291,9 +286,9 @@ mod tests {
         assert!(asked(versions, singles, "/apis/example.com/v1/namespaces/n/singles/a").await > 0);
     }
 
-    /// Method: this API deletes no whole collection, so the pod stays as one does that takes its time.
+    /// The fake API server does not implement `deletecollection`, so the pod remains like one that is slow to terminate.
     #[tokio::test(start_paused = true)]
-    async fn nothing_else_is_touched_while_a_namespace_has_pods() {
+    async fn other_content_is_not_deleted_while_pods_remain() {
         let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "a", "namespace": "n"},
             "spec": {"containers": [{"name": "c", "image": "i"}]}});
         for (has_pod, plural, is_enabled) in [(true, "pods", true), (true, "configmaps", false), (false, "configmaps", true)] {
@@ -305,14 +300,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_new_namespace_of_the_same_name_keeps_what_it_has() {
+    async fn recreated_namespace_keeps_its_content() {
         let new = json!({"metadata": {"name": "n", "uid": "new"}, "spec": {"finalizers": [FINALIZER]}});
         let (documents, time) = ([("/api/v1/namespaces/n", new)], Duration::from_secs(1));
         assert_eq!(testing::requests_within(&[start], [ending()], documents, time, "/api/v1/namespaces/n/pods").await, 0);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_empty_namespace_loses_our_finalizer_and_nothing_else() {
+    async fn finalizing_removes_only_the_kubernetes_finalizer() {
         let is_let_go = |namespace: &Value| {
             namespace["spec"]["finalizers"] == json!(["example.com/other"]) && namespace["metadata"]["labels"]["of"] == "me"
         };
@@ -321,7 +316,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_server_that_will_not_delete_at_once_after_all_is_asked_one_by_one() {
+    async fn rejected_deletecollection_falls_back_to_individual_deletes() {
         let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a", "namespace": "n"}});
         let refusal = json!({"kind": "Status", "code": 405, "reason": "MethodNotAllowed"});
         let (documents, path) = ([("DELETE /api/v1/namespaces/n/configmaps", refusal)], "/api/v1/namespaces/n/configmaps/a");
@@ -329,7 +324,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_is_added_to_a_built_in_group_goes_with_its_namespace() {
+    async fn resource_added_to_a_built_in_group_is_deleted() {
         let versions = json!([{"version": "v1"}, {"version": "v9"}]);
         let group = json!({"name": "networking.k8s.io", "preferredVersion": versions[0], "versions": versions});
         let resources = json!({"resources": [resource("nets", &["delete", "deletecollection", "list"])]});
@@ -339,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn what_holds_a_namespace_up_for_long_is_looked_at_seldom() {
+    fn requeue_delay_grows_with_time_since_deletion() {
         let at = |second| Timestamp::from_second(second).unwrap_or_default();
         for (age, wanted) in [(0, 500), (4, 500), (20, 2000), (80, 8000), (100_000, 8000)] {
             assert_eq!(again(Some(at(100)), at(100 + age)), Duration::from_millis(wanted), "after {age} s");
@@ -347,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn conditions_say_what_holds_a_namespace_up() {
+    fn conditions_report_deletion_blockers() {
         let mut progress = Progress::default();
         let at = Timestamp::UNIX_EPOCH;
         let well = report(&[], &progress, at);

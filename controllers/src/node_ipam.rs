@@ -24,10 +24,10 @@ use crate::{
 
 context!(Context reads nodes);
 
-/// Most bits by which a node's part is smaller than a network of IPv6, as in Kubernetes.
+/// Maximum difference between the node mask size and the prefix length of an IPv6 cluster CIDR, as in Kubernetes.
 const PARTS_BITS_MAX: u8 = 16;
 
-/// The pod network of a family, cut into parts.
+/// The cluster CIDR of one IP family, and its node mask size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Network {
     whole: Cidr,
@@ -35,7 +35,7 @@ pub struct Network {
 }
 
 impl Network {
-    /// Reads `address/prefix`; parts have prefixes of length `mask`, and at least four addresses.
+    /// Parses `address/prefix`. The node mask must fit the CIDR and leave at least four addresses per node.
     fn parse(cidr: &str, masks: Masks) -> Option<Self> {
         let whole = Cidr::parse(cidr)?;
         let (mask, mask_max, bits_max) = if whole.is_v6() { (masks.v6, 126, PARTS_BITS_MAX) } else { (masks.v4, 30, 30) };
@@ -43,14 +43,15 @@ impl Network {
         (is_sound && mask - whole.prefix() <= bits_max).then_some(Self { whole, mask })
     }
 
-    /// The places of the first and the last address that a range has of the network, if it has any.
+    /// The offsets of the first and last address of `range` within the cluster CIDR; `None` if they do not overlap.
     fn span(&self, range: Cidr) -> Option<(u128, u128)> {
         let range = if range.strictly_contains(self.whole) { self.whole } else { range };
         let first = self.whole.place(range.network())?;
         Some((first, first + (1_u128 << range.host_bits()) - 1))
     }
 
-    /// The first part of which nothing is taken: nodes may have ranges of other sizes, by hand or from before.
+    /// The first subnet that overlaps nothing in `taken`. Existing pod CIDRs may have other sizes, if set manually or with
+    /// another mask.
     fn free(&self, taken: &BTreeSet<String>) -> Option<String> {
         let parts_bits = self.mask - self.whole.prefix();
         let part_bits = self.whole.host_bits() - parts_bits;
@@ -66,16 +67,14 @@ impl Network {
     }
 }
 
-/// Lengths of the prefixes of nodes' parts.
+/// Prefix lengths of the nodes' pod CIDRs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Masks {
-    /// Of an IPv4 network.
     pub v4: u8,
-    /// Of an IPv6 network.
     pub v6: u8,
 }
 
-/// Reads the pod network: one, or two of different families separated by a comma. A mistake is told with what to do.
+/// Parses `--cluster-cidr`: one CIDR, or two of different families separated by a comma. The error describes the expected format.
 pub fn networks(cidrs: &str, masks: Masks) -> Result<Vec<Network>, String> {
     let one = |cidr: &str| {
         Network::parse(cidr.trim(), masks).ok_or_else(|| {
@@ -94,10 +93,11 @@ pub fn networks(cidrs: &str, masks: Masks) -> Result<Vec<Network>, String> {
     }
 }
 
-/// Parts that nodes were offered and are not seen to have yet, by node. A write that has failed may have been done all the same.
+/// Pod CIDRs that are reserved but not in the cache yet, by node. They stay reserved after a failed write, which may have been
+/// applied.
 type Given = Mutex<HashMap<String, Vec<String>>>;
 
-/// Begins to give nodes their parts.
+/// Starts the controller.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("node_ipam");
     run::enqueue_changed(&context.nodes, &queue);
@@ -111,7 +111,7 @@ async fn run(context: Arc<Context>, queue: Queue, cancel: CancellationToken) {
     run::run(queue, "node_ipam", cancel, reconcile).await;
 }
 
-/// The parts for a node: those that it was offered before, else free ones.
+/// Returns the pod CIDRs reserved for a node, reserving free ones if it has none.
 fn offer(context: &Context, networks: &[Network], given: &Given, node: &str) -> Option<Vec<String>> {
     let mut given = given.lock();
     if let Some(parts) = given.get(node) {
@@ -157,7 +157,7 @@ mod tests {
     const MASKS: Masks = Masks { v4: 24, v6: 64 };
 
     #[test]
-    fn parts_are_given_in_order_and_never_twice() {
+    fn pod_cidrs_are_allocated_in_order_without_duplicates() {
         let networks = networks("10.244.0.0/22,fd00:10:244::/62", MASKS).unwrap();
         let mut taken = BTreeSet::from(["10.244.1.0/24".to_owned(), "fd00:10:244::/64".to_owned()]);
         let mut given = Vec::new();
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_part_shares_no_address_with_a_range_of_another_size() {
+    fn pod_cidr_does_not_overlap_ranges_of_other_sizes() {
         let network = networks("10.244.0.0/22", MASKS).unwrap()[0];
         let free = |taken: &[&str]| network.free(&taken.iter().map(|range| (*range).to_owned()).collect());
         assert_eq!(free(&["10.244.0.0/23"]).as_deref(), Some("10.244.2.0/24"));
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_part_that_a_node_may_have_got_is_not_given_to_another() {
+    async fn pod_cidr_stays_reserved_after_a_timed_out_write() {
         fn in_turn(context: &Arc<Context>, _: CancellationToken) -> BoxFuture<'static, ()> {
             let context = Arc::clone(context);
             Box::pin(async move {
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn networks_that_cannot_be_cut_are_refused() {
+    fn invalid_cluster_cidrs_are_rejected() {
         let refused = ["10.0.0.0/25", "fd00::/47", "", "10.0.0.0/16,", "10.0.0.0/16,10.1.0.0/16"];
         for cidrs in refused {
             assert!(networks(cidrs, MASKS).unwrap_err().contains("--cluster-cidr"), "{cidrs}");

@@ -21,7 +21,7 @@ context!(Context reads nodes);
 
 /// Key of both the taint and the label.
 const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
-/// Labels that old manifests know under other names, and these: they say the same.
+/// Stable labels and their deprecated aliases, which old manifests still use.
 const RENAMED: [(&str, &str); 2] =
     [("kubernetes.io/os", "beta.kubernetes.io/os"), ("kubernetes.io/arch", "beta.kubernetes.io/arch")];
 
@@ -37,7 +37,7 @@ pub fn missing(node: &Node) -> Map<String, Value> {
     role.into_iter().chain(renamed).collect()
 }
 
-/// Begins to label servers.
+/// Starts the controller.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("node_role");
     run::enqueue_changed(&context.nodes, &queue);
@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn servers_get_their_label_once() {
+    fn control_plane_taint_adds_role_label_once() {
         let taint = json!([{"key": CONTROL_PLANE, "effect": "NoSchedule"}]);
         assert_eq!(missing_of(taint.clone(), json!({})), json!({CONTROL_PLANE: ""}));
         assert_eq!(missing_of(taint, json!({CONTROL_PLANE: ""})), json!({}));
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn old_manifests_find_nodes_by_old_labels() {
+    fn os_label_is_copied_to_its_beta_name() {
         let old = json!({"beta.kubernetes.io/os": "linux"});
         assert_eq!(missing_of(json!([]), json!({"kubernetes.io/os": "linux"})), old);
         assert_eq!(missing_of(json!([]), json!({"kubernetes.io/os": "linux", "beta.kubernetes.io/os": "other"})), old);

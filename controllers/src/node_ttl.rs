@@ -16,17 +16,17 @@ use crate::{
 context!(Context reads nodes);
 
 const TTL: &str = "node.alpha.kubernetes.io/ttl";
-/// From so many nodes down, up to so many: seconds. Overlaps keep clusters at a border from changing to and fro.
+/// Minimum nodes, maximum nodes, TTL in seconds. The ranges overlap so that the TTL does not flap at a boundary.
 const STEPS: [(usize, usize, u32); 5] = [(0, 100, 0), (90, 500, 15), (450, 1000, 30), (900, 2000, 60), (1800, usize::MAX, 300)];
 
-/// Seconds for a cluster of so many nodes where they are `now` so many.
+/// The TTL in seconds for a cluster of `nodes` nodes. `now` is the current TTL.
 pub fn seconds(now: Option<u32>, nodes: usize) -> u32 {
     let fits = |(from, to, _): &&(usize, usize, u32)| (*from..=*to).contains(&nodes);
     let kept = STEPS.iter().filter(fits).find(|(_, _, seconds)| now == Some(*seconds));
     kept.or_else(|| STEPS.iter().find(fits)).map_or(0, |(_, _, seconds)| *seconds)
 }
 
-/// Begins to annotate nodes.
+/// Starts the controller.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("node_ttl");
     run::enqueue_changed(&context.nodes, &queue);
@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn larger_clusters_rely_longer() {
+    fn ttl_grows_with_cluster_size() {
         let cases = [(None, 1, 0), (None, 95, 0), (Some(15), 95, 15), (Some(15), 89, 0), (None, 101, 15), (None, 5000, 300)];
         for (now, nodes, wanted) in cases {
             assert_eq!(seconds(now, nodes), wanted, "{now:?} {nodes}");

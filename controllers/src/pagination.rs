@@ -4,10 +4,10 @@ use kontiki_api::resources::ResourceKey;
 use kontiki_client::{Client, Error, ListParams};
 use serde::de::DeserializeOwned;
 
-/// Objects that are read at a time.
+/// Objects per list request.
 const PAGE: u32 = 500;
 
-/// Looks at each object, page by page. An empty `namespace` or `field_selector` means all.
+/// Calls `look` for each object, page by page. An empty `namespace` or `field_selector` matches everything.
 pub async fn each<T: DeserializeOwned>(
     client: &Client,
     key: ResourceKey,

@@ -19,25 +19,23 @@ use crate::{
     shared_informer::SharedInformer,
 };
 
-/// Most pods created or deleted in one go.
+/// Maximum number of pods created or deleted in one sync.
 pub const BURST_MAX: usize = 500;
 
-/// A controller that manages objects.
+/// An object that is the controller of other objects.
 #[derive(Clone, Copy)]
 pub struct Owner<'a> {
-    /// Its kind.
     pub key: ResourceKey,
-    /// Itself.
     pub meta: &'a Meta,
 }
 
 impl Owner<'_> {
-    /// It, as an event names it.
+    /// A reference to the owner, for events.
     pub fn reference(&self) -> ObjectReference {
         reference(self.meta, self.key)
     }
 
-    /// Records an event about it, as its own controller.
+    /// Records an event on the owner, with its kind's controller as the source.
     pub fn record_event(&self, context: &BaseContext, type_: EventType, reason: &str, message: impl Into<String>) {
         let component = match self.key.kind {
             "ReplicaSet" => "replicaset-controller",
@@ -53,7 +51,7 @@ impl Owner<'_> {
         context.recorder.by(component).event(&self.reference(), type_, reason, message);
     }
 
-    /// Whether the API still has this very owner and does not delete it: the picture may be older than that.
+    /// Whether the owner still exists with the same UID and is not terminating. Bypasses the cache, which may be stale.
     pub async fn is_live(&self, context: &BaseContext) -> Result<bool, Error> {
         match context.client().get::<Bare>(self.key, &self.meta.namespace, &self.meta.name).await {
             Ok(fresh) => Ok(fresh.metadata.uid == self.meta.uid && !fresh.metadata.is_deleted()),
@@ -62,7 +60,7 @@ impl Owner<'_> {
         }
     }
 
-    /// It, as what it manages names it.
+    /// The controller `OwnerReference` to put on dependents.
     pub fn controller(&self) -> Value {
         json!({
             "apiVersion": self.key.api_version(), "kind": self.key.kind, "name": self.meta.name, "uid": self.meta.uid,
@@ -71,7 +69,7 @@ impl Owner<'_> {
     }
 }
 
-/// An object, as an event names it.
+/// A reference to an object, for events.
 pub fn reference(meta: &Meta, key: ResourceKey) -> ObjectReference {
     ObjectReference {
         api_version: key.api_version(),
@@ -83,18 +81,18 @@ pub fn reference(meta: &Meta, key: ResourceKey) -> ObjectReference {
     }
 }
 
-/// Which objects belong to a controller, and which come and go.
+/// The objects that a controller keeps, adopts and releases.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Claim<T> {
-    /// Those that are its own and selected, adopted ones not among them.
+    /// Already owned, and matching the selector.
     pub own: Vec<Arc<T>>,
-    /// Those without a controller that are selected.
+    /// Orphans that match the selector.
     pub adopt: Vec<Arc<T>>,
-    /// Own ones that are selected no longer.
+    /// Owned, but not matching the selector.
     pub release: Vec<Arc<T>>,
 }
 
-/// Sorts what lies near a controller. One that is being deleted adopts and releases nothing.
+/// Classifies a controller's own objects and the orphans in its namespace. A terminating owner adopts and releases nothing.
 pub fn claim<T: Object>(owner: &Meta, near: Vec<Arc<T>>, selects: impl Fn(&T) -> bool) -> Claim<T> {
     let mut claim = Claim { own: Vec::new(), adopt: Vec::new(), release: Vec::new() };
     for object in near {
@@ -110,7 +108,8 @@ pub fn claim<T: Object>(owner: &Meta, near: Vec<Arc<T>>, selects: impl Fn(&T) ->
     claim
 }
 
-/// Carries a claim out; `finalizers` are put on what is adopted. Returns what then belongs to the controller.
+/// Applies a claim, adding `finalizers` to adopted objects and removing them from released ones. Returns the objects owned
+/// afterwards.
 pub async fn adopt_and_release<T: Object>(
     context: &BaseContext,
     owner: Owner<'_>,
@@ -132,9 +131,9 @@ pub async fn adopt_and_release<T: Object>(
     if claim.adopt.is_empty() {
         return Ok(own);
     }
-    // Nobody may adopt after being deleted.
+    // A deleted owner must not adopt.
     if !owner.is_live(context).await? {
-        // To go on without the orphans would be to replace them.
+        // Fail, or the caller would create replacements for the orphans.
         let conflict = Status::conflict(owner.key.group, owner.key.plural, &owner.meta.name, "it has been deleted");
         return Err(Error::Status(Box::new(conflict)));
     }
@@ -147,7 +146,7 @@ pub async fn adopt_and_release<T: Object>(
         let patch = Patch::Strategic(json!({ "metadata": metadata }));
         match client.patch::<Value>(key, &meta.namespace, &meta.name, None, patch).await {
             Ok(_) => own.push(object),
-            // Gone, or made anew under the same name.
+            // Deleted, or recreated with the same name.
             Err(error) if error.is_not_found() || error.status().is_some_and(|status| status.code == 422) => {}
             Err(error) => return Err(error),
         }
@@ -193,8 +192,8 @@ pub async fn create(context: &BaseContext, cache: &SharedInformer<Pod>, owner: O
     }
 }
 
-/// Creates pods in batches that double, so that a mistake that concerns all is made only once. Returns how many came
-/// to be, and what went wrong first.
+/// Creates pods in doubling batches (slow start), so that an error that affects all of them costs one request. Returns the number
+/// created and the first error.
 pub async fn create_all(
     context: &BaseContext,
     cache: &SharedInformer<Pod>,
@@ -215,7 +214,7 @@ pub async fn create_all(
     (made, Ok(()))
 }
 
-/// Deletes a pod and waits until the reflector shows that it goes.
+/// Deletes a pod and waits briefly for the cache to reflect the deletion.
 pub async fn delete(context: &BaseContext, cache: &SharedInformer<Pod>, owner: Owner<'_>, pod: &Pod) -> Result<(), Error> {
     let meta = &pod.metadata;
     match context.client().delete(PODS, &meta.namespace, &meta.name, &DeleteOptions::with_uid(&meta.uid)).await {
@@ -234,7 +233,7 @@ pub async fn delete(context: &BaseContext, cache: &SharedInformer<Pod>, owner: O
     Ok(())
 }
 
-/// Deletes pods at the same time.
+/// Deletes up to `BURST_MAX` pods concurrently.
 pub async fn delete_all(
     context: &BaseContext,
     cache: &SharedInformer<Pod>,
@@ -245,9 +244,8 @@ pub async fn delete_all(
     futures::future::join_all(deletes).await.into_iter().collect()
 }
 
-/// Order in which pods are deleted, least missed first: unassigned before assigned, pending before unknown before
-/// running, unready before ready, cheap before dear by their annotation, on crowded nodes before others, recently
-/// ready before long ready, restarted often before rarely, new before old.
+/// Sorts pods into deletion order: unassigned before assigned, pending before unknown before running, unready before ready, lower
+/// deletion cost first, then more replicas on the same node, more recently ready, more restarts, and newer.
 pub fn sort_for_deletion(pods: &mut [Arc<Pod>], crowd: impl Fn(&Pod) -> usize) {
     use std::cmp::Reverse;
     pods.sort_by_cached_key(|pod| {
@@ -267,7 +265,6 @@ pub fn sort_for_deletion(pods: &mut [Arc<Pod>], crowd: impl Fn(&Pod) -> usize) {
     });
 }
 
-/// Labels of a template.
 pub fn template_labels(template: &Value) -> Labels {
     let labels = template["metadata"]["labels"].as_object().into_iter().flatten();
     labels.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned()))).collect()
@@ -279,7 +276,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn orphans_are_adopted_and_strangers_released() {
+    fn matching_orphans_are_adopted_and_non_matching_pods_released() {
         let pod = |name: &str, owner: Option<&str>, app: &str| -> Arc<Pod> {
             let owners = owner.map(|uid| json!({ "uid": uid, "controller": true }));
             let owners: Vec<_> = owners.into_iter().collect();
@@ -308,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn the_least_missed_pod_goes_first() {
+    fn deletion_order_ranks_by_assignment_phase_readiness_and_cost() {
         let pod = |name: &str, value: Value| -> Arc<Pod> {
             let mut pod: Pod = serde_json::from_value(value).unwrap();
             pod.metadata.name = name.into();

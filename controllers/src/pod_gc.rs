@@ -21,27 +21,27 @@ use crate::{
 
 context!(Context reads nodes, pods);
 
-/// How often.
+/// Interval between collections.
 const EVERY: Duration = Duration::from_secs(20);
-/// Ended pods that are kept.
+/// Maximum number of terminated pods to keep.
 const ENDED_MAX: usize = 12_500;
-/// How long a node has to be gone.
+/// How long a node must be missing before its pods are deleted.
 const QUARANTINE: Duration = Duration::from_secs(40);
 
-/// Why a pod goes.
+/// Why a pod is collected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reason {
-    /// Its node is gone.
+    /// Its node was deleted.
     NodeGone,
-    /// Its node is out of service, and it is being deleted.
+    /// Terminating on an out-of-service node.
     OutOfService,
-    /// It was never placed, and is being deleted.
+    /// Terminating and never scheduled.
     NeverPlaced,
-    /// It ended, and so many have since.
+    /// Terminated, and in excess of `ENDED_MAX`.
     Ended,
 }
 
-/// Decides. `is_gone` says of a node that it has been gone for long enough.
+/// Selects the pods to delete. `is_gone` returns whether a node has been missing for the quarantine period.
 pub fn plan(
     pods: &[Arc<Pod>],
     node: impl Fn(&str) -> Option<Arc<Node>>,
@@ -67,15 +67,15 @@ pub fn plan(
         }
     }
     let surplus = ended.len().saturating_sub(ENDED_MAX);
-    // Those that the node threw out first, then the oldest.
+    // Evicted pods first, then the oldest.
     ended.sort_by_key(|pod| (pod.status.reason != "Evicted", pod.metadata.creation_timestamp, pod.metadata.name.clone()));
     plan.extend(ended.into_iter().take(surplus).map(|pod| (pod, Reason::Ended)));
     plan
 }
 
-/// Begins to collect pods.
+/// Starts the controller.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
-    // An operator who has marked a node as out of service is waiting for its pods.
+    // Collect immediately for an out-of-service node: the operator is waiting for its pods to be replaced.
     let released = Arc::new(Notify::new());
     let notify = Arc::clone(&released);
     let check = move |node: &Node| {
@@ -117,7 +117,8 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     })
 }
 
-/// Notes since when nodes of pods are missing. One that no pod names is forgotten: the next of its name gets its full time.
+/// Tracks since when each pod's node has been missing. Entries without pods are dropped, so a later node with the same name gets
+/// a full quarantine.
 fn note<'a>(
     missing: &mut HashMap<String, Instant>,
     named: impl Iterator<Item = &'a str>,
@@ -134,7 +135,7 @@ async fn remove(context: &Context, pod: &Pod, reason: Reason) -> Result<(), Erro
     let meta = &pod.metadata;
     match reason {
         Reason::NodeGone => {
-            // The picture may lack what is there.
+            // The cache may be stale.
             match context.client().get::<Bare>(NODES, "", &pod.spec.node_name).await {
                 Ok(_) => return Ok(()),
                 Err(error) if error.is_not_found() => {}
@@ -163,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_else_removes_goes() {
+    fn orphaned_stuck_and_excess_terminated_pods_are_collected() {
         let node = |name: &str| -> Option<Arc<Node>> {
             let taints: Value = if name == "out" { json!([{"key": OUT_OF_SERVICE, "effect": "NoExecute"}]) } else { json!([]) };
             let node = json!({"spec": {"taints": taints}, "status": {"conditions": [{"type": "Ready", "status": "Unknown"}]}});
@@ -188,7 +189,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_pod_that_never_had_a_node_has_failed_once_it_is_deleted() {
+    async fn unscheduled_terminating_pod_is_marked_failed() {
         let meta = json!({"name": "p", "namespace": "n", "deletionTimestamp": "2026-01-01T00:00:00Z", "finalizers": ["x/y"]});
         let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": meta, "status": {"phase": "Pending"}});
         let has_failed = |pod: &Value| pod["status"]["phase"] == "Failed";
@@ -196,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_gone_only_after_a_while() {
+    fn missing_node_is_tracked_until_it_reappears() {
         let began = Instant::now();
         let at = |second| began + Duration::from_secs(second);
         let mut missing = HashMap::new();
@@ -208,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_whose_pods_are_gone_is_forgotten() {
+    fn missing_node_without_pods_is_not_tracked() {
         let began = Instant::now();
         let later = began + Duration::from_secs(100);
         let mut missing = HashMap::new();

@@ -24,17 +24,17 @@ use crate::{
 context!(Context reads replica_sets, pods);
 context!(ReplicationContext reads replication_controllers, replica_sets, pods);
 
-/// What to do for a set.
+/// The actions of one sync.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Plan {
-    /// Pods to create.
+    /// Number of pods to create.
     pub create: usize,
     /// Pods to delete.
     pub delete: Vec<Arc<Pod>>,
 }
 
-/// Decides. `own` are the pods that belong to the set; `related` those of sets with the same owner, which spread best
-/// when the most crowded nodes lose theirs first.
+/// Plans one sync. `own` are the set's pods, and `related` the pods of all sets with the same owner. Scaling down prefers the
+/// nodes with the most related pods, to keep them spread.
 pub fn plan(set: &Workload, own: &[Arc<Pod>], related: &[Arc<Pod>]) -> Plan {
     if set.metadata.is_deleted() {
         return Plan::default();
@@ -54,12 +54,13 @@ pub fn plan(set: &Workload, own: &[Arc<Pod>], related: &[Arc<Pod>]) -> Plan {
     Plan { create, delete: active }
 }
 
-/// Numbers of a status that are absent when they are nothing.
+/// Status counters that are omitted when zero.
 const COUNTS: [&str; 3] = ["fullyLabeledReplicas", "readyReplicas", "availableReplicas"];
-/// The number of those that are on their way out, which is there even when it is 0.
+/// This counter is written even when zero.
 const TERMINATING: &str = "terminatingReplicas";
 
-/// The status that the pods amount to, and when it may change by time alone. `failure` is why the last work failed.
+/// Returns the status and the time until the next pod becomes available. `failure` is the reason and message of a failed create
+/// or delete.
 pub fn status(set: &Workload, own: &[Arc<Pod>], failure: Option<(&str, String)>, now: Timestamp) -> (Value, Option<Duration>) {
     let (active, ending): (Vec<_>, Vec<_>) = own.iter().filter(|pod| !pod.has_ended()).partition(|pod| pod.is_active());
     let template = template_labels(&set.spec.template);
@@ -68,7 +69,8 @@ pub fn status(set: &Workload, own: &[Arc<Pod>], failure: Option<(&str, String)>,
     let again = active.iter().filter_map(|pod| pod.available_in(seconds, now)).min().map(Duration::from_secs);
     let mut conditions = set.conditions();
     match failure {
-        // The words name a pod that is another each time: telling them again would be news, which is worked on at once.
+        // Keep the first message. Each attempt names a different pod, so updating it would trigger another sync and bypass the
+        // backoff.
         Some(_) if Condition::is_true(&conditions, "ReplicaFailure") => {}
         Some((reason, message)) => Condition::set(&mut conditions, "ReplicaFailure", "True", reason, message, now),
         None => conditions.retain(|condition| condition.r#type != "ReplicaFailure"),
@@ -96,7 +98,7 @@ fn differs(set: &Workload, want: &Value) -> bool {
         || set.conditions() != crate::model::conditions(want)
 }
 
-/// Begins to look after ReplicaSets.
+/// Starts the ReplicaSet controller.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("replicaset");
     run::enqueue_changed(&context.replica_sets, &queue);
@@ -113,7 +115,7 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     })
 }
 
-/// Begins to look after ReplicationControllers.
+/// Starts the ReplicationController controller.
 pub fn start_replication(context: &Arc<ReplicationContext>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("replicationmanager");
     run::enqueue_changed(&context.replication_controllers, &queue);
@@ -140,7 +142,7 @@ async fn reconcile(
     let meta = &set.metadata;
     if let Some(wait) = context.expectations.wait_of(meta) {
         let (mut status, again) = status(set, &indexers::owned(pod_cache, meta), None, Timestamp::now());
-        // The pods are counted, but nothing was done about what the set wants.
+        // Update only the counts, because this sync has not acted on the spec.
         for kept in ["observedGeneration", "conditions"] {
             status[kept] = set.status[kept].clone();
         }
@@ -148,14 +150,14 @@ async fn reconcile(
     }
     let owner = Owner { key, meta };
     let mut near = indexers::near(pod_cache, meta);
-    // What has ended is neither counted nor adopted.
+    // Terminated pods are neither counted nor adopted.
     near.retain(|pod| !pod.has_ended());
     let claim = claim(meta, near, |pod: &Pod| set.selects(&pod.metadata.labels));
     let own = pod_control::adopt_and_release(context, owner, PODS, claim, &[]).await?;
     let plan = plan(set, &own, &related(set_cache, pod_cache, meta));
     let pods = vec![from_template(&set.spec.template, owner); plan.create];
     let created = match pod_control::create_all(context, pod_cache, owner, &pods).await.1 {
-        // That nothing comes any more is no failure of the set's.
+        // A terminating namespace is not a ReplicaFailure.
         Err(error) if error.is_namespace_terminating() => Ok(()),
         created => created,
     };
@@ -170,7 +172,7 @@ async fn reconcile(
     created.and(deleted).map(|()| again)
 }
 
-/// Writes a status, if it is news.
+/// Writes the status if it changed.
 async fn report(context: &BaseContext, key: ResourceKey, set: &Workload, mut status: Value) -> Result<(), Error> {
     if let Some(fields) = status.as_object_mut().filter(|_| key == REPLICATION_CONTROLLERS) {
         fields.remove(TERMINATING);
@@ -245,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn pods_that_end_do_not_count() {
+    fn failed_and_terminating_pods_are_not_replicas() {
         let pods = [
             pod("failed", json!({"status": {"phase": "Failed"}})),
             pod("deleted", json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}})),
@@ -254,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_is_available_only_after_its_time() {
+    fn pod_is_available_after_min_ready_seconds() {
         let mut set = set(1);
         set.spec.min_ready_seconds = 10;
         let pods = [pod("a", json!({"status": {"conditions": ready()}}))];
@@ -266,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn pods_on_their_way_out_are_counted_down_to_none() {
+    fn terminating_replicas_is_reported_even_when_zero() {
         let ending = [pod("a", json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}}))];
         let mut set = set(0);
         (set.status, _) = status(&set, &ending, None, Timestamp::UNIX_EPOCH);
@@ -277,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_that_lasts_is_told_once() {
+    fn repeated_failure_does_not_update_status() {
         let (mut set, now) = (set(1), Timestamp::UNIX_EPOCH);
         let refused = |name: &str| Some(("FailedCreate", format!("pods {name:?} is forbidden: exceeded quota")));
         (set.status, _) = status(&set, &[], refused("rs-a"), now);
@@ -286,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_is_a_condition_until_it_is_over() {
+    fn replica_failure_condition_is_set_and_cleared() {
         let mut set = set(1);
         set.status = json!({"conditions": [{"type": "Mine", "status": "True"}]});
         let now = Timestamp::UNIX_EPOCH;
@@ -298,7 +300,8 @@ mod tests {
         assert!(differs(&set, &well));
     }
 
-    /// How many pods are made for a set of one beside a pod of its labels; `fresh` is what the API itself says of the set.
+    /// Counts the pods created for a one-replica set when a pod with matching labels exists. `fresh` is the set's metadata as a
+    /// live GET returns it.
     async fn made_beside(mut metadata: Value, fresh: Value) -> usize {
         let labels = json!({"app": "web"});
         let template = json!({"metadata": {"labels": labels}, "spec": {"nodeName": "x"}});
@@ -312,7 +315,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_pod_of_another_namespace_is_no_replica_whoever_it_says_its_owner_is() {
+    async fn pod_in_another_namespace_is_not_a_replica_despite_owner_reference() {
         let owner = json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "rs", "uid": "set", "controller": true});
         for (namespace, made) in [("other", 1), ("n", 0)] {
             let pod = json!({"name": "p", "namespace": namespace, "ownerReferences": [owner]});
@@ -321,7 +324,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_set_that_goes_does_not_replace_the_pods_that_it_leaves_behind() {
+    async fn deleted_set_does_not_replace_orphaned_pods() {
         for fresh in [json!({"uid": "set", "deletionTimestamp": "2026-01-01T00:00:00Z"}), json!({"uid": "another"})] {
             assert_eq!(made_beside(json!({"name": "p", "namespace": "n"}), fresh.clone()).await, 0, "{fresh}");
         }

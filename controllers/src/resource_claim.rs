@@ -24,77 +24,69 @@ use crate::{
 
 context!(Context reads resource_claims, pods);
 
-/// Keeps a claim that has devices.
+/// Protects an allocated claim from deletion.
 const FINALIZER: &str = "resource.kubernetes.io/delete-protection";
-/// On a claim that was made for a pod: the name that the pod's containers know.
+/// Annotation on a generated claim: its name in the pod's `spec.resourceClaims`.
 const CLAIM_OF_POD: &str = "resource.kubernetes.io/pod-claim-name";
-/// Longest beginning of a name that gets five random characters.
+/// Maximum length of the `generateName` prefix, to which five random characters are appended.
 const NAME_MAX: usize = 57;
 
-/// A claim.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct ResourceClaim {
-    /// What all objects have.
     pub metadata: Meta,
-    /// What it has.
     pub status: ClaimStatus,
 }
 
-/// What a claim has.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ClaimStatus {
-    /// Its devices.
+    /// `None` until devices are allocated.
     pub allocation: Option<Allocation>,
-    /// Who may use them.
+    /// The consumers that may use the devices.
     reserved_for: Vec<User>,
 }
 
-/// Devices of a claim.
+/// The API's `AllocationResult`.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct Allocation {
-    /// The devices.
     pub devices: Results,
 }
 
-/// Devices that a claim got.
+/// The API's `DeviceAllocationResult`.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct Results {
-    /// One after the other.
     pub results: Vec<Allocated>,
 }
 
-/// A device that a claim got.
+/// A device allocated to a claim.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct Allocated {
-    /// Its driver.
     pub driver: String,
-    /// Its pool.
     pub pool: String,
-    /// Its name in the pool.
+    /// The device's name within its pool.
     pub device: String,
-    /// Taints that do not matter.
+    /// Tolerations for device taints.
     pub tolerations: Vec<Toleration>,
 }
 
 impl ResourceClaim {
-    /// Devices that it has.
+    /// The allocated devices.
     pub fn devices(&self) -> impl Iterator<Item = &Allocated> {
         self.status.allocation.iter().flat_map(|allocation| &allocation.devices.results)
     }
 
-    /// Pods that may use it: names and UIDs.
+    /// Names and UIDs of the pods that the claim is reserved for.
     pub fn pods(&self) -> impl Iterator<Item = (&str, &str)> {
         let pods = self.status.reserved_for.iter().filter(|user| user.resource == PODS.plural);
         pods.map(|user| (user.name.as_str(), user.uid.as_str()))
     }
 }
 
-/// Who may use a claim.
+/// An entry of `status.reservedFor`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct User {
@@ -107,25 +99,25 @@ struct User {
 
 crate::model::objects!(ResourceClaim);
 
-/// What is to be done with a claim.
+/// The changes to apply to a claim.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Settled {
-    /// Who may still use it, if that changes.
+    /// The new `reservedFor`, if it changes.
     users: Option<Vec<User>>,
-    /// Whether its devices are free.
+    /// Whether to clear the allocation.
     is_free: bool,
-    /// Whether it may go as soon as somebody deletes it.
+    /// Whether to remove the finalizer.
     is_unprotected: bool,
-    /// Whether nobody will want it any more.
+    /// Whether to delete the claim, because the pod that it was generated for has finished.
     is_useless: bool,
 }
 
-/// A pod that will not run any more.
+/// Whether a pod has terminated, or was deleted before being scheduled.
 fn is_over(pod: &Pod) -> bool {
     matches!(pod.status.phase.as_str(), "Succeeded" | "Failed") || (pod.metadata.is_deleted() && pod.spec.node_name.is_empty())
 }
 
-/// Decides about a claim, knowing which pods are over by their UIDs.
+/// Plans the changes to a claim. `over` holds the UIDs of finished pods.
 fn settle(claim: &ResourceClaim, over: &BTreeSet<String>) -> Settled {
     let (meta, status) = (&claim.metadata, &claim.status);
     let users: Vec<User> =
@@ -141,7 +133,7 @@ fn settle(claim: &ResourceClaim, over: &BTreeSet<String>) -> Settled {
     }
 }
 
-/// Begins to give claims back.
+/// Starts the controller that deallocates claims.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("resource_claim");
     run::enqueue_changed(&context.resource_claims, &queue);
@@ -186,11 +178,12 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     Ok(None)
 }
 
-/// Whether a pod is over. One that is not known here may be too new, also where another of its name is: the API is asked.
+/// Whether a pod has finished or is gone. Queries the API server on a cache miss or UID mismatch, because the pod may be newer
+/// than the cache.
 async fn pod_is_over(context: &Context, namespace: &str, name: &str, uid: &str, is_user: bool) -> Result<bool, Error> {
     match context.pods.get(namespace, name) {
         Some(pod) if pod.metadata.uid == uid => return Ok(is_over(&pod)),
-        // The garbage collector takes what a pod that is gone has left.
+        // The garbage collector deletes claims whose owning pod is gone.
         None if !is_user => return Ok(false),
         _ => {}
     }
@@ -201,7 +194,7 @@ async fn pod_is_over(context: &Context, namespace: &str, name: &str, uid: &str, 
     }
 }
 
-/// Begins to make claims for pods.
+/// Starts the controller that creates claims from templates.
 pub fn start_templates(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("resource_claim_template");
     let add = Arc::clone(&queue);
@@ -215,7 +208,7 @@ pub fn start_templates(context: &Arc<Context>, cancel: CancellationToken) -> Box
     run::controller(context, &queue, "resource_claim_template", cancel, reconcile_pod)
 }
 
-/// Pods for which a change of a claim means work: one that is gone is made again, one that has got devices is reserved.
+/// The pods to enqueue when a claim changes: a deleted claim is recreated, and a newly allocated one is reserved.
 fn pods_concerned(context: &Context, old: Option<&ResourceClaim>, new: Option<&ResourceClaim>) -> Vec<ObjectKey> {
     let has_devices = |claim: Option<&ResourceClaim>| claim.is_some_and(|claim| claim.status.allocation.is_some());
     let is_news = new.is_none() || (has_devices(new) && !has_devices(old));
@@ -263,7 +256,7 @@ async fn reconcile_pod(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     Ok(None)
 }
 
-/// The name of a pod's claim, which is made if there is none; `None` where the pod knows it.
+/// Finds or creates a pod's generated claim and returns its name; `None` if the pod's status needs no update.
 async fn made_for(context: &Context, pod: &Pod, claim: &str, template: &str) -> Result<Option<String>, Error> {
     let namespace = &pod.metadata.namespace;
     if let Some(known) = pod.status.resource_claim_statuses.iter().find(|known| known.name == claim) {
@@ -276,7 +269,7 @@ async fn made_for(context: &Context, pod: &Pod, claim: &str, template: &str) -> 
             other => return other.map(|_| None),
         }
     }
-    // One that was made before somebody could tell the pod.
+    // Reuse a claim that was created but not recorded in the pod's status.
     let is_it = |own: &&Arc<ResourceClaim>| own.metadata.annotations.get(CLAIM_OF_POD).is_some_and(|name| name == claim);
     if let Some(own) = owned(&context.resource_claims, &pod.metadata).iter().find(is_it) {
         return Ok(Some(own.metadata.name.clone()));
@@ -306,7 +299,7 @@ fn body(pod: &Pod, claim: &str, template: &Value) -> Value {
     })
 }
 
-/// Pod and claim in the name of the claim that is made; of long names each keeps its part.
+/// The `generateName` prefix of a generated claim. Long pod and claim names are truncated proportionally.
 fn beginning(pod: &str, claim: &str) -> String {
     let whole = format!("{pod}-{claim}-");
     if whole.len() <= NAME_MAX {
@@ -318,7 +311,7 @@ fn beginning(pod: &str, claim: &str) -> String {
     format!("{first}-{}", part(claim, whole.len()))
 }
 
-/// Reserves claims for a pod that got its node without the scheduler.
+/// Reserves claims for a pod that was bound without the scheduler.
 async fn reserve(context: &Context, pod: &Pod) -> Result<(), Error> {
     for key in pod.device_claims() {
         let Some(claim) = context.resource_claims.get(&key.namespace, &key.name) else { continue };
@@ -353,7 +346,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_pod_made_anew_keeps_its_devices_while_only_the_old_one_was_heard_of() {
+    async fn recreated_pod_keeps_reservation_while_cache_is_stale() {
         let is_taken_back = async |there: &str| {
             let claim = stored(&json!({"reservedFor": [{"resource": "pods", "name": "p", "uid": "new"}]}));
             let now = [("/api/v1/namespaces/n/pods/p", pod(there))];
@@ -365,7 +358,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_claim_that_gets_devices_is_reserved_for_a_pod_that_has_its_node_already() {
+    async fn newly_allocated_claim_is_reserved_for_already_bound_pod() {
         fn allocate(context: &Arc<Context>, _: CancellationToken) -> BoxFuture<'static, ()> {
             let context = Arc::clone(context);
             Box::pin(async move {
@@ -389,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn devices_are_free_when_the_last_pod_is_over() {
+    fn claim_is_deallocated_when_its_last_pod_finishes() {
         let over = |uids: &[&str]| uids.iter().map(|uid| (*uid).to_owned()).collect::<BTreeSet<_>>();
         let shared = settle(&claim(&["1", "2"], None, false), &over(&["1"]));
         assert_eq!(shared.users.as_ref().map(Vec::len), Some(1));
@@ -403,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_has_the_names_of_pod_and_claim() {
+    fn generated_name_combines_pod_and_claim_names() {
         assert_eq!(beginning("web", "gpu"), "web-gpu-");
         let (pod, claim) = ("p".repeat(63), "c".repeat(63));
         let name = beginning(&pod, &claim);

@@ -35,34 +35,30 @@ use crate::{
 // The other kinds only trigger a recount, which lists from the API.
 context!(Context reads quotas; events pods, services, claims);
 
-/// How often a quota is counted again without news.
+/// Interval between periodic recounts.
 const RESYNC: Duration = Duration::from_secs(300);
-/// How long after a charge it is counted again.
+/// Delay between a charge and the recount that verifies it.
 const CHARGED: Duration = Duration::from_secs(30);
-/// A quota rests this many times as long as it took to count: whole collections are read for it.
+/// The cooldown after a recount, as a multiple of its duration. Recounts are expensive because they list whole collections.
 const REST: u32 = 20;
-/// Resources that quotas bound under names of their own, and what is counted for them.
+/// Group and plural of the resources that have their own quota names, such as `requests.cpu` for pods.
 const NAMED: [(&str, &str); 4] =
     [("", "pods"), ("", "services"), ("", "persistentvolumeclaims"), ("resource.k8s.io", "resourceclaims")];
 
-/// A ResourceQuota.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct ResourceQuota {
-    /// What all objects have.
     pub metadata: Meta,
-    /// What was asked for.
     pub spec: Value,
-    /// What is.
     pub status: Value,
 }
 
 objects!(ResourceQuota);
 
-/// When each quota may be counted again.
+/// The earliest time of each quota's next recount.
 type Memory = Arc<Mutex<HashMap<ObjectKey, Instant>>>;
 
-/// Begins to count.
+/// Starts the controller.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("resource_quota");
     let add = Arc::clone(&queue);
@@ -78,7 +74,7 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     })
 }
 
-/// Queues the quotas that count something which is gone, or needs less than it did: admission only ever charges.
+/// Enqueues the quotas that count a deleted or shrunk object, because admission never releases usage.
 fn enqueue_on_released_usage(context: &Arc<Context>, queue: &run::Queue) {
     let (all, queue) = (Arc::downgrade(context), Arc::clone(queue));
     let give_back = Arc::new(move |kind: &ResourceKey, namespace: &str, after: Duration| {
@@ -94,7 +90,7 @@ fn enqueue_on_released_usage(context: &Arc<Context>, queue: &run::Queue) {
         (old, Some(new)) if new.has_ended() && !old.as_ref().is_some_and(|old| old.has_ended()) => {
             of_pods(&PODS, &change.key.namespace, Duration::ZERO);
         }
-        // A pod that shrinks needs what it had until its node has followed.
+        // A downsized pod is charged at its old size until the kubelet has applied the resize.
         (Some(old), Some(new)) if old.metadata.generation != new.metadata.generation => {
             of_pods(&PODS, &change.key.namespace, CHARGED);
         }
@@ -155,7 +151,7 @@ async fn count(client: &Client, key: &ObjectKey) -> Result<(), Error> {
     Ok(())
 }
 
-/// What tells which claims of devices are charged as something else already.
+/// Loads the objects that determine which ResourceClaims are already charged as extended resources.
 async fn extended_resources(client: &Client, namespace: &str) -> Result<ExtendedResources, Error> {
     let all = ListParams::default();
     let classes = client.list::<Value>(DEVICE_CLASSES, "", &all).await?;
@@ -165,7 +161,7 @@ async fn extended_resources(client: &Client, namespace: &str) -> Result<Extended
     Ok(ExtendedResources::new(&classes.items, &claims.items, pods))
 }
 
-/// Resources, as group and plural, whose objects have to be counted for these bounds.
+/// The resources, as group and plural, whose objects count towards these hard limits.
 fn counted(hard: &List) -> BTreeSet<(String, String)> {
     let mut found = BTreeSet::new();
     for name in hard.0.keys() {
@@ -183,7 +179,7 @@ fn counted(hard: &List) -> BTreeSet<(String, String)> {
     found
 }
 
-/// Looks at each object of a namespace, page by page; there is none of a resource that nobody serves.
+/// Visits each object in a namespace, page by page. A resource that is not served counts as empty.
 async fn each_object(
     client: &Client,
     group: &str,
@@ -195,7 +191,7 @@ async fn each_object(
     run::gone(pagination::each(client, resource, namespace, "", |object: Value| look(&object)).await)
 }
 
-/// A resource: of the registry, or as the server says for groups that came later.
+/// Resolves a resource from the built-in registry, falling back to discovery.
 async fn resource(client: &Client, group: &str, plural: &str) -> Result<Option<ResourceKey>, Error> {
     let known = registry::all().iter().find(|resource| resource.key.group == group && resource.key.plural == plural);
     match known {
@@ -240,7 +236,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_is_deleted_is_given_back_at_once() {
+    async fn deletion_releases_usage_immediately() {
         let began = Instant::now();
         let is_free = |quota: &Value| {
             let used = &quota["status"]["used"];
@@ -252,7 +248,7 @@ mod tests {
         assert!(began.elapsed() < Duration::from_secs(5), "{:?}", began.elapsed());
     }
 
-    /// Takes a Service off its balancer once it is counted.
+    /// Changes a LoadBalancer Service to ClusterIP once it is counted.
     fn withdraw(context: &Arc<Context>, _: CancellationToken) -> BoxFuture<'static, ()> {
         let context = Arc::clone(context);
         Box::pin(async move {
@@ -264,7 +260,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_balancer_that_is_given_up_is_given_back_at_once() {
+    async fn changing_service_type_releases_load_balancer_usage_immediately() {
         let (began, mut quota, mut service) = (Instant::now(), quota(), object("Service"));
         quota["spec"]["hard"] = json!({"services.loadbalancers": "1"});
         service["spec"] = json!({"type": "LoadBalancer"});
@@ -274,14 +270,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn nothing_is_read_while_nothing_happens() {
+    async fn idle_quota_is_not_recounted_before_resync() {
         let read =
             testing::requests_within(&[start], [quota()], [], Duration::from_secs(120), "/api/v1/namespaces/n/configmaps").await;
         assert!((1..=2).contains(&read), "{read} times");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_only_an_older_version_of_a_group_has_is_counted() {
+    async fn resource_served_only_in_an_older_version_is_counted() {
         let mut quota = quota();
         quota["spec"]["hard"] = json!({"count/olds.example.com": "1"});
         let versions = json!([{"version": "v1"}, {"version": "v1alpha1"}]);
@@ -296,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn bounds_say_what_has_to_be_counted() {
+    fn hard_limits_determine_counted_resources() {
         let hard = json!({
             "requests.cpu": "1", "services.nodeports": "2", "count/deployments.apps": "3", "secrets": "4",
             "gold.storageclass.storage.k8s.io/requests.storage": "5Gi", "count/pods": "6", "nothing": "7",

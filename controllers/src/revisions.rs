@@ -21,27 +21,24 @@ use crate::{
 
 /// Label that names the revision of a pod.
 pub const REVISION_HASH: &str = "controller-revision-hash";
-/// Letters of a hash: no vowels, so that no word is spelt by chance.
+/// The hash alphabet. It has no vowels, to avoid accidental words.
 const LETTERS: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
-/// Longest part of an owner's name in that of its revision.
+/// Maximum length of the owner's name within a revision's name.
 const PREFIX_MAX: usize = 223;
 
-/// A ControllerRevision.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct ControllerRevision {
-    /// What all objects have.
     pub metadata: Meta,
-    /// A patch that brings the template back.
+    /// A patch that restores the template.
     pub data: Value,
-    /// Its number.
     pub revision: i64,
 }
 
 objects!(ControllerRevision);
 
 impl ControllerRevision {
-    /// The template that it keeps.
+    /// The stored pod template.
     pub fn template(&self) -> Value {
         let mut template = self.data["spec"]["template"].clone();
         if let Some(fields) = template.as_object_mut() {
@@ -51,14 +48,14 @@ impl ControllerRevision {
     }
 }
 
-/// What a revision keeps of a template.
+/// Encodes a template as a revision's `data`.
 fn data(template: &Value) -> Value {
     let mut template = template.clone();
     template["$patch"] = json!("replace");
     json!({ "spec": { "template": template } })
 }
 
-/// Whether two revisions keep the same, where null is as good as nothing: older servers write it where a time is to be.
+/// Compares revision data, treating null as absent: older API servers write null for unset timestamps.
 fn is_same(one: &Value, other: &Value) -> bool {
     match (one, other) {
         (Value::Object(fields), Value::Object(others)) => {
@@ -72,26 +69,26 @@ fn is_same(one: &Value, other: &Value) -> bool {
     }
 }
 
-/// FNV-1 over what is kept and the number of collisions, spelt in safe letters.
+/// FNV-1 of the revision data and the collision count, encoded with `LETTERS`.
 fn hash(data: &Value, collisions: i64) -> String {
-    // Objects keep their keys in order, so equal templates are equal text.
+    // Object keys are ordered, so equal templates serialize identically.
     let text = format!("{data}{collisions}");
     let sum = text.bytes().fold(0x811c_9dc5_u32, |sum, byte| sum.wrapping_mul(0x0100_0193) ^ u32::from(byte));
     sum.to_string().bytes().map(|digit| char::from(LETTERS[usize::from(digit) % LETTERS.len()])).collect()
 }
 
-/// What becomes of the history for a template.
+/// How to update the history for a template.
 #[derive(Clone, Debug, PartialEq)]
 enum Choice {
-    /// This revision, the newest, has it.
+    /// The newest revision matches.
     Keep(Arc<ControllerRevision>),
-    /// This older revision has it and gets a new number.
+    /// An older revision matches, and gets this new number.
     Raise(Arc<ControllerRevision>, i64),
-    /// None has it: one with this number is made.
+    /// No revision matches, so one is created with this number.
     Make(i64),
 }
 
-/// Chooses among revisions in the order of their numbers.
+/// `revisions` must be sorted by number.
 fn choose(revisions: &[Arc<ControllerRevision>], data: &Value) -> Choice {
     let Some(newest) = revisions.last() else { return Choice::Make(1) };
     let next = newest.revision + 1;
@@ -104,23 +101,23 @@ fn choose(revisions: &[Arc<ControllerRevision>], data: &Value) -> Choice {
 
 /// The history after it has been brought up to date.
 pub struct History {
-    /// The revision of the present template.
+    /// The revision of the current template.
     pub update: Arc<ControllerRevision>,
-    /// All of them, oldest first.
+    /// All revisions, oldest first.
     pub all: Vec<Arc<ControllerRevision>>,
-    /// How often a name was taken by another template.
+    /// The number of hash collisions, for `status.collisionCount`.
     pub collisions: i64,
 }
 
 impl History {
-    /// The revision of a name.
+    /// Finds a revision by name.
     pub fn named(&self, name: &str) -> Option<&Arc<ControllerRevision>> {
         self.all.iter().find(|revision| revision.metadata.name == name)
     }
 }
 
-/// Brings the history of an owner up to date; `None` where the owner turns out to be deleted. `hash_label` is the label that
-/// carries a revision's hash.
+/// Updates an owner's history. Returns `None` if the owner turns out to be deleted. `hash_label` is the label that carries a
+/// revision's hash.
 pub async fn sync(
     context: &BaseContext,
     cache: &SharedInformer<ControllerRevision>,
@@ -149,7 +146,7 @@ pub async fn sync(
             (raised, collisions)
         }
         Choice::Make(number) => {
-            // Its revision may only have been orphaned: for a second one its successor would replace every pod.
+            // A deleted owner's revision may just have been orphaned. A duplicate would make a recreated owner replace every pod.
             if !owner.is_live(context).await? {
                 return Ok(None);
             }
@@ -194,7 +191,7 @@ async fn make(
             }
             Err(error) if error.is_already_exists() => {
                 let found: ControllerRevision = context.client().get(CONTROLLER_REVISIONS, &meta.namespace, &name).await?;
-                // An orphan is what an earlier owner of the name left, with its pods; it is adopted once the picture shows it.
+                // An orphan was left, with its pods, by an earlier owner of this name. It is adopted once it is in the cache.
                 let is_free = found.metadata.controller().is_none();
                 if (is_free || found.metadata.is_controlled_by(&meta.uid)) && is_same(&found.data, data) {
                     return Ok((Arc::new(found), collisions));
@@ -206,7 +203,7 @@ async fn make(
     }
 }
 
-/// Revisions to forget: the oldest that nothing uses, beyond those that are kept to go back to.
+/// The oldest unused revisions in excess of the history limit `kept`.
 fn surplus(
     all: &[Arc<ControllerRevision>],
     live: impl Fn(&ControllerRevision) -> bool,
@@ -218,7 +215,7 @@ fn surplus(
     unused.into_iter().take(count).collect()
 }
 
-/// Forgets what nobody wants to go back to.
+/// Deletes the unused revisions in excess of the history limit `kept`.
 pub async fn truncate(
     context: &BaseContext,
     history: &History,
@@ -246,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn a_template_that_comes_back_gets_the_highest_number() {
+    fn rolled_back_template_gets_highest_revision_number() {
         let all = [revision("a", 1, "one"), revision("b", 2, "two")];
         assert_eq!(choose(&[], &all[0].data), Choice::Make(1));
         assert_eq!(choose(&all, &all[1].data), Choice::Keep(Arc::clone(&all[1])));
@@ -265,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_unused_go_first() {
+    fn oldest_unused_revisions_are_deleted_first() {
         let all = [revision("a", 1, "1"), revision("b", 2, "2"), revision("c", 3, "3"), revision("d", 4, "4")];
         let live = |one: &ControllerRevision| ["a", "d"].contains(&one.metadata.name.as_str());
         let names = |kept| surplus(&all, live, kept).iter().map(|one| one.metadata.name.clone()).collect::<Vec<_>>();
@@ -275,7 +272,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_orphaned_revision_that_the_picture_lacks_is_no_collision() {
+    async fn orphaned_revision_missing_from_cache_is_not_a_collision() {
         let template = json!({"metadata": {"labels": {"app": "web"}}, "spec": {"containers": [{"name": "a", "image": "i"}]}});
         let mut set = json!({
             "apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": {"name": "web", "namespace": "n"},

@@ -13,21 +13,21 @@ use crate::{
     shared_informer::SharedInformer,
 };
 
-/// Keys reconciled at the same time.
+/// Number of keys that a controller reconciles concurrently.
 const WORKERS: usize = 4;
-/// A reconciliation that takes longer has a bug or a dead server; it is tried again.
+/// Timeout of one reconcile, after which it is retried. Exceeding it indicates a bug or an unresponsive API server.
 const DEADLINE: Duration = Duration::from_secs(60);
 
-/// Keys that want work.
+/// Keys to reconcile.
 pub type Queue = Arc<WorkQueue<ObjectKey>>;
 
 /// Registers a controller's event handlers and returns the future that runs it until it is cancelled.
 pub type Start<C> = fn(&Arc<C>, CancellationToken) -> BoxFuture<'static, ()>;
 
-/// What a reconciliation comes to: when the key wants work without news, if it does.
+/// The result of a reconcile. `Ok(Some(delay))` requeues the key after that delay.
 pub type Reconciled = Result<Option<Duration>, Error>;
 
-/// The sooner of two times, where either may be never.
+/// The shorter of two delays, where `None` means never.
 pub fn sooner(one: Option<Duration>, other: Option<Duration>) -> Option<Duration> {
     match (one, other) {
         (Some(one), Some(other)) => Some(one.min(other)),
@@ -35,7 +35,7 @@ pub fn sooner(one: Option<Duration>, other: Option<Duration>) -> Option<Duration
     }
 }
 
-/// That something is gone already is as good as having removed it.
+/// Treats NotFound as success.
 pub fn gone(result: Result<(), Error>) -> Result<(), Error> {
     match result {
         Err(error) if error.is_not_found() => Ok(()),
@@ -43,7 +43,7 @@ pub fn gone(result: Result<(), Error>) -> Result<(), Error> {
     }
 }
 
-/// Waits until a reflector shows what was done, at most a while: what it then lacks is seen as it is.
+/// Polls until `shown` confirms that the cache reflects a write. Gives up silently after five seconds.
 pub async fn seen(shown: impl Fn() -> bool) {
     let shown = async {
         while !shown() {
@@ -59,7 +59,7 @@ pub fn enqueue_changed<T: Object + DeserializeOwned>(informer: &SharedInformer<T
     informer.on_version(move |object| queue.add(object.metadata().key()));
 }
 
-/// Queues the controller, of a kind, of each object that changes; where none manages it, what `candidates` names.
+/// Enqueues the controller of each changed object if it is of `kind`. For an orphan, enqueues the keys that `candidates` returns.
 pub fn enqueue_owner<T: Object + DeserializeOwned>(
     informer: &SharedInformer<T>,
     queue: &Queue,
@@ -97,7 +97,7 @@ where
                         }
                     }
                     Ok(Ok(Err(error))) => {
-                        // What the API refuses is told by events and conditions of the object.
+                        // Client errors are reported through the object's events and conditions.
                         if error.status().is_some_and(|status| status.code < 500) {
                             tracing::debug!(controller = name, %key, %error, "reconcile failed; retrying");
                         } else {
@@ -115,12 +115,12 @@ where
                     }
                 }
                 queue.done(&key);
-                // Where nothing differs nothing is waited for, and there may be thousands of keys.
+                // A no-op reconcile never yields, and there may be thousands of keys.
                 tokio::task::yield_now().await;
             }
         }
     };
-    // Tasks of their own, so that they use every processor; they end with this one.
+    // Separate tasks can run on different CPUs. They are aborted when this future ends.
     let mut workers = JoinSet::new();
     (0..WORKERS).for_each(|_| drop(workers.spawn(worker())));
     cancel.cancelled().await;
@@ -142,7 +142,6 @@ where
     Box::pin(async move { run(queue, name, cancel, move |key| reconcile(Arc::clone(&context), key)).await })
 }
 
-/// An empty queue.
 pub fn queue(name: &'static str) -> Queue {
     Arc::new(WorkQueue::new(name))
 }

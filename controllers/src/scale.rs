@@ -10,36 +10,32 @@ use crate::model::Meta;
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Scale {
-    /// What the workload has of it.
+    /// Taken from the workload's metadata.
     pub metadata: Meta,
-    /// What was asked for.
     pub spec: ScaleSpec,
-    /// What is.
     pub status: ScaleStatus,
 }
 
-/// What was asked for of a workload.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct ScaleSpec {
-    /// Pods.
+    /// Desired number of pods.
     pub replicas: i64,
 }
 
-/// What a workload is.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct ScaleStatus {
-    /// Pods.
+    /// Observed number of pods.
     pub replicas: i64,
-    /// Selects them, as text.
+    /// The pods' label selector, in string form.
     pub selector: String,
 }
 
-/// Asks for the scale of an object.
+/// Gets an object's `scale` subresource.
 ///
 /// # Errors
-/// There is no such object, or it has no scale; the server does not answer.
+/// The object does not exist or has no such subresource, or the request fails.
 pub async fn read(client: &Client, key: ResourceKey, namespace: &str, name: &str) -> Result<Scale, Error> {
     client.get_subresource(key, namespace, name, "scale").await
 }

@@ -18,32 +18,29 @@ use crate::{
 context!(Context reads service_accounts, config_maps, namespaces);
 
 const ACCOUNT: &str = "default";
-/// The ConfigMap of each namespace that has the authority's certificate.
+/// Name of the ConfigMap that holds the CA certificate in each namespace.
 pub const ROOT_CA: &str = "kube-root-ca.crt";
 const KEY: &str = "ca.crt";
 
-/// A ConfigMap, of which only the authority's certificate matters.
+/// A ConfigMap of which only the CA certificate is decoded.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct ConfigMap {
-    /// What all objects have.
     pub metadata: Meta,
-    /// The certificate, if this is the one that has it.
     pub data: RootCa,
 }
 
-/// The certificate.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct RootCa {
-    /// PEM.
+    /// PEM-encoded; empty if the key is absent.
     #[serde(rename = "ca.crt")]
     pub certificate: String,
 }
 
 objects!(ConfigMap);
 
-/// Begins to see to each namespace.
+/// Starts the controller.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("serviceaccount");
     run::enqueue_changed(&context.namespaces, &queue);
@@ -59,7 +56,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     if !active {
         return Ok(None);
     }
-    // A quota may refuse one of them, and pods need the other all the same.
+    // Attempt both: a quota may reject one, and pods still need the other.
     let account = create_service_account(&context, name).await;
     publish_root_ca(&context, name).await.and(account).map(|()| None)
 }
@@ -95,7 +92,7 @@ async fn publish_root_ca(context: &Context, name: &str) -> Result<(), Error> {
     Ok(())
 }
 
-/// Somebody else may have been faster.
+/// Treats AlreadyExists (a concurrent create) and a terminating namespace as success.
 fn exists(created: Result<Value, Error>) -> Result<(), Error> {
     match created {
         Err(error) if !error.is_already_exists() && !error.is_namespace_terminating() => Err(error),
@@ -109,7 +106,7 @@ mod tests {
     use crate::testing;
 
     #[tokio::test(start_paused = true)]
-    async fn a_namespace_that_may_have_no_account_gets_the_authority_all_the_same() {
+    async fn root_ca_is_published_when_service_account_creation_is_forbidden() {
         let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "n"}});
         let documents = [("/api/v1/namespaces/n/serviceaccounts", json!({"kind": "Status", "code": 403, "reason": "Forbidden"}))];
         let is_there = |map: &Value| !map.is_null();

@@ -29,7 +29,7 @@ struct Idle<T> {
 /// A reflector and its event handlers.
 pub struct SharedInformer<T> {
     key: ResourceKey,
-    /// Whether it is of all objects of the kind.
+    /// Whether all objects of the kind are watched.
     is_whole: bool,
     reflector: Reflector<T>,
     idle: Mutex<Option<Idle<T>>>,
@@ -58,7 +58,7 @@ impl<T: Object + DeserializeOwned> SharedInformer<T> {
         }
     }
 
-    /// Calls `listener` with each version of an object that changed.
+    /// Calls `listener` with the old and the new version of each changed object.
     pub fn on_version(&self, listener: impl Fn(&T) + Send + Sync + 'static) {
         self.on_change(move |change| change.old.iter().chain(&change.new).for_each(|object| listener(object)));
     }
@@ -83,7 +83,6 @@ impl<T: Object + DeserializeOwned> Events<T> {
 
 /// A shared informer of any kind, without access to its cache.
 pub trait AnyInformer: Send + Sync {
-    /// Which kind.
     fn key(&self) -> ResourceKey;
     /// Whether all objects of the kind are watched.
     fn is_whole(&self) -> bool;

@@ -25,11 +25,11 @@ use crate::{
 
 context!(Context reads nodes, pods);
 
-/// The UID of each pod that is being driven away, and when that was first seen here. The dates of taints do not count: they
-/// may be those of other taints, or older than an outage in which no node could say that it is back.
+/// The UID of each pod that awaits eviction, and when its countdown started. A taint's `timeAdded` is not used: it may belong to
+/// another taint, or predate an outage during which no node could report its recovery.
 type Since = Arc<Mutex<HashMap<ObjectKey, (String, Instant)>>>;
 
-/// How long a pod may stay yet that has been on such a node for a time: `None` for ever.
+/// The time until a pod is evicted, after `passed` under these taints; `None` if it tolerates them indefinitely.
 pub fn left(taints: &[Taint], tolerations: &[Toleration], passed: Duration) -> Option<Duration> {
     match stay(taints, tolerations) {
         Stay::Forever => None,
@@ -38,7 +38,7 @@ pub fn left(taints: &[Taint], tolerations: &[Toleration], passed: Duration) -> O
     }
 }
 
-/// Begins to let pods go.
+/// Starts the controller.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("taint_eviction");
     let add = Arc::clone(&queue);
@@ -85,7 +85,7 @@ async fn reconcile(context: Arc<Context>, since: Since, key: ObjectKey) -> Recon
     match left(&node.spec.taints, &pod.spec.tolerations, began.map_or(Duration::ZERO, |at| at.elapsed())) {
         None => {
             since.lock().remove(&key);
-            // Only what was to go can be told that it stays.
+            // Report a cancellation only if an eviction was pending.
             if began.is_some() {
                 tell("Cancelling deletion of Pod");
             }
@@ -113,7 +113,7 @@ mod tests {
     use crate::testing;
 
     #[test]
-    fn pods_leave_after_the_time_that_they_tolerate() {
+    fn pods_are_evicted_after_toleration_seconds() {
         let after = Duration::from_secs;
         let timed = [Toleration { toleration_seconds: Some(300), ..Toleration::exists("k", NO_EXECUTE) }];
         let taints = [Taint::new("k", NO_EXECUTE)];
@@ -139,14 +139,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_begins_to_lead_gives_pods_their_whole_time() {
+    async fn new_leader_restarts_toleration_period() {
         let taint = json!({"key": "k", "effect": NO_EXECUTE, "timeAdded": "2020-01-01T00:00:00Z"});
         assert!(!is_deleted_within(vec![node(&taint), pod("p", 6)], 3).await);
         assert!(is_deleted_within(vec![node(&taint), pod("p", 6)], 9).await);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn pods_that_tolerate_for_ages_keep_nobody_else_from_leaving() {
+    async fn maximum_toleration_seconds_does_not_block_other_evictions() {
         let mut objects = vec![node(&json!({"key": "k", "effect": NO_EXECUTE})), pod("p", 1)];
         objects.extend((0..8).map(|number| pod(&format!("patient-{number}"), i64::MAX)));
         assert!(is_deleted_within(objects, 5).await);

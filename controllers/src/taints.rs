@@ -3,19 +3,19 @@
 use jiff::SignedDuration;
 use kontiki_api::taint::{NO_EXECUTE, Taint, Toleration};
 
-/// How long a pod may stay.
+/// How long a pod may remain on a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stay {
-    /// It may stay.
+    /// Never evicted.
     Forever,
-    /// At once.
+    /// Evicted immediately.
     No,
-    /// For so long.
+    /// Evicted after this time.
     For(SignedDuration),
 }
 
-/// How long a pod may stay on a node with these taints: the shortest time that it tolerates any of them. Of several
-/// tolerations that fit a taint the first one counts.
+/// The shortest time for which a pod tolerates any of the `NoExecute` taints. For each taint, the first matching toleration
+/// applies.
 pub fn stay(taints: &[Taint], tolerations: &[Toleration]) -> Stay {
     let driving: Vec<_> = taints.iter().filter(|taint| taint.effect == NO_EXECUTE).collect();
     if driving.is_empty() {
@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn how_long_pods_stay() {
+    fn shortest_toleration_determines_eviction_delay() {
         let taint = Taint::new("k", NO_EXECUTE);
         let other = Taint::new("l", NO_EXECUTE);
         let timed = |key: &str, seconds| Toleration { toleration_seconds: Some(seconds), ..Toleration::exists(key, NO_EXECUTE) };

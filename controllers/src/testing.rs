@@ -27,14 +27,14 @@ use crate::{
     run,
 };
 
-/// Longest time until what a test waits for has come about; the clock jumps while nobody works.
+/// Timeout for a test's condition, in virtual time: the paused clock advances whenever all tasks are idle.
 const DEADLINE: Duration = Duration::from_secs(150);
 
-/// Metrics are those of the whole process: while a test counts, no other lets controllers work.
+/// Metrics are process-wide, so a test that checks them takes the write lock to exclude all other controller tests.
 static METRICS: RwLock<()> = RwLock::const_new(());
 
-/// Lets controllers work on these objects until the page of metrics has each of these lines, with values that count from now;
-/// returns the page as it is once they have ended.
+/// Runs controllers on these objects until the metrics contain each of `lines`, with values relative to the start of the call.
+/// Returns the metrics text after the controllers have stopped.
 pub async fn work_until_counted(
     controllers: &'static [run::Start<impl ControllerContext>],
     objects: impl IntoIterator<Item = Value>,
@@ -57,8 +57,10 @@ pub async fn work_until_counted(
     page()
 }
 
-/// Lets controllers work on these objects until one of them, named by `GROUP/VERSION/PLURAL` and `NAMESPACE/NAME`, is as wanted.
-/// `documents` are what the API answers at other paths; a Status refuses whatever is asked there, or the method that stands before it.
+/// Runs controllers until the object identified by `GROUP/VERSION/PLURAL` and `NAMESPACE/NAME` satisfies `is_as_wanted`.
+///
+/// `documents` are canned responses, keyed by `PATH` or `METHOD PATH`. A Status fails the matching requests; any other document
+/// is the response to a GET.
 pub async fn work_until_changed(
     controllers: &'static [run::Start<impl ControllerContext>],
     objects: impl IntoIterator<Item = Value>,
@@ -72,7 +74,7 @@ pub async fn work_until_changed(
     assert!(work(controllers, Arc::clone(&api), || is_as_wanted(&object())).await, "{name} is still {:#}", object());
 }
 
-/// Lets controllers work for a time; says how often they have asked for a path. `documents` are as above.
+/// Runs controllers for `time` and counts their requests to `path`. See [`work_until_changed`] for `documents`.
 pub async fn requests_within(
     controllers: &'static [run::Start<impl ControllerContext>],
     objects: impl IntoIterator<Item = Value>,
@@ -84,7 +86,7 @@ pub async fn requests_within(
     asked.get(path).copied().unwrap_or(0)
 }
 
-/// Lets controllers work for a time, each once it has what it reads; says how often each path was asked for.
+/// Runs controllers for `time`, each once its caches have synced. Returns the request count of each path.
 pub async fn requests_by_path_within(
     controllers: Vec<Controller>,
     objects: impl IntoIterator<Item = Value>,
@@ -98,7 +100,7 @@ pub async fn requests_by_path_within(
     std::mem::take(&mut known.asked)
 }
 
-/// Lets controllers work until they make a request, named by `METHOD PATH`; returns its body, or null if they never do.
+/// Runs controllers until they send the request `METHOD PATH`. Returns its body, or null on timeout.
 pub async fn first_sent(
     controllers: &'static [run::Start<impl ControllerContext>],
     objects: impl IntoIterator<Item = Value>,
@@ -110,12 +112,12 @@ pub async fn first_sent(
     serde_json::from_slice(&body().unwrap_or_default()).unwrap_or_default()
 }
 
-/// A list after which no watch tells of anything.
+/// A list response whose resourceVersion is so high that the following watch receives no events.
 pub fn frozen(items: &[Value]) -> Value {
     json!({"metadata": {"resourceVersion": "1000000"}, "items": items})
 }
 
-/// Lets controllers work on these objects until an event says this; says whether one did.
+/// Runs controllers until they record an event with this message. Returns false on timeout.
 pub async fn records_event(
     controllers: &'static [run::Start<impl ControllerContext>],
     objects: impl IntoIterator<Item = Value>,
@@ -126,7 +128,7 @@ pub async fn records_event(
     work(controllers, Arc::clone(&api), is_told).await
 }
 
-/// Lets controllers work; says whether it came to what was waited for.
+/// Runs controllers until `is_done`. Returns false on timeout.
 async fn work(controllers: &'static [run::Start<impl ControllerContext>], api: Arc<Api>, is_done: impl Fn() -> bool) -> bool {
     let _beside_others = METRICS.read().await;
     lead(erased(controllers), api, is_done).await
@@ -184,9 +186,9 @@ impl Api {
 struct Objects {
     version: u64,
     all: BTreeMap<(String, String), Stored>,
-    /// What is answered at paths that are no such objects', whatever is asked.
+    /// Canned responses, which take precedence over stored objects.
     documents: BTreeMap<&'static str, Value>,
-    /// How often each path was asked for.
+    /// Request counts by path.
     asked: BTreeMap<String, usize>,
     /// The first body of each `METHOD PATH`.
     sent: BTreeMap<String, Bytes>,
@@ -198,7 +200,7 @@ struct Stored {
     is_gone: bool,
 }
 
-/// Collection and name that a path is about; the name is empty for the collection as a whole.
+/// Splits a path into collection and name. The name is empty for a collection path.
 fn place(path: &str) -> (String, String) {
     let own_group = path.starts_with("/apis/");
     let path = path.trim_start_matches("/api/").trim_start_matches("/apis/");
@@ -215,7 +217,7 @@ fn place(path: &str) -> (String, String) {
 }
 
 impl Objects {
-    /// Stores an object under what it says of itself, as a server would complete it.
+    /// Stores an object, filling in its name, UID and resourceVersion as a server would.
     fn put(&mut self, mut object: Value) -> Value {
         self.version += 1;
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
@@ -276,13 +278,13 @@ impl Objects {
         }
     }
 
-    /// What has changed in a collection since a version.
+    /// The objects of a collection that changed after `version`.
     fn since(&self, version: u64, collection: &str) -> impl Iterator<Item = &Stored> {
         let own = self.all.iter().filter(move |((known, _), _)| known == collection).map(|(_, one)| one);
         own.filter(move |one| one.version > version)
     }
 
-    /// What a watch tells; it ends with that, and its client comes again.
+    /// The body of a watch response. The watch ends after these events, and the client reconnects.
     fn events(&self, collection: &str, query: &str) -> String {
         let version = query.split('&').find_map(|pair| pair.strip_prefix("resourceVersion=")?.parse().ok()).unwrap_or(0);
         let mut changed: Vec<_> = self.since(version, collection).collect();

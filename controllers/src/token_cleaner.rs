@@ -34,26 +34,24 @@ const ACCOUNT_NAME: &str = "kubernetes.io/service-account.name";
 const ACCOUNT_UID: &str = "kubernetes.io/service-account.uid";
 const LAST_USED: &str = "kubernetes.io/legacy-token-last-used";
 const INVALID_SINCE: &str = "kubernetes.io/legacy-token-invalid-since";
-/// Says since when the use of tokens is written down.
+/// Namespace and name of the ConfigMap that records when token usage tracking began.
 const TRACKING: (&str, &str) = ("kube-system", "kube-apiserver-legacy-service-account-token-tracking");
-/// How often everything is looked at.
+/// Interval between clean-ups.
 const PERIOD: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// What is to be done with a Secret.
+/// The action to take on a token Secret.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Its token is good no more from this day on.
+    /// Mark the token as invalid from this date.
     Mark(Date),
-    /// It goes.
     Delete,
 }
 
-/// When what is decided on.
+/// The current time and the clean-up period.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
-    /// Now.
     pub now: Timestamp,
-    /// How long a token may lie unused, and then be marked.
+    /// How long a token may go unused before it is invalidated, and then stay invalid before it is deleted.
     pub period: SignedDuration,
 }
 
@@ -62,26 +60,26 @@ fn day(at: Timestamp) -> Date {
 }
 
 impl Clock {
-    /// Before this nothing counts as long ago.
+    /// The cutoff time: one clean-up period ago.
     fn limit(self) -> Timestamp {
         self.now.checked_sub(self.period).unwrap_or(Timestamp::MIN)
     }
 
-    /// Whether the use of tokens has been written down for long enough; the first day is no whole one.
+    /// Whether usage has been tracked for a full period. The partial first day does not count.
     fn has_tracked_since(self, since: &str) -> bool {
         let next = since.parse::<Date>().ok().and_then(|day| day.checked_add(1.day()).ok());
         let began = next.and_then(|day| day.to_zoned(TimeZone::UTC).ok()).map(|began| began.timestamp());
         began.is_some_and(|began| began <= self.limit())
     }
 
-    /// What is to be done with a Secret of a token. `account` is the one it is for, `mounted` whether a pod names it.
+    /// Chooses the action for a token Secret. `account` is its ServiceAccount, and `mounted` is whether a pod references it.
     fn decide(self, secret: &Value, account: Option<&Value>, mounted: bool) -> Option<Action> {
         let label = |name: &str| meta::label(secret, name);
         let created: Timestamp = meta::text(secret, "creationTimestamp").parse().ok()?;
         if created >= self.limit() || meta::is_deleting(secret) || mounted {
             return None;
         }
-        // Without a day it has not been used since that is written down; what is no day says nothing.
+        // No label means no use since tracking began. A Secret with a malformed date is skipped.
         if let Some(used) = label(LAST_USED)
             && used.parse::<Date>().ok()? >= day(self.limit())
         {
@@ -100,7 +98,7 @@ impl Clock {
     }
 }
 
-/// The account that a Secret is for, if it is the one that it was made for.
+/// The Secret's ServiceAccount, unless its UID differs from the annotated one.
 fn account_of<'a>(secret: &Value, accounts: &'a BTreeMap<(String, String), Value>) -> Option<&'a Value> {
     let name = meta::annotation(secret, ACCOUNT_NAME).unwrap_or_default();
     let account = accounts.get(&(meta::namespace(secret).to_owned(), name.to_owned()))?;
@@ -132,7 +130,7 @@ fn secrets_of(pod: &Value) -> BTreeSet<&str> {
     names
 }
 
-/// Begins to look once a day.
+/// Starts the cleaner, which runs once a day.
 pub fn start(context: &Arc<BaseContext>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("legacy_serviceaccount_token_cleaner");
     queue.add(ObjectKey::new("", "all"));
@@ -160,7 +158,7 @@ async fn clean(client: &Client, clock: Clock) -> Result<(), Error> {
     let mut pods: BTreeMap<String, Vec<Value>> = BTreeMap::new();
     for secret in &tokens {
         let account = account_of(secret, &accounts);
-        // Pods are asked for only where everything else speaks against the Secret.
+        // List pods only if the Secret meets all other criteria.
         if clock.decide(secret, account, false).is_none() {
             continue;
         }
@@ -187,7 +185,7 @@ async fn act(client: &Client, secret: &Value, action: Action) -> Result<(), Erro
         }
         Action::Delete => {
             tracing::info!(namespace, name, "deleting unused legacy ServiceAccount token");
-            // Somebody may have used it or taken the mark away: only the version that was judged is deleted.
+            // Delete only the version that was checked: the token may have been used or unmarked since.
             let options = only_version(meta::uid(secret), meta::text(secret, "resourceVersion"));
             match client.delete(SECRETS, namespace, name, &options).await {
                 Err(error) if error.is_conflict() => Ok(()),
@@ -197,7 +195,7 @@ async fn act(client: &Client, secret: &Value, action: Action) -> Result<(), Erro
     }
 }
 
-/// Every object.
+/// Collects all pages of a list.
 async fn all(client: &Client, key: ResourceKey, namespace: &str, field_selector: &str) -> Result<Vec<Value>, Error> {
     let mut found = Vec::new();
     pagination::each(client, key, namespace, field_selector, |object: Value| found.push(object)).await?;
@@ -222,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_marked_after_a_year_and_goes_after_another() {
+    fn unused_token_is_invalidated_after_a_year_and_deleted_after_another() {
         let decide = |labels: Value| clock().decide(&secret(labels), Some(&account()), false);
         let mark = Some(Action::Mark("2026-06-15".parse().unwrap()));
         for (labels, expected) in [
@@ -240,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_young_mounted_leaving_or_asked_for_stays() {
+    fn recent_mounted_terminating_and_manual_tokens_are_kept() {
         let stays = |secret: &Value, account: Option<&Value>, mounted| {
             assert_eq!(clock().decide(secret, account, mounted), None, "{secret}");
         };
@@ -257,14 +255,14 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_judged_by_days_that_were_not_written_down() {
+    fn clean_up_requires_a_full_period_of_tracking() {
         assert!(clock().has_tracked_since("2025-06-14"));
         assert!(!clock().has_tracked_since("2025-06-15"));
         assert!(!clock().has_tracked_since(""));
     }
 
     #[test]
-    fn a_secret_belongs_to_the_account_that_it_was_made_for() {
+    fn secret_matches_service_account_by_name_and_uid() {
         let accounts = BTreeMap::from([(("a".to_owned(), "builder".to_owned()), account())]);
         let with = |uid: &str| {
             let mut secret = secret(json!({}));
@@ -275,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn pods_name_secrets_in_many_places() {
+    fn all_secret_references_of_a_pod_are_found() {
         let pod = json!({"spec": {
             "imagePullSecrets": [{"name": "pull"}],
             "initContainers": [{"env": [{"name": "x", "valueFrom": {"secretKeyRef": {"name": "env", "key": "k"}}}]}],

@@ -19,7 +19,7 @@ use crate::{
 
 context!(Context reads jobs);
 
-/// How long a Job may stay yet; `None` where that is not limited.
+/// The time until a Job's TTL expires; `None` if it has no TTL, has not finished or is terminating.
 pub fn left(job: &Job, now: Timestamp) -> Option<Duration> {
     let ended = job.ended().filter(|_| !job.metadata.is_deleted())?.last_transition_time?;
     let stay = SignedDuration::from_secs(job.spec.ttl_seconds_after_finished?);
@@ -27,7 +27,7 @@ pub fn left(job: &Job, now: Timestamp) -> Option<Duration> {
     Some(Duration::try_from(left).unwrap_or_default())
 }
 
-/// Begins to delete Jobs whose time has passed.
+/// Starts the controller.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("ttl_after_finished");
     let add = Arc::clone(&queue);
@@ -42,7 +42,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     let Some(job) = context.jobs.get(&key.namespace, &key.name) else { return Ok(None) };
     match left(&job, Timestamp::now()) {
         Some(left) if left.is_zero() => {
-            // Somebody may have prolonged its stay: only the version that was judged is deleted.
+            // Delete only the version that was checked: the TTL may have been extended since.
             let judged = only_version(&job.metadata.uid, &job.metadata.resource_version);
             let options = DeleteOptions { propagation_policy: Some(PropagationPolicy::Foreground), ..judged };
             gone(context.client().delete(JOBS, &key.namespace, &key.name, &options).await).map(|()| None)
@@ -61,7 +61,7 @@ mod tests {
 
     const PATH: &str = "/apis/batch/v1/namespaces/n/jobs/a";
 
-    /// A Job that may stay for a day after it has ended.
+    /// A finished Job with a TTL of one day.
     fn ended_at(time: Timestamp) -> Value {
         let done = json!({"type": "Complete", "status": "True", "lastTransitionTime": format!("{time:.0}")});
         json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "a", "namespace": "n", "uid": "u"},
@@ -69,14 +69,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_job_whose_time_has_passed_is_deleted_as_it_was_seen_with_its_pods_first() {
+    async fn expired_job_is_deleted_in_foreground_with_preconditions() {
         let job = ended_at(Timestamp::now() - SignedDuration::from_hours(25));
         let options = testing::first_sent(&[start], [job], &format!("DELETE {PATH}")).await;
         assert_eq!(options, json!({"preconditions": {"uid": "u", "resourceVersion": "1"}, "propagationPolicy": "Foreground"}));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_job_stays_while_it_has_time_left() {
+    async fn job_is_kept_until_its_ttl_expires() {
         for (hours, is_deleted) in [(23, false), (25, true)] {
             let job = ended_at(Timestamp::now() - SignedDuration::from_hours(hours));
             let times = testing::requests_within(&[start], [job], [], Duration::from_secs(1), PATH).await;
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_has_ended_has_a_time_left() {
+    fn ttl_applies_only_to_finished_jobs() {
         let job = |conditions, ttl: Option<i64>| -> Job {
             serde_json::from_value(json!({"spec": {"ttlSecondsAfterFinished": ttl}, "status": {"conditions": conditions}}))
                 .unwrap()

@@ -26,7 +26,7 @@ use crate::{
 const BATCH_WINDOW: Duration = Duration::from_millis(100);
 /// The pause after a pass is at least this multiple of its duration, which bounds the CPU time in a large cluster.
 const PAUSE_FACTOR: u32 = 4;
-/// The longest time between two passes; deadlines are noticed this late.
+/// Maximum time between two passes, which bounds how late an expired deadline is detected.
 const TICK: Duration = Duration::from_secs(1);
 
 pub async fn lead(options: Options, leading: CancellationToken) {
@@ -109,7 +109,7 @@ async fn back_off(error: &anyhow::Error) {
     tokio::time::sleep(TICK.mul_f64(rand::random_range(1.0..3.0))).await;
 }
 
-/// Changes with anything that may change the group of a node.
+/// A hash of the node fields that can affect group membership.
 fn fingerprint(nodes: &[Arc<Node>]) -> u64 {
     let mut hasher = DefaultHasher::new();
     nodes.iter().for_each(|node| (&node.metadata.uid, &node.spec.provider_id, &node.metadata.labels).hash(&mut hasher));

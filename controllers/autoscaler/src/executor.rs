@@ -218,7 +218,7 @@ async fn set_draining(client: Client, name: String, is_draining: bool, is_cordon
     }
 }
 
-/// A refusal by a PodDisruptionBudget is no error: the next plan tries again.
+/// A rejection by a PodDisruptionBudget is not an error: the next plan retries.
 async fn evict(client: Client, pod: Arc<Pod>) -> Result<()> {
     let (namespace, name) = (&pod.metadata.namespace, &pod.metadata.name);
     let eviction = json!({

@@ -67,11 +67,11 @@ pub fn register(registry: &mut Registry) {
     registry.register("function_duration_seconds", "Duration of a pass", DURATIONS.clone());
 }
 
-/// Something that a plan counts.
+/// A counter increment.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Count {
     ScaledUp(usize),
-    /// With upstream's reason.
+    /// Carries upstream's `reason` label.
     FailedScaleUp(&'static str),
     Removed(RemovalReason),
     Evicted,

@@ -7,7 +7,7 @@ use std::time::Duration;
 pub struct Settings {
     /// Time between two searches for unneeded nodes, and between two polls of the provider.
     pub scan_interval: Duration,
-    /// How long no node of a group is removed after its last scale-up.
+    /// How long a group's scale-down is suspended after its last scale-up.
     pub delay_after_add: Duration,
     /// How long a drain may take before the node is uncordoned again.
     pub drain_timeout: Duration,
@@ -30,7 +30,7 @@ pub struct GroupSettings {
     pub ignore_daemon_sets_utilization: bool,
     /// How long a Ready node must be unneeded before it is removed.
     pub unneeded_time: Duration,
-    /// The same for a node that is not Ready.
+    /// Like `unneeded_time`, for a node that is not Ready.
     pub unready_time: Duration,
     /// How long a new machine may take to become a Ready node. Also the deadline of a call that creates or deletes one.
     pub provision_time: Duration,

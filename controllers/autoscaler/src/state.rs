@@ -1,4 +1,4 @@
-//! What the autoscaler stores in the cluster: machines that are being added or removed, backoffs, and a summary of each group.
+//! The autoscaler's persisted state: machines that are being added or removed, backoffs, and a summary of each group.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,7 +10,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::Settings;
 
-/// The stored state.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct State {
@@ -27,7 +26,7 @@ pub struct GroupState {
     pub max_size: usize,
     /// The group's Nodes at the last pass.
     pub nodes: BTreeSet<String>,
-    /// How many of them are Ready.
+    /// The number of Ready nodes in `nodes`.
     pub ready: usize,
     /// Oldest first.
     pub machines: Vec<Machine>,
@@ -44,7 +43,7 @@ pub struct GroupState {
 pub struct Machine {
     /// Identifies the record. Unless the provider names its machines itself, it is also the name of the Node.
     pub id: String,
-    /// Name of the Node; absent until a machine that the provider names has registered.
+    /// Name of the Node. For a provider-named machine, `None` until it has registered.
     pub node: Option<String>,
     /// When the phase began.
     pub since: Timestamp,

@@ -42,8 +42,8 @@ impl Stored {
         Ok(Self { state, version: version(&object) })
     }
 
-    /// Stores `state`. Returns false, with the other state loaded, if another writer has changed the ConfigMap.
-    /// After an error the write may or may not have happened; the same call finds out.
+    /// Stores `state`. If another writer has changed the ConfigMap, loads that state and returns false. After an error the write
+    /// may or may not have happened; repeating the call resolves that.
     pub async fn save(&mut self, client: &Client, state: &State) -> Result<bool> {
         if *state == self.state {
             return Ok(true);

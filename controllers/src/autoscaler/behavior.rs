@@ -7,7 +7,7 @@ use serde::Deserialize;
 
 use super::usage::{ceil, float, floor};
 
-/// Seconds for which lower recommendations wait, where nothing else is said.
+/// Default scale-down stabilization window, in seconds.
 const DOWN_WINDOW: i64 = 300;
 
 /// Reason and message of a condition.
@@ -22,68 +22,63 @@ const TOO_FAST_DOWN: Reason = ("ScaleDownLimit", "the desired replica count is d
 const TOO_MANY: Reason = ("TooManyReplicas", "the desired replica count is more than the maximum replica count");
 const TOO_FEW: Reason = ("TooFewReplicas", "the desired replica count is less than the minimum replica count");
 
-/// How to scale in both directions.
+/// An HPA's `spec.behavior`.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Behavior {
-    /// Upwards.
     pub scale_up: Option<Rules>,
-    /// Downwards.
     pub scale_down: Option<Rules>,
 }
 
-/// How to scale in one direction.
+/// Scaling rules for one direction.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Rules {
-    /// Seconds over which recommendations are compared.
+    /// How far back past recommendations are considered.
     pub stabilization_window_seconds: Option<i64>,
     /// `Max`, `Min` or `Disabled`.
     pub select_policy: Option<String>,
-    /// Limits.
+    /// Rate limits; `select_policy` chooses among them.
     pub policies: Vec<Policy>,
-    /// How far usage may be from its target.
+    /// Relative deviation from the target below which no scaling happens, as a quantity.
     pub tolerance: Option<String>,
 }
 
-/// A limit of change within a time.
+/// A limit on the replica change per period.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Policy {
     /// `Pods` or `Percent`.
     pub r#type: String,
-    /// How much.
+    /// The allowed change, in pods or percent.
     pub value: i64,
-    /// In how many seconds.
     pub period_seconds: i64,
 }
 
-/// What was recommended and done.
+/// The recommendations and scale events of the last hour.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct History {
     recommendations: Vec<(Timestamp, i64)>,
     changes: Vec<(Timestamp, i64)>,
 }
 
-/// What is decided, and why: reason and message of the conditions AbleToScale and ScalingLimited.
+/// The desired replica count, with the reasons for the AbleToScale and ScalingLimited conditions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Decision {
-    /// Replicas.
     pub replicas: i64,
-    /// Why the recommendation was not followed at once.
+    /// Set if the stabilization window overrode the recommendation.
     pub stabilized: Option<Reason>,
-    /// Which bound was met.
+    /// Set if a replica bound or a rate limit applied.
     pub limited: Option<Reason>,
 }
 
-/// What decides besides the recommendation.
+/// The constraints on a recommendation.
 #[derive(Clone, Copy, Debug)]
 pub struct Bounds<'a> {
-    /// Fewest replicas.
+    /// `spec.minReplicas`.
     pub least: i64,
-    /// Most replicas.
+    /// `spec.maxReplicas`.
     pub most: i64,
-    /// Rules, if there are any.
     pub behavior: Option<&'a Behavior>,
 }
 
@@ -92,7 +87,7 @@ fn since(now: Timestamp, seconds: i64) -> Timestamp {
 }
 
 impl History {
-    /// Notes that replicas were changed.
+    /// Records a scale event; `by` is the signed replica change.
     pub fn changed(&mut self, by: i64, now: Timestamp) {
         self.changes.retain(|(at, _)| *at > since(now, 3600));
         self.changes.push((now, by));
@@ -121,10 +116,10 @@ impl History {
         self.within(seconds, now).fold(wanted, i64::max)
     }
 
-    /// Decides how many replicas there shall be.
+    /// Applies stabilization, rate limits and bounds to the recommendation `wanted`, and records it.
     pub fn decide(&mut self, current: i64, wanted: i64, bounds: Bounds<'_>, now: Timestamp) -> Decision {
         if self.recommendations.is_empty() {
-            // What is there was wanted by somebody, such as whoever led before.
+            // Seed the history with the current count, which a previous leader may have recommended.
             self.note(current, now);
         }
         let (stable, stabilized, (replicas, limited)) = match bounds.behavior {
@@ -169,7 +164,7 @@ impl History {
         (wanted, None)
     }
 
-    /// Most replicas that the policies allow now.
+    /// The highest replica count that the scale-up policies allow.
     fn ceiling(&self, current: i64, rules: Option<&Rules>, now: Timestamp) -> i64 {
         let policy = |kind: &str, value| Policy { r#type: kind.into(), value, period_seconds: 15 };
         let defaults = [policy("Pods", 4), policy("Percent", 100)];
@@ -178,13 +173,13 @@ impl History {
         };
         let allowed = |policy: &Policy| match policy.r#type.as_str() {
             "Pods" => start(policy) + policy.value,
-            // Rounded up, so that one percent of few pods is something.
+            // Round up, so that a small percentage of few pods still allows one more.
             _ => ceil(float(start(policy)) * (1.0 + float(policy.value) / 100.0)),
         };
         select(rules, &defaults, current, allowed, true)
     }
 
-    /// Fewest replicas that the policies allow now.
+    /// The lowest replica count that the scale-down policies allow.
     fn floor(&self, current: i64, rules: Option<&Rules>, now: Timestamp) -> i64 {
         let defaults = [Policy { r#type: "Percent".into(), value: 100, period_seconds: 15 }];
         let start = |policy: &Policy| {
@@ -198,7 +193,7 @@ impl History {
     }
 }
 
-/// Keeps replicas within bounds where there are no policies: at most twice as many at once.
+/// Applies the bounds when `behavior` is unset. One step may scale up to twice the current count, or to 4.
 fn limit_plainly(current: i64, wanted: i64, bounds: Bounds<'_>) -> (i64, Option<Reason>) {
     let fast = (2 * current).max(4);
     let (most, why) = if bounds.most > fast { (fast, TOO_FAST_UP) } else { (bounds.most, TOO_MANY) };
@@ -211,7 +206,7 @@ fn limit_plainly(current: i64, wanted: i64, bounds: Bounds<'_>) -> (i64, Option<
     }
 }
 
-/// The most, or least, change that any policy allows.
+/// Returns the replica limit of the policy that `selectPolicy` chooses.
 fn select(rules: Option<&Rules>, defaults: &[Policy], current: i64, allowed: impl Fn(&Policy) -> i64, up: bool) -> i64 {
     let policies = rules.map(|rules| rules.policies.as_slice()).filter(|policies| !policies.is_empty()).unwrap_or(defaults);
     let choice = rules.and_then(|rules| rules.select_policy.as_deref()).unwrap_or("Max");
@@ -241,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn growth_is_bounded() {
+    fn scale_up_is_limited_by_policies_and_max_replicas() {
         let cases = [
             (Value::Null, 2, 3, (3, "")),
             (Value::Null, 2, 15, (4, "ScaleUpLimit")),
@@ -268,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn shrinking_waits_and_is_bounded() {
+    fn scale_down_is_stabilized_and_rate_limited() {
         let mut past = History::default();
         assert_eq!(decide(&mut past, Value::Null, 10, 10, 0), (10, ""));
         assert_eq!(decide(&mut past, Value::Null, 10, 3, 60), (10, "ScaleDownStabilized"));
@@ -286,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn who_knows_nothing_of_the_past_does_not_shrink_at_once() {
+    fn empty_history_delays_scale_down() {
         let mut past = History::default();
         assert_eq!(decide(&mut past, Value::Null, 10, 3, 0), (10, "ScaleDownStabilized"));
         assert_eq!(decide(&mut past, Value::Null, 10, 3, 299), (10, "ScaleDownStabilized"));
@@ -294,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_wanted_lately_is_still_grown_to() {
+    fn scale_up_continues_to_recent_recommendation_only_without_behavior() {
         let mut past = History::default();
         assert_eq!(decide(&mut past, Value::Null, 2, 15, 0), (4, "ScaleUpLimit"));
         assert_eq!(decide(&mut past, Value::Null, 4, 4, 15), (8, "ScaleUpLimit"));
@@ -302,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_are_rounded_as_kubernetes_does() {
+    fn percent_policies_round_like_upstream() {
         let rule = |value| {
             Some(Rules { policies: vec![Policy { r#type: "Percent".into(), value, period_seconds: 60 }], ..Rules::default() })
         };
@@ -313,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn growth_may_wait_too() {
+    fn scale_up_honours_stabilization_window() {
         let slow = json!({"scaleUp": {"stabilizationWindowSeconds": 60}});
         let mut past = History::default();
         assert_eq!(decide(&mut past, slow.clone(), 3, 3, 0), (3, ""));

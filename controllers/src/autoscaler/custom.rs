@@ -19,11 +19,11 @@ use super::{
 };
 use crate::discovery;
 
-/// Group of the metrics that objects of the cluster have.
+/// API path for metrics of Kubernetes objects.
 const CUSTOM: &str = "/apis/custom.metrics.k8s.io";
-/// Where metrics are found that no object of the cluster has.
+/// API path for metrics that belong to no Kubernetes object.
 const EXTERNAL: &str = "/apis/external.metrics.k8s.io/v1beta1";
-/// How long a value was measured where nothing is said.
+/// Sample window if the adapter reports none.
 const WINDOW: SignedDuration = SignedDuration::from_secs(60);
 
 #[derive(Deserialize)]
@@ -59,7 +59,7 @@ struct Version {
     version: String,
 }
 
-/// What a metric calls for; `None` for one that needs no adapter.
+/// Computes a metric's replica proposal. Returns `None` for resource metrics, which need no adapter.
 pub async fn propose(seen: &Observed<'_>, metric: &Metric) -> Option<Result<Proposal, Failure>> {
     let namespace = &seen.autoscaler.metadata.namespace;
     let unable = |what: &str, error: String| format!("unable to get {what}: {error}");
@@ -81,7 +81,7 @@ pub async fn propose(seen: &Observed<'_>, metric: &Metric) -> Option<Result<Prop
     })
 }
 
-/// What the value of such a metric is called that could not be had.
+/// The error prefix for a custom or external metric that could not be fetched.
 pub fn missing(metric: &Metric) -> String {
     let is_shared = |own: &CustomMetric| own.target.average_value.is_some();
     match (&metric.object, &metric.external) {
@@ -98,12 +98,12 @@ pub fn missing(metric: &Metric) -> String {
     }
 }
 
-/// A selector of series, as it is told.
+/// Formats a metric selector as upstream's messages do.
 fn shown(selector: Option<&Value>) -> String {
     selector.map_or_else(|| "nil".to_owned(), kontiki_api::selector::quoted)
 }
 
-/// Each pod has a value of its own, and is aimed at like usage.
+/// `Pods` metric: per-pod values, averaged like resource usage.
 async fn of_pods(seen: &Observed<'_>, own: &CustomMetric) -> Result<Proposal, String> {
     let wanted = quantity(own.target.average_value.as_ref())?.ok_or("the target has no averageValue")?;
     let place = format!("namespaces/{}/pods/*/{}", seen.autoscaler.metadata.namespace, path_segment(&own.metric.name)?);
@@ -124,7 +124,7 @@ async fn of_pods(seen: &Observed<'_>, own: &CustomMetric) -> Result<Proposal, St
     })
 }
 
-/// One object, such as an Ingress, has a value that all pods share.
+/// `Object` metric: a single value from one object, such as an Ingress.
 async fn of_object(seen: &Observed<'_>, own: &CustomMetric) -> Result<Proposal, String> {
     let (object, namespace) = (&own.described_object, &seen.autoscaler.metadata.namespace);
     let metric = path_segment(&own.metric.name)?;
@@ -149,7 +149,7 @@ async fn of_object(seen: &Observed<'_>, own: &CustomMetric) -> Result<Proposal, 
     })
 }
 
-/// Something outside of the cluster, such as a queue, has values whose sum all pods share.
+/// `External` metric: the sum of the series from a source outside the cluster, such as a queue.
 async fn of_external(seen: &Observed<'_>, own: &CustomMetric) -> Result<Proposal, String> {
     let path = format!("{EXTERNAL}/namespaces/{}/{}", seen.autoscaler.metadata.namespace, path_segment(&own.metric.name)?);
     let values = values(seen, &path, &[("labelSelector", labels(&own.metric))], "external").await?;
@@ -162,7 +162,7 @@ async fn of_external(seen: &Observed<'_>, own: &CustomMetric) -> Result<Proposal
     })
 }
 
-/// Replicas for a value that all pods share, in thousandths, and what is told of it.
+/// Returns the replica count and the `current` status for a workload-wide value `total`, in milli-units.
 fn weigh(seen: &Observed<'_>, own: &CustomMetric, total: i64) -> Result<(i64, Value), String> {
     if let Some(wanted) = quantity(own.target.average_value.as_ref())? {
         let ratio = float(total) / (float(wanted) * float(seen.there));
@@ -185,7 +185,7 @@ fn weigh(seen: &Observed<'_>, own: &CustomMetric, total: i64) -> Result<(i64, Va
     Ok((ceil(ratio * float(usage::length(ready))), current))
 }
 
-/// Thousandths of what is aimed at, if that is given.
+/// Parses an optional target quantity into milli-units. It must be positive.
 fn quantity(text: Option<&String>) -> Result<Option<i64>, String> {
     let Some(text) = text else { return Ok(None) };
     let found = text.parse::<Quantity>().ok().map(Quantity::milli).filter(|milli| *milli > 0);
@@ -200,7 +200,7 @@ fn labels(metric: &MetricIdentifier) -> String {
     metric.selector.as_ref().map(|selector| LabelSelector::from_value(selector).to_string()).unwrap_or_default()
 }
 
-/// Values of an object's metric, at least one, in the version that the adapter prefers.
+/// Fetches a custom metric with the adapter's preferred API version. Returns at least one value.
 async fn custom(seen: &Observed<'_>, place: &str, query: &[(&str, String)]) -> Result<Vec<Measurement>, String> {
     let group: Group = get(seen, CUSTOM, "custom").await?;
     values(seen, &format!("{CUSTOM}/{}/{place}", group.preferred_version.version), query, "custom").await
@@ -224,7 +224,7 @@ mod tests {
     use super::*;
     use crate::testing;
 
-    /// The replicas that a Deployment with two ready pods gets, and what its autoscaler tells.
+    /// Runs the controller on a Deployment with two ready pods until the HPA's status has `replicas` and `current`.
     async fn follows(metric: Value, documents: [(&'static str, Value); 2], replicas: i64, current: Value) {
         let metadata = |name: &str| json!({"name": name, "namespace": "n", "uid": name, "labels": {"app": "web"}});
         let pod = |name: &str| {
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn selectors_of_series_are_told_as_by_others() {
+    fn metric_selectors_are_formatted_like_upstream() {
         assert_eq!(shown(None), "nil");
         let selector =
             json!({"matchLabels": {"a": "b"}, "matchExpressions": [{"key": "c", "operator": "In", "values": ["d", "e"]}]});
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_queue_outside_of_the_cluster_is_followed() {
+    async fn scales_on_external_metrics() {
         let path = "/apis/external.metrics.k8s.io/v1beta1/namespaces/n/jobs";
         let values = json!({"items": [value("30", ""), value("10500m", "")]});
         let metric = |target: Value| json!({"type": "External", "external": {"metric": {"name": "jobs"}, "target": target}});
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn metrics_of_pods_and_of_other_objects_are_followed() {
+    async fn scales_on_pods_and_object_metrics() {
         let group = ("/apis/custom.metrics.k8s.io", json!({"preferredVersion": {"version": "v1beta2"}}));
         let path = "/apis/custom.metrics.k8s.io/v1beta2/namespaces/n/pods/*/requests";
         let values = json!({"items": [value("15", "a"), value("25", "b")]});
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_name_of_a_metric_is_no_query() {
+    async fn metric_name_is_escaped_in_request_path() {
         let path = "/apis/external.metrics.k8s.io/v1beta1/namespaces/n/queue%7Cjobs%3Fa%20b";
         let target = json!({"type": "Value", "value": "10"});
         let metric = json!({"type": "External", "external": {"metric": {"name": "queue|jobs?a b"}, "target": target}});

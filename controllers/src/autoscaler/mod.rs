@@ -27,51 +27,41 @@ use crate::{
 
 context!(Context reads autoscalers, pods);
 
-/// A HorizontalPodAutoscaler.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct HorizontalPodAutoscaler {
-    /// What all objects have.
     pub metadata: Meta,
-    /// What was asked for.
     pub spec: AutoscalerSpec,
-    /// What is.
     pub status: Value,
 }
 
-/// What was asked for of an autoscaler.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct AutoscalerSpec {
-    /// What is scaled.
     pub scale_target_ref: TargetReference,
-    /// Fewest replicas; one where absent.
+    /// Defaults to 1.
     pub min_replicas: Option<i64>,
-    /// Most replicas.
     pub max_replicas: i64,
-    /// What is looked at.
+    /// The metric that proposes the most replicas wins.
     pub metrics: Vec<Metric>,
-    /// How fast.
+    /// Rate limits and stabilization windows.
     pub behavior: Option<Behavior>,
 }
 
-/// An object of the autoscaler's namespace: what is scaled, or what has a metric.
+/// Reference to an object in the HPA's namespace: the scale target, or the subject of an `Object` metric.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct TargetReference {
-    /// API version.
     pub api_version: String,
-    /// Kind.
     pub kind: String,
-    /// Name.
     pub name: String,
 }
 
-/// What is looked at.
+/// An entry of `spec.metrics`.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Metric {
-    /// Which of the others is given.
+    /// Selects the source field: `Resource`, `ContainerResource`, `Pods`, `Object` or `External`.
     pub r#type: String,
     /// A resource of whole pods.
     pub resource: Option<ResourceMetric>,
@@ -81,60 +71,54 @@ pub struct Metric {
     pub pods: Option<CustomMetric>,
     /// A metric of another object.
     pub object: Option<CustomMetric>,
-    /// A metric of something outside of the cluster.
+    /// A metric from a source outside the cluster.
     pub external: Option<CustomMetric>,
 }
 
-/// A metric that an adapter serves and what is aimed at.
+/// A metric served by an adapter, and its target.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct CustomMetric {
-    /// Which one.
     pub metric: MetricIdentifier,
-    /// The object that has it, where it is another.
+    /// Set only for `Object` metrics.
     pub described_object: TargetReference,
-    /// What is aimed at.
     pub target: MetricTarget,
 }
 
-/// A metric's name, and labels of its series.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MetricIdentifier {
-    /// Its name.
     pub name: String,
-    /// Selects its series; all where absent.
+    /// Label selector for the metric's series; `None` selects all.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub selector: Option<Value>,
 }
 
-/// A resource and what is aimed at.
+/// A `Resource` or `ContainerResource` metric source.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct ResourceMetric {
-    /// Its name.
+    /// Resource name, such as `cpu`.
     pub name: String,
-    /// The container.
+    /// Set only for `ContainerResource` metrics.
     pub container: String,
-    /// What is aimed at.
     pub target: MetricTarget,
 }
 
-/// What is aimed at.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct MetricTarget {
-    /// Hundredths of what the pods ask for.
+    /// Percentage of the pods' resource requests.
     pub average_utilization: Option<i64>,
-    /// A quantity for each pod.
+    /// Target quantity per pod.
     pub average_value: Option<String>,
-    /// A quantity for all of them.
+    /// Target quantity for the whole workload.
     pub value: Option<String>,
 }
 
 objects!(HorizontalPodAutoscaler);
 
-/// Begins to scale.
+/// Starts the HPA controller.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     sync::start(context, cancel)
 }

@@ -13,33 +13,29 @@ use crate::{
     pod_control::reference,
 };
 
-/// What came of a look.
+/// The result of one sync.
 #[derive(Default)]
 pub struct Outcome {
-    /// Replicas that the target was asked to have.
+    /// The target's `spec.replicas` before the sync.
     pub current: i64,
-    /// Replicas that it is asked to have now; as before where nothing is known.
+    /// The new `status.desiredReplicas`; `None` keeps the previous value.
     pub desired: Option<i64>,
-    /// What is told of the metrics.
+    /// `status.currentMetrics`.
     pub metrics: Vec<Value>,
     /// Whether the target was scaled.
     pub scaled: bool,
 }
 
-/// What is told of a look.
+/// Collects the conditions of one sync, and records its events.
 pub struct Report<'a> {
-    /// Conditions.
     pub conditions: Vec<Condition>,
-    /// The time.
+    /// Start time of the sync.
     pub now: Timestamp,
-    /// The autoscaler.
     pub autoscaler: &'a HorizontalPodAutoscaler,
-    /// Where it is written and told.
     pub context: &'a Context,
 }
 
 impl Report<'_> {
-    /// Records an event.
     pub fn record_event(&self, type_: EventType, reason: &str, message: String) {
         self.context.recorder.by("horizontal-pod-autoscaler").event(
             &reference(&self.autoscaler.metadata, HORIZONTAL_POD_AUTOSCALERS),
@@ -49,12 +45,12 @@ impl Report<'_> {
         );
     }
 
-    /// Sets a condition.
+    /// Sets a condition; `holds` is its status.
     pub fn set(&mut self, kind: &str, holds: bool, reason: &str, message: String) {
         Condition::set(&mut self.conditions, kind, if holds { "True" } else { "False" }, reason, message, self.now);
     }
 
-    /// Sets what a decision says of itself.
+    /// Sets the AbleToScale and ScalingLimited conditions from a decision.
     pub fn follow(&mut self, decision: &Decision) {
         let (reason, words) = decision.stabilized.unwrap_or(("ReadyForNewScale", "recommended size matches current size"));
         self.set("AbleToScale", true, reason, words.to_owned());
@@ -69,7 +65,7 @@ impl Report<'_> {
         }
     }
 
-    /// Writes the status.
+    /// Writes the status. Without an `outcome`, only the conditions change.
     pub async fn write(self, outcome: Option<Outcome>) -> Result<(), Error> {
         let meta = &self.autoscaler.metadata;
         let mut want = json!({ "conditions": self.conditions });

@@ -35,7 +35,7 @@ struct ContainerMetrics {
     usage: BTreeMap<String, String>,
 }
 
-/// The resource that a metric is about, if it needs no adapter.
+/// The source of a `Resource` or `ContainerResource` metric.
 fn resource(metric: &Metric) -> Option<&ResourceMetric> {
     match metric.r#type.as_str() {
         "Resource" => metric.resource.as_ref(),
@@ -56,7 +56,7 @@ fn shown(metric: &Metric, own: &ResourceMetric, answer: Calculation) -> Value {
     }
 }
 
-/// What the usage of a resource calls for.
+/// Computes the replica proposal for a resource metric.
 pub async fn propose(seen: &Observed<'_>, metric: &Metric) -> Result<Proposal, Failure> {
     let Some(own) = resource(metric) else {
         return Err(("InvalidMetricSourceType", format!("unknown metric source type {:?}", metric.r#type)));
@@ -85,7 +85,7 @@ pub async fn propose(seen: &Observed<'_>, metric: &Metric) -> Result<Proposal, F
     Ok(Proposal { replicas: answer.replicas, name: format!("{} {kind}", own.name), status: shown(metric, own, answer) })
 }
 
-/// What pods used, from `metrics.k8s.io`.
+/// Fetches usage samples from `metrics.k8s.io`, keyed by pod name.
 async fn samples(seen: &Observed<'_>, resource: &str, container: Option<&str>) -> Result<BTreeMap<String, Sample>, String> {
     let params = kontiki_client::ListParams { label_selector: seen.selector.to_owned(), ..Default::default() };
     let namespace = &seen.autoscaler.metadata.namespace;
@@ -100,7 +100,7 @@ async fn samples(seen: &Observed<'_>, resource: &str, container: Option<&str>) -
     }
     let sample = |pod: PodMetrics| {
         let own = pod.containers.iter().filter(|one| container.is_none_or(|name| one.name == name));
-        // A pod of which one container is not known is not known.
+        // Skip the pod if any selected container has no sample.
         let used: Option<Vec<i64>> = own.map(|one| Some(one.usage.get(resource)?.parse::<Quantity>().ok()?.milli())).collect();
         let used = used.filter(|used| !used.is_empty())?;
         let window = pod.window.parse::<SignedDuration>().unwrap_or(SignedDuration::from_secs(30));

@@ -31,12 +31,12 @@ use crate::{
     scale::{self, Scale},
 };
 
-/// How often usage is looked at.
+/// Sync period of each HPA.
 const EVERY: Duration = Duration::from_secs(15);
-/// How far usage may be from its target.
+/// Default relative deviation from the target below which no scaling happens.
 const TOLERANCE: f64 = 0.1;
 
-/// What is remembered of autoscalers between looks.
+/// Per-HPA state that is kept between syncs.
 type Memory = Arc<Mutex<HashMap<ObjectKey, Remembered>>>;
 
 #[derive(Default)]
@@ -54,7 +54,7 @@ pub(super) fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFut
     let add = Arc::clone(&queue);
     context.autoscalers.on_change(move |change| {
         let asked = |one: &Arc<HorizontalPodAutoscaler>| one.spec.clone();
-        // Its own status is no news.
+        // Ignore status updates, which this controller writes itself.
         if change.old.as_ref().map(asked) != change.new.as_ref().map(asked) {
             add.add(change.key.clone());
         }
@@ -66,7 +66,7 @@ pub(super) fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFut
     })
 }
 
-/// The resource of what is scaled.
+/// Resolves `scaleTargetRef` to its API resource.
 async fn target(context: &Context, autoscaler: &HorizontalPodAutoscaler) -> Result<ResourceKey, Error> {
     let reference = &autoscaler.spec.scale_target_ref;
     let group = reference.api_version.split_once('/').map_or("", |(group, _)| group);
@@ -110,7 +110,7 @@ async fn reconcile(context: Arc<Context>, memory: Memory, key: ObjectKey) -> Rec
         report.write(Some(Outcome { current, desired: Some(current), ..Outcome::default() })).await?;
         return Ok(Some(EVERY));
     }
-    // A look may end at any time, which takes nothing away of what is remembered.
+    // Work on a copy, so that a cancelled sync does not lose the history.
     let mut past = memory.lock().get(&key).map(|remembered| remembered.past.clone()).unwrap_or_default();
     let Wanted { replicas: wanted, why, metrics } = decide(&mut report, &memory, &scale, &mut past).await;
     let change = wanted.map_or(0, |wanted| wanted - current);
@@ -125,14 +125,14 @@ async fn reconcile(context: Arc<Context>, memory: Memory, key: ObjectKey) -> Rec
     Ok(Some(EVERY))
 }
 
-/// What there is to be.
+/// The desired scale.
 #[derive(Default)]
 struct Wanted {
-    /// Not known where metrics cannot be had.
+    /// `None` if the metrics are unavailable.
     replicas: Option<i64>,
-    /// For people.
+    /// Human-readable reason, for the rescale event.
     why: String,
-    /// What is told of each metric.
+    /// `status.currentMetrics`.
     metrics: Vec<Value>,
 }
 
@@ -168,7 +168,7 @@ async fn decide(report: &mut Report<'_>, memory: &Memory, scale: &Scale, past: &
     }
 }
 
-/// Writes the new size down; whether that could be done.
+/// Patches the target's scale. Returns whether that succeeded.
 async fn rescale(report: &mut Report<'_>, resource: ResourceKey, replicas: i64, why: &str) -> bool {
     let (autoscaler, patch) = (report.autoscaler, Patch::Merge(json!({ "spec": { "replicas": replicas } })));
     let (namespace, name) = (&autoscaler.metadata.namespace, &autoscaler.spec.scale_target_ref.name);
@@ -192,54 +192,49 @@ async fn rescale(report: &mut Report<'_>, resource: ResourceKey, replicas: i64, 
     }
 }
 
-/// What all metrics call for together.
+/// The highest proposal, and the status of every metric.
 struct Measured {
     replicas: i64,
     name: String,
     status: Vec<Value>,
 }
 
-/// What one metric calls for.
+/// The replica count that one metric proposes.
 pub(super) struct Proposal {
-    /// Replicas.
     pub replicas: i64,
-    /// The metric, for people.
+    /// Description of the metric, for events and conditions.
     pub name: String,
-    /// What is told of it.
+    /// The metric's entry in `status.currentMetrics`.
     pub status: Value,
 }
 
-/// What metrics are weighed against.
+/// The inputs of a replica proposal.
 pub(super) struct Observed<'a> {
-    /// The API.
     pub client: &'a Client,
-    /// The autoscaler.
     pub autoscaler: &'a HorizontalPodAutoscaler,
     /// Selects the target's pods.
     pub selector: &'a str,
-    /// These pods.
+    /// The pods that match `selector`.
     pub pods: &'a [Arc<Pod>],
-    /// Replicas that the target is to have.
+    /// The scale's `spec.replicas`.
     pub asked: i64,
-    /// Replicas that it has.
+    /// The scale's `status.replicas`.
     pub there: i64,
-    /// How far metrics may be from what is aimed at.
     pub tolerances: Tolerances,
-    /// The time.
     pub now: Timestamp,
 }
 
-/// Why it is not known what metrics call for.
+/// A failure to compute a replica count from the metrics.
 struct Unknown {
-    /// Reason and message of the condition.
+    /// Reason and message of the ScalingActive condition.
     condition: (&'static str, String),
-    /// All of it in one line.
+    /// One-line message for the warning event.
     summary: String,
-    /// What is told of each metric.
+    /// `status.currentMetrics`.
     status: Vec<Value>,
 }
 
-/// What a value is called that could not be had.
+/// The error prefix for a metric that could not be fetched.
 fn missing(metric: &Metric) -> String {
     match (&metric.resource, &metric.container_resource) {
         (Some(own), _) => format!("failed to get {} resource metric value", own.name),
@@ -248,7 +243,7 @@ fn missing(metric: &Metric) -> String {
     }
 }
 
-/// The most that any metric calls for. One that cannot be read keeps the others from shrinking.
+/// Returns the highest proposal of all metrics. If any metric fails, scaling down is blocked.
 async fn measure(report: &Report<'_>, memory: &Memory, scale: &Scale) -> Result<Measured, Unknown> {
     let (context, autoscaler, current) = (report.context, report.autoscaler, scale.spec.replicas);
     let pods = own_pods(report, memory, &autoscaler.metadata.key(), &scale.status.selector)?;
@@ -276,7 +271,7 @@ async fn measure(report: &Report<'_>, memory: &Memory, scale: &Scale) -> Result<
                 }
             }
             Err((reason, words)) => {
-                // Who shows them looks for each where it was asked for.
+                // Add a placeholder: clients match status entries to `spec.metrics` by index.
                 status.push(json!({ "type": "" }));
                 failures += 1;
                 report.record_event(EventType::Warning, reason, words.clone());
@@ -300,7 +295,7 @@ async fn measure(report: &Report<'_>, memory: &Memory, scale: &Scale) -> Result<
     }
 }
 
-/// The pods of an autoscaler's target. None are its own that another one scales too: each would undo what the other does.
+/// Returns the target's pods. Fails if another HPA selects any of them, because the two would undo each other's scaling.
 fn own_pods(report: &Report<'_>, memory: &Memory, key: &ObjectKey, selector: &str) -> Result<Vec<Arc<Pod>>, Unknown> {
     let refuse = |event: &'static str, reason: &'static str, words: String, told: Option<&str>| {
         report.record_event(EventType::Warning, event, words.clone());
@@ -338,7 +333,7 @@ fn own_pods(report: &Report<'_>, memory: &Memory, key: &ObjectKey, selector: &st
 fn tolerances(autoscaler: &HorizontalPodAutoscaler) -> Tolerances {
     let behavior = autoscaler.spec.behavior.as_ref();
     let of = |rules: Option<&Rules>| rules.and_then(|rules| rules.tolerance.as_ref()?.parse::<Quantity>().ok());
-    // Thousandths are few.
+    // A tolerance in milli-units is small enough for an exact conversion.
     #[allow(clippy::cast_precision_loss)]
     let float = |quantity: Option<Quantity>| quantity.map_or(TOLERANCE, |quantity| quantity.milli() as f64 / 1000.0);
     Tolerances {
@@ -353,7 +348,7 @@ mod tests {
     use crate::testing;
 
     #[tokio::test(start_paused = true)]
-    async fn two_autoscalers_of_the_same_pods_are_both_told_so() {
+    async fn hpas_selecting_the_same_pods_both_report_ambiguous_selector() {
         let autoscaler = |name: &str| {
             let target = json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"});
             json!({"apiVersion": "autoscaling/v2", "kind": "HorizontalPodAutoscaler", "metadata": {"name": name, "namespace": "n"},
@@ -377,7 +372,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_cannot_be_measured_keeps_what_was_wanted_before() {
+    async fn desired_replicas_is_kept_when_metrics_are_unavailable() {
         let target = json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"});
         let cpu =
             json!({"type": "Resource", "resource": {"name": "cpu", "target": {"type": "Utilization", "averageUtilization": 50}}});
@@ -402,7 +397,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_autoscaler_that_a_finalizer_holds_goes_on_scaling() {
+    async fn terminating_hpa_keeps_scaling() {
         let target = json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"});
         let metadata = json!({"name": "a", "namespace": "n", "deletionTimestamp": "2026-01-01T00:00:00Z"});
         let autoscaler = json!({"apiVersion": "autoscaling/v2", "kind": "HorizontalPodAutoscaler", "metadata": metadata,

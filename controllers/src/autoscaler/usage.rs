@@ -9,62 +9,58 @@ use kontiki_api::quantity::Quantity;
 
 use crate::model::{Pod, Resources};
 
-/// Pods that began within this time may still burn processors only to begin.
+/// CPU initialization period: for this long after a pod starts, its samples may reflect startup load.
 const INITIALIZATION: SignedDuration = SignedDuration::from_mins(5);
-/// Pods that were never ready and began within this time are waited for.
+/// Initial readiness delay: an unready pod whose last transition was this soon after its start counts as never having been ready.
 const INITIAL_READINESS: SignedDuration = SignedDuration::from_secs(30);
 
-/// What a pod used: thousandths of a unit over a time that ended then.
+/// A pod's usage over one measurement window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sample {
-    /// Thousandths of a unit.
+    /// Usage in milli-units.
     pub milli: i64,
-    /// When it ended.
+    /// End of the window.
     pub at: Timestamp,
-    /// How long it was.
     pub window: SignedDuration,
 }
 
-/// What is aimed at.
+/// A metric's target value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target {
-    /// Hundredths of what the pods ask for.
+    /// Percentage of the pods' resource requests.
     Utilization(i64),
-    /// Thousandths of a unit for each pod.
+    /// Milli-units per pod.
     Average(i64),
 }
 
-/// A resource of all containers, or of those of a name.
+/// The resource to measure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Resource<'a> {
-    /// Its name.
+    /// Resource name, such as `cpu`.
     pub name: &'a str,
-    /// The container.
+    /// `None` covers all containers.
     pub container: Option<&'a str>,
 }
 
-/// What a metric comes to.
+/// The proposed replica count for one metric, and the usage behind it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Calculation {
-    /// Replicas.
     pub replicas: i64,
-    /// Hundredths of what the pods ask for, where that is known.
+    /// Usage as a percentage of requests; set only for a utilization target.
     pub utilization: Option<i64>,
-    /// Thousandths of a unit for each pod.
+    /// Average usage per pod, in milli-units.
     pub average: i64,
 }
 
-/// How far usage may be from its target, downwards and upwards.
+/// Relative deviations from the target within which no scaling happens.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Tolerances {
-    /// Downwards.
     pub down: f64,
-    /// Upwards.
     pub up: f64,
 }
 
 impl Tolerances {
-    /// Whether usage, as a part of its target, is near enough to it.
+    /// Whether the ratio of usage to target is within the tolerance.
     pub fn accept(self, ratio: f64) -> bool {
         (1.0 - self.down..=1.0 + self.up).contains(&ratio)
     }
@@ -99,20 +95,20 @@ fn is_unready(pod: &Pod, sample: &Sample, now: Timestamp) -> bool {
     let (Some(ready), Some(start)) = (pod.condition("Ready"), pod.status.start_time) else { return true };
     let changed = ready.last_transition_time.unwrap_or(Timestamp::UNIX_EPOCH);
     if now.duration_since(start) < INITIALIZATION {
-        // What it used before it was ready says nothing.
+        // Discard a sample whose window began before the pod was ready.
         return ready.status == "False" || sample.at.duration_since(changed) < sample.window;
     }
     ready.status == "False" && changed.duration_since(start) < INITIAL_READINESS
 }
 
-/// What a pod asks for of a resource, in thousandths.
+/// A pod's request for a resource, in milli-units.
 fn request(pod: &Pod, resource: Resource<'_>) -> Result<i64, String> {
     let beside = pod.spec.init_containers.iter().filter(|container| container.restart_policy == "Always");
     let own = pod.spec.containers.iter().chain(beside);
     let named = own.filter(|container| resource.container.is_none_or(|name| container.name == name));
     let asked = |resources: &Resources| Some(resources.requests.get(resource.name)?.parse::<Quantity>().ok()?.milli());
     if resource.container.is_none() && !pod.spec.resources.requests.is_empty() {
-        // What the pod does not say for all of them its containers do, as many of them as want to.
+        // If the pod-level requests omit this resource, sum the requests of the containers that set it.
         let sum = || named.filter_map(|container| asked(&container.resources)).reduce(|sum, one| sum + one);
         let missing = || format!("missing pod-level request for {} in Pod {}", resource.name, pod.metadata.name);
         return asked(&pod.spec.resources).or_else(sum).ok_or_else(missing);
@@ -132,31 +128,30 @@ fn request(pod: &Pod, resource: Resource<'_>) -> Result<i64, String> {
     is_there.then_some(sum).ok_or_else(missing)
 }
 
-/// The next whole number.
+/// Rounds up to an integer.
 pub fn ceil(value: f64) -> i64 {
-    // Numbers of pods are far below what a float holds exactly.
+    // Replica counts are well within the exact integer range of `f64`.
     #[allow(clippy::cast_possible_truncation)]
     let whole = value.ceil() as i64;
     whole
 }
 
-/// The whole number before.
+/// Rounds down to an integer.
 pub fn floor(value: f64) -> i64 {
     -ceil(-value)
 }
 
-/// The same as a float.
 #[allow(clippy::cast_precision_loss)]
 pub fn float(value: i64) -> f64 {
     value as f64
 }
 
-/// The same as a number of pods.
+/// Converts a count to `i64`, saturating.
 pub fn length(count: usize) -> i64 {
     i64::try_from(count).unwrap_or(i64::MAX)
 }
 
-/// How usage stands to the target, and what it is.
+/// Returns the ratio of usage to target, and the current usage.
 fn ratio(samples: &BTreeMap<String, i64>, requests: &BTreeMap<&str, i64>, target: Target) -> Result<(f64, Calculation), String> {
     let sum: i64 = samples.values().sum();
     let count = length(samples.len());
@@ -176,7 +171,7 @@ fn ratio(samples: &BTreeMap<String, i64>, requests: &BTreeMap<&str, i64>, target
     }
 }
 
-/// The replicas that a metric calls for.
+/// Computes the desired replica count for one metric.
 pub fn replicas(
     current: i64,
     pods: &[Arc<Pod>],
@@ -209,7 +204,7 @@ pub fn replicas(
         let replicas = if tolerances.accept(first) { current } else { ceil(first * float(length(groups.ready))) };
         return Ok(Calculation { replicas, ..answer });
     }
-    // Of pods that nothing is known of the worst is assumed: busy when it would shrink, idle when it would grow.
+    // Be conservative about pods without metrics: assume that they are busy for a scale-down and idle for a scale-up.
     let busy = |name: &str| match target {
         Target::Average(wanted) => wanted,
         Target::Utilization(wanted) => requests.get(name).copied().unwrap_or(0) * wanted.max(100) / 100,
@@ -243,7 +238,7 @@ mod tests {
         Timestamp::from_second(10_000 + second).unwrap()
     }
 
-    /// `used/asked` in thousandths; marks: `?` pending, `-` being deleted, `!` not ready, `_` no sample.
+    /// Each pod is `usage/request` in millicores. Suffixes: `?` pending, `-` being deleted, `!` not ready, `_` no sample.
     fn decide(texts: &str, target: Target) -> Result<(i64, Option<i64>), String> {
         let (mut pods, mut samples) = (Vec::new(), BTreeMap::new());
         for (number, text) in texts.split(' ').enumerate() {
@@ -270,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn replicas_follow_usage() {
+    fn replica_count_is_computed_from_usage() {
         let half = Target::Utilization(50);
         let cases = [
             ("100/100 100/100", half, (4, Some(100))),
@@ -291,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_known_is_said() {
+    fn missing_metrics_requests_or_containers_are_errors() {
         assert!(decide("0/1?", Target::Utilization(50)).unwrap_err().contains("pods might be unready"));
         let pod: Arc<Pod> = Arc::new(
             serde_json::from_value(json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "c"}]}})).unwrap(),
@@ -305,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_pod_asks_for_as_a_whole_counts_unless_a_container_is_named() {
+    fn pod_level_requests_apply_unless_a_container_is_named() {
         let spec = json!({
             "resources": {"requests": {"cpu": "2"}},
             "containers": [{"name": "c"}, {"name": "d", "resources": {"requests": {"cpu": "500m", "memory": "1Ki"}}}],

@@ -9,7 +9,8 @@ use super::sign;
 const WAITING: SignedDuration = SignedDuration::from_hours(24);
 const ENDED: SignedDuration = SignedDuration::from_hours(1);
 
-/// Whether a request has waited a day for its approval or its signer, has had its answer for an hour, or its certificate is over.
+/// Whether a CSR has waited a day for approval or signing, was issued, denied or failed an hour ago, or has an expired
+/// certificate.
 pub fn is_old(object: &Value, now: Timestamp) -> bool {
     let passed = |time: &Value, span: SignedDuration| {
         time.as_str().and_then(|text| text.parse().ok()).is_some_and(|since| now.duration_since(since) > span)
@@ -32,7 +33,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_request_waits_a_day_and_stays_an_hour_when_it_is_decided() {
+    fn pending_csr_expires_after_a_day_and_denied_csr_after_an_hour() {
         let at = |text: &str| text.parse::<Timestamp>().unwrap();
         let pending = json!({"metadata": {"creationTimestamp": "2026-01-01T00:00:00Z"}});
         assert!(!is_old(&pending, at("2026-01-01T23:00:00Z")));
@@ -44,7 +45,7 @@ mod tests {
     }
 
     #[test]
-    fn an_approved_request_waits_a_day_for_its_signer() {
+    fn approved_csr_expires_after_a_day_or_an_hour_if_issued() {
         let at = |text: &str| text.parse::<Timestamp>().unwrap();
         let mut request = json!({"status": {"conditions": [{"type": "Approved", "lastUpdateTime": "2026-01-01T00:00:00Z"}]}});
         assert!(!is_old(&request, at("2026-01-01T23:00:00Z")));

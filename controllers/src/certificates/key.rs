@@ -9,19 +9,19 @@ use x509_parser::asn1_rs::ToDer;
 
 use super::subject::sequence;
 
-/// The version of PKCS#8.
+/// The PKCS#8 version field, in DER.
 const VERSION: &[u8] = &[2, 1, 0];
-/// How ASN.1 names kinds of keys: `rsaEncryption`, and `id-ecPublicKey` with `prime256v1` and with `secp384r1`.
+/// DER algorithm identifiers: `rsaEncryption`, and `id-ecPublicKey` with `prime256v1` and with `secp384r1`.
 const RSA: &[u8] = &[0x30, 13, 6, 9, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 1, 1, 5, 0];
 const P256: &[u8] = &[0x30, 19, 6, 7, 0x2a, 0x86, 0x48, 0xce, 0x3d, 2, 1, 6, 8, 0x2a, 0x86, 0x48, 0xce, 0x3d, 3, 1, 7];
 const P384: &[u8] = &[0x30, 16, 6, 7, 0x2a, 0x86, 0x48, 0xce, 0x3d, 2, 1, 6, 5, 0x2b, 0x81, 4, 0, 0x22];
 
-/// Reads the first private key of a file in PEM.
+/// Parses the first private key in a PEM file.
 pub fn from_pem(pem: &str) -> Result<KeyPair, Error> {
     let key = PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|_| Error::CouldNotParseKeyPair)?;
     let (kinds, bare): (&[&[u8]], _) = match &key {
         PrivateKeyDer::Pkcs1(bare) => (&[RSA], bare.secret_pkcs1_der()),
-        // Which of the two it is the library finds out.
+        // Try both curves; the library rejects the wrong one.
         PrivateKeyDer::Sec1(bare) => (&[P256, P384], bare.secret_sec1_der()),
         _ => return KeyPair::try_from(&key),
     };

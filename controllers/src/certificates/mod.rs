@@ -23,12 +23,12 @@ use tokio_util::sync::CancellationToken;
 use crate::run::gone;
 pub use sign::{Signer, SignerError};
 
-/// How often old requests are looked for.
+/// Interval at which each CSR is checked for expiry.
 const CLEAN_PERIOD: Duration = Duration::from_secs(600);
-/// How soon the roles are asked again about a kubelet that they have refused; later, after as long as it has waited.
+/// Minimum delay before authorization of a kubelet's CSR is retried. The delay grows with the CSR's age.
 const REFUSED_PERIOD_MIN: Duration = Duration::from_secs(1);
 
-/// How it begins with the others.
+/// Starts the CSR controllers.
 pub fn start(
     context: &std::sync::Arc<crate::context::BaseContext>,
     cancel: CancellationToken,
@@ -36,7 +36,7 @@ pub fn start(
     Box::pin(run(context.options.client.clone(), context.options.signer.clone(), cancel))
 }
 
-/// Approves, signs and cleans until `cancel`; without a signer nothing is signed.
+/// Approves, signs and deletes CSRs until `cancel` is cancelled. Without a signer, nothing is signed.
 async fn run(client: Client, signer: Option<Arc<Signer>>, cancel: CancellationToken) {
     let queue = Arc::new(WorkQueue::new("certificate"));
     let changed = Arc::clone(&queue);
@@ -70,7 +70,7 @@ async fn reconcile(client: &Client, signer: Option<&Signer>, object: &Value) -> 
         let mut object = object.clone();
         match signer.sign(&object, now) {
             Ok(certificate) => object["status"]["certificate"] = json!(certificate),
-            // Nothing is wrong with the request, and a failure would be for good.
+            // The CSR is valid, and a Failed condition would be permanent, so retry instead.
             Err(error @ SignerError::Expired(_)) => return Err(Error::Configuration(error.to_string())),
             Err(error) => add_condition(&mut object, "Failed", "SignerValidationFailure", &error.to_string(), now),
         }
@@ -79,7 +79,7 @@ async fn reconcile(client: &Client, signer: Option<&Signer>, object: &Value) -> 
     Ok(Some(CLEAN_PERIOD))
 }
 
-/// Approves what a kubelet asks for, if the roles let it; says when to look at it again.
+/// Approves a kubelet's client CSR if a SubjectAccessReview allows it. Returns the requeue delay.
 async fn approve(client: &Client, name: &str, object: &Value, now: Timestamp) -> Result<Duration, Error> {
     let Some(permissions) = request::kubelet_permissions(object) else { return Ok(CLEAN_PERIOD) };
     for (subresource, message) in permissions {
@@ -107,7 +107,7 @@ async fn approve(client: &Client, name: &str, object: &Value, now: Timestamp) ->
             return Ok(CLEAN_PERIOD);
         }
     }
-    // The binding that lets nodes join may be made just after the first of them has asked.
+    // The ClusterRoleBinding that lets nodes join may be created just after the first CSR.
     let created = meta::text(object, "creationTimestamp").parse().unwrap_or(now);
     Ok(Duration::try_from(now.duration_since(created)).unwrap_or_default().clamp(REFUSED_PERIOD_MIN, CLEAN_PERIOD))
 }
@@ -133,7 +133,7 @@ mod tests {
     use crate::testing;
 
     #[tokio::test(start_paused = true)]
-    async fn the_roles_are_soon_asked_again_about_a_kubelet_that_they_have_refused() {
+    async fn unauthorized_kubelet_csr_is_retried_promptly() {
         let mut parameters = CertificateParams::default();
         parameters.distinguished_name.push(DnType::OrganizationName, "system:nodes");
         parameters.distinguished_name.push(DnType::CommonName, "system:node:a");

@@ -17,24 +17,24 @@ pub const CLIENT: &str = "kubernetes.io/kube-apiserver-client";
 pub const KUBELET_CLIENT: &str = "kubernetes.io/kube-apiserver-client-kubelet";
 pub const KUBELET_SERVING: &str = "kubernetes.io/kubelet-serving";
 pub const LEGACY: &str = "kubernetes.io/legacy-unknown";
-/// Usages that say what is done with the key, not for which purpose.
+/// Key usages, as opposed to extended key usages.
 const OF_KEYS: [&str; 2] = ["digital signature", "key encipherment"];
 
-/// What a request asks for, and is proved to be of whoever has its key.
+/// The contents of a CSR whose signature has been verified.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ParsedRequest {
-    /// The subject as it was written, DER.
+    /// The subject's original DER.
     pub subject: Vec<u8>,
-    /// The key with its algorithm as they were written, DER.
+    /// The original DER of the SubjectPublicKeyInfo.
     pub key: Vec<u8>,
     pub common_name: String,
     pub organizations: Vec<String>,
-    /// Alternative names of the kinds that Kubernetes knows. Whatever else a request has is not signed.
+    /// SANs of the types that Kubernetes supports. Other SANs and extensions are not signed.
     pub names: Vec<SanType>,
 }
 
 impl ParsedRequest {
-    /// What Kubernetes calls the kinds of its alternative names, in the order in which it objects to them.
+    /// The SAN types present, with upstream's names and in its validation order.
     fn kinds_of_names(&self) -> Vec<&'static str> {
         let kind = |name: &SanType| match name {
             SanType::DnsName(_) => "DNS",
@@ -46,20 +46,20 @@ impl ParsedRequest {
     }
 }
 
-/// The request itself: what is judged and what is signed are these same bytes. `None` where there is none, and where there
-/// are several blocks, of which others might read another one.
+/// The request's DER, used for both validation and signing. Returns `None` unless there is exactly one PEM block, because another
+/// parser might pick a different one.
 pub fn der(object: &Value) -> Option<CertificateSigningRequestDer<'static>> {
     let pem = BASE64_STANDARD.decode(object["spec"]["request"].as_str()?).ok()?;
     let blocks = std::str::from_utf8(&pem).ok()?.matches("-----BEGIN ").count();
     CertificateSigningRequestDer::from_pem_slice(&pem).ok().filter(|_| blocks == 1)
 }
 
-/// Reads a request, or says why it is not to be signed.
+/// Parses a CSR and verifies its signature. The error is the reason for rejecting it.
 pub fn read(der: &CertificateSigningRequestDer<'_>) -> Result<ParsedRequest, &'static str> {
     let (_, parsed) = X509CertificationRequest::from_der(der).map_err(|_| "asn1: structure error")?;
     parsed.verify_signature().map_err(|_| "unable to verify certificate request signature")?;
     let subject = &parsed.certification_request_info.subject;
-    // Who reads another one than is judged here would take the certificate for somebody else's.
+    // A verifier that read a different common name than the one validated here would authenticate another user.
     if subject.iter_common_name().count() > 1 {
         return Err("the subject must not have more than one common name");
     }
@@ -102,12 +102,12 @@ fn has_condition(object: &Value, kinds: &[&str]) -> bool {
     conditions.any(|condition| kinds.iter().any(|kind| condition["type"] == *kind))
 }
 
-/// Whether somebody has approved or denied it.
+/// Whether the CSR is approved or denied.
 pub fn is_decided(object: &Value) -> bool {
     has_condition(object, &["Approved", "Denied"])
 }
 
-/// Whether it is approved and waits for one of the cluster's own signers.
+/// Whether the CSR is approved and awaits a certificate from a built-in signer.
 pub fn wants_certificate(object: &Value) -> bool {
     let signed = object["status"]["certificate"].as_str().is_some_and(|certificate| !certificate.is_empty());
     let ours = [CLIENT, KUBELET_CLIENT, KUBELET_SERVING, LEGACY];
@@ -115,12 +115,11 @@ pub fn wants_certificate(object: &Value) -> bool {
     has_condition(object, &["Approved"]) && !has_condition(object, &["Denied", "Failed"]) && !signed && ours.contains(&signer)
 }
 
-/// Usages of a request.
 pub fn usages(object: &Value) -> Vec<&str> {
     object["spec"]["usages"].as_array().into_iter().flatten().filter_map(Value::as_str).collect()
 }
 
-/// Why a signer does not sign a request, if it does not.
+/// Validates a CSR against its signer's rules. Returns the violation, if any.
 pub fn refuse(object: &Value, asked: &ParsedRequest) -> Option<String> {
     let (usages, kinds) = (usages(object), asked.kinds_of_names());
     let is_host = |kind: &str| matches!(kind, "DNS" | "IP");
@@ -150,7 +149,7 @@ pub fn refuse(object: &Value, asked: &ParsedRequest) -> Option<String> {
     }
 }
 
-/// What is wrong with usages that are not a kubelet's for one purpose. Only keys of RSA encipher.
+/// Returns an error unless `usages` is a kubelet's set for `purpose`. Key encipherment is optional: only RSA keys support it.
 fn mismatch(usages: &[&str], purpose: &str) -> Option<String> {
     let mut allowed = [OF_KEYS[0], OF_KEYS[1], purpose];
     allowed.sort_unstable();
@@ -158,8 +157,8 @@ fn mismatch(usages: &[&str], purpose: &str) -> Option<String> {
     (!fits).then(|| format!("usages did not match [{}]", allowed.join(" ")))
 }
 
-/// Permissions of which one lets a kubelet have its client certificate at once, with what is said then; `None` for
-/// requests that people decide.
+/// The subresources, any of which authorizes auto-approval of a kubelet's client CSR, each with its approval message. `None` if
+/// the CSR needs manual approval.
 pub fn kubelet_permissions(object: &Value) -> Option<Vec<(&'static str, &'static str)>> {
     if object["spec"]["signerName"] != KUBELET_CLIENT {
         return None;

@@ -9,46 +9,45 @@ use serde_json::Value;
 
 use super::{key, request, subject};
 
-/// Longest and usual life of a certificate, in seconds.
+/// Maximum and default certificate lifetime, in seconds.
 const SECONDS_MAX: i64 = 365 * 24 * 3600;
-/// Shortest.
+/// Minimum certificate lifetime, in seconds.
 const SECONDS_MIN: i64 = 600;
-/// Seconds that a clock may be behind.
+/// Seconds by which `notBefore` is backdated, to tolerate clock skew.
 const BACKDATE: i64 = 300;
-/// Of a life of so many seconds or more, those before now are a part.
+/// From this lifetime on, the backdating counts towards the lifetime.
 const SECONDS_LONG: i64 = 8 * 3600;
 
-/// Why nothing is signed.
 #[derive(Debug, thiserror::Error)]
 pub enum SignerError {
-    /// The authority cannot be used, or the request not be read.
+    /// The CA is unusable, or the certificate cannot be generated.
     #[error("{0}")]
     Certificate(#[from] rcgen::Error),
-    /// The request is no request.
+    /// `spec.request` is not a single PEM-encoded CSR.
     #[error("unable to parse csr")]
     NoRequest,
-    /// The signer does not sign this.
+    /// The CSR is invalid or violates the signer's rules.
     #[error("{0}")]
     Refused(String),
-    /// The authority is over.
+    /// The CA certificate has expired.
     #[error("the signer has expired: NotAfter={0}; renew the cluster CA")]
     Expired(Timestamp),
-    /// No certificate can say when it ends.
+    /// A validity time cannot be read or represented.
     #[error("the time is out of range")]
     Time,
-    /// The subject that was asked for cannot be put into a certificate.
+    /// The requested subject cannot be encoded in a certificate.
     #[error("cannot encode the subject")]
     Subject,
 }
 
-/// The authority.
+/// The signing CA.
 pub struct Signer {
     issuer: Issuer<'static, KeyPair>,
-    /// Its own end, which nothing that it signs outlives.
+    /// The CA's expiry, which caps that of every issued certificate.
     end: Timestamp,
 }
 
-/// Holds the place of a request's key, and gives the certificate an identifier that follows from that.
+/// Stands in for the CSR's public key, so that the certificate's key identifier is derived from that key.
 struct PlaceholderKey<'a>(&'a [u8]);
 
 impl PublicKeyData for PlaceholderKey<'_> {
@@ -62,13 +61,13 @@ impl PublicKeyData for PlaceholderKey<'_> {
 }
 
 impl Signer {
-    /// From certificate and key in PEM.
+    /// Loads the CA's certificate and private key.
     pub fn from_pem(certificate: &str, key: &str) -> Result<Self, SignerError> {
         let issuer = Issuer::from_ca_cert_pem(certificate, key::from_pem(key)?)?;
         Ok(Self { issuer, end: end_of(certificate.as_bytes()).ok_or(SignerError::Time)? })
     }
 
-    /// The certificate for an approved request, as its status carries it: PEM in base64.
+    /// Issues the certificate for an approved CSR. Returns base64-encoded PEM, for `status.certificate`.
     pub fn sign(&self, object: &Value, now: Timestamp) -> Result<String, SignerError> {
         let der = request::der(object).ok_or(SignerError::NoRequest)?;
         let asked = request::read(&der).map_err(|why| SignerError::Refused(why.to_owned()))?;
@@ -84,7 +83,7 @@ impl Signer {
         let usages = request::usages(object);
         let mut parameters = CertificateParams::default();
         (parameters.not_before, parameters.not_after) = (time(now.as_second() - BACKDATE)?, time(end.min(self.end.as_second()))?);
-        // The library would derive it from the key, which a renewal may keep (RFC 5280, 4.1.2.2).
+        // By default rcgen derives the serial number from the key, which a renewal may reuse (RFC 5280, 4.1.2.2).
         parameters.serial_number = Some(uuid::Uuid::new_v4().as_bytes().to_vec().into());
         parameters.is_ca = rcgen::IsCa::ExplicitNoCa;
         parameters.use_authority_key_identifier_extension = true;
@@ -98,7 +97,7 @@ impl Signer {
     }
 }
 
-/// A certificate as text.
+/// Encodes a DER certificate as PEM.
 fn pem(certificate: &[u8]) -> String {
     let letters = BASE64_STANDARD.encode(certificate);
     let lines = letters.as_bytes().chunks(64).map(String::from_utf8_lossy);
@@ -131,7 +130,7 @@ fn extended_usage(usage: &str) -> Option<ExtendedKeyUsagePurpose> {
     })
 }
 
-/// When the certificate of a status ends.
+/// The expiry of a certificate in the encoding of `status.certificate`.
 pub fn expiry(encoded: &str) -> Option<Timestamp> {
     end_of(&BASE64_STANDARD.decode(encoded).ok()?)
 }
@@ -172,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn an_approved_user_gets_a_certificate_for_its_time() {
+    fn client_certificate_has_requested_subject_usage_and_lifetime() {
         let now: Timestamp = "2026-01-01T00:00:00Z".parse().unwrap();
         let usages = ["digital signature", "key encipherment", "client auth"];
         let asked = object(request::CLIENT, "jane", "developers", &usages);
@@ -186,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn authorities_of_kubeadm_and_openssl_sign() {
+    fn signs_with_kubeadm_and_openssl_ca_keys() {
         for pem in [include_str!("rsa.pem"), include_str!("p384.pem")] {
             let asked = object(request::CLIENT, "jane", "developers", &["client auth"]);
             let signed = Signer::from_pem(pem, pem).unwrap().sign(&asked, Timestamp::now()).unwrap();
@@ -199,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn a_user_may_be_in_several_groups() {
+    fn subject_keeps_multiple_organizations() {
         let key = KeyPair::generate().unwrap();
         let mut parameters = CertificateParams::new(Vec::new()).unwrap();
         parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -219,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn a_signer_signs_what_it_is_for() {
+    fn each_signer_enforces_its_subject_san_and_usage_rules() {
         let refused = |object: &Value| signer().sign(object, Timestamp::UNIX_EPOCH).unwrap_err().to_string();
         let server = object(request::CLIENT, "jane", "developers", &["server auth"]);
         assert_eq!(refused(&server), "invalid usage for client certificate: server auth");
@@ -240,13 +239,13 @@ mod tests {
         assert_eq!(refused(&by_openssl(request::KUBELET_CLIENT, &usages)), "DNS subjectAltNames are not allowed");
     }
 
-    /// A node's request as openssl makes it: a key of P-384 that signs a SHA-256, and extensions beside its names.
+    /// A node's CSR generated by openssl: a P-384 key, a SHA-256 signature, and extensions besides the SANs.
     fn by_openssl(signer: &str, usages: &[&str]) -> Value {
         json!({"spec": {"request": BASE64_STANDARD.encode(include_str!("request.pem")), "signerName": signer, "usages": usages}})
     }
 
     #[test]
-    fn a_certificate_has_the_key_and_names_that_were_asked_for_and_a_number_of_its_own() {
+    fn certificate_has_requested_key_and_sans_and_a_unique_serial() {
         let (signer, object) = (signer(), by_openssl(request::KUBELET_SERVING, &["server auth", "digital signature"]));
         let made = [(); 2].map(|()| BASE64_STANDARD.decode(signer.sign(&object, Timestamp::now()).unwrap()).unwrap());
         let made = made.map(|pem| x509_parser::pem::parse_x509_pem(&pem).unwrap().1);
@@ -260,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_outlives_its_authority() {
+    fn certificate_does_not_outlive_the_ca() {
         let authority = include_str!("p384.pem");
         let (signer, end) = (Signer::from_pem(authority, authority).unwrap(), end_of(authority.as_bytes()).unwrap());
         let asked = object(request::CLIENT, "jane", "developers", &["client auth"]);
@@ -269,11 +268,11 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_signed_but_what_was_judged() {
+    fn ambiguous_csr_is_neither_signed_nor_auto_approved() {
         let (group, user) = (DnType::OrganizationName, DnType::CommonName);
         let node = [(group.clone(), "system:nodes".into()), (user.clone(), "system:node:a".into())];
         let root = asking(&[(group.clone(), "system:masters".into()), (user, "root".into())]);
-        // The same attribute by its number, which the library takes for another one.
+        // Repeat an attribute by its OID, which rcgen treats as a different attribute.
         let second = |number| DnType::CustomDnType(vec![2, 5, 4, number]);
         let other_node = [&node[..], &[(second(3), "system:node:b".into())]].concat();
         let masters = DnValue::BmpString(BmpString::try_from("system:masters").unwrap());

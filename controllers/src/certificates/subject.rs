@@ -5,10 +5,12 @@
 
 use x509_parser::asn1_rs::{Any, BitString, FromDer, Sequence, ToDer};
 
-/// Where the subject stands in what is signed: after version, number, algorithm, issuer and time. Its key follows.
+/// Index of the subject in the TBSCertificate: after version, serial number, algorithm, issuer and validity. The public key
+/// follows.
 const SUBJECT: usize = 5;
 
-/// The certificate with another subject and key, and the signature of that; `None` if it is none. All are DER.
+/// Replaces a certificate's subject and public key, and signs it again. All values are DER. Returns `None` if parsing or signing
+/// fails.
 pub fn replace(certificate: &[u8], subject: &[u8], key: &[u8], sign: impl FnOnce(&[u8]) -> Option<Vec<u8>>) -> Option<Vec<u8>> {
     let [signed, algorithm, _] = fields(certificate)?[..] else { return None };
     let mut signed = fields(signed)?;
@@ -18,7 +20,7 @@ pub fn replace(certificate: &[u8], subject: &[u8], key: &[u8], sign: impl FnOnce
     sequence(&[&signed, algorithm, &signature])
 }
 
-/// What a sequence consists of.
+/// Splits a DER SEQUENCE into its encoded elements.
 fn fields(sequence: &[u8]) -> Option<Vec<&[u8]>> {
     let (_, whole) = Any::from_der(sequence).ok()?;
     let (mut rest, mut fields) = (whole.data, Vec::new());
@@ -30,7 +32,7 @@ fn fields(sequence: &[u8]) -> Option<Vec<&[u8]>> {
     Some(fields)
 }
 
-/// A sequence of values that are DER already.
+/// Wraps DER-encoded values in a SEQUENCE.
 pub fn sequence(fields: &[&[u8]]) -> Option<Vec<u8>> {
     Sequence::new(fields.concat().into()).to_der_vec().ok()
 }

@@ -36,78 +36,66 @@ use crate::{
 
 context!(Context reads cron_jobs, jobs);
 
-/// Annotation of the time for which a Job was started.
+/// Annotation with a Job's scheduled time.
 const SCHEDULED_AT: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
-/// When history is cut again that could not be.
+/// Retry delay after a failure to prune the Job history.
 const CUT_AGAIN: Duration = Duration::from_secs(60);
 
-/// A CronJob.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct CronJob {
-    /// What all objects have.
     pub metadata: Meta,
-    /// What was asked for.
     pub spec: CronJobSpec,
-    /// What is.
     pub status: CronJobStatus,
 }
 
-/// What was asked for of a CronJob.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct CronJobSpec {
-    /// When.
+    /// Cron expression.
     pub schedule: String,
-    /// By which clock.
+    /// IANA time zone of the schedule; UTC by default.
     pub time_zone: Option<String>,
-    /// Seconds after which a start is missed.
+    /// How late a Job may start before its run counts as missed.
     pub starting_deadline_seconds: Option<i64>,
     /// `Allow`, `Forbid` or `Replace`.
     pub concurrency_policy: String,
-    /// Whether it rests.
+    /// Stops new Jobs from being created; running ones continue.
     pub suspend: bool,
-    /// What a Job is made from.
     pub job_template: Value,
-    /// Jobs that are kept after they succeeded.
+    /// Number of successful Jobs to keep.
     pub successful_jobs_history_limit: Option<i64>,
-    /// Jobs that are kept after they failed.
+    /// Number of failed Jobs to keep.
     pub failed_jobs_history_limit: Option<i64>,
 }
 
-/// What a CronJob is.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct CronJobStatus {
-    /// Jobs that run.
+    /// The unfinished Jobs.
     pub active: Vec<Active>,
-    /// The last time for which one was started.
+    /// Scheduled time of the most recently created Job.
     pub last_schedule_time: Option<Timestamp>,
-    /// When one last succeeded.
+    /// Completion time of the most recent successful Job.
     pub last_successful_time: Option<Timestamp>,
 }
 
-/// A Job that runs.
+/// An entry of `status.active`: a reference to an unfinished Job.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Active {
-    /// Kind.
     pub kind: String,
-    /// Namespace.
     pub namespace: String,
-    /// Name.
     pub name: String,
-    /// UID.
     pub uid: String,
-    /// API version.
     pub api_version: String,
-    /// Version when it was listed.
+    /// The Job's resource version when it was added to the list.
     pub resource_version: String,
 }
 
 objects!(CronJob);
 
-/// Begins to look after CronJobs.
+/// Starts the CronJob controller.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("cronjob");
     run::enqueue_changed(&context.cron_jobs, &queue);
@@ -119,11 +107,11 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     let Some(mut cron_job) = context.cron_jobs.get(&key.namespace, &key.name) else { return Ok(None) };
     let mut jobs = indexers::owned(&context.jobs, &cron_job.metadata);
     let is_listed = |job: &Arc<Job>| cron_job.status.active.iter().any(|active| active.uid == job.metadata.uid);
-    // A Job may be heard of before the status that lists it.
+    // A Job can reach the cache before the CronJob status that lists it, so read the live CronJob.
     if jobs.iter().any(|job| job.ended().is_none() && !is_listed(job)) {
         match context.client().get::<CronJob>(CRON_JOBS, &key.namespace, &key.name).await {
             Ok(now) if now.metadata.uid == cron_job.metadata.uid => cron_job = Arc::new(now),
-            // It was made anew, which will be heard of: these Jobs are not its own.
+            // The CronJob was recreated and does not own these Jobs. Its watch event will requeue it.
             Ok(_) => return Ok(None),
             Err(error) if error.is_not_found() => return Ok(None),
             Err(error) => return Err(error),
@@ -137,7 +125,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         owner.record_event(&context, *type_, reason, message.clone());
     }
     let mut status = plan.status;
-    // History that cannot be cut holds up no start.
+    // A failure to prune the history must not block the next Job.
     let mut is_cut = true;
     for job in &plan.forget {
         is_cut &= delete(&context, owner, job).await.is_ok();
@@ -164,7 +152,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     }
 }
 
-/// Active Jobs that are there although the picture lacks them: a status may be heard of before the Job that it lists.
+/// Fetches the active Jobs that are missing from the cache: a status can arrive before the Job that it lists.
 async fn uncached_active_jobs(context: &Context, cron_job: &CronJob, jobs: &[Arc<Job>]) -> Result<Vec<Arc<Job>>, Error> {
     let mut found = Vec::new();
     for active in &cron_job.status.active {
@@ -199,7 +187,7 @@ async fn delete(context: &Context, owner: Owner<'_>, job: &Job) -> Result<(), Er
     }
 }
 
-/// The Job for a time.
+/// Builds the Job for the scheduled time `at`.
 fn body(cron_job: &CronJob, owner: Owner<'_>, at: Timestamp) -> Value {
     let template = &cron_job.spec.job_template;
     let zone = cron_job.spec.time_zone.as_deref().and_then(time_zone::find).unwrap_or(TimeZone::UTC);
@@ -215,7 +203,7 @@ fn body(cron_job: &CronJob, owner: Owner<'_>, at: Timestamp) -> Value {
     json!({ "apiVersion": "batch/v1", "kind": "Job", "metadata": metadata, "spec": template["spec"] })
 }
 
-/// Starts the Job of a time; `None` where it is listed already, or is somebody else's.
+/// Creates the Job for `at`. Returns `None` if it exists and is either in `status.active` or not owned by this CronJob.
 async fn start_job(context: &Context, cron_job: &CronJob, owner: Owner<'_>, at: Timestamp) -> Result<Option<Active>, Error> {
     let (client, namespace) = (context.client(), &cron_job.metadata.namespace);
     let job: Job = match client.create(JOBS, namespace, &body(cron_job, owner, at)).await {

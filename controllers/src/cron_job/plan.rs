@@ -8,32 +8,31 @@ use kontiki_client::events::EventType;
 use super::{CronJob, CronJobStatus, schedule::Schedule};
 use crate::job::Job;
 
-/// Clocks differ a little: a start is looked for only after its time.
+/// Requeue slightly after the scheduled time, to tolerate clock skew.
 const MARGIN: Duration = Duration::from_millis(100);
-/// More starts than this must not have been missed in silence.
+/// More missed starts than this produce a warning event.
 const MISSED_MAX: i64 = 100;
 
-/// Something to tell.
+/// An event's type, reason and message.
 pub type PlannedEvent = (EventType, &'static str, String);
 
-/// What to do.
+/// The actions of one sync.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Plan {
-    /// The time for which a Job is started.
+    /// Scheduled time of the Job to create.
     pub start: Option<Timestamp>,
-    /// Jobs that give way to it first.
+    /// Active Jobs to delete first, under the `Replace` policy.
     pub replace: Vec<Arc<Job>>,
-    /// Jobs beyond what history keeps.
+    /// Finished Jobs that exceed the history limits.
     pub forget: Vec<Arc<Job>>,
-    /// The status, before a Job is started.
+    /// The new status, excluding the Job to create.
     pub status: CronJobStatus,
-    /// What to tell.
     pub events: Vec<PlannedEvent>,
-    /// When to look again without news.
+    /// Requeue delay until the next scheduled time.
     pub again: Option<Duration>,
 }
 
-/// The last time that is due, how many were, and from when they were counted.
+/// The most recent due time, and the estimated number of starts missed since `earliest`.
 struct Due {
     earliest: Timestamp,
     last: Option<Timestamp>,
@@ -55,7 +54,7 @@ fn due(job: &CronJob, schedule: &Schedule, now: Timestamp, within_deadline: bool
     if second > now {
         return Ok(Due { earliest, last: Some(first), missed: 0 });
     }
-    // Counting every missed minute of a year would take too long: estimate, and go on from shortly before now.
+    // Iterating over a year of missed minutes would be too slow: estimate the count, and resume shortly before `now`.
     let between = (second.as_second() - first.as_second()).max(1);
     let missed = (now.as_second() - first.as_second()) / between + 1;
     let shortly = first.checked_add(SignedDuration::from_secs((missed - 2) * between)).unwrap_or(first);
@@ -74,12 +73,12 @@ fn until_next(job: &CronJob, schedule: &Schedule, now: Timestamp) -> Option<Dura
     Some(Duration::try_from(next.duration_since(now)).unwrap_or_default() + MARGIN)
 }
 
-/// Name of the Job for a time: the same for the same time, so that it is made once.
+/// The Job's name is derived from its scheduled time, so that it cannot be created twice.
 pub fn job_name(name: &str, at: Timestamp) -> String {
     format!("{name}-{}", at.as_second().div_euclid(60))
 }
 
-/// Decides. `jobs` are its own.
+/// Plans one sync. `jobs` are the Jobs that the CronJob owns.
 pub fn plan(job: &CronJob, jobs: &[Arc<Job>], now: Timestamp) -> Plan {
     let mut plan = Plan { status: job.status.clone(), ..Plan::default() };
     prune_active(jobs, &mut plan);
@@ -147,7 +146,7 @@ pub fn plan(job: &CronJob, jobs: &[Arc<Job>], now: Timestamp) -> Plan {
     plan
 }
 
-/// Takes what has ended, or is gone, off the list of what is active.
+/// Removes finished and missing Jobs from `status.active`, and updates `lastSuccessfulTime`.
 fn prune_active(jobs: &[Arc<Job>], plan: &mut Plan) {
     for job in jobs {
         let meta = &job.metadata;

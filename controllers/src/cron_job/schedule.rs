@@ -8,16 +8,15 @@ use std::time::Duration;
 use jiff::{SignedDuration, Timestamp, ToSpan, tz::TimeZone};
 use kontiki_api::time_zone;
 
-/// A schedule.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Schedule {
-    /// Whenever the clock of a zone shows one of these.
+    /// Fires when the local time in the zone matches the fields.
     Clock(Box<Fields>, TimeZone),
-    /// Again after each such time.
+    /// Fires at a fixed interval: `@every`.
     Every(Duration),
 }
 
-/// Sets of numbers, one bit each.
+/// The five cron fields, each as a bit set of matching values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fields {
     minutes: u64,
@@ -25,17 +24,17 @@ pub struct Fields {
     days: u64,
     months: u64,
     weekdays: u64,
-    /// Whether any day of the month, or of the week, will do.
+    /// Whether the day-of-month and day-of-week fields are wildcards.
     any_day: (bool, bool),
 }
 
-/// How far ahead a time is looked for: what does not come within it does not come.
+/// Search horizon. A schedule with no match within it is treated as never firing.
 const YEARS: i32 = 5;
 
 const MONTHS: [&str; 12] = ["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"];
 const WEEKDAYS: [&str; 7] = ["sun", "mon", "tue", "wed", "thu", "fri", "sat"];
 
-/// Reads one number or name.
+/// Parses a number, or a month or weekday name.
 fn number(text: &str, names: &[&str], first: u32) -> Result<u32, String> {
     let lower = text.to_lowercase();
     if let Some(position) = names.iter().position(|name| *name == lower) {
@@ -44,14 +43,14 @@ fn number(text: &str, names: &[&str], first: u32) -> Result<u32, String> {
     text.parse().map_err(|_| format!("failed to parse int from {text}"))
 }
 
-/// Reads one field; also says whether it is a star.
+/// Parses one field. Returns its bit set and whether it is a wildcard.
 fn field(text: &str, (low, high): (u32, u32), names: &[&str]) -> Result<(u64, bool), String> {
     let (mut bits, mut star) = (0_u64, false);
     for part in text.split(',').filter(|part| !part.is_empty()) {
         let (range, step) = part.split_once('/').map_or((part, None), |(range, step)| (range, Some(step)));
         let (mut any, mut single) = (false, false);
         let (from, mut to) = match range.split_once('-') {
-            // What follows a star says nothing.
+            // A range end after a wildcard is ignored.
             _ if matches!(range.split('-').next(), Some("*" | "?")) => {
                 any = true;
                 (low, high)
@@ -94,7 +93,7 @@ fn field(text: &str, (low, high): (u32, u32), names: &[&str]) -> Result<(u64, bo
     Ok((bits, star))
 }
 
-/// Reads a duration such as `1h30m`. One that is not positive stands for the shortest one.
+/// Parses a duration such as `1h30m`. Zero and negative values become one second.
 fn duration(text: &str) -> Result<Duration, String> {
     let bad = || format!("failed to parse duration @every {text}");
     let bare = text.strip_prefix(['+', '-']).unwrap_or(text);
@@ -122,12 +121,12 @@ fn duration(text: &str) -> Result<Duration, String> {
     if text.starts_with('-') {
         total = 0.0;
     }
-    // Never more often than every second.
+    // The minimum interval is one second.
     Duration::try_from_secs_f64(total.max(1.0).trunc()).map_err(|_| bad())
 }
 
 impl Schedule {
-    /// Reads a schedule; `zone` is the one that the CronJob names.
+    /// Parses a schedule; `zone` is the CronJob's `spec.timeZone`.
     pub fn parse(text: &str, zone: Option<&str>) -> Result<Self, String> {
         let mut text = text.trim();
         let mut zone = zone.map(str::to_owned);
@@ -171,7 +170,7 @@ impl Schedule {
         Ok(Self::Clock(Box::new(fields), zone))
     }
 
-    /// The first time after `after`, if there ever is one.
+    /// The next scheduled time after `after`, if any.
     pub fn next(&self, after: Timestamp) -> Option<Timestamp> {
         match self {
             Self::Every(every) => {
@@ -190,12 +189,12 @@ fn has(bits: u64, value: i8) -> bool {
 impl Fields {
     fn has_day(&self, day: i8, weekday: i8) -> bool {
         let (day, weekday) = (has(self.days, day), has(self.weekdays, weekday));
-        // Where both are given either will do.
+        // If both day fields are restricted, either may match.
         if self.any_day.0 || self.any_day.1 { day && weekday } else { day || weekday }
     }
 
     fn next(&self, after: Timestamp, zone: &TimeZone) -> Option<Timestamp> {
-        // A comma alone names none: there is no need to look at each minute of years.
+        // A lone comma matches no minute; avoid scanning years of minutes.
         if self.minutes == 0 {
             return None;
         }
@@ -237,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn schedules_come_when_the_clock_says_so() {
+    fn next_returns_the_first_matching_time() {
         let cases = [
             ("*/15 * * * *", "2026-01-01T00:07:30Z", "2026-01-01T00:15:00Z"),
             ("0 12 * * *", "2026-01-01T12:00:00Z", "2026-01-02T12:00:00Z"),
@@ -268,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn zones_shift_and_their_clocks_jump() {
+    fn schedules_honour_time_zones_and_daylight_saving() {
         assert_eq!(times("0 9 * * *", Some("Asia/Tokyo"), "2026-01-01T00:00:00Z", 1), ["2026-01-02T00:00:00Z"]);
         let berlin = Some("Europe/Berlin");
         assert_eq!(
@@ -282,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_schedule_is_refused() {
+    fn invalid_schedules_are_rejected() {
         for text in [
             "",
             "* * * *",

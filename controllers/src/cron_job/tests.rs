@@ -13,7 +13,7 @@ fn cron_job(spec: Value, status: Value) -> CronJob {
     serde_json::from_value(json!({"metadata": metadata, "spec": whole, "status": status})).unwrap()
 }
 
-/// `name`, `name+` complete, `name!` failed.
+/// Parses space-separated Jobs: `name` is active, `name+` complete and `name!` failed.
 fn jobs(texts: &str) -> Vec<Arc<Job>> {
     let job = |text: &str| {
         let name = text.trim_end_matches(['+', '!']);
@@ -41,7 +41,7 @@ fn decide(job: &CronJob, existing: &str, now: &str) -> (Option<String>, Vec<&'st
 }
 
 #[test]
-fn a_job_starts_at_its_time_and_once() {
+fn job_is_started_once_per_scheduled_time() {
     let plain = || cron_job(json!({}), json!({}));
     assert_eq!(decide(&plain(), "", "2026-01-01T00:04:00Z"), (None, vec![], vec![], Some(60)));
     let (start, told, _, again) = decide(&plain(), "", "2026-01-01T00:05:01Z");
@@ -55,7 +55,7 @@ fn a_job_starts_at_its_time_and_once() {
 }
 
 #[test]
-fn missed_times_are_told() {
+fn starting_deadline_applies_and_many_missed_starts_are_reported() {
     let late = cron_job(json!({"startingDeadlineSeconds": 30}), json!({}));
     assert_eq!(decide(&late, "", "2026-01-01T00:05:20Z").0.as_deref(), Some("2026-01-01T00:05:00Z"));
     assert_eq!(decide(&late, "", "2026-01-01T00:05:50Z").0, None);
@@ -64,7 +64,7 @@ fn missed_times_are_told() {
 }
 
 #[test]
-fn policies_say_what_becomes_of_what_runs() {
+fn concurrency_policy_allows_forbids_or_replaces_active_jobs() {
     let at = "2026-01-01T00:05:01Z";
     let case = |policy: &str| cron_job(json!({"concurrencyPolicy": policy}), active(&["a"]));
     assert!(decide(&case("Allow"), "a", at).0.is_some());
@@ -77,7 +77,7 @@ fn policies_say_what_becomes_of_what_runs() {
 }
 
 #[test]
-fn the_list_of_what_is_active_is_kept_and_history_cut() {
+fn active_list_is_updated_and_history_is_pruned() {
     let job = cron_job(json!({"successfulJobsHistoryLimit": 1, "failedJobsHistoryLimit": 0}), active(&["a", "gone"]));
     let (_, told, gone, _) = decide(&job, "a+ b+ c! d", "2026-01-01T00:04:00Z");
     assert_eq!(told, ["SawCompletedJob", "UnexpectedJob", "MissingJob"]);
@@ -87,7 +87,7 @@ fn the_list_of_what_is_active_is_kept_and_history_cut() {
 }
 
 #[test]
-fn schedules_that_cannot_be_read_are_told() {
+fn invalid_schedules_produce_warning_events() {
     let told = |spec: Value| decide(&cron_job(spec, json!({})), "", "2026-01-01T00:06:00Z").1;
     assert_eq!(told(json!({"schedule": "nonsense"})), ["UnparseableSchedule"]);
     assert_eq!(told(json!({"timeZone": "Nowhere"})), ["UnknownTimeZone"]);
@@ -96,7 +96,7 @@ fn schedules_that_cannot_be_read_are_told() {
 }
 
 #[test]
-fn a_job_says_for_which_time_it_is() {
+fn job_has_scheduled_timestamp_annotation_labels_and_owner() {
     let job = cron_job(
         json!({"timeZone": "Asia/Tokyo", "jobTemplate": {"metadata": {"labels": {"a": "b"}}, "spec": {"template": {}}}}),
         json!({}),
@@ -110,15 +110,15 @@ fn a_job_says_for_which_time_it_is() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn how_late_a_job_starts_is_measured() {
-    // Half a year ago, whenever this is.
+async fn job_creation_skew_metric_is_recorded() {
+    // Six months before the current month.
     let month = (Timestamp::now().to_zoned(TimeZone::UTC).month() + 5) % 12 + 1;
     let spec = json!({"schedule": format!("0 0 1 {month} *"), "concurrencyPolicy": "Allow", "jobTemplate": {"spec": {}}});
     let metadata = json!({"name": "yearly", "namespace": "n", "uid": "y", "creationTimestamp": "2025-06-01T00:00:00Z"});
     let cron_job = json!({"apiVersion": "batch/v1", "kind": "CronJob", "metadata": metadata, "spec": spec});
     let lines = [
         "cronjob_controller_job_creation_skew_duration_seconds_count 1",
-        // More than the greatest bound, 512 seconds.
+        // The skew exceeds the largest bucket, 512 seconds.
         "cronjob_controller_job_creation_skew_duration_seconds_bucket{le=\"512.0\"} 0",
     ];
     testing::work_until_counted(&[start], [cron_job], &lines).await;
@@ -127,7 +127,7 @@ async fn how_late_a_job_starts_is_measured() {
 const ALL_JOBS: &str = "/apis/batch/v1/namespaces/n/jobs";
 const A_WHILE: Duration = Duration::from_secs(30);
 
-/// A CronJob that is due, whenever this is.
+/// A CronJob that is always due.
 fn due(uid: &str, policy: &str, status: &Value) -> Value {
     let spec = json!({"schedule": "* * * * *", "concurrencyPolicy": policy, "successfulJobsHistoryLimit": 0,
         "jobTemplate": {"spec": {}}});
@@ -143,7 +143,7 @@ fn child(name: &str, is_complete: bool) -> Value {
     json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": metadata, "status": {"conditions": conditions}})
 }
 
-/// Keeps Jobs from being made, which would be measured.
+/// Rejects Job creation, which would otherwise change the process-wide skew metric.
 fn no_new_jobs() -> (&'static str, Value) {
     ("POST /apis/batch/v1/namespaces/n/jobs", refusal())
 }
@@ -153,8 +153,8 @@ fn refusal() -> Value {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_job_that_was_not_heard_of_yet_forbids_the_next() {
-    // No watch tells of anything after such a version.
+async fn forbid_policy_counts_active_job_missing_from_cache() {
+    // A watch from this high resource version delivers no events.
     let behind = ("/apis/batch/v1/jobs", json!({"metadata": {"resourceVersion": "1000000"}, "items": []}));
     let objects = [due("c", "Forbid", &active(&["a"])), child("a", false)];
     assert_eq!(testing::requests_within(&[start], objects, [behind, no_new_jobs()], A_WHILE, ALL_JOBS).await, 0);
@@ -166,14 +166,14 @@ async fn a_job_that_was_not_heard_of_yet_forbids_the_next() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn history_that_cannot_be_cut_holds_up_no_start() {
+async fn history_pruning_failure_does_not_block_job_creation() {
     let objects = [due("c", "Allow", &json!({})), child("a", true)];
     let documents = [("DELETE /apis/batch/v1/namespaces/n/jobs/a", refusal()), no_new_jobs()];
     assert!(testing::requests_within(&[start], objects, documents, A_WHILE, ALL_JOBS).await > 0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_that_was_made_anew_does_not_judge_the_jobs_of_the_one_before() {
+async fn recreated_cron_job_does_not_prune_its_predecessors_jobs() {
     let objects = [due("c", "Allow", &json!({})), child("a", true), child("b", false)];
     let documents = [("/apis/batch/v1/namespaces/n/cronjobs/c", due("anew", "Allow", &json!({}))), no_new_jobs()];
     let path = "/apis/batch/v1/namespaces/n/jobs/a";

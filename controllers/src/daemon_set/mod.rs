@@ -37,47 +37,41 @@ use crate::{
 
 context!(Context reads daemon_sets, controller_revisions, nodes, pods);
 
-/// First and longest time for which a failed pod of a node is left as it is.
+/// Initial and maximum backoff before a node's failed pod is replaced.
 const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(15 * 60));
-/// What the API server notes of a template's generation.
+/// Annotation in which the API server records the template's generation.
 const GENERATION: &str = "deprecated.daemonset.template.generation";
 
-/// A DaemonSet.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct DaemonSet {
-    /// What all objects have.
     pub metadata: Meta,
-    /// What was asked for.
     pub spec: DaemonSetSpec,
-    /// What is.
     pub status: Value,
 }
 
-/// What was asked for of a DaemonSet.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct DaemonSetSpec {
-    /// Which pods; none where absent.
+    /// `None` selects no pods.
     pub selector: Option<Selector>,
-    /// What a pod is made from.
     pub template: Value,
-    /// How a new template replaces the old one.
+    /// `RollingUpdate`, with its limits, or `OnDelete`.
     pub update_strategy: Value,
     /// Seconds until a ready pod counts as available.
     pub min_ready_seconds: i64,
-    /// Old revisions that are kept.
+    /// Number of old ControllerRevisions to keep; 10 by default.
     pub revision_history_limit: Option<i64>,
 }
 
 objects!(DaemonSet);
 
-/// When pods of a node failed, and how often in a row.
+/// The count and time of the latest pod failures, by DaemonSet UID and node.
 #[derive(Default)]
 struct Failures(Mutex<HashMap<(String, String), (u32, Timestamp)>>);
 
 impl Failures {
-    /// How long the node's failed pod is left as it is.
+    /// The remaining backoff before the node's failed pod may be deleted.
     fn backoff(&self, uid: &str, node: &str, now: Timestamp) -> Option<Duration> {
         let (count, at) = *self.0.lock().get(&(uid.to_owned(), node.to_owned()))?;
         let wait = BACKOFF.0.saturating_mul(1 << count.saturating_sub(1).min(20)).min(BACKOFF.1);
@@ -87,7 +81,7 @@ impl Failures {
 
     fn note(&self, uid: &str, node: &str, now: Timestamp) {
         let mut failures = self.0.lock();
-        // What has been well for twice the longest time begins anew; so the map does not grow for ever.
+        // Entries expire after twice the maximum backoff, which resets the count and bounds the map.
         let old = SignedDuration::try_from(BACKOFF.1 * 2).unwrap_or_default();
         failures.retain(|_, (_, at)| now.duration_since(*at) < old);
         let entry = failures.entry((uid.to_owned(), node.to_owned())).or_insert((0, now));
@@ -95,7 +89,7 @@ impl Failures {
     }
 }
 
-/// Begins to look after DaemonSets.
+/// Starts the DaemonSet controller.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("daemonset");
     run::enqueue_changed(&context.daemon_sets, &queue);
@@ -120,7 +114,7 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
 
 fn by_node(pods: Vec<Arc<Pod>>) -> ByNode {
     let mut found = ByNode::new();
-    // What has ended and is being deleted only waits for a finalizer.
+    // Ignore terminal pods that are being deleted: they only await a finalizer.
     for pod in pods.into_iter().filter(|pod| !(pod.has_ended() && pod.metadata.is_deleted())) {
         let node = pod.target_node().to_owned();
         if !node.is_empty() {
@@ -165,7 +159,7 @@ async fn reconcile(context: Arc<Context>, failures: Arc<Failures>, key: ObjectKe
     let pods = by_node(indexers::owned(&context.pods, &set.metadata));
     let (mut status, later) = status::status(&Observed { pods: &pods, ..seen }, history.collisions, Timestamp::now());
     if wait.is_some() {
-        // The pods are counted, but nothing was done about what the set wants.
+        // The counts are current, but this generation's spec has not been acted on.
         status["observedGeneration"] = set.status["observedGeneration"].clone();
     }
     if status::differs(&set.status, &status) {
@@ -185,7 +179,7 @@ async fn reconcile(context: Arc<Context>, failures: Arc<Failures>, key: ObjectKe
     Ok(sooner(plan.again, later))
 }
 
-/// Nodes get their pods first; only then are old pods replaced.
+/// The rolling update proceeds only when there are no missing or surplus pods to handle.
 fn decide(seen: &Observed<'_>, failures: &Failures, now: Timestamp) -> Plan {
     let plan = plan::manage(seen, now, |node| failures.backoff(&seen.set.metadata.uid, node, now));
     if plan.create.is_empty() && plan.delete.is_empty() { Plan { again: plan.again, ..plan::roll(seen, now) } } else { plan }
@@ -219,7 +213,7 @@ async fn act(context: &Context, set: &DaemonSet, owner: Owner<'_>, plan: &Plan, 
     let (_, created) = pod_control::create_all(context, &context.pods, owner, &pods).await;
     let deleted = pod_control::delete_all(context, &context.pods, owner, &plan.delete).await;
     match created {
-        // Nothing more will come to be there.
+        // Retrying cannot succeed in a terminating namespace.
         Err(error) if error.is_namespace_terminating() => deleted,
         created => created.and(deleted),
     }

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::{model::Meta, node_lifecycle::Node};
 
-/// What of a template decides about nodes.
+/// The node constraints of a pod template.
 #[derive(Clone, Debug)]
 pub struct Placement {
     node_name: Option<String>,
@@ -17,7 +17,7 @@ pub struct Placement {
     tolerations: Vec<Toleration>,
 }
 
-/// What every pod of a DaemonSet tolerates: key and effect.
+/// Key and effect of the taints that every DaemonSet pod tolerates.
 const TOLERATED: [(&str, &str); 6] = [
     ("node.kubernetes.io/not-ready", NO_EXECUTE),
     ("node.kubernetes.io/unreachable", NO_EXECUTE),
@@ -26,24 +26,24 @@ const TOLERATED: [(&str, &str); 6] = [
     ("node.kubernetes.io/pid-pressure", NO_SCHEDULE),
     ("node.kubernetes.io/unschedulable", NO_SCHEDULE),
 ];
-/// What those in the node's own network tolerate besides.
+/// The additional taint that `hostNetwork` pods tolerate.
 const TOLERATED_BY_HOST_NETWORK: (&str, &str) = ("node.kubernetes.io/network-unavailable", NO_SCHEDULE);
 
 fn tolerated(host_network: bool) -> impl Iterator<Item = (&'static str, &'static str)> {
     TOLERATED.into_iter().chain(host_network.then_some(TOLERATED_BY_HOST_NETWORK))
 }
 
-/// Whether a node gets a pod, and whether one that is there may stay.
+/// A node's eligibility for a DaemonSet's pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Eligibility {
-    /// A pod is started there.
+    /// A new pod should be created on the node.
     pub start: bool,
-    /// A pod that is there stays.
+    /// An existing pod may keep running on the node.
     pub stay: bool,
 }
 
 impl Placement {
-    /// That of a template.
+    /// Extracts a template's constraints and adds the default DaemonSet tolerations.
     pub fn of(template: &Value) -> Self {
         let spec = &template["spec"];
         let mut tolerations = Vec::<Toleration>::deserialize(&spec["tolerations"]).unwrap_or_default();
@@ -52,7 +52,7 @@ impl Placement {
         Self { node_name, affinity: RequiredNodeAffinity::of(spec), tolerations }
     }
 
-    /// Whether a node suits.
+    /// Checks a node against the template's node name, affinity and tolerations.
     pub fn eligibility(&self, node: &Node) -> Eligibility {
         let Meta { name, labels, .. } = &node.metadata;
         if self.node_name.as_ref().is_some_and(|wanted| wanted != name) || !self.affinity.matches(name, labels) {
@@ -64,13 +64,13 @@ impl Placement {
     }
 }
 
-/// Makes a pod one for that node alone: by affinity to the node's name, so that the scheduler still decides.
+/// Adds the default tolerations and pins the pod to `node`. It uses node affinity, so that the scheduler still binds the pod.
 pub fn pin_to_node(pod: &mut Value, node: &str) {
     let host_network = pod["spec"]["hostNetwork"] == true;
     let mut tolerations = pod["spec"]["tolerations"].as_array().cloned().unwrap_or_default();
     for (key, effect) in tolerated(host_network) {
         let toleration = json!({ "key": key, "operator": "Exists", "effect": effect });
-        // The template's own may be for a time only, after which the pod would be evicted.
+        // Overwrite a matching toleration: its `tolerationSeconds` would get the pod evicted.
         let is_alike = |own: &&mut Value| own["key"] == key && own["operator"] == "Exists" && own["effect"] == effect;
         for own in tolerations.iter_mut().filter(is_alike) {
             own.clone_from(&toleration);
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_suit_by_name_labels_affinity_and_taints() {
+    fn eligibility_depends_on_node_name_labels_affinity_and_taints() {
         let term = |key: &str, value: &str| {
             let terms = json!([{"matchExpressions": [{"key": key, "operator": "In", "values": [value]}]}]);
             json!({"affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}}}})
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_out_of_reach_is_tolerated_for_ever_whatever_the_template_says() {
+    fn unreachable_toleration_overrides_template_toleration_seconds() {
         let for_ever = json!({"key": "node.kubernetes.io/unreachable", "operator": "Exists", "effect": "NoExecute"});
         let mut for_a_time = for_ever.clone();
         for_a_time["tolerationSeconds"] = json!(300);
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_is_aimed_at_its_node_alone() {
+    fn pin_to_node_sets_target_node_and_is_idempotent() {
         let mut pod = json!({"spec": {"affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [{}]}}}}});
         pin_to_node(&mut pod, "n");
         let aimed: crate::model::Pod = serde_json::from_value(pod.clone()).unwrap();

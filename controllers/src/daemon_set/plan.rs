@@ -13,34 +13,31 @@ use crate::{
     revisions::REVISION_HASH,
 };
 
-/// Pods by the node that they are for.
+/// Pods by target node.
 pub type ByNode = BTreeMap<String, Vec<Arc<Pod>>>;
 
-/// The new and the old pod of a node, as far as there are any.
+/// A node's new and old pod, if any.
 type Pair<'p> = (Option<&'p Arc<Pod>>, Option<&'p Arc<Pod>>);
 
-/// What to do.
+/// The actions of one sync.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Plan {
-    /// Nodes that get a pod.
+    /// Nodes on which to create a pod.
     pub create: Vec<String>,
-    /// Pods to delete.
     pub delete: Vec<Arc<Pod>>,
-    /// Pods among them that have ended by themselves.
+    /// The subset of `delete` that has failed or succeeded.
     pub ended: Vec<Arc<Pod>>,
-    /// When to look again without news.
+    /// Requeue delay.
     pub again: Option<Duration>,
 }
 
-/// What the decisions are about.
+/// The inputs of a plan.
 pub struct Observed<'a> {
-    /// The set.
     pub set: &'a DaemonSet,
-    /// Every node and whether it suits.
+    /// Eligibility of every node, by name.
     pub nodes: &'a BTreeMap<String, Eligibility>,
-    /// The set's pods.
     pub pods: &'a ByNode,
-    /// Hash of the present template's revision.
+    /// Revision hash of the current template.
     pub hash: &'a str,
 }
 
@@ -49,13 +46,13 @@ impl Observed<'_> {
         i64::try_from(self.nodes.values().filter(|eligibility| eligibility.start).count()).unwrap_or(i64::MAX)
     }
 
-    /// Pods beyond one a node, and pods that may be missing.
+    /// Resolves `maxSurge` and `maxUnavailable` to pod counts.
     fn bounds(&self) -> (i64, i64) {
         let rolling = &self.set.spec.update_strategy["rollingUpdate"];
         let wanted = self.wanted();
         let surge = part(&rolling["maxSurge"], wanted, true, 0);
         let unavailable = part(&rolling["maxUnavailable"], wanted, true, 1);
-        // With neither nothing would ever move; but where no node takes a new pod, nothing is to.
+        // If both are zero the rollout cannot progress, so allow one unavailable pod, unless no node is eligible.
         (surge, if wanted > 0 && surge == 0 && unavailable == 0 { 1 } else { unavailable })
     }
 
@@ -72,7 +69,7 @@ impl Observed<'_> {
         pod.is_available(self.set.spec.min_ready_seconds, now)
     }
 
-    /// The only new and the only old pod of a node that do not end; `None` where there are more of either.
+    /// A node's non-terminating new and old pod; `None` if it has more than one of either.
     fn pair<'p>(&self, pods: &'p [Arc<Pod>]) -> Option<Pair<'p>> {
         let living = pods.iter().filter(|pod| !pod.metadata.is_deleted());
         let (new, old): (Vec<_>, Vec<_>) = living.partition(|pod| self.is_new(pod));
@@ -80,12 +77,12 @@ impl Observed<'_> {
     }
 }
 
-/// Oldest first, those on their node before those that wait.
+/// Sorts scheduled pods before unscheduled ones, then oldest first.
 fn by_age(pods: &mut [Arc<Pod>]) {
     pods.sort_by_key(|pod| (pod.spec.node_name.is_empty(), pod.metadata.creation_timestamp, pod.metadata.name.clone()));
 }
 
-/// One pod on each node that suits, none elsewhere. `patience` says how long a failed pod of a node is left as it is.
+/// Plans one pod on each eligible node and none elsewhere. `backoff` returns how long to keep a node's failed pod.
 pub fn manage(seen: &Observed<'_>, now: Timestamp, backoff: impl Fn(&str) -> Option<Duration>) -> Plan {
     let mut plan = Plan::default();
     for (node, eligibility) in seen.nodes {
@@ -122,14 +119,15 @@ pub fn manage(seen: &Observed<'_>, now: Timestamp, backoff: impl Fn(&str) -> Opt
             plan.delete.extend(superfluous(seen, living, now));
         }
     }
-    // What waits for a node that is gone would wait for ever.
+    // An unscheduled pod for a deleted node would stay pending forever.
     let lost = seen.pods.iter().filter(|(node, _)| !seen.nodes.contains_key(*node)).flat_map(|(_, pods)| pods);
     let lost = lost.filter(|pod| pod.spec.node_name.is_empty() && !pod.metadata.is_deleted());
     plan.delete.extend(lost.cloned());
     plan
 }
 
-/// Where pods surge, a node keeps its oldest new one and, until that is available, its oldest old one that is ready.
+/// Returns a node's surplus pods under surge. It keeps its oldest new pod and, until that is available, its oldest old pod if
+/// ready.
 fn superfluous(seen: &Observed<'_>, living: Vec<Arc<Pod>>, now: Timestamp) -> Vec<Arc<Pod>> {
     if living.len() <= 1 {
         return Vec::new();
@@ -144,7 +142,7 @@ fn superfluous(seen: &Observed<'_>, living: Vec<Arc<Pod>>, now: Timestamp) -> Ve
     gone
 }
 
-/// Replaces pods of old templates within the bounds of the strategy.
+/// Replaces outdated pods within the limits of the update strategy.
 pub fn roll(seen: &Observed<'_>, now: Timestamp) -> Plan {
     if seen.set.spec.update_strategy["type"] != "RollingUpdate" {
         return Plan::default();
@@ -159,7 +157,7 @@ fn nodes_with_pods<'a>(seen: &'a Observed<'_>) -> impl Iterator<Item = (&'a Stri
     seen.pods.iter().map(|(node, pods)| (node, pods.as_slice())).chain(empty.map(move |(node, _)| (node, none)))
 }
 
-/// Deletes old pods: all that do not work anyway, and of those that do as many as may be missing.
+/// Deletes all unavailable old pods, and as many available ones as `maxUnavailable` allows.
 fn replace(seen: &Observed<'_>, allowed: i64, now: Timestamp) -> Plan {
     let (mut missing, mut broken, mut candidates) = (0, Vec::new(), Vec::new());
     for (_, pods) in nodes_with_pods(seen) {
@@ -178,7 +176,7 @@ fn replace(seen: &Observed<'_>, allowed: i64, now: Timestamp) -> Plan {
     Plan { delete: broken, ..Plan::default() }
 }
 
-/// Creates new pods beside old ones, and deletes an old one once its successor is available.
+/// Creates new pods alongside old ones, and deletes each old pod once its replacement is available.
 fn surge_over(seen: &Observed<'_>, allowed: i64, now: Timestamp) -> Plan {
     let mut plan = Plan::default();
     let (mut surging, mut available) = (0, 0_i64);
@@ -202,7 +200,7 @@ fn surge_over(seen: &Observed<'_>, allowed: i64, now: Timestamp) -> Plan {
             (Some(_), Some(_)) => surging += 1,
         }
     }
-    // Who surges wants all of its pods all the time: one on a node that no longer suits goes when another has come.
+    // Surge keeps full availability: delete pods on ineligible nodes only while more than the desired number are available.
     let spare = usize::try_from(available - seen.wanted()).unwrap_or(0);
     plan.delete.extend(unwanted.into_iter().take(spare));
     let room = usize::try_from(allowed - surging).unwrap_or(0);

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::plan::Observed;
 use crate::revisions::REVISION_HASH;
 
-/// Numbers of the status.
+/// The counter fields of the status.
 const COUNTS: [&str; 7] = [
     "currentNumberScheduled",
     "numberMisscheduled",
@@ -19,13 +19,13 @@ const COUNTS: [&str; 7] = [
     "numberUnavailable",
 ];
 
-/// The status that the pods amount to, and when it may change by time alone.
+/// Computes the status, and the delay until the next pod passes `minReadySeconds`.
 pub fn status(seen: &Observed<'_>, collisions: i64, now: Timestamp) -> (Value, Option<Duration>) {
     let (mut current, mut misplaced, mut desired, mut ready, mut updated, mut available) = (0, 0, 0, 0, 0, 0);
     let mut again = None;
     for (node, eligibility) in seen.nodes {
         let pods = seen.pods.get(node).map_or(&[][..], Vec::as_slice);
-        // The oldest speaks for the node.
+        // Count only the oldest pod of each node.
         let first = pods.iter().min_by_key(|pod| (pod.spec.node_name.is_empty(), pod.metadata.creation_timestamp));
         if !eligibility.start {
             misplaced += i64::from(first.is_some());
@@ -43,7 +43,7 @@ pub fn status(seen: &Observed<'_>, collisions: i64, now: Timestamp) -> (Value, O
     let counts = [current, misplaced, desired, ready, updated, available, desired - available];
     let mut status = json!({ "observedGeneration": seen.set.metadata.generation });
     for (name, count) in COUNTS.into_iter().zip(counts) {
-        // The first four are always written, the others where they are something.
+        // The first four are required fields; the others are omitted when zero.
         let always = ["currentNumberScheduled", "numberMisscheduled", "desiredNumberScheduled", "numberReady"].contains(&name);
         status[name] = if always || count > 0 { json!(count) } else { Value::Null };
     }
@@ -51,7 +51,7 @@ pub fn status(seen: &Observed<'_>, collisions: i64, now: Timestamp) -> (Value, O
     (status, again.map(Duration::from_secs))
 }
 
-/// Whether there is anything to write.
+/// Whether the status needs to be written.
 pub fn differs(have: &Value, want: &Value) -> bool {
     let names = COUNTS.into_iter().chain(["observedGeneration", "collisionCount"]);
     let number = |status: &Value, name: &str| status[name].as_i64().unwrap_or(0);

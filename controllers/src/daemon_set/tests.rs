@@ -15,7 +15,7 @@ fn rolling(rolling: Value) -> DaemonSet {
     set(json!({"type": "RollingUpdate", "rollingUpdate": rolling}))
 }
 
-/// `name@node:hash` and marks: `+` ready, `!` failed, `-` being deleted, `?` not bound yet.
+/// Parses `name@node:hash`. Suffixes: `+` ready, `!` failed, `-` being deleted, `?` not bound yet.
 fn pod(text: &str) -> Arc<Pod> {
     let (name, rest) = text.split_once('@').unwrap();
     let marks = rest.trim_start_matches(|letter: char| letter.is_alphanumeric() || letter == ':');
@@ -61,7 +61,7 @@ fn show(plan: &Plan) -> String {
 }
 
 #[test]
-fn each_node_that_suits_has_one_pod() {
+fn each_eligible_node_gets_exactly_one_pod() {
     let cases = [
         ("a b", "", "+a,b -"),
         ("a b", "p@a:1+", "+b -"),
@@ -80,7 +80,7 @@ fn each_node_that_suits_has_one_pod() {
 }
 
 #[test]
-fn a_failed_pod_is_left_for_a_while_when_it_fails_again() {
+fn repeatedly_failing_pod_is_replaced_with_backoff() {
     let (set, nodes, pods) = (rolling(json!({})), nodes("a"), pods("p@a:1!"));
     let seen = Observed { set: &set, nodes: &nodes, pods: &pods, hash: "1" };
     let plan = manage(&seen, now(), |_| Some(Duration::from_secs(4)));
@@ -93,7 +93,7 @@ fn a_failed_pod_is_left_for_a_while_when_it_fails_again() {
 }
 
 #[test]
-fn updates_stay_within_their_bounds() {
+fn rolling_update_respects_max_unavailable_and_max_surge() {
     let one = json!({"maxUnavailable": 1});
     let surge = json!({"maxSurge": 1, "maxUnavailable": 0});
     let cases = [
@@ -117,7 +117,7 @@ fn updates_stay_within_their_bounds() {
 }
 
 #[test]
-fn a_share_of_no_nodes_takes_no_pod_away() {
+fn percentage_limits_delete_no_pod_when_no_node_is_eligible() {
     let nodes = BTreeMap::from([("a".to_owned(), Eligibility { start: false, stay: true })]);
     let surge = json!({"maxSurge": "10%", "maxUnavailable": 0});
     let cases = [(json!({"maxUnavailable": "10%"}), "p@a:0+"), (surge.clone(), "p@a:0+"), (surge, "p@a:0+ q@a:1")];
@@ -129,7 +129,7 @@ fn a_share_of_no_nodes_takes_no_pod_away() {
 }
 
 #[test]
-fn the_status_counts_nodes() {
+fn status_counts_scheduled_ready_and_updated_nodes() {
     let (set, nodes, pods) = (rolling(json!({})), nodes("a b c dx"), pods("p@a:1+ q@b:0 r@d:1+"));
     let (found, _) = status(&Observed { set: &set, nodes: &nodes, pods: &pods, hash: "1" }, 0, now());
     let count = |name: &str| found[name].as_i64();

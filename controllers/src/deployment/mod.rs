@@ -29,18 +29,18 @@ use crate::{
 
 context!(Context reads deployments, replica_sets, pods);
 
-/// Number of a rollout, on Deployments and ReplicaSets.
+/// Annotation with the revision number, on Deployments and ReplicaSets.
 pub const REVISION: &str = "deployment.kubernetes.io/revision";
-/// Numbers that a ReplicaSet had before.
+/// Annotation with a ReplicaSet's previous revision numbers.
 pub const REVISION_HISTORY: &str = "deployment.kubernetes.io/revision-history";
-/// Replicas of the Deployment when a ReplicaSet was last scaled.
+/// Annotation with the Deployment's `spec.replicas` when the ReplicaSet was last scaled.
 pub const DESIRED: &str = "deployment.kubernetes.io/desired-replicas";
-/// Those with the surge.
+/// Annotation with the value of `DESIRED` plus `maxSurge`.
 pub const MAXIMUM: &str = "deployment.kubernetes.io/max-replicas";
-/// Label that tells the templates of a Deployment apart.
+/// Label that distinguishes a Deployment's pod templates.
 pub const HASH: &str = "pod-template-hash";
 
-/// Begins to look after Deployments.
+/// Starts the Deployment controller.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("deployment");
     run::enqueue_changed(&context.deployments, &queue);
@@ -86,14 +86,15 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     let claim = pod_control::claim(&deployment.metadata, near, |set: &Workload| deployment.selects(&set.metadata.labels));
     let mut sets = pod_control::adopt_and_release(&context, owner, REPLICA_SETS, claim, &[]).await?;
     sets.sort_by_key(|set| (set.metadata.creation_timestamp, set.metadata.name.clone()));
-    // The oldest of those with the same template is the one.
+    // If several ReplicaSets match the template, use the oldest.
     let new = sets.iter().position(|set| template::same(&set.spec.template, &deployment.spec.template));
     let new = new.map(|index| sets.remove(index));
     let mut rollout = Rollout { context: &context, deployment: &deployment, new, old: sets };
     if deployment.metadata.is_deleted() {
         return rollout.report().await;
     }
-    // First: the rollout may scale down a healthy revision, and a client that sees the status may replace it at once.
+    // Record health first: the rollout may scale down a healthy revision, and a client may replace it as soon as the status is
+    // written.
     rollout.record_health().await?;
     match rollout.roll().await {
         Err(error) if error.is_namespace_terminating() => return Ok(None),
@@ -112,7 +113,7 @@ mod tests {
     use super::{REVISION, start, template};
     use crate::testing;
 
-    /// A Deployment and two ReplicaSets of it, the older one of its template.
+    /// A Deployment and two of its ReplicaSets, of which the older matches its template.
     fn rolled_back(extra: &Value) -> Vec<Value> {
         let labels = json!({"app": "web"});
         let template = |name: &str| json!({"metadata": {"labels": labels}, "spec": {"nodeName": name}});
@@ -135,14 +136,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_paused_deployment_tells_the_revision_that_it_went_back_to() {
+    async fn paused_deployment_updates_revision_after_rollback() {
         let objects = rolled_back(&json!({"paused": true}));
         let is_third = |object: &Value| object["metadata"]["annotations"][REVISION] == "3";
         testing::work_until_changed(&[start], objects, [], ("apps/v1/deployments", "n/web"), is_third).await;
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_a_replica_set_with_pods_is_told_as_scaled_up() {
+    async fn scale_up_event_is_recorded_only_for_nonzero_replicas() {
         for (replicas, is_told) in [(2, true), (0, false)] {
             let deployment = rolled_back(&json!({"replicas": replicas})).swap_remove(0);
             let hash = template::hash(&deployment["spec"]["template"], 0);
@@ -152,7 +153,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_deployment_says_why_its_replica_set_is_refused() {
+    async fn replica_set_create_error_is_reported_in_condition() {
         let labels = json!({"app": "web"});
         let template = json!({"metadata": {"labels": labels}});
         let spec =
@@ -171,7 +172,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_longest_name_leaves_room_for_the_hash() {
+    async fn long_deployment_name_is_truncated_to_fit_the_hash() {
         let mut deployment = rolled_back(&json!({})).swap_remove(0);
         deployment["metadata"]["name"] = json!("a".repeat(253));
         let hash = template::hash(&deployment["spec"]["template"], 0);
@@ -180,7 +181,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_recreates_waits_for_the_pods_that_an_old_set_counts() {
+    async fn recreate_waits_until_old_replica_set_reports_no_pods() {
         for (counted, made) in [(1, 0), (0, 1)] {
             let mut objects = rolled_back(&json!({"strategy": {"type": "Recreate"}}));
             objects.remove(1);

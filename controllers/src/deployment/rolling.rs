@@ -5,30 +5,30 @@
 
 use crate::model::{WorkloadSpec, part};
 
-/// What a rollout may do at once.
+/// The limits of a rollout, as pod counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bounds {
-    /// Replicas asked for.
+    /// The Deployment's `spec.replicas`.
     pub replicas: i64,
-    /// Pods beyond them.
+    /// `maxSurge`.
     pub surge: i64,
-    /// Pods that may be missing.
+    /// `maxUnavailable`.
     pub unavailable: i64,
 }
 
-/// A ReplicaSet's numbers.
+/// A ReplicaSet's replica counts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Member {
-    /// Replicas asked for.
+    /// `spec.replicas`.
     pub replicas: i64,
-    /// Available pods.
+    /// `status.availableReplicas`.
     pub available: i64,
-    /// Most pods of the whole Deployment when it was last scaled; 0 where that is not known.
+    /// The `max-replicas` annotation: the Deployment's pod limit when this set was last scaled; 0 if unknown.
     pub most: i64,
 }
 
 impl Bounds {
-    /// Those of a Deployment.
+    /// Resolves a Deployment's strategy. Both rolling update limits default to 25%.
     pub fn of(spec: &WorkloadSpec) -> Self {
         let replicas = spec.replicas;
         if spec.strategy["type"] == "Recreate" {
@@ -38,13 +38,13 @@ impl Bounds {
         let quarter = |up: bool| if up { (replicas + 3) / 4 } else { replicas / 4 };
         let surge = part(&rolling["maxSurge"], replicas, true, quarter(true));
         let unavailable = part(&rolling["maxUnavailable"], replicas, false, quarter(false)).min(replicas);
-        // With neither nothing would ever move.
+        // If both were zero, the rollout could not progress.
         let unavailable = if surge == 0 && unavailable == 0 { 1 } else { unavailable };
         Self { replicas, surge, unavailable }
     }
 }
 
-/// Replicas of the new ReplicaSet.
+/// The next replica count of the new ReplicaSet.
 pub fn new_replicas(bounds: Bounds, new: Member, old: &[Member]) -> i64 {
     if new.replicas >= bounds.replicas {
         return bounds.replicas;
@@ -54,7 +54,7 @@ pub fn new_replicas(bounds: Bounds, new: Member, old: &[Member]) -> i64 {
     new.replicas + room.min(bounds.replicas - new.replicas)
 }
 
-/// Replicas of the old ReplicaSets, in their order: pods that do not work go first.
+/// The next replica counts of the old ReplicaSets, in the order of `old`. Unavailable pods are removed first.
 pub fn old_replicas(bounds: Bounds, new: Member, old: &[Member]) -> Vec<i64> {
     let mut replicas: Vec<i64> = old.iter().map(|set| set.replicas).collect();
     let all = new.replicas + replicas.iter().sum::<i64>();
@@ -66,11 +66,11 @@ pub fn old_replicas(bounds: Bounds, new: Member, old: &[Member]) -> Vec<i64> {
         *replicas -= broken;
         budget -= broken;
     }
-    // A set that was just made smaller still counts the pods that have to go.
+    // The status of a ReplicaSet that was just scaled down still counts the pods to be deleted.
     let available = new.available + old.iter().map(|set| set.available.min(set.replicas)).sum::<i64>();
     let mut budget = (available - least).max(0);
     for (set, replicas) in old.iter().zip(&mut replicas) {
-        // What is left of this set after the broken ones have gone is what works.
+        // Only available pods are removed in this step.
         let working = (*replicas).min(set.available.max(0));
         let surplus = working.min(budget);
         *replicas -= surplus;
@@ -79,12 +79,12 @@ pub fn old_replicas(bounds: Bounds, new: Member, old: &[Member]) -> Vec<i64> {
     replicas
 }
 
-/// Replicas of all ReplicaSets after the number asked for has changed in the middle of a rollout.
+/// Proportional scaling: the replica counts of all ReplicaSets after `spec.replicas` changed during a rollout.
 pub fn proportional(bounds: Bounds, sets: &[Member], newest: Option<usize>) -> Vec<i64> {
     let mut replicas: Vec<i64> = sets.iter().map(|set| set.replicas).collect();
     let active: Vec<usize> = (0..sets.len()).filter(|index| sets[*index].replicas > 0).collect();
     if active.len() <= 1 {
-        // The newest comes last.
+        // If no ReplicaSet is active, scale the newest, which is last.
         if let Some(only) = active.first().copied().or(sets.len().checked_sub(1)) {
             replicas[only] = bounds.replicas;
         }
@@ -102,7 +102,7 @@ pub fn proportional(bounds: Bounds, sets: &[Member], newest: Option<usize>) -> V
     if change == 0 {
         return replicas;
     }
-    // The largest first; among equals those that are newer grow first, and those that are older shrink first.
+    // Largest first. On a tie, newer sets scale up first and older sets scale down first.
     let mut order = active;
     order.sort_by_key(|index| (std::cmp::Reverse(sets[*index].replicas), if change > 0 { sets.len() - index } else { *index }));
     let mut changed = 0;
@@ -114,14 +114,14 @@ pub fn proportional(bounds: Bounds, sets: &[Member], newest: Option<usize>) -> V
         replicas[*index] += share;
         changed += share;
     }
-    // What rounding leaves over goes to the largest.
+    // The rounding remainder goes to the largest set.
     if let Some(first) = order.first() {
         replicas[*first] = (replicas[*first] + change - changed).max(0);
     }
     replicas
 }
 
-/// By how much a set grows, or shrinks, when all keep their parts of the whole.
+/// The replica change that preserves a ReplicaSet's share of the total.
 fn share(set: Member, bounds: Bounds, all: i64) -> i64 {
     if bounds.replicas == 0 {
         return -set.replicas;
@@ -163,14 +163,14 @@ mod tests {
     }
 
     #[test]
-    fn pods_that_have_to_go_are_no_reason_to_let_others_go() {
+    fn stale_available_count_does_not_allow_further_scale_down() {
         let bounds = Bounds { replicas: 10, surge: 3, unavailable: 2 };
         let (new, old) = (Member { replicas: 5, ..Member::default() }, Member { replicas: 8, available: 10, most: 13 });
         assert_eq!(old_replicas(bounds, new, &[old]), [8]);
     }
 
     #[test]
-    fn growing_a_settled_deployment_grows_its_only_set() {
+    fn scaling_is_distributed_proportionally_across_active_replica_sets() {
         let bounds = Bounds { replicas: 8, surge: 2, unavailable: 2 };
         assert_eq!(proportional(bounds, &[Member::default(), Member { replicas: 3, available: 3, most: 5 }], Some(1)), [0, 8]);
         let bounds = Bounds { replicas: 30, surge: 3, unavailable: 2 };
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn who_rests_without_pods_grows_in_its_newest_set() {
+    fn scaling_from_zero_uses_the_newest_replica_set() {
         let bounds = Bounds { replicas: 3, surge: 1, unavailable: 0 };
         assert_eq!(
             proportional(bounds, &[Member::default(); 2], None),
@@ -194,7 +194,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_rollout_stays_in_its_bounds_and_ends(replicas in 1_i64..30, surge in 0_i64..10, unavailable in 0_i64..10, broken in 0_i64..5) {
+        fn rollout_respects_its_bounds_and_completes(replicas in 1_i64..30, surge in 0_i64..10, unavailable in 0_i64..10, broken in 0_i64..5) {
             let unavailable = if surge == 0 && unavailable == 0 { 1 } else { unavailable.min(replicas) };
             let bounds = Bounds { replicas, surge, unavailable };
             let mut new = Member::default();
@@ -205,7 +205,7 @@ mod tests {
                 prop_assert!(new.replicas + old.replicas <= replicas + surge);
                 let shrunk = old_replicas(bounds, new, &[old])[0];
                 prop_assert!(shrunk <= old.replicas && shrunk >= 0);
-                // Working pods are deleted last.
+                // Available pods are deleted last.
                 old.available = old.available.min(shrunk);
                 old.replicas = shrunk;
                 prop_assert!(old.available + new.available >= (replicas - unavailable).min(before));
@@ -217,7 +217,7 @@ mod tests {
         }
 
         #[test]
-        fn proportional_scaling_adds_up(replicas in 1_i64..50, surge in 0_i64..5, first in 1_i64..20, second in 1_i64..20) {
+        fn proportional_scaling_sums_to_replicas_plus_surge(replicas in 1_i64..50, surge in 0_i64..5, first in 1_i64..20, second in 1_i64..20) {
             let bounds = Bounds { replicas, surge, unavailable: 0 };
             let member = |replicas| Member { replicas, available: 0, most: 0 };
             let sets = [member(first), member(second)];

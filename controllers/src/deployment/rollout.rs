@@ -21,18 +21,16 @@ use crate::{
     run::{gone, seen},
 };
 
-/// Longest list of earlier revisions that a ReplicaSet carries.
+/// Maximum length of the revision history annotation, in bytes.
 const HISTORY_MAX: usize = 2000;
 
-/// One Deployment and what belongs to it.
+/// A Deployment and its ReplicaSets during one sync.
 pub struct Rollout<'a> {
-    /// What the controllers share.
     pub context: &'a Context,
-    /// The Deployment.
     pub deployment: &'a Workload,
-    /// The ReplicaSet of the present template.
+    /// The ReplicaSet that matches the current template.
     pub new: Option<Arc<Workload>>,
-    /// The others, oldest first.
+    /// The other ReplicaSets, oldest first.
     pub old: Vec<Arc<Workload>>,
 }
 
@@ -59,11 +57,11 @@ impl Rollout<'_> {
         Owner { key: DEPLOYMENTS, meta: &self.deployment.metadata }
     }
 
-    /// Does what is next.
+    /// Performs the next step of the rollout.
     pub async fn roll(&mut self) -> Result<(), Error> {
         let bounds = self.bounds();
         if let Some(new) = self.new.clone() {
-            // Also while it is paused, or waits for old pods to go.
+            // Sync the revision even while the Deployment is paused or waiting for old pods to terminate.
             self.renew(&new, self.next_revision()).await?;
         }
         if self.deployment.spec.paused || self.is_scaled(bounds) {
@@ -87,7 +85,7 @@ impl Rollout<'_> {
         Ok(())
     }
 
-    /// Whether only the number of replicas has changed since the sets were last scaled.
+    /// Whether `spec.replicas` has changed since an active ReplicaSet was last scaled.
     fn is_scaled(&self, bounds: Bounds) -> bool {
         let mut active = self.old.iter().chain(&self.new).filter(|set| set.spec.replicas > 0);
         active.any(|set| desired(set).is_some_and(|desired| desired != bounds.replicas))
@@ -109,7 +107,7 @@ impl Rollout<'_> {
         Ok(())
     }
 
-    /// All old pods go before the first new one comes.
+    /// The Recreate strategy: all old pods terminate before any new one is created.
     async fn recreate(&mut self) -> Result<(), Error> {
         let bounds = self.bounds();
         let mut shrunk = false;
@@ -118,7 +116,7 @@ impl Rollout<'_> {
             shrunk = true;
         }
         let alive = |set: &Arc<Workload>| indexers::owned(&self.context.pods, &set.metadata).iter().any(|pod| !pod.has_ended());
-        // A set may count pods that the picture of pods does not show yet.
+        // A ReplicaSet's status may count pods that are not in the pod cache yet.
         if shrunk || self.old.iter().any(|set| set.count("replicas") > 0 || alive(set)) {
             return Ok(());
         }
@@ -129,17 +127,17 @@ impl Rollout<'_> {
         }
     }
 
-    /// One more than those of all old ReplicaSets.
+    /// The highest revision of the old ReplicaSets, plus one.
     fn next_revision(&self) -> i64 {
         self.old.iter().map(|set| revision(set)).max().unwrap_or(0) + 1
     }
 
-    /// Makes the ReplicaSet of the present template where there is none.
+    /// Creates the ReplicaSet for the current template if it does not exist.
     async fn ensure_new(&mut self, bounds: Bounds) -> Result<(), Error> {
         if self.new.is_none() { self.make(self.next_revision(), bounds).await } else { Ok(()) }
     }
 
-    /// Brings a ReplicaSet that is there up to date with the Deployment.
+    /// Syncs an existing ReplicaSet's revision, annotations and `minReadySeconds` with the Deployment.
     async fn renew(&mut self, new: &Arc<Workload>, next: i64) -> Result<(), Error> {
         let own = &new.metadata.annotations;
         let mut annotations = template::inherited_annotations(&self.deployment.metadata);
@@ -186,11 +184,11 @@ impl Rollout<'_> {
                 let found: Workload = self.context.client().get(REPLICA_SETS, &meta.namespace, &name).await?;
                 let ours = found.metadata.is_controlled_by(&meta.uid);
                 if !(ours && template::same(&found.spec.template, &self.deployment.spec.template)) {
-                    // Another template has the same hash: the next attempt takes another one.
+                    // Hash collision: increment `collisionCount`, so that the retry uses a different hash.
                     let want = json!({ "collisionCount": collisions + 1 });
                     write_status(self.context, DEPLOYMENTS, meta, &self.deployment.status, &want).await?;
                 }
-                // Or the reflector has not seen it yet.
+                // Retry in either case; without a collision, the cache is merely stale.
                 Err(error)
             }
             Err(error) => {
@@ -211,7 +209,7 @@ impl Rollout<'_> {
         if meta.annotation(REVISION) == number.to_string() {
             return Ok(());
         }
-        // Through the status: an annotation that comes the other way counts as another generation.
+        // Use the status subresource: changing an annotation on the main resource increments the generation.
         let patch = Patch::Merge(json!({ "metadata": { "annotations": { REVISION: number.to_string() } } }));
         self.context.client().patch::<Value>(DEPLOYMENTS, &meta.namespace, &meta.name, Some("status"), patch).await.map(drop)
     }
@@ -232,7 +230,7 @@ impl Rollout<'_> {
         self.owner().record_event(self.context, EventType::Normal, "ScalingReplicaSet", message);
     }
 
-    /// Writes the status where it differs; says when it may change by time alone.
+    /// Writes the status if it has changed. Returns the delay until the progress deadline.
     pub async fn report(&self) -> Result<Option<Duration>, Error> {
         let sets: Vec<_> = self.old.iter().chain(&self.new).map(AsRef::as_ref).collect();
         let (status, again) = status::build(self.deployment, self.new.as_deref(), &sets, self.bounds(), Timestamp::now());
@@ -267,7 +265,7 @@ impl Rollout<'_> {
         rollback::reconcile(self.context, self.deployment, new, &self.old).await
     }
 
-    /// Deletes the oldest ReplicaSets that nobody can want to go back to.
+    /// Deletes the oldest empty ReplicaSets beyond `revisionHistoryLimit`.
     pub async fn forget_old(&self) -> Result<(), Error> {
         let Some(limit) = self.deployment.spec.revision_history_limit else { return Ok(()) };
         let complete = self.new.as_ref().is_some_and(|new| member(new).available >= self.deployment.spec.replicas);

@@ -8,10 +8,10 @@ use serde_json::{Value, json};
 use super::{rollback, rolling::Bounds};
 use crate::model::{Condition, Workload, second};
 
-/// Reason for which a rollout does not begin.
+/// Condition and event reason for a failure to create the new ReplicaSet.
 pub const REFUSED: &str = "ReplicaSetCreateError";
 
-/// A condition with its dates: unchanged where status and reason are.
+/// Builds a condition with its timestamps. An unchanged condition keeps them, except that `moved` refreshes `lastUpdateTime`.
 fn dated(
     before: &[Condition],
     kind: &str,
@@ -38,7 +38,7 @@ fn dated(
     }
 }
 
-/// The status, and when the progress deadline passes.
+/// Computes the status, and the delay until the progress deadline.
 pub fn build(
     deployment: &Workload,
     new: Option<&Workload>,
@@ -67,7 +67,7 @@ pub fn build(
     let complete = updated == bounds.replicas && replicas == bounds.replicas && available == bounds.replicas;
     let (progress, again) = progress(deployment, new, &before, complete, progressed, now);
     found.extend(progress);
-    // A ReplicaSet that cannot make its pods is why the Deployment has too few.
+    // Propagate a ReplicaSet's ReplicaFailure condition, which explains the missing pods.
     let failing = new.into_iter().chain(sets.iter().copied()).find_map(|set| {
         set.conditions().into_iter().find(|condition| condition.r#type == "ReplicaFailure" && condition.status == "True")
     });
@@ -109,7 +109,7 @@ fn progress(
     );
     let make = |status, reason, message, moved| Some(dated(before, "Progressing", status, reason, message, now, moved));
     if deployment.spec.paused {
-        // A rollout that has failed stays one that has.
+        // Pausing does not clear an exceeded deadline.
         if old.is_some_and(|old| old.reason == "ProgressDeadlineExceeded") {
             return (old.cloned(), None);
         }
@@ -124,15 +124,15 @@ fn progress(
     let done = old.is_some_and(|old| old.reason == "NewReplicaSetAvailable");
     let name = &new.map_or(&deployment.metadata, |new| &new.metadata).name;
     let same_rollout = old.is_some_and(|old| old.message.contains(&format!("\"{name}\"")));
-    // What is said of another set, or of one that could not be made, does not hold for this rollout.
+    // A condition about another ReplicaSet, or about a failed creation, does not apply to this rollout.
     let begins = old.is_none_or(|old| old.reason == REFUSED || (old.message.contains('"') && !same_rollout));
     if done && (same_rollout || new.is_none()) {
-        // Pods that come and go after a rollout are no new rollout, nor is it one as long as pods have to go before it begins.
+        // Stay complete during later pod churn, and while a Recreate rollout waits for old pods to terminate.
         return (old.cloned(), None);
     }
     if begins {
         let (reason, words) = match new {
-            // One that was there before was found, not made.
+            // A revision history means that the ReplicaSet was reused.
             Some(new) if new.metadata.annotations.contains_key(super::REVISION_HISTORY) => {
                 ("FoundNewReplicaSet", format!("Found new replica set \"{}\"", new.metadata.name))
             }
@@ -152,7 +152,8 @@ fn progress(
     (old.cloned(), u64::try_from(left).ok().map(|left| Duration::from_secs(left + 1)))
 }
 
-/// What is told of a Deployment whose ReplicaSet was refused; `None` if it is told already, in whatever words.
+/// The status patch for a failed ReplicaSet creation. `None` if a failure is already reported for `set`, or there is no progress
+/// deadline.
 pub fn refused(deployment: &Workload, set: &str, message: String, now: Timestamp) -> Option<Value> {
     deployment.spec.progress_deadline_seconds?;
     let mut conditions = deployment.conditions();
@@ -192,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rollout_from_beginning_to_end() {
+    fn conditions_track_a_rollout_from_creation_to_completion() {
         let new = set(3, 1);
         let (status, _) = build(&deployment(Value::Null), Some(&new), &[&new], BOUNDS, at(10));
         assert_eq!(
@@ -209,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn who_recreates_is_available_with_all_its_pods() {
+    fn recreate_deployment_is_available_only_with_all_replicas() {
         let mut deployment = deployment(Value::Null);
         deployment.spec.strategy = json!({"type": "Recreate"});
         for (available, wanted) in [(0, "False"), (2, "False"), (3, "True")] {
@@ -220,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_is_told_and_a_deadline_waits_for_it() {
+    fn pause_is_reported_and_suspends_progress_deadline() {
         let new = set(3, 0);
         let (status, _) = build(&deployment(Value::Null), Some(&new), &[&new], BOUNDS, at(0));
         let mut paused = deployment(status);
@@ -232,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rollout_that_is_over_stays_so_until_another_begins_or_it_is_paused() {
+    fn rollout_stays_complete_until_a_new_rollout_or_pause() {
         let new = set(3, 3);
         let (status, _) = build(&deployment(Value::Null), Some(&new), &[&new], BOUNDS, at(0));
         let mut over = deployment(status);
@@ -244,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn a_set_that_cannot_make_pods_is_told() {
+    fn replica_failure_condition_is_propagated() {
         let mut new = set(0, 0);
         new.status["conditions"] =
             json!([{"type": "ReplicaFailure", "status": "True", "reason": "FailedCreate", "message": "quota"}]);
@@ -256,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_template_begins_anew_after_a_rollout_that_failed() {
+    fn new_template_resets_exceeded_progress_deadline() {
         let old = set(3, 0);
         let reason = |status: &Value| status["conditions"][1]["reason"].as_str().unwrap_or_default().to_owned();
         let (status, _) = build(&deployment(Value::Null), Some(&old), &[&old], BOUNDS, at(0));
@@ -271,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn a_set_that_is_refused_is_told_once_and_until_it_is_there() {
+    fn create_error_is_reported_once_and_cleared_when_replica_set_exists() {
         let words = |why: &str| format!("Failed to create new replica set \"web-x\": {why}");
         let mut deployment = deployment(json!({"conditions": [{"type": "Available", "status": "True"}]}));
         deployment.status = refused(&deployment, "web-x", words("exceeded quota"), at(0)).unwrap();
@@ -288,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rollout_that_stands_still_misses_its_deadline() {
+    fn stalled_rollout_exceeds_progress_deadline() {
         let new = set(3, 0);
         let (status, again) = build(&deployment(Value::Null), Some(&new), &[&new], BOUNDS, at(0));
         assert_eq!(again, Some(Duration::from_secs(600)));

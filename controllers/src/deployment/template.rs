@@ -6,11 +6,11 @@ use sha2::{Digest, Sha256};
 use super::{DESIRED, HASH, MAXIMUM, REVISION, rolling::Bounds};
 use crate::model::{Labels, Meta, Workload};
 
-/// Letters of a hash: no vowels, so that no word is spelt by chance.
+/// The hash alphabet. It has no vowels, to avoid spelling words by chance.
 const LETTERS: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
-/// Letters of a hash in a name.
+/// Length of the hash, in characters.
 const LENGTH: usize = 10;
-/// Longest name of a ReplicaSet.
+/// Maximum length of a ReplicaSet's name.
 const NAME_MAX: usize = 253;
 
 fn bare(template: &Value) -> Value {
@@ -26,15 +26,15 @@ fn bare(template: &Value) -> Value {
     bare
 }
 
-/// Whether two templates make the same pods.
+/// Whether two templates are equal, ignoring the hash label, `creationTimestamp` and empty metadata maps.
 pub fn same(left: &Value, right: &Value) -> bool {
     bare(left) == bare(right)
 }
 
-/// What a template is called by; `collisions` chooses another name for the same one.
+/// Computes the `pod-template-hash`. Each `collisions` count gives a different hash for the same template.
 pub fn hash(template: &Value, collisions: i64) -> String {
     let mut hasher = Sha256::new();
-    // Objects keep their keys in order, so equal templates are equal text.
+    // Map keys are ordered, so equal templates serialize identically.
     hasher.update(bare(template).to_string());
     if collisions > 0 {
         hasher.update(collisions.to_le_bytes());
@@ -43,20 +43,20 @@ pub fn hash(template: &Value, collisions: i64) -> String {
     digest.iter().take(LENGTH).map(|byte| char::from(LETTERS[usize::from(*byte) % LETTERS.len()])).collect()
 }
 
-/// What a ReplicaSet is called: by as much of its Deployment's name as leaves room for the hash.
+/// The ReplicaSet's name: the Deployment's name, truncated if necessary, followed by the hash.
 pub fn name(deployment: &str, hash: &str) -> String {
     let stem = deployment.get(..NAME_MAX - 1 - LENGTH).unwrap_or(deployment);
     format!("{}-{hash}", stem.trim_end_matches('.'))
 }
 
-/// Annotations of a Deployment that its ReplicaSets have too: not those that say how far either of them is.
+/// The annotations that ReplicaSets inherit from their Deployment: all except the controller's own.
 pub fn inherited_annotations(meta: &Meta) -> Labels {
     let mut annotations = meta.annotations.clone();
     annotations.retain(|key, _| !key.starts_with("deployment.kubernetes.io/") && !key.starts_with("kontiki.io/"));
     annotations
 }
 
-/// The ReplicaSet of a Deployment's present template.
+/// Builds the ReplicaSet for a Deployment's current template.
 pub fn replica_set(deployment: &Workload, hash: &str, replicas: i64, revision: i64, bounds: Bounds, owner: Value) -> Value {
     let meta = &deployment.metadata;
     let mut template = deployment.spec.template.clone();
@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_hash_label_makes_no_difference() {
+    fn comparison_and_hash_ignore_the_hash_label() {
         let own = json!({"metadata": {"labels": {"app": "a"}}, "spec": {"containers": []}});
         let hashed =
             json!({"metadata": {"labels": {"app": "a", HASH: "x"}, "creationTimestamp": null}, "spec": {"containers": []}});

@@ -11,26 +11,25 @@ use crate::{
     run,
 };
 
-/// A pod whose eviction was granted and which is still there after this time was not evicted.
+/// A granted eviction is considered abandoned if the pod has not been deleted within this time.
 const EVICTION_DEADLINE: SignedDuration = SignedDuration::from_mins(2);
 
-/// What the budgets' numbers come from.
+/// The pod counts that a PDB's spec resolves to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Wanted {
-    /// Pods that there ought to be.
+    /// `status.expectedPods`.
     pub expected: i64,
-    /// Pods that have to be healthy.
+    /// `status.desiredHealthy`.
     pub healthy: i64,
 }
 
-/// The number of pods that there ought to be and of those that have to be healthy. `scale` is the number of replicas
-/// of a pod's workload, by the workload's UID.
+/// Computes the expected and desired healthy pod counts. `scale` returns the UID and replica count of a pod's workload.
 pub fn wanted(spec: &BudgetSpec, pods: &[Arc<Pod>], scale: &dyn Fn(&Pod) -> Size) -> Result<Wanted, String> {
     if let Some(healthy) = spec.min_available.as_i64() {
         return Ok(Wanted { expected: i64::try_from(pods.len()).unwrap_or(i64::MAX), healthy });
     }
     if !spec.counts_workloads() {
-        // One that names no number lets nobody go.
+        // A PDB with neither `minAvailable` nor `maxUnavailable` allows no disruptions.
         return Ok(Wanted { expected: 0, healthy: 0 });
     }
     let mut scales = BTreeMap::new();
@@ -46,7 +45,7 @@ pub fn wanted(spec: &BudgetSpec, pods: &[Arc<Pod>], scale: &dyn Fn(&Pod) -> Size
     Ok(Wanted { expected, healthy })
 }
 
-/// Pods whose eviction was granted and which have not begun to go; those that never will; when to look again.
+/// Splits `status.disruptedPods`. Returns the evictions still pending, the pods whose eviction timed out, and the requeue delay.
 pub fn granted(
     status: &Value,
     pods: &[Arc<Pod>],
@@ -68,7 +67,7 @@ pub fn granted(
     (kept, late, again)
 }
 
-/// The status of a budget over its pods.
+/// Computes a PDB's status from the pods that it selects.
 pub fn status(
     budget: &PodDisruptionBudget,
     pods: &[Arc<Pod>],
@@ -97,7 +96,7 @@ pub fn status(
     })
 }
 
-/// Says of which generation the condition speaks.
+/// Sets `observedGeneration` on the DisruptionAllowed condition.
 pub fn observe(conditions: &mut [Condition], generation: i64) {
     let own = conditions.iter_mut().filter(|condition| condition.r#type == "DisruptionAllowed");
     own.for_each(|condition| condition.observed_generation = Some(generation));

@@ -32,43 +32,38 @@ use crate::{
 
 context!(Context reads budgets, deployments, replica_sets, replication_controllers, stateful_sets, pods);
 
-/// After this time the size of a workload is asked for again that could not be told.
+/// Retry delay after a workload's replica count could not be determined.
 const SIZE_RETRY: Duration = Duration::from_secs(60);
 
-/// A PodDisruptionBudget.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct PodDisruptionBudget {
-    /// What all objects have.
     pub metadata: Meta,
-    /// What was asked for.
     pub spec: BudgetSpec,
-    /// What is.
     pub status: Value,
 }
 
-/// What was asked for of a budget.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct BudgetSpec {
-    /// Pods that must be left.
+    /// An integer or a percentage; null if unset.
     pub min_available: Value,
-    /// Pods that may be missing.
+    /// An integer or a percentage; null if unset.
     pub max_unavailable: Value,
-    /// Which pods; none where absent.
+    /// `None` selects no pods.
     pub selector: Option<Selector>,
 }
 
 objects!(PodDisruptionBudget);
 
 impl BudgetSpec {
-    /// Whether its numbers follow from the sizes of workloads.
+    /// Whether the budget depends on the replica counts of the pods' workloads.
     fn counts_workloads(&self) -> bool {
         !self.max_unavailable.is_null() || self.min_available.is_string()
     }
 }
 
-/// Begins to look after budgets.
+/// Starts the disruption controller.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("disruption");
     run::enqueue_changed(&context.budgets, &queue);
@@ -89,7 +84,7 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
             all.recorder.by("controllermanager").event(&object, EventType::Warning, "MultiplePodDisruptionBudgets", words);
         }
     });
-    // The size of a workload counts too, and there are few budgets in a namespace.
+    // Scaling a workload also affects PDBs. A namespace has few, so requeue them all.
     let wake = |context: &Arc<Context>| {
         let (all, add) = (Arc::clone(context), Arc::clone(&queue));
         move |namespace: &str| all.budgets.in_namespace(namespace).iter().for_each(|budget| add.add(budget.metadata.key()))
@@ -123,7 +118,7 @@ fn selects(budget: &PodDisruptionBudget, pod: &Meta) -> bool {
     budget.spec.selector.as_ref().is_some_and(|selector| selector.matches(&pod.labels))
 }
 
-/// Says that a pod has more than one budget, where it has: it cannot be evicted then.
+/// Returns a warning if more than one PDB selects the pod, which prevents its eviction.
 fn contested(budgets: &[Arc<PodDisruptionBudget>], pod: &Meta) -> Option<String> {
     let mut own = budgets.iter().filter(|budget| selects(budget, pod));
     let (first, _) = (own.next()?, own.next()?);
@@ -131,7 +126,7 @@ fn contested(budgets: &[Arc<PodDisruptionBudget>], pod: &Meta) -> Option<String>
     Some(format!("Pod {namespace:?}/{name:?} matches multiple PodDisruptionBudgets.  Chose {chosen:?} arbitrarily."))
 }
 
-/// Says that the size of what these pods belong to cannot be known, with the selector as clients in Go spell it.
+/// Upstream's warning about pods without a controller, with the selector in Go's formatting.
 fn unmanaged(selector: &Selector) -> String {
     let labels: String = selector.match_labels.iter().map(|(key, value)| format!("{key}: {value},")).collect();
     let expressions = selector.match_expressions.iter().map(|one| {

@@ -27,7 +27,7 @@ fn decide(spec: Value, healthy: usize, others: usize, replicas: i64) -> (i64, i6
 }
 
 #[test]
-fn as_many_may_go_as_the_budget_leaves() {
+fn allowed_disruptions_follow_min_available_and_max_unavailable() {
     let cases = [
         (json!({"minAvailable": 2}), (3, 0, 3), (3, 2, 3, 1)),
         (json!({"minAvailable": 2}), (1, 1, 2), (2, 2, 1, 0)),
@@ -45,7 +45,7 @@ fn as_many_may_go_as_the_budget_leaves() {
 }
 
 #[test]
-fn granted_evictions_count_until_they_are_late() {
+fn granted_evictions_count_as_disruptions_until_they_time_out() {
     let at = |second: i64| Timestamp::from_second(second).unwrap();
     let budget = budget(json!({"minAvailable": 1}), json!({"disruptedPods": {"p0": at(100), "p1": at(0), "gone": at(100)}}));
     let pods = pods(3, 0);
@@ -61,14 +61,14 @@ fn granted_evictions_count_until_they_are_late() {
 }
 
 #[test]
-fn a_workload_without_a_size_cannot_be_counted() {
+fn unknown_workload_scale_is_an_error_and_unmanaged_pods_are_not_expected() {
     let spec = budget(json!({"maxUnavailable": 1}), json!({})).spec;
     assert!(wanted(&spec, &pods(1, 0), &|_| Err("no".to_owned())).is_err());
     assert_eq!(wanted(&spec, &pods(1, 0), &|_| Ok(None)).unwrap().expected, 0, "nobody manages it");
 }
 
 #[test]
-fn a_pod_with_two_budgets_is_told_so() {
+fn pod_matching_two_pdbs_gets_a_warning() {
     let one = Arc::new(budget(json!({"selector": {}}), json!({})));
     let pod = Meta { namespace: "n".into(), name: "p".into(), ..Meta::default() };
     assert_eq!(contested(&[Arc::clone(&one)], &pod), None);
@@ -77,7 +77,7 @@ fn a_pod_with_two_budgets_is_told_so() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_counts_pods_that_nobody_manages_is_warned() {
+async fn unmanaged_pods_cause_a_warning_only_if_pdb_needs_workload_scale() {
     let metadata = json!({"name": "a", "namespace": "n", "labels": {"app": "web"}});
     let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata});
     let expressions = json!([{"key": "app", "operator": "In", "values": ["web", "api"]}]);
@@ -115,7 +115,7 @@ async fn pods_of_a_custom_workload_are_counted_by_its_scale() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pod_whose_workload_is_gone_lets_nobody_go() {
+async fn pdb_sync_fails_if_a_pods_controller_is_missing() {
     let owner = json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "web", "uid": "before", "controller": true});
     let metadata = json!({"name": "a", "namespace": "n", "ownerReferences": [owner]});
     let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata});
@@ -131,7 +131,7 @@ async fn a_pod_whose_workload_is_gone_lets_nobody_go() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_budget_that_a_finalizer_holds_is_kept_up() {
+async fn terminating_pdb_is_still_reconciled() {
     let metadata = json!({"name": "b", "namespace": "n", "deletionTimestamp": "2026-01-01T00:00:00Z"});
     let budget = json!({"apiVersion": "policy/v1", "kind": "PodDisruptionBudget", "metadata": metadata,
         "spec": {"minAvailable": 2, "selector": {}}, "status": {"disruptionsAllowed": 1}});
@@ -140,7 +140,7 @@ async fn a_budget_that_a_finalizer_holds_is_kept_up() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_name_of_an_owner_does_not_lead_the_controller_to_another_path() {
+async fn owner_name_cannot_inject_a_request_path() {
     let owner = json!({"apiVersion": "v1", "kind": "Service", "name": "s/proxy/admin?", "uid": "s", "controller": true});
     let metadata = json!({"name": "a", "namespace": "n", "ownerReferences": [owner]});
     let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata});

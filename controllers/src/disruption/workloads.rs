@@ -9,10 +9,10 @@ use crate::{
     scale,
 };
 
-/// UID and replicas of a pod's workload; `None` for a pod that nobody manages.
+/// UID and replica count of a pod's workload; `None` for a pod without a controller.
 pub type Size = Result<Option<(String, i64)>, String>;
 
-/// Whether the workloads of an owner's kind are followed.
+/// Whether an informer caches the owner's kind.
 fn has_informer(owner: &OwnerReference) -> bool {
     matches!(
         (owner.api_version.as_str(), owner.kind.as_str()),
@@ -20,7 +20,7 @@ fn has_informer(owner: &OwnerReference) -> bool {
     )
 }
 
-/// The sizes of workloads of other kinds, by their UIDs; each is asked for once.
+/// Reads the scale subresource of each uncached workload once. Returns the results by UID.
 pub async fn other_sizes(context: &Context, pods: &[Arc<Pod>]) -> BTreeMap<String, Size> {
     let owners = pods.iter().filter_map(|pod| Some((&pod.metadata.namespace, pod.metadata.controller()?)));
     let others: BTreeMap<_, _> =
@@ -38,7 +38,7 @@ pub async fn other_sizes(context: &Context, pods: &[Arc<Pod>]) -> BTreeMap<Strin
             }
             Err(error) => Err(error.to_string()),
         };
-        // Without one of them the whole is not known.
+        // One failure makes the total unknown, so stop there.
         let is_known = size.is_ok();
         sizes.insert(uid.clone(), size);
         if !is_known {
@@ -48,20 +48,20 @@ pub async fn other_sizes(context: &Context, pods: &[Arc<Pod>]) -> BTreeMap<Strin
     sizes
 }
 
-/// The size of a pod's workload; `others` are those that had to be asked for.
+/// The replica count of a pod's workload. `others` is the result of `other_sizes`.
 pub fn size(context: &Context, others: &BTreeMap<String, Size>, pod: &Pod) -> Size {
     let Some(owner) = pod.metadata.controller() else { return Ok(None) };
     let found = if has_informer(owner) {
         cached_size(context, &pod.metadata.namespace, owner)
     } else {
-        // After one that failed none was asked for.
+        // `other_sizes` stops at its first error, so use that error for a missing entry.
         others.get(&owner.uid).or_else(|| others.values().find(|size| size.is_err())).cloned().unwrap_or(Ok(None))?
     };
-    // Its pods would count as healthy and not as expected, and so let others go.
+    // Ignoring a missing workload would count its pods as healthy but not as expected, allowing too many disruptions.
     found.map(Some).ok_or_else(|| format!("found no controllers for pod {:?}", pod.metadata.name))
 }
 
-/// UID and replicas of a workload that is followed; `None` where it is gone, whether or not another has its name.
+/// UID and replica count of a cached workload; `None` if it was deleted, even if recreated under the same name.
 fn cached_size(context: &Context, namespace: &str, owner: &OwnerReference) -> Option<(String, i64)> {
     let own = |meta: &Meta, replicas: i64| (meta.uid == owner.uid).then(|| (meta.uid.clone(), replicas));
     match owner.kind.as_str() {

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::Slice;
 
-/// Endpoints of one slice.
+/// Maximum number of endpoints per slice.
 pub const ENDPOINTS_MAX: usize = 100;
 
 /// Endpoints of one address type that have the same ports.
@@ -16,28 +16,26 @@ pub const ENDPOINTS_MAX: usize = 100;
 pub struct Group {
     /// `IPv4` or `IPv6`.
     pub address_type: String,
-    /// Ports.
     pub ports: Value,
-    /// Endpoints.
     pub endpoints: Vec<Value>,
 }
 
-/// What to write.
+/// The planned EndpointSlice changes.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Arrangement {
     /// Slices to create.
     pub create: Vec<Group>,
-    /// Slices that hold these endpoints from now on.
+    /// Existing slices to keep, each with its desired endpoints.
     pub keep: Vec<(Arc<Slice>, Vec<Value>)>,
     /// Slices to delete.
     pub delete: Vec<Arc<Slice>>,
-    /// Endpoints that were in no slice.
+    /// Number of endpoints added.
     pub added: usize,
-    /// Endpoints that will be in none.
+    /// Number of endpoints removed.
     pub removed: usize,
 }
 
-/// Whom an endpoint is about. An address may have several names, and an object several addresses.
+/// An endpoint's deduplication key. One address can have several hostnames, and one target several addresses.
 pub(super) fn identity(endpoint: &Value) -> String {
     json!([endpoint["addresses"], endpoint["hostname"], endpoint["targetRef"]["uid"]]).to_string()
 }
@@ -46,7 +44,7 @@ pub(super) fn list(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }
 
-/// Arranges `groups`, one of each address type and ports, over the slices that there are.
+/// Distributes the endpoints over existing and new slices. Each group must have a distinct address type and port list.
 pub fn arrange(existing: &[Arc<Slice>], groups: Vec<Group>) -> Arrangement {
     let mut arrangement = Arrangement::default();
     let mut left: Vec<_> = existing.iter().filter(|slice| !slice.metadata.is_deleted()).cloned().collect();
@@ -65,7 +63,7 @@ pub fn arrange(existing: &[Arc<Slice>], groups: Vec<Group>) -> Arrangement {
             .collect();
         arrangement.removed += filled.iter().map(|(slice, kept)| list(&slice.endpoints).len() - kept.len()).sum::<usize>();
         arrangement.added += wanted.len();
-        // Where something changes anyway there is room first.
+        // Fill the slices that need an update anyway first.
         filled.sort_by_key(|(slice, kept)| (list(&slice.endpoints) == kept, std::cmp::Reverse(kept.len())));
         let mut rest: Vec<Value> = wanted.into_values().collect();
         for (_, kept) in &mut filled {
@@ -74,7 +72,7 @@ pub fn arrange(existing: &[Arc<Slice>], groups: Vec<Group>) -> Arrangement {
         }
         let some = filled.iter().any(|(_, kept)| !kept.is_empty()) || !rest.is_empty();
         for (slice, kept) in filled {
-            // One empty slice says that nothing is there; more say nothing.
+            // If there are no endpoints, keep exactly one empty placeholder slice.
             let first = !some && !arrangement.keep.iter().any(|(known, _)| known.address_type == slice.address_type);
             if kept.is_empty() && !first { arrangement.delete.push(slice) } else { arrangement.keep.push((slice, kept)) }
         }
@@ -127,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn endpoints_stay_where_they_are() {
+    fn existing_endpoints_stay_in_their_slices() {
         let cases = [
             (vec![], group(0..0), " +0 -"),
             (vec![], group(0..150), " +100,50 -"),
@@ -146,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_other_ports_gives_way() {
+    fn slice_with_different_ports_is_replaced() {
         let mut other = group(0..1);
         other.ports = json!([{"port": 81}]);
         let found = arrange(&[slice("a", 0..1)], vec![other]);

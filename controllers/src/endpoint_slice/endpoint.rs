@@ -11,10 +11,10 @@ use crate::{model::Pod, node_lifecycle::Node};
 /// Label of a node's zone.
 pub const ZONE: &str = "topology.kubernetes.io/zone";
 
-/// How to find a pod's node.
+/// Looks up a Node by name.
 pub type Nodes<'a> = &'a dyn Fn(&str) -> Option<Arc<Node>>;
 
-/// Number of a port at one pod; a name is looked up among its containers' ports.
+/// Resolves `targetPort` for a pod; a named port is looked up in its containers.
 pub fn target(port: &ServicePort, pod: &Pod) -> Option<u16> {
     match &port.target_port {
         Value::String(name) => {
@@ -36,12 +36,12 @@ pub fn address_type(address: &str) -> &'static str {
     if address.contains(':') { "IPv6" } else { "IPv4" }
 }
 
-/// Whether a pod may be an endpoint at all.
+/// Whether a pod can be an endpoint: it has an IP and is not terminal.
 pub fn counts(pod: &Pod) -> bool {
     !pod.has_ended() && pod.status.pod_ips.iter().any(|ip| !ip.ip.is_empty())
 }
 
-/// A pod, as an endpoint names it.
+/// The endpoint's `targetRef` for a pod.
 pub fn target_reference(pod: &Pod) -> Value {
     let meta = &pod.metadata;
     json!({ "kind": "Pod", "namespace": meta.namespace, "name": meta.name, "uid": meta.uid })
@@ -91,7 +91,7 @@ fn families(service: &Service) -> Vec<&str> {
     service.spec.ip_families.iter().map(String::as_str).collect()
 }
 
-/// The endpoints that a Service needs, those with the same ports together. `pods` are those of its namespace.
+/// A Service's desired endpoints, grouped by address type and ports. `pods` are the pods in its namespace.
 pub fn wanted(service: &Service, pods: &[Arc<Pod>], nodes: Nodes<'_>) -> Vec<Group> {
     let mut groups: Vec<Group> = Vec::new();
     for family in families(service) {
@@ -105,7 +105,7 @@ pub fn wanted(service: &Service, pods: &[Arc<Pod>], nodes: Nodes<'_>) -> Vec<Gro
             }
         }
         if groups.len() == before {
-            // A Service without pods has an empty slice, so that others see that it was looked at.
+            // An empty placeholder slice shows that a Service without pods has been reconciled.
             groups.push(Group { address_type: family.to_owned(), ports: json!([]), endpoints: Vec::new() });
         }
     }
@@ -120,7 +120,7 @@ fn slice_port(port: &ServicePort, pod: &Pod) -> Option<Value> {
     Some(one)
 }
 
-/// When what the endpoints say last changed at its source.
+/// The last-change trigger time: the latest readiness transition of a selected pod, or the Service's creation.
 pub fn triggered(service: &Service, pods: &[Arc<Pod>]) -> Option<Timestamp> {
     let own = pods.iter().filter(|pod| service.selects(&pod.metadata.labels));
     let changes = own.filter_map(|pod| pod.condition("Ready").and_then(|ready| ready.last_transition_time));

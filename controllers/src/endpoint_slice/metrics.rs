@@ -22,10 +22,10 @@ static SYNCS: LazyLock<Family<Label, BareCounter>> = LazyLock::new(Family::defau
 static ENDPOINTS: LazyLock<Gauge> = LazyLock::new(Gauge::default);
 static SLICES: LazyLock<Gauge> = LazyLock::new(Gauge::default);
 static SLICES_DESIRED: LazyLock<Gauge> = LazyLock::new(Gauge::default);
-/// What each Service adds to the three gauges, in their order.
+/// Each Service's contribution to `ENDPOINTS`, `SLICES` and `SLICES_DESIRED`, in that order.
 static SERVICES: LazyLock<Mutex<HashMap<ObjectKey, [usize; 3]>>> = LazyLock::new(Mutex::default);
 
-/// Makes them part of a process's `/metrics`.
+/// Registers the metrics for `/metrics`.
 pub fn register(registry: &mut Registry) {
     let registry = registry.sub_registry_with_prefix("endpoint_slice_controller");
     registry.register("endpoints_added_per_sync", "Number of endpoints added per Service sync", ADDED.clone());
@@ -37,12 +37,12 @@ pub fn register(registry: &mut Registry) {
     registry.register("desired_endpoint_slices", "Number of EndpointSlices needed if all were full", SLICES_DESIRED.clone());
 }
 
-/// Slices that would do for these endpoints; a Service without any has an empty one.
+/// The minimum number of slices for these endpoints. A Service without endpoints has one empty slice.
 pub(super) fn least(groups: &[Group]) -> usize {
     groups.iter().map(|group| group.endpoints.len().div_ceil(ENDPOINTS_MAX)).sum::<usize>().max(1)
 }
 
-/// The endpoints of a Service are arranged so; `least` slices would do.
+/// Records a Service's arrangement. `least` is the minimum number of slices that it needs.
 pub(super) fn arranged(service: ObjectKey, arrangement: &Arrangement, least: usize) {
     let (create, keep) = (&arrangement.create, &arrangement.keep);
     let endpoints = create.iter().map(|group| &group.endpoints).chain(keep.iter().map(|(_, endpoints)| endpoints));
@@ -51,12 +51,12 @@ pub(super) fn arranged(service: ObjectKey, arrangement: &Arrangement, least: usi
     REMOVED.observe(arrangement.removed as f64);
 }
 
-/// A Service has no endpoints that are looked after any more.
+/// Removes a Service's contribution from the gauges.
 pub(super) fn forget(service: ObjectKey) {
     set(service, None);
 }
 
-/// Another process looks after all of them from now on.
+/// Resets the gauges when this process stops leading.
 pub(super) fn forget_all() {
     let services: Vec<_> = SERVICES.lock().keys().cloned().collect();
     services.into_iter().for_each(forget);
@@ -74,12 +74,12 @@ fn set(service: ObjectKey, now: Option<[usize; 3]>) {
     }
 }
 
-/// A slice was written: `create`, `update` or `delete`.
+/// Counts a slice write: `create`, `update` or `delete`.
 pub(super) fn changed(operation: &'static str) {
     CHANGES.get_or_create(&[("operation", operation)]).inc();
 }
 
-/// A look at a Service has ended.
+/// Counts a finished Service sync.
 pub(super) fn synced(succeeded: bool) {
     SYNCS.get_or_create(&[("result", if succeeded { "success" } else { "error" })]).inc();
 }

@@ -34,11 +34,11 @@ context!(Context reads endpoint_slices, services, nodes, pods);
 
 /// Label that names a slice's Service.
 pub const SERVICE_NAME: &str = "kubernetes.io/service-name";
-/// Label that names who writes a slice.
+/// Label that names the controller that manages a slice.
 pub const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
-/// Annotation of when what is said last changed at its source.
+/// Annotation with the time of the last Pod or Service change that triggered an update.
 pub const TRIGGERED: &str = "endpoints.kubernetes.io/last-change-trigger-time";
-/// Label of what belongs to a Service without an address.
+/// Label on the Endpoints and EndpointSlices of a headless Service.
 pub const HEADLESS: &str = "service.kubernetes.io/headless";
 const MANAGER: &str = "endpointslice-controller.k8s.io";
 /// Clusters with fewer nodes write every change at once.
@@ -46,58 +46,46 @@ const BATCHED_FROM_NODES: u32 = 100;
 const BATCH_PERIOD_PER_NODE: Duration = Duration::from_micros(200);
 const BATCH_PERIOD_MAX: Duration = Duration::from_secs(1);
 
-/// A Service.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct Service {
-    /// What all objects have.
     pub metadata: Meta,
-    /// What was asked for.
     pub spec: ServiceSpec,
 }
 
-/// What was asked for of a Service.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ServiceSpec {
-    /// Which pods; none where empty.
+    /// An empty selector matches no pods.
     pub selector: Labels,
-    /// Ports.
     pub ports: Vec<ServicePort>,
-    /// Address; `None` for a headless Service.
+    /// The string `None` for a headless Service.
     #[serde(rename = "clusterIP")]
     pub cluster_ip: String,
-    /// All its addresses, one a family.
+    /// One address per IP family.
     #[serde(rename = "clusterIPs")]
     pub cluster_ips: Vec<String>,
-    /// Families of its addresses.
     pub ip_families: Vec<String>,
-    /// Type.
     pub r#type: String,
     /// Whether pods that are not ready are published too.
     pub publish_not_ready_addresses: bool,
-    /// Which endpoints are preferred.
+    /// Routing preference, such as `PreferSameNode`.
     pub traffic_distribution: String,
 }
 
-/// A port of a Service.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ServicePort {
-    /// Name.
     pub name: String,
-    /// Protocol.
     pub protocol: String,
-    /// Number.
     pub port: u16,
-    /// Number or name at the pod.
+    /// Number or name of the container port.
     pub target_port: Value,
-    /// Protocol of the application.
     pub app_protocol: Option<String>,
 }
 
 impl Service {
-    /// Whether a pod with these labels belongs to it.
+    /// Whether the selector matches a pod with these labels.
     pub fn selects(&self, labels: &Labels) -> bool {
         let selector = &self.spec.selector;
         !selector.is_empty() && selector.iter().all(|(key, value)| labels.get(key) == Some(value))
@@ -108,13 +96,10 @@ impl Service {
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Slice {
-    /// What all objects have.
     pub metadata: Meta,
     /// `IPv4`, `IPv6` or `FQDN`.
     pub address_type: String,
-    /// Endpoints.
     pub endpoints: Value,
-    /// Ports.
     pub ports: Value,
 }
 
@@ -126,7 +111,7 @@ fn batch_period(nodes: usize) -> Duration {
     if nodes < BATCHED_FROM_NODES { Duration::ZERO } else { BATCH_PERIOD_PER_NODE.saturating_mul(nodes).min(BATCH_PERIOD_MAX) }
 }
 
-/// Begins to write slices.
+/// Starts the controller.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("endpoint_slice");
     run::enqueue_changed(&context.services, &queue);
@@ -177,7 +162,7 @@ pub fn on_services_of_pods(
     });
 }
 
-/// Queues the Services whose endpoints serve zones by their processors, where a zone gets more or fewer.
+/// Enqueues the Services that use topology aware routing whenever a zone's allocatable CPU changes.
 fn enqueue_topology_aware(context: &Arc<Context>, queue: &Arc<WorkQueue<ObjectKey>>) {
     let (all, add) = (Arc::clone(context), Arc::clone(queue));
     context.nodes.on_change(move |change| {
@@ -192,7 +177,7 @@ fn enqueue_topology_aware(context: &Arc<Context>, queue: &Arc<WorkQueue<ObjectKe
     });
 }
 
-/// Labels of what belongs to a Service: its own, and whether it has an address.
+/// Labels for a Service's Endpoints and slices: the Service's own, plus the headless label if it applies.
 pub fn labels(service: &Service) -> Labels {
     let mut labels = service.metadata.labels.clone();
     labels.remove(HEADLESS);
@@ -208,13 +193,13 @@ async fn counted(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     result
 }
 
-/// Whether a Service has endpoints that are found here.
+/// Whether this controller manages the Service's endpoints.
 fn has_endpoints(service: &Service) -> bool {
     let spec = &service.spec;
     !spec.selector.is_empty() && spec.r#type != "ExternalName"
 }
 
-/// Slices of this very owner, and the others: they are of one that had its name before, and go with it or with nobody.
+/// Splits slices into those owned by this UID and the rest, which are left over from an earlier owner with the same name.
 pub fn of_owner(slices: Vec<Arc<Slice>>, owner: &Meta) -> (Vec<Arc<Slice>>, Vec<Arc<Slice>>) {
     slices.into_iter().partition(|slice| slice.metadata.owner_references.iter().any(|known| known.uid == owner.uid))
 }
@@ -235,7 +220,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     let least = metrics::least(&groups);
     let mut arrangement = arrange::arrange(&existing, groups);
     if service.metadata.is_deleted() {
-        // It leads to its pods until it is gone, but new slices would keep it from going.
+        // A terminating Service still routes to its pods, but new slices would block its deletion.
         arrangement.create.clear();
     } else {
         arrangement.delete.extend(others);
@@ -265,7 +250,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     Ok(None)
 }
 
-/// Hints endpoints by their zones' processors, and tells whoever looks at the Service whether that began or why not.
+/// Sets zone hints in proportion to each zone's CPU. Records an event when hints become enabled or cannot be set.
 fn apply_topology_hints(context: &Context, service: &Service, groups: &mut [Group], existing: &[Arc<Slice>]) {
     let shares = topology::shares(&context.nodes.list());
     let tell = |type_, reason, words: String| {
@@ -288,32 +273,29 @@ fn apply_topology_hints(context: &Context, service: &Service, groups: &mut [Grou
     }
 }
 
-/// What the slices of one owner have in common.
+/// Metadata and settings shared by all slices of one owner.
 pub struct Frame<'a> {
-    /// Whom they belong to.
     pub owner: Owner<'a>,
-    /// Labels.
     pub labels: Labels,
-    /// Annotations.
     pub annotations: Labels,
-    /// Whether they have no others: what a mirrored object has lost its slices lose.
+    /// Whether annotations are replaced instead of merged, so that removals from the mirrored Endpoints propagate.
     pub is_mirror: bool,
-    /// Told of each slice that was written: `create`, `update` or `delete`.
+    /// Called after each slice write with `create`, `update` or `delete`.
     pub changed: fn(&'static str),
 }
 
-/// Lists are equal although one is absent where the other is empty.
+/// Compares two lists, treating an absent list as empty.
 fn same(have: &Value, want: &[Value]) -> bool {
     have.as_array().map_or(&[][..], Vec::as_slice) == want
 }
 
-/// A patch that leaves these and no others.
+/// A merge patch that replaces the entries of `have` with those of `want`.
 fn replacing(have: &Labels, want: &Labels) -> Value {
     let gone = have.keys().filter(|name| !want.contains_key(*name)).map(|name| (name.clone(), Value::Null));
     gone.chain(want.iter().map(|(name, value)| (name.clone(), json!(value)))).collect::<serde_json::Map<_, _>>().into()
 }
 
-/// Writes what differs.
+/// Creates, updates and deletes slices to match the arrangement. Skips unchanged slices.
 pub async fn write(
     context: &BaseContext,
     cache: &SharedInformer<Slice>,
@@ -324,7 +306,7 @@ pub async fn write(
     let client = context.client();
     for (slice, endpoints) in arrangement.keep {
         let meta = &slice.metadata;
-        // When something changed says nothing new by itself.
+        // A change of the trigger time alone does not justify a write.
         let others = |annotations: &Labels| {
             annotations
                 .iter()
@@ -370,7 +352,7 @@ pub async fn write(
         });
         let made: Slice = client.create(ENDPOINT_SLICES, namespace, &body).await?;
         (frame.changed)("create");
-        // Else the next look would make it again.
+        // Wait for the cache, or the next reconcile would create the slice again.
         seen(|| cache.get(namespace, &made.metadata.name).is_some()).await;
     }
     for slice in arrangement.delete {

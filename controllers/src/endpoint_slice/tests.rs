@@ -29,7 +29,7 @@ fn node(_: &str) -> Option<Arc<Node>> {
 }
 
 #[test]
-fn endpoints_are_ready_as_their_pods_are() {
+fn endpoint_conditions_reflect_pod_state() {
     let mut ending = (*pod("c", 8080, "True")).clone();
     ending.metadata.deletion_timestamp = Some(jiff::Timestamp::UNIX_EPOCH);
     let pods = [pod("a", 8080, "True"), pod("b", 8080, "False"), Arc::new(ending)];
@@ -47,7 +47,7 @@ fn endpoints_are_ready_as_their_pods_are() {
 }
 
 #[test]
-fn ports_families_and_absence_make_groups() {
+fn endpoints_are_grouped_by_ports_and_ip_family() {
     let (a, b) = (pod("a", 8080, "True"), pod("b", 9090, "True"));
     assert_eq!(wanted(&service(json!({})), &[Arc::clone(&a), b], &node).len(), 2, "different named ports");
     let dual = wanted(&service(json!({"ipFamilies": ["IPv4", "IPv6"]})), &[Arc::clone(&a)], &node);
@@ -58,7 +58,7 @@ fn ports_families_and_absence_make_groups() {
 }
 
 #[test]
-fn preferences_become_hints() {
+fn traffic_distribution_sets_hints() {
     let hints = |distribution: &str| {
         let groups = wanted(&service(json!({"trafficDistribution": distribution})), &[pod("a", 80, "True")], &node);
         groups[0].endpoints[0]["hints"].clone()
@@ -69,7 +69,7 @@ fn preferences_become_hints() {
 }
 
 #[test]
-fn slices_of_headless_services_say_so() {
+fn headless_service_slices_get_headless_label() {
     assert!(!labels(&service(json!({}))).contains_key(HEADLESS));
     assert_eq!(
         labels(&service(json!({"clusterIP": "None"}))),
@@ -78,7 +78,7 @@ fn slices_of_headless_services_say_so() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn slices_and_their_endpoints_are_counted() {
+async fn metrics_count_slices_and_endpoints() {
     let service = |name: &str| {
         let spec = json!({"selector": {"app": name}, "ipFamilies": ["IPv4"], "ports": [{"port": 80, "targetPort": 80, "protocol": "TCP"}]});
         json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name, "namespace": "n", "uid": name}, "spec": spec})
@@ -98,7 +98,7 @@ async fn slices_and_their_endpoints_are_counted() {
     };
     let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "x"}});
     let pods = [pod("a", "old", "10.0.0.1"), pod("b", "new", "10.0.0.2"), pod("c", "new", "10.0.0.3")];
-    // The second is of a Service that had the name before: it goes, and the Service that has the name now gets its own.
+    // The second slice belongs to an earlier Service with the same name, so it is deleted and replaced.
     let slices = [slice("old", "old"), slice("new", "before")];
     let objects = [service("old"), service("new"), node].into_iter().chain(slices).chain(pods);
     let lines = [
@@ -116,7 +116,7 @@ async fn slices_and_their_endpoints_are_counted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_service_that_a_finalizer_holds_loses_pods_that_are_gone_and_gets_no_new_slices() {
+async fn terminating_service_drops_stale_endpoints_and_gets_no_new_slices() {
     let metadata = json!({"name": "web", "namespace": "n", "uid": "web", "deletionTimestamp": "2026-01-01T00:00:00Z"});
     let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": {"selector": {"app": "web"}}});
     let (time, path) = (std::time::Duration::from_secs(3), "/apis/discovery.k8s.io/v1/namespaces/n/endpointslices");

@@ -16,25 +16,25 @@ use super::{
 };
 use crate::{model::Meta, node_lifecycle::Node};
 
-/// Annotations that ask for it, the one of Kubernetes before 1.27 first, as it wins.
+/// Annotations that enable topology aware routing. The pre-1.27 one is first because it takes precedence.
 const MODES: [&str; 2] = ["service.kubernetes.io/topology-aware-hints", "service.kubernetes.io/topology-mode"];
-/// Labels of nodes that take no part.
+/// Nodes with any of these labels do not count towards their zone's CPU.
 const EXCLUDED: [&str; 2] = ["node-role.kubernetes.io/control-plane", "node-role.kubernetes.io/master"];
-/// By how much more than its part of the load an endpoint may get.
+/// The fraction by which an endpoint's load may exceed its even share.
 const OVERLOAD_MAX: f64 = 0.2;
 
-/// What part of the cluster's processors each zone has.
+/// Each zone's fraction of the cluster's allocatable CPU.
 pub type Shares = BTreeMap<String, f64>;
 /// How many endpoints serve each zone.
 type Counts<'a> = BTreeMap<&'a str, f64>;
 
-/// Whether a Service asks for it.
+/// Whether the Service enables topology aware routing.
 pub fn is_enabled(service: &Meta) -> bool {
     let mode = MODES.iter().find_map(|name| service.annotations.get(*name));
     mode.is_some_and(|mode| ["Auto", "auto"].contains(&mode.as_str()))
 }
 
-/// What a node adds to its zone: the zone's name and thousandths of a processor. Nothing of one that takes no part.
+/// A node's zone and allocatable CPU in millicores. `None` if the node is excluded or not ready.
 pub fn part(node: &Node) -> Option<(&str, i64)> {
     let is_excluded = EXCLUDED.iter().any(|label| node.metadata.labels.contains_key(*label));
     let is_ready = node.condition("Ready").is_some_and(|ready| ready.status == "True");
@@ -42,7 +42,7 @@ pub fn part(node: &Node) -> Option<(&str, i64)> {
     (is_ready && !is_excluded).then(|| (node.metadata.label(ZONE), processors()))
 }
 
-/// Parts of all zones; nothing where a node does not say its own, or there is one zone.
+/// Each zone's CPU share. `None` if a node lacks a zone or allocatable CPU, or if there are fewer than two zones.
 pub fn shares(nodes: &[Arc<Node>]) -> Option<Shares> {
     let mut zones = BTreeMap::<String, i64>::new();
     for (zone, processors) in nodes.iter().filter_map(|node| part(node)) {
@@ -55,7 +55,7 @@ pub fn shares(nodes: &[Arc<Node>]) -> Option<Shares> {
     (zones.len() > 1).then(|| zones.into_iter().map(|(zone, own)| (zone, own as f64 / total as f64)).collect())
 }
 
-/// Hints the endpoints of one address type. Says why there are none, in Kubernetes' words.
+/// Sets hints on the ready endpoints of one address type. The error is Kubernetes' message for why no hints were set.
 pub fn hint(groups: &mut [Group], address_type: &str, shares: Option<&Shares>, existing: &[Arc<Slice>]) -> Result<(), String> {
     let of_type = groups.iter_mut().filter(|group| group.address_type == address_type);
     let ready = of_type.flat_map(|group| &mut group.endpoints).filter(|endpoint| endpoint["conditions"]["ready"] == true);
@@ -76,7 +76,7 @@ pub fn hinted(slices: &[Arc<Slice>]) -> BTreeMap<String, &str> {
     endpoints.filter_map(|endpoint| Some((identity(endpoint), endpoint["hints"]["forZones"][0]["name"].as_str()?))).collect()
 }
 
-/// The zone that each endpoint serves, given where it is and whom it served before.
+/// Assigns each endpoint a zone to serve, given its own zone and its previous hint.
 fn allot<'a>(shares: Option<&'a Shares>, zones: &'a [String], before: &[Option<&'a str>]) -> Result<Vec<&'a str>, String> {
     let shares = shares.ok_or("Insufficient Node information: allocatable CPU or zone not specified on one or more nodes")?;
     let numbers = format!("({} endpoints, {} zones)", zones.len(), shares.len());
@@ -110,7 +110,7 @@ fn count<'a>(served: &[&'a str]) -> Counts<'a> {
     counts
 }
 
-/// Zones with more endpoints than they want lend some to those with fewer, as long as that helps.
+/// Reassigns endpoints from zones with a surplus to zones with a deficit while that improves the balance.
 fn lend<'a>(mut served: Vec<&'a str>, wanted: &Counts<'a>) -> Vec<&'a str> {
     let mut counts = count(&served);
     loop {
@@ -134,7 +134,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    /// Endpoints by zone, `a` and `b` of which have the same number of processors and `c` twice as many.
+    /// Runs `allot` with one character per endpoint, naming its zone. Zones `a` and `b` have equal CPU, and `c` twice as much.
     fn served(zones: &str, before: &str) -> Result<String, String> {
         let shares = Shares::from([("a".to_owned(), 0.25), ("b".to_owned(), 0.25), ("c".to_owned(), 0.5)]);
         let word = |letter: char| if letter == '-' { String::new() } else { letter.to_string() };
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn zones_get_endpoints_as_they_have_processors() {
+    fn zones_get_endpoints_in_proportion_to_cpu() {
         assert_eq!(served("abcc", "").unwrap(), "abcc");
         assert_eq!(served("aabbbbcc", "").unwrap(), "aaccbbcc", "b lends two to c");
         let mut spread: Vec<char> = served("aaaaaaaa", "").unwrap().chars().collect();
@@ -155,14 +155,14 @@ mod tests {
     }
 
     #[test]
-    fn what_was_hinted_stays_while_no_zone_is_overloaded() {
+    fn existing_hints_are_kept_unless_a_zone_is_overloaded() {
         assert_eq!(served("aabbbbccc", "aaccbbccc").unwrap(), "aaccbbccc");
         assert_eq!(served("aabbcccc", "aabbbbbb").unwrap(), "aabbcccc");
         assert_eq!(served("aaabbbcccccc", "aaabbbcccccd").unwrap(), "aaabbbcccccc", "nobody is left in d");
     }
 
     #[test]
-    fn there_are_no_hints_where_they_would_overload() {
+    fn hints_are_disabled_on_overload_or_missing_zone_data() {
         assert!(served("ac", "").unwrap_err().starts_with("Insufficient number of endpoints (2 endpoints, 3 zones)"));
         assert!(served("abc", "").unwrap_err().starts_with("Unable to allocate minimum"));
         assert!(served("abc-", "").unwrap_err().starts_with("One or more endpoints do not have a zone"));
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn shares_are_of_ready_nodes_that_run_workloads() {
+    fn shares_count_only_ready_worker_nodes() {
         let node = |zone: &str, cpu: &str, ready: &str, label: &str| -> Arc<Node> {
             let labels = json!({ ZONE: zone, label: "" });
             let status = json!({"allocatable": {"cpu": cpu}, "conditions": [{"type": "Ready", "status": ready}]});

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::{REPORT, Report, is_marked};
 use crate::node_lifecycle::Node;
 
-/// Consecutive unanswered probes after which this server has lost a node.
+/// Consecutive unanswered probes after which this server considers a node unreachable.
 const MISSES_MIN: u32 = 3;
 /// The number of peers that must agree, if the cluster has that many.
 const WITNESSES: usize = 2;
@@ -31,7 +31,7 @@ pub enum Probe {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     Alive,
-    /// This server gets no response, which is not enough.
+    /// This server gets no response, which alone is not enough to declare the node lost.
     Silent,
     /// Its peers agree, and it has been silent for at least this long.
     Lost(Duration),

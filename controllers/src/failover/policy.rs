@@ -16,7 +16,7 @@ use crate::{
 pub const ANNOTATION: &str = "kontiki.io/failover-after";
 /// The controllers whose pods have an identity or belong to their node.
 pub const EXCLUDED_KINDS: [&str; 3] = ["StatefulSet", "DaemonSet", "Node"];
-/// What admission gives every pod. A longer toleration is the user's choice.
+/// The toleration that admission adds to every pod. A longer one is the user's choice.
 const DEFAULT_TOLERATION: Duration = Duration::from_mins(5);
 /// The volume sources that a replacement does not share with the pod that it replaces.
 const PRIVATE_SOURCES: [&str; 7] = ["configMap", "downwardAPI", "emptyDir", "ephemeral", "image", "projected", "secret"];
@@ -50,7 +50,7 @@ pub fn annotated(meta: &Meta) -> Option<Delay> {
     meta.annotations.get(ANNOTATION).map(|text| text.parse().unwrap_or_default())
 }
 
-/// What a pod's controller, and that one's controller, contribute.
+/// Failover settings inherited from a pod's controller and that controller's owner.
 #[derive(Default)]
 pub struct Owners {
     /// The annotation that is closest to the pod.

@@ -16,7 +16,7 @@ use crate::{
     pod_control::reference,
 };
 
-/// `None` if the pod stays.
+/// The pod's failover delay; `None` if it does not fail over.
 pub fn delay(context: &Context, pod: &Pod) -> Option<Duration> {
     policy::delay(pod, &owners(context, &pod.metadata)?, context.options.failover_after)
 }

@@ -13,17 +13,16 @@ use kontiki_api::resources::ResourceKey;
 
 use crate::model::{Meta, OwnerReference};
 
-/// Finalizer of an object that goes after its dependents.
+/// Finalizer that holds an object until its blocking dependents are deleted.
 pub const FOREGROUND: &str = "foregroundDeletion";
-/// Finalizer of an object whose dependents are let go first.
+/// Finalizer that holds an object until its dependents are orphaned.
 pub const ORPHAN: &str = "orphan";
 
-/// One object.
+/// An object in the graph.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Node {
-    /// Its kind.
     pub key: Arc<ResourceKey>,
-    /// What matters of its metadata: names, owners, finalizers, deletion.
+    /// Metadata reduced to identity, owner references, finalizers and deletion timestamp.
     pub meta: Arc<Meta>,
 }
 
@@ -33,7 +32,7 @@ impl Node {
         self.meta.is_deleted() && self.meta.has_finalizer(FOREGROUND)
     }
 
-    /// Whether a reference of a dependent means this object.
+    /// Whether a dependent's owner reference refers to this object.
     fn is_meant(&self, reference: &OwnerReference, dependent: &Meta) -> bool {
         let near = !self.key.namespaced || self.meta.namespace == dependent.namespace;
         near && is_of(&self.key, reference) && self.meta.name == reference.name
@@ -46,73 +45,71 @@ fn is_of(key: &ResourceKey, reference: &OwnerReference) -> bool {
     key.kind == reference.kind && key.group == group
 }
 
-/// An object without owners and finalizers: nothing can be due for it, and others may name it as their owner.
+/// An object without owners or finalizers. It never needs collecting, but may be the owner of other objects.
 struct Plain {
     key: Arc<ResourceKey>,
     /// Hash of its namespace and name.
     place: u64,
 }
 
-/// The number that a UID stands for, if it is written as the API server writes them.
+/// Parses a UID in the API server's format: a lowercase, hyphenated UUID.
 fn number(uid: &str) -> Option<u128> {
     let number = uuid::Uuid::try_parse(uid).ok()?;
     let mut text = uuid::Uuid::encode_buffer();
     (number.hyphenated().encode_lower(&mut text) == uid).then(|| number.as_u128())
 }
 
-/// What is known of an owner.
+/// The state of an owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Owner {
-    /// It is there.
+    /// Exists and is not being deleted in the foreground.
     Solid,
-    /// It is there and waits for its dependents to be deleted.
+    /// Exists and is waiting for its dependents to be deleted.
     Waiting,
-    /// It is gone.
+    /// Deleted.
     Gone,
-    /// The graph does not know it: the API has to say.
+    /// Not in the graph, so the API server has to be queried.
     Unknown,
 }
 
-/// What to do about an object.
+/// The action to take on an object.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Nothing.
     Keep,
-    /// Some owners are gone while others are there: references to these go.
+    /// Remove the references to these deleted or waiting owners. Another owner keeps the object alive.
     Forget(Vec<String>),
-    /// It goes; before that, where there is a circle, it blocks nobody any more.
+    /// Delete the object.
     Delete {
-        /// Whether its own dependents go first.
+        /// Whether its own dependents are deleted first.
         foreground: bool,
-        /// Whether it has to stop blocking its owners.
+        /// Whether to clear `blockOwnerDeletion` first, to break a possible cycle.
         unblock: bool,
     },
-    /// Its deletion waits for nothing more.
+    /// Remove the foreground finalizer: no blocking dependents remain.
     Finish,
-    /// Its dependents are looked at, for it waits for them.
+    /// Enqueue these dependents, because the object is waiting for their deletion.
     Press(Vec<String>),
-    /// Its dependents forget it, then it goes.
+    /// Remove the owner reference from these dependents, then remove the orphan finalizer.
     Orphan(Vec<String>),
 }
 
-/// The graph.
 #[derive(Default)]
 pub struct Graph {
     nodes: HashMap<String, Node>,
     plain: HashMap<u128, Plain>,
     hasher: RandomState,
     dependents: HashMap<String, BTreeSet<String>>,
-    /// Kinds of owners that were seen to go, for as long as somebody names them.
+    /// Kinds of owners whose deletion was observed, by UID. An entry is kept while a dependent refers to it.
     buried: HashMap<String, Arc<ResourceKey>>,
 }
 
 impl Graph {
-    /// Takes an object in, new or changed. Returns the UIDs that are to be looked at.
+    /// Inserts or updates an object. Returns the UIDs to enqueue.
     pub fn put(&mut self, key: &Arc<ResourceKey>, meta: &Meta) -> Vec<String> {
         let mut touched = Vec::new();
         self.buried.remove(&meta.uid);
         if let Some(old) = self.nodes.remove(&meta.uid) {
-            // Those that it does not depend on any more, or does not block, may go now.
+            // Owners that it has stopped referencing or blocking may be able to finish their deletion.
             touched.extend(old.meta.owner_references.iter().map(|owner| owner.uid.clone()));
             let is_left = |uid: &&String| meta.owner_references.iter().all(|owner| owner.uid != **uid);
             self.unlink(&meta.uid, touched.iter().filter(is_left));
@@ -151,7 +148,7 @@ impl Graph {
         }
     }
 
-    /// Takes an object out. Returns the UIDs that are to be looked at.
+    /// Removes an object. Returns the UIDs to enqueue.
     pub fn remove(&mut self, uid: &str) -> Vec<String> {
         let mut touched = Vec::new();
         if let Some(node) = self.nodes.remove(uid) {
@@ -164,7 +161,7 @@ impl Graph {
         touched
     }
 
-    /// Takes an object out that was seen to go. That is remembered: its kind may go too, and then nobody can be asked about it.
+    /// Removes an object and leaves a tombstone: if its kind is removed too, the API server cannot confirm the deletion.
     pub fn mark_deleted(&mut self, key: &Arc<ResourceKey>, uid: &str) -> Vec<String> {
         let touched = self.remove(uid);
         if self.dependents.contains_key(uid) {
@@ -173,7 +170,7 @@ impl Graph {
         touched
     }
 
-    /// Takes all objects of a kind out but these. Returns the UIDs that are to be looked at.
+    /// Removes all objects of a kind except `uids`. Returns the UIDs to enqueue.
     pub fn keep_only(&mut self, key: &ResourceKey, uids: &HashSet<String>) -> Vec<String> {
         let nodes = self.nodes.iter().filter(|(_, node)| *node.key == *key).map(|(uid, _)| uid.clone());
         let plain = self.plain.iter().filter(|(_, plain)| *plain.key == *key);
@@ -182,12 +179,11 @@ impl Graph {
         gone.iter().flat_map(|uid| self.remove(uid)).collect()
     }
 
-    /// One object.
     pub fn get(&self, uid: &str) -> Option<&Node> {
         self.nodes.get(uid)
     }
 
-    /// Objects that something may be due for.
+    /// UIDs of the objects that have owners, or are terminating with finalizers.
     pub fn concerned(&self) -> Vec<String> {
         let concerned =
             |node: &&Node| !node.meta.owner_references.is_empty() || (node.meta.is_deleted() && !node.meta.finalizers.is_empty());
@@ -198,7 +194,7 @@ impl Graph {
         self.dependents.get(uid).into_iter().flatten().filter_map(|uid| self.nodes.get(uid))
     }
 
-    /// What is known of an owner of an object.
+    /// The state of the owner that `reference` refers to.
     pub fn owner(&self, reference: &OwnerReference, dependent: &Meta) -> Owner {
         match self.nodes.get(&reference.uid) {
             Some(owner) if owner.is_meant(reference, dependent) => {
@@ -214,20 +210,20 @@ impl Graph {
         }
     }
 
-    /// Whether a reference of a dependent means an object that was seen to go. One of a namespace owns nothing cluster-wide.
+    /// Whether the reference matches a tombstone. A namespaced object cannot own a cluster-scoped one.
     fn is_known_deleted(&self, reference: &OwnerReference, dependent: &Meta) -> bool {
         let Some(key) = self.buried.get(&reference.uid) else { return false };
         is_of(key, reference) && !(key.namespaced && dependent.namespace.is_empty())
     }
 
-    /// Whether a reference of a dependent means an object without owners and finalizers.
+    /// Whether the reference matches an object without owners or finalizers.
     fn is_plain(&self, reference: &OwnerReference, dependent: &Meta) -> bool {
         let Some(plain) = number(&reference.uid).and_then(|number| self.plain.get(&number)) else { return false };
         let namespace = if plain.key.namespaced { dependent.namespace.as_str() } else { "" };
         is_of(&plain.key, reference) && plain.place == self.place(namespace, &reference.name)
     }
 
-    /// Decides about an object. `owners` say what is known of each of its references.
+    /// Chooses the action for an object. `owners` holds the state of each of its owner references, in order.
     pub fn decide(&self, uid: &str, owners: &[Owner]) -> Verdict {
         let Some(node) = self.nodes.get(uid) else { return Verdict::Keep };
         let uids = |nodes: &mut dyn Iterator<Item = &Node>| nodes.map(|node| node.meta.uid.clone()).collect::<Vec<_>>();
@@ -258,7 +254,7 @@ impl Graph {
         let waiting = of(Owner::Waiting).next().is_some();
         let mut dependents = self.dependents(uid).peekable();
         if waiting && dependents.peek().is_some() {
-            // One that waits itself may wait for this one in a circle.
+            // A dependent that is itself in foreground deletion may be waiting for this object in a cycle.
             return Verdict::Delete { foreground: true, unblock: dependents.any(Node::waits) };
         }
         Verdict::Delete { foreground: false, unblock: false }
@@ -273,8 +269,8 @@ mod tests {
 
     use super::*;
 
-    /// `name>owner>owner` with marks after the name: `-` being deleted, `f` in the foreground, `o` orphaning; after an
-    /// owner `^`: blocking.
+    /// Parses `name:flags>owner>owner`. Flags: `-` terminating, `f` foreground, `o` orphaning. `^` after an owner sets
+    /// `blockOwnerDeletion`.
     fn graph(texts: &str) -> Graph {
         let mut graph = Graph::default();
         for text in texts.split(' ') {
@@ -298,7 +294,7 @@ mod tests {
         graph
     }
 
-    /// What the graph does not know is gone.
+    /// Treats unknown owners as deleted.
     fn decide(graph: &Graph, uid: &str) -> Verdict {
         let node = graph.get(uid).unwrap();
         let gone = |owner| if owner == Owner::Unknown { Owner::Gone } else { owner };
@@ -307,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn who_goes_and_who_stays() {
+    fn verdict_depends_on_owners_and_finalizers() {
         let one = |name: &str| vec![name.to_owned()];
         let delete = |foreground, unblock| Verdict::Delete { foreground, unblock };
         let cases = [
@@ -333,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn what_changes_is_looked_at_with_what_waits_for_it() {
+    fn change_enqueues_affected_owners_and_dependents() {
         let mut graph = graph("a:-f x:>a^ y:>x");
         assert_eq!(graph.remove("x"), ["a", "y"]);
         assert_eq!(decide(&graph, "a"), Verdict::Finish);
@@ -345,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn owners_elsewhere_are_not_meant() {
+    fn owner_in_another_namespace_does_not_match() {
         let mut graph = graph("a: x:>a");
         let reference = graph.get("x").unwrap().meta.owner_references[0].clone();
         let far = Meta { namespace: "m".into(), ..Meta::default() };
@@ -355,7 +351,7 @@ mod tests {
         assert_eq!(graph.owner(&node, &far), Owner::Solid, "what has no namespace may own everywhere");
     }
     #[test]
-    fn an_object_without_owners_and_finalizers_is_known_as_an_owner() {
+    fn object_without_owners_or_finalizers_resolves_as_owner() {
         let (key, uid) = (Arc::new(CONFIG_MAPS), "0b5c9b0a-0f2b-4a39-9d1e-3f2f6f3c7a11");
         let meta = |value| serde_json::from_value::<Meta>(value).unwrap();
         let owner = meta(json!({"name": "a", "namespace": "n", "uid": uid}));
@@ -371,7 +367,7 @@ mod tests {
         assert_eq!(state(&graph, &other), Owner::Unknown, "another name is another object");
         assert_eq!(state(&graph, &Meta { namespace: "m".into(), ..dependent.clone() }), Owner::Unknown);
 
-        // It begins to wait for its dependents, and goes.
+        // The owner enters foreground deletion, and is later removed.
         let waiting = json!({"name": "a", "namespace": "n", "uid": uid, "finalizers": [FOREGROUND], "deletionTimestamp": "2026-01-01T00:00:00Z"});
         assert_eq!(graph.put(&key, &meta(waiting)), [uid]);
         assert_eq!(state(&graph, &dependent), Owner::Waiting);
@@ -382,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn an_owner_that_was_seen_to_go_stays_gone_when_its_kind_goes_too() {
+    fn deleted_owner_stays_deleted_after_its_kind_is_removed() {
         let (key, mut graph) = (Arc::new(NODES), Graph::default());
         let meta = |value| serde_json::from_value::<Meta>(value).unwrap();
         let reference = |name: &str| json!({"apiVersion": "v1", "kind": "Node", "name": name, "uid": name});
@@ -394,7 +390,7 @@ mod tests {
         graph.put(&Arc::new(CONFIG_MAPS), &dependent);
         assert_eq!(graph.mark_deleted(&key, "a"), ["x"]);
         graph.keep_only(&key, &HashSet::new());
-        // A change of the dependent meanwhile makes no difference.
+        // Updating the dependent does not drop the tombstone.
         graph.put(&Arc::new(CONFIG_MAPS), &dependent);
         let states: Vec<_> = dependent.owner_references.iter().map(|owner| graph.owner(owner, &dependent)).collect();
         assert_eq!(states, [Owner::Gone, Owner::Unknown]);

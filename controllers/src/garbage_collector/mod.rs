@@ -40,16 +40,16 @@ use crate::{
     shared_informer::AnyInformer,
 };
 
-/// How often the kinds that others add are looked for.
+/// Interval of discovery for custom and aggregated resources.
 const DISCOVERY: Duration = Duration::from_secs(30);
-/// How long definitions are let settle before they are looked at.
+/// Debounce delay between a CRD or APIService change and discovery.
 const SETTLE: Duration = Duration::from_millis(500);
-/// How long a kind is waited for that cannot be listed: what is known of the others is collected without it.
+/// Timeout for discovery and for the initial lists. After it, collection starts with the kinds that have synced.
 const LISTED: Duration = Duration::from_secs(30);
-/// Without news everything is looked at again after this time.
+/// Resync period.
 const SWEEP: Duration = Duration::from_secs(60);
 
-/// What follows a kind that no controller follows as a whole, until it is not served any more.
+/// The watch of a kind that no shared informer covers in full. It runs while the kind is served.
 struct Monitor {
     synced: watch::Receiver<bool>,
     token: CancellationToken,
@@ -62,15 +62,15 @@ struct Collector {
     kinds: Mutex<HashMap<(String, String), ResourceKey>>,
     monitors: Mutex<HashMap<ResourceKey, Monitor>>,
     queue: Queue,
-    /// Definitions or API services have changed.
+    /// Signalled when a CRD or APIService changes.
     api_changed: Notify,
-    /// The kinds that others add are followed.
+    /// Signalled once watches of custom and aggregated resources have been started.
     discovered: Notify,
 }
 
 fn is_collected(served: &Served) -> bool {
     let key = served.key;
-    // Events own nothing and nobody owns them; reviews are not kept at all.
+    // Events are neither owners nor dependents. Reviews are not stored at all.
     let is_event = matches!((key.group, key.plural), ("" | "events.k8s.io", "events"));
     served.can("delete") && served.can("list") && served.can("watch") && !is_event
 }
@@ -118,7 +118,7 @@ impl Collector {
         self.note_kind(*key);
         kind.on_meta(Box::new(move |old, new| {
             let Some(collector) = collector.upgrade() else { return };
-            // The same name may come back as another object.
+            // The object may have been recreated with the same name.
             let gone = old.filter(|old| new.is_none_or(|new| new.uid != old.uid));
             gone.into_iter().for_each(|gone| collector.context.deletions.notify(&key, gone));
             collector.apply_change(&key, |graph| {
@@ -133,7 +133,7 @@ impl Collector {
         self.kinds.lock().insert((key.group.to_owned(), key.kind.to_owned()), key);
     }
 
-    /// Changes the graph by what was heard of a kind; what that touches is looked at.
+    /// Applies a change to the graph and enqueues the affected objects.
     fn apply_change(&self, key: &ResourceKey, change: impl FnOnce(&mut Graph) -> Vec<String>) {
         let touched = change(&mut self.graph.lock());
         touched.into_iter().for_each(|uid| self.queue.add(ObjectKey::new("", uid)));
@@ -142,7 +142,7 @@ impl Collector {
         }
     }
 
-    /// Follows kinds that are not known yet; tells whether there were any.
+    /// Starts watches for kinds that are not watched yet. Returns whether it started any.
     fn follow(self: &Arc<Self>, served: &[Served], known: &[ResourceKey], cancel: &CancellationToken) -> bool {
         let mut any = false;
         for kind in served.iter().map(|served| served.key).filter(|key| !known.contains(key)) {
@@ -161,13 +161,14 @@ impl Collector {
         any
     }
 
-    /// Waits for all kinds, custom ones too: an owner that is let go before its dependents are known takes its orphans along.
+    /// Waits for all kinds to sync, including custom resources. Otherwise an owner could be finalized before all its dependents
+    /// are orphaned, and they would be deleted.
     async fn synced(&self) {
         if tokio::time::timeout(LISTED, self.discovered.notified()).await.is_err() {
             tracing::warn!("starting garbage collection although discovery of custom resources has not succeeded");
         }
         let lists: Vec<_> = self.monitors.lock().values().map(|monitor| monitor.synced.clone()).collect();
-        // One that is gone is waited for no longer.
+        // The wait for a monitor also ends if it is stopped.
         let all =
             futures::future::join_all(lists.into_iter().map(async |mut synced| drop(synced.wait_for(|synced| *synced).await)));
         if tokio::time::timeout(LISTED, all).await.is_err() {
@@ -175,7 +176,7 @@ impl Collector {
         }
     }
 
-    /// Looks for kinds that come and go.
+    /// Polls discovery, starting and stopping watches as kinds are added and removed.
     async fn discover(self: &Arc<Self>, cancel: &CancellationToken) {
         let mut before: Vec<ResourceKey> = Vec::new();
         loop {
@@ -184,13 +185,13 @@ impl Collector {
                     let found: Vec<_> = added.served.iter().filter(|served| is_collected(served)).cloned().collect();
                     let mut now: Vec<_> = found.iter().map(|served| served.key).collect();
                     for key in before.into_iter().filter(|key| !now.contains(key)).collect::<Vec<_>>() {
-                        // A server that is silent has not lost its objects.
+                        // An unavailable aggregated API server still has its objects.
                         if added.may_have(&key) { now.push(key) } else { self.forget(key) }
                     }
                     before = now;
-                    // After those that are gone were forgotten: some come back in another version.
+                    // This must follow `forget`, because a removed kind may be served in another version.
                     if self.follow(&found, &[], cancel) {
-                        // Whose owner is of such a kind was left alone as long as nobody could say where it is.
+                        // Dependents whose owners are of a new kind were skipped while that kind was unknown.
                         self.requeue_all();
                     }
                     self.discovered.notify_one();
@@ -198,7 +199,7 @@ impl Collector {
                 Err(error) => tracing::debug!(%error, "API discovery failed"),
             }
             let _ = tokio::time::timeout(DISCOVERY, self.api_changed.notified()).await;
-            // A definition changes several times before it is served.
+            // A CRD changes several times before it is served.
             tokio::time::sleep(SETTLE).await;
         }
     }
@@ -207,7 +208,7 @@ impl Collector {
         if let Some(monitor) = self.monitors.lock().remove(&key) {
             monitor.token.cancel();
         }
-        // It may be followed in another version by now.
+        // The kind may already be watched in another version.
         self.kinds.lock().retain(|_, known| *known != key);
         self.graph.lock().keep_only(&key, &HashSet::new());
     }
@@ -262,7 +263,7 @@ impl Collector {
         Ok(None)
     }
 
-    /// What is known of an owner; what the graph does not know, the API says.
+    /// Returns an owner's state, querying the API server if the owner is not in the graph.
     async fn state_of(&self, owner: &OwnerReference, dependent: &Node) -> Result<Owner, Error> {
         let known = self.graph.lock().owner(owner, &dependent.meta);
         if matches!(known, Owner::Solid | Owner::Waiting) {
@@ -270,7 +271,7 @@ impl Collector {
         }
         let group = owner.api_version.split_once('/').map_or("", |(group, _)| group);
         let kind = self.kinds.lock().get(&(group.to_owned(), owner.kind.clone())).copied();
-        // A kind that is not served here may come back: its dependents are left alone, unless their owner was seen to go.
+        // A kind that is not served may return, so keep its dependents unless the owner's deletion was observed.
         let Some(kind) = kind else { return Ok(known) };
         if kind.namespaced && dependent.meta.namespace.is_empty() {
             let words = format!(
@@ -301,7 +302,7 @@ impl Collector {
             _ if node.meta.has_finalizer(ORPHAN) => PropagationPolicy::Orphan,
             _ => PropagationPolicy::Background,
         };
-        // Its owners may have changed since.
+        // Use preconditions, because its owners may have changed since the decision.
         let judged = only_version(&node.meta.uid, &node.meta.resource_version);
         let options = DeleteOptions { propagation_policy: Some(how), ..judged };
         gone(self.context.client().delete(*node.key, &node.meta.namespace, &node.meta.name, &options).await)
@@ -325,7 +326,7 @@ impl Collector {
         self.patch(node, json!({ "ownerReferences": kept })).await
     }
 
-    /// Breaks a circle: then its owners need not wait for it, and it is looked at again.
+    /// Breaks a cycle by clearing `blockOwnerDeletion`. The update enqueues the object again.
     async fn unblock(&self, node: &Node) -> Result<(), Error> {
         let mut owners = node.meta.owner_references.clone();
         owners.iter_mut().for_each(|owner| owner.block_owner_deletion = Some(false));
@@ -342,7 +343,7 @@ mod tests {
     use crate::testing;
 
     #[tokio::test(start_paused = true)]
-    async fn a_kind_that_cannot_be_listed_holds_up_no_other() {
+    async fn unlistable_kind_does_not_block_collection() {
         let owner = |name: &str| json!({"apiVersion": "v1", "kind": "ConfigMap", "name": name, "uid": name});
         let owned = json!({"apiVersion": "v1", "kind": "ConfigMap",
             "metadata": {"name": "owned", "namespace": "n", "ownerReferences": [owner("there"), owner("gone")]}});
@@ -355,7 +356,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_owner_that_leaves_orphans_waits_for_the_list_of_a_custom_kind() {
+    async fn orphaning_waits_for_custom_resources_to_sync() {
         let metadata =
             json!({"name": "owner", "namespace": "n", "finalizers": [ORPHAN], "deletionTimestamp": "2026-01-01T00:00:00Z"});
         let owner = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata});

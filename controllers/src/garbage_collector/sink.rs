@@ -13,15 +13,15 @@ use crate::model::Meta;
 pub struct GraphSink {
     collector: Weak<Collector>,
     key: std::sync::Arc<ResourceKey>,
-    /// Whether a list has begun before: from then on the graph may know objects that the next list lacks.
+    /// Whether a list has started before, in which case the graph may hold objects that the next list lacks.
     has_begun: bool,
-    /// UIDs of the list that is being heard, where that matters.
+    /// UIDs received in the current relist; `None` during the initial list and between lists.
     listed: Option<HashSet<String>>,
     synced: watch::Sender<bool>,
 }
 
 impl GraphSink {
-    /// One for a kind; `synced` becomes true with the first whole list.
+    /// `synced` becomes true when the first list completes.
     pub fn new(collector: Weak<Collector>, key: ResourceKey, synced: watch::Sender<bool>) -> Self {
         Self { collector, key: key.into(), has_begun: false, listed: None, synced }
     }

@@ -10,11 +10,11 @@ use super::{
 };
 use crate::model::Pod;
 
-/// First and longest wait.
+/// Initial and maximum backoff.
 const WAIT: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(600));
-/// Annotations that count the failures of an index: those that count, and those that a policy ignores.
+/// Annotation with the number of failures of an index that count towards its backoff limit.
 pub const INDEX_FAILURES: &str = "batch.kubernetes.io/job-index-failure-count";
-/// See [`INDEX_FAILURES`].
+/// Like [`INDEX_FAILURES`], for failures that the pod failure policy ignores.
 pub const INDEX_IGNORED_FAILURES: &str = "batch.kubernetes.io/job-index-ignored-failure-count";
 
 /// Failures since the last success.
@@ -25,7 +25,7 @@ pub struct Failures {
 }
 
 impl Failures {
-    /// These, and pods that ended since.
+    /// Returns the state updated with newly finished pods.
     pub fn after(self, succeeded: &[&Arc<Pod>], failed: &[&Arc<Pod>]) -> Self {
         let success = succeeded.iter().map(|pod| pod.finished_at()).max();
         let late = failed.iter().map(|pod| pod.finished_at()).filter(|at| success.is_none_or(|success| *at > success));
@@ -36,7 +36,7 @@ impl Failures {
         }
     }
 
-    /// How long nothing is to be started yet.
+    /// The remaining backoff before another pod may be created.
     pub fn wait(&self, now: Timestamp) -> Option<Duration> {
         left(self.count, self.last?, now)
     }
@@ -48,19 +48,19 @@ fn left(count: i64, last: Timestamp, now: Timestamp) -> Option<Duration> {
     Duration::try_from(wait - now.duration_since(last)).ok().filter(|left| !left.is_zero())
 }
 
-/// Failures of a pod's index before it: those that count, and those that do not.
+/// The counted and ignored failures of a pod's index before this pod.
 pub fn index_failures(pod: &Pod) -> (i64, i64) {
     let number = |name: &str| pod.metadata.annotation(name).parse::<i64>().ok().filter(|number| *number >= 0).unwrap_or(0);
     (number(INDEX_FAILURES), number(INDEX_IGNORED_FAILURES))
 }
 
-/// All failures of a pod's index before it.
+/// The total failures of a pod's index before this pod.
 pub fn all_index_failures(pod: &Pod) -> i64 {
     let (counted, ignored) = index_failures(pod);
     counted + ignored
 }
 
-/// Failures of an index after a failed pod, for the next one to carry.
+/// The counted and ignored failures that the replacement of a failed pod inherits.
 pub fn inherited(job: &Job, pod: &Pod) -> (i64, i64) {
     let (counted, ignored) = index_failures(pod);
     match evaluate(job.spec.pod_failure_policy.as_ref(), pod) {
@@ -69,7 +69,7 @@ pub fn inherited(job: &Job, pod: &Pod) -> (i64, i64) {
     }
 }
 
-/// How long the index of a failed pod is left vacant yet.
+/// The remaining backoff for the index of a failed pod.
 pub fn index_wait(pod: &Pod, now: Timestamp) -> Option<Duration> {
     left(all_index_failures(pod) + 1, pod.finished_at(), now)
 }

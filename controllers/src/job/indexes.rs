@@ -2,12 +2,12 @@
 
 use std::{collections::BTreeMap, fmt};
 
-/// A set of indexes: first and last of each run. Runs never touch, so its size is not that of what is in it.
+/// A set of indexes, stored as inclusive ranges. Adjacent ranges are merged, so memory use depends only on the number of ranges.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Indexes(BTreeMap<i64, i64>);
 
 impl Indexes {
-    /// Reads a set; what is not below `completions`, or no number, is left out.
+    /// Parses a set, skipping malformed entries and indexes at or above `completions`.
     pub fn parse(text: &str, completions: i64) -> Self {
         let mut found = Self::default();
         for part in text.split(',').filter(|part| !part.is_empty()) {
@@ -23,7 +23,7 @@ impl Indexes {
         if first > last {
             return;
         }
-        // Runs that overlap or touch become one.
+        // Merge overlapping and adjacent ranges.
         let near: Vec<_> = self
             .0
             .range(..=last + 1)
@@ -38,12 +38,10 @@ impl Indexes {
         self.0.insert(first, last);
     }
 
-    /// Whether an index is in it.
     pub fn has(&self, index: i64) -> bool {
         self.0.range(..=index).next_back().is_some_and(|(_, last)| index <= *last)
     }
 
-    /// Puts an index in.
     pub fn insert(&mut self, index: i64) {
         self.add(index, index);
     }
@@ -53,12 +51,11 @@ impl Indexes {
         self.0.iter().map(|(first, last)| last - first + 1).sum()
     }
 
-    /// Whether there are none.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// How many are in both.
+    /// The size of the intersection.
     pub fn common(&self, other: &Self) -> i64 {
         let overlap = |(first, last): (&i64, &i64)| -> i64 {
             let near = other.0.range(..=*last).rev().take_while(|(_, end)| **end >= *first);
@@ -67,7 +64,7 @@ impl Indexes {
         self.0.iter().map(overlap).sum()
     }
 
-    /// Indexes below `completions` that are not in it, in order.
+    /// Indexes below `completions` that are not in the set, in ascending order.
     pub fn absent(&self, completions: i64) -> impl Iterator<Item = i64> {
         let ends = self.0.values().map(|last| last + 1);
         let starts = self.0.keys().copied().chain([completions]);
@@ -103,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn runs_of_three_and_more_are_spelt_as_ranges() {
+    fn three_or_more_consecutive_indexes_format_as_range() {
         let cases =
             [("", ""), ("0", "0"), ("0,1", "0,1"), ("0-1", "0,1"), ("1,2,3,5", "1-3,5"), ("3-9", "3-6"), ("x,2", "2"), ("7", "")];
         for (text, wanted) in cases {

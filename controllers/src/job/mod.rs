@@ -36,54 +36,46 @@ context!(Context reads jobs, pods);
 pub const TRACKING: &str = "batch.kubernetes.io/job-tracking";
 /// Annotation and label of a pod's completion index.
 pub const COMPLETION_INDEX: &str = "batch.kubernetes.io/job-completion-index";
-/// Who manages Jobs that name nobody else.
+/// The `spec.managedBy` value of the built-in controller.
 const MANAGER: &str = "kubernetes.io/job-controller";
 
-/// A Job.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct Job {
-    /// What all objects have.
     pub metadata: Meta,
-    /// What was asked for.
     pub spec: JobSpec,
-    /// What is.
     pub status: JobStatus,
 }
 
-/// What was asked for of a Job.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct JobSpec {
-    /// Pods at the same time.
+    /// Maximum number of concurrent pods.
     pub parallelism: i64,
-    /// Pods that have to succeed; one where absent, which then speaks for all.
+    /// Number of pods that must succeed. If absent, one success is enough.
     pub completions: Option<i64>,
-    /// Seconds that it may be active.
+    /// Measured from `status.startTime`.
     pub active_deadline_seconds: Option<i64>,
-    /// What to do about failures.
     pub pod_failure_policy: Option<FailurePolicy>,
-    /// When it is done early.
+    /// Lets the Job succeed before all indexes have.
     pub success_policy: Option<SuccessPolicy>,
-    /// Failures that are accepted.
+    /// Number of retries before the Job fails.
     pub backoff_limit: i64,
-    /// Those of each index.
+    /// Number of retries before an index fails.
     pub backoff_limit_per_index: Option<i64>,
-    /// Indexes that may fail.
+    /// The Job fails if more indexes than this fail.
     pub max_failed_indexes: Option<i64>,
-    /// Which pods; none where absent.
+    /// An absent selector matches no pods.
     pub selector: Option<Selector>,
-    /// What a pod is made from.
     pub template: Value,
-    /// Seconds after its end when it is deleted.
+    /// Delay between the Job finishing and its deletion.
     pub ttl_seconds_after_finished: Option<i64>,
     /// `NonIndexed` or `Indexed`.
     pub completion_mode: String,
-    /// Whether it rests.
     pub suspend: bool,
     /// `TerminatingOrFailed` or `Failed`.
     pub pod_replacement_policy: String,
-    /// Who manages it.
+    /// The controller that manages the Job; empty for the built-in one.
     pub managed_by: String,
 }
 
@@ -110,77 +102,68 @@ impl Default for JobSpec {
 }
 
 impl JobSpec {
-    /// Whether its pods have numbers.
+    /// Whether pods get completion indexes.
     pub fn is_indexed(&self) -> bool {
         self.completion_mode == "Indexed"
     }
 
-    /// Whether a pod is replaced only once it has ended.
+    /// Whether a pod is replaced only once it has fully terminated.
     pub fn replaces_only_failed(&self) -> bool {
         self.pod_replacement_policy == "Failed" || self.pod_failure_policy.is_some()
     }
 }
 
-/// What a Job is.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct JobStatus {
-    /// Conditions.
     pub conditions: Vec<Condition>,
-    /// When it began.
     pub start_time: Option<Timestamp>,
-    /// When it was complete.
+    /// Set only on success.
     pub completion_time: Option<Timestamp>,
-    /// Pods that have not ended.
+    /// Number of pods that are neither finished nor terminating.
     pub active: i64,
-    /// Pods that succeeded.
     pub succeeded: i64,
-    /// Pods that failed.
     pub failed: i64,
     /// Pods that are being deleted.
     pub terminating: Option<i64>,
     /// Indexes that succeeded.
     pub completed_indexes: String,
-    /// Indexes that failed for good.
+    /// Indexes that failed permanently.
     pub failed_indexes: Option<String>,
-    /// Pods that ended and are not in the numbers yet.
     pub uncounted_terminated_pods: Uncounted,
-    /// Pods that are ready.
     pub ready: Option<i64>,
 }
 
-/// UIDs of pods that ended and are not in the numbers yet.
+/// UIDs of finished pods that are not yet included in the `succeeded` and `failed` counters.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Uncounted {
-    /// Those that succeeded.
     pub succeeded: Vec<String>,
-    /// Those that failed.
     pub failed: Vec<String>,
 }
 
 objects!(Job);
 
 impl Job {
-    /// Whether it has ended, and how: `Complete` or `Failed`.
+    /// The `Complete` or `Failed` condition, if the Job has finished.
     pub fn ended(&self) -> Option<&Condition> {
         let ends =
             |condition: &&Condition| matches!(condition.r#type.as_str(), "Complete" | "Failed") && condition.status == "True";
         self.status.conditions.iter().find(ends)
     }
 
-    /// Whether it is somebody else's.
+    /// Whether an external controller manages the Job.
     pub fn is_foreign(&self) -> bool {
         !self.spec.managed_by.is_empty() && self.spec.managed_by != MANAGER
     }
 }
 
-/// Begins to look after Jobs.
+/// Starts the controller.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     sync::start(context, cancel)
 }
 
-/// Begins to take finalizers off pods whose Jobs are gone or have ended.
+/// Starts the worker that removes the tracking finalizer from pods of deleted or finished Jobs.
 pub fn start_orphans(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     sync::start_orphans(context, cancel)
 }

@@ -20,17 +20,14 @@ use crate::{
     run::sooner,
 };
 
-/// Most pods whose UIDs a status lists.
+/// Maximum number of UIDs in `uncountedTerminatedPods`.
 const UNCOUNTED_MAX: usize = 500;
 
-/// How a Job ends.
+/// The outcome of a Job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct End {
-    /// Whether it has done what it was to do.
     pub success: bool,
-    /// One word.
     pub reason: String,
-    /// For people.
     pub message: String,
 }
 
@@ -39,43 +36,43 @@ impl End {
         Some(Self { success: false, reason: reason.to_owned(), message: message.to_owned() })
     }
 
-    /// Conditions while it ends, and when it has ended.
+    /// The interim and the terminal condition type.
     fn conditions(&self) -> (&'static str, &'static str) {
         if self.success { ("SuccessCriteriaMet", "Complete") } else { ("FailureTarget", "Failed") }
     }
 }
 
-/// A pod to create: its index, where it has one, and how often pods of that index failed: counted, and ignored.
+/// A pod to create.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NewPod {
     /// Completion index.
     pub index: Option<i64>,
-    /// Failures that count, and those that do not, where each index has its own limit.
+    /// Counted and ignored failures of the index, if `backoffLimitPerIndex` is set.
     pub failures: Option<(i64, i64)>,
 }
 
-/// What to do.
+/// The actions of one sync.
 #[derive(Clone, Debug, Default)]
 pub struct Plan {
     /// Pods to create.
     pub create: Vec<NewPod>,
-    /// Pods to delete; they count when their finalizers go.
+    /// Pods to delete. They are counted when their finalizers are removed.
     pub delete: Vec<Arc<Pod>>,
-    /// Pods to delete that do not count: their finalizers go first.
+    /// Pods to delete without counting them. Their finalizers are removed first.
     pub remove: Vec<Arc<Pod>>,
-    /// Pods whose finalizers go once the status is written.
+    /// Pods whose finalizers are removed once the status is written.
     pub release: Vec<Arc<Pod>>,
-    /// Whether pods have ended that the status does not list yet, because there are too many.
+    /// Whether `UNCOUNTED_MAX` was reached, so that finished pods may remain to be counted.
     pub more: bool,
-    /// The status to write before that.
+    /// The status to write before removing finalizers from `release`.
     pub status: JobStatus,
-    /// How the Job ends, if it does.
+    /// The outcome, if the Job is finishing.
     pub end: Option<End>,
-    /// Whether it was suspended, or resumed, just now.
+    /// `Some(true)` if this sync suspends the Job, `Some(false)` if it resumes it.
     pub turned: Option<bool>,
-    /// Failures after what is seen now.
+    /// The updated backoff state.
     pub failures: Failures,
-    /// When to look again without news.
+    /// Requeue delay.
     pub again: Option<Duration>,
 }
 
@@ -88,13 +85,13 @@ fn is_tracked(pod: &Pod) -> bool {
     pod.metadata.has_finalizer(TRACKING)
 }
 
-/// Whether a pod counts as failed. One that is being deleted does, unless only those that have ended are replaced.
+/// Whether a pod counts as failed. A terminating pod does, unless the Job replaces only fully terminated pods.
 fn has_failed(job: &Job, pod: &Pod) -> bool {
     let deleted = pod.metadata.is_deleted() && pod.status.phase != "Succeeded";
     pod.status.phase == "Failed" || (deleted && !job.spec.replaces_only_failed())
 }
 
-/// What is known while deciding.
+/// The observed state that a plan is computed from.
 struct Observed<'a> {
     job: &'a Job,
     pods: &'a [Arc<Pod>],
@@ -104,12 +101,12 @@ struct Observed<'a> {
     failed: i64,
     done: Indexes,
     given_up: Option<Indexes>,
-    /// Last failed pod of each index that waits for its successor, which takes over its count.
+    /// The last failed pod of each index that awaits a replacement, which inherits its failure count.
     predecessors: BTreeMap<i64, Arc<Pod>>,
     now: Timestamp,
 }
 
-/// Decides. `pods` are those that belong to the Job.
+/// Plans one sync. `pods` are the pods that the Job owns.
 pub fn plan(job: &Job, pods: &[Arc<Pod>], failures: Failures, now: Timestamp) -> Plan {
     let mut status = job.status.clone();
     let mut plan = Plan::default();
@@ -200,7 +197,7 @@ pub fn plan(job: &Job, pods: &[Arc<Pod>], failures: Failures, now: Timestamp) ->
     plan
 }
 
-/// Why the Job has failed as a whole, or how it had begun to end.
+/// Returns the outcome already recorded in an interim condition, or else the reason for failing the Job, if any.
 fn failure(observed: &Observed<'_>, status: &JobStatus, again: &mut Option<Duration>) -> Option<End> {
     let job = observed.job;
     for (kind, success) in [("SuccessCriteriaMet", true), ("FailureTarget", false)] {
@@ -241,7 +238,7 @@ fn restarted_too_often(job: &Job, pods: &[Arc<Pod>]) -> bool {
     if limit == 0 { restarts > 0 } else { restarts >= limit }
 }
 
-/// Indexes that have failed for good, and those whose next pod inherits the count of failures.
+/// Finds the indexes that have failed permanently, and the failed pods whose replacements inherit their failure count.
 fn by_index(observed: &mut Observed<'_>, status: &JobStatus, end: &mut Option<End>) {
     let job = observed.job;
     let completions = job.spec.completions.unwrap_or(0);
@@ -282,7 +279,7 @@ fn by_index(observed: &mut Observed<'_>, status: &JobStatus, end: &mut Option<En
     observed.predecessors = predecessors;
 }
 
-/// Keeps as many pods running as the Job wants now.
+/// Plans pod creations and removals to reach the desired number of active pods.
 fn manage(observed: &Observed<'_>, plan: &mut Plan) {
     let job = observed.job;
     if job.spec.suspend {
@@ -325,7 +322,7 @@ fn manage(observed: &Observed<'_>, plan: &mut Plan) {
     }
 }
 
-/// Indexes that have neither succeeded nor failed for good and have no pod, in order.
+/// Indexes that have no pod and have neither succeeded nor failed permanently, in order.
 fn vacant(observed: &Observed<'_>) -> impl Iterator<Item = i64> {
     let leaves = |pod: &&Arc<Pod>| pod.metadata.is_deleted() && !pod.has_ended() && observed.job.spec.replaces_only_failed();
     let leaving = observed.pods.iter().filter(leaves);
@@ -340,7 +337,7 @@ fn vacant(observed: &Observed<'_>) -> impl Iterator<Item = i64> {
     absent.into_iter()
 }
 
-/// At least so many active pods; of an indexed Job all second ones of an index and all without a proper one.
+/// Selects at least `least` active pods to remove. For an indexed Job, this includes all with a duplicate or invalid index.
 fn superfluous(observed: &Observed<'_>, least: usize) -> Vec<Arc<Pod>> {
     let completions = observed.job.spec.completions.unwrap_or(0);
     let mut left = observed.active.clone();
@@ -348,7 +345,7 @@ fn superfluous(observed: &Observed<'_>, least: usize) -> Vec<Arc<Pod>> {
     let mut gone = Vec::new();
     if observed.job.spec.is_indexed() {
         let mut kept = Indexes::default();
-        // The one that is missed most keeps the index.
+        // The pod that is last in deletion order keeps the index.
         let (mut keep, mut drop) = (Vec::new(), Vec::new());
         for pod in left.into_iter().rev() {
             match index(&pod).filter(|index| *index < completions && !kept.has(*index)) {
@@ -367,7 +364,7 @@ fn superfluous(observed: &Observed<'_>, least: usize) -> Vec<Arc<Pod>> {
     gone
 }
 
-/// Notes in the status what has ended, and says whose finalizers may go then, and whether there may be more.
+/// Records finished pods in the status. Returns the pods whose finalizers can then be removed, and whether more may remain.
 fn track(observed: &Observed<'_>, plan: &Plan, status: &mut JobStatus, before: &Indexes) -> (Vec<Arc<Pod>>, bool) {
     let job = observed.job;
     let completions = job.spec.completions.unwrap_or(0);
@@ -407,7 +404,7 @@ fn track(observed: &Observed<'_>, plan: &Plan, status: &mut JobStatus, before: &
         {
             uncounted.failed.push(uid.clone());
         }
-        // Indexes need no UIDs, but whoever has thousands of them is not to hold up all others either.
+        // Completed indexes add no UIDs, but count towards the limit so that a large Job does not starve the others.
         let indexes = usize::try_from(done.len() - before.len()).unwrap_or(0);
         if indexes + uncounted.succeeded.len() + uncounted.failed.len() >= UNCOUNTED_MAX {
             more = true;
@@ -422,7 +419,7 @@ fn track(observed: &Observed<'_>, plan: &Plan, status: &mut JobStatus, before: &
     (release, more)
 }
 
-/// Ends the Job, where it ends, once all is counted and nothing is ending; says whether it did.
+/// Sets the terminal condition of a finishing Job once all pods are counted and none is terminating. Returns whether it did.
 pub fn finish(status: &mut JobStatus, plan: &Plan, now: Timestamp) -> bool {
     let Some(end) = &plan.end else { return false };
     let uncounted = &status.uncounted_terminated_pods;

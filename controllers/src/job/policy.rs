@@ -5,76 +5,69 @@ use serde::Deserialize;
 use super::{Job, indexes::Indexes};
 use crate::model::{ContainerStatus, Pod};
 
-/// What to do about failures.
+/// A Job's `podFailurePolicy`.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct FailurePolicy {
-    /// Rules, of which the first that matches decides.
+    /// The first matching rule applies.
     pub rules: Vec<FailureRule>,
 }
 
-/// A rule about failures.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct FailureRule {
     /// `FailJob`, `FailIndex`, `Ignore` or `Count`.
     pub action: String,
-    /// Exit codes that it is about.
     pub on_exit_codes: Option<ExitCodes>,
-    /// Conditions that it is about.
     pub on_pod_conditions: Vec<ConditionPattern>,
 }
 
-/// Exit codes of containers.
+/// A requirement on container exit codes.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ExitCodes {
-    /// Container; all where absent.
+    /// If absent, the rule applies to all containers.
     pub container_name: Option<String>,
     /// `In` or `NotIn`.
     pub operator: String,
-    /// The codes.
     pub values: Vec<i64>,
 }
 
-/// A condition of a pod.
+/// A pod condition to match.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct ConditionPattern {
-    /// Type.
     pub r#type: String,
-    /// Status.
     pub status: String,
 }
 
-/// When a Job is done early.
+/// Lets an indexed Job succeed before all its indexes have.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct SuccessPolicy {
-    /// Rules, of which one has to hold.
+    /// The Job succeeds if any rule matches.
     pub rules: Vec<SuccessRule>,
 }
 
-/// A rule about success.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct SuccessRule {
-    /// Indexes that it is about; all where absent.
+    /// The indexes to consider; all if absent.
     pub succeeded_indexes: Option<String>,
-    /// How many of them; all where absent.
+    /// How many of those indexes must succeed; all if absent.
     pub succeeded_count: Option<i64>,
 }
 
-/// What the policy makes of a failed pod.
+/// The action that the policy prescribes for a failed pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// It counts.
+    /// Count the failure towards the backoff limit.
     Count,
-    /// It does not count.
+    /// Do not count the failure.
     Ignore,
-    /// It counts, and its index has failed.
+    /// Count the failure and fail the index.
     FailIndex,
-    /// It counts, and the Job has failed: for this reason.
+    /// Count the failure and fail the Job with this message.
     FailJob(String),
 }
 
@@ -93,7 +86,7 @@ impl ExitCodes {
     }
 }
 
-/// Judges a failed pod.
+/// Applies the first rule that matches a failed pod. Defaults to `Count`.
 pub fn evaluate(policy: Option<&FailurePolicy>, pod: &Pod) -> Verdict {
     let (namespace, name) = (&pod.metadata.namespace, &pod.metadata.name);
     for (index, rule) in policy.into_iter().flat_map(|policy| &policy.rules).enumerate() {
@@ -122,7 +115,7 @@ pub fn evaluate(policy: Option<&FailurePolicy>, pod: &Pod) -> Verdict {
     Verdict::Count
 }
 
-/// The rule by which enough indexes have succeeded.
+/// The position of the first success rule that is satisfied.
 pub fn success(job: &Job, completions: i64, succeeded: &Indexes) -> Option<usize> {
     let policy = job.spec.success_policy.as_ref().filter(|_| !succeeded.is_empty())?;
     policy.rules.iter().position(|rule| {

@@ -38,7 +38,7 @@ fn refusal() -> Value {
     json!({"kind": "Status", "code": 500, "reason": "InternalError"})
 }
 
-/// Puts another Job in the place of the first, in one change: once that has counted a failure, or else after a while.
+/// Replaces the Job with one of the same name in a single change, once it has counted a failure or after a timeout.
 fn make_anew(context: &Arc<Context>, _: CancellationToken) -> BoxFuture<'static, ()> {
     let context = Arc::clone(context);
     Box::pin(async move {
@@ -49,13 +49,13 @@ fn make_anew(context: &Arc<Context>, _: CancellationToken) -> BoxFuture<'static,
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pod_that_was_not_heard_of_yet_is_not_made_again() {
+async fn pod_missing_from_stale_cache_is_not_created_again() {
     let documents = [("/api/v1/pods", frozen(&[]))];
     assert_eq!(testing::requests_within(&[start], [job("first")], documents, A_WHILE, ALL_PODS).await, 1);
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_done_is_not_run_again_for_an_old_status() {
+async fn completed_index_is_not_rerun_with_stale_job_status() {
     let mut first = job("first");
     first["spec"]["completionMode"] = json!("Indexed");
     let documents = [("/apis/batch/v1/jobs", frozen(std::slice::from_ref(&first)))];
@@ -63,7 +63,7 @@ async fn what_is_done_is_not_run_again_for_an_old_status() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_job_that_was_made_anew_does_not_wait_for_the_failures_of_the_one_before() {
+async fn recreated_job_does_not_inherit_backoff() {
     let mut failed = pod("Failed");
     let ended = json!({"exitCode": 1, "finishedAt": crate::model::second(Timestamp::now() + SignedDuration::from_hours(1))});
     failed["status"]["containerStatuses"] = json!([{"name": "c", "state": {"terminated": ended}}]);
@@ -71,7 +71,7 @@ async fn a_job_that_was_made_anew_does_not_wait_for_the_failures_of_the_one_befo
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_suspended_job_goes_on_trying_to_stop_its_pods_and_says_that_they_run() {
+async fn suspended_job_retries_pod_removal_and_reports_pods_active() {
     let objects = || {
         let mut resting = job("first");
         resting["spec"]["suspend"] = json!(true);
@@ -83,19 +83,19 @@ async fn a_suspended_job_goes_on_trying_to_stop_its_pods_and_says_that_they_run(
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_orphan_that_could_not_be_let_go_is_tried_again() {
+async fn failed_finalizer_removal_from_orphan_is_retried() {
     assert!(testing::requests_within(&[start_orphans], [pod("Running")], [(THE_POD, refusal())], A_WHILE, THE_POD).await > 1);
 }
 
 #[tokio::test(start_paused = true)]
-async fn pods_of_a_job_that_was_made_anew_are_let_go() {
+async fn recreating_a_job_removes_finalizers_from_its_old_pods() {
     let is_free = |pod: &Value| pod["metadata"]["finalizers"][0].is_null();
     let objects = [job("first"), pod("Running")];
     testing::work_until_changed(&[start_orphans, make_anew], objects, [], ("v1/pods", "n/p"), is_free).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pod_of_a_job_of_another_group_keeps_its_finalizer() {
+async fn pod_of_job_in_another_api_group_keeps_its_finalizer() {
     let mut other = pod("Running");
     other["metadata"]["ownerReferences"][0]["apiVersion"] = json!("example.com/v1");
     assert_eq!(testing::requests_within(&[start_orphans], [other], [], A_WHILE, THE_POD).await, 0);

@@ -9,18 +9,16 @@ use tokio::time::Instant;
 use super::backoff::Failures;
 use crate::{expectations, model::Meta};
 
-/// All that is remembered.
 #[derive(Default)]
 pub struct JobStates(Mutex<HashMap<ObjectKey, JobState>>);
 
-/// What is remembered of one Job.
 #[derive(Default)]
 struct JobState {
     uid: String,
     failures: Failures,
-    /// The version that was written last.
+    /// The resourceVersion of the last status write.
     version: u64,
-    /// Until when the picture is waited for.
+    /// Deadline for the cache to reflect that write.
     until: Option<Instant>,
 }
 
@@ -29,7 +27,7 @@ fn number(version: &str) -> u64 {
 }
 
 impl JobStates {
-    /// One that was made anew under the same name inherits nothing.
+    /// Runs the closure on a Job's state. A Job that was recreated with the same name starts with a fresh state.
     fn with<T>(&self, job: &Meta, observed: impl FnOnce(&mut JobState) -> T) -> T {
         let mut all = self.0.lock();
         let known = all.entry(job.key()).or_default();
@@ -39,17 +37,16 @@ impl JobStates {
         observed(known)
     }
 
-    /// Forgets a Job.
     pub fn forget(&self, key: &ObjectKey) {
         self.0.lock().remove(key);
     }
 
-    /// Its failures since its last success.
+    /// The Job's failures since its last success.
     pub fn failures(&self, job: &Meta) -> Failures {
         self.with(job, |known| known.failures)
     }
 
-    /// Notes that a status was written, which has taken these failures in.
+    /// Records a status write and the failures that it accounts for.
     pub fn wrote(&self, job: &Meta, version: &str, failures: Failures) {
         self.with(job, |known| {
             known.version = number(version);
@@ -58,7 +55,7 @@ impl JobStates {
         });
     }
 
-    /// Whether the picture of a Job lacks what was written: a look at it would run the same work again.
+    /// Whether the cached Job is older than the last status write. Syncing it would repeat finished work.
     pub fn is_ahead_of(&self, job: &Meta) -> bool {
         self.with(job, |known| {
             known.until.is_some_and(|until| Instant::now() < until) && number(&job.resource_version) < known.version

@@ -5,7 +5,7 @@ use jiff::Timestamp;
 use super::{Job, JobStatus};
 use crate::model::{Condition, second};
 
-/// Turns UIDs of pods that are not tracked any more into numbers.
+/// Moves pods whose tracking finalizer is gone from `uncountedTerminatedPods` to the counters.
 pub fn settle(status: &mut JobStatus, is_tracked: impl Fn(&str) -> bool) {
     let uncounted = &mut status.uncounted_terminated_pods;
     for (list, count) in [(&mut uncounted.succeeded, &mut status.succeeded), (&mut uncounted.failed, &mut status.failed)] {
@@ -15,7 +15,7 @@ pub fn settle(status: &mut JobStatus, is_tracked: impl Fn(&str) -> bool) {
     }
 }
 
-/// The Suspended condition; says what it turned to, if it did.
+/// Updates the Suspended condition and the start time. Returns the condition's new value if it changed.
 pub fn turn(job: &Job, status: &mut JobStatus, now: Timestamp) -> Option<bool> {
     let before =
         status.conditions.iter().find(|condition| condition.r#type == "Suspended").map(|condition| condition.status == "True");

@@ -26,9 +26,9 @@ use crate::{
     run::{self, Reconciled, gone, seen},
 };
 
-/// Longest prefix from which the server makes a name.
+/// Maximum length of `generateName` that the API server uses untruncated.
 const PREFIX_MAX: usize = 58;
-/// When a Job is looked at again for which something could not be done yet.
+/// Requeue delay after a sync that could not complete its work.
 const SOON: Duration = Duration::from_secs(1);
 
 pub(super) fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
@@ -64,7 +64,7 @@ async fn reconcile(context: Arc<Context>, memory: Arc<JobStates>, key: ObjectKey
     let pods = pod_control::adopt_and_release(&context, owner, PODS, claim, &[TRACKING]).await?;
     if adopted {
         sync.succeed();
-        // The next look sees them with their finalizers.
+        // The next sync sees the adopted pods with their finalizers.
         return Ok(Some(Duration::from_millis(20)));
     }
     let plan = plan::plan(job, &pods, memory.failures(&job.metadata), Timestamp::now());
@@ -104,7 +104,7 @@ async fn reconcile(context: Arc<Context>, memory: Arc<JobStates>, key: ObjectKey
 
 async fn write(context: &Context, job: &Job, have: &Value, status: &JobStatus, version: &str) -> Result<String, Error> {
     let mut want = serde_json::to_value(status).unwrap_or_default();
-    // Numbers that may be absent are absent when they are nothing; the others say 0.
+    // Omit zero and empty values, except in fields where the API distinguishes them from unset.
     for (name, value) in want.as_object_mut().into_iter().flatten() {
         let kept = matches!(name.as_str(), "ready" | "terminating" | "failedIndexes" | "uncountedTerminatedPods");
         let nothing = *value == 0 || *value == "" || value.as_array().is_some_and(Vec::is_empty);
@@ -137,7 +137,7 @@ fn record_finished(context: &Context, job: &Job, owner: Owner<'_>, plan: &Plan, 
     owner.record_event(context, EventType::Normal, "Completed", "Job completed");
 }
 
-/// Creates and deletes; says how many pods came to be, and how many stay because their finalizers do.
+/// Creates and deletes pods. Returns how many were created, and how many remain because their finalizer could not be removed.
 async fn manage(context: &Context, job: &Job, owner: Owner<'_>, plan: &Plan) -> (usize, i64, Result<(), Error>) {
     let deleted = pod_control::delete_all(context, &context.pods, owner, &plan.delete).await;
     let released = release(context, &plan.remove).await;
@@ -153,7 +153,7 @@ async fn manage(context: &Context, job: &Job, owner: Owner<'_>, plan: &Plan) -> 
     (made, stayed, deleted.and(removed).and(created))
 }
 
-/// A pod of the Job.
+/// Builds a pod from the Job's template.
 pub(super) fn body(job: &Job, owner: Owner<'_>, seat: NewPod) -> Value {
     let mut pod = from_template(&job.spec.template, owner);
     let mut finalizers = pod["metadata"]["finalizers"].as_array().cloned().unwrap_or_default();
@@ -193,14 +193,14 @@ pub(super) fn body(job: &Job, owner: Owner<'_>, seat: NewPod) -> Value {
     pod
 }
 
-/// Takes the finalizer off a pod.
+/// Removes the tracking finalizer from a pod.
 async fn untrack(context: &Context, pod: &Pod) -> Result<(), Error> {
     let meta = &pod.metadata;
     let patch = Patch::Strategic(json!({ "metadata": { "uid": meta.uid, "$deleteFromPrimitiveList/finalizers": [TRACKING] } }));
     gone(context.client().patch::<Value>(PODS, &meta.namespace, &meta.name, None, patch).await.map(drop))
 }
 
-/// Takes the finalizer off pods; returns the UIDs of those that are known not to have it any more.
+/// Removes the tracking finalizer from pods. Returns the UIDs for which the cache confirms the removal.
 async fn release(context: &Context, pods: &[Arc<Pod>]) -> Vec<String> {
     let one = async |pod: &Arc<Pod>| {
         let meta = &pod.metadata;
@@ -226,7 +226,7 @@ pub(super) fn start_orphans(context: &Arc<Context>, cancel: CancellationToken) -
     let (all, add) = (Arc::clone(context), Arc::clone(&queue));
     context.jobs.on_change(move |change| {
         let Some(job) = change.old.as_ref().or(change.new.as_ref()) else { return };
-        // A list shows one that was made anew as a change of the one before it.
+        // After a relist, a recreated Job appears as an update with a different UID.
         if change.new.as_ref().is_none_or(|new| new.ended().is_some() || new.metadata.uid != job.metadata.uid) {
             indexers::owned(&all.pods, &job.metadata).iter().for_each(|pod| add.add(pod.metadata.key()));
         }
@@ -234,7 +234,7 @@ pub(super) fn start_orphans(context: &Arc<Context>, cancel: CancellationToken) -
     run::controller(context, &queue, "job_orphan_pods", cancel, reconcile_orphan)
 }
 
-/// Nobody counts a pod whose Job is gone, has ended, or has let it go.
+/// Removes the tracking finalizer from a pod whose Job is deleted, has finished or has released it.
 async fn reconcile_orphan(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     let Some(pod) = context.pods.get(&key.namespace, &key.name) else { return Ok(None) };
     if !pod.metadata.has_finalizer(TRACKING) {

@@ -63,7 +63,7 @@ fn names(pods: &[Arc<Pod>]) -> String {
     pods.iter().map(|pod| pod.metadata.name.as_str()).collect::<Vec<_>>().join(",")
 }
 
-/// Created seats, deleted, removed and released pods, and the reason why the Job ends.
+/// Formats the created indexes, the deleted, removed and released pods, and the reason why the Job ends.
 fn show(plan: &Plan) -> String {
     let seat = |seat: &NewPod| seat.index.map_or_else(|| "*".to_owned(), |index| index.to_string());
     let create: Vec<_> = plan.create.iter().map(seat).collect();
@@ -72,7 +72,7 @@ fn show(plan: &Plan) -> String {
 }
 
 #[test]
-fn as_many_run_as_are_wanted() {
+fn active_pods_match_parallelism_and_completions() {
     let plain = json!({"parallelism": 2, "completions": 3});
     let queue = json!({"parallelism": 2});
     let suspended = json!({"parallelism": 2, "completions": 3, "suspend": true});
@@ -94,7 +94,7 @@ fn as_many_run_as_are_wanted() {
 }
 
 #[test]
-fn a_job_fails_at_its_limits() {
+fn job_fails_at_backoff_limit_or_deadline() {
     let limited = json!({"completions": 2, "parallelism": 2, "backoffLimit": 1});
     let timed = json!({"completions": 2, "parallelism": 2, "activeDeadlineSeconds": 30});
     let started = json!({"startTime": "2026-01-01T00:00:00Z"});
@@ -112,7 +112,7 @@ fn a_job_fails_at_its_limits() {
 }
 
 #[test]
-fn the_farthest_deadline_has_not_come() {
+fn maximum_active_deadline_does_not_overflow() {
     for start in [at(0), at(120)] {
         let patient = job(json!({"activeDeadlineSeconds": i64::MAX}), json!({"startTime": start}));
         assert!(decide(&patient, "a").again > Some(Duration::from_secs(1 << 62)));
@@ -139,7 +139,7 @@ fn indexes_are_filled_in_order_and_only_once() {
 }
 
 #[test]
-fn each_index_has_its_own_limit() {
+fn backoff_limit_applies_per_index() {
     let spec =
         json!({"completions": 2, "parallelism": 2, "completionMode": "Indexed", "backoffLimit": 99, "backoffLimitPerIndex": 1});
     let first = decide(&job(spec.clone(), json!({})), "a@0! b@1+");
@@ -157,7 +157,7 @@ fn each_index_has_its_own_limit() {
 }
 
 #[test]
-fn policies_decide_about_failures() {
+fn first_matching_pod_failure_rule_applies() {
     let rules = json!({"rules": [
         {"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget", "status": "True"}]},
         {"action": "FailJob", "onExitCodes": {"operator": "In", "values": [42]}},
@@ -187,7 +187,7 @@ fn policies_decide_about_failures() {
 }
 
 #[test]
-fn enough_success_is_success() {
+fn success_policy_completes_job_early() {
     let with = |rules: Value| json!({"completions": 5, "parallelism": 5, "completionMode": "Indexed", "successPolicy": {"rules": rules}});
     let cases = [
         (json!([{"succeededIndexes": "0"}]), Some("Matched rules at index 0")),
@@ -238,7 +238,7 @@ fn a_job_does_not_end_before_the_last_of_many_pods_is_counted() {
 }
 
 #[test]
-fn an_indexed_job_holds_up_no_others_with_its_many_pods() {
+fn indexed_job_counts_at_most_500_pods_per_sync() {
     let job = job(json!({"completions": 600, "parallelism": 600, "completionMode": "Indexed"}), json!({}));
     let names: Vec<_> = (0..600).map(|number| format!("p{number}@{number}+")).collect();
     let first = decide(&job, &names.join(" "));
@@ -250,7 +250,7 @@ fn an_indexed_job_holds_up_no_others_with_its_many_pods() {
 }
 
 #[test]
-fn suspension_is_a_condition_and_resets_the_start() {
+fn suspension_sets_condition_and_resets_start_time() {
     let resting = job(json!({"suspend": true, "completions": 1}), json!({"startTime": "2026-01-01T00:00:00Z"}));
     let rests = decide(&resting, "");
     assert_eq!(
@@ -268,7 +268,7 @@ fn suspension_is_a_condition_and_resets_the_start() {
 }
 
 #[test]
-fn failures_wait_longer_until_a_success() {
+fn backoff_doubles_and_resets_on_success() {
     let (first, second, done) = (pod("a!"), pod("b!"), pod("c+"));
     let failures = Failures::default().after(&[], &[&first]);
     assert_eq!(failures.wait(at(4)), Some(Duration::from_secs(6)));
@@ -282,7 +282,7 @@ fn failures_wait_longer_until_a_success() {
 }
 
 #[test]
-fn a_pod_knows_its_index() {
+fn indexed_pod_gets_index_in_metadata_hostname_and_env() {
     let template = json!({"metadata": {"labels": {"app": "x"}}, "spec": {"containers": [{"name": "c"}, {"name": "d", "env": [{"name": "A"}]}]}});
     let job = job(json!({"template": template, "completionMode": "Indexed", "completions": 2}), json!({}));
     let owner = Owner { key: JOBS, meta: &job.metadata };
@@ -296,7 +296,7 @@ fn a_pod_knows_its_index() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn jobs_and_their_pods_are_counted() {
+async fn metrics_count_jobs_and_pods() {
     let job = |name: &str, mode: &str| {
         let selector = json!({"matchLabels": {"job": name}});
         let spec = json!({"completions": 1, "completionMode": mode, "backoffLimit": 0, "selector": selector, "template": {"metadata": {"labels": {"job": name}}}});

@@ -17,57 +17,41 @@ pub use self::{
     workload::{ReplicationController, Workload, WorkloadSpec, conditions},
 };
 
-/// Labels.
 pub type Labels = BTreeMap<String, String>;
 
-/// Who an object belongs to.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct OwnerReference {
-    /// Group and version of the owner.
     pub api_version: String,
-    /// Kind of the owner.
     pub kind: String,
-    /// Name of the owner.
     pub name: String,
-    /// UID of the owner.
     pub uid: String,
-    /// Whether it is the one that manages the object.
+    /// Whether the owner is the object's managing controller.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub controller: Option<bool>,
-    /// Whether its foreground deletion waits for the object.
+    /// Whether foreground deletion of the owner waits for the object.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub block_owner_deletion: Option<bool>,
 }
 
-/// What all objects have.
+/// The fields of `ObjectMeta` that the controllers read.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Meta {
-    /// Name.
     pub name: String,
-    /// Namespace.
     pub namespace: String,
-    /// UID.
     pub uid: String,
-    /// Generation of the specification.
     pub generation: i64,
-    /// Version.
     pub resource_version: String,
-    /// When it was created.
     pub creation_timestamp: Option<Timestamp>,
-    /// When it is to be gone.
+    /// The end of the deletion grace period.
     pub deletion_timestamp: Option<Timestamp>,
-    /// Seconds that it may take to go.
     pub deletion_grace_period_seconds: Option<i64>,
-    /// Labels.
     pub labels: Labels,
-    /// Annotations, without what kubectl remembers for itself.
+    /// Excludes kubectl's `last-applied-configuration`.
     #[serde(deserialize_with = "annotations")]
     pub annotations: Labels,
-    /// Who must agree before it goes.
     pub finalizers: Vec<String>,
-    /// Who it belongs to.
     #[serde(deserialize_with = "exact")]
     pub owner_references: Vec<OwnerReference>,
 }
@@ -78,21 +62,21 @@ fn annotations<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Labels, D::
     Ok(annotations)
 }
 
-/// A list without spare capacity. One that grows while it is decoded has room for four items, and most lists of a pod have one.
+/// Decodes a list without spare capacity. A growing `Vec` allocates at least four items, and most lists in a pod have one.
 fn exact<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Vec<T>, D::Error> {
     let mut grown = Vec::<T>::deserialize(deserializer)?;
-    // `shrink_to_fit` would not do: the allocator keeps a block that stays at least half full.
+    // `shrink_to_fit` does not help: the allocator keeps a block that stays at least half full.
     let mut exact = Vec::with_capacity(grown.len());
     exact.append(&mut grown);
     Ok(exact)
 }
 
-/// A whole second, as the API keeps times.
+/// Truncates to whole seconds, the precision of API timestamps.
 pub fn second(now: Timestamp) -> Timestamp {
     Timestamp::from_second(now.as_second()).unwrap_or(now)
 }
 
-/// A number, or a percentage of `total` rounded up or down.
+/// Resolves an `IntOrString`: a number, or a percentage of `total` rounded up or down.
 pub fn part(value: &Value, total: i64, up: bool, default: i64) -> i64 {
     if let Some(number) = value.as_i64() {
         return number;
@@ -101,9 +85,8 @@ pub fn part(value: &Value, total: i64, up: bool, default: i64) -> i64 {
     percent.map_or(default, |percent| if up { (percent * total + 99) / 100 } else { percent * total / 100 })
 }
 
-/// What has metadata.
+/// An API object with metadata.
 pub trait Object: Send + Sync + 'static {
-    /// What all objects have.
     fn metadata(&self) -> &Meta;
 }
 
@@ -121,7 +104,7 @@ pub(crate) use objects;
 objects!(Bare, Pod, Workload);
 
 impl Meta {
-    /// What tells an object from others and says how it stands to them.
+    /// A copy with only the identifying fields, owner references, finalizers and deletion timestamp.
     pub fn identity(&self) -> Self {
         Self {
             name: self.name.clone(),
@@ -145,67 +128,58 @@ impl Meta {
         self.owner_references.iter().find(|owner| owner.controller == Some(true))
     }
 
-    /// Whether somebody asked for its deletion.
+    /// Whether deletion has been requested.
     pub fn is_deleted(&self) -> bool {
         self.deletion_timestamp.is_some()
     }
 
-    /// Whether a finalizer of that name holds it.
     pub fn has_finalizer(&self, name: &str) -> bool {
         self.finalizers.iter().any(|finalizer| finalizer == name)
     }
 
-    /// A label; empty where it has none.
+    /// A label's value; empty if absent.
     pub fn label(&self, name: &str) -> &str {
         self.labels.get(name).map_or("", String::as_str)
     }
 
-    /// An annotation; empty where it has none.
+    /// An annotation's value; empty if absent.
     pub fn annotation(&self, name: &str) -> &str {
         self.annotations.get(name).map_or("", String::as_str)
     }
 
-    /// Whether it is managed by the object of that UID.
+    /// Whether the object's controller has this UID.
     pub fn is_controlled_by(&self, uid: &str) -> bool {
         self.controller().is_some_and(|owner| owner.uid == uid)
     }
 }
 
-/// An object of which only what all objects have matters.
+/// An object of which only the metadata is decoded.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Bare {
-    /// What all objects have.
     pub metadata: Meta,
 }
 
-/// A condition.
+/// A status condition, with the union of the fields that different kinds use.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Condition {
-    /// Which one.
     pub r#type: String,
     /// `True`, `False` or `Unknown`.
     pub status: String,
     /// When the status last changed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_transition_time: Option<Timestamp>,
-    /// When it was last looked at.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_update_time: Option<Timestamp>,
-    /// When the object's owner last said so.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_heartbeat_time: Option<Timestamp>,
-    /// When it was last tried.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_probe_time: Option<Timestamp>,
-    /// Generation that it is about.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub observed_generation: Option<i64>,
-    /// One word.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub reason: String,
-    /// For people.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub message: String,
 }

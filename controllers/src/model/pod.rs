@@ -7,47 +7,37 @@ use serde::Deserialize;
 
 use super::{Condition, Meta, exact};
 
-/// A pod.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct Pod {
-    /// What all objects have.
     pub metadata: Meta,
-    /// What was asked for.
     pub spec: PodSpec,
-    /// What is.
     pub status: PodStatus,
 }
 
-/// What was asked for of a pod.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct PodSpec {
-    /// Node.
     pub node_name: String,
-    /// Own host name.
     pub hostname: String,
-    /// Service that gives the host name a domain.
+    /// The headless Service that provides the pod's DNS subdomain.
     pub subdomain: String,
     /// `Always`, `OnFailure` or `Never`.
     pub restart_policy: String,
-    /// Containers.
     #[serde(deserialize_with = "exact")]
     pub containers: Vec<Container>,
-    /// Containers that run before, or beside them.
+    /// Includes sidecars.
     #[serde(deserialize_with = "exact")]
     pub init_containers: Vec<Container>,
-    /// Tolerations.
     #[serde(deserialize_with = "exact")]
     pub tolerations: Vec<Toleration>,
-    /// Volumes, for their claims.
     #[serde(deserialize_with = "exact")]
     pub volumes: Vec<Volume>,
-    /// What it asks for as a whole.
+    /// Pod-level resources.
     pub resources: Resources,
-    /// Claims of devices.
+    /// Dynamic resource allocation (DRA) claims.
     pub resource_claims: Vec<PodResourceClaim>,
-    /// Affinity, for the node that a DaemonSet names there.
+    /// Read only to find the target node of a DaemonSet pod.
     affinity: Option<Box<Affinity>>,
 }
 
@@ -75,22 +65,18 @@ struct Term {
     match_fields: Vec<super::selector::Requirement>,
 }
 
-/// A container.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Container {
-    /// Name.
     pub name: String,
-    /// Ports.
     #[serde(deserialize_with = "exact")]
     pub ports: Vec<ContainerPort>,
-    /// `Always` makes an init container one that runs beside the others.
+    /// `Always` makes an init container a sidecar.
     pub restart_policy: String,
-    /// What it asks for.
     pub resources: Resources,
 }
 
-/// What a container asks for.
+/// Resource requests of a container or pod.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct Resources {
@@ -98,121 +84,92 @@ pub struct Resources {
     pub requests: super::Labels,
 }
 
-/// A port of a container.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ContainerPort {
-    /// Name.
     pub name: String,
-    /// Number.
     pub container_port: u16,
-    /// Protocol; `TCP` where empty.
+    /// Empty means `TCP`.
     pub protocol: String,
 }
 
-/// A volume, of which only its claim matters.
+/// A pod volume. Only PVC-backed sources are decoded.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Volume {
-    /// Name.
     pub name: String,
-    /// Its claim.
     pub persistent_volume_claim: Option<ClaimSource>,
-    /// A claim that is made for the pod.
     pub ephemeral: Option<EphemeralSource>,
 }
 
-/// A claim of devices.
+/// A pod's reference to a ResourceClaim.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct PodResourceClaim {
-    /// Name that containers know.
+    /// The name by which containers refer to the claim.
     pub name: String,
-    /// The claim.
     pub resource_claim_name: Option<String>,
-    /// What it is made from.
     pub resource_claim_template_name: Option<String>,
 }
 
-/// A claim that a volume names.
+/// A volume's reference to a PVC.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ClaimSource {
-    /// Name.
     pub claim_name: String,
 }
 
-/// A claim that is made for a pod.
+/// A generic ephemeral volume, whose PVC is created for the pod.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct EphemeralSource {
-    /// What it is made from.
     pub volume_claim_template: serde_json::Value,
 }
 
-/// What a pod is.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct PodStatus {
-    /// Phase.
     pub phase: String,
-    /// One word about the phase.
     pub reason: String,
-    /// Conditions.
     #[serde(deserialize_with = "exact")]
     pub conditions: Vec<Condition>,
-    /// Addresses.
     #[serde(rename = "podIPs")]
     pub pod_ips: Vec<PodIp>,
-    /// When the node took it.
+    /// When the kubelet accepted the pod.
     pub start_time: Option<Timestamp>,
-    /// How its containers are.
     #[serde(deserialize_with = "exact")]
     pub container_statuses: Vec<ContainerStatus>,
-    /// How its init containers are.
     #[serde(deserialize_with = "exact")]
     pub init_container_statuses: Vec<ContainerStatus>,
-    /// Claims of devices that were made for it, by the names that containers know.
+    /// The ResourceClaims generated from templates, keyed by their names in `spec.resourceClaims`.
     pub resource_claim_statuses: Vec<PodResourceClaim>,
-    /// The claim that the scheduler made for its extended resources.
+    /// The ResourceClaim that the scheduler created for the pod's extended resources.
     pub extended_resource_claim_status: Option<PodResourceClaim>,
 }
 
-/// An address.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct PodIp {
-    /// The address.
     pub ip: String,
 }
 
-/// How a container is.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ContainerStatus {
-    /// Name.
     pub name: String,
-    /// How often it was started again.
     pub restart_count: i64,
-    /// Its state.
     pub state: ContainerState,
-    /// How its previous run ended.
     pub last_state: LastState,
 }
 
-/// A container's state.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct ContainerState {
-    /// It is running.
     pub running: Option<Running>,
-    /// It has ended.
     pub terminated: Option<Terminated>,
-    /// It waits.
     pub waiting: Option<Waiting>,
 }
 
-/// A container's previous state.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct LastState {
@@ -220,7 +177,6 @@ pub struct LastState {
     pub terminated: Option<Box<Terminated>>,
 }
 
-/// A running container.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Running {
@@ -228,44 +184,38 @@ pub struct Running {
     pub started_at: Option<Timestamp>,
 }
 
-/// How a container has ended.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Terminated {
-    /// Exit code.
     pub exit_code: i64,
     /// `Completed`, `Error`, `OOMKilled`, `ContainerStatusUnknown` and the like.
     pub reason: String,
-    /// When.
     pub finished_at: Option<Timestamp>,
 }
 
-/// Why a container waits.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct Waiting {
-    /// One word.
     pub reason: String,
 }
 
 impl Pod {
-    /// A condition.
+    /// The condition of the given type.
     pub fn condition(&self, kind: &str) -> Option<&Condition> {
         self.status.conditions.iter().find(|condition| condition.r#type == kind)
     }
 
-    /// Since when the pod is ready, if it is.
+    /// When the pod became ready; `None` if it is not ready.
     pub fn ready_since(&self) -> Option<Timestamp> {
         let ready = self.condition("Ready")?;
         (ready.status == "True").then(|| ready.last_transition_time.unwrap_or(Timestamp::UNIX_EPOCH))
     }
 
-    /// Whether it is ready.
     pub fn is_ready(&self) -> bool {
         self.ready_since().is_some()
     }
 
-    /// Whether it has ended for good.
+    /// Whether the pod is in a terminal phase.
     pub fn has_ended(&self) -> bool {
         matches!(self.status.phase.as_str(), "Succeeded" | "Failed")
     }
@@ -275,12 +225,12 @@ impl Pod {
         !self.has_ended() && !self.metadata.is_deleted()
     }
 
-    /// Whether it has been ready for so many seconds.
+    /// Whether the pod has been ready for at least `min_ready_seconds`.
     pub fn is_available(&self, min_ready_seconds: i64, now: Timestamp) -> bool {
         self.ready_since().is_some_and(|since| now.as_second() - since.as_second() >= min_ready_seconds)
     }
 
-    /// Seconds until it has been ready for so long, if it is ready and time alone is missing.
+    /// Seconds until a ready pod becomes available; `None` if it is not ready or already available.
     pub fn available_in(&self, min_ready_seconds: i64, now: Timestamp) -> Option<u64> {
         let left = self.ready_since()?.as_second() + min_ready_seconds - now.as_second();
         u64::try_from(left).ok().filter(|left| *left > 0)
@@ -298,7 +248,7 @@ impl Pod {
         names.next().map_or("", |field| &field.values[0])
     }
 
-    /// Claims that it uses, those made for it included.
+    /// The PVCs that the pod uses, including those of ephemeral volumes.
     pub fn claims(&self) -> impl Iterator<Item = ObjectKey> {
         let name = |volume: &Volume| match (&volume.persistent_volume_claim, &volume.ephemeral) {
             (Some(claim), _) => Some(claim.claim_name.clone()),
@@ -308,7 +258,7 @@ impl Pod {
         self.spec.volumes.iter().filter_map(name).map(|name| ObjectKey::new(self.metadata.namespace.clone(), name))
     }
 
-    /// Claims of devices that it uses, as far as they are made; that for its extended resources included.
+    /// The ResourceClaims that the pod uses, including the one for extended resources. Omits claims that are not generated yet.
     pub fn device_claims(&self) -> impl Iterator<Item = ObjectKey> {
         let made = &self.status.resource_claim_statuses;
         let own = |claim: &PodResourceClaim| match &claim.resource_claim_name {
@@ -324,7 +274,7 @@ impl Pod {
             .map(|name| ObjectKey::new(self.metadata.namespace.clone(), name))
     }
 
-    /// When it ended: by its containers, else by its Ready condition, its deletion, its creation.
+    /// When the last container terminated. Falls back to the Ready condition, then the deletion request, then the creation time.
     pub fn finished_at(&self) -> Timestamp {
         let beside = self.spec.init_containers.iter().filter(|container| container.restart_policy == "Always");
         let beside: Vec<_> = beside.map(|container| &container.name).collect();
@@ -345,7 +295,7 @@ impl Pod {
         latest.or_else(unready).or_else(deleted).or(self.metadata.creation_timestamp).unwrap_or_default()
     }
 
-    /// How often its containers were started again.
+    /// The total restart count of all containers.
     pub fn restarts(&self) -> i64 {
         let statuses = self.status.init_container_statuses.iter().chain(&self.status.container_statuses);
         statuses.map(|status| status.restart_count).sum()

@@ -4,33 +4,29 @@ use serde::{Deserialize, Serialize};
 
 use super::Labels;
 
-/// A label selector; one that is empty selects everything.
+/// A label selector. An empty selector matches everything.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Selector {
-    /// Labels that must be so.
     #[serde(skip_serializing_if = "Labels::is_empty")]
     pub match_labels: Labels,
-    /// Requirements beyond them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub match_expressions: Vec<Requirement>,
 }
 
-/// One requirement.
+/// An entry of `matchExpressions`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Requirement {
-    /// Label.
     pub key: String,
     /// `In`, `NotIn`, `Exists` or `DoesNotExist`.
     pub operator: String,
-    /// Values.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub values: Vec<String>,
 }
 
 impl Requirement {
-    /// Whether a label's value, or its absence, is as required.
+    /// Whether a label's value (`None` if absent) satisfies the requirement.
     pub fn holds(&self, found: Option<&str>) -> bool {
         let within = || self.values.iter().any(|value| found == Some(value));
         match self.operator.as_str() {
@@ -53,7 +49,7 @@ impl Selector {
                 .all(|requirement| requirement.holds(labels.get(&requirement.key).map(String::as_str)))
     }
 
-    /// Whether it says nothing.
+    /// Whether the selector has no requirements.
     pub fn is_empty(&self) -> bool {
         self.match_labels.is_empty() && self.match_expressions.is_empty()
     }

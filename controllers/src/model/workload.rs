@@ -6,47 +6,40 @@ use serde_json::{Value, json};
 
 use super::{Condition, Meta, Object, Selector};
 
-/// A workload's specification and status, whole: its template is handed on.
+/// A workload. Its pod template is kept in full, because it is copied into the objects that it creates.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct Workload {
-    /// What all objects have.
     pub metadata: Meta,
-    /// What was asked for.
     pub spec: WorkloadSpec,
-    /// What is.
     pub status: Value,
 }
 
-/// What was asked for of a ReplicaSet or Deployment.
+/// The spec of a ReplicaSet or Deployment.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct WorkloadSpec {
-    /// Number of pods.
     pub replicas: i64,
-    /// Which pods; none where absent.
+    /// An absent selector matches no pods.
     pub selector: Option<Selector>,
-    /// What a pod is made from.
     pub template: Value,
     /// Seconds until a ready pod counts as available.
     pub min_ready_seconds: i64,
-    /// How a new template replaces the old one.
+    /// A Deployment's rollout strategy.
     pub strategy: Value,
-    /// Old ReplicaSets that are kept.
+    /// Number of old ReplicaSets to keep.
     pub revision_history_limit: Option<i64>,
     /// Seconds within which a rollout must make progress.
     pub progress_deadline_seconds: Option<i64>,
-    /// Whether the rollout rests.
     pub paused: bool,
 }
 
 impl Workload {
-    /// A number of the status; 0 where absent.
+    /// An integer field of the status; 0 if absent.
     pub fn count(&self, name: &str) -> i64 {
         self.status[name].as_i64().unwrap_or(0)
     }
 
-    /// Conditions of the status.
     pub fn conditions(&self) -> Vec<Condition> {
         conditions(&self.status)
     }
@@ -57,7 +50,7 @@ impl Workload {
     }
 }
 
-/// Conditions of a status.
+/// Decodes `status.conditions`, skipping malformed entries.
 pub fn conditions(status: &Value) -> Vec<Condition> {
     let list = status["conditions"].as_array().into_iter().flatten();
     list.filter_map(|condition| Condition::deserialize(condition).ok()).collect()
@@ -84,8 +77,7 @@ impl Object for ReplicationController {
 }
 
 impl Condition {
-    /// Puts a condition into a list, in place of the one of its type. Its transition is dated now, or stays where the
-    /// status does.
+    /// Adds or updates the condition of a type. The transition time changes only if the status does.
     pub fn set(list: &mut Vec<Self>, kind: &str, status: &str, reason: &str, message: impl Into<String>, now: Timestamp) {
         let message = message.into();
         match list.iter_mut().find(|condition| condition.r#type == kind) {
@@ -106,7 +98,7 @@ impl Condition {
         }
     }
 
-    /// Whether the list says that a condition holds.
+    /// Whether the condition of this type has status `True`.
     pub fn is_true(list: &[Self], kind: &str) -> bool {
         list.iter().any(|condition| condition.r#type == kind && condition.status == "True")
     }

@@ -9,15 +9,15 @@ use tokio::time::Instant;
 use super::{Lease, Node};
 use crate::model::{Condition, second};
 
-/// Taint of a node that says that it is not ready.
+/// Taint of a node whose Ready condition is `False`.
 pub const NOT_READY: &str = "node.kubernetes.io/not-ready";
-/// Taint of a node that says nothing.
+/// Taint of a node whose Ready condition is `Unknown`.
 pub const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
-/// Taint of a node that takes no pods.
+/// Taint of a cordoned node.
 const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
-/// Conditions of a node that nobody keeps up when it is silent.
+/// Conditions that the kubelet maintains, and that go stale when its heartbeats stop.
 const KEPT_BY_KUBELET: [&str; 4] = ["Ready", "MemoryPressure", "DiskPressure", "PIDPressure"];
-/// Conditions that keep pods away, and their taints.
+/// Conditions that prevent scheduling, and their taints.
 const PRESSURES: [(&str, &str); 4] = [
     ("MemoryPressure", "node.kubernetes.io/memory-pressure"),
     ("DiskPressure", "node.kubernetes.io/disk-pressure"),
@@ -25,8 +25,8 @@ const PRESSURES: [(&str, &str); 4] = [
     ("NetworkUnavailable", "node.kubernetes.io/network-unavailable"),
 ];
 
-/// A node's last sign of life. Its own clock may be wrong, and this one's may be set anew: what counts is how long ago a new
-/// sign was seen.
+/// A node's last heartbeat. Its age is measured on the local monotonic clock from when it was first observed, because the node's
+/// clock may be skewed and the local wall clock may jump.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Heartbeat {
     renewed: Option<Timestamp>,
@@ -35,7 +35,7 @@ pub struct Heartbeat {
 }
 
 impl Heartbeat {
-    /// The sign after a look at the node and its Lease.
+    /// Updates the heartbeat from the node and its Lease.
     pub fn after(before: Option<Self>, node: &Node, lease: Option<&Lease>, now: Instant) -> Self {
         let renewed = lease.and_then(|lease| lease.spec.renew_time);
         let heartbeat = node.condition("Ready").and_then(|ready| ready.last_heartbeat_time);
@@ -45,13 +45,13 @@ impl Heartbeat {
         }
     }
 
-    /// How long the node may still be silent; `None` if it has been for too long.
+    /// The remaining grace period; `None` if it has expired.
     pub fn grace_left(&self, grace: Duration, now: Instant) -> Option<Duration> {
         grace.checked_sub(now.duration_since(self.seen_at)).filter(|left| !left.is_zero())
     }
 }
 
-/// Conditions of a silent node; `None` where they say so already.
+/// The node's conditions with the kubelet's set to `Unknown`; `None` if they already are.
 pub fn unknown(node: &Node, now: Timestamp) -> Option<Vec<Condition>> {
     let mut conditions = node.status.conditions.clone();
     for kind in KEPT_BY_KUBELET {
@@ -77,26 +77,26 @@ pub fn unknown(node: &Node, now: Timestamp) -> Option<Vec<Condition>> {
     (conditions != node.status.conditions).then_some(conditions)
 }
 
-/// Whether a node has a taint that drives pods away because it is not ready.
+/// Whether a node has the not-ready or unreachable `NoExecute` taint.
 pub fn has_eviction_taint(node: &Node) -> bool {
     let unready = |taint: &Taint| taint.effect == NO_EXECUTE && [NOT_READY, UNREACHABLE].contains(&taint.key.as_str());
     node.spec.taints.iter().any(unready)
 }
 
-/// What becomes of the taint that drives pods away from a node that is not ready.
+/// How to update the `NoExecute` taint of a node that is not ready.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Eviction {
-    /// It is put on.
+    /// Add the taint.
     Begins,
-    /// One that is there stays while its reason does.
+    /// Keep an existing taint while the node is not ready, but do not add one.
     Stays,
-    /// One that is there goes.
+    /// Remove the taint.
     Ends,
 }
 
-/// The taints that a node ought to have, in place of those that are ours; `None` where it has them.
+/// The node's desired taints, preserving those that this controller does not manage; `None` if nothing changes.
 pub fn taints(node: &Node, eviction: Eviction, now: Timestamp) -> Option<Vec<Taint>> {
-    // One that has never said anything is trusted until it has been silent for too long.
+    // A node that has never posted a Ready condition is not treated as unready until its grace period expires.
     let unready = match node.condition("Ready").map(|ready| ready.status.as_str()) {
         None | Some("True") => None,
         Some("Unknown") => Some(UNREACHABLE),
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_silent_when_no_new_sign_was_seen() {
+    fn grace_period_expires_without_a_new_heartbeat() {
         let lease = |second| Lease { spec: super::super::LeaseSpec { renew_time: Some(at(second)) }, ..Lease::default() };
         let began = Instant::now();
         let after = |seconds| began + Duration::from_secs(seconds);
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_node_is_unknown_in_all_that_it_keeps() {
+    fn missed_heartbeats_set_kubelet_conditions_to_unknown() {
         let conditions = unknown(&node("True", json!({})), at(1)).unwrap();
         let reasons: Vec<_> = conditions.iter().map(|condition| condition.reason.as_str()).collect();
         assert_eq!(reasons, ["NodeStatusUnknown", "NodeStatusNeverUpdated", "NodeStatusNeverUpdated", "NodeStatusNeverUpdated"]);
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn taints_follow_conditions() {
+    fn taints_reflect_conditions() {
         let unreachable = ["node.kubernetes.io/unreachable:NoSchedule", "node.kubernetes.io/unreachable:NoExecute"];
         assert_eq!(keys(taints(&node("Unknown", json!({})), Eviction::Begins, at(1))), unreachable);
         assert_eq!(keys(taints(&node("Unknown", json!({})), Eviction::Stays, at(1))), unreachable[..1]);
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_back_loses_our_taints_alone() {
+    fn recovered_node_loses_only_lifecycle_taints() {
         let mine = json!([{"key": NOT_READY, "effect": "NoSchedule"}, {"key": "gpu", "effect": "NoSchedule"}]);
         assert_eq!(keys(taints(&node("True", json!({"taints": mine})), Eviction::Begins, at(1))), ["gpu:NoSchedule"]);
         assert_eq!(

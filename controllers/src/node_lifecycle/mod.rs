@@ -41,47 +41,36 @@ use crate::{
 
 context!(Context reads nodes, leases, pods);
 
-/// How often a node is looked at without news.
+/// Resync period of a node.
 const LOOK: Duration = Duration::from_secs(5);
-/// How soon after something was written.
+/// Requeue delay after a write.
 const SOON: Duration = Duration::from_millis(50);
 
-/// A node.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct Node {
-    /// What all objects have.
     pub metadata: Meta,
-    /// What was asked for.
     pub spec: NodeSpec,
-    /// What is.
     pub status: NodeStatus,
 }
 
-/// What was asked for of a node.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct NodeSpec {
-    /// Its part of the pod network.
     #[serde(rename = "podCIDRs")]
     pub pod_cidrs: Vec<String>,
-    /// Taints.
     pub taints: Vec<Taint>,
-    /// Whether it takes no pods.
+    /// Whether the node is cordoned.
     pub unschedulable: bool,
 }
 
-/// What a node is.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct NodeStatus {
-    /// Conditions.
     pub conditions: Vec<Condition>,
-    /// What pods may use of it.
     pub allocatable: Allocatable,
     /// Attached volumes that the node uses.
     pub volumes_in_use: Vec<String>,
-    /// Volumes that are attached to it.
     pub volumes_attached: Vec<AttachedVolume>,
     addresses: Vec<Address>,
     #[serde(rename = "daemonEndpoints", deserialize_with = "kubelet_port")]
@@ -99,35 +88,34 @@ fn kubelet_port<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<u16
     Ok(u16::deserialize(&Value::deserialize(deserializer)?["kubeletEndpoint"]["Port"]).unwrap_or_default())
 }
 
-/// A volume that is attached to a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct AttachedVolume {
-    /// Its driver and the driver's name for it.
+    /// Unique volume name, built from the driver and the volume handle.
     pub name: String,
 }
 
-/// What pods may use of a node.
+/// A node's resources that are available to pods.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct Allocatable {
-    /// Processors, a quantity.
+    /// A resource quantity, such as `500m`.
     pub cpu: String,
 }
 
 impl Node {
-    /// A condition.
+    /// The condition of the given type.
     pub fn condition(&self, kind: &str) -> Option<&Condition> {
         self.status.conditions.iter().find(|condition| condition.r#type == kind)
     }
 
-    /// Where its kubelet listens.
+    /// The node's internal IP and kubelet port.
     pub fn kubelet_address(&self) -> Option<SocketAddr> {
         let internal = self.status.addresses.iter().find(|address| address.r#type == "InternalIP")?;
         Some(SocketAddr::new(internal.address.parse().ok()?, self.status.kubelet_port))
     }
 
-    /// Whether an operator knows that it is down: it does not answer, and is marked.
+    /// Whether the node is not ready or unreachable, and has the out-of-service taint.
     pub fn is_out_of_service(&self) -> bool {
         let unready = self.condition("Ready").is_none_or(|ready| ready.status != "True");
         (unready || self.condition(crate::failover::CONDITION).is_some())
@@ -139,39 +127,35 @@ impl Node {
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct Lease {
-    /// What all objects have.
     pub metadata: Meta,
-    /// When it was renewed.
     pub spec: LeaseSpec,
 }
 
-/// When a Lease was renewed.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct LeaseSpec {
-    /// The time.
     pub renew_time: Option<Timestamp>,
 }
 
 objects!(Node, Lease);
 
-/// Taint of a node that an operator knows to be down.
+/// Taint with which an operator confirms that a node is shut down.
 pub const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
-/// What is remembered of a node.
+/// Per-node state kept between reconciles.
 struct Known {
     uid: String,
     heartbeat: Heartbeat,
 }
 
-/// What is remembered of nodes.
+/// State shared by the workers.
 #[derive(Default)]
 struct State {
     nodes: Mutex<HashMap<String, Known>>,
     limiter: Mutex<EvictionLimiter>,
 }
 
-/// Begins to look after nodes.
+/// Starts the controller.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("node_lifecycle");
     run::enqueue_changed(&context.nodes, &queue);
@@ -220,7 +204,7 @@ async fn reconcile(context: Arc<Context>, state: Arc<State>, key: ObjectKey) -> 
         );
         return Ok(Some(SOON));
     }
-    // One that has said nothing yet does not take the turn of those that are lost.
+    // A node without a Ready condition must not use up the eviction rate limit.
     let unready = node.condition("Ready").is_some_and(|ready| ready.status != "True");
     let rates = &context.options.eviction_rates;
     let eviction =
@@ -242,7 +226,7 @@ async fn reconcile(context: Arc<Context>, state: Arc<State>, key: ObjectKey) -> 
     Ok(Some(grace_left.map_or(LOOK, |grace_left| grace_left.min(LOOK))))
 }
 
-/// Records that a node has come or gone.
+/// Records an event for a node's registration or removal.
 fn record_event(context: &Context, name: &str, uid: String, reason: &str, words: &str) {
     let node = ObjectReference {
         api_version: NODES.api_version(),
@@ -254,7 +238,7 @@ fn record_event(context: &Context, name: &str, uid: String, reason: &str, words:
     context.recorder.by("node-controller").event(&node, EventType::Normal, reason, format!("Node {name} event: {words}"));
 }
 
-/// A pod whose node is silent is not ready: no Service leads there any more.
+/// Marks a pod on an unreachable node as not ready, which removes it from its Services.
 async fn not_ready(context: &Context, pod: &Pod, now: Timestamp) -> Result<(), Error> {
     let mut conditions = pod.status.conditions.clone();
     for condition in conditions.iter_mut().filter(|condition| condition.r#type == "Ready") {
@@ -276,13 +260,13 @@ mod tests {
     use crate::testing;
 
     #[tokio::test(start_paused = true)]
-    async fn a_node_that_comes_is_told_of() {
+    async fn new_node_gets_registered_event() {
         let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "a"}});
         assert!(testing::records_event(&[start], [node], "Node a event: Registered Node a in Controller").await);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn pods_stay_on_nodes_that_were_given_up_once_no_node_is_ready() {
+    async fn eviction_taints_are_removed_when_no_node_is_ready() {
         let node = |name: &str, taints: Value| {
             let status = json!({"conditions": [{"type": "Ready", "status": "Unknown"}]});
             json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}, "spec": {"taints": taints}, "status": status})

@@ -16,16 +16,16 @@ use super::{
     health::{self, Eviction},
 };
 
-/// How fast nodes are given up, under the names of kube-controller-manager's flags.
+/// Node eviction rate limits, named after kube-controller-manager's flags.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Rates {
-    /// Nodes in a second of a zone that works; none where 0.
+    /// Nodes per second in a healthy zone; 0 disables eviction.
     pub node_eviction_rate: f64,
-    /// The same for a large zone of which much is not ready.
+    /// Nodes per second in a large unhealthy zone.
     pub secondary_node_eviction_rate: f64,
-    /// Part of a zone from which much of it is not ready, from 0 to 1.
+    /// Fraction of not-ready nodes, from 0 to 1, at which a zone is unhealthy.
     pub unhealthy_zone_threshold: f64,
-    /// A zone of more nodes is large.
+    /// A zone with more nodes than this is large.
     pub large_cluster_size_threshold: usize,
 }
 
@@ -40,14 +40,14 @@ impl Default for Rates {
     }
 }
 
-/// Least time between two nodes; `None` where there are none.
+/// Minimum interval between node evictions; `None` if the rate is not positive.
 fn pause(rate: f64) -> Option<SignedDuration> {
     Duration::try_from_secs_f64(1.0 / rate).ok().and_then(|pause| SignedDuration::try_from(pause).ok())
 }
 
-/// Label of a node that says nothing of how its zone is.
+/// Label that excludes a node from its zone's health.
 const EXCLUDED: &str = "node.kubernetes.io/exclude-disruption";
-/// Nodes are counted no more often, however many of them ask.
+/// How long node counts are cached.
 const COUNT: SignedDuration = SignedDuration::from_secs(1);
 
 /// A node's region and zone.
@@ -56,7 +56,7 @@ pub fn zone(node: &Node) -> String {
     format!("{}:{}", label("topology.kubernetes.io/region"), label("topology.kubernetes.io/zone"))
 }
 
-/// How a zone is.
+/// Node counts of a zone.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Zone {
     nodes: usize,
@@ -68,8 +68,8 @@ impl Zone {
         self.unready == self.nodes
     }
 
-    /// Least time between two nodes; `None` where none may be emptied.
-    #[allow(clippy::cast_precision_loss)] // Nobody has 2^52 nodes.
+    /// Minimum interval between node evictions; `None` if eviction is stopped.
+    #[allow(clippy::cast_precision_loss)] // Node counts are far below 2^52.
     fn pace(self, rates: &Rates) -> Option<SignedDuration> {
         let much = self.unready > 2 && self.unready as f64 >= self.nodes as f64 * rates.unhealthy_zone_threshold;
         match (self.is_lost(), much) {
@@ -80,7 +80,7 @@ impl Zone {
     }
 }
 
-/// How nodes were at a time.
+/// A snapshot of node readiness.
 #[derive(Debug, Default)]
 struct Counts {
     at: Timestamp,
@@ -106,18 +106,18 @@ impl Counts {
         counts
     }
 
-    /// Whether they may still be believed where this node is not ready.
+    /// Whether the snapshot is recent and already counts this node as not ready.
     fn hold_for(&self, node: &Node, now: Timestamp) -> bool {
         now.duration_since(self.at).abs() < COUNT && self.unready.contains(&node.metadata.name)
     }
 
-    /// Whether no node at all is ready: then it is rather the network that is broken.
+    /// Whether no node is ready, which suggests a network failure.
     fn are_lost(&self) -> bool {
         !self.zones.is_empty() && self.zones.values().all(|zone| zone.is_lost())
     }
 }
 
-/// When nodes were last given up, by zone, and how they are.
+/// Tracks each zone's health and the time of its last node eviction.
 #[derive(Debug, Default)]
 pub struct EvictionLimiter {
     last: HashMap<String, Timestamp>,
@@ -125,7 +125,7 @@ pub struct EvictionLimiter {
 }
 
 impl EvictionLimiter {
-    /// Whether pods are driven away from a node that is not ready. Once no node is, they stay on those that were given up before, too.
+    /// Decides whether to evict the pods of a node that is not ready. If no node is ready, evictions in progress stop too.
     pub fn eviction(&mut self, rates: &Rates, node: &Node, all: impl FnOnce() -> Vec<Arc<Node>>, now: Timestamp) -> Eviction {
         if !self.counts.hold_for(node, now) {
             self.count(&all(), &HashSet::new(), now);
@@ -139,12 +139,12 @@ impl EvictionLimiter {
         }
     }
 
-    /// Counts `nodes` for [`Self::permit`]. The `silent` ones count as not ready, whatever their conditions say.
+    /// Counts `nodes` for [`Self::permit`]. The `silent` ones count as not ready, regardless of their conditions.
     pub fn count(&mut self, nodes: &[Arc<Node>], silent: &HashSet<String>, now: Timestamp) {
         self.counts = Counts::of(nodes, silent, now);
     }
 
-    /// Whether another node of that zone may be given up now.
+    /// Returns whether the rate limit of the node's zone allows an eviction, and records it if so.
     pub fn permit(&mut self, rates: &Rates, node: &Node, now: Timestamp) -> bool {
         let name = zone(node);
         let Some(pace) = self.counts.zones.get(&name).copied().unwrap_or_default().pace(rates) else { return false };
@@ -177,13 +177,13 @@ mod tests {
         Timestamp::from_second(second).unwrap()
     }
 
-    /// What becomes of the last of these nodes.
+    /// The decision for the last of `nodes`.
     fn eviction(limiter: &mut EvictionLimiter, nodes: &[Arc<Node>], second: i64) -> Eviction {
         limiter.eviction(&Rates::default(), nodes.last().unwrap(), || nodes.to_vec(), at(second))
     }
 
     #[test]
-    fn one_after_another() {
+    fn eviction_rate_depends_on_zone_health_and_size() {
         let one = |nodes: &[Arc<Node>]| eviction(&mut EvictionLimiter::default(), nodes, 9);
         let mut limiter = EvictionLimiter::default();
         let some = nodes("a", 3, 2);
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_goes_once_no_node_is_ready() {
+    fn eviction_stops_when_no_node_is_ready() {
         let mut limiter = EvictionLimiter::default();
         assert_eq!(eviction(&mut limiter, &nodes("a", 1, 1), 9), Eviction::Begins);
         let both = nodes("a", 0, 2);

@@ -32,66 +32,52 @@ context!(Context reads service_cidrs, ip_addresses, services);
 const FINALIZER: &str = "networking.k8s.io/service-cidr-finalizer";
 const MANAGED_BY: &str = "ipaddress.kubernetes.io/managed-by";
 const ALLOCATOR: &str = "ipallocator.k8s.io";
-/// How soon a network that addresses hold is looked at again.
+/// Requeue delay for a terminating ServiceCIDR whose addresses are in use.
 const AGAIN: Duration = Duration::from_secs(5);
-/// For how long a network stays that is to go: servers that have not heard of it yet give out its addresses still.
+/// How long a deleted ServiceCIDR is kept. API servers that have not observed the deletion may still allocate from it.
 const GRACE: Duration = Duration::from_secs(10);
 
-/// A ServiceCIDR.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct ServiceCidr {
-    /// What all objects have.
     pub metadata: Meta,
-    /// What was asked for.
     pub spec: ServiceCidrSpec,
-    /// What is.
     pub status: Value,
 }
 
-/// What was asked for of a ServiceCIDR.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct ServiceCidrSpec {
-    /// Networks, one of each family at most.
+    /// At most one per IP family.
     pub cidrs: Vec<String>,
 }
 
-/// An IPAddress.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct IpAddress {
-    /// What all objects have.
     pub metadata: Meta,
-    /// Who has it.
     pub spec: IpAddressSpec,
 }
 
-/// Who has an address.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct IpAddressSpec {
-    /// The object.
     pub parent_ref: Parent,
 }
 
-/// The object that has an address.
+/// The object that an address is allocated to.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct Parent {
-    /// Group.
     pub group: String,
-    /// Resource.
     pub resource: String,
-    /// Namespace.
     pub namespace: String,
-    /// Name.
     pub name: String,
 }
 
 objects!(ServiceCidr, IpAddress);
 
-/// Whether a Service may have an address of a network: any but the network's own and, in version 4, that of all.
+/// Whether an address is allocatable in a CIDR. The network address and the IPv4 broadcast address are not.
 fn contains(network: &str, address: IpAddr) -> bool {
     let Some((base, length)) = network.split_once('/') else { return false };
     let (Ok(base), Ok(length)) = (base.parse::<IpAddr>(), length.parse::<u32>()) else { return false };
@@ -105,7 +91,7 @@ fn contains(network: &str, address: IpAddr) -> bool {
     !is_reserved && base.is_ipv4() == address.is_ipv4() && bits(base) & mask == bits(address) & mask
 }
 
-/// Whether a network may go: no Service has an address of it, but for those that another network has too.
+/// Whether a ServiceCIDR can be removed: every Service IP in it is also covered by another ServiceCIDR.
 fn is_free(cidr: &ServiceCidr, others: &[Arc<ServiceCidr>], addresses: &[Arc<IpAddress>]) -> bool {
     let has = |cidr: &ServiceCidr, address: IpAddr| cidr.spec.cidrs.iter().any(|network| contains(network, address));
     let alive = |other: &&Arc<ServiceCidr>| !other.metadata.is_deleted() && other.metadata.uid != cidr.metadata.uid;
@@ -114,13 +100,13 @@ fn is_free(cidr: &ServiceCidr, others: &[Arc<ServiceCidr>], addresses: &[Arc<IpA
     !used.any(|address| has(cidr, address) && !others.iter().filter(alive).any(|other| has(other, address)))
 }
 
-/// How much longer a network stays that was to go that long ago.
+/// The remaining grace period, given the time since deletion.
 fn left(passed: SignedDuration) -> Option<Duration> {
     let passed = Duration::try_from(passed).unwrap_or_default();
     GRACE.checked_sub(passed).filter(|left| !left.is_zero())
 }
 
-/// Begins to tend networks and addresses.
+/// Starts the controller and the repair loop.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("service_cidrs");
     run::enqueue_changed(&context.service_cidrs, &queue);
@@ -164,7 +150,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         return Ok(Some(AGAIN));
     }
     if !has {
-        // Its change brings it here again.
+        // The update triggers another reconcile.
         patch([own, vec![FINALIZER]].concat()).await?;
         return Ok(None);
     }
@@ -193,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn networks_contain_their_addresses() {
+    fn cidr_contains_only_addresses_in_its_range() {
         for (network, address, wanted) in [
             ("10.96.0.0/16", "10.96.255.1", true),
             ("10.96.0.0/16", "10.97.0.1", false),
@@ -208,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_network_stays_while_only_it_has_an_address_in_use() {
+    fn service_cidr_is_kept_while_it_alone_covers_an_allocated_ip() {
         let going = cidr("a", &["10.96.0.0/16"], true);
         let used = [address("10.96.0.1", "s")];
         assert!(!is_free(&going, &[Arc::clone(&going)], &used));
@@ -221,14 +207,14 @@ mod tests {
     }
 
     #[test]
-    fn a_network_outlives_the_news_of_its_end() {
+    fn deleted_service_cidr_is_kept_for_the_grace_period() {
         for (passed, wanted) in [(-3, Some(10)), (0, Some(10)), (4, Some(6)), (10, None), (60, None)] {
             assert_eq!(left(SignedDuration::from_secs(passed)), wanted.map(Duration::from_secs), "{passed}");
         }
     }
 
     #[test]
-    fn a_smaller_network_does_not_take_over_the_addresses_at_its_ends() {
+    fn smaller_cidr_does_not_cover_its_network_or_broadcast_address() {
         let going = cidr("a", &["10.96.0.0/16", "fd00::/64"], true);
         let all = [Arc::clone(&going), cidr("b", &["10.96.1.0/24", "fd00::1:0/112"], false)];
         for (used, wanted) in

@@ -22,36 +22,35 @@ use super::{ALLOCATOR, IpAddress, MANAGED_BY, ServiceCidr, contains};
 use crate::{endpoint_slice::Service, model::Meta, pod_control::reference, run::gone, service_cidrs::Context};
 
 const FAMILY: &str = "ipaddress.kubernetes.io/ip-family";
-/// How often they are compared.
+/// Interval between repair passes.
 const PERIOD: Duration = Duration::from_secs(30);
-/// A Service and its address become known one after the other: younger objects are let be.
+/// Younger objects are skipped, because a Service and its IPAddress reach the caches at different times.
 const YOUNG_SECONDS: i64 = 10;
-/// An address without a Service may be that of a request that another kind of server still works on.
+/// Grace period for an IPAddress without a Service. Another API server implementation may still be creating the Service.
 const ORPHAN_SECONDS: i64 = 60;
 
-/// What is done about a difference.
+/// The action that fixes an inconsistency.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Repair {
-    /// Its owner has to.
+    /// Only the user can fix it.
     Nothing,
-    /// The address is made.
+    /// Create the IPAddress.
     Create,
-    /// It is removed, with this UID, and made anew.
+    /// Delete the IPAddress with this UID and create it again.
     Recreate(String),
-    /// It is removed, with this UID.
+    /// Delete the IPAddress with this UID.
     Delete(String),
 }
 
-/// One difference.
+/// An inconsistency between a Service and an IPAddress.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Finding {
-    /// The address.
     address: String,
-    /// Namespace and name of the Service that it is or will be of.
+    /// Namespace and name of the Service that the address refers to, or should.
     service: (String, String),
-    /// Who is told.
+    /// The object that the event is recorded on.
     about: ObjectReference,
-    /// Reason and words; none where nobody needs to know.
+    /// Reason and message; `None` to repair without an event.
     event: Option<(&'static str, String)>,
     act: Repair,
 }
@@ -64,17 +63,16 @@ fn seconds(meta: &Meta, now: Timestamp) -> i64 {
     meta.creation_timestamp.map_or(i64::MAX, |made| now.as_second() - made.as_second())
 }
 
-/// What the picture is. There may be tens of thousands of each kind, so they are found without a search.
+/// An indexed snapshot of the caches. There may be tens of thousands of objects, too many for linear searches.
 struct Snapshot<'a> {
     services: &'a [Arc<Service>],
     addresses: &'a [Arc<IpAddress>],
     networks: &'a [Arc<ServiceCidr>],
     now: Timestamp,
-    /// Objects of addresses by their names.
     by_name: HashMap<&'a str, &'a IpAddress>,
-    /// Addresses of each Service, by its namespace and name.
+    /// Cluster IPs by Service namespace and name.
     by_service: HashMap<(&'a str, &'a str), Vec<IpAddr>>,
-    /// Addresses of all Services, however these write them.
+    /// All cluster IPs, parsed so that different spellings compare equal.
     in_use: HashSet<IpAddr>,
 }
 
@@ -101,7 +99,7 @@ impl<'a> Snapshot<'a> {
         of_services.chain(self.addresses.iter().filter_map(|address| self.of_address(address))).collect()
     }
 
-    /// What is wrong with an address of a Service.
+    /// Checks one cluster IP of a Service.
     fn of_service(&self, service: &Service, address: &str) -> Option<Finding> {
         let meta = &service.metadata;
         let parsed: IpAddr = address.parse().ok()?;
@@ -148,14 +146,14 @@ impl<'a> Snapshot<'a> {
         if labelled { None } else { finding(None, recreate()) }
     }
 
-    /// What is wrong with an address of ours that no Service has.
+    /// Checks for an allocator-managed IPAddress that no Service uses.
     fn of_address(&self, address: &IpAddress) -> Option<Finding> {
         let (meta, parent) = (&address.metadata, &address.spec.parent_ref);
         if meta.label(MANAGED_BY) != ALLOCATOR {
             return None;
         }
         if meta.name.parse().is_ok_and(|address| self.in_use.contains(&address)) {
-            // Whether it is of the right one is seen from there.
+            // `of_service` checks that it refers to the right Service.
             return None;
         }
         let (name, age) = (&meta.name, seconds(meta, self.now));
@@ -180,7 +178,7 @@ impl<'a> Snapshot<'a> {
     }
 }
 
-/// Compares again and again.
+/// Runs a repair pass every `PERIOD`. Never returns.
 pub async fn run(context: Arc<Context>) {
     loop {
         tokio::time::sleep(PERIOD).await;
@@ -260,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn each_service_has_its_address_and_no_address_is_nobodys() {
+    fn missing_wrong_and_leaked_ip_addresses_are_repaired() {
         let services = [service("a", "10.96.0.5"), service("b", "10.96.0.6"), service("headless", "None")];
         assert_eq!(found(&services, &[address("10.96.0.5", "a"), address("10.96.0.6", "b")]), []);
         let missing = ("10.96.0.6".to_owned(), "ClusterIPNotAllocated", Repair::Create);
@@ -275,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn both_families_have_their_objects() {
+    fn dual_stack_service_needs_an_ip_address_per_family() {
         let dual = [service("a", "10.96.0.5,fd00:0::5")];
         assert_eq!(found(&dual, &[address("10.96.0.5", "a"), address("fd00::5", "a")]), []);
         let missing = ("fd00::5".to_owned(), "ClusterIPNotAllocated", Repair::Create);
@@ -285,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn what_only_its_owner_can_mend_is_told() {
+    fn duplicate_and_out_of_range_cluster_ips_are_only_reported() {
         let twice = [service("a", "10.96.0.5"), service("b", "10.96.0.5"), service("far", "10.97.0.1")];
         let event = [
             ("10.96.0.5".to_owned(), "ClusterIPAlreadyAllocated", Repair::Nothing),
@@ -295,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_was_changed_is_made_anew() {
+    fn modified_ip_address_is_recreated_or_deleted() {
         let mut bare = IpAddress::clone(&address("10.96.0.5", "a"));
         bare.metadata.labels.clear();
         let anew = ("10.96.0.5".to_owned(), "", Repair::Recreate("10.96.0.5".to_owned()));
@@ -306,7 +304,7 @@ mod tests {
         assert_eq!(found(&[], &[Arc::new(moved)]), [gone]);
     }
     #[test]
-    fn twenty_thousand_services_are_compared_at_once() {
+    fn repair_scales_to_twenty_thousand_services() {
         let address_of = |number: u32| std::net::Ipv4Addr::from(0x0a60_0000 + number).to_string();
         let services: Vec<_> = (1..20_001).map(|number| service(&number.to_string(), &address_of(number))).collect();
         let addresses: Vec<_> = (1..20_001).map(|number| address(&address_of(number), &number.to_string())).collect();

@@ -11,7 +11,7 @@ use crate::{
     volume::Claim,
 };
 
-/// How to find a claim by its name.
+/// Looks up a PVC by name.
 pub type Claims<'a> = &'a (dyn Fn(&str) -> Option<Arc<Claim>> + Sync);
 
 /// Names of the claims of an ordinal, each with the name of its template.
@@ -22,7 +22,7 @@ pub fn names(set: &StatefulSet, number: i64) -> impl Iterator<Item = (String, &s
         .map(move |template| (format!("{template}-{}-{number}", set.metadata.name), template))
 }
 
-/// Claims of an ordinal, whole.
+/// Names and manifests of an ordinal's PVCs.
 pub fn bodies(set: &StatefulSet, number: i64) -> Vec<(String, Value)> {
     let selected = set.spec.selector.as_ref().map(|selector| &selector.match_labels);
     let body = |(template, (name, _)): (&Value, (String, &str))| {
@@ -37,7 +37,7 @@ pub fn bodies(set: &StatefulSet, number: i64) -> Vec<(String, Value)> {
     set.spec.volume_claim_templates.iter().zip(names(set, number)).map(body).collect()
 }
 
-/// Makes a pod's volumes those of its claims; others of the same names give way.
+/// Adds a volume for each PVC to the pod, replacing volumes with the same name.
 pub fn mount(set: &StatefulSet, number: i64, pod: &mut Value) {
     let own: Vec<_> = names(set, number).collect();
     let volumes = pod["spec"]["volumes"].as_array().into_iter().flatten();
@@ -50,26 +50,25 @@ pub fn mount(set: &StatefulSet, number: i64, pod: &mut Value) {
     }
 }
 
-/// Whether a claim is yet to be made.
+/// Whether any of an ordinal's PVCs does not exist.
 pub fn are_missing(set: &StatefulSet, number: i64, claims: Claims<'_>) -> bool {
     names(set, number).any(|(name, _)| claims(&name).is_none())
 }
 
-/// A claim that is on its way out and holds up a new pod.
+/// A PVC whose pending deletion blocks the creation of a pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Obstacle {
-    /// It goes with an earlier pod of the same name.
+    /// Owned by an earlier pod with the same name, so it will be garbage-collected.
     Stale,
-    /// It is being deleted.
+    /// Terminating.
     Leaving {
-        /// Its name.
         claim: String,
-        /// For so many seconds.
+        /// Time since the deletion timestamp.
         seconds: i64,
     },
 }
 
-/// What holds up the pod of an ordinal.
+/// Finds a PVC that blocks creating the pod of an ordinal.
 pub fn obstacle(set: &StatefulSet, number: i64, claims: Claims<'_>, now: Timestamp) -> Option<Obstacle> {
     let pod = format!("{}-{number}", set.metadata.name);
     let of_a_pod = |owner: &OwnerReference| owner.kind == "Pod" && owner.name == pod;
@@ -85,7 +84,7 @@ pub fn obstacle(set: &StatefulSet, number: i64, claims: Claims<'_>, now: Timesta
     })
 }
 
-/// Whether a claim of a pod goes with somebody else than the set's policy says.
+/// Whether any of a pod's PVCs has owners that do not match the retention policy.
 pub fn is_wrong(set: &StatefulSet, pod: &Pod, number: i64, claims: Claims<'_>) -> bool {
     names(set, number).filter_map(|(name, _)| claims(&name)).any(|claim| owners(set, pod, &claim.metadata).is_some())
 }
@@ -105,7 +104,7 @@ fn controller(meta: &Meta, api_version: &str, kind: &str) -> OwnerReference {
     }
 }
 
-/// Whether a claim that is to go with a set or pod is somebody else's, or that of an earlier set or pod of the same name.
+/// Whether a PVC under a `Delete` policy has another controller, or is owned by an earlier set or pod with the same name.
 pub fn has_other_controller(set: &StatefulSet, pod: &Pod, claim: &Meta) -> bool {
     let is_other = |owner: &OwnerReference| {
         let own = [("StatefulSet", &set.metadata), ("Pod", &pod.metadata)];
@@ -116,14 +115,14 @@ pub fn has_other_controller(set: &StatefulSet, pod: &Pod, claim: &Meta) -> bool 
         && claim.owner_references.iter().any(is_other)
 }
 
-/// The owners that a claim ought to have; `None` where it has them, or where it is not ours to say.
+/// A PVC's desired owner references; `None` if they are already correct or must be left alone.
 pub fn owners(set: &StatefulSet, pod: &Pod, claim: &Meta) -> Option<Vec<OwnerReference>> {
     let (set_meta, pod_meta) = (&set.metadata, &pod.metadata);
     let ours = |owner: &OwnerReference| is_like(owner, "StatefulSet", set_meta) || is_like(owner, "Pod", pod_meta);
     let (own, mut others): (Vec<_>, Vec<_>) = claim.owner_references.iter().cloned().partition(ours);
     let stale = |owner: &OwnerReference| owner.uid != set_meta.uid && owner.uid != pod_meta.uid;
     if own.iter().any(stale) {
-        // It belongs to an earlier set or pod of the same name and goes with that.
+        // It belongs to an earlier set or pod with the same name, and is garbage-collected with it.
         return None;
     }
     let (deleted, scaled) = (set.spec.retention("whenDeleted") == "Delete", set.spec.retention("whenScaled") == "Delete");

@@ -37,43 +37,32 @@ const HASH_LABEL: &str = "controller.kubernetes.io/hash";
 /// Label of a pod's ordinal.
 const POD_INDEX: &str = "apps.kubernetes.io/pod-index";
 
-/// A StatefulSet.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct StatefulSet {
-    /// What all objects have.
     pub metadata: Meta,
-    /// What was asked for.
     pub spec: StatefulSetSpec,
-    /// What is.
     pub status: Value,
 }
 
-/// What was asked for of a StatefulSet.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct StatefulSetSpec {
-    /// Number of pods.
     pub replicas: i64,
-    /// Which pods; none where absent.
+    /// An absent selector matches no pods.
     pub selector: Option<Selector>,
-    /// What a pod is made from.
     pub template: Value,
-    /// What its claims are made from.
     pub volume_claim_templates: Vec<Value>,
-    /// Service that gives the pods their names.
+    /// The headless Service that provides the pods' DNS names.
     pub service_name: String,
     /// `OrderedReady` or `Parallel`.
     pub pod_management_policy: String,
-    /// How a new template replaces the old one.
     pub update_strategy: Value,
-    /// Old revisions that are kept.
+    /// Number of old revisions to keep; 10 if absent.
     pub revision_history_limit: Option<i64>,
     /// Seconds until a ready pod counts as available.
     pub min_ready_seconds: i64,
-    /// What becomes of claims.
     pub persistent_volume_claim_retention_policy: Value,
-    /// Where numbers begin.
     pub ordinals: Value,
 }
 
@@ -83,7 +72,7 @@ impl StatefulSetSpec {
         self.ordinals["start"].as_i64().unwrap_or(0)
     }
 
-    /// Whether an ordinal is one of those that are wanted.
+    /// Whether an ordinal is in the desired range.
     pub fn has(&self, number: i64) -> bool {
         (self.start()..self.start() + self.replicas).contains(&number)
     }
@@ -96,7 +85,7 @@ impl StatefulSetSpec {
 
 objects!(StatefulSet);
 
-/// Begins to look after StatefulSets.
+/// Starts the controller.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("statefulset");
     run::enqueue_changed(&context.stateful_sets, &queue);
@@ -154,7 +143,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     Ok(plan.again)
 }
 
-/// Writes the status that the pods amount to, and returns it.
+/// Computes the status from the pods, writes it if it changed, and returns it.
 async fn report(context: &Context, set: &StatefulSet, names: (&str, &str), collisions: i64) -> Result<Value, Error> {
     let meta = &set.metadata;
     let pods = indexers::owned(&context.pods, meta);
@@ -200,7 +189,7 @@ async fn step(context: &Context, set: &StatefulSet, owner: Owner<'_>, history: &
         }
         Action::Repair(pod) => {
             let repaired = repair(context, set, owner, &pod).await;
-            // Of pods that are on their way out only the claims are put right.
+            // No event for pods that are being scaled down: they are repaired only for their PVCs' owners.
             if plan::ordinal(&set.metadata.name, &pod.metadata.name).is_some_and(|number| set.spec.has(number)) {
                 let failure = repaired.as_ref().err().map(|error| error as &dyn Display);
                 record_event(context, owner, "Update", &format!("Pod {}", pod.metadata.name), failure);
@@ -210,7 +199,7 @@ async fn step(context: &Context, set: &StatefulSet, owner: Owner<'_>, history: &
     }
 }
 
-/// The pod of an ordinal, whole.
+/// Builds the pod of an ordinal.
 fn body(set: &StatefulSet, owner: Owner<'_>, number: i64, revision: &str, template: &Value) -> Value {
     let name = format!("{}-{number}", set.metadata.name);
     let mut pod = from_template(template, owner);
@@ -311,7 +300,7 @@ async fn ensure_claims(context: &Context, set: &StatefulSet, owner: Owner<'_>, n
     Ok(())
 }
 
-/// Puts a pod's labels and the owners of its claims right.
+/// Fixes a pod's identity labels and the owner references of its PVCs.
 async fn repair(context: &Context, set: &StatefulSet, owner: Owner<'_>, pod: &Pod) -> Result<(), Error> {
     let (client, meta) = (context.client(), &pod.metadata);
     let Some(number) = plan::ordinal(&set.metadata.name, &meta.name) else { return Ok(()) };
@@ -330,7 +319,7 @@ async fn repair(context: &Context, set: &StatefulSet, owner: Owner<'_>, pod: &Po
             owner.record_event(context, EventType::Warning, "ConflictingController", message);
         }
         let Some(owners) = claims::owners(set, pod, &claim.metadata) else { continue };
-        // A claim that a deleted set has just orphaned would go with it after all.
+        // Do not re-adopt a PVC that a deleted set has just orphaned: it would be garbage-collected.
         let is_orphan = claim.metadata.controller().is_none();
         if is_orphan && owners.iter().any(|one| one.uid == set.metadata.uid) && !owner.is_live(context).await? {
             return Ok(());
@@ -338,7 +327,7 @@ async fn repair(context: &Context, set: &StatefulSet, owner: Owner<'_>, pod: &Po
         let version = &claim.metadata.resource_version;
         let patch = Patch::Merge(json!({ "metadata": { "resourceVersion": version, "ownerReferences": owners } }));
         gone(client.patch::<Value>(PERSISTENT_VOLUME_CLAIMS, &meta.namespace, &name, None, patch).await.map(drop))?;
-        // Else the next look would not know whom the claim goes with.
+        // Wait for the cache, or the next reconcile would see stale owners.
         seen(|| context.claims.get(&meta.namespace, &name).is_none_or(|now| now.metadata.resource_version != *version)).await;
     }
     Ok(())

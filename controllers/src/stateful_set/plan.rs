@@ -21,54 +21,51 @@ use crate::{
 /// Label that names a pod.
 pub const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
 
-/// One step.
+/// One step of a plan.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action {
-    /// The pod of an ordinal comes, its claims first, from the template of a revision.
+    /// Create the PVCs of this ordinal, then its pod from the template of this revision.
     Create(i64, String),
-    /// A pod goes.
     Delete(Arc<Pod>),
-    /// Claims that a pod waits for are made.
+    /// Create the missing PVCs of a pending pod.
     Claims(Arc<Pod>),
-    /// The pod of an ordinal has to wait until this claim is gone, which the set's owner is told.
+    /// Record an event that the pod of this ordinal is blocked by this terminating PVC.
     Wait(i64, String),
-    /// A pod's name label, or the owners of its claims, are put right.
+    /// Fix a pod's name label or the owner references of its PVCs.
     Repair(Arc<Pod>),
 }
 
-/// What to do, in this order.
+/// The actions of one sync.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Plan {
-    /// The steps.
+    /// In execution order.
     pub actions: Vec<Action>,
-    /// When to look again without news.
+    /// Requeue delay.
     pub again: Option<Duration>,
 }
 
-/// What the decisions are about.
+/// The observed state that a plan is computed from.
 pub struct Observed<'a> {
-    /// The set.
     pub set: &'a StatefulSet,
-    /// Its pods.
+    /// The pods that the set owns.
     pub pods: &'a [Arc<Pod>],
-    /// Name of the revision that pods come from.
+    /// Name of the revision that a rollout starts from.
     pub current: &'a str,
-    /// Name of the revision that they go to.
+    /// Name of the revision being rolled out.
     pub update: &'a str,
-    /// The claims of the namespace.
+    /// Looks up PVCs in the set's namespace.
     pub claims: claims::Claims<'a>,
-    /// The time.
     pub now: Timestamp,
 }
 
-/// The ordinal in the name of a set's pod; `None` for one that is not its pod.
+/// Parses the ordinal from a pod name; `None` unless the name is `<set>-<ordinal>`.
 pub fn ordinal(set: &str, pod: &str) -> Option<i64> {
     let digits = pod.strip_prefix(set)?.strip_prefix('-')?;
     let sound = digits.bytes().all(|digit| digit.is_ascii_digit()) && (digits == "0" || !digits.starts_with('0'));
     if sound { digits.parse().ok() } else { None }
 }
 
-/// How a pod is, in the words of the plan.
+/// Whether a pod is terminating, and whether it is available.
 struct Health {
     ending: bool,
     available: bool,
@@ -89,7 +86,7 @@ impl Observed<'_> {
         })
     }
 
-    /// The revision that a pod which does not exist is made from.
+    /// The revision from which to create a missing pod.
     fn revision_of(&self, ordinal: i64) -> &str {
         let spec = &self.set.spec;
         let rolling = &spec.update_strategy["rollingUpdate"];
@@ -104,7 +101,7 @@ impl Observed<'_> {
     }
 }
 
-/// Decides.
+/// Plans one sync.
 pub fn plan(seen: &Observed<'_>) -> Plan {
     let set = seen.set;
     let mut plan = Plan::default();
@@ -115,7 +112,7 @@ pub fn plan(seen: &Observed<'_>) -> Plan {
     let numbered = |pod: &Arc<Pod>| Some((ordinal(&set.metadata.name, &pod.metadata.name)?, Arc::clone(pod)));
     let (kept, condemned): (BTreeMap<_, _>, BTreeMap<_, _>) =
         seen.pods.iter().filter_map(numbered).partition(|(number, _)| range.contains(number));
-    // There may be billions of replicas: those that are there count, and as many vacant places as are filled at once.
+    // `replicas` may be in the billions, so consider only the existing pods and one burst of missing ordinals.
     let vacant: Vec<i64> = range.filter(|number| !kept.contains_key(number)).take(BURST_MAX).collect();
     let mut wanted: BTreeMap<i64, Option<Arc<Pod>>> = kept.into_iter().map(|(number, pod)| (number, Some(pod))).collect();
     // An update has to see every missing pod above the one that it replaces.
@@ -140,14 +137,14 @@ pub fn plan(seen: &Observed<'_>) -> Plan {
     plan
 }
 
-/// Sees to one ordinal; says whether those above it have to wait, if pods are managed in order.
+/// Plans the actions for one ordinal. Returns whether higher ordinals must wait under `OrderedReady`.
 fn keep(seen: &Observed<'_>, plan: &mut Plan, number: i64, pod: Option<&Arc<Pod>>) -> bool {
     let Some(pod) = pod else {
         let obstacle = claims::obstacle(seen.set, number, seen.claims, seen.now);
         plan.again = sooner(plan.again, obstacle.is_some().then_some(Duration::from_secs(1)));
         match obstacle {
             None => plan.actions.push(Action::Create(number, seen.revision_of(number).to_owned())),
-            // Told less and less often.
+            // Record the event at exponentially growing intervals.
             Some(Obstacle::Leaving { claim, seconds }) if seconds.count_ones() == 1 => {
                 plan.actions.push(Action::Wait(number, claim));
             }
@@ -176,7 +173,7 @@ fn keep(seen: &Observed<'_>, plan: &mut Plan, number: i64, pod: Option<&Arc<Pod>
     !is_well
 }
 
-/// Takes away what is beyond the replicas, the highest first; says whether there was anything.
+/// Deletes pods outside the ordinal range, highest first. Returns whether an ordered set must wait for them.
 fn reduce(
     seen: &Observed<'_>,
     plan: &mut Plan,
@@ -232,18 +229,18 @@ fn update(seen: &Observed<'_>, plan: &mut Plan, wanted: &BTreeMap<i64, Option<Ar
     }
 }
 
-/// The steps in groups that are taken at the same time, each only if all before it went well.
+/// Groups actions into concurrent batches. A batch runs only if all earlier ones succeeded.
 pub fn batches(actions: Vec<Action>, parallel: bool) -> Vec<Vec<Action>> {
     let (mut all, mut size) = (Vec::<Vec<Action>>::new(), 1_usize);
     for action in actions {
-        // A pod takes along the claims that name it, so it goes only after they were put right.
+        // Deleting a pod garbage-collects the PVCs that it owns, so their owners must be fixed first.
         let waits =
             |batch: &[Action]| matches!(action, Action::Delete(_)) && batch.iter().any(|one| matches!(one, Action::Repair(_)));
         if let Some(batch) = all.last_mut().filter(|batch| batch.len() < size && !waits(batch.as_slice())) {
             batch.push(action);
             continue;
         }
-        // A mistake that concerns all of them, such as a quota that is used up, is not made for each.
+        // Slow start, so that an error that affects every pod, such as an exhausted quota, is not repeated for each.
         if parallel && !all.is_empty() {
             size = BURST_MAX.min(size * 2);
         }

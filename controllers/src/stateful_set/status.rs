@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::StatefulSet;
 use crate::{model::Pod, revisions::REVISION_HASH};
 
-/// The status that the pods amount to.
+/// Computes the status from the set's pods.
 pub fn status<'a>(
     set: &StatefulSet,
     pods: impl Iterator<Item = &'a Pod>,

@@ -62,7 +62,7 @@ fn decide_with(set: &StatefulSet, existing: &str, claims: claims::Claims<'_>) ->
 }
 
 #[test]
-fn pods_come_and_go_in_order_and_halt_when_one_is_ill() {
+fn ordered_scaling_halts_at_an_unhealthy_pod() {
     let cases = [
         (3, "", "+0:b"),
         (3, "0:b", ""),
@@ -91,7 +91,7 @@ fn parallel_sets_do_not_wait() {
         (3, "0:b 1:b!", "-1 +2:b"),
         (1, "0:b 1:b 2:b-", "-1"),
         (0, "0:b 1:b", "-1 -0"),
-        // What is ill and old already is no reason to keep it.
+        // An outdated pod is replaced even if it is unhealthy.
         (1, "0:a", "-0"),
         (1, "0:a-", ""),
         (1, "0:a!", "-0"),
@@ -104,7 +104,7 @@ fn parallel_sets_do_not_wait() {
 }
 
 #[test]
-fn claims_of_ill_pods_go_with_whom_the_policy_says_where_nobody_waits() {
+fn claim_owners_of_unhealthy_pods_are_repaired_only_in_parallel_sets() {
     let set = |management: &str| {
         let policy = json!({"whenDeleted": "Delete", "whenScaled": "Retain"});
         let templates = json!([{"metadata": {"name": "data"}, "spec": {}}]);
@@ -122,7 +122,7 @@ fn claims_of_ill_pods_go_with_whom_the_policy_says_where_nobody_waits() {
 }
 
 #[test]
-fn billions_of_replicas_come_bit_by_bit() {
+fn huge_replica_count_is_created_in_bursts() {
     assert_eq!(decide(&set(2_000_000_000, json!({})), "0:b+"), "+1:b");
     let parallel = decide(&set(2_000_000_000, json!({"podManagementPolicy": "Parallel"})), "0:b+ 1999999999:a+");
     assert_eq!(parallel.split(' ').count(), crate::pod_control::BURST_MAX);
@@ -160,7 +160,7 @@ fn parallel_update_waits_only_for_higher_ordinals() {
 }
 
 #[test]
-fn old_pods_that_are_ill_count_against_those_that_are_well() {
+fn unhealthy_outdated_pods_count_towards_max_unavailable() {
     let strategy = json!({"type": "RollingUpdate", "rollingUpdate": {"maxUnavailable": 2}});
     let set = set(4, json!({"podManagementPolicy": "Parallel", "updateStrategy": strategy}));
     let cases =
@@ -171,7 +171,7 @@ fn old_pods_that_are_ill_count_against_those_that_are_well() {
 }
 
 #[test]
-fn numbers_may_begin_elsewhere_and_strangers_are_left_alone() {
+fn start_ordinal_applies_and_foreign_pod_names_have_no_ordinal() {
     assert_eq!(decide(&set(2, json!({"ordinals": {"start": 5}})), "5:b+"), "+6:b");
     assert_eq!(ordinal("web", "web-10"), Some(10));
     for stranger in ["web-01", "web-x", "web", "other-1", "web-1-2"] {
@@ -180,7 +180,7 @@ fn numbers_may_begin_elsewhere_and_strangers_are_left_alone() {
 }
 
 #[test]
-fn claims_go_with_whom_the_policy_says() {
+fn claim_owners_match_retention_policy() {
     let template = json!([{"metadata": {"name": "data"}, "spec": {"accessModes": ["ReadWriteOnce"]}}]);
     let policy = |deleted: &str, scaled: &str| {
         let policy = json!({"whenDeleted": deleted, "whenScaled": scaled});
@@ -219,7 +219,7 @@ fn claims_go_with_whom_the_policy_says() {
 }
 
 #[test]
-fn a_claim_that_is_being_deleted_holds_up_its_pod_and_that_is_told_now_and_then() {
+fn terminating_claim_blocks_its_pod_and_events_back_off() {
     let set = set(1, json!({"volumeClaimTemplates": [{"metadata": {"name": "data"}, "spec": {}}]}));
     let told = |second: &str| {
         let claim = json!({"metadata": {"name": "data-web-0", "deletionTimestamp": format!("2026-01-01T00:00:{second}Z")}});
@@ -233,7 +233,7 @@ fn a_claim_that_is_being_deleted_holds_up_its_pod_and_that_is_told_now_and_then(
 }
 
 #[test]
-fn a_pod_is_named_numbered_and_has_its_claims() {
+fn pod_gets_stable_identity_and_claim_volumes() {
     let set = set(1, json!({"serviceName": "svc", "volumeClaimTemplates": [{"metadata": {"name": "data"}, "spec": {}}]}));
     let owner = Owner { key: STATEFUL_SETS, meta: &set.metadata };
     let template =
@@ -270,7 +270,7 @@ fn a_complete_update_becomes_the_current_revision() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pod_says_by_what_its_name_was_made() {
+async fn created_pod_has_generate_name() {
     let template = json!({"metadata": {"labels": {"app": "web"}}, "spec": {"containers": [{"name": "a", "image": "i"}]}});
     let spec = json!({"replicas": 1, "selector": {"matchLabels": {"app": "web"}}, "template": template});
     let set =
@@ -279,7 +279,7 @@ async fn a_pod_says_by_what_its_name_was_made() {
     crate::testing::work_until_changed(&[super::start], [set], [], ("v1/pods", "n/web-0"), is_made).await;
 }
 
-/// A set whose pods are all managed at the same time, as the API has it.
+/// The manifest of a set with `Parallel` pod management.
 fn parallel(replicas: i64) -> Value {
     json!({
         "apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": {"name": "web", "namespace": "n", "uid": "set"},
@@ -293,7 +293,7 @@ fn parallel(replicas: i64) -> Value {
 }
 
 #[tokio::test(start_paused = true)]
-async fn pods_that_a_quota_refuses_are_not_tried_by_the_hundred() {
+async fn slow_start_limits_creates_rejected_by_quota() {
     let path = "/api/v1/namespaces/n/pods";
     let refusal = json!({"kind": "Status", "status": "Failure", "reason": "Forbidden", "message": "exceeded quota", "code": 403});
     let second = std::time::Duration::from_secs(1);
@@ -302,7 +302,7 @@ async fn pods_that_a_quota_refuses_are_not_tried_by_the_hundred() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn it_is_told_that_a_pod_was_put_right_and_that_its_claim_is_somebody_elses() {
+async fn pod_repair_and_conflicting_claim_controller_record_events() {
     let pod = json!({
         "apiVersion": "v1", "kind": "Pod",
         "metadata": {
@@ -325,7 +325,7 @@ async fn it_is_told_that_a_pod_was_put_right_and_that_its_claim_is_somebody_else
     }
 }
 
-/// A ready pod of that set from an earlier template, and its claim, which goes with the pod.
+/// A ready but outdated pod of the `parallel` set, and a PVC that the pod owns.
 fn pod_with_claim(name: &str) -> [Value; 2] {
     let set = json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "name": "web", "uid": "set", "controller": true});
     let pod = json!({
@@ -345,7 +345,7 @@ fn pod_with_claim(name: &str) -> [Value; 2] {
     [pod, claim]
 }
 
-/// How often a path is asked for while the controller works on these objects.
+/// Runs the controller on these objects and counts its requests to `path`.
 async fn asked(objects: Vec<Value>, documents: Vec<(&'static str, Value)>, path: &str) -> usize {
     crate::testing::requests_within(&[super::start], objects, documents, std::time::Duration::from_secs(20), path).await
 }
@@ -358,7 +358,7 @@ fn deleted(mut set: Value) -> Value {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pod_is_not_replaced_while_its_claim_would_go_with_it() {
+async fn pod_is_not_replaced_while_it_owns_its_claim() {
     let objects: Vec<_> = ["web-0", "web-1"].into_iter().flat_map(pod_with_claim).chain([parallel(2)]).collect();
     let refusal = json!({"kind": "Status", "status": "Failure", "reason": "Conflict", "message": "changed", "code": 409});
     let refused = vec![("/api/v1/namespaces/n/persistentvolumeclaims/data-web-1", refusal)];
@@ -368,7 +368,7 @@ async fn a_pod_is_not_replaced_while_its_claim_would_go_with_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_deleted_set_gets_no_revision_even_if_the_picture_is_older() {
+async fn deleted_set_gets_no_revision_even_with_stale_cache() {
     let path = "/apis/apps/v1/namespaces/n/controllerrevisions";
     assert_eq!(asked(vec![deleted(parallel(1))], Vec::new(), path).await, 0);
     assert_eq!(asked(vec![parallel(1)], vec![(SET_PATH, deleted(parallel(1)))], path).await, 0);
@@ -376,7 +376,7 @@ async fn a_deleted_set_gets_no_revision_even_if_the_picture_is_older() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_claim_is_not_handed_to_a_set_that_is_deleted_by_now() {
+async fn deleted_set_does_not_adopt_orphaned_claim() {
     let mut set = parallel(1);
     kontiki_api::registry::find_kind("apps/v1", "StatefulSet").unwrap().clean(&mut set).unwrap();
     let mut template = set["spec"]["template"].clone();
@@ -395,7 +395,7 @@ async fn a_claim_is_not_handed_to_a_set_that_is_deleted_by_now() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_set_does_not_go_on_before_it_sees_whom_it_has_given_a_claim() {
+async fn pod_deletion_waits_for_cache_to_reflect_new_claim_owner() {
     let [pod, mut claim] = pod_with_claim("web-0");
     claim["metadata"]["resourceVersion"] = json!("1");
     let lagging = vec![("/api/v1/persistentvolumeclaims", crate::testing::frozen(std::slice::from_ref(&claim)))];

@@ -46,7 +46,7 @@ mod tests {
 
     use super::*;
 
-    /// How many pods are disrupted, in order: `R` is ready, `r` runs, `p` is pending.
+    /// Counts how many of the pods can be disrupted, in order. `R` is ready, `r` running but not ready, `p` pending.
     fn disrupted(states: &str, replicas: i64) -> usize {
         let pod = |state: char| -> Pod {
             let ready = json!({"type": "Ready", "status": if state == 'R' { "True" } else { "False" }});

@@ -18,7 +18,7 @@ const CPU_WEIGHT: f64 = 0.1;
 /// Usage by container name.
 pub type History = BTreeMap<String, Usage>;
 
-/// What one round of the recommender observes of one container of one pod.
+/// The state of one container of one pod in one recommender round.
 #[derive(Clone, Debug, Default)]
 pub struct Observation {
     /// The pod's UID.
@@ -78,7 +78,8 @@ pub struct Instance {
 struct Peak {
     interval_end: Timestamp,
     used: i64,
-    /// The need that OOM kills imply. It is separate from `used`, so that repeated kills at one size do not compound.
+    /// The memory estimate derived from OOM kills. It is separate from `used`, so that repeated kills at one size do not
+    /// compound.
     needed: i64,
 }
 

@@ -76,9 +76,8 @@ pub enum Method {
 /// A pod that is due for an update.
 #[derive(Debug)]
 pub struct Update<'a> {
-    /// The pod as it is.
     pub pod: &'a Pod,
-    /// Its new resources.
+    /// The pod's new resources.
     pub sizes: Vec<Size>,
     /// How to apply them.
     pub method: Method,

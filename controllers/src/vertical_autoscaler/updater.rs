@@ -80,8 +80,8 @@ pub(super) async fn reconcile(controller: Arc<Controller>, key: ObjectKey) -> Re
     Ok(Some(settings.updater_interval))
 }
 
-/// The active pods that this autoscaler and no older one controls. They are read from the API, so that the evictions of the
-/// previous round show.
+/// The active pods that this autoscaler and no older one controls. Bypasses the cache, so that the previous round's evictions are
+/// reflected.
 async fn controlled_pods(controller: &Controller, autoscaler: &Autoscaler) -> Result<Vec<Pod>, Error> {
     let (context, metadata) = (&controller.context, &autoscaler.metadata);
     let cached = pods::of_target(context, autoscaler);

@@ -27,23 +27,23 @@ use crate::{
 context!(Context reads claims, volumes, storage_classes, pods);
 context!(VolumeContext reads volumes, claims);
 
-/// Annotations that tell a provisioner of a claim that waits for it.
+/// Annotations that hand a claim to an external provisioner.
 pub const PROVISIONER: [&str; 2] = ["volume.kubernetes.io/storage-provisioner", "volume.beta.kubernetes.io/storage-provisioner"];
 
-/// How often a claim that waits is looked at without news.
+/// Requeue delay for a pending claim that may have lost a volume to a concurrent bind.
 const AGAIN: Duration = Duration::from_secs(60);
 
-/// Begins to bind claims.
+/// Starts the controller that binds claims.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("persistentvolume_binder");
     run::enqueue_changed(&context.claims, &queue);
     let (all, add) = (Arc::clone(context), Arc::clone(&queue));
-    // A volume may be what a claim was waiting for; thousands may wait for others.
+    // Enqueue only the claims that this volume could satisfy: thousands of others may be pending.
     context.volumes.on_version(move |volume| match &volume.spec.claim_ref {
         Some(claim) => add.add(ObjectKey::new(claim.namespace.clone(), claim.name.clone())),
         None => {
             let (claims, classes) = (all.claims.list(), all.storage_classes.list());
-            // One that has lost its volume waits for it to come back.
+            // This includes a Lost claim, which is bound again if its volume reappears.
             let waits = |claim: &&Arc<Claim>| {
                 claim.spec.volume_name == volume.metadata.name || !claim.metadata.annotations.contains_key(BIND_COMPLETED)
             };
@@ -54,7 +54,7 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     let (all, add) = (Arc::clone(context), Arc::clone(&queue));
     context.storage_classes.on_version(move |class| {
         let claims = all.claims.list();
-        // One that names none may get this one.
+        // A claim without a class may get this one as its default.
         let concerns =
             |claim: &&Arc<Claim>| claim.spec.storage_class_name.as_ref().is_none_or(|name| *name == class.metadata.name);
         let concerned = claims.iter().filter(concerns);
@@ -69,7 +69,7 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
         }
     });
     let (all, add) = (Arc::clone(context), Arc::clone(&queue));
-    // A claim that waits for a pod says for which.
+    // A `WaitForFirstConsumer` claim gets an event that names its unscheduled pods.
     context.pods.on_change(move |change| {
         let waits = |claim: &ObjectKey| {
             all.claims.get(&claim.namespace, &claim.name).is_some_and(|claim| claim.spec.volume_name.is_empty())
@@ -86,10 +86,10 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     })
 }
 
-/// Names of volumes that claims are getting just now: nobody sees yet that they are taken.
+/// Names of the volumes whose binding is in flight and not in the cache yet.
 type Taken = Mutex<HashSet<String>>;
 
-/// A volume that a claim is getting, until that is seen.
+/// Reserves a volume for a claim until the cache reflects the binding.
 struct Hold<'a> {
     taken: &'a Taken,
     volume: String,
@@ -101,8 +101,8 @@ impl Drop for Hold<'_> {
     }
 }
 
-/// Decides about a claim. A volume that it is to get is no other claim's as long as it is held: of hundreds that may have the same
-/// ones all would choose the first. Tells, too, whether others held something that it might have got.
+/// Chooses a claim's next step and reserves the volume to bind. Without the reservation, concurrent claims would all choose the
+/// same volume. Also returns whether any volume was skipped as reserved.
 fn decide<'a>(context: &Context, claim: &Claim, taken: &'a Taken) -> (ClaimStep, Option<Hold<'a>>, bool) {
     let mut held = taken.lock();
     let is_free = |volume: &Arc<Volume>| {
@@ -118,7 +118,7 @@ fn decide<'a>(context: &Context, claim: &Claim, taken: &'a Taken) -> (ClaimStep,
     (step, hold, !of_others.is_empty())
 }
 
-/// Begins to keep volumes' phases.
+/// Starts the controller that maintains PV phases.
 pub fn start_volumes(context: &Arc<VolumeContext>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("persistentvolume_phase");
     run::enqueue_changed(&context.volumes, &queue);
@@ -133,7 +133,7 @@ pub fn start_volumes(context: &Arc<VolumeContext>, cancel: CancellationToken) ->
     run::controller(context, &queue, "persistentvolume_phase", cancel, reconcile_volume)
 }
 
-/// Whether somebody has just asked for more than a claim has: its driver's own controller sees to that.
+/// Whether a bound claim's request has just grown beyond its capacity. The driver's external resizer expands the volume.
 fn wants_more(claim: &Claim, before: Option<&Claim>) -> bool {
     let asked = |claim: &Claim| quantity(&claim.spec.resources["requests"]);
     let has_grown = before.is_none_or(|before| asked(claim) > asked(before));
@@ -143,7 +143,7 @@ fn wants_more(claim: &Claim, before: Option<&Claim>) -> bool {
 async fn reconcile_claim(context: Arc<Context>, taken: Arc<Taken>, key: ObjectKey) -> Reconciled {
     let Some(claim) = context.claims.get(&key.namespace, &key.name) else { return Ok(None) };
     let (step, _hold, others_hold) = decide(&context, &claim, &taken);
-    // What another claim was about to get may be free again.
+    // A volume that was reserved for another claim may become free again.
     let waits = matches!(step, ClaimStep::Pending(..) | ClaimStep::Warn(..) | ClaimStep::Provision(_));
     let again = (waits && others_hold).then_some(AGAIN);
     let tell = |type_, reason: &str, message: String| {
@@ -211,7 +211,7 @@ async fn reconcile_claim(context: Arc<Context>, taken: Arc<Taken>, key: ObjectKe
     Ok(again)
 }
 
-/// The pods that a claim waits for, in words; nothing where there are none.
+/// An event message that names the claim's unscheduled pods; `None` if there are none.
 fn waiting_for(pods: &[Arc<Pod>]) -> Option<String> {
     let waits = |pod: &&Arc<Pod>| pod.spec.node_name.is_empty() && !pod.has_ended() && !pod.metadata.is_deleted();
     let mut names: Vec<&str> = pods.iter().filter(waits).map(|pod| pod.metadata.name.as_str()).collect();
@@ -220,13 +220,13 @@ fn waiting_for(pods: &[Arc<Pod>]) -> Option<String> {
     (!names.is_empty()).then(|| format!("waiting for {pods} {} to be scheduled", names.join(",")))
 }
 
-/// Says that a claim has no volume, nor what one would have.
+/// Sets a claim's phase and clears the status fields that come from a bound volume.
 async fn unbound(context: &Context, claim: &Claim, phase: &str) -> Result<(), Error> {
     let want = json!({ "phase": phase, "accessModes": null, "capacity": null, "currentVolumeAttributesClassName": null });
     write_status(context, PERSISTENT_VOLUME_CLAIMS, &claim.metadata, &claim.status, &want).await.map(drop)
 }
 
-/// The volume first, so that two claims never get the same one; then the claim.
+/// Writes the binding to the volume before the claim, so that two claims never get the same volume.
 async fn bind(context: &Context, claim: &Claim, volume: &Volume) -> Result<(), Error> {
     let (client, meta) = (context.client(), &claim.metadata);
     let name = &volume.metadata.name;
@@ -263,7 +263,7 @@ async fn bind(context: &Context, claim: &Claim, volume: &Volume) -> Result<(), E
     if fresh.status["phase"] != "Bound" {
         want["capacity"] = volume.spec.capacity.clone();
     }
-    // Later whoever changes the attributes says so.
+    // After binding, the external resizer maintains this field.
     if fresh.status["phase"] == "Pending" {
         want["currentVolumeAttributesClassName"] = json!(volume.spec.volume_attributes_class_name);
     }
@@ -273,7 +273,7 @@ async fn bind(context: &Context, claim: &Claim, volume: &Volume) -> Result<(), E
 async fn reconcile_volume(context: Arc<VolumeContext>, key: ObjectKey) -> Reconciled {
     let Some(volume) = context.volumes.get("", &key.name) else { return Ok(None) };
     let claim = match &volume.spec.claim_ref {
-        // The picture of a claim may be younger or older than the volume's: what seems gone is asked for.
+        // The claim cache may be ahead of or behind the volume cache, so confirm a missing claim with a GET.
         Some(held) if !held.uid.is_empty() => match context.claims.get(&held.namespace, &held.name) {
             Some(claim) if claim.metadata.uid == held.uid => Some(claim),
             _ => match context.client().get::<Claim>(PERSISTENT_VOLUME_CLAIMS, &held.namespace, &held.name).await {
@@ -299,7 +299,7 @@ async fn reconcile_volume(context: Arc<VolumeContext>, key: ObjectKey) -> Reconc
             }
         }
         VolumeStep::Unbind => {
-            // Whoever kept it for the claim by hand goes on doing so.
+            // A volume that the user pre-bound stays reserved for the claim.
             let by_hand = !volume.metadata.annotations.contains_key(BOUND_BY_CONTROLLER);
             let patch = json!({
                 "metadata": { "resourceVersion": volume.metadata.resource_version, "annotations": { BOUND_BY_CONTROLLER: null } },
@@ -317,7 +317,7 @@ mod tests {
     use crate::testing;
 
     #[tokio::test(start_paused = true)]
-    async fn a_claim_without_a_class_gets_the_default_and_is_provided_for() {
+    async fn claim_without_class_gets_default_class_and_provisioner() {
         let class = json!({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "provisioner": "example.com/disk",
             "metadata": {"name": "fast", "annotations": {"storageclass.kubernetes.io/is-default-class": "true"}}});
         let claim =
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_claim_says_what_its_volume_is() {
+    async fn bound_claim_reports_volume_attributes_class() {
         let volume = json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "v"}, "status": {"phase": "Available"},
             "spec": {"capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteOnce"], "volumeAttributesClassName": "gold"}});
         let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "c", "namespace": "n"},
@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn claims_that_come_together_get_a_volume_each() {
+    async fn concurrent_claims_bind_to_different_volumes() {
         let spec = json!({"accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"}});
         let volume = |name: &str| json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name}, "status": {"phase": "Available"}, "spec": spec});
         let claim = |name: &str| json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": name, "namespace": "n"}, "spec": {"storageClassName": ""}});
@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_lost_claim_gets_its_volume_when_that_is_made_again() {
+    async fn lost_claim_is_rebound_when_its_volume_is_recreated() {
         fn restore(context: &Arc<Context>, _: CancellationToken) -> BoxFuture<'static, ()> {
             let context = Arc::clone(context);
             Box::pin(async move {
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_volume_stays_kept_for_a_claim_that_has_another_one() {
+    async fn pre_bound_volume_stays_reserved_when_claim_binds_elsewhere() {
         let held = json!({"namespace": "n", "name": "c", "uid": "u"});
         let volume =
             json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "v"}, "spec": {"claimRef": held}});
@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn who_asks_for_more_is_told_who_gives_it() {
+    fn expansion_is_detected_only_when_request_grows_beyond_capacity() {
         let claim = |asked: &str, has: &str| {
             let claim = json!({"spec": {"resources": {"requests": {"storage": asked}}}, "status": {"phase": "Bound", "capacity": {"storage": has}}});
             serde_json::from_value::<Claim>(claim).unwrap_or_default()
@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_names_the_pods_that_it_waits_for() {
+    fn waiting_message_names_unscheduled_pods() {
         let pod = |name: &str, node: &str| -> Arc<Pod> {
             let pod = json!({"metadata": {"name": name}, "spec": {"nodeName": node}});
             Arc::new(serde_json::from_value(pod).unwrap_or_default())

@@ -10,55 +10,55 @@ use serde_json::Value;
 use super::{Claim, StorageClass, Volume};
 use crate::model::Meta;
 
-/// Annotation of a claim that has its volume for good.
+/// Annotation on a claim whose binding is complete.
 pub const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
-/// Annotation of what was bound by a controller and not by hand.
+/// Annotation on a volume or claim that the controller bound, as opposed to one pre-bound by the user.
 pub const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
-/// Annotation of a claim whose pod has a node already.
+/// Annotation on a claim with the node that the scheduler chose for its pod.
 pub const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
-/// Annotation of a volume that says who made it.
+/// Annotation that names a volume's provisioner.
 pub const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
-/// Annotations of a class that claims get which name none.
+/// Annotations that mark the default StorageClass.
 const DEFAULT_CLASS: [&str; 2] =
     ["storageclass.kubernetes.io/is-default-class", "storageclass.beta.kubernetes.io/is-default-class"];
-/// Annotation in which old claims name their class.
+/// The deprecated annotation form of `storageClassName`.
 const CLASS: &str = "volume.beta.kubernetes.io/storage-class";
-/// Annotation of a volume of the kubelet's own whose driver's controller has taken it over.
+/// Annotation on an in-tree volume that has been migrated to a CSI driver.
 const MIGRATED_TO: &str = "pv.kubernetes.io/migrated-to";
-/// Provisioner of classes for which nobody makes volumes.
+/// Provisioner name of StorageClasses without dynamic provisioning.
 const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
 
-/// What to do about a claim.
+/// The next action for a claim.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ClaimStep {
-    /// It has what it needs, or waits for somebody else.
+    /// Stay Pending without an event: the requested volume does not exist yet.
     Wait,
-    /// It gets the volume of this name.
+    /// Bind to the volume with this name.
     Bind(String),
-    /// It waits, which is told: reason and message.
+    /// Stay Pending and record a Normal event with this reason and message.
     Pending(&'static str, String),
-    /// It waits, which is a warning: reason and message.
+    /// Stay Pending and record a Warning event with this reason and message.
     Warn(&'static str, String),
-    /// It names no class, and gets this one.
+    /// Assign this default StorageClass.
     Classify(String),
-    /// It waits for this provisioner.
+    /// Request a volume from this provisioner.
     Provision(String),
-    /// Its volume is gone: reason and message.
+    /// Mark the claim Lost, with this reason and message.
     Lost(&'static str, &'static str),
 }
 
-/// What to do about a volume.
+/// The next action for a volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum VolumeStep {
-    /// It is as it ought to be.
+    /// No change.
     Keep,
-    /// It gets this phase; a failure says why.
+    /// Set this phase, with a reason and message for `Failed`.
     Phase(&'static str, Option<(&'static str, String)>),
-    /// It was bound for a claim that has another one: it is free again, or kept for that claim as before.
+    /// Undo the binding, because the claim is bound to another volume. A pre-bound volume stays reserved.
     Unbind,
 }
 
-/// Bytes of storage among quantities.
+/// The `storage` quantity of a resource list.
 pub fn quantity(value: &Value) -> Option<Quantity> {
     value["storage"].as_str()?.parse().ok()
 }
@@ -67,7 +67,7 @@ fn mode(mode: &str) -> &str {
     if mode.is_empty() { "Filesystem" } else { mode }
 }
 
-/// Whether a volume is kept for that claim, by its UID where the volume names one.
+/// Whether a volume's `claimRef` refers to the claim. The UID is compared only if it is set.
 fn is_for(volume: &Volume, claim: &Claim) -> bool {
     volume.spec.claim_ref.as_ref().is_some_and(|reference| {
         let named = reference.name == claim.metadata.name && reference.namespace == claim.metadata.namespace;
@@ -75,7 +75,7 @@ fn is_for(volume: &Volume, claim: &Claim) -> bool {
     })
 }
 
-/// What keeps a volume from a claim.
+/// A reason why a volume cannot be bound to a claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mismatch {
     Going,
@@ -99,7 +99,7 @@ impl Mismatch {
     }
 }
 
-/// The class that an object names, in the old way or in the new one.
+/// An object's StorageClass. The deprecated annotation takes precedence over the field `named`.
 fn class<'a>(meta: &'a Meta, named: &'a str) -> &'a str {
     meta.annotations.get(CLASS).map_or(named, String::as_str)
 }
@@ -108,7 +108,7 @@ fn class_of(claim: &Claim) -> &str {
     class(&claim.metadata, claim.spec.storage_class_name.as_deref().unwrap_or_default())
 }
 
-/// All that keeps a volume from a claim.
+/// All reasons why a volume cannot be bound to a claim.
 fn mismatches(volume: &Volume, claim: &Claim) -> impl Iterator<Item = Mismatch> + use<> {
     let (have, want) = (&volume.spec, &claim.spec);
     let attributes = [&have.volume_attributes_class_name, &want.volume_attributes_class_name];
@@ -124,10 +124,10 @@ fn mismatches(volume: &Volume, claim: &Claim) -> impl Iterator<Item = Mismatch> 
     all.into_iter().filter(|(_, is)| *is).map(|(mismatch, _)| mismatch)
 }
 
-/// Whether nobody has a volume, and it is one that a claim may get.
+/// Whether a volume is unbound and satisfies the claim.
 fn is_free_for(volume: &Volume, claim: &Claim) -> bool {
     let is_selected = || claim.spec.selector.as_ref().is_none_or(|selector| selector.matches(&volume.metadata.labels));
-    // Classes first: most volumes are of another one, and quantities take their time.
+    // Compare classes first: that rules out most volumes, and parsing quantities is slow.
     volume.spec.claim_ref.is_none()
         && class(&volume.metadata, &volume.spec.storage_class_name) == class_of(claim)
         && volume.status["phase"] == "Available"
@@ -135,23 +135,22 @@ fn is_free_for(volume: &Volume, claim: &Claim) -> bool {
         && mismatches(volume, claim).next().is_none()
 }
 
-/// Whether what has become of a volume without a claim is news for a claim that has none: it names the volume, or may get it without
-/// its pod having a node.
+/// Whether a change to an unbound volume affects an unbound claim: the claim names the volume, or could bind to it immediately.
 pub fn affects_claim(volume: &Volume, claim: &Claim, classes: &[Arc<StorageClass>]) -> bool {
     claim.spec.volume_name == volume.metadata.name
         || (claim.spec.volume_name.is_empty() && is_free_for(volume, claim) && !is_late(claim, classes))
 }
 
-/// Whether a claim gets its volume only when its pod gets a node.
+/// Whether a claim's binding is delayed until its pod is scheduled (`WaitForFirstConsumer`).
 fn is_late(claim: &Claim, classes: &[Arc<StorageClass>]) -> bool {
     let name = class_of(claim);
     classes.iter().any(|class| class.metadata.name == name && class.volume_binding_mode == "WaitForFirstConsumer")
 }
 
-/// The volume that fits best: one that is kept for the claim, else the one that can do the least more than was asked for.
+/// The best match: a volume pre-bound to the claim, or else the one with the fewest access modes and then the smallest capacity.
 fn best<'a>(claim: &Claim, volumes: impl Iterator<Item = &'a Volume>) -> Option<&'a Volume> {
     let fits = |volume: &&Volume| match volume.spec.claim_ref {
-        // Who keeps a volume for a claim has chosen: of which class it is does not matter any more.
+        // Pre-binding is an explicit choice, so the class need not match.
         Some(_) => is_for(volume, claim) && mismatches(volume, claim).all(|mismatch| mismatch == Mismatch::Class),
         None => is_free_for(volume, claim),
     };
@@ -161,14 +160,14 @@ fn best<'a>(claim: &Claim, volumes: impl Iterator<Item = &'a Volume>) -> Option<
     })
 }
 
-/// The class of claims that name none: the newest that is marked so.
+/// The newest StorageClass that is marked as default.
 fn default_class(classes: &[Arc<StorageClass>]) -> Option<&Meta> {
     let is_default = |meta: &&Meta| DEFAULT_CLASS.iter().any(|name| meta.annotation(name) == "true");
     let marked = classes.iter().map(|class| &class.metadata).filter(is_default);
     marked.min_by_key(|meta| (Reverse(meta.creation_timestamp), &meta.name))
 }
 
-/// Decides about a claim.
+/// Chooses the next action for a claim.
 pub fn claim_step(claim: &Claim, volumes: &[Arc<Volume>], classes: &[Arc<StorageClass>]) -> ClaimStep {
     let named = || volumes.iter().find(|volume| volume.metadata.name == claim.spec.volume_name);
     if claim.metadata.annotations.contains_key(BIND_COMPLETED) {
@@ -204,7 +203,7 @@ pub fn claim_step(claim: &Claim, volumes: &[Arc<Volume>], classes: &[Arc<Storage
     let late = is_late(claim, classes);
     let waits = late && !claim.metadata.annotations.contains_key(SELECTED_NODE);
     let found = best(claim, volumes.iter().map(AsRef::as_ref));
-    // Who waits for its pod is bound only to what the scheduler has kept for it.
+    // With delayed binding, bind only to a volume that the scheduler has pre-bound.
     if let Some(volume) = found.filter(|volume| !late || is_for(volume, claim)) {
         return ClaimStep::Bind(volume.metadata.name.clone());
     }
@@ -231,7 +230,7 @@ pub fn claim_step(claim: &Claim, volumes: &[Arc<Volume>], classes: &[Arc<Storage
     }
 }
 
-/// Decides about a volume. `claim` is what its reference names now, whatever its UID.
+/// Chooses the next action for a volume. `claim` is the claim that its `claimRef` names, even if the UID differs.
 pub fn volume_step(volume: &Volume, claim: Option<&Claim>) -> VolumeStep {
     let phase = volume.status["phase"].as_str().unwrap_or_default();
     let to = |wanted: &'static str| if phase == wanted { VolumeStep::Keep } else { VolumeStep::Phase(wanted, None) };
@@ -243,9 +242,9 @@ pub fn volume_step(volume: &Volume, claim: Option<&Claim>) -> VolumeStep {
     let is_made = volume.metadata.annotations.contains_key(PROVISIONED_BY);
     match claim {
         Some(claim) if claim.spec.volume_name == volume.metadata.name => to("Bound"),
-        // The claim's own turn binds it.
+        // The claim's sync completes the binding.
         Some(claim) if claim.spec.volume_name.is_empty() => VolumeStep::Keep,
-        // One that was made for a claim that has another one by now is of no use to anybody.
+        // The claim is bound elsewhere. Unbind, unless the volume was provisioned for it and should be deleted.
         Some(_) if !(is_made && policy == "Delete") => VolumeStep::Unbind,
         _ if phase == "Failed" => VolumeStep::Keep,
         _ if phase != "Released" => VolumeStep::Phase("Released", None),
@@ -253,7 +252,7 @@ pub fn volume_step(volume: &Volume, claim: Option<&Claim>) -> VolumeStep {
     }
 }
 
-/// Decides about a volume that nobody needs any more.
+/// Applies the reclaim policy to a released volume.
 fn reclaim(volume: &Volume, policy: &str, is_made: bool) -> VolumeStep {
     match policy {
         _ if !volume.metadata.annotation(MIGRATED_TO).is_empty() => VolumeStep::Keep,
@@ -261,7 +260,7 @@ fn reclaim(volume: &Volume, policy: &str, is_made: bool) -> VolumeStep {
             let message = "no volume plugin matched: recycling is not supported".to_owned();
             VolumeStep::Phase("Failed", Some(("VolumeFailedRecycle", message)))
         }
-        // Whoever made it deletes it, or its driver's controller, which looks for volumes that are released.
+        // The provisioner or CSI driver watches for released volumes and deletes them.
         "Delete" if is_made || volume.spec.csi.is_some() => VolumeStep::Keep,
         "Delete" => {
             let message =
@@ -310,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn a_free_volume_is_news_only_for_claims_that_may_get_it() {
+    fn unbound_volume_affects_only_claims_that_can_bind_to_it() {
         let (now, late) = (class("Immediate", "x/y"), class("WaitForFirstConsumer", "x/y"));
         let (free, small) = (volume("v", "2Gi", Value::Null), volume("v", "1Gi", Value::Null));
         let waiting = claim(json!({}), json!({}));
@@ -346,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn who_asks_for_a_volume_by_name_is_told_why_he_does_not_get_it() {
+    fn mismatch_with_requested_volume_is_reported() {
         let message =
             |asked: Value, reference: Value| match claim_step(&claim(asked, json!({})), &[volume("v", "2Gi", reference)], &[]) {
                 ClaimStep::Warn(reason, message) => format!("{reason}: {message}"),
@@ -368,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_for_a_pod_is_not_bound_before() {
+    fn wait_for_first_consumer_delays_binding() {
         let late = class("WaitForFirstConsumer", "kubernetes.io/no-provisioner");
         let plain = claim(json!({}), json!({}));
         let waiting = claim_step(&plain, &[volume("fit", "2Gi", Value::Null)], &late);
@@ -382,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn who_names_no_class_gets_the_default_as_soon_as_there_is_one() {
+    fn claim_without_class_gets_newest_default_class() {
         let class = |name: &str, default: &str, second: i64| {
             let annotations = json!({DEFAULT_CLASS[0]: default});
             let created = jiff::Timestamp::from_second(second).unwrap();
@@ -408,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volumes_phase_follows_its_claim() {
+    fn volume_phase_reflects_its_claim_and_reclaim_policy() {
         let bound = claim(json!({"volumeName": "v"}), json!({}));
         let elsewhere = claim(json!({"volumeName": "w"}), json!({}));
         let (free, kept, taken) =

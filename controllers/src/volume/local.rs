@@ -34,23 +34,23 @@ use crate::{
 context!(Context reads claims, volumes, storage_classes, nodes);
 context!(VolumeContext reads volumes, claims, nodes);
 
-/// What a StorageClass names to have such volumes.
+/// The provisioner name to use in a StorageClass.
 pub const NAME: &str = "kontiki.io/local";
-/// Keeps a volume until its folder is gone.
+/// Holds a PV until its directory is deleted.
 const FINALIZER: &str = "kontiki.io/local-volume";
-/// Label by which a volume says where it can be used.
+/// The node label used in a volume's node affinity.
 const HOST: &str = "kubernetes.io/hostname";
-/// Ways of mounting that one node can offer.
+/// The access modes that a single-node volume supports.
 const ACCESS_MODES: [&str; 2] = ["ReadWriteOnce", "ReadWriteOncePod"];
 
-/// Begins to make volumes.
+/// Starts the provisioner.
 pub fn start_claims(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("local_volume_provisioner");
     run::enqueue_changed(&context.claims, &queue);
     run::controller(context, &queue, "local_volume_provisioner", cancel, reconcile_claim)
 }
 
-/// Begins to delete them.
+/// Starts the controller that deletes released volumes.
 pub fn start_volumes(context: &Arc<VolumeContext>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("local_volume_deleter");
     run::enqueue_changed(&context.volumes, &queue);
@@ -61,7 +61,7 @@ pub fn start_volumes(context: &Arc<VolumeContext>, cancel: CancellationToken) ->
     run::controller(context, &queue, "local_volume_deleter", cancel, reconcile_volume)
 }
 
-/// The volume for a claim, without its path; why there cannot be one.
+/// Builds the PV for a claim, without its path. The error explains why the claim is unsupported.
 fn volume_for(claim: &Claim, class: &StorageClass, node: &Node) -> Result<Value, String> {
     let (meta, spec) = (&claim.metadata, &claim.spec);
     if let Some(mode) = spec.access_modes.iter().find(|mode| !ACCESS_MODES.contains(&mode.as_str())) {
@@ -98,7 +98,7 @@ fn volume_for(claim: &Claim, class: &StorageClass, node: &Node) -> Result<Value,
     }))
 }
 
-/// The quantities of a volume that its claim has outgrown: a folder has room for as much as its disk.
+/// The new capacity if a claim requests an expansion. Nothing needs resizing, because a directory is limited only by its disk.
 fn grown(claim: &Claim, volume: &Volume) -> Option<Value> {
     let wanted = &claim.spec.resources["requests"];
     let is_ours = volume.metadata.annotation(PROVISIONED_BY) == NAME && claim.status["phase"] == "Bound";
@@ -155,7 +155,7 @@ async fn reconcile_claim(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         Ok(path) => path,
         Err(error) => {
             fail(&error.to_string());
-            // A node that answers cannot make it, and another may; one that cannot be reached for a moment is asked again.
+            // If the node returned an error, reschedule: another node may succeed. If it was unreachable, retry.
             let answers = error.status().is_some_and(|status| status.code != 503);
             return if answers { refuse_node(&context, &claim).await } else { Err(error) };
         }
@@ -168,13 +168,13 @@ async fn reconcile_claim(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         }
         _ => {}
     }
-    // Else the next look would make it again.
+    // Wait for the cache, or the next reconcile would provision it again.
     seen(|| context.volumes.get("", &name).is_some()).await;
     tell(EventType::Normal, "ProvisioningSucceeded", format!("Successfully provisioned volume {name}"));
     Ok(None)
 }
 
-/// Has the scheduler choose a node for the claim's pod again.
+/// Removes the selected-node annotation, so that the scheduler chooses a node again.
 async fn refuse_node(context: &Context, claim: &Claim) -> Reconciled {
     let meta = &claim.metadata;
     let patch = Patch::Merge(json!({ "metadata": { "uid": meta.uid, "annotations": { SELECTED_NODE: null } } }));
@@ -182,7 +182,7 @@ async fn refuse_node(context: &Context, claim: &Claim) -> Reconciled {
     gone(patched.await.map(drop)).map(|()| None)
 }
 
-/// Has a node's kubelet make the folder of a volume; returns where it is.
+/// Calls a node's kubelet to create a volume's directory, and returns its path.
 async fn create_directory(context: &Context, node: &str, volume: &str) -> Result<Value, Error> {
     let path = directory_url(node, volume);
     let answer = context.client().request(Method::POST, path.clone(), "", Bytes::new()).await?;
@@ -190,19 +190,19 @@ async fn create_directory(context: &Context, node: &str, volume: &str) -> Result
     Ok(made["path"].clone())
 }
 
-/// Where a node's kubelet makes and takes away the folder of a volume.
+/// The kubelet endpoint for a volume's directory, through the node proxy.
 pub(super) fn directory_url(node: &str, volume: &str) -> String {
     format!("/api/v1/nodes/{node}/proxy/localVolumes/{volume}")
 }
 
-/// What to do about a volume.
+/// The next action for a volume.
 #[derive(Debug, PartialEq, Eq)]
 enum Step {
-    /// Nothing, or it is somebody else's.
+    /// No change is needed, or another provisioner owns the volume.
     Keep,
-    /// It was released and is not to be kept.
+    /// Delete the PV: it is released and its reclaim policy is `Delete`.
     Delete,
-    /// It is being deleted and nobody uses it: its folder goes first, unless it is to be kept.
+    /// The PV is terminating and unbound. Delete its directory unless it is retained, then remove the finalizer.
     TakeAway { directory_url: bool },
 }
 
@@ -217,7 +217,8 @@ fn step(volume: &Volume) -> Step {
     }
 }
 
-/// Whether a volume's claim has left it. Its phase says so for a moment more after it was freed, or given to another.
+/// Whether a volume's claim is deleted or bound elsewhere. The phase is not enough: it stays `Released` briefly after the volume
+/// is freed or reassigned.
 fn is_left(context: &VolumeContext, volume: &Volume) -> bool {
     let Some(held) = volume.spec.claim_ref.as_ref().filter(|held| !held.uid.is_empty()) else { return false };
     let claim = context.claims.get(&held.namespace, &held.name).filter(|claim| claim.metadata.uid == held.uid);
@@ -231,7 +232,7 @@ async fn reconcile_volume(context: Arc<VolumeContext>, key: ObjectKey) -> Reconc
         Step::Keep => Ok(None),
         Step::Delete if !is_left(&context, &volume) => Ok(None),
         Step::Delete => {
-            // Somebody may just have said that it is to be kept.
+            // Use preconditions, because the reclaim policy may just have changed to `Retain`.
             let options = only_version(&meta.uid, &meta.resource_version);
             gone(context.client().delete(PERSISTENT_VOLUMES, "", &key.name, &options).await).map(|()| None)
         }
@@ -247,7 +248,7 @@ async fn reconcile_volume(context: Arc<VolumeContext>, key: ObjectKey) -> Reconc
 async fn delete_directory(context: &VolumeContext, volume: &Volume) -> Result<(), Error> {
     let (meta, node) = (&volume.metadata, volume.metadata.annotation(NODE_ANNOTATION));
     if context.nodes.get("", node).is_none() {
-        // A node that has left the cluster has taken its folders along.
+        // The node has left the cluster, so there is no directory to delete.
         return Ok(());
     }
     let asked = context.client().request(Method::DELETE, directory_url(node, &meta.name), "", Bytes::new()).await;
@@ -269,7 +270,7 @@ mod tests {
     use crate::testing;
 
     #[tokio::test(start_paused = true)]
-    async fn a_node_that_cannot_make_a_folder_is_not_waited_for() {
+    async fn failed_directory_creation_clears_selected_node() {
         let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "a"}, "status": {"conditions": [{"type": "Ready", "status": "True"}]}});
         let class = json!({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": "local"}, "provisioner": NAME});
         let annotations = json!({PROVISIONER[0]: NAME, SELECTED_NODE: "a"});
@@ -283,7 +284,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_released_volume_that_is_given_to_another_claim_is_not_deleted() {
+    async fn released_volume_reassigned_to_another_claim_is_not_deleted() {
         let is_deleted = async |held: Value| {
             let volume = json!({"apiVersion": "v1", "kind": "PersistentVolume", "status": {"phase": "Released"},
                 "metadata": {"name": "v", "annotations": {PROVISIONED_BY: NAME}},
@@ -299,7 +300,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_volume_is_deleted_only_in_the_version_whose_policy_was_read() {
+    async fn volume_is_deleted_with_resource_version_precondition() {
         let volume = json!({"apiVersion": "v1", "kind": "PersistentVolume", "status": {"phase": "Released"},
             "metadata": {"name": "v", "uid": "u", "annotations": {PROVISIONED_BY: NAME}},
             "spec": {"persistentVolumeReclaimPolicy": "Delete", "claimRef": {"namespace": "n", "name": "c", "uid": "old"}}});
@@ -318,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_gets_a_volume_of_its_own_on_one_node() {
+    fn provisioned_volume_is_pre_bound_and_pinned_to_its_node() {
         let volume = made(&json!({})).unwrap();
         assert_eq!((&volume["metadata"]["name"], &volume["spec"]["claimRef"]["uid"]), (&json!("pvc-u"), &json!("u")));
         let terms = &volume["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"];
@@ -346,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_goes_with_its_volume_unless_it_is_to_be_kept() {
+    fn directory_is_deleted_with_its_volume_unless_retained() {
         let volume = |phase: &str, policy: &str, deleted: bool| -> Volume {
             let at = deleted.then_some("2026-01-01T00:00:00Z");
             let meta = json!({

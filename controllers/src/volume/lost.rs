@@ -30,7 +30,7 @@ context!(Context reads claims, volumes, nodes);
 
 /// How often a directory is checked: a disk can be replaced without any change of its Node.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// For a Ready node that does not respond, as after a restore until its kubelet has started.
+/// Retry delay for a Ready node that does not respond, for example after a restore, until its kubelet has started.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -20,60 +20,47 @@ use crate::model::{Meta, Selector, objects};
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct Volume {
-    /// What all objects have.
     pub metadata: Meta,
-    /// What was asked for.
     pub spec: VolumeSpec,
-    /// What is.
     pub status: Value,
 }
 
-/// What was asked for of a volume.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct VolumeSpec {
-    /// Quantities.
     pub capacity: Value,
-    /// Ways in which it may be mounted.
     pub access_modes: Vec<String>,
-    /// The claim that has it.
+    /// The claim that the volume is bound or pre-bound to.
     pub claim_ref: Option<ClaimReference>,
-    /// What becomes of it when it is released.
+    /// `Retain`, `Delete` or `Recycle`.
     pub persistent_volume_reclaim_policy: String,
-    /// Class.
     pub storage_class_name: String,
     /// `Filesystem` or `Block`.
     pub volume_mode: String,
-    /// Where it can be used.
     pub node_affinity: Value,
     /// The source of a `local` or `hostPath` volume.
     #[serde(alias = "hostPath")]
     pub local: Value,
-    /// Its attributes' class.
     pub volume_attributes_class_name: Option<String>,
-    /// The storage driver that brings it, if one does.
     pub csi: Option<DriverSource>,
 }
 
-/// A storage driver's volume.
+/// The source of a CSI volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct DriverSource {
-    /// The driver.
     pub driver: String,
-    /// The driver's name for the volume.
+    /// The driver's ID for the volume.
     pub volume_handle: String,
 }
 
-/// The claim that has a volume.
+/// A volume's `claimRef`.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct ClaimReference {
-    /// Namespace.
     pub namespace: String,
-    /// Name.
     pub name: String,
-    /// UID; empty where it was reserved before the claim was there.
+    /// Empty while the volume is only pre-bound by name.
     pub uid: String,
 }
 
@@ -81,45 +68,35 @@ pub struct ClaimReference {
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct Claim {
-    /// What all objects have.
     pub metadata: Meta,
-    /// What was asked for.
     pub spec: ClaimSpec,
-    /// What is.
     pub status: Value,
 }
 
-/// What was asked for of a claim.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ClaimSpec {
-    /// Ways in which it is to be mounted.
     pub access_modes: Vec<String>,
-    /// Which volumes; all where absent.
+    /// An absent selector matches all volumes.
     pub selector: Option<Selector>,
-    /// Quantities.
     pub resources: Value,
-    /// The volume that it has.
+    /// The bound or requested volume; empty if there is none.
     pub volume_name: String,
-    /// Class; empty for none.
+    /// `None` selects the default class, and an empty string no class.
     pub storage_class_name: Option<String>,
     /// `Filesystem` or `Block`.
     pub volume_mode: String,
-    /// Its attributes' class.
     pub volume_attributes_class_name: Option<String>,
 }
 
-/// A StorageClass.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct StorageClass {
-    /// What all objects have.
     pub metadata: Meta,
-    /// Who makes volumes.
     pub provisioner: String,
-    /// When: `Immediate` or `WaitForFirstConsumer`.
+    /// `Immediate` or `WaitForFirstConsumer`.
     pub volume_binding_mode: String,
-    /// What becomes of volumes that are released.
+    /// Copied to provisioned volumes.
     pub reclaim_policy: String,
 }
 

@@ -27,12 +27,13 @@ context!(ClassContext reads attributes_classes, volumes, claims);
 const CLAIM: &str = "kubernetes.io/pvc-protection";
 const VOLUME: &str = "kubernetes.io/pv-protection";
 const CLASS: &str = "kubernetes.io/vac-protection";
-/// Claims written at the same time.
+/// Maximum number of concurrent claim updates.
 const WRITES_MAX: usize = 32;
-/// How soon claims are looked at again whose pods only the API knows: these may go without ever having been heard of.
+/// Requeue delay for a claim used by a pod that is not in the cache. Such a pod may be deleted without the informer ever seeing
+/// it.
 const AGAIN: Duration = Duration::from_secs(10);
 
-/// The finalizers that an object ought to have; `None` where it has them.
+/// An object's desired finalizers; `None` if they need no change.
 pub fn protect(meta: &Meta, finalizer: &str, in_use: bool) -> Option<Vec<String>> {
     let has = meta.has_finalizer(finalizer);
     let mut finalizers = meta.finalizers.clone();
@@ -46,7 +47,8 @@ pub fn protect(meta: &Meta, finalizer: &str, in_use: bool) -> Option<Vec<String>
     })
 }
 
-/// A pod as far as it matters to claims: one that cannot be read in anything else holds up nobody's.
+/// The pod fields that determine claim usage. Decoding only these keeps a malformed field elsewhere from blocking every claim in
+/// the namespace.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct User {
@@ -73,24 +75,24 @@ impl From<User> for Pod {
 fn holds(pod: &Pod, claim: &Meta) -> bool {
     let is_shut_down = pod.metadata.is_deleted() && pod.metadata.deletion_grace_period_seconds == Some(0);
     let needs_it = if claim.is_controlled_by(&pod.metadata.uid) {
-        // Who is deleted after its dependents waits for the claim that was made for it.
+        // Otherwise foreground deletion of the pod would deadlock on its ephemeral claim.
         !is_shut_down
     } else {
-        // Who asks for a claim of its own waits for that of an earlier pod of its name to go.
+        // Ignore ephemeral volumes: a recreated pod is waiting for its predecessor's claim to be deleted.
         let mut named = pod.spec.volumes.iter().filter_map(|volume| volume.persistent_volume_claim.as_ref());
         named.any(|source| source.claim_name == claim.name)
     };
-    // A pod without a node is not started with a claim that is going.
+    // An unscheduled pod cannot start with a terminating claim.
     !pod.spec.node_name.is_empty() && needs_it
 }
 
-/// Begins to protect claims: those of a namespace together, for they are asked about together.
+/// Starts PVC protection. It reconciles a namespace at a time, so that its claims share one pod list request.
 pub fn start_claims(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("pvc_protection");
     let wants_work = |claim: &Claim| protect(&claim.metadata, CLAIM, false).is_some();
     let of = |namespace: &str| ObjectKey::new(namespace, "");
     let add = Arc::clone(&queue);
-    // Not as it was: each claim that goes would have all of them looked at once more.
+    // Check only the new version, or every removed claim would trigger another sync of its namespace.
     context.claims.on_change(move |change| {
         if let Some(claim) = change.new.as_ref().filter(|claim| wants_work(claim)) {
             add.add(of(&claim.metadata.namespace));
@@ -114,7 +116,7 @@ async fn reconcile_claims(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         changes.extend(protect(meta, CLAIM, in_use).map(|finalizers| (claim, finalizers)));
     }
     if changes.iter().any(|(claim, _)| claim.metadata.is_deleted()) {
-        // A pod that has just got its node may not have been heard of: its data would be gone.
+        // Bypass the cache: missing a pod that was just scheduled would lose its data.
         let pods = context.client().list::<User>(PODS, &key.namespace, &ListParams::default()).await?.items;
         let pods: Vec<Pod> = pods.into_iter().map(Pod::from).collect();
         let mut users: HashMap<ObjectKey, Vec<&Pod>> = HashMap::new();
@@ -131,13 +133,13 @@ async fn reconcile_claims(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         let writes = part
             .iter()
             .map(|(claim, finalizers)| write(&context, PERSISTENT_VOLUME_CLAIMS, &claim.metadata, Some(finalizers.clone())));
-        // One that fails holds up none of the others.
+        // A failed write does not block the others.
         join_all(writes).await.into_iter().filter_map(Result::err).for_each(|error| result = Err(error));
     }
     result
 }
 
-/// Begins to protect volumes.
+/// Starts PV protection.
 pub fn start_volumes(context: &Arc<VolumeContext>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("pv_protection");
     run::enqueue_changed(&context.volumes, &queue);
@@ -148,7 +150,7 @@ pub fn start_volumes(context: &Arc<VolumeContext>, cancel: CancellationToken) ->
     })
 }
 
-/// Begins to protect classes of attributes.
+/// Starts VolumeAttributesClass protection.
 pub fn start_classes(context: &Arc<ClassContext>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("volumeattributesclass_protection");
     run::enqueue_changed(&context.attributes_classes, &queue);
@@ -171,7 +173,7 @@ fn is_class_used(name: &str, claims: &[Arc<Claim>], volumes: &[Arc<Volume>]) -> 
         || volumes.iter().any(|volume| class_of_volume(volume) == Some(name))
 }
 
-/// The classes that a claim wants, has and is about to have.
+/// A claim's requested, current and target VolumeAttributesClasses.
 fn classes_of_claim(claim: &Claim) -> impl Iterator<Item = &str> {
     let of_status = ["/currentVolumeAttributesClassName", "/modifyVolumeStatus/targetVolumeAttributesClassName"];
     let of_status = of_status.into_iter().filter_map(|pointer| claim.status.pointer(pointer)?.as_str());
@@ -182,14 +184,14 @@ fn class_of_volume(volume: &Volume) -> Option<&str> {
     volume.spec.volume_attributes_class_name.as_deref().filter(|name| !name.is_empty())
 }
 
-/// Writes the finalizers that an object ought to have, if others than it has.
+/// Replaces an object's finalizers. Does nothing if `finalizers` is `None`.
 pub async fn write(context: &BaseContext, key: ResourceKey, meta: &Meta, finalizers: Option<Vec<String>>) -> Result<(), Error> {
     let Some(finalizers) = finalizers else { return Ok(()) };
     let patch = Patch::Merge(json!({ "metadata": { "resourceVersion": meta.resource_version, "finalizers": finalizers } }));
     gone(context.client().patch::<Value>(key, &meta.namespace, &meta.name, None, patch).await.map(drop))
 }
 
-/// Begins to make claims for pods that ask for their own.
+/// Starts the controller that creates PVCs for generic ephemeral volumes.
 pub fn start_ephemeral(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("ephemeral_volume");
     let add = Arc::clone(&queue);
@@ -198,7 +200,7 @@ pub fn start_ephemeral(context: &Arc<Context>, cancel: CancellationToken) -> Box
         change.new.iter().filter(asking).for_each(|pod| add.add(pod.metadata.key()));
     });
     let (all, add) = (Arc::clone(context), Arc::clone(&queue));
-    // A claim that is gone was a pod's own, or had the name that this needs.
+    // A deleted claim may have to be recreated for its pod, or may have freed a name that a pod needs.
     context.claims.on_change(move |change| {
         if let Some(claim) = change.old.as_ref().filter(|_| change.new.is_none()) {
             all.pods.with_claim(&claim.metadata).iter().for_each(|pod| add.add(pod.metadata.key()));
@@ -248,7 +250,7 @@ mod tests {
     use crate::testing;
 
     #[test]
-    fn what_is_in_use_stays() {
+    fn finalizer_is_kept_while_object_is_in_use() {
         let mut meta = Meta::default();
         assert_eq!(protect(&meta, CLAIM, false), Some(vec![CLAIM.to_owned()]));
         meta.finalizers = vec!["other".to_owned(), CLAIM.to_owned()];
@@ -259,7 +261,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_claim_stays_for_a_pod_that_was_not_heard_of_yet() {
+    async fn claim_stays_protected_for_pod_missing_from_cache() {
         let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "spec": {}, "metadata": {
             "name": "c", "namespace": "n", "finalizers": [CLAIM], "deletionTimestamp": "2026-01-01T00:00:00Z",
         }});
@@ -277,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_made_for_a_pod_goes_once_that_is_shut_down() {
+    fn ephemeral_claim_is_unprotected_once_its_pod_is_shut_down() {
         let pod = |meta: Value, node: &str| {
             let spec = json!({"nodeName": node, "volumes": [{"name": "data", "ephemeral": {}}]});
             serde_json::from_value::<Pod>(json!({"metadata": meta, "spec": spec})).unwrap_or_default()
@@ -302,7 +304,7 @@ mod tests {
         assert!(holds(&guest, &claim("other")), "it names another pod's claim");
     }
 
-    /// A pod that asks for a claim of its own, and the claim of an earlier pod of its name.
+    /// A pod with an ephemeral volume, and the claim of an earlier pod with the same name.
     fn pod_made_anew() -> [Value; 2] {
         let template = json!({"metadata": {"labels": {"a": "b"}, "annotations": {"a": "b"}}, "spec": {"volumeMode": "Block"}});
         let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p", "namespace": "n", "uid": "new"},
@@ -314,13 +316,13 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_pod_is_told_that_a_claim_is_not_its_own() {
+    async fn ephemeral_claim_with_another_owner_records_an_event() {
         let words = "ephemeral volume v: PVC n/p-v was not created for pod n/p (pod is not owner)";
         assert!(testing::records_event(&[start_ephemeral], pod_made_anew(), words).await);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_pod_made_anew_gets_its_claim_once_the_old_one_is_gone() {
+    async fn recreated_pod_gets_its_claim_after_the_old_one_is_deleted() {
         fn collect(context: &Arc<Context>, _: CancellationToken) -> BoxFuture<'static, ()> {
             let context = Arc::clone(context);
             Box::pin(async move {

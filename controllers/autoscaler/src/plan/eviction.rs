@@ -1,4 +1,4 @@
-//! Which pods and annotations keep a node, by the rules of the Kubernetes cluster autoscaler.
+//! The pods and annotations that block a node's removal, following the Kubernetes cluster autoscaler's rules.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
 /// How long after the end of its grace period a terminating pod still delays the removal of its node.
 const TERMINATION_SLACK: Duration = Duration::from_secs(30);
 
-/// Whether a pod belongs to its node and ends with it: that of a DaemonSet, or the mirror of a static pod.
+/// Whether a pod is tied to its node: a DaemonSet pod or a mirror pod.
 pub fn belongs_to_node(pod: &Pod) -> bool {
     pod.metadata.controller().is_some_and(|owner| matches!(owner.kind.as_str(), "DaemonSet" | "Node"))
 }
@@ -34,7 +34,7 @@ pub fn delays_removal(pod: &Pod, node: &Node, now: Timestamp) -> bool {
     !belongs_to_node(pod) && !pod.metadata.deletion_timestamp.is_some_and(is_overdue)
 }
 
-/// Why a node must stay, whatever its pods.
+/// Why a node must not be removed, regardless of its pods.
 pub fn node_blocker(node: &Node) -> Option<String> {
     if node.metadata.annotations.get(SCALE_DOWN_DISABLED).is_some_and(|value| value == "true") {
         return Some(format!("it has the annotation {SCALE_DOWN_DISABLED}"));
@@ -50,7 +50,7 @@ fn blocked_by(pod: &Pod, reason: &str) -> Option<String> {
     Some(format!("pod {}/{} {reason}", pod.metadata.namespace, pod.metadata.name))
 }
 
-/// Why a pod must not be evicted, by its own fields.
+/// Why a pod must not be evicted, based on its own fields.
 pub fn pod_blocker(pod: &Pod) -> Option<String> {
     let safe_volumes = pod.metadata.annotations.get(SAFE_VOLUMES).map_or("", String::as_str);
     let is_safe = |volume: &str| safe_volumes.split(',').any(|safe| safe.trim() == volume);

@@ -128,7 +128,7 @@ impl Pass<'_> {
         let new: Vec<&String> = nodes.difference(&state.nodes).filter(|name| state.machine_of(name).is_none()).collect();
         let mut waiting: Vec<_> =
             state.machines.iter_mut().filter(|machine| machine.is_starting() && is_unregistered(machine)).collect();
-        // A machine that was only found may stem from an outdated target size.
+        // Prefer requested machines: an unrequested one may be the result of a stale target size.
         waiting.sort_by_key(|machine| machine.phase == Phase::Starting { is_requested: false });
         waiting.into_iter().zip(new).for_each(|(machine, node)| machine.node = Some(node.clone()));
 
@@ -151,7 +151,7 @@ impl Pass<'_> {
         }
     }
 
-    /// Gives up on as many requests as the provider reports instances that could not be created.
+    /// Fails one pending request for each instance that the provider could not create.
     fn fail_broken_instances(&mut self, group: &Group, state: &mut GroupState) {
         let known = state.machines.iter().filter(|machine| is_unregistered(machine) && machine.is_leaving()).count();
         let waiting = state.machines.iter_mut().filter(|machine| machine.is_starting() && is_unregistered(machine));

@@ -35,21 +35,21 @@ use crate::{
     storage,
 };
 
-/// Taint of a node that is being drained. Service proxies and load balancers know it.
+/// Taint of a node that is being drained. Service proxies and load balancers recognize it.
 pub const TO_BE_DELETED: &str = "ToBeDeletedByClusterAutoscaler";
-/// Pods of a lower priority neither add nor keep a node.
+/// Pods below this priority neither trigger a scale-up nor block a scale-down.
 const EXPENDABLE_BELOW: i64 = -10;
-/// With more unready nodes than both of these, an outage is likelier than a lack or surplus of nodes.
+/// Autoscaling pauses if the unready nodes exceed both of these limits, which suggests an outage.
 const UNREADY_NODES_MAX: usize = 3;
 const UNREADY_PERCENT_MAX: usize = 45;
 /// How often an unchanged explanation is recorded again.
 const EXPLANATION_INTERVAL: Duration = Duration::from_mins(5);
 
-/// What a pass reads besides the scheduler's cache.
+/// The inputs of a pass, besides the scheduler's cache.
 pub struct Input<'a> {
     /// The provider's last response. It may be older than the cache.
     pub groups: Result<&'a [Group], &'a str>,
-    /// Whether a call has finished since the provider was asked for `groups`.
+    /// Whether a provider call has finished since `groups` was polled.
     pub are_groups_outdated: bool,
     pub pods: &'a [Arc<Pod>],
     pub daemon_sets: &'a [Arc<DaemonSet>],
@@ -98,7 +98,7 @@ pub struct Plan {
     pub statistics: Statistics,
 }
 
-/// What a leader remembers between passes. Losing it only delays a scale-down or repeats an event.
+/// The leader's in-memory state between passes. Losing it only delays a scale-down or repeats an event.
 pub struct Planner {
     settings: Settings,
     last_scan: Option<Timestamp>,
@@ -124,7 +124,7 @@ impl Planner {
         Self { settings, last_scan: None, unneeded: HashMap::new(), samples: HashMap::new(), explained: HashMap::new() }
     }
 
-    /// Changes `state`, and leaves `cluster` as it was.
+    /// Runs one pass and updates `state`. Simulated changes to `cluster` are rolled back.
     pub fn plan(&mut self, input: &Input<'_>, cluster: &mut Cluster, state: &mut State) -> Plan {
         self.explained.retain(|_, (_, at)| !has_elapsed(*at, EXPLANATION_INTERVAL, input.now));
         let mut pods_by_node: BTreeMap<&str, Vec<&Arc<Pod>>> = BTreeMap::new();
@@ -195,7 +195,7 @@ impl Pass<'_> {
         self.actions.push(Action::Event { object, type_, reason, message });
     }
 
-    /// Records why nothing is done about an object, unless the same was recorded recently.
+    /// Records an event that explains a decision about an object, unless the same message was recorded recently.
     fn explain(&mut self, kind: &str, object: &Meta, reason: &'static str, message: String) {
         if self.planner.explained.get(&object.uid).is_none_or(|(last, _)| *last != message) {
             self.planner.explained.insert(object.uid.clone(), (message.clone(), self.input.now));

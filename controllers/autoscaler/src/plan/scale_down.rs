@@ -18,7 +18,7 @@ use crate::{
     state::{GroupState, Machine, Phase, RemovalReason, State, has_elapsed},
 };
 
-/// Nodes that are removed at the same time. Only one of them may have pods to evict.
+/// Maximum number of concurrent node removals. Only one of those nodes may have pods to evict.
 const REMOVALS_MAX: usize = 10;
 
 struct Candidate<'a> {
@@ -112,7 +112,7 @@ impl Pass<'_> {
     fn blocker(&self, node: &Node, simulation: &Simulation<'_>) -> Option<String> {
         let of_pod = |pod: &Arc<Pod>| eviction::pod_blocker(pod).or_else(|| eviction::budget_blocker(pod, simulation.cluster()));
         let pods = self.pods_on(&node.metadata.name).filter(|pod| eviction::must_move(pod));
-        // The smallest reason is the same in every pass.
+        // Take the minimum so that every pass reports the same reason.
         eviction::node_blocker(node)
             .or_else(|| eviction::volume_blocker(node, simulation.cluster()))
             .or_else(|| pods.filter_map(of_pod).min())

@@ -17,7 +17,7 @@ use crate::{
     state::{GroupState, Machine, Phase, State},
 };
 
-/// What a group could do for the pending pods.
+/// The simulated result of scaling up one group for the pending pods.
 #[derive(Default)]
 struct Estimate {
     nodes: usize,
@@ -94,9 +94,9 @@ impl Pass<'_> {
         }
     }
 
-    /// How many machines a group may get now; at least one, or the reason why none.
+    /// How many machines can be added to a group: at least one, or the reason why none can.
     fn capacity(&self, group: &Group, state: &GroupState) -> Result<usize, &'static str> {
-        // The clean-up shrinks the target size to the requests that it knows of.
+        // The cleanup shrinks the target size to the requests that existed when it started.
         let is_cleaning_up = state.machines.iter().any(|machine| machine.node.is_none() && machine.is_leaving());
         match group.max_size.saturating_sub(state.size()) {
             _ if group.problem.is_some() => Err("not supported"),
@@ -108,7 +108,7 @@ impl Pass<'_> {
         }
     }
 
-    /// Adds up to `capacity` nodes to the simulation, as far as they let further pods be placed.
+    /// Adds up to `capacity` nodes to the simulation, each only if it makes another pod schedulable.
     fn estimate(
         &self,
         simulation: &mut Simulation<'_>,
@@ -126,7 +126,7 @@ impl Pass<'_> {
                 let template = template.ok_or("no node template")?;
                 let checkpoint = simulation.checkpoint();
                 let node = self.add_node(simulation, template);
-                // That the pod would not fit is the more useful reason, so the capacity is checked second.
+                // A filter rejection is the more useful reason, so the capacity is checked second.
                 let placed = placement::place(simulation, pod, &node).and_then(|placed| match capacity {
                     Ok(capacity) if added.len() < capacity => Ok(placed),
                     Ok(_) => Err("max node group size reached".to_owned()),

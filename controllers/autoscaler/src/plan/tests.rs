@@ -1,4 +1,4 @@
-//! Tests of whole passes on small clusters. A node has 2 CPUs, and time advances only when a test says so.
+//! Tests of whole passes on small clusters. A node has 2 CPUs, and tests advance the clock explicitly.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -160,7 +160,7 @@ impl World {
 }
 
 #[test]
-fn pods_are_packed_onto_new_nodes_once_whoever_leads() {
+fn pods_are_bin_packed_and_nodes_requested_once_across_leader_change() {
     let mut world = World::new(vec![group("a", "2", 9)]);
     world.pending(5, "900m", &Value::Null);
     assert_eq!(world.after(0), "create a1, create a2, create a3");
@@ -174,7 +174,7 @@ fn pods_are_packed_onto_new_nodes_once_whoever_leads() {
 }
 
 #[test]
-fn the_minimum_is_filled_and_the_maximum_is_kept() {
+fn group_grows_to_min_size_and_stops_at_max_size() {
     let mut world = World::new(vec![Group { min_size: 1, ..group("a", "2", 2) }]);
     assert_eq!(world.after(0), "create a1");
     world.pending(4, "2", &Value::Null);
@@ -183,7 +183,7 @@ fn the_minimum_is_filled_and_the_maximum_is_kept() {
 }
 
 #[test]
-fn the_filters_and_the_least_waste_choose_the_group() {
+fn group_is_chosen_by_scheduler_filters_and_least_waste() {
     let mut tainted = group("gpu", "1", 9);
     tainted.template.as_mut().unwrap().spec.taints.push(Taint::new("gpu", "NoSchedule"));
     let mut world = World::new(vec![group("large", "16", 9), tainted, group("small", "2", 9)]);
@@ -210,7 +210,7 @@ fn pods_that_spread_over_zones_grow_both_groups() {
 }
 
 #[test]
-fn daemon_sets_and_the_real_size_of_a_node_count() {
+fn estimate_accounts_for_daemon_sets_and_actual_node_size() {
     let mut world = World::new(vec![group("a", "4", 9)]);
     let template = json!({ "spec": { "containers": [{ "resources": { "limits": { "cpu": "1" } } }] } });
     let daemon_set = json!({ "metadata": { "name": "d", "namespace": "n" }, "spec": { "template": template } });
@@ -219,7 +219,7 @@ fn daemon_sets_and_the_real_size_of_a_node_count() {
     assert_eq!(world.after(0), "");
     world.pending(1, "3", &Value::Null);
     assert_eq!(world.after(1), "create a1");
-    // The template promised too much.
+    // The real node is smaller than the template.
     world.join("a1");
     assert_eq!(world.after(1), "");
 }
@@ -322,7 +322,7 @@ fn a_drain_that_does_not_finish_is_reverted() {
 }
 
 #[test]
-fn what_keeps_a_node_is_named() {
+fn scale_down_blockers_are_reported_in_events() {
     let annotated = |key: &str, value: &str| json!({ format!("{PREFIX}/{key}"): value });
     let scratch = json!({ "volumes": [{ "name": "v", "emptyDir": {} }] });
     for (more, expected) in [
@@ -346,7 +346,7 @@ fn what_keeps_a_node_is_named() {
 }
 
 #[test]
-fn empty_nodes_go_together_down_to_the_minimum_but_not_during_an_outage() {
+fn empty_nodes_are_removed_in_bulk_to_min_size_except_during_outage() {
     let mut world = World::new(vec![Group { min_size: 2, ..group("a", "2", 9) }]);
     ["a1", "a2", "a3", "a4"].into_iter().for_each(|name| world.join(name));
     world.nodes.iter_mut().for_each(|node| node.status.is_ready = false);

@@ -23,7 +23,7 @@ use crate::GroupSettings;
 
 /// Bytes of error output that are kept.
 const OUTPUT_MAX: usize = 8192;
-/// Characters of its end that an error shows.
+/// Number of trailing characters of that output to include in an error.
 const EXCERPT_MAX: usize = 400;
 /// How long error output is awaited after the exit. A process that the program left running may keep the pipe open.
 const OUTPUT_DELAY: Duration = Duration::from_millis(200);
@@ -45,7 +45,7 @@ impl CommandProvider {
         // The name may come from the stored state, and must not look like an option or a path.
         ensure!(names::dns_subdomain(node).is_empty(), "invalid node name {node:?}");
         let mut command = Command::new(&config.program);
-        // The server's own settings, which include its join token, are not the new agent's.
+        // Do not pass the server's own settings, which include its join token, to the new agent.
         for (name, _) in std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"KONTIKI_")) {
             command.env_remove(name);
         }
@@ -100,7 +100,7 @@ struct KillOnDrop(Option<Pid>);
 impl Drop for KillOnDrop {
     fn drop(&mut self) {
         if let Some(group) = self.0 {
-            // It fails if all its processes have exited.
+            // Fails if the group's processes have all exited.
             let _ = killpg(group, Signal::SIGKILL);
         }
     }

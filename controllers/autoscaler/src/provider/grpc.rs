@@ -6,7 +6,7 @@
 mod config;
 mod convert;
 
-#[allow(clippy::all, clippy::pedantic, missing_docs)]
+#[allow(clippy::all, clippy::pedantic)]
 mod pb {
     tonic::include_proto!("clusterautoscaler.cloudprovider.v1.externalgrpc");
 }
@@ -90,7 +90,7 @@ fn reply<T>(call: &str, response: Result<Response<T>, Status>) -> Result<T> {
     })
 }
 
-/// The same for a call that a provider need not implement.
+/// Like `reply`, but returns `None` if the provider does not implement the call.
 fn optional_reply<T>(call: &str, response: Result<Response<T>, Status>) -> Result<Option<T>> {
     match response {
         Err(status) if status.code() == Code::Unimplemented => Ok(None),
@@ -235,7 +235,8 @@ impl Provider for GrpcProvider {
         let mut instances = instances(&mut connection, id).await?;
         instances.retain(|instance| !instance.is_deleting());
         if let Some(node) = nodes.iter().find(|node| Some(&node.name) == removal.node.as_ref()) {
-            // A repeated call must not lower the target size again. If IDs and Nodes do not match, only the numbers show that.
+            // A repeated call must not lower the target size again. If instance IDs do not match Nodes, only the counts reveal a
+            // repeat.
             let is_member = members.iter().any(|member| member.name == node.name);
             let matches_ids = instances.iter().any(|instance| members.iter().any(|member| instance.is(member)));
             let is_unmatched = is_member && !matches_ids && instances.len() >= members.len();

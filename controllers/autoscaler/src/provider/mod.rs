@@ -24,7 +24,7 @@ use crate::GroupSettings;
 
 /// Label with the name of a node's group, for the providers that have no other record of it.
 pub const GROUP_LABEL: &str = "kontiki.io/node-group";
-/// The most machines that a group is given between two polls of its provider.
+/// Maximum number of machines added to a group between two polls of its provider.
 const NEW_NAMES: usize = 100;
 
 /// A source of machines. Each call has a deadline, at which its future is dropped.
@@ -41,7 +41,7 @@ pub trait Provider: Send + Sync {
     async fn delete(&self, group: &Group, removal: &Removal) -> Result<()>;
 }
 
-/// Nodes that are alike, and the limits of their number.
+/// A node group: interchangeable nodes with a minimum and maximum size.
 #[derive(Clone, Debug)]
 pub struct Group {
     /// Unique among the provider's groups.
@@ -52,15 +52,15 @@ pub struct Group {
     pub max_size: usize,
     /// Names of its Nodes.
     pub nodes: BTreeSet<String>,
-    /// Those of them that are never removed, and from which a new node is not predicted.
+    /// The subset of `nodes` that is never removed or used as a template.
     pub fixed_nodes: BTreeSet<String>,
     /// Unused IDs for new machines, in order of preference.
     pub new_names: Vec<String>,
-    /// The number of machines that the provider aims at, if it names them itself.
+    /// The provider's desired number of machines. Set only by providers that name machines themselves.
     pub target_size: Option<usize>,
     /// One error for each instance that the provider failed to create.
     pub instance_errors: Vec<String>,
-    /// A new node. Without it the group needs a node in order to grow for pods.
+    /// Template of a new node. Without it, a scale-up for pending pods needs an existing node as a sample.
     pub template: Option<Node>,
     /// Labels that are added to a new Node if it registers without them.
     pub labels: Labels,
@@ -96,9 +96,9 @@ impl Group {
 pub struct Removal {
     /// The ID under which it was created, or the name of its Node.
     pub id: String,
-    /// Name of its Node, which may not exist. Absent for a machine of a target size that never registered.
+    /// Name of its Node, which may not exist. `None` if the group has a target size and the machine never registered.
     pub node: Option<String>,
-    /// How many other machines of a target size have not registered yet and are still expected.
+    /// In a group with a target size, the number of other machines that are still expected to register.
     pub expected: usize,
 }
 

@@ -8,9 +8,9 @@ use serde_json::Value;
 use super::Settings;
 use crate::model::{ContainerStatus, Pod};
 
-/// Exits of one container, or failed attempts to create it, at which its revision has failed.
+/// Number of container exits, or of failed creation attempts, at which a revision counts as failed.
 const FAILURES_MAX: i64 = 3;
-/// Seconds for which a pod may always lose its readiness, however short the stabilization time is.
+/// Minimum tolerated unready time in seconds, even if the stabilization time is shorter.
 const UNREADY_MIN: i64 = 10;
 /// Waiting reasons of a container that the kubelet has failed to create and will try again.
 const RETRIED: [&str; 5] =
@@ -55,7 +55,7 @@ pub fn is_on_lost_node(pod: &Pod) -> bool {
     is_overridden && pod.condition("ContainersReady").is_some_and(|ready| ready.status == "True")
 }
 
-/// Whether the pod has a container that waits for its restart, which it does from the second exit on.
+/// Whether a container is in `CrashLoopBackOff`, which starts at its second exit.
 pub fn is_crashing(pod: &Pod) -> bool {
     containers(pod).any(|container| waiting_reason(container) == "CrashLoopBackOff")
 }
@@ -108,7 +108,7 @@ fn crash_loop(container: &ContainerStatus, settings: Settings, now: Timestamp) -
     let is_backing_off = waiting_reason(container) == "CrashLoopBackOff";
     let is_recent = last.finished_at.is_some_and(|at| now.as_second() - at.as_second() <= settings.stabilization);
     let exits = container.restart_count + i64::from(is_backing_off);
-    // An init container that has completed at last is neither running nor backing off.
+    // An init container that eventually completed is neither running nor backing off.
     (exits >= FAILURES_MAX && (is_backing_off || (is_recent && container.state.running.is_some())))
         .then(|| format!("exited {exits} times, last with code {} ({})", last.exit_code, last.reason))
 }

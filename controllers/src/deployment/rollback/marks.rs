@@ -19,7 +19,7 @@ pub fn was_available(set: &Workload) -> bool {
     set.metadata.annotation(AVAILABLE) == "true"
 }
 
-/// Whether it has [`GOOD`].
+/// Whether [`GOOD`] is `true`.
 pub fn is_good(set: &Workload) -> bool {
     set.metadata.annotation(GOOD) == "true"
 }

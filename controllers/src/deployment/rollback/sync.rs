@@ -31,7 +31,7 @@ use crate::{
 
 /// Interval between checks of a revision that is not good yet.
 const POLL: Duration = Duration::from_secs(2);
-/// Pods, the oldest first, whose events are listed in one check.
+/// Maximum number of pods, oldest first, whose events are listed in one check.
 const INSPECTED_PODS_MAX: usize = 3;
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
@@ -41,7 +41,7 @@ struct Labels {
 
 static ROLLBACKS: LazyLock<Family<Labels, Counter>> = LazyLock::new(Family::default);
 
-/// Makes the counter part of a process's `/metrics`.
+/// Registers the rollback counter for `/metrics`.
 pub fn register(registry: &mut Registry) {
     registry.register("kontiki_deployment_rollbacks", "Number of automatic Deployment rollbacks", ROLLBACKS.clone());
 }
@@ -87,7 +87,7 @@ async fn roll_back(
     target: &Workload,
     failure: Failure,
 ) -> Result<(), Error> {
-    // First, so that no crash of this process leaves a rollback without the mark that prevents a second one.
+    // Set the annotation first, so that a crash cannot leave a rollback without the marker that prevents a second one.
     if marks::failed_as(new).is_none() {
         patch_set(context, new, json!({ "metadata": { "annotations": { marks::FAILED: revision(new).to_string() } } })).await?;
     }
@@ -95,7 +95,7 @@ async fn roll_back(
     if let Some(labels) = template.pointer_mut("/metadata/labels").and_then(Value::as_object_mut) {
         labels.remove(HASH);
     }
-    // A concurrent edit fails the test and wins.
+    // A concurrent edit makes the `test` operation fail, so it is never overwritten.
     let (client, meta) = (context.client(), &deployment.metadata);
     let patch = json!([
         { "op": "test", "path": "/metadata/resourceVersion", "value": meta.resource_version },

@@ -145,7 +145,7 @@ fn the_progress_deadline_counts_unless_a_lost_node_explains_it() {
 }
 
 #[test]
-fn a_failed_rollout_goes_back_to_the_last_good_revision() {
+fn rollback_targets_and_retains_the_last_good_revision() {
     let (good, available) = ([(GOOD, "true")], [(AVAILABLE, "true")]);
     let old = [set(1, &good), set(2, &good), set(3, &available), set(4, &[available[0], (FAILED, "4")]), set(5, &[])];
     let targets = [0, 2, 3].map(|first| target(&old[first..]).map(|set| revision(set)));
@@ -160,7 +160,7 @@ fn a_failed_rollout_goes_back_to_the_last_good_revision() {
 }
 
 #[test]
-fn good_revisions_and_edits_are_left_alone() {
+fn good_reapplied_paused_and_unobserved_revisions_are_not_rolled_back() {
     let mut deployment = deployment(&json!({}));
     assert!(is_on_probation(&deployment, &set(3, &[(AVAILABLE, "true")])));
     assert!(is_on_probation(&deployment, &set(3, &[(FAILED, "3")])), "the rollback was interrupted");
@@ -173,7 +173,7 @@ fn good_revisions_and_edits_are_left_alone() {
 }
 
 #[test]
-fn the_condition_lasts_until_a_later_edit() {
+fn rolled_back_condition_remains_until_a_later_edit() {
     let failed = set(2, &[(FAILED, "2")]);
     assert!(!is_superseded(&set(3, &[(AVAILABLE, "true")]), &[&failed], true));
     assert!(!is_superseded(&set(4, &[]), &[&failed], false));

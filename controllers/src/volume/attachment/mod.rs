@@ -27,51 +27,39 @@ use crate::{
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct Attachment {
-    /// What all objects have.
     pub metadata: Meta,
-    /// What was asked for.
     pub spec: AttachmentSpec,
-    /// What the driver made of it.
     pub status: AttachmentStatus,
 }
 
-/// What was asked for of a driver.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct AttachmentSpec {
-    /// The driver.
+    /// Name of the CSI driver.
     pub attacher: String,
-    /// The node.
     pub node_name: String,
-    /// The volume.
     pub source: AttachmentSource,
 }
 
-/// The volume that is attached.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct AttachmentSource {
-    /// Name of the PersistentVolume.
     pub persistent_volume_name: String,
 }
 
-/// What a driver made of an attachment.
+/// The result of attaching, written by the CSI driver's external attacher.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct AttachmentStatus {
-    /// Whether the volume is there.
     pub attached: bool,
-    /// Why not.
     pub attach_error: Option<DriverError>,
 }
 
-/// An error of a driver.
+/// An error reported by a CSI driver.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct DriverError {
-    /// When.
     pub time: String,
-    /// For people.
     pub message: String,
 }
 
@@ -79,38 +67,35 @@ pub struct DriverError {
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct Driver {
-    /// What all objects have.
     pub metadata: Meta,
-    /// What is said of the driver.
     pub spec: DriverSpec,
 }
 
-/// What is said of a driver.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct DriverSpec {
-    /// Whether its volumes are attached; true where absent.
+    /// Whether its volumes need a VolumeAttachment; true if absent.
     pub attach_required: Option<bool>,
 }
 
 objects!(Attachment, Driver);
 
-/// What to do about a node's volumes.
+/// The actions of one node sync.
 #[derive(Debug, Default, PartialEq)]
 struct Plan {
     /// Volumes that are to be attached.
     attach: Vec<Arc<Volume>>,
-    /// Volumes that another node has for itself.
+    /// Volumes that are exclusively attached to another node.
     taken: Vec<Arc<Volume>>,
-    /// Attachments that nobody needs.
+    /// Attachments that no pod needs and the node does not use.
     detach: Vec<Arc<Attachment>>,
     /// Attachments that no pod needs, and that the node still uses.
     in_use: Vec<Arc<Attachment>>,
-    /// What the node's status is to list.
+    /// The desired `status.volumesAttached`.
     attached: Vec<String>,
 }
 
-/// Whether a pod still needs its volumes where it is. What the kubelet has yet to give back it says itself.
+/// Whether a pod still needs its volumes attached. The kubelet reports volumes that are still mounted in `volumesInUse`.
 fn needs_volumes(pod: &Pod) -> bool {
     let is_over = matches!(pod.status.phase.as_str(), "Succeeded" | "Failed");
     let runs = |status: &ContainerStatus| status.state.terminated.is_none() && status.state.waiting.is_none();
@@ -118,14 +103,14 @@ fn needs_volumes(pod: &Pod) -> bool {
     !pod.spec.node_name.is_empty() && !is_over && !is_ending
 }
 
-/// Whether only one node may have a volume.
+/// Whether a volume can be attached to only one node at a time.
 fn is_exclusive(volume: &Volume) -> bool {
     let modes = &volume.spec.access_modes;
     !modes.is_empty() && modes.iter().all(|mode| mode.starts_with("ReadWriteOnce"))
 }
 
-/// Decides. `wanted` are the volumes of the node's pods that have to be attached, by name; `here` are its attachments, and
-/// `name` is how the node's status calls them; `is_elsewhere` says whether another node has a volume.
+/// Plans one node. `wanted` are the volumes that its pods need, by name, and `here` its attachments. `name` returns an
+/// attachment's name in the node's status, and `is_elsewhere` whether a volume is attached to another node.
 fn plan(
     node: Option<&Node>,
     wanted: &BTreeMap<String, Arc<Volume>>,
@@ -134,7 +119,7 @@ fn plan(
     is_elsewhere: impl Fn(&Volume) -> bool,
 ) -> Plan {
     let mut plan = Plan::default();
-    // Several PersistentVolumes may name one volume of a driver, which has one attachment to a node.
+    // Several PVs may refer to the same CSI volume, which has only one attachment per node.
     let present: BTreeSet<String> = here.iter().filter_map(|attachment| name(attachment.as_ref())).collect();
     let needed: BTreeSet<String> = wanted.values().filter_map(|volume| unique_name(volume.as_ref())).collect();
     for volume in wanted.values().filter(|volume| unique_name(volume).is_some_and(|name| !present.contains(&name))) {

@@ -27,32 +27,32 @@ use crate::{
 
 context!(Context reads attachments, storage_drivers, volumes, claims, nodes, pods);
 
-/// A node that does not answer has this long to give a volume back; then it is taken, as Kubernetes does it.
+/// How long a node that is not ready has to unmount a volume before it is force-detached, as in Kubernetes.
 const UNMOUNT_MAX: Duration = Duration::from_secs(360);
-/// Pause before a volume is looked at again that another node has.
+/// Retry delay for a volume that is attached to another node.
 const TAKEN_RETRY: Duration = Duration::from_secs(5);
 
-/// What is remembered of attachments, by UID.
+/// State kept between syncs.
 #[derive(Default)]
 struct State {
-    /// Since when nobody needs one that its node uses.
+    /// When each attachment that is still in use stopped being needed, by UID.
     unwanted: Mutex<HashMap<String, Instant>>,
-    /// Errors of drivers that pods have heard of, by their times.
+    /// The time of the last attach error that was reported as an event, by attachment UID.
     told: Mutex<HashMap<String, String>>,
-    /// Volumes of which a node's pods have heard that another node has them, by node.
+    /// Volumes whose Multi-Attach error has been reported, by node.
     contested: Mutex<HashMap<String, BTreeSet<String>>>,
-    /// Nodes that get a volume just now, by its driver and handle: nobody sees their attachments yet.
+    /// The node of each attachment that is in flight and not in the cache yet, by driver and volume handle.
     promised: Mutex<HashMap<String, String>>,
 }
 
-/// A volume that is promised to a node until its attachment is seen.
+/// Reserves a volume for a node until its attachment is in the cache.
 struct Reservation<'a> {
     state: &'a State,
     volume: String,
 }
 
 impl<'a> Reservation<'a> {
-    /// `None` where another node is faster.
+    /// `None` if another node holds the reservation.
     fn give(state: &'a State, volume: &str, node: &str) -> Option<Self> {
         let mut promised = state.promised.lock();
         let holder = promised.entry(volume.to_owned()).or_insert_with(|| node.to_owned());
@@ -66,7 +66,7 @@ impl Drop for Reservation<'_> {
     }
 }
 
-/// Begins to attach and detach.
+/// Starts the controller.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("attachdetach");
     let add = |queue: &Queue| {
@@ -79,7 +79,7 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     };
     let tell = add(&queue);
     context.pods.on_version(move |pod| {
-        // Most pods have no claims, and their nodes nothing to do.
+        // Most pods have no PVCs and need no sync.
         if pod.claims().next().is_some() {
             tell(&pod.spec.node_name);
         }
@@ -94,12 +94,12 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
             tell(&change.key.name);
         }
     });
-    // A claim may be the last to say that it is bound.
+    // The PVC's change to Bound may be the last event to arrive.
     let (tell, all) = (add(&queue), Arc::clone(context));
     context.claims.on_change(move |change| {
         change.new.iter().flat_map(|claim| all.pods.with_claim(&claim.metadata)).for_each(|pod| tell(&pod.spec.node_name));
     });
-    // A volume that is bound, or free again, may be wanted by pods that wait for it.
+    // Pods may be waiting for a volume that has just been bound or detached.
     let (tell, all) = (add(&queue), Arc::clone(context));
     let waiting = move |volume: &Volume| {
         let claim = volume.spec.claim_ref.iter().map(|claim| format!("claim/{}/{}", claim.namespace, claim.name));
@@ -134,7 +134,7 @@ fn wanted(context: &Context, pods: &[Arc<Pod>]) -> BTreeMap<String, Arc<Volume>>
     volumes.filter(is_attached).map(|volume| (volume.metadata.name.clone(), volume)).collect()
 }
 
-/// How a node's status calls an attachment, also where its volume is gone.
+/// An attachment's name in the node's status, even if its PV has been deleted.
 fn name_of(context: &Context, node: Option<&Node>, attachment: &Attachment) -> Option<String> {
     if let Some(volume) = context.volumes.get("", &attachment.spec.source.persistent_volume_name) {
         return unique_name(&volume);
@@ -148,7 +148,7 @@ fn name_of(context: &Context, node: Option<&Node>, attachment: &Attachment) -> O
     node?.status.volumes_in_use.iter().find(is_it).cloned()
 }
 
-/// One look at a node.
+/// One sync of a node.
 struct NodeSync {
     context: Arc<Context>,
     state: Arc<State>,
@@ -179,13 +179,13 @@ async fn reconcile(context: Arc<Context>, state: Arc<State>, key: ObjectKey) -> 
 }
 
 impl NodeSync {
-    /// Whether another node has a volume.
+    /// Whether a volume has an attachment to another node.
     fn is_elsewhere(&self, volume: &Volume) -> bool {
         let mut all = volume.spec.csi.iter().flat_map(|source| self.context.attachments.of_source(&self.context.volumes, source));
         all.any(|attachment| attachment.spec.node_name != self.node)
     }
 
-    /// Pods on other nodes that need a volume, by name: all are of one namespace, for a volume has one claim.
+    /// Names of the pods on other nodes that need a volume. They share a namespace, because a PV has one claim.
     fn users_elsewhere(&self, volume: &Volume) -> Vec<String> {
         let claim = volume.spec.claim_ref.iter().map(|claim| format!("claim/{}/{}", claim.namespace, claim.name));
         let pods = claim.flat_map(|claim| self.context.pods.indexed(&claim));
@@ -195,7 +195,7 @@ impl NodeSync {
         names
     }
 
-    /// Asks for the volumes of the plan; those that another node has got since it was made are taken.
+    /// Creates the planned attachments. An exclusive volume that another node has acquired since planning moves to `taken`.
     async fn attach(&self, plan: &mut Plan) -> Result<(), Error> {
         for volume in std::mem::take(&mut plan.attach) {
             let promise = Reservation::give(&self.state, &unique_name(&volume).unwrap_or_default(), &self.node);
@@ -208,12 +208,13 @@ impl NodeSync {
         Ok(())
     }
 
-    /// Takes attachments back, but none that the node has begun to use since it was as `known`. Says whether that were all.
+    /// Deletes attachments, except those that the node has started to use since the `known` version. Returns whether all were
+    /// deleted.
     async fn detach(&self, known: Option<&Node>, attachments: &[Arc<Attachment>]) -> Result<bool, Error> {
         if attachments.is_empty() {
             return Ok(true);
         }
-        // The picture may be old, and a disk that is taken from under a mount loses data.
+        // Bypass the cache, which may be stale: detaching a mounted disk loses data.
         let now = match self.context.client().get::<Node>(NODES, "", &self.node).await {
             Ok(node) => Some(node),
             Err(error) => gone(Err(error)).map(|()| None)?,
@@ -230,12 +231,12 @@ impl NodeSync {
         Ok(is_done)
     }
 
-    /// Whether a node says that it uses what is attached.
+    /// Whether the attachment's volume is in the node's `volumesInUse`.
     fn is_used(&self, node: Option<&Node>, attachment: &Attachment) -> bool {
         node.zip(name_of(&self.context, node, attachment)).is_some_and(|(node, name)| node.status.volumes_in_use.contains(&name))
     }
 
-    /// Tells the node's pods that use a volume.
+    /// Records an event on each of the node's pods that uses a volume.
     fn record_event(&self, volume: &str, type_: EventType, reason: &str, words: &str) {
         let claim = |key: ObjectKey| self.context.claims.get(&key.namespace, &key.name);
         let uses = |pod: &&Arc<Pod>| pod.claims().filter_map(claim).any(|claim| claim.spec.volume_name == volume);
@@ -244,7 +245,7 @@ impl NodeSync {
         }
     }
 
-    /// Tells pods why their volumes do not come, once.
+    /// Records an event on the affected pods, once for each attach failure.
     fn record_failures(&self, taken: &[Arc<Volume>], here: &[Arc<Attachment>]) {
         const REASON: &str = "FailedAttachVolume";
         let names: BTreeSet<String> = taken.iter().map(|volume| volume.metadata.name.clone()).collect();
@@ -273,8 +274,8 @@ impl NodeSync {
     }
 }
 
-/// Moves attachments that a node uses and will not give back to those that are taken from it: at once where an operator says
-/// that it is down, else after a while without an answer. Returns when to look again.
+/// Moves attachments from `in_use` to `detach`: immediately if the node is out of service, or after `UNMOUNT_MAX` if it is not
+/// ready. Returns the requeue delay.
 fn force_detach(state: &State, node: Option<&Node>, here: &[Arc<Attachment>], plan: &mut Plan) -> Option<Duration> {
     let node = node?;
     let is_silent = node.condition("Ready").is_none_or(|ready| ready.status != "True");
@@ -286,12 +287,12 @@ fn force_detach(state: &State, node: Option<&Node>, here: &[Arc<Attachment>], pl
         if node.is_out_of_service() || (is_silent && left.is_zero()) {
             plan.detach.push(attachment);
         } else {
-            // The node may answer again, or fall silent, before or after that.
+            // Keep polling after the timeout, because the node's readiness can change at any time.
             again = run::sooner(again, Some(left.max(TAKEN_RETRY)));
             plan.in_use.push(attachment);
         }
     }
-    // For one that is needed again the time begins anew.
+    // Reset the timer of attachments that are needed again.
     for attachment in here.iter().filter(|attachment| !plan.in_use.contains(attachment)) {
         unwanted.remove(&attachment.metadata.uid);
     }
@@ -311,12 +312,12 @@ async fn attach(context: &Context, volume: &Volume, node: &str) -> Result<(), Er
         Err(error) if !error.is_already_exists() => return Err(error),
         _ => {}
     }
-    // Else another node's turn would not know that the volume is taken.
+    // Wait for the cache, or another node's sync would consider the volume free.
     seen(|| context.attachments.get("", &name).is_some()).await;
     Ok(())
 }
 
-/// Tells a node what is attached to it; returns what is new.
+/// Updates `status.volumesAttached` and returns the names that were added.
 async fn update_node_status(context: &Context, node: &Node, attached: &[String]) -> Result<Vec<String>, Error> {
     let before: Vec<&String> = node.status.volumes_attached.iter().map(|volume| &volume.name).collect();
     if before.len() == attached.len() && attached.iter().all(|name| before.contains(&name)) {
@@ -327,12 +328,12 @@ async fn update_node_status(context: &Context, node: &Node, attached: &[String])
     let patch = Patch::Merge(json!({ "metadata": { "uid": node.metadata.uid }, "status": status }));
     gone(context.client().patch::<Value>(NODES, "", &node.metadata.name, Some("status"), patch).await.map(drop))?;
     let is_shown = |node: Arc<Node>| node.status.volumes_attached.iter().map(|volume| &volume.name).eq(attached);
-    // Else the next look would tell the pods again.
+    // Wait for the cache, or the next sync would repeat the events.
     seen(|| context.nodes.get("", &node.metadata.name).is_none_or(is_shown)).await;
     Ok(attached.iter().filter(|name| !before.contains(name)).cloned().collect())
 }
 
-/// Lets the driver take a volume from a node that was told already.
+/// Deletes a VolumeAttachment, which makes the driver detach the volume. Call this after updating the node's status.
 async fn detach(context: &Context, attachment: &Attachment) -> Result<(), Error> {
     let options = DeleteOptions::with_uid(&attachment.metadata.uid);
     gone(context.client().delete(VOLUME_ATTACHMENTS, "", &attachment.metadata.name, &options).await)
@@ -344,7 +345,7 @@ mod tests {
     use crate::testing;
 
     #[tokio::test(start_paused = true)]
-    async fn a_volume_stays_with_a_node_that_has_just_begun_to_use_it() {
+    async fn volume_newly_in_use_is_not_detached_with_stale_node_cache() {
         let is_detached = async |in_use: Value| {
             let name = attachment_name("x.org", "h", "a");
             let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "a"}});
@@ -384,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_node_has_its_whole_time_for_a_volume_that_was_needed_again() {
+    fn force_detach_timer_resets_when_volume_is_needed_again() {
         let (state, silent, here) = (State::default(), Node::default(), [Arc::new(Attachment::default())]);
         let unwanted_long_ago = || {
             let since = Instant::now().checked_sub(UNMOUNT_MAX).expect("a time");
@@ -403,7 +404,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_pod_is_told_who_has_its_volume() {
+    async fn multi_attach_event_names_the_pods_using_the_volume() {
         let pod = |name: &str, node: &str| {
             let volumes = json!([{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}]);
             json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "namespace": "n"}, "spec": {"nodeName": node, "volumes": volumes}})
@@ -422,7 +423,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_disk_for_one_node_does_not_get_to_a_second_under_another_name() {
+    async fn exclusive_volume_is_not_attached_twice_through_another_pv() {
         let is_attached = async |handle: &str| {
             let volume = |name: &str, handle: &str| {
                 let spec = json!({"accessModes": ["ReadWriteOnce"], "csi": {"driver": "x.org", "volumeHandle": handle}});

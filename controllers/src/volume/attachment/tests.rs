@@ -32,7 +32,7 @@ fn decide(node: Option<&Node>, wanted: &[Arc<Volume>], here: &[Arc<Attachment>],
 }
 
 #[test]
-fn a_volume_for_one_node_waits_until_the_other_has_given_it_back() {
+fn exclusive_volume_waits_for_detach_from_other_node() {
     let volumes = [volume("once", "ReadWriteOnce"), volume("many", "ReadWriteMany"), volume("free", "ReadWriteOncePod")];
     let plan = decide(Some(&node(&[])), &volumes, &[], &["once", "many"]);
     assert_eq!(plan.taken, [Arc::clone(&volumes[0])]);
@@ -40,7 +40,7 @@ fn a_volume_for_one_node_waits_until_the_other_has_given_it_back() {
 }
 
 #[test]
-fn what_a_node_uses_stays_attached() {
+fn volumes_in_use_stay_attached() {
     let here = [attachment("wanted", true), attachment("waiting", false), attachment("used", true), attachment("left", true)];
     let wanted = [volume("wanted", "ReadWriteOnce"), volume("waiting", "ReadWriteOnce")];
     let plan = decide(Some(&node(&["used", "wanted"])), &wanted, &here, &[]);
@@ -73,7 +73,7 @@ fn a_pod_needs_its_volumes_until_it_has_ended() {
 }
 
 #[test]
-fn an_attachment_serves_every_volume_of_its_driver_and_handle() {
+fn pvs_with_same_driver_and_handle_share_an_attachment() {
     let mut twin = Volume::clone(&volume("disk", "ReadWriteOnce"));
     twin.metadata.name = "twin".to_owned();
     let plan = decide(Some(&node(&[])), &[Arc::new(twin)], &[attachment("disk", true)], &[]);

@@ -30,7 +30,7 @@ pub(super) struct GroupConfig {
     pub max_size: usize,
     pub program: PathBuf,
     pub arguments: Vec<String>,
-    /// The configured labels, and the group's.
+    /// The configured labels plus `GROUP_LABEL`.
     pub labels: Labels,
     pub template: Node,
 }
@@ -215,7 +215,7 @@ nodeGroups:
     }
 
     #[test]
-    fn errors_name_their_cause() {
+    fn invalid_config_errors_state_the_cause() {
         for (from, to, expected) in [
             ("maxSize", "maxsize", "nodeGroups[0]: unknown field `maxsize`"),
             ("maxSize: 3", "maxSize: 3\n    minSize: 4", "minSize 4 is greater than maxSize 3"),

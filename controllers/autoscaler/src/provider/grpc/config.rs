@@ -24,7 +24,7 @@ struct File {
     grpc_timeout: Option<String>,
 }
 
-/// Where the provider is, and how to authenticate to it.
+/// The provider's address and TLS credentials.
 #[derive(Clone)]
 pub struct Config {
     pub(super) address: String,
@@ -67,7 +67,7 @@ impl Config {
         Ok(Self { host: host.trim_matches(['[', ']']).to_owned(), address, tls, timeout })
     }
 
-    /// Reads the certificates anew, so that renewed ones are used from the next connection on.
+    /// Reloads the certificates, so that each new connection uses renewed ones.
     pub(super) fn endpoint(&self) -> Result<Endpoint> {
         let scheme = if self.tls.is_some() { "https" } else { "http" };
         let endpoint = Endpoint::from_shared(format!("{scheme}://{}", self.address));
@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn upstream_keys_are_read_and_mistakes_are_refused() {
+    fn upstream_keys_are_parsed_and_invalid_values_rejected() {
         let parse = |text: &str| Config::parse(text.as_bytes(), Path::new("/etc")).map_err(|error| format!("{error:#}"));
         let config = parse("address: '[::1]:8086'\nkey: k\ncert: /c\ncacert: a\ngrpc_timeout: 1m30s").unwrap();
         assert_eq!((config.host.as_str(), config.timeout.as_secs()), ("::1", 90));

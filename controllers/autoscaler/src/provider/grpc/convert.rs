@@ -45,8 +45,8 @@ pub fn options(settings: &GroupSettings) -> pb::NodeGroupAutoscalingOptions {
     }
 }
 
-/// A group's settings. A provider may return the form of a duration that it does not know unchanged, so the form that differs
-/// from the default wins.
+/// A group's settings. A provider may echo the duration field that it does not support, so the one that differs from the default
+/// wins.
 pub fn settings(options: &pb::NodeGroupAutoscalingOptions, defaults: &GroupSettings) -> GroupSettings {
     let duration = |current: Option<prost_types::Duration>, older: Option<pb::MetaDuration>, default: Duration| {
         let current = current.and_then(|current| Duration::try_from(current).ok());
