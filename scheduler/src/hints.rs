@@ -14,36 +14,36 @@ use crate::{
     },
 };
 
-/// Something that happened.
+/// A cluster event that may make pods schedulable.
 #[derive(Clone, Debug)]
 pub enum Event {
-    /// A node is there, or is another in what scheduling looks at.
+    /// A node was added, or changed in a way that affects scheduling.
     Node(Arc<Node>),
-    /// A node is gone.
+    /// A node was deleted.
     NodeLeft,
-    /// A pod has left its node.
+    /// A pod was removed from its node.
     PodLeft(Arc<Pod>),
-    /// A node is no longer kept for a pod: those that are no more important had counted it there.
+    /// A pod's nomination was cleared or moved, which frees capacity for pods of equal or lower priority.
     PodUnawaited(Arc<Pod>),
-    /// A pod has come to a node.
+    /// A pod was bound to a node.
     PodPlaced(Arc<Pod>),
-    /// A pod has other labels where it is: as it was, and as it is.
+    /// A bound pod's labels changed. Holds the old and the new pod.
     PodRelabelled(Arc<Pod>, Arc<Pod>),
-    /// A pod asks for less than before where it is.
+    /// A bound pod's requests were reduced in place.
     PodShrank,
-    /// A claim, volume or class is another.
+    /// A PVC, PV, StorageClass or other storage object changed.
     Storage,
-    /// There may be more devices to have: on offer, of a class, or given back.
+    /// Devices may have become available: a ResourceSlice or DeviceClass changed, or a claim was deallocated.
     Devices,
-    /// Claims of devices are others, by namespace and name.
+    /// The ResourceClaims with these namespaces and names changed.
     DeviceClaims(HashSet<(String, String)>),
-    /// A class of devices is there, or is another.
+    /// A DeviceClass was added or updated.
     DeviceClass(Arc<DeviceClass>),
-    /// A node's CSI drivers are others.
+    /// A CSINode changed.
     CsiNode,
-    /// A driver has taken a volume from a node.
+    /// A VolumeAttachment was deleted.
     VolumeDetached,
-    /// A namespace has other labels.
+    /// A namespace changed, possibly in its labels.
     Namespace,
 }
 
@@ -68,7 +68,7 @@ impl Event {
     }
 }
 
-/// Whether an event may help a pod that these plugins refused; a pod that no plugin refused waits for nodes.
+/// Whether an event may help a pod that these plugins rejected. If `plugins` is empty, the pod is waiting for any node.
 pub fn helps<'a>(event: &Event, pod: &Pod, mut plugins: impl Iterator<Item = &'a &'static str>) -> bool {
     if let Event::PodUnawaited(other) = event {
         return pod.spec.priority <= other.spec.priority && helps(&Event::PodLeft(Arc::clone(other)), pod, plugins);
@@ -105,11 +105,11 @@ fn helps_with(event: &Event, pod: &Pod, plugin: &str) -> bool {
             let key = |name: &String| (pod.metadata.namespace.clone(), name.clone());
             pod.device_claims.iter().flatten().any(|name| claims.contains(&key(name)))
         }
-        // A domain that is gone is no longer the emptiest.
+        // Deleting a node may remove the domain with the fewest pods.
         (pod_topology_spread::NAME, Event::Node(_) | Event::NodeLeft) => true,
         (pod_topology_spread::NAME, Event::PodLeft(other) | Event::PodPlaced(other)) => counts(pod, other).any(|counts| counts),
         (pod_topology_spread::NAME, Event::PodRelabelled(before, after)) => counts(pod, before).ne(counts(pod, after)),
-        // Its namespace may not be meant: that is seen when the pod is tried.
+        // Namespaces are ignored here. The next scheduling attempt checks them.
         (inter_pod_affinity::NAME, Event::PodPlaced(other)) => {
             let near = &pod.spec.pod_affinity.required;
             !near.is_empty() && near.iter().all(|term| term.selects(other))
@@ -129,13 +129,13 @@ fn helps_with(event: &Event, pod: &Pod, plugin: &str) -> bool {
     }
 }
 
-/// Whether another pod counts, for each of the pod's constraints.
+/// For each topology spread constraint of `pod`, whether it selects `other`.
 fn counts<'a>(pod: &'a Pod, other: &'a Pod) -> impl Iterator<Item = bool> + 'a {
     let beside = other.metadata.namespace == pod.metadata.namespace;
     pod.spec.spread.iter().map(move |one| beside && one.selector.matches(&other.metadata.labels))
 }
 
-/// Whether the node, were it empty, had what the pod asks for.
+/// Whether the pod's requests would fit on the node if it were empty.
 fn has_enough(pod: &Pod, node: &Node) -> bool {
     let (wanted, all) = (&pod.spec.requests, &node.status.allocatable.amounts);
     node.status.allocatable.pods > 0
@@ -154,7 +154,7 @@ mod tests {
     use crate::cycle::tests::{node, pod};
 
     #[test]
-    fn only_news_that_can_help_wakes_a_pod() {
+    fn only_relevant_events_requeue_a_pod() {
         let waiting = pod("p", json!({"cpu": "1"}), json!({"nodeSelector": {"disk": "ssd"}}));
         let small = Event::Node(node("small", json!({"cpu": "500m"}), json!({})));
         let large = Event::Node(node("large", json!({"cpu": "4"}), json!({})));

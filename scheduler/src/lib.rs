@@ -20,26 +20,26 @@ use futures::future::BoxFuture;
 use kontiki_client::{Client, leader};
 use tokio_util::sync::CancellationToken;
 
-/// What the scheduler needs.
+/// Scheduler configuration.
 #[derive(Clone)]
 pub struct Options {
-    /// The API, as `system:kube-scheduler`.
+    /// API client, authenticated as `system:kube-scheduler`.
     pub client: Client,
-    /// Who asks for the Lease; unique. What comes before a `_` is the host.
+    /// Unique leader election identity. The part before the first `_` is the host name.
     pub identity: String,
-    /// Names that pods may ask for; not empty.
+    /// The `spec.schedulerName` values that this scheduler handles. Must not be empty.
     pub scheduler_names: Vec<String>,
 }
 
 impl Options {
-    /// The scheduler that pods get which ask for none.
+    /// Returns the options for `default-scheduler`.
     #[must_use]
     pub fn new(client: Client, identity: String) -> Self {
         Self { client, identity, scheduler_names: vec!["default-scheduler".to_owned()] }
     }
 }
 
-/// Campaigns for the Lease, and schedules while it holds it; ends with `cancel`.
+/// Runs leader election, and schedules while holding the Lease, until `cancel` fires.
 pub fn run(options: Options, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let lease = leader::LeaderOptions::new("kube-scheduler", &options.identity);

@@ -46,42 +46,39 @@ struct Step {
     status: StepStatus,
 }
 
-/// Steps on the way of a pod to its node, as far as this scheduler has them: nothing here waits for a Permit, and what
-/// PreScore prepares is part of Score.
+/// The scheduling framework's extension points that this scheduler has. There is no Permit, and PreScore is part of Score.
 /// <https://kubernetes.io/docs/concepts/scheduling-eviction/scheduling-framework/#interfaces>
 #[derive(Clone, Copy, Debug, Hash, PartialEq, Eq, EncodeLabelValue)]
 pub enum ExtensionPoint {
-    /// What can be said of the pod before any node is looked at.
+    /// Checks of the pod that do not depend on a node.
     PreFilter,
-    /// Which nodes will do; all of them together.
+    /// Finds feasible nodes. Measured once for all nodes.
     Filter,
-    /// Whether pods that are less important can make room.
+    /// Attempts preemption if no node is feasible.
     PostFilter,
-    /// Which of several nodes is the best.
+    /// Ranks the feasible nodes.
     Score,
-    /// Volumes and devices are kept for the pod.
+    /// Assumes the pod's volumes and devices in the cache.
     Reserve,
-    /// They are given to it.
+    /// Binds volumes and allocates devices through the API.
     PreBind,
-    /// The pod gets its node.
+    /// Binds the pod to its node.
     Bind,
 }
 
-/// What came of a step.
+/// The result of an extension point.
 #[derive(Clone, Copy, Debug, Hash, PartialEq, Eq, EncodeLabelValue)]
 pub enum StepStatus {
-    /// The pod goes on.
     Success,
-    /// It fits nowhere now.
+    /// No node is currently feasible.
     Unschedulable,
-    /// It fits nowhere, whoever makes room.
+    /// No node is feasible, and preemption cannot help.
     UnschedulableAndUnresolvable,
-    /// Something went wrong.
     Error,
 }
 
 impl StepStatus {
-    /// Of something that can only go wrong.
+    /// Maps a result to `Success` or `Error`.
     pub(crate) fn of<T, E>(result: &Result<T, E>) -> Self {
         if result.is_ok() { Self::Success } else { Self::Error }
     }
@@ -93,14 +90,14 @@ static SLI_SECONDS: LazyLock<Family<Attempts, Histogram>> = LazyLock::new(|| his
 static STEP_SECONDS: LazyLock<Family<Step, Histogram>> = LazyLock::new(|| histograms(|| doubling(0.0001, 12)));
 static TRIES: LazyLock<Histogram> = LazyLock::new(|| doubling(1.0, 5));
 static REFUSING: LazyLock<Family<Refusing, Gauge>> = LazyLock::new(Family::default);
-/// Whom [`REFUSING`] tells of.
+/// The label sets that [`REFUSING`] currently has.
 static TOLD: Mutex<Vec<Refusing>> = Mutex::new(Vec::new());
 static PENDING: LazyLock<Family<QueueName, Gauge>> = LazyLock::new(Family::default);
 static INCOMING: LazyLock<Family<Incoming, Counter>> = LazyLock::new(Family::default);
 static PREEMPTIONS: LazyLock<Counter> = LazyLock::new(Counter::default);
 static VICTIMS: LazyLock<Histogram> = LazyLock::new(|| doubling(1.0, 7));
 
-/// Makes the counters part of a process's `/metrics`.
+/// Registers the scheduler's metrics.
 pub fn register(registry: &mut Registry) {
     registry.register("scheduler_schedule_attempts", "Attempts to schedule pods, by result", ATTEMPTS.clone());
     registry.register(
@@ -123,14 +120,11 @@ pub fn register(registry: &mut Registry) {
     registry.register("scheduler_preemption_victims", "Victims selected per preemption", VICTIMS.clone());
 }
 
-/// Results of an attempt.
+/// The result of a scheduling attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// A node was found.
     Scheduled,
-    /// None was.
     Unschedulable,
-    /// Something went wrong.
     Error,
 }
 
@@ -145,19 +139,20 @@ pub(crate) fn count_attempt(profile: &str, outcome: Outcome, took: Duration) {
     ATTEMPT_SECONDS.get_or_create(&labels).observe(took.as_secs_f64());
 }
 
-/// A pod was bound at that attempt.
+/// Records a bound pod's end-to-end latency and number of attempts.
 pub(crate) fn observe_bound(since_first: Duration, attempts: u32) {
     let label = if attempts < 15 { attempts.to_string() } else { "15+".to_owned() };
     SLI_SECONDS.get_or_create(&Attempts { attempts: label }).observe(since_first.as_secs_f64());
     TRIES.observe(attempts.into());
 }
 
-/// A step on the way of a pod to its node has ended.
+/// Records the latency of an extension point.
 pub(crate) fn observe_step(extension_point: ExtensionPoint, profile: &str, status: StepStatus, took: Duration) {
     STEP_SECONDS.get_or_create(&Step { extension_point, profile: profile.to_owned(), status }).observe(took.as_secs_f64());
 }
 
-/// How many pods each plugin refuses now, by scheduler. What is still true is told all the while, whoever reads meanwhile.
+/// Sets the number of pods that each plugin rejects, by profile. Only stale series are removed, so a concurrent scrape sees no
+/// gap.
 pub(crate) fn set_refusing(counts: BTreeMap<(&'static str, String), i64>) {
     let mut now = Vec::with_capacity(counts.len());
     for ((plugin, profile), count) in counts {
@@ -196,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn steps_have_the_names_of_kubernetes_extension_points() {
+    fn extension_point_metrics_use_kubernetes_names() {
         let mut registry = Registry::default();
         register(&mut registry);
         let status = StepStatus::of::<(), _>(&Err("no volume"));
@@ -208,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn who_refuses_pods_is_told_without_a_gap_until_he_does_no_longer() {
+    fn unschedulable_pods_gauge_has_no_gaps_and_drops_stale_series() {
         let mut registry = Registry::default();
         register(&mut registry);
         let page = || kontiki_metrics::text(&registry).unwrap_or_default();

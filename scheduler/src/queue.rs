@@ -16,12 +16,12 @@ use crate::{
     model::Pod,
 };
 
-/// First and longest wait after a failure.
+/// Initial and maximum backoff.
 const BACK_OFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
-/// What a refused pod waits at least, and how many may wait no longer than that: news may help it at once, but thousands are not to be
-/// decided on again with each pod that ends.
+/// Shortened backoff for a requeued pod, and the backoff queue length below which it applies. An event may make a pod schedulable
+/// at once, but thousands of pods must not be retried whenever one pod terminates.
 const EARLY: (Duration, usize) = (Duration::from_millis(100), 256);
-/// After this time a pod is tried again even without news.
+/// An unschedulable pod is retried after this long, even without an event.
 const UNSCHEDULABLE_FOR: Duration = Duration::from_secs(300);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,14 +36,14 @@ enum Place {
 struct Entry {
     pod: Arc<Pod>,
     place: Place,
-    /// Which of its places in the heaps is true.
+    /// Identifies the pod's current heap entry. Entries with another ticket are stale.
     ticket: u64,
     since: Instant,
     first: Instant,
     attempts: u32,
-    /// How often it was refused.
+    /// Number of attempts that found the pod unschedulable.
     refusals: u32,
-    /// How often it could not be bound since then.
+    /// Number of binding failures since the pod was last unschedulable.
     failures: u32,
     backs_off_until: Instant,
     plugins: BTreeSet<&'static str>,
@@ -51,26 +51,24 @@ struct Entry {
 
 type Turn = (i64, Reverse<Instant>, Reverse<u64>);
 
-/// The queue.
 #[derive(Default)]
 pub struct Queue {
     entries: HashMap<String, Entry>,
     active: BinaryHeap<(Turn, String)>,
     backing_off: BinaryHeap<Reverse<(Instant, u64, String)>>,
     tickets: u64,
-    /// Pods that wait for news: the only ones that an event is weighed for.
+    /// UIDs of the pods that wait for an event. Queueing hints are evaluated only for these.
     unschedulable: HashSet<String>,
-    /// None of them has waited for too long before this.
+    /// The earliest time at which an unschedulable pod can time out.
     tires_at: Option<Instant>,
 }
 
-/// A pod whose turn it is.
+/// A pod popped from the queue.
 pub struct Next {
-    /// The pod.
     pub pod: Arc<Pod>,
-    /// When it came first.
+    /// When the pod was first queued.
     pub first: Instant,
-    /// How often it was tried, this time included.
+    /// Number of scheduling attempts, including this one.
     pub attempts: u32,
 }
 
@@ -96,7 +94,7 @@ impl Queue {
         }
     }
 
-    /// Active, or first backing off, whichever is due.
+    /// Moves a pod to the active queue, or to the backoff queue if its backoff has not expired.
     fn wake(&mut self, uid: &str, now: Instant, event: &'static str) {
         let is_calm = self.backing_off.len() < EARLY.1;
         let Some(entry) = self.entries.get_mut(uid) else { return };
@@ -108,7 +106,7 @@ impl Queue {
         self.put(uid, place, now);
     }
 
-    /// A pod that waits, as it is now.
+    /// Adds or updates a pending pod.
     pub fn set(&mut self, pod: &Arc<Pod>, now: Instant) {
         let uid = pod.metadata.uid.clone();
         let Some(entry) = self.entries.get_mut(&uid) else {
@@ -145,19 +143,18 @@ impl Queue {
         }
     }
 
-    /// A pod that waits no more.
     pub fn remove(&mut self, uid: &str) {
         self.entries.remove(uid);
         self.unschedulable.remove(uid);
     }
 
-    /// Whether a pod is being decided on or bound.
+    /// Whether a pod is being scheduled or bound.
     #[must_use]
     pub fn is_in_flight(&self, uid: &str) -> bool {
         self.entries.get(uid).is_some_and(|entry| entry.place == Place::InFlight)
     }
 
-    /// The pod whose turn it is.
+    /// Takes the next active pod and marks it as in flight.
     pub fn pop(&mut self, now: Instant) -> Option<Next> {
         self.end_back_offs(now);
         while let Some(((_, _, Reverse(ticket)), uid)) = self.active.pop() {
@@ -188,7 +185,7 @@ impl Queue {
         entry.backs_off_until = now + (BACK_OFF.0 * 2_u32.pow(doublings)).min(BACK_OFF.1);
     }
 
-    /// A pod that these plugins refused.
+    /// Marks a pod as unschedulable because `plugins` rejected it.
     pub fn refused(&mut self, uid: &str, plugins: BTreeSet<&'static str>, now: Instant) {
         if let Some(entry) = self.entries.get_mut(uid) {
             entry.plugins = plugins;
@@ -200,8 +197,8 @@ impl Queue {
         self.put(uid, Place::Unschedulable, now);
     }
 
-    /// A pod that was not decided on, because something of it is still to come that this plugin looks at: it has done nothing that it
-    /// had to back off for.
+    /// Parks a pod until an event relevant to `plugin` occurs, without counting an attempt or applying backoff. For pods that
+    /// were skipped because an object they depend on is still pending.
     pub fn set_aside(&mut self, uid: &str, plugin: &'static str, now: Instant) {
         if let Some(entry) = self.entries.get_mut(uid) {
             entry.attempts = entry.attempts.saturating_sub(1);
@@ -210,7 +207,7 @@ impl Queue {
         self.put(uid, Place::Unschedulable, now);
     }
 
-    /// A pod whose turn has come too early.
+    /// Requeues a pod after a short delay, without counting an attempt.
     pub fn postpone(&mut self, uid: &str, now: Instant) {
         if let Some(entry) = self.entries.get_mut(uid) {
             entry.attempts = entry.attempts.saturating_sub(1);
@@ -219,7 +216,7 @@ impl Queue {
         self.put(uid, Place::BackingOff, now);
     }
 
-    /// A pod whose binding failed.
+    /// Moves a pod to the backoff queue after its binding failed.
     pub fn failed(&mut self, uid: &str, now: Instant) {
         if let Some(entry) = self.entries.get_mut(uid) {
             entry.failures += 1;
@@ -229,22 +226,22 @@ impl Queue {
         self.put(uid, Place::BackingOff, now);
     }
 
-    /// A pod that waits for news which will not come.
+    /// Retries an unschedulable pod after a backoff, for when the event that it waits for will not occur.
     pub fn retry(&mut self, uid: &str, now: Instant) {
         if self.unschedulable.contains(uid) {
             self.failed(uid, now);
         }
     }
 
-    /// Wakes the pods that an event may help.
+    /// Requeues the pods that an event may make schedulable.
     pub fn event(&mut self, event: &Event, now: Instant) {
         let helped = |entry: &Entry| hints::helps(event, &entry.pod, entry.plugins.iter());
         self.wake_all(helped, now, event.name());
     }
 
-    /// Wakes the pods that have waited for news for too long.
+    /// Requeues the pods that have been unschedulable for `UNSCHEDULABLE_FOR`.
     pub fn tire(&mut self, now: Instant) {
-        // There may be thousands, and somebody asks every millisecond.
+        // Avoid the scan: there may be thousands of pods, and this may be called every millisecond.
         if self.tires_at.is_some_and(|at| now < at) {
             return;
         }
@@ -261,13 +258,13 @@ impl Queue {
         woken.iter().for_each(|uid| self.wake(uid, now, event));
     }
 
-    /// When a back-off ends next.
+    /// When the next backoff expires.
     #[must_use]
     pub fn due(&self) -> Option<Instant> {
         self.backing_off.peek().map(|Reverse((until, _, _))| *until)
     }
 
-    /// How many pods each plugin refuses, by plugin and scheduler.
+    /// Number of unschedulable pods, by rejecting plugin and scheduler name.
     #[must_use]
     pub fn refusing(&self) -> BTreeMap<(&'static str, String), i64> {
         let mut counts = BTreeMap::new();
@@ -311,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn the_most_important_come_first_then_the_oldest() {
+    fn pods_are_ordered_by_priority_then_age() {
         let (mut queue, now) = (Queue::default(), Instant::now());
         for (name, priority) in [("a", 0), ("b", 10), ("c", 0), ("d", 10)] {
             queue.set(&pod(name, json!({}), json!({"priority": priority})), now);
@@ -320,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_pod_waits_for_news_and_backs_off() {
+    fn unschedulable_pod_waits_for_relevant_event_and_backs_off() {
         let (mut queue, now) = (Queue::default(), Instant::now());
         let waiting = pod("a", json!({"cpu": "1"}), json!({}));
         queue.set(&waiting, now);
@@ -344,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn where_thousands_wait_for_the_same_news_most_of_them_back_off() {
+    fn shortened_backoff_applies_to_a_limited_number_of_pods() {
         let (mut queue, now) = (Queue::default(), Instant::now());
         for number in 0..2_000 {
             let name = format!("p{number}");
@@ -358,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_that_was_set_aside_goes_on_at_once() {
+    fn set_aside_pod_is_requeued_without_backoff() {
         let (mut queue, now) = (Queue::default(), Instant::now());
         queue.set(&pod("a", json!({}), json!({})), now);
         assert!(queue.pop(now).is_some());
@@ -370,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn gates_hold_a_pod_and_time_wakes_one() {
+    fn gated_pod_is_held_and_unschedulable_pod_is_retried_after_timeout() {
         let (mut queue, now) = (Queue::default(), Instant::now());
         queue.set(&pod("a", json!({}), json!({"schedulingGates": [{"name": "x/y"}]})), now);
         assert!(queue.pop(now).is_none());

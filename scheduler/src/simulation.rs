@@ -80,7 +80,7 @@ impl<'a> Simulation<'a> {
         self.cluster.set_node(Arc::new(node));
     }
 
-    /// Removes a node. Its pods count nowhere until they are placed again.
+    /// Removes a node. Its pods are not counted on any node until they are placed again.
     pub fn remove_node(&mut self, name: &str) {
         if let Some(info) = self.cluster.node(name) {
             self.undo.push(Undo::RestoreNode(Arc::clone(&info.node)));
@@ -88,7 +88,8 @@ impl<'a> Simulation<'a> {
         }
     }
 
-    /// Puts a pod on a node without checking that it fits. `origin` is the pod as it is placed now, if it is.
+    /// Puts a pod on a node without checking that it fits. For a pod that is already placed, `origin` is the version to restore
+    /// on rollback.
     pub fn place(&mut self, pod: Arc<Pod>, node: &str, origin: Option<&Arc<Pod>>) {
         let uid = &pod.metadata.uid;
         self.undo.push(match origin.zip(self.cluster.place_of(uid)) {

@@ -27,19 +27,18 @@ use crate::{
 /// A node and its pods.
 #[derive(Clone, Debug)]
 pub struct NodeInfo {
-    /// The node.
     pub node: Arc<Node>,
-    /// Its pods, those included whose binding is on its way.
+    /// Includes assumed pods, whose binding is in progress.
     pub pods: Vec<Arc<Pod>>,
-    /// How many of them have something to say about other pods.
+    /// Number of pods with inter-pod affinity or anti-affinity.
     pub with_affinity: usize,
-    /// How many of them have ports on the node.
+    /// Number of pods with host ports.
     pub with_ports: usize,
-    /// What they ask for together.
+    /// Sum of the pods' requests.
     pub requested: Requests,
-    /// CPU and memory that they count as in scores.
+    /// Sum of the CPU and memory requests used for scoring.
     pub scored: (i64, i64),
-    /// Rises with every change.
+    /// Increases with every change to the node or its pods.
     pub generation: u64,
 }
 
@@ -50,7 +49,7 @@ impl NodeInfo {
         Self { node, pods: Vec::new(), with_affinity: 0, with_ports: 0, requested, scored: (0, 0), generation: 0 }
     }
 
-    /// Puts a pod there.
+    /// Adds a pod and updates the totals.
     pub fn add(&mut self, pod: Arc<Pod>) {
         self.requested.add(&pod.spec.requests);
         let (cpu, memory) = pod.spec.score_requests;
@@ -60,7 +59,7 @@ impl NodeInfo {
         self.pods.push(pod);
     }
 
-    /// Takes a pod away. The others are counted anew: nothing can be taken from a sum that has reached its end.
+    /// Removes a pod and recomputes the totals, because a saturated sum cannot be subtracted from.
     pub fn remove(&mut self, uid: &str) {
         let Some(at) = self.pods.iter().position(|pod| pod.metadata.uid == uid) else { return };
         let mut others = std::mem::take(&mut self.pods);
@@ -70,65 +69,62 @@ impl NodeInfo {
         others.into_iter().for_each(|pod| self.add(pod));
     }
 
-    /// Name of the node.
     pub fn name(&self) -> &str {
         &self.node.metadata.name
     }
 }
 
-/// Selectors of what owns and groups pods, by kind, namespace and name.
+/// Selectors of Services and pod controllers, by kind, namespace and name.
 type Workloads = HashMap<(&'static str, String), BTreeMap<String, Arc<Workload>>>;
 
-/// Generations of what is neither node nor pod.
+/// Change counters for objects other than nodes and pods.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Generations {
-    /// Of what matters to every pod, and to those with claims of devices.
+    /// Covers objects that affect every pod, and DRA objects.
     others: u64,
-    /// Of claims, volumes and classes; 0 for a pod without any.
+    /// Covers PVCs, PVs and StorageClasses. Reported as 0 for a pod without PVCs.
     storage: u64,
 }
 
-/// Everything that decisions are made on.
+/// The scheduler cache.
 #[derive(Default)]
 pub struct Cluster {
     slots: Vec<Option<NodeInfo>>,
     by_name: AHashMap<String, usize>,
     order: Vec<usize>,
     order_is_stale: bool,
-    /// Where each pod is, by UID.
+    /// Node name by pod UID.
     places: AHashMap<String, String>,
-    /// Pods of nodes that are not known yet.
+    /// Pods on nodes that are not in the cache, by node name.
     homeless: HashMap<String, Vec<Arc<Pod>>>,
     generation: u64,
-    /// Bytes of each image, and on how many nodes it lies.
+    /// Size in bytes of each image, and the number of nodes that have it.
     images: HashMap<String, (i64, usize)>,
-    /// Pods that wait for room that was made for them, by node.
+    /// Nominated pods, by node name.
     nominated: HashMap<String, Vec<Arc<Pod>>>,
-    /// The node of each of them, by UID.
+    /// Nominated node by pod UID.
     nominees: HashMap<String, String>,
     /// Labels of namespaces.
     namespaces: HashMap<String, Labels>,
-    /// Claims, by namespace and name.
+    /// PVCs, by namespace and name.
     pub claims: BTreeMap<(String, String), Arc<Claim>>,
-    /// Nodes that volumes are about to be made for, by claim: the API does not say so yet.
+    /// Assumed `selected-node` of each PVC that is about to be provisioned, until the API confirms it.
     selected: HashMap<(String, String), Selected>,
-    /// Volumes.
+    /// PVs, by name.
     pub volumes: BTreeMap<String, Arc<Volume>>,
-    /// Classes of volumes.
     pub classes: BTreeMap<String, Arc<StorageClass>>,
-    /// Attachments of volumes, by name.
+    /// VolumeAttachments, by name.
     attachments: HashMap<String, Arc<Attachment>>,
     /// Names of each node's attachments.
     attached: HashMap<String, BTreeSet<String>>,
-    /// What CSI drivers of nodes take.
+    /// CSINodes, which hold each node's volume limits.
     pub csi_nodes: BTreeMap<String, Arc<CsiNode>>,
-    /// CSI drivers.
     pub drivers: BTreeMap<String, Arc<CsiDriver>>,
-    /// Room that drivers have, by namespace and name.
+    /// CSIStorageCapacity objects, by namespace and name.
     pub capacities: BTreeMap<(String, String), Arc<StorageCapacity>>,
-    /// Devices, and claims of them.
+    /// DRA devices and ResourceClaims.
     pub devices: Inventory,
-    /// Budgets, by namespace and name.
+    /// PodDisruptionBudgets, by namespace and name.
     pub budgets: BTreeMap<(String, String), Arc<DisruptionBudget>>,
     workloads: Workloads,
     workloads_generation: u64,
@@ -136,7 +132,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Nodes in the order in which they are looked at: zones take turns.
+    /// Iterates over the nodes and their slots in evaluation order, which is round-robin across zones.
     pub fn nodes(&self) -> impl ExactSizeIterator<Item = (usize, &NodeInfo)> {
         self.order
             .iter()
@@ -153,28 +149,27 @@ impl Cluster {
         self.by_name.is_empty()
     }
 
-    /// Slots that nodes may have: an upper bound of the numbers that [`Cluster::nodes`] gives.
+    /// Number of node slots: an exclusive upper bound of the indexes that [`Cluster::nodes`] yields.
     pub fn slots(&self) -> usize {
         self.slots.len()
     }
 
-    /// A node by its name.
     pub fn node(&self, name: &str) -> Option<&NodeInfo> {
         self.slots[*self.by_name.get(name)?].as_ref()
     }
 
-    /// Generations of what matters to a pod and is neither node nor pod.
+    /// Returns the generations of the objects, other than nodes and pods, that affect this pod.
     pub fn surroundings(&self, pod: &Pod) -> Generations {
         let storage = if pod.spec.claims.is_empty() { 0 } else { self.surroundings.storage };
         Generations { storage, ..self.surroundings }
     }
 
-    /// Says that something changed that is neither node nor pod.
+    /// Records a change to an object other than a node or pod, which invalidates all cached results.
     pub fn touch(&mut self) {
         self.surroundings.others += 1;
     }
 
-    /// Says that something changed that only pods with claims look at.
+    /// Records a storage change, which invalidates cached results only for pods with PVCs.
     pub fn touch_storage(&mut self) {
         self.surroundings.storage += 1;
     }
@@ -184,7 +179,7 @@ impl Cluster {
         self.namespaces.get(name)
     }
 
-    /// Bytes of an image, and on how many nodes it lies.
+    /// Returns an image's size in bytes and the number of nodes that have it.
     pub fn image(&self, name: &str) -> Option<(i64, usize)> {
         self.images.get(name).copied()
     }
@@ -198,7 +193,7 @@ impl Cluster {
         }
     }
 
-    /// A node as it is now.
+    /// Adds or updates a node.
     pub fn set_node(&mut self, node: Arc<Node>) {
         let name = node.metadata.name.clone();
         self.count_images(&name, -1);
@@ -221,7 +216,7 @@ impl Cluster {
         self.count_images(&name, 1);
     }
 
-    /// A node that is gone; its pods stay known, in case that it comes back.
+    /// Removes a node. Its pods stay cached in case it returns.
     pub fn remove_node(&mut self, name: &str) {
         self.count_images(name, -1);
         let Some(slot) = self.by_name.remove(name) else { return };
@@ -245,7 +240,7 @@ impl Cluster {
         }
     }
 
-    /// Orders nodes anew if their set or zones have changed.
+    /// Recomputes the node order if nodes were added or removed, or changed zone.
     pub fn reorder(&mut self) {
         if !std::mem::take(&mut self.order_is_stale) {
             return;
@@ -262,7 +257,7 @@ impl Cluster {
             .collect();
     }
 
-    /// Puts a pod on a node, wherever it was before.
+    /// Adds a pod to a node, removing it from its previous one.
     pub fn place(&mut self, pod: Arc<Pod>, node: &str) {
         let uid = pod.metadata.uid.clone();
         self.displace(&uid);
@@ -274,7 +269,7 @@ impl Cluster {
         self.places.insert(uid, node.to_owned());
     }
 
-    /// Takes a pod off its node; says which it was.
+    /// Removes a pod from its node and returns the node's name.
     pub fn displace(&mut self, uid: &str) -> Option<String> {
         let node = self.places.remove(uid)?;
         if self.by_name.contains_key(&node) {
@@ -288,7 +283,7 @@ impl Cluster {
         Some(node)
     }
 
-    /// Takes a pod off its node for good, with what it was promised; says whether it was on one.
+    /// Removes a pod permanently and releases its assumed devices. Returns whether it was on a node.
     pub fn end(&mut self, uid: &str) -> bool {
         self.devices.take_back(uid);
         self.displace(uid).is_some()
@@ -299,8 +294,7 @@ impl Cluster {
         self.places.get(uid).map(String::as_str)
     }
 
-    /// Remembers that room was made for a pod on a node, or that none is any more. Says whether others may have now what was kept
-    /// for it on another node.
+    /// Sets or clears a pod's nominated node. Returns whether that frees capacity on a previously nominated node.
     pub fn nominate(&mut self, pod: &Arc<Pod>, node: Option<&str>) -> bool {
         let uid = &pod.metadata.uid;
         let before = self.nominees.remove(uid);
@@ -319,12 +313,12 @@ impl Cluster {
         before.is_some_and(|before| Some(before.as_str()) != node)
     }
 
-    /// Pods that room was made for on a node.
+    /// Returns the pods nominated for a node.
     pub fn nominated(&self, node: &str) -> &[Arc<Pod>] {
         self.nominated.get(node).map_or(&[], Vec::as_slice)
     }
 
-    /// A namespace's labels as they are now; `None` if it is gone.
+    /// Updates a namespace's labels, or removes it if `labels` is `None`.
     pub fn set_namespace(&mut self, name: &str, labels: Option<Labels>) {
         let before = match labels {
             Some(labels) => {
@@ -339,7 +333,7 @@ impl Cluster {
         }
     }
 
-    /// A workload as it is now; `None` if it is gone.
+    /// Adds or updates a workload, or removes it if `workload` is `None`.
     pub fn set_workload(&mut self, kind: &'static str, namespace: &str, name: &str, workload: Option<Arc<Workload>>) {
         let of_namespace = self.workloads.entry((kind, namespace.to_owned())).or_default();
         let before = of_namespace.get(name).and_then(|workload| workload.selector.clone());

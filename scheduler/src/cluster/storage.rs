@@ -8,14 +8,14 @@ use crate::model::{
     storage::{Attachment, Claim, Volume},
 };
 
-/// A volume that was taken as a claim's.
+/// An assumed binding of a PV to a PVC, with the PV's previous state for rollback.
 #[derive(Clone, Debug)]
 pub struct AssumedVolume {
     before: Arc<Volume>,
     promised: Arc<Volume>,
 }
 
-/// The node that a claim's volume is made for, and the pods on their way there that count on it.
+/// The node selected for provisioning a PVC, and the assumed pods that depend on it.
 #[derive(Debug, Default)]
 pub(super) struct Selected {
     node: String,
@@ -23,9 +23,9 @@ pub(super) struct Selected {
 }
 
 impl Cluster {
-    /// An attachment as it is now; `None` if it is gone.
+    /// Adds or updates a VolumeAttachment, or removes it if `attachment` is `None`.
     pub fn set_attachment(&mut self, name: &str, attachment: Option<Arc<Attachment>>) {
-        // Drivers write what does not matter here.
+        // Ignore driver updates to fields that the scheduler does not read.
         if self.attachments.get(name) == attachment.as_ref() {
             return;
         }
@@ -50,7 +50,7 @@ impl Cluster {
         self.attached.get(node).into_iter().flatten().filter_map(|name| self.attachments.get(name))
     }
 
-    /// Takes a volume as a claim's, until the API says otherwise or the promise is taken back.
+    /// Assumes that a PV is bound to a PVC, until an API update replaces the PV or the assumption is reverted.
     pub fn promise(&mut self, volume: &Arc<Volume>, claim: &Claim) -> AssumedVolume {
         let meta = &claim.metadata;
         let owner = (meta.namespace.clone(), meta.name.clone(), meta.uid.clone());
@@ -60,7 +60,7 @@ impl Cluster {
         AssumedVolume { before: Arc::clone(volume), promised }
     }
 
-    /// Takes a promise back, unless the API has said something newer of the volume.
+    /// Reverts an assumed binding, unless a newer version of the PV has been observed.
     pub fn take_back(&mut self, promise: &AssumedVolume) {
         let name = &promise.before.metadata.name;
         if self.volumes.get(name).is_some_and(|volume| Arc::ptr_eq(volume, &promise.promised)) {
@@ -69,8 +69,8 @@ impl Cluster {
         }
     }
 
-    /// Takes a claim's volume as one that is made for a node, until the API says so or the last pod that counts on it takes that back:
-    /// who shares the claim has to go there too.
+    /// Assumes that a PVC is provisioned for `node`, so that pods that share it go to the same node. This lasts until the API
+    /// confirms it or the last dependent pod calls `deselect`.
     pub fn select(&mut self, claim: &Claim, node: &str, pod: &Pod) {
         if claim.selected_node() == Some(node) {
             return;
@@ -86,7 +86,7 @@ impl Cluster {
         }
     }
 
-    /// Takes back for a pod that a claim's volume is made for a node; says whether the claim may now go elsewhere.
+    /// Releases a pod's hold on a PVC's assumed node. Returns whether the assumption was removed.
     pub fn deselect(&mut self, claim: &Claim, pod: &Pod) -> bool {
         let Some(selected) = self.selected.get_mut(&claim.key()) else { return false };
         if !selected.users.remove(&pod.metadata.uid) || !selected.users.is_empty() {
@@ -97,21 +97,20 @@ impl Cluster {
         true
     }
 
-    /// Forgets what the API says itself by now of claims whose volumes are made.
+    /// Drops the assumed nodes of PVCs that are annotated, bound or deleted in the API.
     pub fn settle_selected(&mut self) {
         let claims = &self.claims;
         let waits = |claim: &Arc<Claim>| claim.selected_node().is_none() && claim.volume_name.is_empty();
         self.selected.retain(|key, _| claims.get(key).is_some_and(waits));
     }
 
-    /// The node that a claim's volume is made for, if it has one.
+    /// Returns the assumed or annotated node that a PVC is provisioned for.
     pub fn selected_node<'a>(&'a self, claim: &'a Claim) -> Option<&'a str> {
         let promised = if self.selected.is_empty() { None } else { self.selected.get(&claim.key()) };
         let promised = promised.map(|selected| selected.node.as_str());
         promised.or_else(|| claim.selected_node())
     }
 
-    /// A claim.
     pub fn claim(&self, namespace: &str, name: &str) -> Option<&Arc<Claim>> {
         self.claims.get(&(namespace.to_owned(), name.to_owned()))
     }

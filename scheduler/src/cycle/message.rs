@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 use crate::plugins::{Rejection, node_affinity};
 
-/// What the plugin for claims of devices says, which is asked before preemption: of a pod that has none,
+/// Message of the DRA plugin's PostFilter, which runs before preemption, for a pod without ResourceClaims.
 pub const NO_CLAIMS: &str = "no new claims to deallocate";
-/// of one that loses the devices of a claim, because they are where it cannot run,
+/// DRA PostFilter message for a claim that is deallocated because the pod cannot run where its devices are.
 pub const CLAIM_RELEASED: &str = "deallocation of ResourceClaim completed";
-/// and of one whose claims it leaves alone.
+/// DRA PostFilter message if no claim is deallocated.
 pub const CLAIMS_KEPT: &str = "still not schedulable";
-/// What it says of a pod that was refused before it was asked.
+/// DRA PostFilter message for a pod that was rejected before the DRA plugin's PreFilter ran.
 const NOT_ASKED: &str = "not found";
 
 fn counted<'a>(reasons: impl Iterator<Item = (&'a str, usize)>) -> String {
@@ -21,19 +21,19 @@ fn counted<'a>(reasons: impl Iterator<Item = (&'a str, usize)>) -> String {
     parts.join(", ")
 }
 
-/// Of a pod that no node can help. `preemption` is what that says of it, where it is asked: once the plugin for claims has begun.
+/// Formats a PreFilter rejection. `preemption` is the preemption result, which exists only if the DRA plugin's PreFilter ran.
 pub fn before_filters(nodes: usize, refusal: &Rejection, preemption: Option<&str>) -> String {
     let after = preemption.map_or_else(|| NOT_ASKED.to_owned(), |why| format!("{NO_CLAIMS}, preemption: {why}"));
     format!("0/{nodes} nodes are available: {}. {after}", refusal.reasons.join(", "))
 }
 
-/// Of a pod that no other node is asked for.
+/// Formats a filter error that aborted the search.
 pub fn aborted(refusal: &Rejection) -> String {
     format!("running {:?} filter plugin: {}", refusal.plugin, refusal.reasons.join(", "))
 }
 
-/// Of a pod that every node refused. `left_out` nodes are not those that the pod names; `claims` says what becomes of its claims
-/// of devices, `preemption` why no other pod goes for it.
+/// Formats the message for a pod that every node rejected. `left_out` counts the nodes that its node affinity excludes by name,
+/// `claims` is the DRA PostFilter message, and `preemption` is why preemption failed.
 pub fn after_filters<'a>(
     nodes: usize,
     refusals: impl Iterator<Item = &'a Rejection>,
@@ -51,7 +51,7 @@ pub fn after_filters<'a>(
     message
 }
 
-/// Why preemption helps on no node: reasons of those where it was tried; it is not helpful on the rest.
+/// Formats why preemption failed: the reasons of the nodes that were tried, and "not helpful" for the rest.
 pub fn no_preemption<'a>(nodes: usize, tried: impl ExactSizeIterator<Item = &'a [String]>) -> String {
     let rest = nodes.saturating_sub(tried.len());
     let rest = (rest > 0).then_some(("Preemption is not helpful for scheduling", rest));

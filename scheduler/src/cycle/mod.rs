@@ -30,52 +30,51 @@ use crate::{
     },
 };
 
-/// What was decided.
+/// The result of a scheduling cycle.
 #[derive(Clone, Debug)]
 pub enum Decision {
-    /// The pod goes to this node, once the plan for its volumes is done.
+    /// A node was selected.
     Node {
-        /// The node.
         name: String,
-        /// What is to be done first.
+        /// Volume bindings and provisioning to complete before the pod is bound.
         volumes: volume_binding::Plan,
-        /// What is to be written of devices first.
+        /// Device allocations and reservations to write before the pod is bound.
         devices: devices::Plan,
     },
-    /// It fits nowhere.
+    /// The pod is unschedulable.
     Refused(Box<Refused>),
 }
 
-/// Why a pod fits nowhere, and what would help.
+/// Why a pod is unschedulable, and the follow-up actions.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Refused {
-    /// Kubernetes' message.
+    /// The `FailedScheduling` message, worded as in Kubernetes.
     pub message: String,
-    /// Plugins that refused: news that concern one of them may help.
+    /// Plugins that rejected the pod. Cluster events relevant to them may make it schedulable.
     pub plugins: BTreeSet<&'static str>,
-    /// Pods that could make room.
+    /// The node and victims, if preemption can help.
     pub preemption: Option<Preemption>,
-    /// Whether room that was made earlier is of no use.
+    /// Whether to clear the pod's nominated node.
     pub forgets_nomination: bool,
-    /// A claim whose devices are where the pod cannot run: they are to be given back.
+    /// A ResourceClaim to deallocate, because the pod cannot run where its devices are.
     pub release: Option<String>,
-    /// Whether nobody could tell where it fits: whoever adds nodes for pods that fit nowhere would do so in vain.
+    /// Whether an error prevented a decision. An autoscaler cannot help such a pod by adding nodes.
     pub is_undecided: bool,
 }
 
-/// Decides; remembers what pods of one shape have in common.
+/// Runs scheduling cycles, caching per-node results for each pod shape.
 #[derive(Default)]
 pub struct Scheduler {
     shapes: Shapes,
-    /// Where the next pod begins to look, so that all nodes are looked at equally often.
+    /// Index at which the next search starts, so that all nodes are evaluated equally often.
     start: usize,
-    /// Makes equal nodes take turns.
+    /// Round-robin counter for breaking ties between nodes.
     turn: usize,
 }
 
 impl Scheduler {
-    /// Decides on a pod. The cluster's order of nodes must be fresh ([`Cluster::reorder`]). `ended` hears of each step when
-    /// it has ended, for whoever has a clock.
+    /// Runs one scheduling cycle. The cluster's node order must be fresh ([`Cluster::reorder`]). `ended` is called after each
+    /// extension point, so that the caller can time it.
     pub fn decide(&mut self, pod: &Arc<Pod>, cluster: &Cluster, ended: &mut dyn FnMut(ExtensionPoint, StepStatus)) -> Decision {
         if cluster.is_empty() {
             return Decision::Refused(Box::new(Refused {
@@ -118,7 +117,7 @@ impl Scheduler {
         self.start = (start + looked) % nodes.len();
         let known: Vec<(&NodeInfo, &Local)> =
             fitting.iter().map(|index| (nodes[*index].1, shape.local(nodes[*index].0))).collect();
-        // Where there is nothing to choose from nothing is weighed.
+        // Skip scoring if only one node is feasible, or if the nominated node is.
         let only = known.first().filter(|_| known.len() == 1);
         let settled = only.or_else(|| known.iter().find(|(info, _)| info.name() == pod.status.nominated_node_name));
         let chosen = settled.copied().unwrap_or_else(|| {
@@ -165,7 +164,7 @@ fn pre_filter(pod: &Pod, cluster: &Cluster) -> Option<Rejection> {
         .or_else(|| volume_zone::before_filters(pod, cluster))
 }
 
-/// The decision about a pod that no node can help.
+/// Builds the decision for a rejection that applies to all nodes.
 fn hopeless(refusal: &Rejection, message: String, forgets_nomination: bool) -> Decision {
     let (plugins, is_undecided) = (BTreeSet::from([refusal.plugin]), refusal.everywhere);
     Decision::Refused(Box::new(Refused { message, plugins, preemption: None, forgets_nomination, release: None, is_undecided }))
@@ -186,7 +185,7 @@ fn refuse(
     }
     let devices = subject.devices.as_ref().ok();
     if devices.is_some_and(|devices| !devices.extended.is_empty()) {
-        // Where plugins have too little, a driver may still bring devices.
+        // If device plugins lack capacity, a DRA driver may still publish devices for the extended resource.
         plugins.insert(dynamic_resources::NAME);
     }
     let release = dynamic_resources::useless(subject, refused.iter().map(|(info, _, refusal)| (*info, refusal)));
@@ -206,7 +205,7 @@ fn refuse(
     Refused { message, plugins, preemption, forgets_nomination, release, is_undecided: false }
 }
 
-/// Weighted sums for the nodes that fit, in their order.
+/// Returns the weighted total score of each feasible node, in input order.
 fn totals(subject: &PodContext, global: &Global<'_>, fitting: &[(&NodeInfo, &Local)]) -> Vec<i64> {
     let mut totals: Vec<i64> = fitting.iter().map(|(_, local)| local.scores.settled).collect();
     let mut add =
@@ -228,7 +227,7 @@ fn totals(subject: &PodContext, global: &Global<'_>, fitting: &[(&NodeInfo, &Loc
     totals
 }
 
-/// The best; among equals the one whose turn it is.
+/// Returns the index of the highest score, breaking ties round-robin.
 fn best(totals: &[i64], turn: usize) -> usize {
     let highest = totals.iter().copied().max().unwrap_or(0);
     let equals: Vec<usize> = totals.iter().enumerate().filter(|(_, total)| **total == highest).map(|(index, _)| index).collect();

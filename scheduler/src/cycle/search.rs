@@ -13,12 +13,12 @@ use crate::{
     },
 };
 
-/// Nodes below which all of them are looked at.
+/// In clusters smaller than this, all nodes are evaluated.
 const SAMPLED_FROM: usize = 100;
-/// Smallest part of the nodes, in percent, that is looked at.
+/// Lower bound of the adaptive `percentageOfNodesToScore`.
 const LEAST_PERCENT: usize = 5;
 
-/// Nodes that must fit before the search ends.
+/// Returns the number of feasible nodes after which the search stops.
 #[must_use]
 pub fn wanted(nodes: usize) -> usize {
     if nodes < SAMPLED_FROM {
@@ -28,23 +28,23 @@ pub fn wanted(nodes: usize) -> usize {
     (nodes * percent / 100).max(SAMPLED_FROM)
 }
 
-/// What came of a search. Nodes are told by their index.
+/// The result of a search. Nodes are identified by their index in the input.
 pub struct Found<'a> {
-    /// What each node said.
+    /// The cached per-node results.
     pub shape: &'a Shape,
-    /// Nodes that fit.
+    /// Feasible nodes.
     pub fitting: Vec<usize>,
-    /// Nodes that do not, and why.
+    /// Rejected nodes, with the reasons.
     pub refusals: Vec<(usize, Rejection)>,
-    /// Nodes that nobody asked, for the pod names others.
+    /// Number of nodes skipped because the pod's node affinity names others.
     pub left_out: usize,
-    /// Nodes that were asked.
+    /// Number of nodes evaluated.
     pub looked: usize,
-    /// What the whole cluster said, for a pod that depends on it.
+    /// Cluster-wide state, computed only if the pod depends on it.
     pub global: Global<'a>,
 }
 
-/// Asks nodes from `start` on. What one of them says may end the search: then nobody can tell where the pod fits.
+/// Filters nodes, beginning at `start`. Fails if a filter returns an error that aborts the whole search.
 pub fn search<'a>(
     pod: &Pod,
     nodes: &[(usize, &'a NodeInfo)],
@@ -58,12 +58,12 @@ pub fn search<'a>(
     let mut asked = Asked { fitting: Vec::with_capacity(wanted), refusals: Vec::new(), looked: 0 };
     let together = nodes.iter().any(|(_, info)| info.with_affinity > 0) || shape.subject.looks_around();
     if together {
-        // What one node says depends on what all others have.
+        // Each node's result depends on the pods of all other nodes.
         for (slot, info) in nodes {
             refresh(shape, *slot, info, cluster)?;
         }
     } else {
-        // Nodes are looked at as far as the search goes.
+        // Evaluate nodes lazily, only until enough are feasible.
         for index in candidates.iter().copied() {
             if asked.fitting.len() >= wanted {
                 break;
@@ -89,7 +89,7 @@ pub fn search<'a>(
     Ok(Found { shape, fitting, refusals, left_out, looked, global })
 }
 
-/// What nodes have answered so far.
+/// The filter results so far.
 struct Asked {
     fitting: Vec<usize>,
     refusals: Vec<(usize, Rejection)>,
@@ -106,14 +106,14 @@ impl Asked {
     }
 }
 
-/// Looks at a node again if it has changed; an error is what it says after which no other is asked.
+/// Re-evaluates a node if it has changed. Fails if its rejection aborts the search.
 fn refresh(shape: &mut Shape, slot: usize, info: &NodeInfo, cluster: &Cluster) -> Result<(), Rejection> {
     shape.refresh(slot, info, cluster);
     let last_word = shape.local(slot).late.as_ref().filter(|refusal| refusal.everywhere);
     last_word.map_or(Ok(()), |refusal| Err(refusal.clone()))
 }
 
-/// Indexes of the nodes to ask, in order: the one that room was made on first, then around from `start`. Also how many are left out.
+/// Returns the node indexes to evaluate (the nominated node first, then circularly from `start`) and the number skipped.
 fn candidates(pod: &Pod, nodes: &[(usize, &NodeInfo)], names: Option<&BTreeSet<&str>>, start: usize) -> (Vec<usize>, usize) {
     let nominated = &pod.status.nominated_node_name;
     let first = if nominated.is_empty() { None } else { nodes.iter().position(|(_, info)| info.name() == nominated) };
@@ -125,7 +125,7 @@ fn candidates(pod: &Pod, nodes: &[(usize, &NodeInfo)], names: Option<&BTreeSet<&
     (kept, left_out)
 }
 
-/// Why a node will not do, even if every pod comes that room was made for there and that is as important.
+/// Filters a node both with and without its nominated pods of equal or higher priority. Returns the first rejection.
 fn beside_nominated(
     pod: &Pod,
     subject: &PodContext,
@@ -135,7 +135,7 @@ fn beside_nominated(
     global: Option<&Global<'_>>,
 ) -> Option<Rejection> {
     let crowded = default_preemption::crowded(pod, info, cluster);
-    // Whoever comes may also be what the pod needs to be near to.
+    // Check without them too, because the pod's affinity must not rely on a pod that is only nominated.
     let beside = crowded.and_then(|crowded| default_preemption::refusal(subject, info, &crowded, cluster, local, global));
     beside.or_else(|| global::refusal(subject, info, local, global))
 }

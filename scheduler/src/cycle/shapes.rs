@@ -11,19 +11,19 @@ use crate::{
     },
 };
 
-/// Shapes that are remembered; the one that was not needed for longest goes first.
+/// Cache capacity. The least recently used shape is evicted first.
 const SHAPES_MAX: usize = 32;
 
-/// Shapes.
+/// An LRU cache of pod shapes.
 #[derive(Default)]
 pub struct Shapes {
     known: HashMap<Key, Shape>,
     clock: u64,
 }
 
-/// One shape.
+/// The cached results for one pod shape.
 pub struct Shape {
-    /// A pod of the shape amid its surroundings.
+    /// A representative pod, with its precomputed context.
     pub subject: PodContext,
     surroundings: Generations,
     workloads_generation: u64,
@@ -32,7 +32,7 @@ pub struct Shape {
 }
 
 impl Shapes {
-    /// What is known of a pod's shape.
+    /// Returns the entry for a pod's shape, creating it if it is missing or stale.
     pub fn of(&mut self, pod: &Arc<Pod>, cluster: &Cluster) -> &mut Shape {
         self.clock += 1;
         let surroundings = cluster.surroundings(pod);
@@ -68,14 +68,14 @@ impl Shape {
             && pod_topology_spread::wishes(&self.subject.pod, cluster).0 != self.subject.soft
     }
 
-    /// Looks at a node again if it has changed.
+    /// Re-evaluates a node if its generation has changed.
     pub fn refresh(&mut self, slot: usize, info: &NodeInfo, cluster: &Cluster) {
         if self.locals[slot].generation != info.generation {
             self.locals[slot] = Local::of(&self.subject, info, cluster);
         }
     }
 
-    /// What a node said last.
+    /// Returns the cached result for a node.
     pub fn local(&self, slot: usize) -> &Local {
         &self.locals[slot]
     }

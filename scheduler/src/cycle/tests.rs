@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::*;
 use crate::model::{HOSTNAME, Node, ZONE};
 
-/// A node that has these amounts beside the usual ones; `extra` has labels, taints, unschedulable, images.
+/// Builds a node. `amounts` overrides the default allocatable; `extra` sets labels, taints, unschedulable and images.
 pub(crate) fn node(name: &str, amounts: Value, extra: Value) -> Arc<Node> {
     let mut allocatable = json!({"cpu": "2", "memory": "4Gi", "pods": "110"});
     for (key, value) in amounts.as_object().unwrap() {
@@ -26,7 +26,7 @@ pub(crate) fn node(name: &str, amounts: Value, extra: Value) -> Arc<Node> {
     )
 }
 
-/// A pod with these requests and further fields of its spec; `labels`, `nominated` and `owner` go where they belong.
+/// Builds a pod. `extra` holds spec fields, and shorthands for metadata and status such as `labels`, `owner` and `nominated`.
 pub(crate) fn pod(name: &str, requests: Value, extra: Value) -> Arc<Pod> {
     let mut spec = json!({"containers": [{"name": "c", "resources": {"requests": requests}}]});
     let mut metadata = json!({"name": name, "namespace": "n", "uid": name});
@@ -62,7 +62,7 @@ fn decide(cluster: &Cluster, pod: &Arc<Pod>) -> Decision {
     Scheduler::default().decide(pod, cluster, &mut |_, _| {})
 }
 
-/// The node's name, or the message.
+/// Returns the selected node's name, or the failure message.
 fn outcome(cluster: &Cluster, pod: &Arc<Pod>) -> String {
     match decide(cluster, pod) {
         Decision::Node { name, .. } => name,
@@ -82,7 +82,7 @@ fn control_plane() -> Value {
 }
 
 #[test]
-fn pods_that_ask_for_exabytes_fill_their_node_until_they_are_gone() {
+fn saturated_request_totals_recover_when_pods_are_removed() {
     let asking = |name: &str, memory: &str| pod(name, json!({"memory": memory}), json!({}));
     let mut all = plain(&["a"]);
     for (name, memory) in [("usual", "3Gi"), ("huge", "7Ei"), ("vast", "7Ei")] {
@@ -97,7 +97,7 @@ fn pods_that_ask_for_exabytes_fill_their_node_until_they_are_gone() {
 }
 
 #[test]
-fn a_pod_that_fits_nowhere_is_told_so_in_kubernetes_words() {
+fn unschedulable_messages_match_kubernetes() {
     let all = cluster([
         node("a", json!({}), json!({})),
         node("b", json!({}), json!({})),
@@ -127,7 +127,7 @@ fn a_pod_that_fits_nowhere_is_told_so_in_kubernetes_words() {
 }
 
 #[test]
-fn each_step_is_told_with_what_came_of_it() {
+fn each_extension_point_reports_its_status() {
     let steps = |cluster: &Cluster, requests: Value, extra: Value| {
         let mut steps = Vec::new();
         let mut ended = |point, status| steps.push(format!("{point:?} {status:?}"));
@@ -148,7 +148,7 @@ fn each_step_is_told_with_what_came_of_it() {
 }
 
 #[test]
-fn selectors_and_affinity_choose() {
+fn node_selector_and_node_affinity_determine_the_node() {
     let all = plain(&["a", "b"]);
     assert_eq!(outcome(&all, &pod("p", json!({}), json!({"nodeSelector": {HOSTNAME: "b"}}))), "b");
     let required = |term: Value| json!({"affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [term]}}}});
@@ -171,7 +171,7 @@ fn selectors_and_affinity_choose() {
 }
 
 #[test]
-fn soft_taints_and_images_weigh() {
+fn prefer_no_schedule_taints_and_image_locality_affect_scores() {
     let soft = json!({"taints": [{"key": "k", "effect": "PreferNoSchedule"}]});
     let all = cluster([node("a", json!({}), soft), node("b", json!({}), json!({}))]);
     assert_eq!(outcome(&all, &pod("p", json!({}), json!({}))), "b");
@@ -182,7 +182,7 @@ fn soft_taints_and_images_weigh() {
 }
 
 #[test]
-fn ports_meet_by_number_protocol_and_address() {
+fn host_ports_conflict_by_number_protocol_and_address() {
     let port = |protocol: &str, address: &str| {
         let port = json!({"containerPort": 80, "hostPort": 8080, "protocol": protocol, "hostIP": address});
         json!({"containers": [{"name": "c", "ports": [port]}]})
@@ -203,7 +203,7 @@ fn near(kind: &str, term: Value) -> Value {
 }
 
 #[test]
-fn pods_are_near_or_away_in_both_directions() {
+fn pod_affinity_and_symmetric_anti_affinity_are_enforced() {
     let term = json!({"labelSelector": {"matchLabels": {"app": "x"}}, "topologyKey": HOSTNAME});
     let mut all = plain(&["a", "b"]);
     let together = pod("first", json!({}), near("podAffinity", term.clone()));
@@ -225,7 +225,7 @@ fn pods_are_near_or_away_in_both_directions() {
 }
 
 #[test]
-fn namespaces_are_chosen_by_their_labels() {
+fn pod_anti_affinity_honors_namespace_selector() {
     let term = json!({
         "labelSelector": {"matchLabels": {"app": "x"}}, "topologyKey": HOSTNAME, "namespaceSelector": {"matchLabels": {"team": "t"}},
     });
@@ -273,7 +273,7 @@ fn pods_are_spread_over_domains() {
 }
 
 #[test]
-fn what_a_policy_leaves_out_is_no_domain() {
+fn node_taints_policy_excludes_tainted_spread_domains() {
     let zoned = |name: &str, zone: &str, extra: Value| {
         let mut all = json!({"labels": {ZONE: zone}});
         all["taints"] = extra["taints"].clone();
@@ -316,7 +316,7 @@ fn a_new_service_spreads_pods_of_a_shape_that_is_already_cached() {
 }
 
 #[test]
-fn the_least_important_go_for_the_more_important() {
+fn preemption_prefers_low_priority_victims_and_respects_pdbs() {
     let mut all = plain(&["a", "b"]);
     let victim = |name: &str, cpu: &str, priority: i64| {
         pod(name, json!({"cpu": cpu}), json!({"priority": priority, "labels": {"app": name}}))
@@ -344,7 +344,7 @@ fn the_least_important_go_for_the_more_important() {
 }
 
 #[test]
-fn who_has_not_begun_yet_goes_before_who_runs() {
+fn unstarted_pods_are_preempted_before_running_pods() {
     let mut all = plain(&["a"]);
     let half = |name: &str, started: Value| pod(name, json!({"cpu": "1"}), json!({"started": started}));
     all.place(half("runs", json!("2024-01-01T00:00:00Z")), "a");
@@ -355,7 +355,7 @@ fn who_has_not_begun_yet_goes_before_who_runs() {
 }
 
 #[test]
-fn a_ceph_image_is_the_same_by_whichever_monitor_it_is_found() {
+fn rbd_volumes_conflict_if_they_share_a_monitor() {
     let disk = |monitors: Value| json!({"volumes": [{"name": "d", "rbd": {"monitors": monitors, "pool": "p", "image": "i"}}]});
     let mut all = plain(&["a"]);
     all.place(pod("other", json!({}), disk(json!(["one", "two"]))), "a");
@@ -365,7 +365,7 @@ fn a_ceph_image_is_the_same_by_whichever_monitor_it_is_found() {
 }
 
 #[test]
-fn room_that_was_made_is_kept_for_whom_it_was_made() {
+fn capacity_is_reserved_for_a_nominated_pod() {
     let mut all = plain(&["a"]);
     all.place(pod("half", json!({"cpu": "1"}), json!({})), "a");
     let waits = pod("waits", json!({"cpu": "1"}), json!({"priority": 10, "nominated": "a"}));
@@ -385,7 +385,7 @@ fn room_that_was_made_is_kept_for_whom_it_was_made() {
 }
 
 #[test]
-fn nobody_goes_for_a_pod_that_needs_one_who_has_not_come_yet() {
+fn no_preemption_if_affinity_depends_on_a_nominated_pod() {
     let mut all = plain(&["a"]);
     all.place(pod("low", json!({"cpu": "2"}), json!({})), "a");
     let awaited = pod("awaited", json!({}), json!({"priority": 10, "labels": {"app": "db"}}));
@@ -400,7 +400,7 @@ fn nobody_goes_for_a_pod_that_needs_one_who_has_not_come_yet() {
 }
 
 #[test]
-fn labels_that_no_node_has_cost_others_nothing_however_many_a_pod_names() {
+fn anti_affinity_keys_absent_from_the_node_are_not_cached() {
     let term = |number: u32| json!({"labelSelector": {}, "namespaceSelector": {}, "topologyKey": format!("k{number}")});
     let terms: Vec<Value> = (0..1000).map(term).collect();
     let away = json!({"affinity": {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": terms}}});
@@ -411,7 +411,7 @@ fn labels_that_no_node_has_cost_others_nothing_however_many_a_pod_names() {
 }
 
 #[test]
-fn a_pod_may_name_thousands_of_ports_volumes_and_labels() {
+fn pods_with_thousands_of_ports_volumes_or_selector_terms_are_handled() {
     let many = |one: &dyn Fn(u32) -> Value| (1..=30_000).map(one).collect::<Vec<Value>>();
     let ports = |from: u32| json!({"containers": [{"name": "c", "ports": many(&|number| json!({"hostPort": from + number}))}]});
     let mut all = plain(&["a"]);
@@ -434,9 +434,9 @@ fn nodes_are_sampled_as_kubernetes_does() {
 }
 
 proptest! {
-    /// Whatever comes, no node gets more than it has, and what is remembered decides like what is computed anew.
+    /// Also checks that cached results give the same outcome as a fresh scheduler.
     #[test]
-    fn no_node_ever_gets_more_than_it_has(
+    fn requests_never_exceed_node_allocatable(
         sizes in proptest::collection::vec((1_i64..900, 0_u8..4), 1..40),
         gone in proptest::collection::vec(0_usize..40, 0..10),
     ) {

@@ -8,16 +8,16 @@ use kontiki_api::quantity::Quantity;
 
 use crate::model::devices::{Capacity, Device, ExactRequest, Range, RequestPolicy};
 
-/// Amounts of what a device has, by name.
+/// Quantities by capacity name.
 pub type Amounts = BTreeMap<String, Quantity>;
 
-/// An amount as it is written; nothing, where that is none.
+/// Parses a quantity. An invalid one yields zero.
 pub fn read(text: &str) -> Quantity {
     text.parse().unwrap_or_default()
 }
 
-/// What a wish takes of a device: as much as is asked for or the next amount that can be had, and of what it does not name the
-/// usual amount. `None` if the device lacks something, or does not give it in such amounts.
+/// Returns the capacity that a request consumes: requested amounts rounded up to a valid value, and defaults for the rest. `None`
+/// if the device lacks a requested capacity or its request policy rejects the amount.
 pub fn taken(device: &Device, wish: &ExactRequest) -> Option<Amounts> {
     let asked = &wish.capacity.requests;
     if asked.keys().any(|name| !device.capacity.contains_key(name)) {
@@ -43,7 +43,7 @@ fn amount(capacity: &Capacity, asked: Option<Quantity>) -> Quantity {
     }
 }
 
-/// The amount, or the next larger one, that lies whole steps above the least.
+/// Rounds an amount up to `min + n * step`.
 fn next_in(range: &Range, asked: Quantity) -> Quantity {
     let least = read(&range.min);
     if asked < least {
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn amounts_are_those_that_can_be_had() {
+    fn consumed_capacity_follows_the_request_policy() {
         let range = json!({ "default": "1Gi", "validRange": { "min": "2Gi", "max": "8Gi", "step": "2Gi" } });
         let values = json!({ "default": "5Gi", "validValues": ["5Gi", "10Gi"] });
         for (policy, asked, amount) in [

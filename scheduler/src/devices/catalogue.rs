@@ -10,21 +10,20 @@ use std::{
 use super::Offer;
 use crate::model::{Labels, devices::ResourceSlice};
 
-/// Choices that are remembered: each may name all devices that there are.
+/// Maximum number of cached selector results. Each may list every device in the cluster.
 const CHOICES_MAX: usize = 32;
 
-/// Devices that somebody may want, in the order in which they are tried.
+/// The candidate devices of a request, in allocation order.
 #[derive(Debug, Default)]
 pub struct Choice {
     offers: Vec<Offer>,
-    /// Which of them one node alone can use.
+    /// Indexes of node-local devices, by node name.
     own: HashMap<String, Vec<usize>>,
-    /// All others.
+    /// Indexes of the devices that are not local to one node.
     common: Vec<usize>,
 }
 
 impl Choice {
-    /// These.
     pub fn new(offers: Vec<Offer>) -> Self {
         let (mut own, mut common) = (HashMap::<String, Vec<usize>>::new(), Vec::new());
         for (number, offer) in offers.iter().enumerate() {
@@ -36,7 +35,7 @@ impl Choice {
         Self { offers, own, common }
     }
 
-    /// Those that a node can use.
+    /// Returns the candidates that are accessible from a node.
     pub fn reached_from(&self, node: &str, labels: &Labels) -> Vec<&Offer> {
         let common = self.common.iter().filter(|number| self.offers[**number].is_reached_from(node, labels));
         let mut numbers: Vec<usize> = self.own.get(node).into_iter().flatten().chain(common).copied().collect();
@@ -45,33 +44,33 @@ impl Choice {
     }
 }
 
-/// What is known of some slices.
+/// The devices and cached selector results for one snapshot of the ResourceSlices.
 #[derive(Default)]
 pub struct Catalogue {
     slices: BTreeMap<String, Arc<ResourceSlice>>,
     /// All devices.
     pub offers: Arc<[Offer]>,
-    /// Those that all expressions are true of.
+    /// The devices that match all expressions of each key.
     chosen: HashMap<Vec<String>, Arc<Choice>>,
 }
 
 impl Catalogue {
-    /// Nothing but which devices there are.
+    /// Creates a catalogue with an empty selector cache.
     pub fn new(slices: BTreeMap<String, Arc<ResourceSlice>>, offers: Vec<Offer>) -> Self {
         Self { slices, offers: offers.into(), chosen: HashMap::new() }
     }
 
-    /// Whether it is about these slices, none of which has changed.
+    /// Whether the catalogue was built from exactly these slices, compared by pointer.
     pub fn is_of(&self, slices: &BTreeMap<String, Arc<ResourceSlice>>) -> bool {
         self.slices.len() == slices.len() && self.slices.values().zip(slices.values()).all(|(one, other)| Arc::ptr_eq(one, other))
     }
 
-    /// What such expressions chose.
+    /// Returns the cached result for these selector expressions.
     pub fn chosen(&self, expressions: &[String]) -> Option<Arc<Choice>> {
         self.chosen.get(expressions).cloned()
     }
 
-    /// Remembers it.
+    /// Caches a selector result, clearing the cache first if it is full.
     pub fn remember(&mut self, expressions: Vec<String>, choice: Arc<Choice>) {
         if self.chosen.len() >= CHOICES_MAX {
             self.chosen.clear();
@@ -88,7 +87,7 @@ mod tests {
     use crate::plugins::dynamic_resources::tests::{claim, decide, gpus, one, slice, wish};
 
     #[test]
-    fn requests_that_are_alike_cost_a_pod_as_much_as_one() {
+    fn identical_selectors_are_charged_once_per_pod() {
         let mut all = gpus(10);
         let nested = |inner: String, number: usize| format!("[1, 2, 3, 4, 5, 6, 7, 8, 9].all(n{number}, {inner})");
         let costly = (0..4).fold("n0 + n1 + n2 + n3 > 0".to_owned(), nested);
@@ -99,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn devices_that_come_later_are_found() {
+    fn devices_published_later_are_allocatable() {
         let mut all = gpus(1);
         claim(&mut all, "c", &one(2, ""), &json!({}));
         assert!(decide(&all, &["c"]).is_err());

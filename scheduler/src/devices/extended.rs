@@ -10,7 +10,7 @@ use serde::Serialize;
 use super::{Alternative, Inventory, Open, requests::Chooser};
 use crate::model::{Node, Pod, devices::ExactRequest, extended::ExtendedRequest};
 
-/// A resource that a pod asks for and a class of devices stands for.
+/// An extended resource that a pod requests and a DeviceClass backs.
 #[derive(Clone, Debug)]
 pub struct Extended {
     resource: String,
@@ -18,7 +18,7 @@ pub struct Extended {
     mappings: Vec<Mapping>,
 }
 
-/// Which request of the claim a container uses for a resource.
+/// Maps a container's extended resource to a request in the generated claim.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Mapping {
@@ -27,15 +27,15 @@ pub struct Mapping {
     request_name: String,
 }
 
-/// Whether devices could stand for anything that a pod asks for.
+/// Whether a DeviceClass backs any extended resource that the pod requests.
 pub fn any(pod: &Pod, stock: &Inventory) -> bool {
     pod.extended.iter().any(|request| stock.class_of(&request.resource).is_some())
 }
 
-/// The resources of a pod that devices stand for, by their names.
+/// Returns the pod's DeviceClass-backed extended resources, sorted by name.
 ///
 /// # Errors
-/// To ask the classes' selectors costs too much.
+/// Evaluating the classes' selectors exceeds the cost limit.
 pub(super) fn of(pod: &Pod, stock: &Inventory, chooser: &mut Chooser<'_>) -> Result<Vec<Extended>, String> {
     let resources: BTreeSet<&str> = pod.extended.iter().map(|request| request.resource.as_str()).collect();
     let mut found = Vec::new();
@@ -54,7 +54,7 @@ pub(super) fn of(pod: &Pod, stock: &Inventory, chooser: &mut Chooser<'_>) -> Res
     Ok(found)
 }
 
-/// The claim that a pod needs on a node for what no plugin brings there, and who uses which of its requests.
+/// Returns the claim and container mappings for the extended resources that no device plugin provides on `node`.
 pub fn on(extended: &[Extended], node: &Node) -> Option<(Open, Vec<Mapping>)> {
     let of_devices = extended.iter().filter(|one| node.status.allocatable.amounts.other(&one.resource) == 0);
     let (mut requests, mut mappings) = (Vec::new(), Vec::new());
@@ -66,8 +66,8 @@ pub fn on(extended: &[Extended], node: &Node) -> Option<(Open, Vec<Mapping>)> {
     (!requests.is_empty()).then(|| (Open { claim: Arc::default(), requests }, mappings))
 }
 
-/// Names and counts of requests that suffice for one resource, and who uses which. Containers that end before others begin use
-/// what these will have; what is missing to that they share.
+/// Returns the request names and counts for one resource, and the container mappings. Regular init containers reuse the devices
+/// of later containers, and share one extra request for any shortfall.
 fn requests(asked: Vec<&ExtendedRequest>) -> (Vec<(String, i64)>, Vec<Mapping>) {
     let (passing, lasting): (Vec<&ExtendedRequest>, Vec<_>) = asked.into_iter().partition(|one| one.passes);
     let name = |one: &ExtendedRequest| format!("container-{}-request-{}", one.number, one.place);
@@ -104,7 +104,7 @@ mod tests {
 
     use super::*;
 
-    /// Requests and mappings as text, for containers with amounts of `x.com/a`; `+` marks a sidecar, `-` one that passes.
+    /// Checks the requests and mappings for containers that request `x.com/a`. `+` marks a sidecar, `-` a regular init container.
     fn check(containers: &[(&str, i64)], wanted: &str) {
         let container = |(name, amount): &(&str, i64)| {
             let restart = if name.starts_with('+') { json!("Always") } else { Value::Null };
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn containers_use_what_later_ones_will_have() {
+    fn init_containers_reuse_devices_of_later_containers() {
         check(&[("a", 1), ("b", 0), ("c", 2)], "0=1 2=2 a:0 c:2");
         check(&[("-i", 1), ("a", 1)], "1=1 a:1 -i:1");
         check(&[("-i", 2), ("+s", 1), ("-j", 1), ("a", 1)], "1=1 3=1 +s:1 a:3 -i:1 -i:3 -j:3");

@@ -20,7 +20,7 @@ use super::{
     pools::UnusablePool,
 };
 
-/// A device on offer.
+/// A device published in a ResourceSlice.
 #[derive(Clone, Debug)]
 pub struct Offer {
     /// Driver, pool and name.
@@ -30,7 +30,6 @@ pub struct Offer {
 }
 
 impl Offer {
-    /// The device.
     pub fn device(&self) -> &Device {
         &self.slice.spec.devices[self.number]
     }
@@ -40,18 +39,18 @@ impl Offer {
         if spec.per_device_node_selection == Some(true) { &self.device().place } else { &spec.place }
     }
 
-    /// Whether a node can use it.
+    /// Whether the device is accessible from a node.
     pub fn is_reached_from(&self, node: &str, labels: &Labels) -> bool {
         self.place().includes(node, labels)
     }
 
-    /// The node that alone can use it, if there is one.
+    /// Returns the node name if the device is local to one node.
     pub fn only_node(&self) -> Option<&str> {
         let place = self.place();
         place.node_name.as_deref().filter(|_| place.node_selector.is_none() && place.all_nodes != Some(true))
     }
 
-    /// The selector of nodes that can use it; `None` where all can.
+    /// Returns the selector of the nodes that can access the device, or `None` if all can.
     pub fn node_selector(&self) -> Option<serde_json::Value> {
         match &self.place().node_name {
             Some(node) => Some(only(node)),
@@ -60,49 +59,49 @@ impl Offer {
     }
 }
 
-/// A selector of one node.
+/// Builds a node selector that matches only `node`.
 pub fn only(node: &str) -> serde_json::Value {
     let field = serde_json::json!({ "key": "metadata.name", "operator": "In", "values": [node] });
     serde_json::json!({ "nodeSelectorTerms": [{ "matchFields": [field] }] })
 }
 
-/// What is shared in a pool: the pool, the set of counters and one of them.
+/// Identifies a shared counter: driver, pool, counter set and counter name.
 pub type Counter = (String, String, String, String);
 
-/// What claims have left.
+/// Device availability after existing and assumed allocations.
 #[derive(Clone, Debug, Default)]
 pub struct Left {
-    /// Devices that somebody has for himself, or is about to get.
+    /// Devices that are allocated exclusively.
     pub taken: HashSet<DeviceId>,
-    /// What is taken of devices that are shared.
+    /// Consumed capacity of each shared device.
     pub shared: HashMap<DeviceId, Amounts>,
-    /// What there is of the pools' counters.
+    /// Remaining value of each shared counter, in thousandths.
     pub counters: HashMap<Counter, i128>,
-    /// Pools of which some nodes get nothing.
+    /// Pools that are unusable on at least some nodes.
     pub flawed: Vec<UnusablePool>,
 }
 
 impl Left {
-    /// Whether anybody has a device or a share of it.
+    /// Whether a device is allocated, exclusively or in part.
     pub fn has(&self, device: &DeviceId) -> bool {
         self.taken.contains(device) || self.shared.contains_key(device)
     }
 }
 
-/// Whether all slices of a pool are there.
+/// Whether all slices of a pool have been published.
 fn is_complete(slices: &[&Arc<ResourceSlice>]) -> bool {
     let all = slices.first().map_or(0, |slice| slice.spec.pool.resource_slice_count);
     i64::try_from(slices.len()).unwrap_or(i64::MAX) >= all
 }
 
-/// Devices that a claim gets before the API says so.
+/// An allocation that has not been observed in the API yet.
 struct AssumedAllocation {
     devices: Vec<Allocated>,
-    /// Version of the claim that they were written with, once that is known.
+    /// The claim's resource version after the allocation was written, once known.
     written: Option<u64>,
 }
 
-/// What there is of devices, claims and classes.
+/// The cached ResourceSlices, DeviceClasses and ResourceClaims.
 #[derive(Default)]
 pub struct Inventory {
     /// Slices by name.
@@ -111,38 +110,37 @@ pub struct Inventory {
     pub classes: BTreeMap<String, Arc<DeviceClass>>,
     /// Claims by namespace and name.
     pub claims: HashMap<(String, String), Arc<ResourceClaim>>,
-    /// Claims that were made for pods' extended resources, by the pods' UIDs.
+    /// Keys of generated extended resource claims, by pod UID.
     extended: HashMap<String, (String, String)>,
-    /// What claims get whose pods are being bound, by the claims' UIDs; by the pod's where the claim is still to be made.
+    /// Assumed allocations by claim UID, or by pod UID if the claim is yet to be created.
     promised: HashMap<String, AssumedAllocation>,
-    /// What was found out of the slices.
+    /// Cache derived from `slices`.
     catalogue: Mutex<Catalogue>,
 }
 
 impl Inventory {
-    /// A claim.
     pub fn claim(&self, namespace: &str, name: &str) -> Option<&Arc<ResourceClaim>> {
         self.claims.get(&(namespace.to_owned(), name.to_owned()))
     }
 
-    /// The class whose devices stand for an extended resource: of several the newest.
+    /// Returns the DeviceClass that backs an extended resource. If several do, the newest wins.
     pub fn class_of(&self, resource: &str) -> Option<&Arc<DeviceClass>> {
         let such = self.classes.values().filter(|class| class.stands_for(resource));
         such.max_by_key(|class| (class.metadata.creation_timestamp, Reverse(&class.metadata.name)))
     }
 
-    /// Whether a claim is there that was made for a pod's extended resources.
+    /// Whether an extended resource claim exists for the pod with this UID.
     pub fn has_extended(&self, pod: &str) -> bool {
         self.extended.contains_key(pod)
     }
 
-    /// A claim as it is now; `None` if it is gone.
+    /// Adds or updates a claim, or removes it if `claim` is `None`.
     pub fn set_claim(&mut self, key: (String, String), claim: Option<Arc<ResourceClaim>>) {
         match claim {
             Some(claim) => {
                 let written = self.promised.get(&claim.metadata.uid).and_then(|promised| promised.written);
                 if claim.status.allocation.is_some() || written.is_some_and(|at| at <= claim.metadata.resource_version) {
-                    // Now the API says it, or that they were given back before anybody looked.
+                    // The API shows the allocation, or a later version in which it has already been released.
                     self.promised.remove(&claim.metadata.uid);
                     claim.extended_for().map(|pod| self.promised.remove(pod));
                 }
@@ -151,7 +149,7 @@ impl Inventory {
                 }
                 let uid = claim.metadata.uid.clone();
                 let before = self.claims.insert(key, claim).filter(|before| before.metadata.uid != uid);
-                // It was deleted and made anew before anybody looked: nobody will say any more that the first has its devices.
+                // The claim was deleted and recreated between two syncs, so the old claim's allocation will never be observed.
                 before.map(|before| self.promised.remove(&before.metadata.uid));
             }
             None => {
@@ -165,13 +163,13 @@ impl Inventory {
         }
     }
 
-    /// Takes devices as a claim's, until the API says so or the promise is taken back.
+    /// Assumes an allocation until it is observed in the API or reverted.
     pub fn promise(&mut self, claim: &str, devices: Vec<Allocated>) {
         self.promised.insert(claim.to_owned(), AssumedAllocation { devices, written: None });
     }
 
-    /// Takes note that a claim was written with what it was promised: that holds until the API tells of this version or a
-    /// later one. Says whether it has already, and the devices were given back meanwhile.
+    /// Records that an assumed allocation was written. It stays assumed until that version or a later one is observed. Returns
+    /// true if that has already happened and the devices have since been released.
     pub fn confirm(&mut self, written: &Meta) -> bool {
         let known = self.claim(&written.namespace, &written.name);
         if known.is_none_or(|known| known.metadata.resource_version >= written.resource_version) {
@@ -183,22 +181,22 @@ impl Inventory {
         false
     }
 
-    /// Whether a claim has devices or is about to get some, by namespace and name.
+    /// Whether the claim with this namespace and name has an actual or assumed allocation.
     pub fn holds(&self, key: &(String, String)) -> bool {
         self.claims.get(key).is_some_and(|claim| claim.status.allocation.is_some() || self.is_promised(&claim.metadata.uid))
     }
 
-    /// Takes a promise back.
+    /// Reverts an assumed allocation.
     pub fn take_back(&mut self, claim: &str) {
         self.promised.remove(claim);
     }
 
-    /// Whether a claim is about to get devices.
+    /// Whether the claim with this UID has an assumed allocation.
     pub fn is_promised(&self, claim: &str) -> bool {
         self.promised.contains_key(claim)
     }
 
-    /// Slices of pools, as far as they still count, by driver and pool.
+    /// Returns the slices of each pool's latest generation, by driver and pool name.
     fn pools(&self) -> BTreeMap<(&str, &str), Vec<&Arc<ResourceSlice>>> {
         let mut pools: BTreeMap<(&str, &str), Vec<&Arc<ResourceSlice>>> = BTreeMap::new();
         for slice in self.slices.values() {
@@ -211,7 +209,7 @@ impl Inventory {
         pools
     }
 
-    /// All devices of pools that are told of completely, in the order of their pools; those last that have to be made ready first.
+    /// Returns the devices of all complete pools, in pool order. Pools with binding conditions come last.
     pub fn offers(&self) -> Arc<[Offer]> {
         let mut catalogue = self.catalogue.lock();
         if !catalogue.is_of(&self.slices) {
@@ -220,12 +218,12 @@ impl Inventory {
         Arc::clone(&catalogue.offers)
     }
 
-    /// Those of the offers that all these expressions are true of, if anybody has asked for them.
+    /// Returns the cached devices that match all these selector expressions.
     pub fn chosen(&self, expressions: &[String]) -> Option<Arc<Choice>> {
         self.catalogue.lock().chosen(expressions)
     }
 
-    /// Remembers them for others who ask.
+    /// Caches a selector result for other pods.
     pub fn remember(&self, expressions: Vec<String>, choice: Arc<Choice>) {
         self.catalogue.lock().remember(expressions, choice);
     }
@@ -247,7 +245,7 @@ impl Inventory {
         offers
     }
 
-    /// What claims have left of these offers.
+    /// Computes device availability from the existing and assumed allocations.
     pub fn left(&self, offers: &[Offer]) -> Left {
         let mut left = Left::default();
         for device in self.allocated() {
@@ -266,7 +264,7 @@ impl Inventory {
         left
     }
 
-    /// Devices that claims have or are about to get. Administrators look at devices without having them.
+    /// Iterates over existing and assumed allocations, except those with admin access, which consume nothing.
     fn allocated(&self) -> impl Iterator<Item = &Allocated> {
         let allocations = self.claims.values().filter_map(|claim| claim.status.allocation.as_ref());
         let known = allocations.flat_map(|allocation| &allocation.devices.results);
@@ -274,7 +272,7 @@ impl Inventory {
         known.chain(promised).filter(|device| device.admin_access != Some(true))
     }
 
-    /// What is left of the pools' counters when these devices are taken.
+    /// Returns the shared counters minus the consumption of the allocated devices.
     fn counters(&self, offers: &[Offer], taken: &Left) -> HashMap<Counter, i128> {
         let mut left = HashMap::new();
         for slice in self.pools().into_values().flatten() {
@@ -296,7 +294,7 @@ impl Inventory {
     }
 }
 
-/// What a device takes of its pool's counters.
+/// Returns the amount of each shared counter that a device consumes, in thousandths.
 pub fn consumed(offer: &Offer) -> impl Iterator<Item = (Counter, i128)> {
     offer.device().consumes_counters.iter().flat_map(move |set| {
         set.counters.iter().map(move |(name, amount)| {
@@ -318,7 +316,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_claim_that_was_made_anew_leaves_nothing_promised() {
+    fn recreating_a_claim_drops_its_assumed_allocation() {
         let mut stock = Inventory::default();
         for uid in ["first", "second"] {
             let claim = serde_json::from_value(json!({"metadata": {"name": "c", "namespace": "n", "uid": uid}})).unwrap();

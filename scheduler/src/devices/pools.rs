@@ -10,35 +10,35 @@ use crate::model::{
     devices::{DeviceId, ResourceSlice, SliceSpec},
 };
 
-/// What is wrong with a pool.
+/// Why a pool is unusable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PoolProblem {
-    /// There are not as many slices as there are to be.
+    /// The number of slices differs from `resourceSliceCount`.
     Changing,
-    /// Slices name something twice, or take from what the pool does not share.
+    /// The slices have duplicate device or counter set names, or consume undefined counters.
     Invalid,
 }
 
-/// A pool with which something is wrong, though maybe not for every node.
+/// An incomplete or invalid pool. It may still be usable on some nodes.
 #[derive(Clone, Debug)]
 pub struct UnusablePool(Vec<Arc<ResourceSlice>>);
 
 impl UnusablePool {
-    /// The pool of these slices, if anything is wrong with it.
+    /// Returns `None` if the slices form a complete, valid pool.
     pub fn of(slices: &[&Arc<ResourceSlice>]) -> Option<Self> {
         let all: Vec<&SliceSpec> = slices.iter().map(|slice| &slice.spec).collect();
         let is_flawed = !has_as_many(&all) || contradict(&all, &all);
         is_flawed.then(|| Self(slices.iter().copied().cloned().collect()))
     }
 
-    /// What is wrong for a node. Names have to be unique only among what the node can use.
+    /// Returns the pool's problem on a node, if any. Names must be unique only among the slices that the node can access.
     pub fn on(&self, node: &str, labels: &Labels) -> Option<PoolProblem> {
         let all: Vec<&SliceSpec> = self.0.iter().map(|slice| &slice.spec).collect();
         let near: Vec<&SliceSpec> = all.iter().copied().filter(|spec| spec.concerns(node, labels)).collect();
         if near.is_empty() {
             return None;
         }
-        // Where all of them are near, what else there is does not matter.
+        // If the node's own slices form a complete pool, ignore the others.
         let known = if has_as_many(&near) { &near } else { &all };
         if !has_as_many(known) {
             return Some(PoolProblem::Changing);
@@ -51,13 +51,13 @@ impl UnusablePool {
         self.0.first().map(|slice| format!("{}/{}", slice.spec.driver, slice.spec.pool.name)).unwrap_or_default()
     }
 
-    /// Whether a device is of the pool.
+    /// Whether a device belongs to the pool.
     pub fn has(&self, device: &DeviceId) -> bool {
         self.0.first().is_some_and(|slice| slice.spec.driver == device.driver && slice.spec.pool.name == device.pool)
     }
 }
 
-/// Whether there are as many slices as they say.
+/// Whether the number of slices equals their `resourceSliceCount`.
 fn has_as_many(slices: &[&SliceSpec]) -> bool {
     slices.first().is_some_and(|spec| i64::try_from(slices.len()) == Ok(spec.pool.resource_slice_count))
 }
@@ -85,7 +85,7 @@ mod tests {
         tests::{cluster, node, pod},
     };
 
-    /// What becomes of a pod that wants a device, where two slices of a pool are for these nodes, and each has a device `0`.
+    /// Schedules a pod that requests one device. The pool has one slice for each of `nodes`, both with a device named `0`.
     fn outcome(nodes: [&str; 2], slices: i64) -> String {
         let mut all = cluster(["a", "b"].map(|name| node(name, json!({}), json!({}))));
         for (number, node) in nodes.into_iter().enumerate() {
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_gets_nothing_of_a_pool_that_names_a_device_twice() {
+    fn pool_with_duplicate_device_names_on_a_node_is_unusable() {
         let refused = outcome(["a", "a"], 2);
         let reasons = "0/2 nodes are available: 1 cannot allocate all claims, 1 invalid resource pools were encountered. ";
         assert!(refused.starts_with(reasons), "{refused}");

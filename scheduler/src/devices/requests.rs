@@ -16,68 +16,67 @@ use crate::model::{
     devices::{DeviceClass, DeviceId, ExactRequest, ResourceClaim},
 };
 
-/// Why an expression cannot tell whether a device is meant.
+/// Selector evaluation errors, by device.
 type SelectorErrors = HashMap<DeviceId, String>;
 
-/// Pods that may share a claim, at most.
+/// Maximum number of pods in a claim's `reservedFor`.
 const USERS_MAX: usize = 256;
-/// What asking selectors about devices may cost for one pod, in units of CEL: some tenths of a second.
+/// CEL cost limit for all selector evaluations of one pod: a few tenths of a second.
 const COST_MAX: u64 = 10_000_000;
-/// What asking about a device costs whatever the selector.
+/// Base cost of evaluating one selector on one device.
 const COST_LEAST: u64 = 20;
 
-/// What a pod wants of devices.
+/// A pod's resolved device requests.
 #[derive(Clone, Debug, Default)]
 pub struct DeviceRequests {
-    /// Claims that have devices, and whether the pod has yet to be entered.
+    /// Allocated claims, each with whether the pod still has to be added to `reservedFor`.
     pub allocated: Vec<(Arc<ResourceClaim>, bool)>,
-    /// Claims that have none yet.
+    /// Unallocated claims.
     pub open: Vec<Open>,
-    /// Resources for which the pod gets a claim where no plugin brings them.
+    /// Extended resources that need a generated claim on nodes where no device plugin provides them.
     pub extended: Vec<Extended>,
-    /// What others have left for these.
+    /// Device availability for the new allocations.
     pub left: Left,
 }
 
-/// A claim without devices.
+/// An unallocated claim.
 #[derive(Clone, Debug)]
 pub struct Open {
-    /// The claim.
     pub claim: Arc<ResourceClaim>,
-    /// For each request the kinds of devices that will do, the best first.
+    /// The alternatives of each request, in order of preference.
     pub requests: Vec<Vec<Alternative>>,
 }
 
-/// Devices of one kind.
+/// An `exactly` request or a `firstAvailable` subrequest, with its candidate devices.
 #[derive(Clone, Debug)]
 pub struct Alternative {
     /// `request`, or `request/alternative`.
     pub name: String,
-    /// What is wanted.
+    /// The request as specified in the claim.
     pub wish: ExactRequest,
-    /// Devices that are of this kind, on whatever node, and those of which an expression cannot tell.
+    /// Matching devices on all nodes, plus those for which a selector failed.
     pub offers: Arc<Choice>,
-    /// Why it cannot, by device.
+    /// Selector evaluation errors, by device.
     pub mistakes: Arc<SelectorErrors>,
-    /// What the class tells the drivers.
+    /// Driver configuration from the DeviceClass.
     pub class_config: Vec<Value>,
-    /// Which of the claim's constraints are about it, a bit for each.
+    /// Bitmask of the claim's constraints that apply to this request.
     pub constraints: u64,
 }
 
-/// Whether claims that a pod names are still to be made, from templates or by its user.
+/// Whether any of a pod's claims has yet to be created, from a template or by the user.
 pub fn are_to_come(pod: &Pod, stock: &Inventory) -> bool {
     let is_there = |name: &Option<String>| name.as_ref().is_some_and(|name| stock.claim(&pod.metadata.namespace, name).is_some());
     !pod.device_claims.iter().all(is_there)
 }
 
 impl DeviceRequests {
-    /// Whether a pod wants none.
+    /// Whether the pod requests no devices.
     pub fn is_nothing(&self) -> bool {
         self.allocated.is_empty() && self.open.is_empty() && self.extended.is_empty()
     }
 
-    /// Finds out what a pod wants, or why no node can do.
+    /// Resolves a pod's claims. An error is a rejection that applies to every node.
     pub fn of(pod: &Pod, stock: &Inventory) -> Result<Self, String> {
         let mut wanted = Self::default();
         let has_extended = extended::any(pod, stock);
@@ -120,7 +119,7 @@ impl DeviceRequests {
     }
 }
 
-/// Devices that a claim gets at least.
+/// Returns the minimum number of devices that satisfies a claim.
 fn least(claim: &ResourceClaim) -> usize {
     let count = |wish: &ExactRequest| if wish.allocation_mode == "All" { 1 } else { usize::try_from(wish.count).unwrap_or(0) };
     let requests = claim.spec.devices.requests.iter();
@@ -128,7 +127,7 @@ fn least(claim: &ResourceClaim) -> usize {
     counts.fold(0, usize::saturating_add)
 }
 
-/// Chooses devices by selectors, as long as that does not cost too much: all other pods wait meanwhile.
+/// Evaluates device selectors within a cost limit, because the evaluation blocks the scheduling of all other pods.
 pub(super) struct Chooser<'a> {
     stock: &'a Inventory,
     offers: &'a [Offer],
@@ -156,7 +155,7 @@ impl Chooser<'_> {
         Ok(Open { claim: Arc::clone(claim), requests })
     }
 
-    /// Devices that a wish is about. Where an expression fails at one, it matters only if that device is tried.
+    /// Finds a request's candidate devices. A selector error for a device takes effect only if the search tries that device.
     pub(super) fn alternative(&mut self, claim: &str, name: String, wish: &ExactRequest) -> Result<Alternative, String> {
         let class = self.stock.classes.get(&wish.device_class_name);
         let class = class.ok_or_else(|| format!("request {name}: device class {} does not exist", wish.device_class_name))?;
@@ -176,7 +175,7 @@ impl Chooser<'_> {
         Ok(Alternative { name, wish: wish.clone(), offers, mistakes: Arc::new(mistakes), class_config, constraints: 0 })
     }
 
-    /// Asks the expressions of a class and a wish about each device; also says of which one of them cannot tell, and why.
+    /// Evaluates the class's and the request's selectors on each device. Returns the candidates and the evaluation errors.
     fn choose(&mut self, claim: &str, class: &DeviceClass, wish: &ExactRequest) -> Result<(Arc<Choice>, SelectorErrors), String> {
         let of_class = class.spec.selectors.iter().enumerate().map(|one| ("class", class.metadata.name.as_str(), one));
         let selectors = of_class.chain(wish.selectors.iter().enumerate().map(|one| ("claim", claim, one)));

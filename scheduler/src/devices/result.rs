@@ -15,54 +15,53 @@ use crate::model::{
     devices::{Allocated, DeviceId, ResourceClaim, selects},
 };
 
-/// Alternatives that a request can name.
+/// Maximum number of `firstAvailable` subrequests.
 const ALTERNATIVES_MAX: i64 = 8;
 
-/// What is said of a node that cannot use devices which a claim has already.
+/// Rejection reason for a node that cannot access a claim's allocated devices.
 pub const OUT_OF_REACH: &str = "resourceclaim not available on the node";
 
-/// What is to be written before a pod is bound.
+/// The ResourceClaim changes to write before a pod is bound.
 #[derive(Clone, Debug, Default)]
 pub struct Plan {
-    /// Claims that get devices: the devices, and the `allocation` of their status.
+    /// Claims to allocate, each with its devices and its `status.allocation`.
     pub allocate: Vec<(Arc<ResourceClaim>, Vec<Allocated>, Value)>,
-    /// The claim that is made for the pod's extended resources.
+    /// The claim to create for the pod's extended resources.
     pub make: Option<Box<Made>>,
-    /// Claims that the pod shares.
+    /// Already allocated claims whose `reservedFor` the pod is added to.
     pub share: Vec<Arc<ResourceClaim>>,
-    /// Claims of these and others with devices that have to be made ready for the node.
+    /// Claims whose devices have binding conditions to wait for.
     pub prepare: Vec<Arc<ResourceClaim>>,
-    /// More where the claims get better alternatives.
+    /// Node score: higher if the claims get more preferred alternatives.
     pub rank: i64,
 }
 
-/// A claim that is made for a pod, together with what it gets.
+/// A generated extended resource claim and its allocation.
 #[derive(Clone, Debug)]
 pub struct Made {
-    /// The `requests` of its devices.
+    /// The claim's `spec.devices.requests`.
     pub requests: Vec<Value>,
-    /// Which container uses which of them for what.
+    /// Maps each container's extended resources to these requests.
     pub mappings: Vec<Mapping>,
-    /// The devices.
     pub devices: Vec<Allocated>,
-    /// The `allocation` of its status.
+    /// The claim's `status.allocation`.
     pub allocation: Value,
 }
 
 impl Made {
-    /// Whether drivers have to make its devices ready before the pod is bound.
+    /// Whether any device has binding conditions that must be met before the pod is bound.
     pub fn waits(&self) -> bool {
         have_conditions(&self.devices)
     }
 }
 
 impl Plan {
-    /// Whether nothing is to be written.
+    /// Whether there is nothing to write.
     pub fn is_empty(&self) -> bool {
         self.allocate.is_empty() && self.make.is_none() && self.share.is_empty()
     }
 
-    /// Whether drivers have to make devices ready before the pod is bound.
+    /// Whether any device has binding conditions that must be met before the pod is bound.
     pub fn waits(&self) -> bool {
         !self.prepare.is_empty() || self.make.as_ref().is_some_and(|made| made.waits())
     }
@@ -72,13 +71,13 @@ fn have_conditions(devices: &[Allocated]) -> bool {
     devices.iter().any(|device| !device.binding_conditions.is_empty())
 }
 
-/// Whether a node can use the devices that a claim has.
+/// Whether a claim's allocated devices are accessible from a node.
 pub fn is_within_reach(claim: &ResourceClaim, node: &Node) -> bool {
     let selector = claim.status.allocation.as_ref().and_then(|allocation| allocation.node_selector.as_ref());
     selector.is_none_or(|selector| selects(selector, &node.metadata.name, &node.metadata.labels))
 }
 
-/// What is to be written so that a pod can run on a node, or why it cannot.
+/// Plans the allocations for a pod on a node, or returns why it cannot run there.
 pub fn plan(wanted: &DeviceRequests, node: &Node) -> Result<Plan, Failure> {
     let name = &node.metadata.name;
     let (mut plan, mut is_out_of_reach) = (Plan::default(), false);
@@ -97,7 +96,7 @@ pub fn plan(wanted: &DeviceRequests, node: &Node) -> Result<Plan, Failure> {
         Some(made) => Cow::Owned(wanted.open.iter().cloned().chain([made]).collect()),
     };
     let picks = search(&open, &wanted.left, node)?;
-    // To give its devices back helps only where the other claims can have some.
+    // Checked after the search: deallocating the claim helps only on nodes where the other claims can be allocated.
     if is_out_of_reach {
         return Err(Failure::Here(OUT_OF_REACH.to_owned()));
     }
@@ -118,14 +117,14 @@ pub fn plan(wanted: &DeviceRequests, node: &Node) -> Result<Plan, Failure> {
     Ok(plan)
 }
 
-/// The earlier the alternatives stand that a claim gets, the more. Requests that name none do not count.
+/// Scores a claim higher the earlier its chosen subrequests are in `firstAvailable`. Other requests do not count.
 fn rank(open: &Open, picks: &[Pick<'_>]) -> i64 {
     let is_got = |alternative: &Alternative| picks.iter().any(|pick| pick.alternative.name == alternative.name);
     let ranked = open.requests.iter().flat_map(|alternatives| (1..=ALTERNATIVES_MAX).rev().zip(alternatives));
     ranked.filter(|(_, alternative)| alternative.name.contains('/') && is_got(alternative)).map(|(rank, _)| rank).sum()
 }
 
-/// What a claim that is still to be made asks for.
+/// Builds `spec.devices.requests` for a generated claim.
 fn requests(open: &Open) -> Vec<Value> {
     let request = |alternative: &Alternative| {
         let wish = &alternative.wish;
@@ -156,7 +155,7 @@ fn allocation(claim: &ResourceClaim, picks: &[Pick<'_>], node: &str) -> Value {
         if let Some(shared) = wish.admin_access {
             result["adminAccess"] = json!(shared);
         }
-        // Whoever drives pods away from devices looks here.
+        // The device taint eviction controller reads the tolerations from the result.
         if !wish.tolerations.is_empty() {
             result["tolerations"] = json!(wish.tolerations);
         }
@@ -182,10 +181,10 @@ fn allocation(claim: &ResourceClaim, picks: &[Pick<'_>], node: &str) -> Value {
     allocation
 }
 
-/// What drivers are told: by the classes first, then by the claim, as far as it is about devices that it got.
+/// Builds the driver configuration: the DeviceClasses' entries, then the claim's entries that apply to allocated requests.
 fn config(claim: &ResourceClaim, picks: &[Pick<'_>]) -> Vec<Value> {
     let mut known: Vec<&str> = Vec::new();
-    // What a class says is said once for all requests of it: a claim has room for little.
+    // Emit each class's configuration once for all its requests, because the number of entries is limited.
     let mut classes: Vec<(&Alternative, Vec<&str>)> = Vec::new();
     for alternative in picks.iter().map(|pick| pick.alternative) {
         let name = alternative.name.as_str();
@@ -222,7 +221,7 @@ fn with(entry: &Value, source: &str, requests: Value) -> Value {
     entry
 }
 
-/// Nodes that can use all the devices: one term with all that each wants.
+/// Selects the nodes that can access all the devices, by merging their requirements into one term.
 fn node_selector(picks: &[Pick<'_>], node: &str) -> Option<Value> {
     if picks.iter().any(|pick| pick.offer.device().binds_to_node == Some(true)) {
         return Some(only(node));
@@ -244,10 +243,10 @@ fn node_selector(picks: &[Pick<'_>], node: &str) -> Option<Value> {
     (!selectors.is_empty()).then(|| json!({ "nodeSelectorTerms": [term] }))
 }
 
-/// Whether drivers say that all devices of a claim are ready for its node.
+/// Whether all binding conditions of a claim's devices are true.
 ///
 /// # Errors
-/// One will not be.
+/// A binding failure condition is true.
 pub fn are_ready(claim: &Value) -> Result<bool, String> {
     let list = |value: &'_ Value| value.as_array().cloned().unwrap_or_default();
     let mut are_ready = true;
@@ -276,7 +275,7 @@ mod tests {
     };
 
     #[test]
-    fn devices_that_are_elsewhere_matter_only_where_the_other_claims_can_have_some() {
+    fn unreachable_claim_is_deallocated_only_if_other_claims_can_be_allocated() {
         let mut all = cluster(["a", "b"].map(|name| node(name, json!({}), json!({}))));
         let class = serde_json::from_value(json!({"metadata": {"name": "any"}})).unwrap();
         all.devices.classes.insert("any".to_owned(), Arc::new(class));
@@ -301,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn devices_are_ready_once_their_driver_says_so() {
+    fn device_readiness_follows_binding_conditions() {
         let result = json!({"driver": "d", "pool": "p", "device": "x", "bindingConditions": ["Attached"], "bindingFailureConditions": ["Broken"]});
         let claim = |conditions: &[&str]| {
             let conditions: Vec<Value> = conditions.iter().map(|name| json!({"type": name, "status": "True"})).collect();

@@ -15,25 +15,24 @@ use crate::model::{
     devices::{Constraint, DeviceId, ExactRequest},
 };
 
-/// Devices that are tried for one pod on one node at most: claims can be written so that a search would never end.
+/// Maximum number of device attempts per pod and node. A crafted claim could otherwise make the search practically endless.
 const TRIES_MAX: u32 = 100_000;
-/// Devices that a claim can have: its status has room for no more.
+/// Maximum number of devices in a claim's allocation result.
 pub const DEVICES_MAX: usize = 32;
-/// Dead ends that are remembered for one pod on one node: each has room for as many devices as a claim.
+/// Maximum number of memoized dead ends per pod and node. Each holds up to `DEVICES_MAX` devices.
 const DEAD_ENDS_MAX: usize = 10_000;
-/// Claims and devices of one pod: each is a step deeper into the search, and a stack has an end.
+/// Maximum number of claims plus devices per pod. Each adds a level of recursion, so this prevents a stack overflow.
 const DEPTH_MAX: usize = 256;
 
-/// A device for a request.
+/// A device selected for a request.
 #[derive(Clone, Debug)]
 pub struct Pick<'a> {
-    /// Number of the claim.
+    /// Index of the claim.
     pub claim: usize,
-    /// What it is for.
+    /// The request that the device satisfies.
     pub alternative: &'a Alternative,
-    /// The device.
     pub offer: &'a Offer,
-    /// What it takes of a device that others may have too.
+    /// Consumed capacity, if the device allows multiple allocations.
     pub share: Option<Amounts>,
 }
 
@@ -43,14 +42,14 @@ impl Pick<'_> {
     }
 }
 
-/// All that the rest of a search depends on: the claim and the request that are next, and what was picked by now, in whatever order.
+/// The search state used as memoization key: the indexes of the next claim and request, and the picks so far, sorted.
 type Position<'a> = (usize, usize, Vec<Had<'a>>);
 
-/// A device that was picked.
+/// The parts of a pick that affect the rest of the search.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 struct Had<'a> {
     device: &'a DeviceId,
-    /// Constraints that are about it and about a request that is still to come, if it is for the same claim.
+    /// Bitmask of the constraints shared with later requests. `None` if the pick is for another claim.
     constraints: Option<u64>,
     is_of_administrator: bool,
     share: Option<Amounts>,
@@ -60,36 +59,36 @@ struct Search<'a> {
     open: &'a [Open],
     left: &'a Left,
     node: &'a Node,
-    /// Pools of which this node gets nothing.
+    /// Pools that are unusable on this node.
     flawed: Vec<(&'a UnusablePool, PoolProblem)>,
-    /// Devices that the claims have so far, and what these take of counters.
+    /// Devices picked exclusively so far, and (below) the counters that all picks consume.
     taken: HashSet<&'a DeviceId>,
     spent: HashMap<Counter, i128>,
     picks: Vec<Pick<'a>>,
     tries: u32,
-    /// Where nothing was found: requests that are alike lead there in as many ways as they can be ordered.
+    /// States with no solution. Identical requests would otherwise revisit them in every permutation.
     dead_ends: HashSet<Position<'a>>,
-    /// Why nothing more is tried.
+    /// Why the search was aborted.
     ended: Option<&'a str>,
 }
 
-/// What is said of a search that took too long.
+/// Error message for a search that exceeded its limit.
 pub const TIMED_OUT: &str = "timed out trying to allocate devices";
 
-/// Why a pod gets no devices.
+/// Why allocation failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Failure {
-    /// There are none for it on this node.
+    /// The claims cannot be satisfied on this node.
     Here(String),
-    /// No other node is to be asked: all pods would wait for that, or an expression fails. A pod that ran elsewhere would hide the
-    /// mistake of whoever wrote it.
+    /// Aborts the search on all nodes. After a timeout, continuing would delay other pods. After a selector error, scheduling the
+    /// pod elsewhere would hide the bug in the selector.
     Everywhere(String),
 }
 
-/// Devices for all claims.
+/// Finds devices for all claims on one node.
 ///
 /// # Errors
-/// Not all can have some, or nobody can tell.
+/// The claims cannot all be satisfied, a selector failed, or the search exceeded its limit.
 pub fn search<'a>(open: &'a [Open], left: &'a Left, node: &'a Node) -> Result<Vec<Pick<'a>>, Failure> {
     let flaw = |pool: &'a UnusablePool| Some((pool, pool.on(&node.metadata.name, &node.metadata.labels)?));
     let flawed: Vec<_> = left.flawed.iter().filter_map(flaw).collect();
@@ -115,7 +114,7 @@ fn wants_all(alternative: &&Alternative) -> bool {
     alternative.wish.allocation_mode == "All"
 }
 
-/// Why nobody can tell what "all devices" are on a node, though it is known which there are: an expression fails at one of them.
+/// Returns the first selector error on this node's devices for a request with `allocationMode: All`.
 fn mistake_about_all<'a>(open: &'a [Open], node: &Node) -> Option<&'a str> {
     let (name, labels) = (&node.metadata.name, &node.metadata.labels);
     let mut alternatives = open.iter().flat_map(|open| open.requests.iter().flatten()).filter(wants_all);
@@ -125,7 +124,7 @@ fn mistake_about_all<'a>(open: &'a [Open], node: &Node) -> Option<&'a str> {
     })
 }
 
-/// Why nobody knows what "all devices" are on a node, if a claim wants these.
+/// Returns an error if a request has `allocationMode: All` and an unusable pool leaves the node's set of devices unknown.
 fn unknown(open: &[Open], flawed: &[(&UnusablePool, PoolProblem)]) -> Option<String> {
     let (pool, flaw) = flawed.first()?;
     let (claim, request) =
@@ -139,20 +138,20 @@ fn unknown(open: &[Open], flawed: &[(&UnusablePool, PoolProblem)]) -> Option<Str
     Some(format!("claim {claim}, request {request}: asks for all devices, but resource pool {pool} is currently {how}"))
 }
 
-/// Whether a wish can live with a device's taints.
+/// Whether a request tolerates a device's taints.
 fn tolerates(wish: &ExactRequest, taints: &[Taint]) -> bool {
     let matters = |taint: &&Taint| matches!(taint.effect.as_str(), "NoSchedule" | "NoExecute");
     taints.iter().filter(matters).all(|taint| wish.tolerations.iter().any(|toleration| toleration.tolerates(taint)))
 }
 
-/// Whether something is said of a request, maybe by the name of the whole of which it is an alternative.
+/// Whether `requests` covers a request, directly or through its parent's name. An empty list covers all.
 pub fn is_meant(requests: &[String], name: &str) -> bool {
     let whole = name.split('/').next().unwrap_or_default();
     requests.is_empty() || requests.iter().any(|request| request == name || request == whole)
 }
 
 impl<'a> Search<'a> {
-    /// Finds devices for the claims from one on.
+    /// Allocates the claims from index `claim` on.
     fn claim(&mut self, claim: usize) -> bool {
         claim == self.open.len() || claim + self.picks.len() < DEPTH_MAX && self.request(claim, 0)
     }
@@ -172,7 +171,7 @@ impl<'a> Search<'a> {
             usable.retain(is_offered);
             let tolerated = |offer: &&Offer| tolerates(wish, &offer.device().taints);
             let count = if wish.allocation_mode == "All" {
-                // All are all: those that somebody else has, and those that nobody may have, are missing.
+                // `All` fails if a matching device is allocated to another claim or has an untolerated taint.
                 usable.retain(|offer| self.share(wish, offer).is_some());
                 if usable.iter().all(tolerated) { usable.len() } else { 0 }
             } else {
@@ -191,7 +190,7 @@ impl<'a> Search<'a> {
         false
     }
 
-    /// Where the search is; `None` where too much was picked to remember it.
+    /// Returns the current search state, or `None` if it has too many picks to memoize.
     fn position(&self, claim: usize, number: usize) -> Option<Position<'a>> {
         if self.picks.len() > DEVICES_MAX {
             return None;
@@ -209,12 +208,12 @@ impl<'a> Search<'a> {
         Some((claim, number, all))
     }
 
-    /// Takes so many of these devices, then finds the rest.
+    /// Picks `count` of the `usable` devices and continues with the next request, backtracking on failure.
     fn pick(&mut self, claim: usize, number: usize, alternative: &'a Alternative, usable: &[&'a Offer], count: usize) -> bool {
         if count == 0 {
             return self.request(claim, number + 1);
         }
-        // A request may get several shares of one device, unless it is about all devices.
+        // A request may get several shares of one device, except in `All` mode.
         let may_again = |offer: &Offer| offer.device().is_shared() && alternative.wish.allocation_mode != "All";
         for (index, offer) in usable.iter().enumerate() {
             let are_too_few = usable.len() - index < count && !usable[index..].iter().any(|other| may_again(other));
@@ -233,7 +232,7 @@ impl<'a> Search<'a> {
         false
     }
 
-    /// Whether nothing more is tried: it would take too long, or nobody can tell whether a device is of the kind that is wanted.
+    /// Counts an attempt and returns whether to abort: the limit is exceeded, or a selector failed for this device.
     fn ends_at(&mut self, alternative: &'a Alternative, offer: &Offer) -> bool {
         self.tries += 1;
         let is_asked_about = || alternative.wish.admin_access == Some(true) || !self.is_taken(offer);
@@ -247,7 +246,7 @@ impl<'a> Search<'a> {
         let (wish, device) = (&alternative.wish, offer.device());
         let Some(share) = self.share(wish, offer) else { return false };
         let pick = Pick { claim, alternative, offer, share: device.is_shared().then_some(share) };
-        // Who may look at everything sees a device once.
+        // Admin access ignores other allocations, but a claim still gets each device only once.
         let is_seen =
             || self.picks.iter().any(|other| other.claim == claim && other.share.is_none() && other.offer.id == offer.id);
         let is_free = match pick.is_of_administrator() {
@@ -283,7 +282,7 @@ impl<'a> Search<'a> {
         self.left.taken.contains(&offer.id) || self.taken.contains(&offer.id)
     }
 
-    /// Whether somebody has a share of a device already: it takes from its pool once.
+    /// Whether a share of the device is already allocated. A shared device consumes its counters only once.
     fn is_begun(&self, offer: &Offer) -> bool {
         let is_same = |pick: &Pick<'_>| pick.share.is_some() && !pick.is_of_administrator() && pick.offer.id == offer.id;
         self.left.shared.contains_key(&offer.id) || self.picks.iter().any(is_same)
@@ -295,7 +294,7 @@ impl<'a> Search<'a> {
         consumed(offer).all(|(counter, amount)| left(&counter).is_some_and(|left| left >= amount))
     }
 
-    /// What a wish takes of a device; `None` where so much is not left.
+    /// Returns the capacity that a request would consume, or `None` if the device cannot provide it.
     fn share(&self, wish: &ExactRequest, offer: &Offer) -> Option<Amounts> {
         let device = offer.device();
         if !device.is_shared() && wish.capacity.requests.is_empty() {
@@ -317,7 +316,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Whether a constraint holds between a device and those that the claim has already.
+    /// Whether a constraint holds between a new pick and the earlier picks for the same claim.
     fn holds(&self, constraint: &Constraint, pick: &Pick<'_>) -> bool {
         if !is_meant(&constraint.requests, &pick.alternative.name) {
             return true;
@@ -351,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_lacks_one_device_of_many_does_not_keep_a_pod_from_the_next() {
+    fn node_one_device_short_is_rejected_without_timing_out() {
         let mut all = gpus(8);
         claim(&mut all, "one", &one(1, ""), &json!({}));
         let (node, plan) = decide(&all, &["one"]).unwrap();
@@ -361,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn pairs_are_not_tried_in_every_order_either() {
+    fn constrained_pairs_are_not_searched_in_every_permutation() {
         let mut all = gpus(14);
         claim(&mut all, "one", &one(1, ""), &json!({}));
         let (node, plan) = decide(&all, &["one"]).unwrap();
@@ -376,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn shares_of_devices_are_not_tried_in_every_order_either() {
+    fn device_shares_are_not_searched_in_every_permutation() {
         let mut all = gpus(0);
         let device = |number: usize| json!({"name": number.to_string(), "allowMultipleAllocations": true, "capacity": {"memory": {"value": "10Gi"}}});
         for (node, count) in [("a", 8), ("b", 9)] {
@@ -391,8 +390,8 @@ mod tests {
     }
 
     #[test]
-    fn devices_that_would_not_do_in_one_order_may_do_in_another() {
-        // Two have the same root, the third has another.
+    fn search_backtracks_to_satisfy_a_constraint() {
+        // Two devices have the same `root` attribute, and the third has a different one.
         let mut all = gpus(3);
         let alike = json!({"requests": ["r1", "r2"], "matchAttribute": "gpu.example.com/root"});
         claim(&mut all, "c", &json!({"requests": singles(3), "constraints": [alike]}), &json!({}));

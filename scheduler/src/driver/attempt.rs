@@ -25,45 +25,42 @@ use crate::{
     plugins::volume_binding::Plan as Volumes,
 };
 
-/// A pod with what was kept for it.
+/// The binding cycle of one pod, with its reserved node, volumes and devices.
 pub struct Attempt {
-    /// The API.
     pub client: Client,
-    /// Records events.
     pub recorder: SeriesRecorder,
-    /// The pod.
     pub pod: Arc<Pod>,
-    /// Name of its node.
+    /// Name of the selected node.
     pub node: String,
-    /// Volumes that it gets first.
+    /// Volumes to bind or provision first.
     pub volumes: Volumes,
-    /// Devices that it gets first.
+    /// Devices to allocate first.
     pub devices: Devices,
-    /// Bounds how many are asked for something at the same time.
+    /// Limits how many bindings make API requests concurrently.
     pub turns: Arc<Semaphore>,
-    /// Who writes a claim next.
+    /// Serializes writes to each ResourceClaim.
     pub claims: Arc<claims::ClaimLocks>,
-    /// Claims that have got their devices so far.
+    /// Claims whose allocations have been written so far.
     pub given: claims::Given,
-    /// Says whether it is to go there no more.
+    /// Cancels this binding.
     pub recall: Arc<BindCancellation>,
 }
 
 impl Attempt {
-    /// Whether drivers have to do something first, which may take minutes or never come about.
+    /// Whether the pod must wait for storage or DRA drivers, which may take minutes or never finish.
     pub fn waits(&self) -> bool {
         !self.volumes.is_empty() || self.devices.waits()
     }
 
-    /// Gives the pod all that it is to have. One that does not wait for drivers has its turn already; another has none while it
-    /// waits.
+    /// Runs PreBind and Bind. If the pod does not wait for drivers, the caller already holds a permit of `turns`. Otherwise
+    /// permits are acquired per step and not held while waiting.
     pub async fn run(&self) -> Result<(), BindError> {
         let mut result = self.bind().await;
         if result.is_err() && self.devices.make.is_some() {
             withdraw(&self.client, &self.pod).await;
         }
         if matches!(result, Err(BindError::Recalled)) {
-            // Devices that it has for this node would keep it from all others.
+            // Devices allocated for this node would make the pod unschedulable on all others.
             claims::give_back(&self.client, &self.pod).await;
             let node = self.client.get::<Node>(NODES, "", &self.node).await;
             if node.is_err_and(|error| error.is_not_found()) {
@@ -76,7 +73,7 @@ impl Attempt {
         result
     }
 
-    /// Says why the pod did not get its node, unless it has one or is gone.
+    /// Reports a binding failure, unless the pod is already bound or deleted.
     async fn tell(&self, error: &BindError) {
         let (client, pod, meta) = (&self.client, &self.pod, &self.pod.metadata);
         if error.is_settled() && !self.waits() {
@@ -84,12 +81,12 @@ impl Attempt {
         }
         let _turn = self.turn().await;
         if error.is_settled() {
-            // Maybe only a claim or volume has changed: nobody is to count on it that the pod has a node.
+            // The error may concern only a claim or volume, so clear the pod's nominated node.
             report::write(client, pod, report::expected(pod, None)).await;
             return;
         }
         match client.get::<Pod>(PODS, &meta.namespace, &meta.name).await {
-            // An answer may be lost although the pod has its node by now.
+            // The binding may have succeeded even though its response was lost.
             Ok(now) if !now.spec.node_name.is_empty() => return,
             Err(error) if error.is_not_found() => return,
             _ => {}
@@ -123,7 +120,7 @@ impl Attempt {
         self.timed(ExtensionPoint::Bind, bind::pod(&self.client, &self.pod, &self.node)).await
     }
 
-    /// Gives the pod its volumes and devices.
+    /// PreBind: binds the pod's volumes and allocates its devices.
     async fn prepare(&self) -> Result<(), BindError> {
         let (client, pod, node) = (&self.client, &self.pod, &self.node);
         if self.waits() && pod.status.nominated_node_name != *node {
@@ -148,7 +145,7 @@ impl Attempt {
         Ok(())
     }
 
-    /// Waits for drivers, as long as nobody calls the pod back.
+    /// Awaits `wait`, unless the binding is cancelled first.
     async fn unless_recalled(&self, wait: impl Future<Output = Result<(), BindError>>) -> Result<(), BindError> {
         tokio::select! {
             result = wait => result,
@@ -156,7 +153,7 @@ impl Attempt {
         }
     }
 
-    /// Takes note of how long a step took, whatever came of it.
+    /// Records the latency of an extension point, whether it succeeds or fails.
     async fn timed(&self, point: ExtensionPoint, step: impl Future<Output = Result<(), BindError>>) -> Result<(), BindError> {
         let began = Instant::now();
         let result = step.await;
@@ -165,7 +162,7 @@ impl Attempt {
     }
 }
 
-/// Deletes the claim that was made for a pod without a node; where that fails the pod's next turn begins with it.
+/// Deletes an unbound pod's extended resource claim. If that fails, the pod's next scheduling attempt retries it.
 pub async fn withdraw(client: &Client, pod: &Pod) {
     if let Err(error) = claims::withdraw(client, pod).await {
         tracing::debug!(pod = pod.metadata.name, %error, "cannot delete the pod's extended resource claim");

@@ -16,7 +16,7 @@ use crate::{
 
 /// How long a pod waits for its volumes.
 const VOLUMES_DEADLINE: Duration = Duration::from_secs(600);
-/// First and longest wait between two looks at claims.
+/// Initial and maximum interval for polling claims.
 pub const LOOKS: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
 
 const CLAIMS: ResourceKey =
@@ -30,42 +30,37 @@ pub enum BindError {
     /// A request failed.
     #[error(transparent)]
     Api(#[from] Error),
-    /// A claim has lost the node that its volume was to be made for.
+    /// The provisioner removed the PVC's `selected-node` annotation.
     #[error("provisioning failed for PVC \"{0}\"")]
     Provisioning(String),
-    /// The volume that was made is not one for the node.
+    /// The PV's node affinity does not match the node.
     #[error("pv {volume:?} node affinity doesn't match node {node:?}: no matching NodeSelectorTerms")]
-    OutOfReach {
-        /// The volume.
-        volume: String,
-        /// The node.
-        node: String,
-    },
-    /// Somebody else gave a claim devices, or took them back.
+    OutOfReach { volume: String, node: String },
+    /// The ResourceClaim was allocated or deallocated concurrently.
     #[error("ResourceClaim {0} has changed")]
     Devices(String),
-    /// A driver could not make a device ready for the node, or not in time.
+    /// A device's binding conditions failed or timed out.
     #[error("{0}")]
     Preparation(String),
-    /// A pod of higher priority needs the place of one that was still waiting.
+    /// The binding was cancelled while waiting, for example by preemption.
     #[error("context canceled")]
     Recalled,
-    /// The node has gone meanwhile.
+    /// The node was deleted during the binding.
     #[error("failed to get node {0:?}: node {0:?} not found")]
     NodeGone(String),
-    /// Volumes did not come in time.
+    /// Waiting for the PVCs to be bound timed out.
     #[error("timed out waiting for the condition")]
     Volumes,
 }
 
 impl BindError {
-    /// Whether the pod is bound or gone already.
+    /// Whether the error is a conflict or not found, as for a pod that is already bound or deleted.
     pub fn is_settled(&self) -> bool {
         matches!(self, Self::Api(error) if error.is_conflict() || error.is_not_found())
     }
 }
 
-/// Does what a plan for volumes says.
+/// Starts a volume plan: pre-binds existing PVs and annotates PVCs for provisioning.
 pub async fn ask_for_volumes(client: &Client, node: &str, plan: &Plan) -> Result<(), BindError> {
     for (claim, volume) in &plan.bind {
         promise(client, claim, volume).await?;
@@ -78,7 +73,7 @@ pub async fn ask_for_volumes(client: &Client, node: &str, plan: &Plan) -> Result
     Ok(())
 }
 
-/// Waits until the volumes of a plan have come.
+/// Waits until all PVCs of a plan are bound to PVs that the node can access.
 pub async fn volumes(client: &Client, node: &str, plan: &Plan) -> Result<(), BindError> {
     let claims: Vec<&Claim> =
         plan.bind.iter().map(|(claim, _)| &**claim).chain(plan.provision.iter().map(|claim| &**claim)).collect();
@@ -92,7 +87,7 @@ pub async fn volumes(client: &Client, node: &str, plan: &Plan) -> Result<(), Bin
     tokio::time::timeout(VOLUMES_DEADLINE, wait).await.unwrap_or(Err(BindError::Volumes))
 }
 
-/// Promises a volume to a claim; the volume controller completes it.
+/// Sets a PV's `claimRef`. The PV controller completes the binding.
 async fn promise(client: &Client, claim: &Claim, volume: &Volume) -> Result<(), BindError> {
     let meta = &claim.metadata;
     let mut patch = json!({
@@ -108,7 +103,7 @@ async fn promise(client: &Client, claim: &Claim, volume: &Volume) -> Result<(), 
     Ok(())
 }
 
-/// A pod on a node that its volume cannot come to would stay there for ever without having begun.
+/// Checks the PV's node affinity. A pod bound to a node that cannot access its volume would never start.
 async fn check_reach(client: &Client, volume: &str, node: &str) -> Result<(), BindError> {
     let volume: Volume = client.get(VOLUMES, "", volume).await?;
     if volume.node_affinity.is_none() {
@@ -121,7 +116,7 @@ async fn check_reach(client: &Client, volume: &str, node: &str) -> Result<(), Bi
     Err(BindError::OutOfReach { volume: volume.metadata.name, node: node.to_owned() })
 }
 
-/// Waits until a claim has its volume, whose name it returns.
+/// Waits until a PVC is bound and returns the PV's name.
 async fn bound(client: &Client, claim: &Claim, node: &str, plan: &Plan) -> Result<String, BindError> {
     let (namespace, name) = (&claim.metadata.namespace, &claim.metadata.name);
     let provisioned = plan.provision.iter().any(|other| other.metadata.uid == claim.metadata.uid);
@@ -131,7 +126,7 @@ async fn bound(client: &Client, claim: &Claim, node: &str, plan: &Plan) -> Resul
         if now.is_bound() {
             return Ok(now.volume_name);
         }
-        // Whoever makes volumes takes the node's name away to say that it cannot be done there.
+        // The provisioner removes the `selected-node` annotation if it cannot provision for that node.
         if provisioned && now.selected_node() != Some(node) {
             return Err(BindError::Provisioning(name.clone()));
         }
@@ -140,7 +135,7 @@ async fn bound(client: &Client, claim: &Claim, node: &str, plan: &Plan) -> Resul
     }
 }
 
-/// Gives a pod its node.
+/// Binds a pod to a node.
 pub async fn pod(client: &Client, pod: &Arc<Pod>, node: &str) -> Result<(), BindError> {
     let meta = &pod.metadata;
     let binding = json!({

@@ -3,16 +3,16 @@
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-/// Whether a pod was called back. Invariant: one that was does not get its node any more.
+/// The cancellation state of one binding. Invariant: a cancelled binding is never sent.
 #[derive(Default)]
 pub struct BindCancellation {
     called: CancellationToken,
-    /// Whether the pod is given its node by now.
+    /// Whether the binding is committed, so that it cannot be cancelled.
     is_late: Mutex<bool>,
 }
 
 impl BindCancellation {
-    /// Calls the pod back; says whether there was still time.
+    /// Cancels the binding. Returns false if it is already committed.
     pub fn call(&self) -> bool {
         let is_late = self.is_late.lock();
         if !*is_late {
@@ -21,14 +21,14 @@ impl BindCancellation {
         !*is_late
     }
 
-    /// Ends the time for that; says whether the pod may have its node.
+    /// Commits the binding. Returns false if it is already cancelled.
     pub fn end(&self) -> bool {
         let mut is_late = self.is_late.lock();
         *is_late = !self.called.is_cancelled();
         *is_late
     }
 
-    /// Waits until the pod is called back.
+    /// Waits until the binding is cancelled.
     pub async fn called(&self) {
         self.called.cancelled().await;
     }
@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pod_gets_its_node_or_is_called_back() {
+    fn binding_is_either_committed_or_cancelled() {
         let (early, late) = (BindCancellation::default(), BindCancellation::default());
         assert!(early.call() && !early.end());
         assert!(late.end() && !late.call());

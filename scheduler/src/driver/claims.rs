@@ -18,13 +18,13 @@ use crate::{
     model::{EXTENDED_RESOURCE_CLAIM, Meta, Pod, devices::ResourceClaim},
 };
 
-/// Keeps a claim that has devices.
+/// Protects an allocated claim from deletion.
 const FINALIZER: &str = "resource.kubernetes.io/delete-protection";
-/// How long a driver may take to make a device ready.
+/// Timeout for a claim's binding conditions.
 const READY_DEADLINE: Duration = Duration::from_secs(600);
 
-/// Has each claim written by one after another: hundreds of pods may share one, and of those who write at the same time all but one
-/// have it worked out anew.
+/// Striped locks that serialize writes to each claim. Hundreds of pods may share a claim, and all but one of their concurrent
+/// patches would conflict and be recomputed.
 #[derive(Default)]
 pub struct ClaimLocks([Mutex<()>; 32]);
 
@@ -35,10 +35,10 @@ impl ClaimLocks {
     }
 }
 
-/// Claims as they were written when they got their devices.
+/// The metadata of claims, as returned by the write of their allocation.
 pub type Given = parking_lot::Mutex<Vec<Meta>>;
 
-/// Gives claims their devices, for a pod. Returns the claims whose devices have to be made ready.
+/// Allocates and reserves a pod's claims. Returns the claims with binding conditions to wait for.
 pub async fn allocate(
     client: &Client,
     pod: &Pod,
@@ -50,7 +50,7 @@ pub async fn allocate(
     for (claim, _, allocation) in &plan.allocate {
         let _turn = turns.of(claim).await;
         let meta = &claim.metadata;
-        // A claim with devices stays until somebody has taken them back.
+        // The finalizer keeps the claim until it is deallocated.
         let finalizers = json!({ "metadata": { "uid": meta.uid, "finalizers": [FINALIZER] } });
         let kept: Value = client.patch(RESOURCE_CLAIMS, &meta.namespace, &meta.name, None, Patch::Strategic(finalizers)).await?;
         if !kept["status"]["allocation"].is_null() {
@@ -76,7 +76,7 @@ pub async fn allocate(
     Ok(prepare)
 }
 
-/// Writes down which devices a claim has, and for whom. Returns the claim.
+/// Writes a claim's `allocation` and `reservedFor`, and returns the updated claim.
 async fn give(client: &Client, claim: &Value, allocation: &Value, user: &Value) -> Result<ResourceClaim, Error> {
     let meta = &claim["metadata"];
     let status = json!({ "allocation": complete(allocation.clone()), "reservedFor": [user] });
@@ -85,7 +85,7 @@ async fn give(client: &Client, claim: &Value, allocation: &Value, user: &Value) 
     client.patch(RESOURCE_CLAIMS, namespace, name, Some("status"), patch).await
 }
 
-/// Makes the claim for a pod's extended resources, and tells the pod's status of it.
+/// Creates and allocates a pod's extended resource claim, and records it in the pod's status.
 async fn make(client: &Client, pod: &Pod, made: &Made, user: &Value) -> Result<ResourceClaim, Error> {
     let meta = &pod.metadata;
     let owner = json!({ "apiVersion": "v1", "kind": PODS.kind, "name": meta.name, "uid": meta.uid, "controller": true });
@@ -110,12 +110,12 @@ async fn tell(client: &Client, pod: &Pod, claim: &Value) -> Result<(), Error> {
     client.patch::<Value>(PODS, &meta.namespace, &meta.name, Some("status"), Patch::Merge(patch)).await.map(drop)
 }
 
-/// Deletes what was made for the extended resources of a pod that did not get its node: the next attempt may find others.
+/// Deletes the extended resource claims of an unbound pod, because the next attempt may pick other devices.
 pub async fn withdraw(client: &Client, pod: &Pod) -> Result<(), Error> {
     let meta = &pod.metadata;
     let now: Pod = client.get(PODS, &meta.namespace, &meta.name).await?;
     if now.metadata.uid != meta.uid || !now.spec.node_name.is_empty() {
-        // What a pod leaves behind goes with it, and one that has its node after all needs its claim.
+        // A deleted pod's claim is garbage collected, and a bound pod needs its claim.
         return Ok(());
     }
     let claims = client.list::<ResourceClaim>(RESOURCE_CLAIMS, &meta.namespace, &ListParams::default()).await?;
@@ -128,7 +128,7 @@ pub async fn withdraw(client: &Client, pod: &Pod) -> Result<(), Error> {
     tell(client, pod, &Value::Null).await
 }
 
-/// What is not the same each time: when it was, and a name for each share of a device that no other has.
+/// Adds the non-deterministic fields: the allocation timestamp and a unique ID for each share.
 fn complete(mut allocation: Value) -> Value {
     allocation["allocationTimestamp"] = json!(meta::time(Timestamp::now()));
     let results = allocation["devices"]["results"].as_array_mut().into_iter().flatten();
@@ -138,8 +138,8 @@ fn complete(mut allocation: Value) -> Value {
     allocation
 }
 
-/// Waits until drivers say that devices are ready for the node. If some are not to be had, the pod gives back all that it has: the
-/// next attempt may find others, on whatever node.
+/// Waits for the claims' binding conditions. On failure or timeout, releases all the pod's claims, so that the next attempt can
+/// pick other devices on any node.
 pub async fn ready(client: &Client, pod: &Pod, claims: &[Arc<ResourceClaim>]) -> Result<(), BindError> {
     for claim in claims {
         let waited = tokio::time::timeout(READY_DEADLINE, until_ready(client, claim)).await;
@@ -157,7 +157,7 @@ pub async fn ready(client: &Client, pod: &Pod, claims: &[Arc<ResourceClaim>]) ->
     Ok(())
 }
 
-/// Gives back the devices of a pod that is not to run where they are; those that stay are given back when they are in the way.
+/// Releases a pod's claims on a best-effort basis. A leftover allocation is released later if it blocks scheduling.
 pub async fn give_back(client: &Client, pod: &Pod) {
     for name in pod.device_claims.iter().flatten() {
         if let Err(error) = release(client, pod, name).await {
@@ -166,7 +166,7 @@ pub async fn give_back(client: &Client, pod: &Pod) {
     }
 }
 
-/// Takes a pod that does not run off a claim's users. Devices that nobody else uses are given back.
+/// Removes an unbound pod from a claim's `reservedFor`, and deallocates the claim if no other consumer remains.
 pub async fn release(client: &Client, pod: &Pod, claim: &str) -> Result<(), Error> {
     let namespace = &pod.metadata.namespace;
     let now: Value = client.get(RESOURCE_CLAIMS, namespace, claim).await?;

@@ -16,14 +16,14 @@ use serde::de::DeserializeOwned;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-/// News of one kind of objects.
+/// The pending changes of one resource.
 pub struct Inbox<T> {
     news: Arc<Mutex<HashMap<ObjectKey, Option<Arc<T>>>>>,
     reflector: Reflector<T>,
 }
 
 impl<T: DeserializeOwned + Send + Sync + 'static> Inbox<T> {
-    /// Follows a resource; `notify` is called at every change.
+    /// Starts a reflector that signals `notify` on every change.
     pub fn open(client: &Client, key: ResourceKey, notify: &Arc<Notify>, cancel: &CancellationToken) -> Self {
         let news: Arc<Mutex<HashMap<ObjectKey, Option<Arc<T>>>>> = Arc::default();
         let (inbox, notify) = (Arc::clone(&news), Arc::clone(notify));
@@ -35,12 +35,12 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Inbox<T> {
         Self { news, reflector }
     }
 
-    /// Takes the news.
+    /// Drains the pending changes. `None` marks a deletion.
     pub fn take(&self) -> HashMap<ObjectKey, Option<Arc<T>>> {
         std::mem::take(&mut *self.news.lock())
     }
 
-    /// Brings a table up to date with the news; says whether there was any.
+    /// Applies the pending changes to `table`. Returns whether there were any.
     pub fn pour<K: Ord>(&self, table: &mut BTreeMap<K, Arc<T>>, name: impl Fn(ObjectKey) -> K) -> bool {
         let news = self.take();
         let any = !news.is_empty();
@@ -53,7 +53,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Inbox<T> {
         any
     }
 
-    /// Waits until the first list is there.
+    /// Waits for the initial list.
     pub async fn synced(&self) {
         self.reflector.synced().await;
     }

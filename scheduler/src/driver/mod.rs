@@ -46,28 +46,28 @@ use crate::{
     queue::{Next, Queue},
 };
 
-/// Bindings on their way at the same time: enough that the store groups them into few entries of its log.
+/// Maximum number of concurrent bindings: enough for the store to batch them into few log entries.
 const BINDS_MAX: usize = 256;
-/// Decisions between two looks at the news, and how long they may take.
+/// Maximum number of scheduling cycles, and (below) their maximum duration, before watch events are applied again.
 const BATCH: usize = 128;
 const BATCH_TIME: Duration = Duration::from_millis(10);
-/// Statuses and evictions on their way at the same time.
+/// Maximum number of concurrent status updates and evictions.
 const REPORTS_MAX: usize = 32;
-/// How often the pods that wait are counted for metrics: there may be many thousands, and news every millisecond.
+/// Minimum interval for recounting pending pods for metrics. There may be thousands of pods, and events every millisecond.
 const COUNT: Duration = Duration::from_secs(1);
-/// Wait without any news.
+/// Maximum sleep when there are no events.
 const IDLE: Duration = Duration::from_secs(10);
 
-/// How a binding went.
+/// The result of a binding cycle.
 struct Ended {
     pod: Arc<Pod>,
     failed: bool,
     promises: Vec<AssumedVolume>,
-    /// Claims whose volumes were to be made for the pod's node.
+    /// PVCs that were to be provisioned for the pod's node.
     selected: Vec<Arc<Claim>>,
-    /// UIDs of claims that were promised devices, or of the pod for which one is made.
+    /// Keys of the assumed device allocations: claim UIDs, or the pod's UID for a generated claim.
     claims: Vec<String>,
-    /// Those of these claims that got their devices, as they were written.
+    /// The claims whose allocations were written, with their new resource versions.
     given: Vec<Meta>,
 }
 
@@ -80,17 +80,17 @@ struct Driver {
     scheduler: Scheduler,
     binds: Arc<Semaphore>,
     reports: Arc<Semaphore>,
-    /// Refusals that are being told. One ends with the UID of its pod if room could not be made for that.
+    /// Tasks that report unschedulable pods and evict victims. A task returns the preemptor's UID if an eviction failed.
     telling: JoinSet<Option<String>>,
     claims: Arc<claims::ClaimLocks>,
     ended: mpsc::Sender<Ended>,
-    /// Pods that wait for volumes or devices, by UID: they can be called back.
+    /// Cancellation handles of the bindings that wait for volumes or devices, by pod UID.
     recalls: HashMap<String, Arc<BindCancellation>>,
-    /// Room that is being made, by the UID of the pod that it is for.
+    /// Preemptions in progress, by preemptor UID.
     rooms: HashMap<String, PendingPreemption>,
 }
 
-/// Schedules until `cancel`.
+/// Runs the scheduling loop until `cancel` fires.
 pub async fn lead(options: Options, cancel: CancellationToken) {
     let changed = Arc::new(Notify::new());
     let mut observed = Observed::open(&options.client, &changed, &cancel);
@@ -136,11 +136,11 @@ pub async fn lead(options: Options, cancel: CancellationToken) {
     }
 }
 
-/// When pods may be counted next.
+/// The earliest time for the next update of the queue metrics.
 struct Pace(Instant);
 
 impl Pace {
-    /// How long counting has to wait; `None` where it is due, which it then is not for a while.
+    /// Returns the time until the next update. If it is due, returns `None` and starts a new interval.
     fn rest(&mut self, now: Instant) -> Option<Duration> {
         if now < self.0 {
             return Some(self.0 - now);
@@ -151,7 +151,7 @@ impl Pace {
 }
 
 impl Driver {
-    /// One that knows of nothing, and how it hears of bindings that have ended.
+    /// Returns a driver with an empty cache, and the receiver of its binding results.
     fn new(options: Options, cancel: &CancellationToken) -> (Self, mpsc::Receiver<Ended>) {
         let host = options.identity.split('_').next().unwrap_or_default();
         let recorder = SeriesRecorder::start(options.client.clone(), host, cancel.clone());
@@ -174,7 +174,7 @@ impl Driver {
         (driver, endings)
     }
 
-    /// Decides on the pods whose turn it is; says whether there may be more.
+    /// Schedules one batch of pods from the queue. Returns whether more may be ready.
     async fn batch(&mut self, cancel: &CancellationToken) -> bool {
         let began = Instant::now();
         for _ in 0..BATCH {
@@ -188,7 +188,7 @@ impl Driver {
                 continue;
             }
             if devices::are_to_come(&next.pod, &self.cluster.devices) {
-                // Whoever makes them says so if he cannot.
+                // No event is needed here: the ResourceClaim controller reports its own failures.
                 self.queue.set_aside(&next.pod.metadata.uid, dynamic_resources::NAME, Instant::now());
                 continue;
             }
@@ -204,7 +204,7 @@ impl Driver {
         true
     }
 
-    /// Deletes the claim that an earlier attempt has left, whose devices the next may need.
+    /// Deletes the extended resource claim of an earlier attempt, because the next attempt may need its devices.
     async fn withdraw(&mut self, pod: &Arc<Pod>) {
         self.queue.failed(&pod.metadata.uid, Instant::now());
         let Ok(permit) = Arc::clone(&self.reports).acquire_owned().await else { return };
@@ -215,7 +215,7 @@ impl Driver {
         });
     }
 
-    /// Decides, and takes note of how long that took, and each step of it.
+    /// Runs a scheduling cycle and records its total and per-extension-point latency.
     fn decide(&mut self, pod: &Arc<Pod>) -> Decision {
         let began = Instant::now();
         let mut since = began;
@@ -230,7 +230,7 @@ impl Driver {
         decision
     }
 
-    /// Binds in the background: the next decision counts on it.
+    /// Assumes the pod in the cache, so that the next cycle accounts for it, and binds it in the background.
     async fn bind(&mut self, next: Next, node: String, plan: Plan, devices: Devices, cancel: &CancellationToken) {
         let (pod, began) = (next.pod, Instant::now());
         self.cluster.place(Arc::clone(&pod), &node);
@@ -269,11 +269,11 @@ impl Driver {
         if attempt.waits() {
             self.recalls.insert(attempt.pod.metadata.uid.clone(), recall);
         }
-        // Nobody waits for those who wait for drivers: there are at most as many as there are pods.
+        // Bindings that wait for drivers take no permit here, so they cannot block others. The number of pods bounds them.
         let permit = if attempt.waits() { None } else { Arc::clone(&self.binds).acquire_owned().await.ok() };
         let (ended, cancel) = (self.ended.clone(), cancel.clone());
         tokio::spawn(async move {
-            // What was begun under a Lease does not go on without it.
+            // Abort the binding if the leader Lease is lost.
             let result = tokio::select! {
                 result = attempt.run() => result,
                 () = cancel.cancelled() => return,
@@ -287,13 +287,13 @@ impl Driver {
                 metrics::observe_bound(next.first.elapsed(), next.attempts);
             }
             drop(permit);
-            // Without a receiver nobody schedules any more.
+            // The send fails only if the scheduling loop has stopped.
             let _ = ended.send(Ended { pod, failed, promises, selected, claims, given: given.into_inner() }).await;
         });
     }
 
-    /// Takes note of how a binding went. One that came about will be seen in the pod itself; what another gives back others may have
-    /// waited for.
+    /// Handles a binding result. A success is confirmed later by the pod watch. A failure reverts the assumed state and requeues
+    /// the pods that were waiting for those resources.
     fn end(&mut self, ended: &Ended, now: Instant) {
         self.recalls.remove(&ended.pod.metadata.uid);
         for claim in &ended.given {
@@ -311,7 +311,7 @@ impl Driver {
             events.push(Event::Storage);
         }
         events.extend(ended.selected.iter().filter(|claim| self.cluster.deselect(claim, &ended.pod)).map(|_| Event::Storage));
-        // A claim keeps what it got, whatever has become of the pod.
+        // Allocations that were already written remain, even though the binding failed.
         for claim in ended.claims.iter().filter(|uid| ended.given.iter().all(|given| given.uid != **uid)) {
             self.cluster.devices.take_back(claim);
             self.cluster.touch();
@@ -326,7 +326,7 @@ impl Driver {
         events.iter().for_each(|event| self.queue.event(event, now));
     }
 
-    /// Keeps a node for a pod, or none. Others may have what was kept for it elsewhere.
+    /// Sets or clears a pod's nominated node, and requeues pods that may fit on the previously nominated node.
     fn expect(&mut self, pod: &Arc<Pod>, node: Option<&str>) {
         self.rooms.remove(&pod.metadata.uid);
         if self.cluster.nominate(pod, node) {
@@ -334,7 +334,8 @@ impl Driver {
         }
     }
 
-    /// Calls back those who are to make room and still wait for volumes or devices: they may go elsewhere. Leaves the others.
+    /// Cancels the binding of victims that are still waiting for volumes or devices, so that they can be scheduled elsewhere.
+    /// Returns the preemption with the remaining victims.
     fn call_back(&self, preemptor: &Pod, mut preemption: Preemption) -> Preemption {
         preemption.victims.retain(|victim| {
             let is_called = self.recalls.get(&victim.metadata.uid).is_some_and(|recall| recall.call());
@@ -348,7 +349,7 @@ impl Driver {
         preemption
     }
 
-    /// Calls back those who wait for volumes or devices on a node that is gone, or are gone themselves: nothing will come any more.
+    /// Cancels waiting bindings whose pod or node has been deleted, since they can never complete.
     fn call_back_lost(&self) {
         let is_lost = |uid: &str| self.cluster.place_of(uid).is_none_or(|node| self.cluster.node(node).is_none());
         for (_, recall) in self.recalls.iter().filter(|(uid, _)| is_lost(uid)) {
@@ -419,7 +420,7 @@ impl Driver {
         });
     }
 
-    /// Takes note that a refusal was told. A pod for which somebody could not be made to go would wait for that in vain.
+    /// Handles a finished report task. If an eviction failed, requeues the preemptor, which would otherwise wait for it in vain.
     fn told(&mut self, told: Result<Option<String>, JoinError>, now: Instant) {
         if let Ok(Some(uid)) = told {
             self.queue.retry(&uid, now);
@@ -427,7 +428,7 @@ impl Driver {
     }
 }
 
-/// What a pod was told before.
+/// Returns the message of a pod's `PodScheduled` condition, or `otherwise`.
 fn message_of(pod: &Pod, otherwise: &str) -> String {
     pod.condition("PodScheduled").map_or_else(|| otherwise.to_owned(), |condition| condition.message.clone())
 }

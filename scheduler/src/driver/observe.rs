@@ -32,7 +32,7 @@ const fn key(group: &'static str, plural: &'static str, kind: &'static str, name
     ResourceKey { group, version: "v1", plural, kind, namespaced }
 }
 
-/// Everything that is followed.
+/// The reflectors of all resources that the scheduler watches.
 pub struct Observed {
     pods: Inbox<Pod>,
     nodes: Inbox<Node>,
@@ -53,7 +53,7 @@ pub struct Observed {
 }
 
 impl Observed {
-    /// Follows everything.
+    /// Starts all reflectors.
     pub fn open(client: &Client, notify: &Arc<Notify>, cancel: &CancellationToken) -> Self {
         let workloads = [
             key("", "services", "Service", true),
@@ -81,8 +81,7 @@ impl Observed {
         }
     }
 
-    /// Waits until all that decisions are made from is there: a volume or device of which it is not known that somebody has it
-    /// would be given again.
+    /// Waits for the initial list of every resource. Scheduling earlier could assign a volume or device that is already in use.
     pub async fn synced(&self) {
         tokio::join!(
             self.pods.synced(),
@@ -103,7 +102,7 @@ impl Observed {
         );
     }
 
-    /// Brings cluster and queue up to date; says whether a node has gone, or a pod has left one.
+    /// Applies pending changes to the cache and the queue. Returns whether a node was deleted or a pod left its node.
     pub fn apply(&mut self, cluster: &mut Cluster, queue: &mut Queue, schedulers: &[String], now: Instant) -> bool {
         let mut events = Vec::new();
         for (key, namespace) in self.namespaces.take() {
@@ -163,7 +162,7 @@ impl Observed {
             detached |= attachment.is_none();
             cluster.set_attachment(&key.name, attachment);
         }
-        // Once for all of them: each event is weighed for every pod that waits.
+        // Emit one event for all detachments, because each event is checked against every unschedulable pod.
         if detached {
             events.push(Event::VolumeDetached);
         }
@@ -199,13 +198,13 @@ impl Observed {
         more |= self.slices.pour(&mut cluster.devices.slices, |key| key.name);
         if more || !changed.is_empty() {
             cluster.touch();
-            // That others get devices helps nobody who waits for some.
+            // Unless devices may have become available, wake only the pods that use the changed claims.
             events.push(if more { Event::Devices } else { Event::DeviceClaims(changed) });
         }
     }
 }
 
-/// Whether nothing is another that scheduling looks at: nodes report often, and mostly the same.
+/// Whether the fields that affect scheduling are unchanged. Most node updates are heartbeats.
 fn is_same(before: &Node, after: &Node) -> bool {
     let (old, new) = (&before.metadata, &after.metadata);
     before.spec == after.spec
@@ -213,7 +212,7 @@ fn is_same(before: &Node, after: &Node) -> bool {
         && (&old.uid, &old.labels, &old.annotations) == (&new.uid, &new.labels, &new.annotations)
 }
 
-/// What became of one pod.
+/// Applies one pod change to the cache and the queue, and appends the resulting events.
 fn change(
     before: Option<Arc<Pod>>,
     after: Option<Arc<Pod>>,
@@ -253,13 +252,13 @@ fn change(
         let relabelled = before.as_ref().filter(|before| known && before.metadata.labels != pod.metadata.labels);
         let same =
             relabelled.is_none() && known && before.as_ref().is_some_and(|before| before.spec.requests == pod.spec.requests);
-        // One that was decided on here has counted since then: now it is there for those who want to be near to it.
+        // An assumed pod is already in the cache, but its confirmed binding must still wake pods with affinity to it.
         if !known || before.as_ref().is_none_or(|before| before.spec.node_name.is_empty()) {
             events.push(Event::PodPlaced(Arc::clone(&pod)));
         } else if let Some(before) = relabelled {
             events.push(Event::PodRelabelled(Arc::clone(before), Arc::clone(&pod)));
         }
-        // Something else of it has changed, such as its readiness: nothing that anybody waits for.
+        // Skip the cache update if only irrelevant fields, such as readiness, have changed.
         let going = pod.metadata.deletion_timestamp.is_some();
         let was_going = before.as_ref().is_some_and(|before| before.metadata.deletion_timestamp.is_some());
         let node = pod.spec.node_name.clone();
@@ -268,7 +267,7 @@ fn change(
         }
     } else if pod.waits_for(schedulers) {
         let nominated = |pod: &Arc<Pod>| pod.status.nominated_node_name.clone();
-        // One that is on its way to a node counts there already.
+        // An assumed pod already counts on its node, so it must not also count as nominated.
         let is_placed = cluster.place_of(uid).is_some();
         if !is_placed && before.as_ref().map(nominated).unwrap_or_default() != nominated(&pod) {
             let node = nominated(&pod);
@@ -300,7 +299,7 @@ mod tests {
         plugins::{inter_pod_affinity, node_resources_fit, pod_topology_spread},
     };
 
-    /// An API without objects that never says so of one resource.
+    /// An empty API server that never responds to requests for one resource.
     struct Silent(&'static str);
 
     #[async_trait]
@@ -316,7 +315,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn nothing_is_decided_before_all_is_known() {
+    async fn scheduling_waits_until_every_resource_is_synced() {
         let begins = async |silent| {
             let (client, cancel) = (Client::new(Arc::new(Silent(silent)), "test"), CancellationToken::new());
             let observed = Observed::open(&client, &Arc::default(), &cancel);
@@ -336,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_on_its_way_to_a_node_counts_there_once() {
+    fn assumed_pod_is_not_also_counted_as_nominated() {
         let (mut cluster, mut queue) = (cluster([node("a", json!({}), json!({}))]), Queue::default());
         let waiting = |node: &str| pod("p", json!({}), json!({"nominated": node}));
         cluster.place(waiting(""), "a");
@@ -346,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn room_that_was_kept_for_a_pod_is_for_others_when_it_goes_or_goes_elsewhere() {
+    fn removing_or_moving_a_nomination_requeues_waiting_pods() {
         let (now, schedulers) = (Instant::now(), ["default-scheduler".to_owned()]);
         let awaited = |node: &str| pod("awaited", json!({"cpu": "2"}), json!({"nominated": node}));
         for after in [None, Some(awaited("")), Some(awaited("b"))] {
@@ -364,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_that_comes_to_its_node_wakes_who_wants_to_be_near() {
+    fn bound_pod_requeues_pods_with_affinity_to_it() {
         let (now, schedulers) = (Instant::now(), ["default-scheduler".to_owned()]);
         let term = json!({"topologyKey": "zone", "labelSelector": {"matchLabels": {"app": "web"}}});
         let near = json!({"affinity": {"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}}});
@@ -385,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn a_label_that_a_pod_loses_wakes_who_keeps_away_from_it() {
+    fn pod_label_change_requeues_pods_blocked_by_topology_spread() {
         let (now, schedulers) = (Instant::now(), ["default-scheduler".to_owned()]);
         let (mut cluster, mut queue) = (cluster([node("a", json!({}), json!({}))]), Queue::default());
         let placed = |app: &str| pod("there", json!({}), json!({"nodeName": "a", "labels": {"app": app}}));
@@ -403,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn room_that_a_pod_gives_back_where_it_is_wakes_who_waits_for_it() {
+    fn in_place_scale_down_requeues_pods_waiting_for_resources() {
         let (now, schedulers) = (Instant::now(), ["default-scheduler".to_owned()]);
         let placed = |cpu: &str| pod("big", json!({"cpu": cpu}), json!({"nodeName": "a"}));
         let woken = |before: &str, after: &str| {

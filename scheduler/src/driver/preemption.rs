@@ -7,10 +7,10 @@ use std::{
 
 use crate::{cluster::Cluster, model::Pod, plugins::default_preemption::Preemption};
 
-/// After this time somebody could not be asked to go.
+/// After this time, the evictions are assumed to have failed.
 const DEADLINE: Duration = Duration::from_secs(5);
 
-/// Who is to go, and from where.
+/// The node and victim UIDs of a preemption in progress.
 pub struct PendingPreemption {
     node: String,
     victims: Vec<String>,
@@ -18,18 +18,18 @@ pub struct PendingPreemption {
 }
 
 impl PendingPreemption {
-    /// The room that comes of a decision.
     pub fn new(preemption: &Preemption, now: Instant) -> Self {
         let victims = preemption.victims.iter().map(|victim| victim.metadata.uid.clone()).collect();
         Self { node: preemption.node.clone(), victims, until: now + DEADLINE }
     }
 
-    /// Whether it is too late for it.
+    /// Whether the deadline has passed.
     pub fn is_over(&self, now: Instant) -> bool {
         now >= self.until
     }
 
-    /// Whether somebody has not begun to go yet, or the pod does not show where it waits.
+    /// Whether the preemptor must still wait: the deadline has not passed, and a victim is not terminating yet or
+    /// `nominatedNodeName` is not set yet.
     pub fn is_to_come(&self, pod: &Pod, cluster: &Cluster, now: Instant) -> bool {
         let stays = |other: &Arc<Pod>| other.metadata.deletion_timestamp.is_none() && self.victims.contains(&other.metadata.uid);
         let all_go = !cluster.node(&self.node).is_some_and(|info| info.pods.iter().any(stays));
@@ -45,7 +45,7 @@ mod tests {
     use crate::cycle::tests::{cluster, node, pod};
 
     #[test]
-    fn room_is_awaited_until_all_have_begun_to_go() {
+    fn preemption_is_pending_until_all_victims_are_terminating() {
         let mut all = cluster([node("a", json!({}), json!({}))]);
         let victims = vec![pod("one", json!({}), json!({})), pod("two", json!({}), json!({}))];
         victims.iter().for_each(|victim| all.place(Arc::clone(victim), "a"));

@@ -18,14 +18,14 @@ use crate::{
     plugins::default_preemption::{self, Preemption},
 };
 
-/// Bytes that an event's note may have.
+/// Maximum size of an event's note, in bytes.
 const NOTE_MAX: usize = 1024;
-/// Ends a note that was longer.
+/// Suffix of a truncated note.
 const CUT: &str = " ...";
-/// Before each further attempt to write a status; what is written later may be true no more.
+/// Delays between retries of a status write. They are short, because a late status may be stale.
 const WAITS: [Duration; 3] = [Duration::from_millis(10), Duration::from_millis(50), Duration::from_millis(250)];
 
-/// The pod as events name it.
+/// Returns the object reference for a pod's events.
 fn reference(pod: &Pod) -> ObjectReference {
     ObjectReference {
         api_version: "v1".to_owned(),
@@ -37,7 +37,7 @@ fn reference(pod: &Pod) -> ObjectReference {
     }
 }
 
-/// What an event says of a pod: why, and what the scheduler was doing, in one word each.
+/// Builds an event for a pod, truncating `note` if necessary. `reason` and `action` are single CamelCase words.
 pub fn happening(pod: &Pod, type_: EventType, (reason, action): (&'static str, &'static str), note: &str) -> SeriesEvent {
     let note = if note.len() > NOTE_MAX {
         format!("{}{CUT}", &note[..note.floor_char_boundary(NOTE_MAX - CUT.len())])
@@ -47,7 +47,7 @@ pub fn happening(pod: &Pod, type_: EventType, (reason, action): (&'static str, &
     SeriesEvent { by: pod.scheduler().to_owned(), regarding: reference(pod), related: None, type_, reason, action, note }
 }
 
-/// What an event says of a pod that makes room for another.
+/// Builds the `Preempted` event for a victim.
 pub fn preempted(victim: &Pod, preemptor: &Pod, note: &str) -> SeriesEvent {
     let told = happening(victim, EventType::Normal, ("Preempted", "Preempting"), note);
     SeriesEvent { by: preemptor.scheduler().to_owned(), related: Some(reference(preemptor)), ..told }
@@ -57,8 +57,8 @@ fn time(now: Timestamp) -> String {
     now.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
 }
 
-/// The status of a pod that fits nowhere, as a patch; `None` where it says so already. `nominated` is the node that
-/// room is made on: `Some(None)` takes an earlier one back.
+/// Builds the status patch for an unschedulable pod, or `None` if its status is up to date. `nominated` sets `nominatedNodeName`:
+/// `Some(None)` clears it and `None` keeps it.
 #[must_use]
 pub fn unschedulable(pod: &Pod, message: &str, nominated: Option<Option<&str>>, now: Timestamp) -> Option<Value> {
     let told = pod.condition("PodScheduled").is_some_and(|condition| {
@@ -71,14 +71,14 @@ pub fn unschedulable(pod: &Pod, message: &str, nominated: Option<Option<&str>>, 
     Some(unscheduled(pod, "Unschedulable", message, nominated, now))
 }
 
-/// The status of a pod for which no node could be chosen, or that did not get the one that was, as a patch.
+/// Builds the `SchedulerError` status patch for a failed scheduling or binding cycle.
 #[must_use]
 pub fn failed(pod: &Pod, message: &str, now: Timestamp) -> Value {
     unscheduled(pod, "SchedulerError", message, Some(None), now)
 }
 
-/// The status of a pod that gets a node as soon as its volumes and devices are there, as a patch: whoever adds nodes sees that it
-/// needs none. `None` takes that back.
+/// Builds a patch that sets `nominatedNodeName` while a pod waits for volumes or devices, so that an autoscaler adds no node for
+/// it. `None` clears the field.
 #[must_use]
 pub fn expected(pod: &Pod, node: Option<&str>) -> Value {
     json!({ "metadata": { "uid": pod.metadata.uid }, "status": { "nominatedNodeName": node } })
@@ -98,8 +98,7 @@ fn unscheduled(pod: &Pod, reason: &str, message: &str, nominated: Option<Option<
     patch
 }
 
-/// Writes a status, again where the API cannot store it for a moment: whoever adds nodes waits for it. A pod that is gone or is
-/// somebody else by now needs none.
+/// Patches a pod's status, retrying transient errors because autoscalers depend on it. A deleted or replaced pod is skipped.
 pub async fn write(client: &Client, pod: &Pod, patch: Value) {
     let mut waits = WAITS.into_iter();
     while let Err(error) = patch_status(client, pod, patch.clone()).await {
@@ -120,7 +119,7 @@ async fn patch_status(client: &Client, pod: &Pod, patch: Value) -> Result<(), Er
     client.patch::<Value>(PODS, &meta.namespace, &meta.name, Some("status"), Patch::Strategic(patch)).await.map(drop)
 }
 
-/// Makes room: tells each victim why, and deletes it with the grace that it has. Says whether all of them go.
+/// Sets `DisruptionTarget` on each victim and deletes it with its own grace period. Returns whether all evictions succeeded.
 pub async fn make_room(client: &Client, recorder: &SeriesRecorder, preemptor: &Arc<Pod>, preemption: &Preemption) -> bool {
     let scheduler = preemptor.scheduler();
     let evict = async |victim: &Arc<Pod>| {
@@ -165,7 +164,7 @@ mod tests {
     use super::*;
     use crate::cycle::tests::pod;
 
-    /// An API that cannot store anything at first; how often it was asked to.
+    /// An API server that counts requests and fails the first two with 503.
     #[derive(Default)]
     struct Weak(AtomicUsize);
 
@@ -181,7 +180,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_status_that_cannot_be_stored_for_a_moment_is_written_again() {
+    async fn status_write_is_retried_after_transient_errors() {
         let api = Arc::new(Weak::default());
         let client = Client::new(Arc::clone(&api) as Arc<dyn Transport>, "test");
         write(&client, &pod("p", json!({}), json!({})), json!({})).await;
@@ -189,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_is_told_once_and_since_when() {
+    fn unschedulable_status_is_patched_only_on_change_and_keeps_transition_time() {
         let fresh = pod("p", json!({}), json!({}));
         let patch = unschedulable(&fresh, "no", Some(Some("n")), Timestamp::UNIX_EPOCH).unwrap();
         assert_eq!(patch["status"]["conditions"][0]["lastTransitionTime"], "1970-01-01T00:00:00Z");

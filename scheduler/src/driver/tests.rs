@@ -22,7 +22,7 @@ use crate::{
     plugins::node_resources_fit,
 };
 
-/// An API that answers every question with one object, and takes note of what it is told.
+/// An API server that responds to every request with the same object, and records request paths and bodies.
 struct Echo {
     object: Value,
     told: Mutex<Vec<(String, Value)>>,
@@ -44,7 +44,7 @@ fn echo(object: Value) -> (Arc<Echo>, Client) {
     (Arc::clone(&api), Client::new(api, "test"))
 }
 
-/// A driver that knows the node `a`, on an API whose claim `c` never gets the volume that is to be made for it.
+/// Returns a driver with node `a` and a PVC `c` that is never provisioned.
 fn without_volumes(amounts: Value, cancel: &CancellationToken) -> (Arc<Echo>, Driver, mpsc::Receiver<Ended>) {
     let claim = json!({
         "metadata": {"name": "c", "namespace": "n", "uid": "c", "annotations": {"volume.kubernetes.io/selected-node": "a"}},
@@ -62,7 +62,7 @@ fn without_volumes(amounts: Value, cancel: &CancellationToken) -> (Arc<Echo>, Dr
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_waits_for_a_volume_makes_room_without_being_deleted() {
+async fn pod_waiting_for_a_volume_is_preempted_without_deletion() {
     let cancel = CancellationToken::new();
     let (api, mut driver, mut endings) = without_volumes(json!({"cpu": "1"}), &cancel);
     let volumes = json!([{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}]);
@@ -80,7 +80,7 @@ async fn who_waits_for_a_volume_makes_room_without_being_deleted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nobody_waits_for_volumes_on_a_node_that_is_gone_nor_for_a_pod_that_is() {
+async fn volume_wait_is_cancelled_when_the_node_or_pod_is_deleted() {
     let lost: [fn(&mut Cluster); 2] = [|cluster| cluster.remove_node("a"), |cluster| assert!(cluster.end("waits"))];
     for lose in lost {
         let cancel = CancellationToken::new();
@@ -98,7 +98,7 @@ async fn nobody_waits_for_volumes_on_a_node_that_is_gone_nor_for_a_pod_that_is()
 }
 
 #[tokio::test(start_paused = true)]
-async fn thousands_that_wait_for_volumes_hold_up_nobody() {
+async fn pods_waiting_for_volumes_do_not_block_other_bindings() {
     let cancel = CancellationToken::new();
     let (api, mut driver, _endings) = without_volumes(json!({"pods": "9999"}), &cancel);
     let volumes = json!([{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}]);
@@ -123,7 +123,7 @@ async fn thousands_that_wait_for_volumes_hold_up_nobody() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nobody_adds_nodes_for_a_pod_whose_devices_are_described_by_mistake() {
+async fn device_selector_error_is_reported_as_scheduler_error() {
     let (api, client) = echo(json!({}));
     let cancel = CancellationToken::new();
     let (mut driver, _endings) = Driver::new(Options::new(client, "test".to_owned()), &cancel);
@@ -162,7 +162,7 @@ fn with_a_new_volume() -> Plan {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pod_does_not_go_where_the_volume_made_for_it_cannot_come() {
+async fn binding_fails_if_the_provisioned_volume_does_not_match_the_node() {
     let zone = |name: &str| json!({"key": ZONE, "operator": "In", "values": [name]});
     for (made_in, wanted) in
         [("a", None), ("b", Some("pv \"v\" node affinity doesn't match node \"n\": no matching NodeSelectorTerms"))]
@@ -178,7 +178,7 @@ async fn a_pod_does_not_go_where_the_volume_made_for_it_cannot_come() {
     }
 }
 
-/// What the API hears last of a pod's status whose claim gets no volume.
+/// Runs a binding whose PVC is never provisioned, and returns the last status patch.
 async fn told_without_a_volume(api: &Echo, client: Client) -> Value {
     let cancel = CancellationToken::new();
     let attempt = Attempt {
@@ -201,7 +201,7 @@ async fn told_without_a_volume(api: &Echo, client: Client) -> Value {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pod_is_told_why_it_did_not_get_its_node() {
+async fn binding_failure_is_reported_unless_the_pod_is_bound() {
     let (api, client) = echo(json!({"metadata": {"name": "c"}}));
     let status = told_without_a_volume(&api, client).await;
     assert_eq!(status["conditions"][0]["reason"], "SchedulerError");
@@ -211,7 +211,7 @@ async fn a_pod_is_told_why_it_did_not_get_its_node() {
     assert_eq!(status, json!({"nominatedNodeName": "a"}), "it has its node after all");
 }
 
-/// The same API, but somebody changes each claim before it is written.
+/// Like `Echo`, but every PVC request fails with a conflict.
 struct Contended(Arc<Echo>);
 
 #[async_trait]
@@ -227,14 +227,14 @@ impl Transport for Contended {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nobody_counts_on_the_node_of_a_pod_whose_claim_was_changed() {
+async fn pvc_conflict_clears_the_nominated_node() {
     let (api, _) = echo(Value::Null);
     let client = Client::new(Arc::new(Contended(Arc::clone(&api))), "test");
     assert_eq!(told_without_a_volume(&api, client).await, json!({"nominatedNodeName": null}));
 }
 
 #[tokio::test(start_paused = true)]
-async fn room_that_a_failed_binding_gives_back_wakes_who_waits_for_it() {
+async fn failed_binding_requeues_pods_waiting_for_its_resources() {
     let (_, client) = echo(Value::Null);
     let (mut driver, _endings) = Driver::new(Options::new(client, "test".to_owned()), &CancellationToken::new());
     driver.cluster = cluster([node("a", json!({"cpu": "1"}), json!({}))]);
@@ -256,14 +256,14 @@ fn failure_of(pod: Arc<Pod>) -> Ended {
     Ended { pod, failed: true, promises: Vec::new(), selected: Vec::new(), claims: Vec::new(), given: Vec::new() }
 }
 
-/// Says of the claim `c` that it has no devices at a version.
+/// Stores claim `c` in the cache as unallocated at `version`.
 fn tell_of_claim(driver: &mut Driver, version: &str) {
     let claim = json!({"metadata": {"name": "c", "namespace": "n", "uid": "c", "resourceVersion": version}});
     driver.cluster.devices.set_claim(("n".into(), "c".into()), Some(Arc::new(serde_json::from_value(claim).unwrap())));
 }
 
 #[tokio::test(start_paused = true)]
-async fn devices_that_were_written_are_taken_just_until_the_api_says_something_newer() {
+async fn written_allocation_stays_assumed_until_a_newer_version_is_observed() {
     let written = json!({"name": "c", "namespace": "n", "uid": "c", "resourceVersion": "10"});
     for (failed, seen, is_taken) in [(true, "9", true), (false, "9", true), (true, "11", false), (false, "11", false)] {
         let (_, client) = echo(Value::Null);
@@ -278,7 +278,7 @@ async fn devices_that_were_written_are_taken_just_until_the_api_says_something_n
     }
 }
 
-/// An API that allows nothing.
+/// An API server that responds 403 to every request.
 struct Forbidding;
 
 #[async_trait]
@@ -291,7 +291,7 @@ impl Transport for Forbidding {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pod_for_which_nobody_could_be_made_to_go_is_tried_again() {
+async fn preemptor_is_retried_if_eviction_fails() {
     for (client, is_tried) in [(Client::new(Arc::new(Forbidding), "test"), true), (echo(json!({})).1, false)] {
         let cancel = CancellationToken::new();
         let (mut driver, _endings) = Driver::new(Options::new(client, "test".to_owned()), &cancel);
@@ -308,7 +308,7 @@ async fn a_pod_for_which_nobody_could_be_made_to_go_is_tried_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn devices_that_cannot_be_made_ready_are_given_back_unless_others_use_them() {
+async fn failed_device_binding_deallocates_claims_without_other_consumers() {
     let result =
         json!({"driver": "d", "pool": "p", "device": "x", "bindingConditions": ["Up"], "bindingFailureConditions": ["Broken"]});
     let status = |users: Value| {
@@ -335,7 +335,7 @@ async fn devices_that_cannot_be_made_ready_are_given_back_unless_others_use_them
     }
 }
 
-/// An API that takes its time, and notes how many ask for something at once.
+/// An API server that yields during each request and records the peak concurrency.
 #[derive(Default)]
 struct Slow {
     now: AtomicUsize,
@@ -354,7 +354,7 @@ impl Transport for Slow {
 }
 
 #[tokio::test]
-async fn pods_that_share_a_claim_write_it_one_after_another() {
+async fn writes_to_a_shared_claim_are_serialized() {
     let api = Arc::<Slow>::default();
     let client = Client::new(Arc::<Slow>::clone(&api), "test");
     let claim = json!({"metadata": {"name": "c", "namespace": "n", "uid": "c"}});
@@ -367,7 +367,7 @@ async fn pods_that_share_a_claim_write_it_one_after_another() {
 }
 
 #[test]
-fn pods_are_counted_once_a_second_however_much_happens() {
+fn queue_metrics_are_updated_at_most_once_a_second() {
     let began = Instant::now();
     let mut pace = Pace(began);
     let counted = (0..2500).filter(|after| pace.rest(began + Duration::from_millis(*after)).is_none()).count();
@@ -376,7 +376,7 @@ fn pods_are_counted_once_a_second_however_much_happens() {
 }
 
 #[tokio::test]
-async fn a_pod_that_fits_nowhere_is_told_so_once_and_how_often() {
+async fn repeated_failed_scheduling_events_form_a_series() {
     let (api, client) = echo(json!({}));
     let cancel = CancellationToken::new();
     let recorder = SeriesRecorder::start(client, "server-1", cancel.clone());

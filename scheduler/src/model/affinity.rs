@@ -28,16 +28,16 @@ pub fn preferred_nodes(affinity: &Value) -> Vec<(i64, NodeSelectorTerm)> {
     preferred.map(|one| (one["weight"].as_i64().unwrap_or(0), NodeSelectorTerm::parse(&one["preference"]))).collect()
 }
 
-/// A term about other pods.
+/// A parsed `PodAffinityTerm`.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct PodTerm {
-    /// Labels of the other pods; `None` selects none.
+    /// Selects the other pods. `None` matches no pods.
     pub selector: Option<LabelSelector>,
-    /// Their namespaces.
+    /// Namespaces of the other pods. Defaults to the pod's own if there is no namespace selector.
     pub namespaces: Vec<String>,
-    /// Labels of further namespaces.
+    /// Selects additional namespaces.
     pub namespace_selector: Option<LabelSelector>,
-    /// Label that says which nodes are one domain.
+    /// The node label whose value defines a topology domain.
     pub topology_key: String,
 }
 
@@ -58,7 +58,7 @@ impl PodTerm {
         }
     }
 
-    /// Whether a pod is meant; `labels_of` gives a namespace's labels.
+    /// Whether the term matches a pod's namespace and labels. `labels_of` returns a namespace's labels.
     pub fn matches<'a>(&self, pod: &Pod, labels_of: impl Fn(&str) -> Option<&'a Labels>) -> bool {
         let namespace = &pod.metadata.namespace;
         let inside = self.namespaces.contains(namespace)
@@ -68,18 +68,18 @@ impl PodTerm {
         inside && self.selects(pod)
     }
 
-    /// Whether a pod is meant if its namespace is.
+    /// Whether the term matches a pod's labels, ignoring its namespace.
     pub fn selects(&self, pod: &Pod) -> bool {
         self.selector.as_ref().is_some_and(|selector| selector.matches(&pod.metadata.labels))
     }
 }
 
-/// Affinity to other pods, or the opposite.
+/// Inter-pod affinity or anti-affinity.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct PodAffinity {
-    /// All must hold.
+    /// Terms that must all be satisfied.
     pub required: Vec<PodTerm>,
-    /// Weighted wishes.
+    /// Preferred terms, with their weights.
     pub preferred: Vec<(i64, PodTerm)>,
 }
 
@@ -96,28 +96,27 @@ impl PodAffinity {
         }
     }
 
-    /// Whether there is none.
     pub fn is_empty(&self) -> bool {
         self.required.is_empty() && self.preferred.is_empty()
     }
 }
 
-/// How evenly pods are spread.
+/// A parsed `TopologySpreadConstraint`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SpreadConstraint {
-    /// Most pods that one domain may have above the emptiest.
+    /// Maximum difference in matching pods between a domain and the domain with the fewest.
     pub max_skew: i64,
-    /// Label that says which nodes are one domain.
+    /// The node label whose value defines a topology domain.
     pub topology_key: String,
-    /// Whether it is a wish alone.
+    /// True for `whenUnsatisfiable: ScheduleAnyway`.
     pub soft: bool,
-    /// Which pods count.
+    /// Selects the pods to count, including `matchLabelKeys`.
     pub selector: LabelSelector,
-    /// Domains below which the emptiest counts as empty.
+    /// With fewer eligible domains than this, the global minimum is treated as 0.
     pub min_domains: usize,
-    /// Whether only nodes count that the pod's node affinity allows.
+    /// `nodeAffinityPolicy: Honor`: count only nodes that match the pod's node affinity.
     pub honors_affinity: bool,
-    /// Whether only nodes count whose taints the pod tolerates.
+    /// `nodeTaintsPolicy: Honor`: count only nodes whose taints the pod tolerates.
     pub honors_taints: bool,
 }
 
@@ -142,7 +141,7 @@ impl SpreadConstraint {
         }
     }
 
-    /// What holds for pods that say nothing: over hosts, and more loosely over zones.
+    /// Returns the default constraints for pods that have none: spread over hosts, and more loosely over zones.
     pub fn system_defaults(selector: &LabelSelector) -> Vec<Self> {
         let wish = |topology_key: &str, max_skew| Self {
             max_skew,
@@ -156,7 +155,7 @@ impl SpreadConstraint {
         vec![wish(HOSTNAME, 3), wish(ZONE, 5)]
     }
 
-    /// Whether a node counts for a pod.
+    /// Whether a node is eligible under the constraint's affinity and taint policies.
     pub fn counts(&self, pod: &Pod, node: &Node) -> bool {
         (!self.honors_affinity || pod.selects(node)) && (!self.honors_taints || pod.untolerated(node).is_none())
     }

@@ -15,39 +15,34 @@ use serde_json::Value;
 
 use super::{EXTENDED_RESOURCE_CLAIM, Labels, Meta};
 
-/// What a driver offers: part of a pool.
+/// Part of a resource pool, published by a driver.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct ResourceSlice {
-    /// What all objects have.
     pub metadata: Meta,
-    /// The offer.
     pub spec: SliceSpec,
 }
 
-/// An offer.
+/// The `spec` of a ResourceSlice.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct SliceSpec {
-    /// Name of the driver.
     pub driver: String,
-    /// The pool.
     pub pool: Pool,
-    /// Where the devices can be used.
+    /// The nodes that can access the devices.
     #[serde(flatten)]
     pub place: Place,
-    /// Whether each device says that itself.
+    /// Whether each device has its own node selection, which replaces `place`.
     pub per_device_node_selection: Option<bool>,
-    /// The devices.
     #[serde(deserialize_with = "super::list")]
     pub devices: Vec<Device>,
-    /// What several devices take from.
+    /// Counter sets that the pool's devices consume from.
     #[serde(deserialize_with = "super::list")]
     pub shared_counters: Vec<CounterSet>,
 }
 
 impl SliceSpec {
-    /// Whether a node can use any of the devices, or needs to know of what they share.
+    /// Whether the slice is relevant to a node: the node can access any of its devices, or it defines shared counters.
     pub fn concerns(&self, name: &str, labels: &Labels) -> bool {
         let each = || self.devices.iter().any(|device| device.place.includes(name, labels));
         !self.shared_counters.is_empty()
@@ -55,32 +50,28 @@ impl SliceSpec {
     }
 }
 
-/// Devices that belong together.
+/// The resource pool that a slice belongs to.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Pool {
-    /// Name.
     pub name: String,
-    /// Slices of an earlier generation no longer count.
+    /// Slices of an older generation are ignored.
     pub generation: i64,
-    /// Slices of this generation.
+    /// Total number of slices in this generation.
     pub resource_slice_count: i64,
 }
 
-/// Where devices can be used: nowhere, unless one of these says so.
+/// The nodes that can access a device. Matches no node if no field is set.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Place {
-    /// On that node.
     pub node_name: Option<String>,
-    /// On nodes that this selects.
     pub node_selector: Option<Value>,
-    /// On all nodes.
     pub all_nodes: Option<bool>,
 }
 
 impl Place {
-    /// Whether a node can use them.
+    /// Whether the node with this name and these labels has access.
     pub fn includes(&self, name: &str, labels: &Labels) -> bool {
         let selects = |selector: &Value| selects(selector, name, labels);
         self.all_nodes == Some(true)
@@ -89,62 +80,58 @@ impl Place {
     }
 }
 
-/// Whether a node selector takes a node.
+/// Whether a node selector matches a node.
 pub fn selects(selector: &Value, name: &str, labels: &Labels) -> bool {
     NodeSelector::parse(selector).is_some_and(|selector| selector.matches(name, labels))
 }
 
-/// A device.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Device {
     /// Name within the pool.
     pub name: String,
-    /// What is known of it.
     pub attributes: BTreeMap<String, Attribute>,
-    /// What it has.
     pub capacity: BTreeMap<String, Capacity>,
-    /// Whether several claims may have it at the same time, as far as its capacity lasts.
+    /// Whether several claims may share the device, up to its capacity.
     pub allow_multiple_allocations: Option<bool>,
-    /// What must be true before a pod that gets it is bound; its driver says when it is.
+    /// Conditions that the driver must set to true before a pod that uses the device is bound.
     #[serde(deserialize_with = "super::list")]
     pub binding_conditions: Vec<String>,
-    /// What says that this will not come true.
+    /// Conditions that indicate that binding has failed.
     #[serde(deserialize_with = "super::list")]
     pub binding_failure_conditions: Vec<String>,
-    /// Whether only the node can use it for which it was given to a claim.
+    /// Whether an allocation of the device is restricted to the node that it was made for.
     pub binds_to_node: Option<bool>,
-    /// Where it can be used, if it says so itself.
+    /// The nodes that can access the device, if the slice sets `perDeviceNodeSelection`.
     #[serde(flatten)]
     pub place: Place,
-    /// What it takes from the pool while somebody has it.
+    /// The pool's shared counters that the device consumes while it is allocated.
     #[serde(deserialize_with = "super::list")]
     pub consumes_counters: Vec<CounterSet>,
-    /// Why not everybody wants it.
     #[serde(deserialize_with = "super::list")]
     pub taints: Vec<Taint>,
 }
 
-/// An amount of something that a device has.
+/// A device capacity or a counter value.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Capacity {
-    /// The amount.
+    /// A quantity, such as `4Gi`.
     pub value: String,
-    /// In which amounts it is given to claims that share the device.
+    /// Applies to claims that share the device.
     pub request_policy: Option<RequestPolicy>,
 }
 
-/// In which amounts something is given.
+/// The amounts in which a shared capacity can be allocated.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct RequestPolicy {
-    /// For those that name none.
+    /// Used if a request specifies no amount.
     pub default: Option<String>,
-    /// One of these, from the least to the most.
+    /// Allowed amounts, in ascending order.
     #[serde(deserialize_with = "super::list")]
     pub valid_values: Vec<String>,
-    /// Or one of a range.
+    /// Alternative to `valid_values`.
     pub valid_range: Option<Range>,
 }
 
@@ -152,86 +139,74 @@ pub struct RequestPolicy {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Range {
-    /// The least.
     pub min: String,
-    /// The most.
     pub max: Option<String>,
-    /// What lies between two of them.
     pub step: Option<String>,
 }
 
-/// Amounts that devices of a pool share, or that one of them takes.
+/// Counters that a pool's devices share, or that one device consumes.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct CounterSet {
-    /// Its name, where it is the pool's.
+    /// Name of the set, in `sharedCounters`.
     pub name: String,
-    /// The pool's set, where a device takes from it.
+    /// Name of the consumed set, in `consumesCounters`.
     pub counter_set: String,
-    /// The amounts.
     pub counters: BTreeMap<String, Capacity>,
 }
 
 impl Device {
-    /// As selectors see it.
+    /// The device as input to a CEL selector.
     pub fn selectable<'a>(&'a self, driver: &'a str) -> Selectable<'a> {
         let capacity = self.capacity.iter().map(|(name, capacity)| (name.as_str(), capacity.value.as_str())).collect();
         Selectable { driver, is_shared: self.is_shared(), attributes: &self.attributes, capacity }
     }
 
-    /// Whether several claims may have it at the same time.
+    /// Whether the device can be allocated to several claims at once.
     pub fn is_shared(&self) -> bool {
         self.allow_multiple_allocations == Some(true)
     }
 
-    /// An attribute by its whole name; one without a domain is in the driver's.
+    /// Looks up an attribute by its fully qualified name. Attributes without a domain belong to the driver's domain.
     pub fn attribute(&self, driver: &str, name: &str) -> Option<&Attribute> {
         let own = || name.strip_prefix(driver)?.strip_prefix('/');
         self.attributes.get(name).or_else(|| self.attributes.get(own()?))
     }
 }
 
-/// A class of devices.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct DeviceClass {
-    /// What all objects have.
     pub metadata: Meta,
-    /// What makes it.
     pub spec: ClassSpec,
 }
 
 impl DeviceClass {
-    /// Whether its devices stand for an extended resource.
+    /// Whether the class's devices back the given extended resource.
     pub fn stands_for(&self, resource: &str) -> bool {
         self.spec.extended_resource_name.as_deref() == Some(resource)
             || resource.strip_prefix(DEVICE_CLASS_RESOURCE) == Some(&self.metadata.name)
     }
 }
 
-/// What makes a class.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ClassSpec {
-    /// Which devices are in it.
+    /// Selects the devices that belong to the class.
     #[serde(deserialize_with = "selectors")]
     pub selectors: Vec<Arc<Expression>>,
-    /// What drivers are told of its devices.
+    /// Configuration passed to the drivers.
     #[serde(deserialize_with = "super::list")]
     pub config: Vec<Value>,
-    /// A resource that its devices stand for, beside the one that bears the class's name.
+    /// An extended resource backed by this class, in addition to the implicit one named after the class.
     pub extended_resource_name: Option<String>,
 }
 
-/// A claim of devices.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct ResourceClaim {
-    /// What all objects have.
     pub metadata: Meta,
-    /// What is wanted.
     pub spec: ClaimSpec,
-    /// What it has.
     pub status: ClaimStatus,
 }
 
@@ -241,74 +216,67 @@ impl ResourceClaim {
         format!("{}/{}", self.metadata.namespace, self.metadata.name)
     }
 
-    /// UID of the pod for whose extended resources it was made.
+    /// The owning pod's UID, if the claim was created for that pod's extended resources.
     pub fn extended_for(&self) -> Option<&str> {
         let is_such = self.metadata.annotations.get(EXTENDED_RESOURCE_CLAIM).is_some_and(|value| value == "true");
         self.metadata.controller().filter(|_| is_such).map(|owner| owner.uid.as_str())
     }
 }
 
-/// What is wanted.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct ClaimSpec {
-    /// Devices.
     pub devices: DeviceClaim,
 }
 
-/// Devices that are wanted.
+/// The `spec.devices` of a ResourceClaim.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct DeviceClaim {
-    /// One after the other.
     #[serde(deserialize_with = "super::list")]
     pub requests: Vec<Request>,
-    /// What must be true of them together.
     #[serde(deserialize_with = "super::list")]
     pub constraints: Vec<Constraint>,
-    /// What drivers are told of them.
+    /// Configuration passed to the drivers.
     #[serde(deserialize_with = "super::list")]
     pub config: Vec<Value>,
 }
 
-/// One or several devices of a kind.
+/// A request for one or more devices.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Request {
-    /// Its name.
     pub name: String,
-    /// Which.
+    /// Mutually exclusive with `first_available`.
     pub exactly: Option<ExactRequest>,
-    /// The first of these that can be had.
+    /// Prioritized subrequests. The first that can be satisfied is used.
     #[serde(deserialize_with = "super::list")]
     pub first_available: Vec<ExactRequest>,
 }
 
-/// Devices of a kind.
+/// A request or subrequest for devices of one class.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ExactRequest {
-    /// Its name, where it is one of several.
+    /// Set only for a `firstAvailable` subrequest.
     pub name: String,
-    /// Their class.
     pub device_class_name: String,
-    /// Which of the class.
+    /// Applied in addition to the class's selectors.
     #[serde(deserialize_with = "selectors")]
     pub selectors: Vec<Arc<Expression>>,
     /// `ExactCount` or `All`.
     pub allocation_mode: String,
-    /// How many.
+    /// Number of devices in `ExactCount` mode.
     pub count: i64,
-    /// Whether others may have them at the same time.
+    /// Admin access does not exclude other claims from the devices.
     pub admin_access: Option<bool>,
-    /// What is wanted of each.
+    /// Capacity required of each device.
     pub capacity: Requirements,
-    /// Taints that do not matter.
     #[serde(deserialize_with = "super::list")]
     pub tolerations: Vec<Toleration>,
 }
 
-/// What is wanted of a device.
+/// Capacity requirements for a device.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Requirements {
@@ -316,86 +284,80 @@ pub struct Requirements {
     pub requests: BTreeMap<String, String>,
 }
 
-/// What must be true of devices together.
+/// A constraint across the devices allocated to a claim.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Constraint {
-    /// Requests that it is about; all where there are none.
+    /// Names of the requests that it applies to; empty means all.
     #[serde(deserialize_with = "super::list")]
     pub requests: Vec<String>,
-    /// An attribute that all have, with one value.
+    /// An attribute that all devices must have, with the same value.
     pub match_attribute: Option<String>,
-    /// An attribute that all have, each with another value.
+    /// An attribute that all devices must have, with distinct values.
     pub distinct_attribute: Option<String>,
 }
 
-/// What a claim has.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ClaimStatus {
-    /// Its devices.
     pub allocation: Option<Allocation>,
-    /// Who may use them.
+    /// The consumers that may use the claim.
     #[serde(deserialize_with = "super::list")]
     pub reserved_for: Vec<Value>,
 }
 
-/// Devices of a claim.
+/// The allocation result of a claim.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Allocation {
-    /// The devices.
     pub devices: Results,
-    /// Where they can be used; everywhere without it.
+    /// The nodes that can access the devices; `None` means all.
     pub node_selector: Option<Value>,
 }
 
-/// Devices that a claim got.
+/// The devices allocated to a claim.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Results {
-    /// One after the other.
     #[serde(deserialize_with = "super::list")]
     pub results: Vec<Allocated>,
 }
 
-/// A device that a claim got.
+/// A device allocated to a claim.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Allocated {
     /// Driver, pool and name.
     #[serde(flatten)]
     pub id: DeviceId,
-    /// Whether others may have it at the same time.
+    /// Admin access does not exclude other claims from the device.
     pub admin_access: Option<bool>,
-    /// Tells a share of a device from others; `None` for one that the claim has for itself.
+    /// Identifies one share of a shared device; `None` for an exclusive allocation.
     #[serde(rename = "shareID")]
     pub share_id: Option<String>,
-    /// What the share takes.
+    /// Capacity consumed by this share.
     pub consumed_capacity: BTreeMap<String, String>,
-    /// What must be true before a pod with it is bound.
+    /// Conditions that must be true before a pod that uses the device is bound.
     #[serde(deserialize_with = "super::list")]
     pub binding_conditions: Vec<String>,
 }
 
-/// What tells a device from all others.
+/// Uniquely identifies a device in the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize)]
 #[serde(default)]
 pub struct DeviceId {
-    /// Name of the driver.
     pub driver: String,
-    /// Name of the pool.
     pub pool: String,
     /// Name in the pool.
     pub device: String,
 }
 
-/// An expression about devices.
+/// A CEL device selector.
 #[derive(Clone, Debug)]
 pub struct Expression {
-    /// As it was written.
+    /// Source text.
     pub text: String,
-    /// Compiled once: it is asked about each device.
+    /// Compiled once, because it is evaluated for every device.
     pub selector: Selector,
 }
 

@@ -2,24 +2,22 @@
 
 use serde_json::Value;
 
-/// What one container asks for of one such resource.
+/// One container's request for one extended resource.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ExtendedRequest {
-    /// Number of the container in its pod; init containers come first.
+    /// Index of the container in its pod; init containers come first.
     pub number: usize,
-    /// Name of the container.
     pub container: String,
-    /// Whether the container ends before the next one begins.
+    /// Whether the container exits before the next one starts (a non-sidecar init container).
     pub passes: bool,
-    /// The resource.
     pub resource: String,
-    /// How many of the container's requests have names that come before this one.
+    /// Index of this request among the container's requests, sorted by name.
     pub place: usize,
-    /// How much; never nothing.
+    /// Always positive.
     pub amount: i64,
 }
 
-/// What the containers of a pod's `spec` ask for, in their order.
+/// The extended resource requests in a pod `spec`, in container order.
 pub fn requests(spec: &Value) -> Vec<ExtendedRequest> {
     let list = |field: &str| spec[field].as_array().map(Vec::as_slice).unwrap_or_default();
     let init = list("initContainers").iter().map(|container| (container, container["restartPolicy"] != "Always"));

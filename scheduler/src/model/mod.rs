@@ -17,7 +17,6 @@ use serde::Deserialize;
 
 pub use self::{node::Node, pod::Pod};
 
-/// Labels.
 pub type Labels = BTreeMap<String, String>;
 
 /// Label that names a node's host.
@@ -25,39 +24,34 @@ pub const HOSTNAME: &str = "kubernetes.io/hostname";
 /// Label that names a node's zone.
 pub const ZONE: &str = "topology.kubernetes.io/zone";
 
-/// What all objects have.
+/// The `ObjectMeta` fields that the scheduler uses.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Meta {
-    /// Name.
     pub name: String,
-    /// Namespace.
     pub namespace: String,
-    /// UID.
     pub uid: String,
-    /// Rises with every change.
+    /// Increases with every change.
     #[serde(deserialize_with = "number")]
     pub resource_version: u64,
-    /// Counts the changes of what is wanted of it.
+    /// Incremented when the spec changes.
     pub generation: i64,
-    /// Labels.
     pub labels: Labels,
-    /// Annotations that the scheduler knows; others are dropped.
+    /// Only the annotations that the scheduler uses; others are dropped.
     #[serde(deserialize_with = "known_annotations")]
     pub annotations: Labels,
-    /// When it was created.
     pub creation_timestamp: Option<Timestamp>,
-    /// When it is to be gone.
     pub deletion_timestamp: Option<Timestamp>,
-    /// Owners, of which the managing one matters.
+    /// Only the controller reference is used.
     #[serde(deserialize_with = "list")]
     pub owner_references: Vec<Owner>,
 }
 
-/// On a claim that the scheduler made for a pod's extended resources.
+/// Annotation on a ResourceClaim that the scheduler created for a pod's extended resources.
 pub const EXTENDED_RESOURCE_CLAIM: &str = "resource.kubernetes.io/extended-resource-claim";
 
-/// Annotations of volumes, claims and the cluster autoscaler; applied configurations and other long ones stay out of memory.
+/// Keeps only volume, claim and cluster autoscaler annotations, so that large ones such as the last applied configuration use no
+/// memory.
 fn known_annotations<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Labels, D::Error> {
     let mut all = Option::<Labels>::deserialize(deserializer)?.unwrap_or_default();
     let prefixes = ["pv.kubernetes.io/", "volume.", "cluster-autoscaler.kubernetes.io/"];
@@ -65,29 +59,25 @@ fn known_annotations<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Resul
     Ok(all)
 }
 
-/// A number that is written as text; 0 for any other text.
+/// Parses a number from a string; 0 if the string is not a number.
 fn number<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
     Ok(Option::<String>::deserialize(deserializer)?.and_then(|text| text.parse().ok()).unwrap_or(0))
 }
 
-/// An owner.
+/// An owner reference.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Owner {
-    /// API version.
     pub api_version: String,
-    /// Kind.
     pub kind: String,
-    /// Name.
     pub name: String,
-    /// UID.
     pub uid: String,
-    /// Whether it manages the object.
+    /// Whether the owner is the managing controller.
     pub controller: bool,
 }
 
 impl Meta {
-    /// The owner that manages the object.
+    /// The controller owner reference, if any.
     pub fn controller(&self) -> Option<&Owner> {
         self.owner_references.iter().find(|owner| owner.controller)
     }

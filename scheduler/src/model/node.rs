@@ -7,25 +7,19 @@ use serde::{Deserialize, Deserializer};
 
 use super::{Meta, pod::Condition, requests::Requests};
 
-/// A node.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct Node {
-    /// What all objects have.
     pub metadata: Meta,
-    /// What was asked for.
     pub spec: NodeSpec,
-    /// What is.
     pub status: NodeStatus,
 }
 
-/// What was asked for of a node.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct NodeSpec {
-    /// Whether an administrator closed it.
+    /// Whether the node is cordoned.
     pub unschedulable: bool,
-    /// Taints.
     #[serde(deserialize_with = "super::list")]
     pub taints: Vec<Taint>,
     /// The cloud provider's ID of the machine; may be empty.
@@ -33,16 +27,13 @@ pub struct NodeSpec {
     pub provider_id: String,
 }
 
-/// What a node has.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct NodeStatus {
-    /// What pods may take.
     pub allocatable: Allocatable,
-    /// Images.
     #[serde(deserialize_with = "super::list")]
     pub images: Vec<Image>,
-    /// What it can do that not every node can.
+    /// Optional features that the node supports.
     #[serde(deserialize_with = "super::list")]
     pub declared_features: Vec<String>,
     /// Whether the `Ready` condition is true.
@@ -55,12 +46,11 @@ fn is_ready<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error
     Ok(conditions.iter().any(|condition| condition.r#type == "Ready" && condition.status == "True"))
 }
 
-/// What pods may take.
+/// The node's resources that are available to pods.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Allocatable {
-    /// Amounts.
     pub amounts: Requests,
-    /// Pods.
+    /// Maximum number of pods.
     pub pods: i64,
 }
 
@@ -74,13 +64,11 @@ impl<'de> Deserialize<'de> for Allocatable {
     }
 }
 
-/// An image that lies on a node.
+/// A container image present on a node.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Image {
-    /// Names.
     #[serde(deserialize_with = "super::list")]
     pub names: Vec<String>,
-    /// Bytes.
     pub size_bytes: i64,
 }

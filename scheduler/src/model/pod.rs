@@ -26,25 +26,21 @@ use super::{
     resized::{self, ContainerStatus, Texts},
 };
 
-/// A pod.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(from = "Raw")]
 pub struct Pod {
-    /// What all objects have.
     pub metadata: Meta,
-    /// What was asked for.
     pub spec: PodSpec,
-    /// What is.
     pub status: PodStatus,
-    /// Names of its claims of devices; none of one that is not made yet.
+    /// Names of the pod's ResourceClaims; `None` for a claim that has not been created yet.
     pub device_claims: Vec<Option<String>>,
-    /// What its containers ask for of resources that vendors have named.
+    /// The containers' extended resource requests.
     pub extended: Vec<ExtendedRequest>,
-    /// Pods of one shape fit and score alike everywhere.
+    /// Pods with the same shape get the same filter results and scores on every node.
     pub shape: Shape,
 }
 
-/// A digest of all that scheduling depends on.
+/// A hash of all pod fields that affect scheduling.
 pub type Shape = u128;
 
 #[derive(Deserialize)]
@@ -59,106 +55,92 @@ struct Raw {
 /// A port on the node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HostPort {
-    /// Protocol.
     pub protocol: String,
     /// Address; `0.0.0.0` for all.
     pub address: String,
-    /// Number.
     pub number: u64,
 }
 
 impl HostPort {
-    /// Stands for all addresses of a node.
+    /// The wildcard address.
     pub const ALL: &str = "0.0.0.0";
 }
 
-/// A disk that a pod names itself.
+/// An in-tree disk volume declared inline in the pod spec.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Disk {
-    /// What it is, such as `gcePersistentDisk/pd`.
+    /// Volume type and disk identifier, such as `gcePersistentDisk/pd`.
     pub name: String,
-    /// Where it is found; nowhere in particular for most.
+    /// Ceph monitors of an RBD volume; empty for other types.
     pub monitors: Vec<String>,
-    /// Whether it is only read.
     pub read_only: bool,
-    /// Whether even readers exclude each other.
+    /// Whether even read-only mounts conflict with each other.
     pub exclusive: bool,
 }
 
-/// What was asked for, parsed and added up once.
+/// The pod spec, parsed once, with requests summed.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct PodSpec {
-    /// Node.
+    /// Empty until the pod is bound.
     pub node_name: String,
-    /// Who schedules it.
     pub scheduler_name: String,
-    /// The higher, the sooner.
+    /// Higher values are scheduled first.
     pub priority: i64,
-    /// Whether it makes others go.
+    /// Whether `preemptionPolicy` is `Never`.
     pub never_preempts: bool,
-    /// Whether something holds it back.
+    /// Whether the pod has scheduling gates.
     pub gated: bool,
-    /// What its node must be.
+    /// The node selector and required node affinity.
     pub node_affinity: RequiredNodeAffinity,
-    /// What its node had better be, with weights.
+    /// Preferred node affinity terms, with their weights.
     pub preferred_nodes: Vec<(i64, NodeSelectorTerm)>,
-    /// Affinity to pods.
     pub pod_affinity: PodAffinity,
-    /// Aversion to pods.
     pub pod_anti_affinity: PodAffinity,
-    /// How it is spread.
+    /// Topology spread constraints.
     pub spread: Vec<SpreadConstraint>,
-    /// Tolerations.
     pub tolerations: Vec<Toleration>,
-    /// What it asks for.
+    /// Effective resource requests of the whole pod.
     pub requests: Requests,
-    /// CPU and memory that it counts as in scores, where containers without requests count for something.
+    /// CPU and memory requests for scoring, with non-zero defaults for containers without requests.
     pub score_requests: (i64, i64),
-    /// Ports on the node.
     pub host_ports: Vec<HostPort>,
     /// Images of its containers and volumes.
     pub images: Vec<String>,
     /// Number of its containers, init containers included.
     pub containers: usize,
-    /// Names of its claims.
+    /// Names of the pod's PVCs.
     pub claims: Vec<String>,
-    /// Those among them that are made for it.
+    /// The subset of `claims` that belongs to generic ephemeral volumes.
     pub own_claims: BTreeSet<String>,
-    /// Disks.
     pub disks: Vec<Disk>,
     /// Names of its `hostPath` and disk-backed `emptyDir` volumes, whose data is lost if the pod moves.
     pub local_volumes: Vec<String>,
-    /// What its node must be able to do that not every node can.
+    /// Features that the node must declare.
     pub features: Vec<&'static str>,
 }
 
-/// What a pod is.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct PodStatus {
-    /// Phase.
     pub phase: String,
-    /// Conditions.
     #[serde(deserialize_with = "super::list")]
     pub conditions: Vec<Condition>,
-    /// Node that was made room on.
+    /// The node nominated by preemption.
     pub nominated_node_name: String,
-    /// When it began.
     pub start_time: Option<Timestamp>,
-    /// Containers, for what the node has given them.
+    /// Used for the resources that the node has allocated to the containers.
     #[serde(deserialize_with = "super::list")]
     container_statuses: Vec<ContainerStatus>,
-    /// The same of init containers.
     #[serde(deserialize_with = "super::list")]
     init_container_statuses: Vec<ContainerStatus>,
-    /// What the node has given the pod as a whole.
+    /// Pod-level resources that the node has allocated.
     allocated_resources: Option<Texts>,
-    /// Claims of devices that were made for it.
+    /// ResourceClaims generated for the pod from templates.
     #[serde(deserialize_with = "super::list")]
     resource_claim_statuses: Vec<MadeClaim>,
 }
 
-/// A claim that was made for a pod; of some templates none comes.
+/// A ResourceClaim generated from a template. `resource_claim_name` is `None` if no claim was needed.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct MadeClaim {
@@ -166,19 +148,14 @@ struct MadeClaim {
     resource_claim_name: Option<String>,
 }
 
-/// A condition.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Condition {
-    /// Type.
     pub r#type: String,
     /// `True`, `False` or `Unknown`.
     pub status: String,
-    /// Reason.
     pub reason: String,
-    /// For a person.
     pub message: String,
-    /// Since when.
     pub last_transition_time: Option<String>,
 }
 
@@ -206,12 +183,12 @@ fn device_claims(spec: &Value, made: &[MadeClaim]) -> Vec<Option<String>> {
             None => Some(None),
         },
     };
-    // One may bear several names.
+    // A pod may reference the same claim under several names.
     let mut known = HashSet::new();
     claims.filter_map(name).filter(|claim| claim.is_none() || known.insert(claim.clone())).collect()
 }
 
-/// Two hashes with keys of this process: nobody can make two shapes meet on purpose, and chance will not.
+/// Two hashers with random per-process keys, so that shape collisions cannot be crafted and accidental ones are negligible.
 static KEYS: LazyLock<(RandomState, RandomState)> = LazyLock::new(Default::default);
 
 fn shape(metadata: &Meta, spec: &Value, device_claims: &[Option<String>], extended: &[ExtendedRequest]) -> Shape {
@@ -219,14 +196,14 @@ fn shape(metadata: &Meta, spec: &Value, device_claims: &[Option<String>], extend
     let fields = ["affinity", "nodeSelector", "tolerations", "topologySpreadConstraints", "overhead", "resources", "priority"];
     let fields = fields.map(|field| &spec[field]);
     let containers = ["containers", "initContainers"].map(|name| list(name).map(relevant_parts).collect::<Vec<_>>());
-    // Names of volumes for tokens differ from pod to pod and mean nothing here.
+    // Token volume names differ from pod to pod and do not affect scheduling.
     let volumes: Vec<&Value> = list("volumes").filter(|volume| is_relevant(volume)).collect();
     let controller = metadata.controller().map(|owner| owner.uid.as_str());
-    // Claims that are made for one pod carry its name.
+    // PVCs of ephemeral volumes are named after the pod.
     let name = volumes.iter().any(|volume| volume.get("ephemeral").is_some()).then_some(&metadata.name);
-    // Whether a claim of devices is kept for it already is another question for each pod.
+    // ResourceClaims are reserved per pod, so pods with claims cannot share results.
     let user = (!device_claims.is_empty()).then_some(&metadata.uid);
-    // A claim for extended resources says which container uses what.
+    // The claim for extended resources maps requests to container names.
     let users: Vec<&String> = extended.iter().map(|request| &request.container).collect();
     let all = (&metadata.namespace, &metadata.labels, controller, name, fields, containers, volumes, device_claims, user, users);
     let text = serde_json::to_vec(&all).unwrap_or_default();
@@ -245,7 +222,7 @@ fn is_relevant(volume: &Value) -> bool {
     !harmless.iter().any(|kind| volume.get(*kind).is_some())
 }
 
-/// What a container without requests counts as: a tenth of a CPU, 200 MB.
+/// Requests assumed in scoring for a container without any: 100m CPU and 200 MiB.
 static SCORE_DEFAULTS: LazyLock<Amounts> = LazyLock::new(|| {
     let quantity = kontiki_api::quantity::Quantity::from_milli(100);
     let memory = kontiki_api::quantity::Quantity::from_whole(200 << 20);
@@ -292,12 +269,12 @@ fn host_port(port: &Value) -> Option<HostPort> {
     Some(HostPort { protocol: port["protocol"].as_str().unwrap_or("TCP").to_owned(), address, number })
 }
 
-/// The claim that a volume names.
+/// The name of the PVC that a volume references.
 fn claim(volume: &Value) -> Option<String> {
     volume.pointer("/persistentVolumeClaim/claimName")?.as_str().map(str::to_owned)
 }
 
-/// The claim that is made for a volume of this pod alone.
+/// The name of the PVC generated for an ephemeral volume.
 fn own_claim(volume: &Value, pod: &str) -> Option<String> {
     volume.get("ephemeral")?;
     Some(format!("{pod}-{}", volume["name"].as_str()?))
@@ -324,12 +301,12 @@ fn disk(volume: &Value) -> Option<Disk> {
 }
 
 impl Pod {
-    /// Name of the scheduler that it asks for.
+    /// The pod's scheduler name; `default-scheduler` if unset.
     pub fn scheduler(&self) -> &str {
         if self.spec.scheduler_name.is_empty() { "default-scheduler" } else { &self.spec.scheduler_name }
     }
 
-    /// Whether it waits for one of these schedulers.
+    /// Whether the pod is waiting to be scheduled by one of `schedulers`.
     pub fn waits_for(&self, schedulers: &[String]) -> bool {
         schedulers.iter().any(|own| own == self.scheduler())
             && self.spec.node_name.is_empty()
@@ -337,12 +314,12 @@ impl Pod {
             && !self.has_ended()
     }
 
-    /// Whether it takes nothing of its node any more.
+    /// Whether the pod is in a terminal phase and so uses no node resources.
     pub fn has_ended(&self) -> bool {
         matches!(self.status.phase.as_str(), "Succeeded" | "Failed")
     }
 
-    /// Whether it has something to say about other pods.
+    /// Whether the pod has inter-pod affinity or anti-affinity terms.
     pub fn has_pod_affinity(&self) -> bool {
         !self.spec.pod_affinity.is_empty() || !self.spec.pod_anti_affinity.is_empty()
     }
@@ -352,12 +329,11 @@ impl Pod {
         self.spec.node_affinity.matches(&node.metadata.name, &node.metadata.labels)
     }
 
-    /// The first taint that keeps it from a node.
+    /// The node's first `NoSchedule` or `NoExecute` taint that the pod does not tolerate.
     pub fn untolerated<'a>(&self, node: &'a Node) -> Option<&'a Taint> {
         untolerated(&node.spec.taints, &self.spec.tolerations, &[NO_SCHEDULE, NO_EXECUTE])
     }
 
-    /// Whether it tolerates a taint.
     pub fn tolerates(&self, taint: &Taint) -> bool {
         self.spec.tolerations.iter().any(|toleration| toleration.tolerates(taint))
     }
@@ -367,7 +343,7 @@ impl Pod {
         self.status.conditions.iter().find(|condition| condition.r#type == kind)
     }
 
-    /// Since when it runs; one that its node has not taken yet begins last.
+    /// The start time. A pod that its node has not started yet sorts last.
     pub fn started(&self) -> Timestamp {
         self.status.start_time.unwrap_or(Timestamp::MAX)
     }

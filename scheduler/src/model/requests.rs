@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 use kontiki_api::kinds::pod::resources::Amounts;
 
-/// Amounts of the resources that nearly every pod asks for, and of others by name.
+/// Resource amounts, with dedicated fields for the common resources and a map for the rest.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Requests {
     /// Thousandths of a CPU.
     pub milli_cpu: i64,
     /// Bytes of memory.
     pub memory: i64,
-    /// Bytes of the node's own disk.
+    /// Bytes of local ephemeral storage.
     pub ephemeral_storage: i64,
     /// Extended resources, huge pages.
     pub others: BTreeMap<String, i64>,
@@ -42,7 +42,7 @@ impl Requests {
         self.others.get(name).copied().unwrap_or(0)
     }
 
-    /// Whether they are more than others of any resource.
+    /// Whether any amount is greater than the corresponding one in `other`.
     pub fn exceed(&self, other: &Self) -> bool {
         self.milli_cpu > other.milli_cpu
             || self.memory > other.memory
@@ -50,7 +50,7 @@ impl Requests {
             || self.others.iter().any(|(name, amount)| *amount > other.other(name))
     }
 
-    /// Adds. A pod that names its node may ask for any amount: sums end at the most that can be said.
+    /// Adds `other`. Saturates, because a pod that sets `nodeName` bypasses scheduling and may request any amount.
     pub fn add(&mut self, other: &Self) {
         self.milli_cpu = self.milli_cpu.saturating_add(other.milli_cpu);
         self.memory = self.memory.saturating_add(other.memory);

@@ -8,17 +8,17 @@ use kontiki_api::{kinds::pod::resources::Amounts, quantity::Quantity};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-/// Amounts by resource, as they are written.
+/// Unparsed quantities by resource name.
 pub type Texts = BTreeMap<String, String>;
 
-/// What a node says of a container's resources.
+/// A container's resources as reported by the node.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ContainerStatus {
     name: String,
-    /// What it was given.
+    /// Requests that the node has admitted.
     allocated_resources: Option<Texts>,
-    /// What it has.
+    /// Resources applied to the running container.
     resources: Option<Actual>,
 }
 
@@ -33,7 +33,7 @@ fn read(text: &str) -> Quantity {
 }
 
 impl ContainerStatus {
-    /// The more of what it was given and has; `None` where the node has said neither.
+    /// The per-resource maximum of allocated and actual requests; `None` if the node has reported neither.
     fn taken(&self) -> Option<Amounts> {
         if self.allocated_resources.is_none() && self.resources.is_none() {
             return None;
@@ -48,11 +48,10 @@ impl ContainerStatus {
     }
 }
 
-/// Makes a pod's requests those that count on its node: the most of what is asked for, was given and is there. What the node can
-/// never give (`is_infeasible`) does not count: one such wish would keep everybody else from the node. `whole` is what the pod was
-/// given for all of its containers.
+/// Sets the requests in `spec` to the maximum of the desired, allocated and actual values. The desired value of an infeasible
+/// resize (`is_infeasible`) is ignored, because it would keep all other pods off the node. `whole` is the pod-level allocation.
 pub fn settle(spec: &mut Value, whole: Option<Texts>, containers: &[ContainerStatus], is_infeasible: bool) {
-    // That includes the overhead, which counts by itself.
+    // The pod-level allocation includes the overhead, which is counted separately.
     let overhead = |name: &str| spec["overhead"][name].as_str().map(read).unwrap_or_default();
     let whole = whole.map(|whole| whole.iter().map(|(name, text)| (name.clone(), read(text) - overhead(name))).collect());
     count(spec, whole.as_ref(), is_infeasible);
@@ -64,7 +63,7 @@ pub fn settle(spec: &mut Value, whole: Option<Texts>, containers: &[ContainerSta
     }
 }
 
-/// Settles the requests that a pod or container names itself.
+/// Applies the rule of `settle` to the explicit requests of one pod or container.
 fn count(asking: &mut Value, taken: Option<&Amounts>, is_infeasible: bool) {
     let Some(taken) = taken else { return };
     for (name, asked) in asking.pointer_mut("/resources/requests").and_then(Value::as_object_mut).into_iter().flatten() {
@@ -81,7 +80,7 @@ mod tests {
     use super::*;
     use crate::model::Pod;
 
-    /// Thousandths of a CPU that a pod counts for which asks for so much, was given and has so much.
+    /// The effective CPU request, in millicores, of a pod with the given desired, allocated and actual values.
     fn counted(asked: &str, given: &str, has: &str, reason: &str, kind: &str) -> i64 {
         let container = json!({"name": "c", "restartPolicy": "Always", "resources": {"requests": {"cpu": asked}}});
         let status = json!({"name": "c", "allocatedResources": {"cpu": given}, "resources": {"requests": {"cpu": has}}});
@@ -94,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_that_is_resized_counts_with_the_most_that_it_may_take() {
+    fn resizing_pod_counts_max_of_desired_allocated_and_actual_requests() {
         for kind in ["containers", "initContainers"] {
             assert_eq!(counted("1", "2", "1", "", kind), 2000, "it has yet to shrink");
             assert_eq!(counted("1", "1", "3", "", kind), 3000, "it has not given back what it has");
@@ -104,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_pod_has_as_a_whole_counts_once_with_its_overhead() {
+    fn pod_level_allocation_counts_overhead_once() {
         let counted = |asked: &str, reason: &str| {
             let pod = json!({
                 "metadata": {"name": "p"},

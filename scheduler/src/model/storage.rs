@@ -10,34 +10,31 @@ use serde_json::Value;
 
 use super::{Labels, Meta};
 
-/// Says that a claim and its volume know each other.
+/// Annotation that marks a PVC as fully bound to its volume.
 const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
-/// Names the node that a volume is to be made for.
+/// Annotation that names the node to provision a volume for.
 pub const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
-/// The field `storageClassName` as it was once written.
+/// Legacy annotation for `storageClassName`.
 const CLASS: &str = "volume.beta.kubernetes.io/storage-class";
 
-/// A claim.
+/// A PersistentVolumeClaim.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(from = "Value")]
 pub struct Claim {
-    /// What all objects have.
     pub metadata: Meta,
-    /// Volume that it has; empty while it has none.
+    /// Empty while the claim is unbound.
     pub volume_name: String,
-    /// Class; empty for none.
+    /// StorageClass name; empty for none.
     pub class: String,
-    /// Access modes.
     pub access_modes: Vec<String>,
-    /// Bytes.
+    /// Requested size in bytes.
     pub size: i64,
-    /// Which volumes may be taken.
+    /// Selects the PVs that the claim may bind to.
     pub selector: LabelSelector,
     /// `Block` or `Filesystem`.
     pub mode: String,
-    /// Class of attributes; empty for none.
+    /// VolumeAttributesClass name; empty for none.
     pub attributes: String,
-    /// Phase.
     pub phase: String,
 }
 
@@ -89,49 +86,45 @@ impl Claim {
         (self.metadata.namespace.clone(), self.metadata.name.clone())
     }
 
-    /// Whether it has its volume for good.
+    /// Whether binding has completed.
     pub fn is_bound(&self) -> bool {
         !self.volume_name.is_empty() && self.metadata.annotations.contains_key(BIND_COMPLETED)
     }
 
-    /// The node that its volume is made for, if it has one.
+    /// The node selected for provisioning, if any.
     pub fn selected_node(&self) -> Option<&str> {
         self.metadata.annotations.get(SELECTED_NODE).map(String::as_str)
     }
 
-    /// Whether one pod alone may use it.
+    /// Whether the claim has the `ReadWriteOncePod` access mode.
     pub fn is_for_one_pod(&self) -> bool {
         self.access_modes.iter().any(|mode| mode == "ReadWriteOncePod")
     }
 }
 
-/// A volume.
+/// A PersistentVolume.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(from = "Value")]
 pub struct Volume {
-    /// What all objects have.
     pub metadata: Meta,
-    /// Nodes that reach it.
+    /// The nodes that can access the volume; `None` means all.
     pub node_affinity: Option<NodeSelector>,
     /// Set if a node stores its data.
     pub on_node: Option<NodeVolume>,
-    /// Class; empty for none.
+    /// StorageClass name; empty for none.
     pub class: String,
-    /// Access modes.
     pub access_modes: Vec<String>,
-    /// Bytes.
+    /// Capacity in bytes.
     pub size: i64,
     /// `Block` or `Filesystem`.
     pub mode: String,
-    /// Class of attributes; empty for none.
+    /// VolumeAttributesClass name; empty for none.
     pub attributes: String,
-    /// Whose it is: namespace, name, UID.
+    /// The `claimRef`: namespace, name and UID.
     pub claim: Option<(String, String, String)>,
-    /// Phase.
     pub phase: String,
-    /// CSI driver and the volume's handle there.
+    /// CSI driver name and volume handle.
     pub csi: Option<(String, String)>,
-    /// Version that it was seen at.
     pub resource_version: String,
 }
 
@@ -158,12 +151,12 @@ impl From<Value> for Volume {
 }
 
 impl Volume {
-    /// Whether a node reaches it.
+    /// Whether a node satisfies the volume's node affinity.
     pub fn is_reached_from(&self, name: &str, labels: &Labels) -> bool {
         self.node_affinity.as_ref().is_none_or(|selector| selector.matches(name, labels))
     }
 
-    /// Whether it is this claim's.
+    /// Whether the volume's `claimRef` refers to `claim`.
     pub fn belongs_to(&self, claim: &Claim) -> bool {
         self.claim.as_ref().is_some_and(|(namespace, name, uid)| {
             *namespace == claim.metadata.namespace
@@ -173,47 +166,42 @@ impl Volume {
     }
 }
 
-/// A class of volumes.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct StorageClass {
-    /// What all objects have.
     pub metadata: Meta,
-    /// Who makes its volumes.
     pub provisioner: String,
     /// `Immediate` or `WaitForFirstConsumer`.
     pub volume_binding_mode: String,
-    /// Where its volumes may be made; everywhere where empty.
+    /// Topologies in which volumes may be provisioned; empty means any.
     #[serde(deserialize_with = "super::list")]
     pub allowed_topologies: Vec<TopologyTerm>,
 }
 
-/// Values that labels of a node must have.
+/// Requirements on a node's labels.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct TopologyTerm {
-    /// All must hold.
+    /// All must match.
     #[serde(deserialize_with = "super::list")]
     pub match_label_expressions: Vec<TopologyRequirement>,
 }
 
-/// Values that one label must have.
+/// The allowed values of one label.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct TopologyRequirement {
-    /// Label.
     pub key: String,
-    /// Values.
     pub values: Vec<String>,
 }
 
 impl StorageClass {
-    /// Whether claims wait for a pod.
+    /// Whether binding is delayed until a pod uses the claim.
     pub fn waits(&self) -> bool {
         self.volume_binding_mode == "WaitForFirstConsumer"
     }
 
-    /// Whether volumes can be made for a node with these labels.
+    /// Whether volumes may be provisioned for a node with these labels.
     pub fn allows(&self, labels: &Labels) -> bool {
         let holds = |one: &TopologyRequirement| labels.get(&one.key).is_some_and(|value| one.values.contains(value));
         self.allowed_topologies.is_empty()
@@ -221,13 +209,12 @@ impl StorageClass {
     }
 }
 
-/// What a node's CSI drivers can take.
+/// The volume limits of a node's CSI drivers.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(from = "Value")]
 pub struct CsiNode {
-    /// What all objects have.
     pub metadata: Meta,
-    /// Volumes by driver.
+    /// Maximum number of volumes, by driver name.
     pub limits: BTreeMap<String, i64>,
 }
 
@@ -239,15 +226,13 @@ impl From<Value> for CsiNode {
     }
 }
 
-/// A volume that a CSI driver brings to a node, or has yet to take from it.
+/// A VolumeAttachment: a CSI volume that is being attached to a node or has not been detached yet.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(from = "Value")]
 pub struct Attachment {
-    /// The driver.
     pub driver: String,
-    /// The node.
     pub node: String,
-    /// The volume; empty where it is a pod's own.
+    /// PV name; empty for an inline volume.
     pub volume: String,
 }
 
@@ -259,11 +244,11 @@ impl From<Value> for Attachment {
     }
 }
 
-/// What of a CSI driver matters to where volumes are made.
+/// The CSIDriver fields that affect where volumes are provisioned.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(from = "Value")]
 pub struct CsiDriver {
-    /// Whether it tells how much room it has, and wants to be asked for no more.
+    /// `spec.storageCapacity`: whether the driver publishes its capacity and the scheduler must respect it.
     pub tells_capacity: bool,
 }
 
@@ -273,17 +258,16 @@ impl From<Value> for CsiDriver {
     }
 }
 
-/// Room that a driver has for volumes of one class in one part of the cluster.
+/// A CSIStorageCapacity: a driver's capacity for one StorageClass in one topology segment.
 ///
 /// <https://kubernetes.io/docs/concepts/storage/storage-capacity/>
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(from = "Value")]
 pub struct StorageCapacity {
-    /// Class.
     class: String,
-    /// Nodes that reach it; none where nothing is said.
+    /// The nodes that can access the storage; `None` matches no node.
     topology: Option<LabelSelector>,
-    /// Bytes that the largest volume may have.
+    /// Maximum volume size in bytes.
     largest: i64,
 }
 
@@ -299,7 +283,7 @@ impl From<Value> for StorageCapacity {
 }
 
 impl StorageCapacity {
-    /// Whether a volume of this class and size can be made for a node with these labels.
+    /// Whether a volume of this class and size can be provisioned for a node with these labels.
     pub fn has_room(&self, class: &str, bytes: i64, labels: &Labels) -> bool {
         self.class == class && self.largest >= bytes && self.topology.as_ref().is_some_and(|topology| topology.matches(labels))
     }

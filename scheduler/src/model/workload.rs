@@ -8,21 +8,18 @@ use serde_json::Value;
 
 use super::{Meta, pod::Pod};
 
-/// A namespace.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct Namespace {
-    /// What all objects have.
     pub metadata: Meta,
 }
 
-/// A Service, ReplicaSet, ReplicationController or StatefulSet: something with a selector of pods.
+/// An object with a pod selector: a Service, ReplicaSet, ReplicationController or StatefulSet.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(from = "Value")]
 pub struct Workload {
-    /// What all objects have.
     pub metadata: Meta,
-    /// Its pods; `None` selects none.
+    /// `None` selects no pods.
     pub selector: Option<LabelSelector>,
 }
 
@@ -45,13 +42,12 @@ impl From<Value> for Workload {
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(from = "Value")]
 pub struct DisruptionBudget {
-    /// What all objects have.
     pub metadata: Meta,
-    /// Its pods; `None` selects none.
+    /// `None` selects no pods.
     pub selector: Option<LabelSelector>,
-    /// Pods that may go now.
+    /// Number of disruptions currently allowed.
     pub allowed: i64,
-    /// Pods that are going already.
+    /// Pods that are already being evicted, by name.
     pub disrupted: BTreeMap<String, Value>,
 }
 
@@ -68,7 +64,7 @@ impl From<Value> for DisruptionBudget {
 }
 
 impl DisruptionBudget {
-    /// Whether it protects a pod.
+    /// Whether evicting `pod` counts against the budget.
     pub fn protects(&self, pod: &Pod) -> bool {
         self.metadata.namespace == pod.metadata.namespace
             && self.selector.as_ref().is_some_and(|selector| selector.matches(&pod.metadata.labels))

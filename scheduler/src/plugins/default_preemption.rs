@@ -15,38 +15,38 @@ use crate::{
     model::Pod,
 };
 
-/// Name.
+/// Plugin name.
 pub const NAME: &str = "DefaultPreemption";
-/// Nodes on which victims are looked for, at least: that part of them in percent, and that many.
+/// Minimum number of candidate nodes to find: a percentage of the nodes where preemption might help, and an absolute count.
 const CANDIDATES_LEAST: (usize, usize) = (10, 100);
-/// Condition of a pod that has to go.
+/// Condition type of a pod that is about to be evicted.
 const DISRUPTION_TARGET: &str = "DisruptionTarget";
-/// Reason of that condition where it is for another pod.
+/// Reason of the `DisruptionTarget` condition on a preemption victim.
 pub const REASON: &str = "PreemptionByScheduler";
 
-/// Who goes.
+/// The node and victims chosen for preemption.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Preemption {
-    /// The node that gets room.
+    /// The node to nominate.
     pub node: String,
-    /// The pods, the most important first.
+    /// Most important first.
     pub victims: Vec<Arc<Pod>>,
 }
 
-/// What a pod is told that may not make others go.
+/// Message for a pod that is not allowed to preempt.
 const NEVER: &str = "not eligible due to preemptionPolicy=Never.";
 
-/// What came of the search.
+/// Result of the search for victims.
 pub enum Outcome {
-    /// Somebody can go.
+    /// Evicting these victims makes the pod fit.
     Found(Preemption),
-    /// The pod must not make others go, or waits for some already.
+    /// The pod may not preempt, or is already waiting for victims to terminate.
     NotEligible(String),
-    /// It would help nowhere.
+    /// Preemption would not help on any node.
     Nothing(String),
 }
 
-/// Looks for victims. `turn` says where the search begins.
+/// Searches for victims. `turn` is the offset of the first node to try.
 pub fn preempt(
     pod: &Arc<Pod>,
     subject: &PodContext,
@@ -77,7 +77,7 @@ pub fn preempt(
     }
 }
 
-/// What is said of a pod that was refused before any node was asked, and whether room that was made earlier is of no use.
+/// For a pod rejected in PreFilter, returns the preemption message and whether to clear its nominated node.
 pub fn on_no_node(pod: &Pod, cluster: &Cluster) -> (String, bool) {
     if pod.spec.never_preempts {
         return (NEVER.to_owned(), false);
@@ -111,8 +111,8 @@ struct Candidate<'a> {
 }
 
 impl Candidate<'_> {
-    /// The less the better: broken budgets, the highest priority, the sum of priorities, the number of pods; then
-    /// rather those whose most important pod began last.
+    /// Sort key, lower is better: PDB violations, highest victim priority, sum of priorities, number of victims. Ties go to the
+    /// node whose most important victim started last.
     fn cost(&self) -> impl Ord + use<> {
         let highest = self.victims.first().map_or(i64::MIN, |pod| pod.spec.priority);
         // Shifted so that every pod costs something, however low its priority.
@@ -123,7 +123,7 @@ impl Candidate<'_> {
     }
 }
 
-/// A node once every pod has come that room was made for there and that is as important; `None` where there is no such pod.
+/// A copy of the node with its nominated pods of equal or higher priority added; `None` if there are none.
 pub fn crowded(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> Option<NodeInfo> {
     let before = |other: &&Arc<Pod>| other.metadata.uid != pod.metadata.uid && other.spec.priority >= pod.spec.priority;
     let mut others = cluster.nominated(info.name()).iter().filter(before).peekable();
@@ -134,7 +134,7 @@ pub fn crowded(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> Option<NodeInfo
     })
 }
 
-/// Why a node will not do once its pods are those of `changed`.
+/// Runs the filters as if the node had the pods in `changed`, and returns the rejection, if any.
 pub fn refusal(
     subject: &PodContext,
     info: &NodeInfo,
@@ -154,8 +154,8 @@ pub fn refusal(
     global::refusal(subject, changed, &fresh, Some(&sums))
 }
 
-/// The fewest and least important pods that must go from a node, and how many budgets that breaks; or why nobody's
-/// going would help.
+/// Returns a minimal set of the least important pods to evict from a node and the number of PDB violations, or the reasons why
+/// preemption would not help.
 fn victims(
     pod: &Arc<Pod>,
     subject: &PodContext,
@@ -174,7 +174,7 @@ fn victims(
     let together = subject.looks_around() || !global.kept_out.is_empty();
     let global = together.then_some(global);
     let ask = |changed: &NodeInfo| refusal(subject, info, changed, cluster, local, global);
-    // Who is awaited may never come: nobody goes for a pod that could not be there without him.
+    // Nominated pods may never be bound, so the pod must fit both with and without them.
     let fits = |changed: &NodeInfo| crowded(pod, changed, cluster).and_then(|crowded| ask(&crowded)).or_else(|| ask(changed));
     if let Some(refusal) = fits(&changed) {
         return Err(refusal.reasons);
@@ -201,7 +201,7 @@ fn victims(
     }
 }
 
-/// Pods whose going breaks a budget, and the others; in their order.
+/// Splits pods into those whose eviction violates a PDB and the rest, preserving order.
 fn by_budget(pods: Vec<Arc<Pod>>, cluster: &Cluster) -> (Vec<Arc<Pod>>, Vec<Arc<Pod>>) {
     let mut allowed: Vec<i64> = cluster.budgets.values().map(|budget| budget.allowed).collect();
     pods.into_iter().partition(|pod| {

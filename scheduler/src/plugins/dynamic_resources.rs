@@ -12,20 +12,20 @@ use crate::{
     model::devices::ResourceClaim,
 };
 
-/// Name.
+/// Plugin name.
 pub const NAME: &str = "DynamicResources";
-/// How much its score counts.
+/// Default score weight.
 pub const WEIGHT: i64 = 2;
 
-/// Why no node at all will do, if so.
+/// PreFilter: returns a rejection that applies to every node, if any.
 pub fn before_filters(subject: &PodContext) -> Option<Rejection> {
     subject.devices.as_ref().err().map(|reason| Rejection::unresolvable(NAME, reason.clone()))
 }
 
-/// How good the devices are that the claims would get on a node: the better the earlier their alternatives stand.
+/// Filters and scores a node. The score is higher if earlier `firstAvailable` subrequests can be satisfied.
 ///
 /// # Errors
-/// The claims' devices cannot be used there, or there are none for them.
+/// The node cannot access the allocated devices, or the claims cannot be allocated on it.
 pub fn look(subject: &PodContext, info: &NodeInfo) -> Result<i64, Rejection> {
     let Some(wanted) = subject.devices.as_ref().ok().filter(|wanted| !wanted.is_nothing()) else { return Ok(0) };
     plan(wanted, &info.node).map(|plan| plan.rank).map_err(|failure| match failure {
@@ -34,8 +34,8 @@ pub fn look(subject: &PodContext, info: &NodeInfo) -> Result<i64, Rejection> {
     })
 }
 
-/// The name of a claim whose devices keep the pod from nodes that would do otherwise, and that nobody else uses: without them
-/// it may get others.
+/// Finds a claim that no other pod uses and whose allocation excludes otherwise feasible nodes. Deallocating it lets the pod get
+/// other devices.
 pub fn useless<'a>(subject: &PodContext, mut refused: impl Iterator<Item = (&'a NodeInfo, &'a Rejection)>) -> Option<String> {
     let wanted = subject.devices.as_ref().ok().filter(|wanted| !wanted.allocated.is_empty())?;
     let uid = subject.pod.metadata.uid.as_str();
@@ -47,7 +47,7 @@ pub fn useless<'a>(subject: &PodContext, mut refused: impl Iterator<Item = (&'a 
     })
 }
 
-/// What is to be written before the pod can run on the node.
+/// The ResourceClaim writes needed before the pod can run on the node.
 pub fn prepare(subject: &PodContext, info: &NodeInfo) -> Plan {
     subject.devices.as_ref().ok().and_then(|wanted| plan(wanted, &info.node).ok()).unwrap_or_default()
 }
@@ -71,7 +71,7 @@ pub(crate) mod tests {
 
     const DRIVER: &str = "gpu.example.com";
 
-    /// Two nodes with devices `0` to `count - 1`, whose attribute `index` says which, and a class of all of them.
+    /// Two nodes with devices `0` to `count - 1`, numbered by their `index` attribute, and a class that selects them all.
     pub fn gpus(count: usize) -> Cluster {
         let mut all = cluster(["a", "b"].map(|name| node(name, json!({}), json!({}))));
         for name in ["a", "b"] {
@@ -92,14 +92,14 @@ pub(crate) mod tests {
         all
     }
 
-    /// Sets a slice.
+    /// Adds or replaces a ResourceSlice.
     pub fn slice(all: &mut Cluster, name: &str, spec: &Value) {
         let slice = json!({"metadata": {"name": name}, "spec": spec});
         all.devices.slices.insert(name.into(), Arc::new(serde_json::from_value::<ResourceSlice>(slice).unwrap()));
         all.touch();
     }
 
-    /// Sets a claim.
+    /// Adds or replaces a ResourceClaim.
     pub fn claim(all: &mut Cluster, name: &str, devices: &Value, status: &Value) {
         let claim =
             json!({"metadata": {"name": name, "namespace": "n", "uid": name}, "spec": {"devices": devices}, "status": status});
@@ -108,7 +108,7 @@ pub(crate) mod tests {
         all.touch();
     }
 
-    /// So many devices that an expression is true of; of any kind where it is empty.
+    /// A request for `count` devices that match a CEL expression. An empty expression matches any device.
     pub fn wish(count: i64, expression: &str) -> Value {
         let selectors = if expression.is_empty() { json!([]) } else { json!([{"cel": {"expression": expression}}]) };
         json!({"deviceClassName": "gpu", "allocationMode": "ExactCount", "count": count, "selectors": selectors})
@@ -119,7 +119,7 @@ pub(crate) mod tests {
         json!({"requests": [{"name": "r", "exactly": wish(count, expression)}]})
     }
 
-    /// The node of a pod with these claims, or the message.
+    /// Schedules a pod with these claims. Returns the node and plan, or the failure message.
     pub fn decide(all: &Cluster, claims: &[&str]) -> Result<(String, Plan), String> {
         let claims: Vec<Value> = claims.iter().map(|name| json!({"name": name, "resourceClaimName": name})).collect();
         match Scheduler::default().decide(&pod("p", json!({}), json!({"resourceClaims": claims})), all, &mut |_, _| {}) {
@@ -128,7 +128,7 @@ pub(crate) mod tests {
         }
     }
 
-    /// The node and its devices, claim by claim.
+    /// Formats the chosen node and each claim's devices, or returns the failure message.
     fn outcome(all: &Cluster, claims: &[&str]) -> String {
         match decide(all, claims) {
             Ok((node, plan)) => {
@@ -143,7 +143,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_claim_gets_devices_that_nobody_has() {
+    fn claim_is_allocated_only_free_devices() {
         let mut all = gpus(2);
         claim(&mut all, "c", &one(2, ""), &json!({}));
         let (node, plan) = decide(&all, &["c"]).unwrap();
@@ -169,7 +169,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_must_be_alike_is_and_choices_are_taken_back() {
+    fn attribute_constraints_are_satisfied_by_backtracking() {
         let mut all = gpus(4);
         let constraint = |kind: &str| json!({kind: format!("{DRIVER}/root")});
         let requests = json!([
@@ -183,7 +183,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_first_alternative_that_can_be_had_counts() {
+    fn first_satisfiable_subrequest_is_allocated() {
         let mut all = gpus(2);
         let mut many = wish(3, "");
         many["name"] = json!("many");
@@ -206,7 +206,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn whoever_wants_all_devices_gets_all_or_none() {
+    fn allocation_mode_all_allocates_every_device_or_fails() {
         let mut all = gpus(2);
         let mut wish = wish(1, "");
         wish["allocationMode"] = json!("All");
@@ -228,7 +228,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_a_class_says_is_said_once() {
+    fn class_config_appears_once_in_allocation() {
         let mut all = gpus(2);
         let mut second = wish(1, "");
         second["tolerations"] = json!([{"key": "k", "operator": "Exists", "tolerationSeconds": 5}]);
@@ -242,7 +242,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn devices_that_share_a_counter_are_not_had_together() {
+    fn allocation_does_not_exceed_shared_counters() {
         let mut all = gpus(0);
         let part = |name: &str, amount: &str| json!({"name": name, "consumesCounters": [{"counterSet": "s", "counters": {"memory": {"value": amount}}}]});
         let pool = json!({"name": "a", "generation": 2, "resourceSliceCount": 1});
@@ -258,7 +258,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn claims_share_a_device_as_far_as_its_capacity_lasts() {
+    fn claims_share_a_device_up_to_its_capacity() {
         let mut all = gpus(0);
         let capacity = json!({"memory": {"value": "10Gi", "requestPolicy": {"default": "1Gi", "validRange": {"min": "1Gi", "step": "2Gi"}}}});
         let takes = json!([{"counterSet": "s", "counters": {"slots": {"value": "1"}}}]);
@@ -286,7 +286,7 @@ pub(crate) mod tests {
         assert_eq!(outcome(&all, &["d"]), "a s", "the usual amount");
     }
 
-    /// The node and the devices that stand for resources, or the message.
+    /// Schedules a pod with extended resource requests. Returns the node and the backing devices, or the failure message.
     fn asking(all: &Cluster, requests: Value, node: &str) -> String {
         let pod = pod("p", requests, json!({"nodeSelector": {"kubernetes.io/hostname": node}}));
         match Scheduler::default().decide(&pod, all, &mut |_, _| {}) {
@@ -299,7 +299,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn devices_stand_for_a_resource_that_no_plugin_brings() {
+    fn dra_devices_back_extended_resource_without_device_plugin() {
         const CLASS: &str = "deviceclass.resource.kubernetes.io/gpu";
         let mut all = gpus(2);
         all.set_node(node("a", json!({"x.com/gpu": "1"}), json!({})));
@@ -325,7 +325,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_made_claim_has_its_devices_until_it_is_gone() {
+    fn extended_resource_claim_holds_devices_until_deleted() {
         let mut all = gpus(1);
         let free = |all: &Cluster| asking(all, json!({"x.com/gpu": "1"}), "a") == "a 0";
         let asking = pod("q", json!({"x.com/gpu": "1"}), json!({"nodeSelector": {"kubernetes.io/hostname": "a"}}));
@@ -350,7 +350,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_pod_waits_for_claims_and_a_mistake_stops_it_everywhere() {
+    fn missing_claim_or_cel_error_rejects_pod_on_all_nodes() {
         let mut all = gpus(1);
         assert_eq!(
             outcome(&all, &["c"]),
@@ -368,7 +368,7 @@ pub(crate) mod tests {
         assert!(outcome(&all, &["c"]).ends_with(" 0"), "a device that nobody tries may be as it likes");
     }
 
-    /// On node `a` one device that anybody may have, and as often as he likes.
+    /// A cluster in which node `a` has one device that allows unlimited allocations.
     fn shared() -> Cluster {
         let mut all = gpus(0);
         let devices = json!([{"name": "s", "allowMultipleAllocations": true}]);
@@ -378,7 +378,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_claim_has_room_for_a_few_devices() {
+    fn claim_is_limited_to_32_devices() {
         let mut all = shared();
         claim(&mut all, "c", &one(32, ""), &json!({}));
         assert_eq!(outcome(&all, &["c"]), format!("a {}", ["s"; 32].join("+")));
@@ -390,7 +390,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_pod_may_name_thousands_of_claims() {
+    fn pod_with_thousands_of_claims_is_handled() {
         let mut all = shared();
         let names: Vec<String> = (0..5_000).map(|number| format!("c{number}")).collect();
         names.iter().for_each(|name| claim(&mut all, name, &one(1, ""), &json!({})));
@@ -400,7 +400,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn selectors_cost_a_pod_its_turn_before_they_cost_others_theirs() {
+    fn expensive_selectors_time_out_allocation() {
         let mut all = gpus(10);
         let costly = "[1, 2, 3, 4, 5, 6, 7, 8, 9].all(a, [1, 2, 3, 4, 5, 6, 7, 8, 9].all(b, \
                       [1, 2, 3, 4, 5, 6, 7, 8, 9].all(c, [1, 2, 3, 4, 5, 6, 7, 8, 9].all(d, a + b + c + d > 0))))";
@@ -413,7 +413,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_search_that_takes_too_long_ends_on_all_nodes() {
+    fn allocation_timeout_aborts_search_on_all_nodes() {
         let mut all = gpus(20);
         let mut requests: Vec<Value> =
             (0..10).map(|number| json!({"name": format!("r{number}"), "exactly": wish(1, "")})).collect();
@@ -424,7 +424,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn devices_that_keep_a_pod_from_running_are_given_back() {
+    fn claim_that_blocks_scheduling_is_deallocated_unless_shared() {
         let mut all = gpus(1);
         claim(&mut all, "c", &one(1, ""), &json!({}));
         let allocation = decide(&all, &["c"]).unwrap().1.allocate[0].2.clone();

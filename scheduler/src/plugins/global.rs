@@ -9,45 +9,45 @@ use super::{
 };
 use crate::{cluster::NodeInfo, model::HOSTNAME};
 
-/// Nodes and pods of a topology domain.
+/// Node and pod counts of a topology domain.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Domain {
-    /// Nodes that count.
+    /// Number of eligible nodes.
     pub nodes: i64,
-    /// Matching pods on them.
+    /// Number of matching pods on those nodes.
     pub pods: i64,
 }
 
-/// Domains by their value.
+/// Domains by topology label value.
 pub type Domains<'a> = AHashMap<&'a str, Domain>;
 /// Sums by topology key and value.
 pub type Sums<'a> = AHashMap<&'a str, AHashMap<&'a str, i64>>;
 
-/// The sums.
+/// Per-node results for one pod, summed by topology domain.
 #[derive(Clone, Debug, Default)]
 pub struct Global<'a> {
     /// Domains of each hard constraint.
     pub hard: Vec<Domains<'a>>,
-    /// The fewest pods in a domain of each hard constraint.
+    /// The minimum pod count across domains, for each hard constraint.
     pub fewest: Vec<i64>,
     /// Domains of each soft constraint, counting only the nodes that have a matching pod.
     pub soft: Vec<Domains<'a>>,
-    /// Pods that meet the required affinity, by term and domain.
+    /// Number of pods that match the required affinity, by term and domain.
     pub affinity: Vec<AHashMap<&'a str, i64>>,
-    /// Pods that meet it anywhere.
+    /// The total of `affinity` over all terms and domains.
     pub affinity_anywhere: i64,
     /// Pods per required anti-affinity term and domain.
     pub anti: Vec<AHashMap<&'a str, i64>>,
-    /// Pods that keep the pod out of their domains.
+    /// Number of existing pods' required anti-affinity terms that match the incoming pod.
     pub kept_out: Sums<'a>,
-    /// Weights of wishes.
+    /// Summed weights of the matching inter-pod affinity terms, for scoring.
     pub wishes: Sums<'a>,
-    /// Uses of the claims that no other pod may use.
+    /// Number of uses of the pod's `ReadWriteOncePod` claims by existing pods.
     pub exclusive: i64,
 }
 
 impl<'a> Global<'a> {
-    /// Adds up what nodes say.
+    /// Sums the results of all nodes.
     pub fn of(subject: &'a PodContext, nodes: impl Iterator<Item = (&'a NodeInfo, &'a Local)>) -> Self {
         let spec = &subject.pod.spec;
         let mut global = Self {
@@ -62,7 +62,7 @@ impl<'a> Global<'a> {
         global
     }
 
-    /// Adds what one node says, or with `sign` -1 takes it away; [`Global::settle`] must follow.
+    /// Adds one node's results, or subtracts them if `sign` is -1. Call [`Global::settle`] afterwards.
     pub fn add(&mut self, subject: &'a PodContext, info: &'a NodeInfo, local: &'a Local, sign: i64) {
         let labels = &info.node.metadata.labels;
         let value = |key: &str| labels.get(key).map(String::as_str);
@@ -71,8 +71,8 @@ impl<'a> Global<'a> {
         {
             for ((domains, count), constraint) in domains.iter_mut().zip(counts).zip(constraints) {
                 let Some(count) = *count else { continue };
-                // A soft constraint is scored by pods alone, and one about hosts by each host's own count. Most nodes have none
-                // of the pods, and skipping them saves a label lookup for each node in each cycle.
+                // Soft constraints are scored only by pod counts, and hostname constraints use the node's own count. Most nodes
+                // have no matching pods, and skipping them saves a label lookup per node per cycle.
                 if soft && (count == 0 || constraint.topology_key == HOSTNAME) {
                     continue;
                 }
@@ -107,14 +107,13 @@ impl<'a> Global<'a> {
         self.exclusive += sign * local.exclusive;
     }
 
-    /// Makes the sums ready to be asked.
+    /// Recomputes `fewest` after the sums have changed.
     pub fn settle(&mut self, subject: &PodContext) {
         self.fewest = pod_topology_spread::fewest(&self.hard, &subject.hard);
     }
 }
 
-/// Why the pod cannot run on a node: what the first plugin says that refuses it, in the order in which Kubernetes asks them.
-/// Without `global` nothing is looked at but the node.
+/// The first rejection of a node, in kube-scheduler's plugin order. Without `global`, the cluster-wide checks are skipped.
 pub fn refusal(subject: &PodContext, info: &NodeInfo, local: &Local, global: Option<&Global<'_>>) -> Option<Rejection> {
     const AFTER_RESTRICTIONS: [&str; 3] = [node_volume_limits::NAME, volume_binding::NAME, volume_zone::NAME];
     let own = local.refusal.as_ref().filter(|own| !AFTER_RESTRICTIONS.contains(&own.plugin)).cloned();

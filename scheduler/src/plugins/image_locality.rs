@@ -10,18 +10,18 @@ use crate::{
 pub const WEIGHT: i64 = 1;
 
 const MEGABYTE: i64 = 1 << 20;
-/// Images that are smaller together count for nothing.
+/// A total image size below this scores zero.
 const LEAST: i64 = 23 * MEGABYTE;
-/// Bytes of one container's image above which more counts for nothing.
+/// Image bytes per container at which the score reaches its maximum.
 const MOST: i64 = 1000 * MEGABYTE;
 
-/// The name as nodes tell it.
+/// Appends `:latest` to an untagged image name, to match the names that nodes report.
 fn whole_name(name: &str) -> String {
     let tagged = name.rfind(':') > name.rfind('/');
     if tagged { name.to_owned() } else { format!("{name}:latest") }
 }
 
-/// How much of the pod's images is there.
+/// Scores a node by the size of the pod's images on it, each scaled by the fraction of nodes that have the image.
 pub fn score(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> i64 {
     if info.node.status.images.is_empty() {
         return 0;

@@ -12,14 +12,15 @@ use crate::{
     model::{Pod, affinity::PodTerm},
 };
 
-/// Name.
+/// Plugin name.
 pub const NAME: &str = "InterPodAffinity";
 /// Weight of the score.
 pub const WEIGHT: i64 = 2;
-/// What a required affinity of a pod that runs already counts in the score of one that it is about.
+/// Score weight of an existing pod's required affinity term that matches the incoming pod (`hardPodAffinityWeight`).
 const REQUIRED_WEIGHT: i64 = 1;
 
-/// Looks at the pods of a node: those that the pod is about, and those that are about the pod.
+/// Matches the incoming pod's terms against the node's pods and their terms against the incoming pod. Stores the counts in
+/// `local`.
 pub fn look(pod: &Pod, info: &NodeInfo, cluster: &Cluster, local: &mut Local) {
     let (near, away) = (&pod.spec.pod_affinity, &pod.spec.pod_anti_affinity);
     local.anti = vec![0; away.required.len()];
@@ -28,7 +29,7 @@ pub fn look(pod: &Pod, info: &NodeInfo, cluster: &Cluster, local: &mut Local) {
         return;
     }
     let meets = |term: &PodTerm, other: &Pod| term.matches(other, |namespace| cluster.namespace(namespace));
-    // The node is in no domain of a label that it lacks, and one pod may name thousands of such.
+    // Skip topology keys that the node lacks: it is in none of their domains, and a pod may list thousands.
     let add = |sums: &mut Vec<(String, i64)>, key: &str, amount: i64| {
         if info.node.metadata.labels.contains_key(key) {
             add_up(sums, key, amount);
@@ -74,7 +75,7 @@ fn add_up(sums: &mut Vec<(String, i64)>, key: &str, amount: i64) {
     }
 }
 
-/// Refuses nodes whose domains the pod must not enter, or that lack what it must be near to.
+/// Rejects nodes that violate the pod's required affinity or anti-affinity, or an existing pod's required anti-affinity.
 pub fn check(global: &Global<'_>, subject: &PodContext, info: &NodeInfo) -> Option<Rejection> {
     let labels = &info.node.metadata.labels;
     let spec = &subject.pod.spec;
@@ -97,14 +98,14 @@ pub fn check(global: &Global<'_>, subject: &PodContext, info: &NodeInfo) -> Opti
     kept_out.then(|| Rejection::resolvable(NAME, "node(s) didn't satisfy existing pods anti-affinity rules"))
 }
 
-/// The first of a group of pods that want to be together may go anywhere.
+/// Whether this is the first pod of a group with affinity to itself. Such a pod may run on any node that has the topology labels.
 fn is_first(global: &Global<'_>, subject: &PodContext, info: &NodeInfo) -> bool {
     let labels = &info.node.metadata.labels;
     let mut terms = subject.pod.spec.pod_affinity.required.iter();
     global.affinity_anywhere == 0 && subject.meets_itself && terms.all(|term| labels.contains_key(&term.topology_key))
 }
 
-/// Scores of nodes that fit: wishes that their domains meet.
+/// Scores the feasible nodes by the affinity weights of their domains.
 pub fn scores(global: &Global<'_>, fitting: &[(&NodeInfo, &Local)]) -> Option<Vec<i64>> {
     if global.wishes.is_empty() {
         return None;

@@ -12,27 +12,25 @@ use crate::{
     model::{Pod, affinity::SpreadConstraint},
 };
 
-/// The pod that is to be placed, with what its surroundings make of it.
+/// The pod being scheduled, with state precomputed from the cluster.
 #[derive(Clone, Debug)]
 pub struct PodContext {
-    /// The pod.
     pub pod: Arc<Pod>,
-    /// Spread constraints that must hold.
+    /// `DoNotSchedule` spread constraints.
     pub hard: Vec<SpreadConstraint>,
-    /// Those that are wishes.
+    /// `ScheduleAnyway` spread constraints, or the system defaults.
     pub soft: Vec<SpreadConstraint>,
-    /// Whether a node without one of the wishes' labels is left out of all of them.
+    /// Whether a node that lacks any soft constraint's topology label is excluded from all soft constraints.
     pub soft_wants_all: bool,
-    /// Claims that no other pod may use.
+    /// The pod's `ReadWriteOncePod` claims.
     pub exclusive_claims: Vec<String>,
-    /// Whether the pod itself meets all of its required affinity terms.
+    /// Whether the pod matches all of its own required affinity terms.
     pub meets_itself: bool,
-    /// What it wants of devices, or why no node can do.
+    /// The pod's device requests, or the reason why no node can satisfy them.
     pub devices: Result<DeviceRequests, String>,
 }
 
 impl PodContext {
-    /// A pod amid its surroundings.
     pub fn new(pod: Arc<Pod>, cluster: &Cluster) -> Self {
         let (soft, soft_wants_all) = pod_topology_spread::wishes(&pod, cluster);
         let hard = pod.spec.spread.iter().filter(|constraint| !constraint.soft).cloned().collect();
@@ -44,7 +42,7 @@ impl PodContext {
         Self { hard, soft, soft_wants_all, exclusive_claims, meets_itself, devices, pod }
     }
 
-    /// Whether nodes must be looked at together for this pod, even where no pod there speaks of others.
+    /// Whether the pod needs cluster-wide state, even if no existing pod has affinity terms.
     #[must_use]
     pub fn looks_around(&self) -> bool {
         !self.hard.is_empty() || !self.soft.is_empty() || !self.exclusive_claims.is_empty() || self.pod.has_pod_affinity()
@@ -58,42 +56,41 @@ pub struct Scores {
     pub taints: i64,
     /// `NodeAffinity`.
     pub affinity: i64,
-    /// How good the devices are that the pod's claims would get.
+    /// `DynamicResources`.
     pub devices: i64,
-    /// The sum of those that need no normalizing: `NodeResourcesFit`, `NodeResourcesBalancedAllocation`,
-    /// `ImageLocality`, each with its weight.
+    /// The weighted sum of the scores that need no normalization: `NodeResourcesFit`, `NodeResourcesBalancedAllocation` and
+    /// `ImageLocality`.
     pub settled: i64,
 }
 
-/// What one node says.
+/// Filter results, scores and pod counts of one node.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Local {
-    /// Generation of the node that this is true of.
+    /// The node generation that these results were computed for.
     pub generation: u64,
-    /// Why the node by itself will not do.
+    /// The first rejection by the single-node filters.
     pub refusal: Option<Rejection>,
-    /// The same by those plugins that are asked after the ones that look at the whole cluster.
+    /// Rejection by a single-node plugin that is ordered after the cluster-wide ones.
     pub late: Option<Rejection>,
-    /// Scores.
     pub scores: Scores,
-    /// Matching pods per hard constraint; `None` where the node does not count.
+    /// Matching pods per hard constraint; `None` if the node is not eligible.
     pub hard: Vec<Option<i64>>,
-    /// The same per soft constraint.
+    /// Matching pods per soft constraint; `None` if the node is not eligible.
     pub soft: Vec<Option<i64>>,
-    /// Pods that meet all of the pod's required affinity terms.
+    /// Number of pods that match all of the incoming pod's required affinity terms.
     pub affinity: i64,
     /// Pods per required anti-affinity term.
     pub anti: Vec<i64>,
-    /// Pods that keep the pod out of their domains, by topology key.
+    /// Number of existing pods' required anti-affinity terms that match the incoming pod, by topology key.
     pub kept_out: Vec<(String, i64)>,
-    /// Weights of wishes, by topology key.
+    /// Summed weights of the matching inter-pod affinity terms, by topology key.
     pub wishes: Vec<(String, i64)>,
-    /// Uses of the claims that no other pod may use.
+    /// Number of uses of the pod's `ReadWriteOncePod` claims on this node.
     pub exclusive: i64,
 }
 
 impl Local {
-    /// Looks at a node.
+    /// Runs the plugins on one node.
     #[must_use]
     pub fn of(subject: &PodContext, info: &NodeInfo, cluster: &Cluster) -> Self {
         let pod = &*subject.pod;

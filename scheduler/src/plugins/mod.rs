@@ -33,35 +33,35 @@ use crate::{
 /// The highest score of a plugin.
 pub const SCORE_MAX: i64 = 100;
 
-/// Why not, and whether evicting other pods could help.
+/// Why a filter rejected a node, and whether preemption could help.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rejection {
-    /// Who says so.
+    /// Name of the rejecting plugin.
     pub plugin: &'static str,
-    /// The words; one node may have several.
+    /// Failure messages; one node may have several.
     pub reasons: Vec<String>,
-    /// Whether pods of lower priority stand in the way.
+    /// Whether evicting other pods could resolve the rejection.
     pub resolvable: bool,
-    /// Whether no other node is to be asked.
+    /// Whether the rejection aborts the scheduling attempt for all nodes.
     pub everywhere: bool,
 }
 
 impl Rejection {
-    /// One that evictions could lift.
+    /// A rejection that preemption could resolve.
     pub fn resolvable(plugin: &'static str, reason: impl Into<String>) -> Self {
         Self { resolvable: true, ..Self::unresolvable(plugin, reason) }
     }
 
-    /// One that no eviction lifts.
+    /// A rejection that preemption cannot resolve.
     pub fn unresolvable(plugin: &'static str, reason: impl Into<String>) -> Self {
         Self { plugin, reasons: vec![reason.into()], resolvable: false, everywhere: false }
     }
 }
 
-/// A filter.
+/// A single-node filter. Returns `None` if the node passes.
 pub type Filter = fn(&Pod, &NodeInfo, &Cluster) -> Option<Rejection>;
 
-/// The filters of one node, in the order in which they are asked.
+/// The single-node filters, in execution order.
 pub const FILTERS: [Filter; 10] = [
     node_unschedulable::filter,
     node_name::filter,
@@ -75,12 +75,12 @@ pub const FILTERS: [Filter; 10] = [
     volume_zone::filter,
 ];
 
-/// The first refusal of a node's own filters.
+/// Runs the single-node filters and returns the first rejection.
 pub fn filter(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> Option<Rejection> {
     FILTERS.iter().find_map(|filter| filter(pod, info, cluster))
 }
 
-/// Scores from 0 to 100 where the highest raw one is 100; upside down where less is better.
+/// Scales scores to the range 0 to 100, with the highest at 100. `reversed` inverts the result, for scores where lower is better.
 pub fn normalized(scores: &mut [i64], reversed: bool) {
     let highest = scores.iter().copied().max().unwrap_or(0);
     for score in scores {

@@ -4,15 +4,15 @@
 use super::Rejection;
 use crate::model::{Node, Pod};
 
-/// Name.
+/// Plugin name.
 pub const NAME: &str = "NodeDeclaredFeatures";
 
-/// Whether a node can do all that a pod needs.
+/// Whether the node declares every feature that the pod needs.
 pub fn suits(pod: &Pod, node: &Node) -> bool {
     pod.spec.features.iter().all(|name| node.status.declared_features.iter().any(|declared| declared == name))
 }
 
-/// Refuses nodes that lack something.
+/// Rejects nodes that lack a required feature.
 pub fn filter(pod: &Pod, node: &Node) -> Option<Rejection> {
     (!suits(pod, node)).then(|| Rejection::unresolvable(NAME, "node(s) didn't match Pod's required features"))
 }
@@ -25,7 +25,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_must_say_that_it_can() {
+    fn node_must_declare_required_features() {
         let rules = json!([{"action": "RestartAllContainers"}]);
         let pod = |rules| {
             serde_json::from_value(json!({"metadata": {}, "spec": {"containers": [{"restartPolicyRules": rules}]}})).unwrap()

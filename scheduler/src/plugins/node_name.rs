@@ -6,10 +6,10 @@ use crate::{
     model::Pod,
 };
 
-/// Name.
+/// Plugin name.
 pub const NAME: &str = "NodeName";
 
-/// Refuses all other nodes.
+/// Rejects every node other than `spec.nodeName`, if that is set.
 pub fn filter(pod: &Pod, info: &NodeInfo, _cluster: &Cluster) -> Option<Rejection> {
     let other = !pod.spec.node_name.is_empty() && pod.spec.node_name != info.name();
     other.then(|| Rejection::unresolvable(NAME, "node(s) didn't match the requested node name"))

@@ -8,16 +8,16 @@ use crate::{
     model::{Pod, pod::HostPort},
 };
 
-/// Name.
+/// Plugin name.
 pub const NAME: &str = "NodePorts";
 
-/// Refuses nodes where one of the pod's ports is taken: same number and protocol, and one address or all.
+/// Rejects nodes with a conflicting host port: same number and protocol, and the same or a wildcard address.
 pub fn filter(pod: &Pod, info: &NodeInfo, _cluster: &Cluster) -> Option<Rejection> {
     if pod.spec.host_ports.is_empty() || info.with_ports == 0 {
         return None;
     }
     let mut taken = info.pods.iter().flat_map(|other| &other.spec.host_ports);
-    // A pod may name thousands.
+    // Index the pod's ports, because it may list thousands.
     let mut own: BTreeMap<(u64, &str), BTreeSet<&str>> = BTreeMap::new();
     for port in &pod.spec.host_ports {
         own.entry((port.number, port.protocol.as_str())).or_default().insert(port.address.as_str());

@@ -6,7 +6,7 @@ use crate::{cluster::NodeInfo, model::Pod};
 /// Weight of the score.
 pub const WEIGHT: i64 = 1;
 
-/// How much the pod evens out what is taken. A pod that asks for nothing leaves everything as it is.
+/// Scores how much the pod improves the node's balance of CPU and memory. A pod that requests neither scores 0.
 pub fn score(pod: &Pod, info: &NodeInfo) -> i64 {
     let (wanted, taken) = (&pod.spec.requests, &info.requested);
     if wanted.milli_cpu == 0 && wanted.memory == 0 {

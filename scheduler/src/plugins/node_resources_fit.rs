@@ -6,13 +6,13 @@ use crate::{
     model::Pod,
 };
 
-/// Name.
+/// Plugin name.
 pub const NAME: &str = "NodeResourcesFit";
 /// Weight of the score.
 pub const WEIGHT: i64 = 1;
 
-/// Refuses nodes that have too little of something; each lack is named. Of a resource that a node has none of by itself, but for
-/// which devices stand, `DynamicResources` knows more.
+/// Rejects nodes with insufficient resources, with one reason per resource. An extended resource that the node does not advertise
+/// but a DeviceClass backs is left to `DynamicResources`.
 pub fn filter(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> Option<Rejection> {
     let mut reasons = Vec::new();
     let mut resolvable = true;
@@ -23,7 +23,7 @@ pub fn filter(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> Option<Rejection
     let mut check = |name: &str, wanted: i64, all: i64, taken: i64| {
         if wanted > 0 && wanted > all - taken {
             reasons.push(format!("Insufficient {name}"));
-            // More than the whole node has helps no eviction.
+            // Preemption cannot help if the request exceeds the node's allocatable amount.
             resolvable &= wanted <= all;
         }
     };
@@ -39,7 +39,7 @@ pub fn filter(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> Option<Rejection
     (!reasons.is_empty()).then_some(Rejection { plugin: NAME, reasons, resolvable, everywhere: false })
 }
 
-/// `LeastAllocated`: the mean of the parts of CPU and memory that stay free.
+/// `LeastAllocated`: the mean percentage of CPU and memory that would remain free.
 pub fn score(pod: &Pod, info: &NodeInfo) -> i64 {
     let all = &info.node.status.allocatable.amounts;
     let free = |wanted: i64, taken: i64, all: i64| {

@@ -10,12 +10,12 @@ use crate::{
     model::Pod,
 };
 
-/// Name.
+/// Plugin name.
 pub const NAME: &str = "NodeUnschedulable";
 
 static TAINT: LazyLock<Taint> = LazyLock::new(|| Taint::new("node.kubernetes.io/unschedulable", NO_SCHEDULE));
 
-/// Refuses closed nodes, but for pods that tolerate it.
+/// Rejects cordoned nodes unless the pod tolerates the unschedulable taint.
 pub fn filter(pod: &Pod, info: &NodeInfo, _cluster: &Cluster) -> Option<Rejection> {
     let refused = info.node.spec.unschedulable && !pod.tolerates(&TAINT);
     refused.then(|| Rejection::unresolvable(NAME, "node(s) were unschedulable"))

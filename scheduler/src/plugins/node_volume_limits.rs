@@ -8,7 +8,7 @@ use crate::{
     model::Pod,
 };
 
-/// Name.
+/// Plugin name.
 pub const NAME: &str = "NodeVolumeLimits";
 
 /// Driver and handle of a pod's CSI volumes.
@@ -16,7 +16,7 @@ fn volumes<'a>(pod: &'a Pod, cluster: &'a Cluster) -> impl Iterator<Item = (&'a 
     let claims = pod.spec.claims.iter().filter_map(|name| cluster.claim(&pod.metadata.namespace, name));
     claims.filter_map(|claim| match cluster.volumes.get(&claim.volume_name) {
         Some(volume) => volume.csi.as_ref().map(|(driver, handle)| (driver.as_str(), handle.as_str())),
-        // A volume that is still to be made will come from the class's driver.
+        // A volume that is not provisioned yet counts against the StorageClass's driver.
         None => {
             let class = cluster.classes.get(&claim.class)?;
             Some((class.provisioner.as_str(), claim.metadata.uid.as_str()))
@@ -24,14 +24,14 @@ fn volumes<'a>(pod: &'a Pod, cluster: &'a Cluster) -> impl Iterator<Item = (&'a 
     })
 }
 
-/// Refuses nodes that would have more volumes of a driver than it takes.
+/// Rejects nodes on which the pod would exceed a driver's volume limit.
 pub fn filter(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> Option<Rejection> {
     if pod.spec.claims.is_empty() {
         return None;
     }
     let limits = cluster.csi_nodes.get(info.name()).map(|node| &node.limits).filter(|limits| !limits.is_empty())?;
     let mut there: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
-    // What pods have left behind takes room until its driver has taken it away.
+    // Volumes of deleted pods count against the limit until they are detached.
     let attached = cluster.attachments(info.name()).filter_map(|attachment| {
         let (_, handle) = cluster.volumes.get(&attachment.volume)?.csi.as_ref()?;
         Some((attachment.driver.as_str(), handle.as_str()))
@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_takes_room_until_its_driver_has_taken_it_away() {
+    fn volume_counts_against_limit_until_detached() {
         let mut all = cluster([node("a", json!({}), json!({}))]);
         let driver = json!({"name": "x.org", "allocatable": {"count": 1}});
         all.csi_nodes.insert("a".into(), parse(json!({"spec": {"drivers": [driver]}})));

@@ -16,13 +16,13 @@ use crate::{
     model::{HOSTNAME, Pod, affinity::SpreadConstraint},
 };
 
-/// Name.
+/// Plugin name.
 pub const NAME: &str = "PodTopologySpread";
 /// Weight of the score.
 pub const WEIGHT: i64 = 2;
 
-/// A pod's wishes, and whether a node needs the labels of all of them. A pod without any constraint, whose kind
-/// something owns or groups, is spread loosely all the same.
+/// Returns the pod's soft constraints, and whether a node needs all of their topology labels. A pod without constraints gets the
+/// system defaults if it belongs to a Service or controller.
 pub fn wishes(pod: &Pod, cluster: &Cluster) -> (Vec<SpreadConstraint>, bool) {
     if !pod.spec.spread.is_empty() {
         return (pod.spec.spread.iter().filter(|constraint| constraint.soft).cloned().collect(), true);
@@ -32,7 +32,7 @@ pub fn wishes(pod: &Pod, cluster: &Cluster) -> (Vec<SpreadConstraint>, bool) {
     (wishes, false)
 }
 
-/// What pods of its kind have in common: the selectors of its Services and of its owner.
+/// The selector for the default constraints: the combined selectors of the pod's Services and its controller.
 fn kindred(pod: &Pod, cluster: &Cluster) -> LabelSelector {
     let (namespace, labels) = (&pod.metadata.namespace, &pod.metadata.labels);
     let services = cluster.workloads("Service", namespace).filter_map(|service| service.selector.as_ref());
@@ -42,7 +42,7 @@ fn kindred(pod: &Pod, cluster: &Cluster) -> LabelSelector {
         let own = kind.and_then(|kind| cluster.workloads(kind, namespace).find(|workload| workload.metadata.name == owner.name));
         selectors.extend(own.and_then(|workload| workload.selector.as_ref()));
     }
-    // Many may ask for the same label, and one for thousands.
+    // Deduplicate with a set: many selectors may require the same label, and one may have thousands of requirements.
     let mut known = BTreeSet::new();
     let requirements = selectors.into_iter().flat_map(LabelSelector::requirements).filter(|requirement| match *requirement {
         Requirement::In(key, values) => known.insert((key, values)),
@@ -51,7 +51,7 @@ fn kindred(pod: &Pod, cluster: &Cluster) -> LabelSelector {
     LabelSelector::new(requirements.cloned().collect())
 }
 
-/// Matching pods of a node per constraint; `None` where the node does not count.
+/// Counts a node's matching pods per constraint; `None` if the node is not eligible.
 pub fn counts(pod: &Pod, constraints: &[SpreadConstraint], wants_all: bool, info: &NodeInfo) -> Vec<Option<i64>> {
     let labels = &info.node.metadata.labels;
     let has = |constraint: &SpreadConstraint| labels.contains_key(&constraint.topology_key);
@@ -65,7 +65,7 @@ pub fn counts(pod: &Pod, constraints: &[SpreadConstraint], wants_all: bool, info
     constraints.iter().map(count).collect()
 }
 
-/// Pods of a namespace that a selector selects; those that are going do not count.
+/// Counts the node's pods in `namespace` that match `selector`, excluding terminating pods.
 fn matching(info: &NodeInfo, selector: &LabelSelector, namespace: &str) -> i64 {
     if selector.is_empty() {
         return 0;
@@ -75,7 +75,7 @@ fn matching(info: &NodeInfo, selector: &LabelSelector, namespace: &str) -> i64 {
     i64::try_from(own.filter(|other| selector.matches(&other.metadata.labels)).count()).unwrap_or(i64::MAX)
 }
 
-/// The fewest pods in a domain of each constraint; none where there are fewer domains than there should be.
+/// The minimum pod count across domains, for each constraint; 0 if there are fewer domains than `minDomains`.
 pub fn fewest(domains: &[Domains<'_>], constraints: &[SpreadConstraint]) -> Vec<i64> {
     let of = |(domains, constraint): (&Domains<'_>, &SpreadConstraint)| {
         let known = domains.values().filter(|domain| domain.nodes > 0);
@@ -85,7 +85,7 @@ pub fn fewest(domains: &[Domains<'_>], constraints: &[SpreadConstraint]) -> Vec<
     domains.iter().zip(constraints).map(of).collect()
 }
 
-/// Refuses nodes that would make a domain too full.
+/// Rejects nodes that lack a topology label or on which the pod would exceed `maxSkew`.
 pub fn check(global: &Global<'_>, subject: &PodContext, info: &NodeInfo) -> Option<Rejection> {
     const REASON: &str = "node(s) didn't match pod topology spread constraints";
     for (index, constraint) in subject.hard.iter().enumerate() {
@@ -94,7 +94,7 @@ pub fn check(global: &Global<'_>, subject: &PodContext, info: &NodeInfo) -> Opti
         };
         let there = global.hard[index].get(value.as_str()).map_or(0, |domain| domain.pods);
         let own = i64::from(constraint.selector.matches(&subject.pod.metadata.labels));
-        // Where no node counts there is no fewest, and no skew.
+        // Without eligible nodes there is no minimum, and so no skew.
         if there.saturating_add(own).saturating_sub(global.fewest[index]) > constraint.max_skew {
             return Some(Rejection::resolvable(NAME, REASON));
         }
@@ -102,7 +102,7 @@ pub fn check(global: &Global<'_>, subject: &PodContext, info: &NodeInfo) -> Opti
     None
 }
 
-/// Scores of nodes that fit: the emptier their domains the better.
+/// Scores the feasible nodes. Domains with fewer matching pods score higher.
 pub fn scores(global: &Global<'_>, subject: &PodContext, fitting: &[(&NodeInfo, &Local)]) -> Option<Vec<i64>> {
     if subject.soft.is_empty() {
         return None;

@@ -8,17 +8,17 @@ use crate::{
     model::Pod,
 };
 
-/// Name.
+/// Plugin name.
 pub const NAME: &str = "TaintToleration";
 /// Weight of the score.
 pub const WEIGHT: i64 = 3;
 
-/// Refuses nodes with a hard taint that is not tolerated.
+/// Rejects nodes with an untolerated `NoSchedule` or `NoExecute` taint.
 pub fn filter(pod: &Pod, info: &NodeInfo, _cluster: &Cluster) -> Option<Rejection> {
     pod.untolerated(&info.node).map(|_| Rejection::unresolvable(NAME, "node(s) had untolerated taint(s)"))
 }
 
-/// Soft taints that are not tolerated: the fewer the better.
+/// Counts untolerated `PreferNoSchedule` taints; lower is better.
 pub fn score(pod: &Pod, info: &NodeInfo) -> i64 {
     let soft = info.node.spec.taints.iter().filter(|taint| taint.effect == "PreferNoSchedule");
     i64::try_from(soft.filter(|taint| !pod.tolerates(taint)).count()).unwrap_or(i64::MAX)

@@ -13,29 +13,28 @@ use crate::{
     },
 };
 
-/// Name.
+/// Plugin name.
 pub const NAME: &str = "VolumeBinding";
-/// A class with this provisioner has only volumes that somebody made beforehand.
+/// A StorageClass with this provisioner has only statically provisioned volumes.
 const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
 const NONE_FREE: &str = "node(s) didn't find available persistent volumes to bind";
 
-/// What is to be done before a pod is bound.
+/// The volume operations required before a pod is bound.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Plan {
-    /// Volumes that are there, and the claims that get them.
+    /// Claims and the existing PVs to bind them to.
     pub bind: Vec<(Arc<Claim>, Arc<Volume>)>,
-    /// Claims whose volumes are to be made for the node.
+    /// Claims to provision dynamically for the node.
     pub provision: Vec<Arc<Claim>>,
 }
 
 impl Plan {
-    /// Whether nothing is to be done.
     pub fn is_empty(&self) -> bool {
         self.bind.is_empty() && self.provision.is_empty()
     }
 }
 
-/// Why no node at all will do, if so.
+/// PreFilter: rejects the pod if one of its claims is unusable on every node.
 pub fn before_filters(pod: &Pod, cluster: &Cluster) -> Option<Rejection> {
     let refuse = |reason: String| Some(Rejection::unresolvable(NAME, reason));
     let Meta { name: pod_name, namespace, uid, .. } = &pod.metadata;
@@ -53,7 +52,7 @@ pub fn before_filters(pod: &Pod, cluster: &Cluster) -> Option<Rejection> {
         if claim.metadata.deletion_timestamp.is_some() {
             return refuse(format!("persistentvolumeclaim {name:?} is being deleted"));
         }
-        // Somebody else's, by chance of the same name: its data are not the pod's.
+        // An unrelated PVC that happens to have the same name. The pod must not get its data.
         if is_own && claim.metadata.controller().is_none_or(|owner| owner.uid != *uid) {
             let (claim, pod) = (format!("{namespace}/{name}"), format!("{namespace}/{pod_name}"));
             return refuse(format!("PVC {claim} was not created for pod {pod} (pod is not owner)"));
@@ -71,7 +70,7 @@ pub fn before_filters(pod: &Pod, cluster: &Cluster) -> Option<Rejection> {
     None
 }
 
-/// Refuses nodes that do not reach a volume, or for which there is none.
+/// Rejects nodes that cannot access a bound volume, or for which no volume can be found or provisioned.
 pub fn filter(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> Option<Rejection> {
     if pod.spec.claims.is_empty() {
         return None;
@@ -79,7 +78,7 @@ pub fn filter(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> Option<Rejection
     plan(pod, info, cluster).err().map(|reasons| Rejection { plugin: NAME, reasons, resolvable: false, everywhere: false })
 }
 
-/// What is to be done before the pod can run on the node, or why it cannot.
+/// Plans the pod's volume bindings on a node, or returns the reasons for rejecting the node.
 pub fn plan(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> Result<Plan, Vec<String>> {
     let claims = pod.spec.claims.iter().filter_map(|name| cluster.claim(&pod.metadata.namespace, name));
     let (bound, mut others): (Vec<_>, Vec<_>) = claims.partition(|claim| claim.is_bound());
@@ -96,7 +95,7 @@ pub fn plan(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> Result<Plan, Vec<S
     if reasons.is_empty() { Ok(plan) } else { Err(reasons.into_iter().map(str::to_owned).collect()) }
 }
 
-/// Why a volume that a claim has keeps the pod from a node, if so.
+/// The reason why a node cannot use a claim's bound volume, if any.
 fn why_not_reached(claim: &Claim, info: &NodeInfo, cluster: &Cluster) -> Option<&'static str> {
     let Some(volume) = cluster.volumes.get(&claim.volume_name) else {
         return Some("node(s) unavailable due to one or more pvc(s) bound to non-existent pv(s)");
@@ -105,7 +104,7 @@ fn why_not_reached(claim: &Claim, info: &NodeInfo, cluster: &Cluster) -> Option<
     (!is_reached).then_some("node(s) didn't match PersistentVolume's node affinity")
 }
 
-/// Finds volumes for claims that have none, or has them made.
+/// Matches unbound claims to existing PVs and plans provisioning for the rest.
 fn plan_unbound(claims: &[&Arc<Claim>], info: &NodeInfo, cluster: &Cluster) -> Result<Plan, &'static str> {
     let mut plan = Plan::default();
     let selected = |claim: &Claim| cluster.selected_node(claim).map(|selected| selected == info.name());
@@ -129,7 +128,8 @@ fn plan_unbound(claims: &[&Arc<Claim>], info: &NodeInfo, cluster: &Cluster) -> R
     }
 }
 
-/// The smallest free volume that meets the claim and that the node reaches. One that was promised to it is the only one for it.
+/// The smallest available PV that satisfies the claim and is accessible from the node. A PV that is pre-bound to the claim is the
+/// only candidate.
 fn find(claim: &Claim, info: &NodeInfo, cluster: &Cluster, taken: &BTreeSet<String>) -> Option<Arc<Volume>> {
     let is_reached = |volume: &Volume| volume.is_reached_from(info.name(), &info.node.metadata.labels);
     let mut best: Option<&Arc<Volume>> = None;
@@ -160,7 +160,7 @@ fn find(claim: &Claim, info: &NodeInfo, cluster: &Cluster, taken: &BTreeSet<Stri
     best.cloned()
 }
 
-/// Why no volume can be made for a claim on a node, if so.
+/// The reason why a volume cannot be provisioned for a claim on a node, if any.
 fn why_not_made(claim: &Claim, info: &NodeInfo, cluster: &Cluster) -> Option<&'static str> {
     let labels = &info.node.metadata.labels;
     let class = cluster.classes.get(&claim.class);
@@ -223,7 +223,7 @@ mod tests {
         all.touch();
     }
 
-    /// Two nodes in two zones; classes whose volumes were made beforehand, are made for a pod, or at once.
+    /// Two nodes in two zones, with classes for static, delayed and immediate provisioning.
     fn storage() -> Cluster {
         let mut all =
             cluster([node("a", json!({}), json!({"labels": {ZONE: "a"}})), node("b", json!({}), json!({"labels": {ZONE: "b"}}))]);
@@ -251,7 +251,8 @@ mod tests {
         Scheduler::default().decide(&pod("p", json!({}), json!({"volumes": volumes})), all, &mut |_, _| {})
     }
 
-    /// The node, the volumes that are bound and the claims whose volumes are made; or the message.
+    /// Asserts that the result starts with `wanted`. The result is the node, the PVs to bind and the claims to provision, or the
+    /// failure message.
     fn check(all: &Cluster, claims: &[&str], wanted: &str) {
         let found = match decide(all, claims) {
             Decision::Node { name, volumes, .. } => {
@@ -265,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_goes_where_its_volumes_are_or_can_be() {
+    fn pod_is_scheduled_where_its_volumes_exist_or_can_be_provisioned() {
         let mut all = storage();
         claim(&mut all, "c", "local", &json!({}));
         check(&all, &["c"], "0/2 nodes are available: 2 node(s) didn't find available persistent volumes to bind.");
@@ -284,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_is_made_where_its_driver_has_room() {
+    fn provisioning_respects_csi_storage_capacity() {
         let mut all = storage();
         claim(&mut all, "m", "made", &json!({}));
         let driver = |tells: bool| Arc::new(CsiDriver { tells_capacity: tells });
@@ -307,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_waits_for_its_claims() {
+    fn missing_or_unbound_immediate_claim_blocks_pod() {
         let mut all = storage();
         check(&all, &["c"], "0/2 nodes are available: persistentvolumeclaim \"c\" not found.");
         claim(&mut all, "c", "now", &json!({}));
@@ -315,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn what_one_pod_was_promised_no_other_gets() {
+    fn assumed_volume_is_unavailable_to_other_claims() {
         let mut all = storage();
         claim(&mut all, "c", "local", &json!({}));
         claim(&mut all, "d", "local", &json!({}));
@@ -329,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn who_shares_a_claim_goes_where_its_volume_is_made() {
+    fn pods_sharing_a_claim_use_its_selected_node() {
         let mut all = storage();
         let anywhere =
             json!({"metadata": {"name": "made"}, "provisioner": "x.org/y", "volumeBindingMode": "WaitForFirstConsumer"});
@@ -351,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_that_was_promised_to_a_claim_is_the_only_one_for_it() {
+    fn prebound_volume_is_the_only_candidate_for_its_claim() {
         let mut all = storage();
         claim(&mut all, "c", "local", &json!({}));
         volume(&mut all, "small", "a", "1Gi");
@@ -362,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_with_other_attributes_is_not_taken() {
+    fn volume_with_different_attributes_class_does_not_match() {
         let mut all = storage();
         volume(&mut all, "v", "a", "1Gi");
         claim(&mut all, "c", "local", &json!({"attributes": "fast"}));
@@ -370,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_takes_no_claim_that_was_not_made_for_it() {
+    fn ephemeral_claim_must_be_owned_by_the_pod() {
         let mut all = storage();
         let volumes = json!([{"name": "v", "ephemeral": {"volumeClaimTemplate": {}}}]);
         let mut check = |owner: Value, wanted: &str| {
@@ -390,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_for_one_pod_is_for_one_pod() {
+    fn read_write_once_pod_claim_rejects_second_pod() {
         let mut all = storage();
         volume(&mut all, "v", "a", "1Gi");
         claim(&mut all, "c", "local", &json!({"volume": "v", "mode": "ReadWriteOncePod"}));

@@ -6,7 +6,7 @@ use crate::{
     model::{Pod, pod::Disk},
 };
 
-/// Name.
+/// Plugin name.
 pub const NAME: &str = "VolumeRestrictions";
 
 fn conflicts(own: &Disk, other: &Disk) -> bool {
@@ -14,14 +14,14 @@ fn conflicts(own: &Disk, other: &Disk) -> bool {
     own.name == other.name && near && (own.exclusive || !(own.read_only && other.read_only))
 }
 
-/// Why no node at all will do, if so.
+/// PreFilter: rejects the pod if a PVC that it references does not exist.
 pub fn before_filters(pod: &Pod, cluster: &Cluster) -> Option<Rejection> {
     let mut named = pod.spec.claims.iter().filter(|name| !pod.spec.own_claims.contains(*name));
     let missing = named.find(|name| cluster.claim(&pod.metadata.namespace, name).is_none())?;
     Some(Rejection::unresolvable(NAME, format!("persistentvolumeclaim {missing:?} not found")))
 }
 
-/// Refuses nodes where another pod has one of the pod's disks.
+/// Rejects nodes on which another pod makes conflicting use of one of the pod's disks.
 pub fn filter(pod: &Pod, info: &NodeInfo, _cluster: &Cluster) -> Option<Rejection> {
     if pod.spec.disks.is_empty() {
         return None;
@@ -31,13 +31,13 @@ pub fn filter(pod: &Pod, info: &NodeInfo, _cluster: &Cluster) -> Option<Rejectio
     taken.then(|| Rejection::resolvable(NAME, "node(s) had no available disk"))
 }
 
-/// Claims of the pod that one pod alone may use.
+/// The pod's `ReadWriteOncePod` claims.
 pub fn exclusive_claims<'a>(pod: &'a Pod, cluster: &Cluster) -> Vec<&'a str> {
     let exclusive = |name: &&str| cluster.claim(&pod.metadata.namespace, name).is_some_and(|claim| claim.is_for_one_pod());
     pod.spec.claims.iter().map(String::as_str).filter(exclusive).collect()
 }
 
-/// How often pods of a node use one of these claims.
+/// Counts the uses of `claims` by the node's pods.
 pub fn uses(claims: &[&str], namespace: &str, info: &NodeInfo) -> i64 {
     if claims.is_empty() {
         return 0;
@@ -47,7 +47,7 @@ pub fn uses(claims: &[&str], namespace: &str, info: &NodeInfo) -> i64 {
     i64::try_from(used.count()).unwrap_or(i64::MAX)
 }
 
-/// Refuses every node while some pod uses such a claim.
+/// Rejects every node while another pod uses one of the `ReadWriteOncePod` claims.
 pub fn check(uses: i64) -> Option<Rejection> {
     const REASON: &str =
         "node(s) unavailable due to PersistentVolumeClaim with ReadWriteOncePod access mode already in-use by another pod";

@@ -6,10 +6,10 @@ use crate::{
     model::Pod,
 };
 
-/// Name.
+/// Plugin name.
 pub const NAME: &str = "VolumeZone";
 
-/// Labels, and what the older ones are called now.
+/// Zone and region labels, each paired with its non-deprecated equivalent.
 const LABELS: [(&str, &str); 4] = [
     ("topology.kubernetes.io/zone", "topology.kubernetes.io/zone"),
     ("topology.kubernetes.io/region", "topology.kubernetes.io/region"),
@@ -17,7 +17,7 @@ const LABELS: [(&str, &str); 4] = [
     ("failure-domain.beta.kubernetes.io/region", "topology.kubernetes.io/region"),
 ];
 
-/// Why no node at all will do, if so.
+/// PreFilter: rejects the pod if one of its claims references a PV that does not exist.
 pub fn before_filters(pod: &Pod, cluster: &Cluster) -> Option<Rejection> {
     let claims = pod.spec.claims.iter().filter_map(|name| cluster.claim(&pod.metadata.namespace, name));
     let mut volumes = claims.map(|claim| &claim.volume_name).filter(|name| !name.is_empty());
@@ -25,7 +25,7 @@ pub fn before_filters(pod: &Pod, cluster: &Cluster) -> Option<Rejection> {
     Some(Rejection::unresolvable(NAME, format!("persistentvolume {missing:?} not found")))
 }
 
-/// Refuses nodes of another zone or region than one of the pod's volumes.
+/// Rejects nodes whose zone or region does not match one of the pod's volumes.
 pub fn filter(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> Option<Rejection> {
     let labels = &info.node.metadata.labels;
     if pod.spec.claims.is_empty() || !LABELS.iter().any(|(label, _)| labels.contains_key(*label)) {
@@ -35,7 +35,7 @@ pub fn filter(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> Option<Rejection
     for volume in claims.filter_map(|claim| cluster.volumes.get(&claim.volume_name)) {
         for (label, newer) in LABELS {
             let Some(value) = volume.metadata.labels.get(label) else { continue };
-            // Several values stand in one label, with two underscores between them.
+            // A label may hold several values, separated by `__`.
             let mut values = value.split("__");
             if values.clone().any(str::is_empty) {
                 continue;
