@@ -11,22 +11,21 @@ use crate::{
     eviction::thresholds::{Signal, Thresholds},
 };
 
-/// What pods do not get.
+/// Resources that are not allocatable to pods: `kubeReserved` or `systemReserved`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Reserved {
-    /// Thousandths of a CPU.
+    /// CPU in millicores.
     pub cpu_millis: u64,
-    /// Bytes of memory.
     pub memory_bytes: u64,
     /// Bytes of the file system that holds images and containers.
     pub ephemeral_storage_bytes: u64,
 }
 
 impl Reserved {
-    /// Adds an amount of a resource.
+    /// Adds a quantity to a resource's reservation.
     ///
     /// # Errors
-    /// It is no amount, or nothing of that resource can be kept.
+    /// The quantity is invalid or negative, or the resource cannot be reserved.
     pub fn add(&mut self, resource: &str, text: &str) -> Result<(), &'static str> {
         let amount = text.parse::<Quantity>().ok().filter(|amount| !amount.is_negative()).ok_or("must be a positive quantity")?;
         let (sum, more) = match resource {
@@ -39,7 +38,7 @@ impl Reserved {
         Ok(())
     }
 
-    /// In the words of a configuration.
+    /// The non-zero reservations in KubeletConfiguration format.
     #[must_use]
     pub fn describe(&self) -> BTreeMap<&'static str, String> {
         let amounts = [
@@ -51,7 +50,7 @@ impl Reserved {
     }
 }
 
-/// What is left of a node's capacity for pods, which go before less than `hard` is left.
+/// Subtracts the reservations and the `hard` eviction thresholds from the node's capacity.
 #[must_use]
 pub fn allocatable(capacity: &Capacity, reserved: &[Reserved], hard: &Thresholds) -> Capacity {
     let less = |all: u64, amount: fn(&Reserved) -> u64, signal: Option<Signal>| {
@@ -76,7 +75,7 @@ mod tests {
     use crate::eviction::thresholds::ThresholdValue;
 
     #[test]
-    fn pods_get_what_nobody_else_needs() {
+    fn allocatable_excludes_reservations_and_eviction_thresholds() {
         let mut reserved = Reserved::default();
         for (resource, amount) in [("cpu", "500m"), ("cpu", "1"), ("memory", "1Ki")] {
             assert_eq!(reserved.add(resource, amount), Ok(()));

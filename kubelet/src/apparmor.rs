@@ -4,15 +4,15 @@
 
 use std::fs;
 
-/// Profiles that the kernel knows, a line for each, such as `name (enforce)`.
+/// Lists the loaded profiles, one per line, such as `name (enforce)`.
 const PROFILES: &str = "/sys/kernel/security/apparmor/profiles";
 
-/// Whether processes can be held back by profiles.
+/// Whether AppArmor is enabled in the kernel.
 pub fn is_enabled() -> bool {
     fs::read_to_string("/sys/module/apparmor/parameters/enabled").is_ok_and(|text| text.starts_with('Y'))
 }
 
-/// Looks for a profile; one that cannot be looked for is found out by whoever needs it.
+/// Fails if the profile is not loaded. If the list is unreadable, a missing profile is only detected when it is applied.
 pub fn ensure_loaded(profile: &str) -> anyhow::Result<()> {
     match fs::read_to_string(PROFILES) {
         Ok(loaded) if !is_loaded(&loaded, profile) => anyhow::bail!("apparmor profile not found {profile}"),

@@ -33,69 +33,69 @@ use crate::{
     topology_manager::{Rules, numa::Amounts},
 };
 
-/// Version and kind that a file may say it has.
+/// The supported `apiVersion` and `kind`.
 const TYPE: (&str, &str) = ("kubelet.config.k8s.io/v1beta1", "KubeletConfiguration");
 
-/// What the kubelet is set to do.
+/// The kubelet's validated configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Configuration {
-    /// When a container's log goes on in a new file.
+    /// Container log rotation policy.
     pub logs: Policy,
-    /// How often logs are looked at.
+    /// Interval between log rotation checks.
     pub logs_period: Duration,
-    /// Whether `/logs/` shows the node's log files.
+    /// Whether `/logs/` serves the node's log files.
     pub system_logs: bool,
-    /// Whether the logs of services can be asked for there by name.
+    /// Whether `/logs/` supports queries by service name.
     pub log_query: bool,
-    /// Whether containers that do not say otherwise run under the runtime's own seccomp profile.
+    /// Whether containers without a seccomp profile use `RuntimeDefault`.
     pub seccomp_default: bool,
     /// The socket of a CRI runtime; `None` for the embedded runtime.
     pub runtime_endpoint: Option<Endpoint>,
     /// The cgroup driver of a CRI runtime that does not report its own.
     pub cgroup_driver: Option<CgroupDriver>,
-    /// Folder of static pods.
+    /// Directory of static pod manifests.
     pub static_pods: Option<PathBuf>,
-    /// Pods that the node takes at most.
+    /// Maximum number of pods on the node.
     pub pods_max: u64,
-    /// Processes that a pod may have.
+    /// PID limit per pod.
     pub pod_pids_max: Option<i64>,
-    /// Who has processors for himself.
+    /// CPU manager policy for exclusive CPUs.
     pub cpu_policy: cpu_manager::Policy,
-    /// How near to each other lies what a container has.
+    /// Topology manager policy for NUMA alignment.
     pub placement: Rules,
-    /// Memory of each node that pods do not get; none where theirs comes from anywhere.
+    /// Reserved memory by NUMA node; `None` unless the memory manager policy is `Static`.
     pub memory_of_nodes: Option<BTreeMap<u32, Amounts>>,
     /// Whether Burstable pods may use the machine's swap space.
     pub limited_swap: bool,
-    /// Whether a process for which there is no memory dies alone, not with its whole container.
+    /// `singleProcessOOMKill`: whether an OOM kill hits one process instead of the whole container.
     pub kills_singly: bool,
-    /// Whether the kernel's settings are demanded, not made.
+    /// `protectKernelDefaults`: whether to fail on unexpected kernel settings instead of changing them.
     pub protects_kernel: bool,
-    /// What is kept for the kubelet and the runtime, and for the system.
+    /// `kubeReserved` and `systemReserved`.
     pub reserved: [Reserved; 2],
-    /// When pods must go for the node's sake.
+    /// Node-pressure eviction policy.
     pub eviction: eviction::Policy,
-    /// When unused images must go.
+    /// Image garbage collection policy.
     pub images: gc::Policy,
-    /// Images that are fetched at once.
+    /// Maximum number of parallel image pulls.
     pub pulls_max: usize,
-    /// Of which images a pod has to show that it may pull them.
+    /// Selects the images for which a pod's pull credentials are verified.
     pub verification: Verification,
-    /// The longest wait before a container that ends again and again is started anew.
+    /// Maximum CrashLoopBackOff delay.
     pub restart_wait_max: Duration,
-    /// Kernel parameters that pods may set beside the safe ones; one that ends with `*` stands for all that begin so.
+    /// Unsafe sysctls that pods may set. A trailing `*` matches any suffix.
     pub unsafe_sysctls: Vec<String>,
-    /// Resolvers that pods are told instead of the cluster's.
+    /// `clusterDNS`: nameservers that pods use instead of the built-in DNS server.
     pub dns_servers: Vec<IpAddr>,
-    /// Domain of the cluster's names, which must be the one that the node is started with.
+    /// The cluster's DNS domain. Must match `--cluster-domain`.
     pub cluster_domain: Option<String>,
     /// The Node's `spec.providerID`, by which a cloud provider finds the machine.
     pub provider_id: Option<String>,
-    /// The node's own resolver settings.
+    /// Path of the node's `resolv.conf`.
     pub resolv_conf: Option<PathBuf>,
-    /// Authority of those who may ask the kubelet.
+    /// CA for client certificates of the kubelet API.
     pub client_ca: Option<PathBuf>,
-    /// Time for pods when the machine goes down, lowest priority first; empty where pods end with the machine.
+    /// Grace periods for graceful node shutdown, lowest priority first; empty if it is disabled.
     pub shutdown: Vec<Period>,
 }
 
@@ -141,18 +141,18 @@ impl Default for Configuration {
     }
 }
 
-/// Why a file is refused.
+/// An invalid KubeletConfiguration.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// It is no such file at all.
+    /// The file cannot be parsed.
     #[error("cannot parse the KubeletConfiguration")]
     Format(#[source] kontiki_yaml::Error),
-    /// Values make no sense.
+    /// One message for each invalid or unsupported value.
     #[error("{}", .0.join("; "))]
     Values(Vec<String>),
 }
 
-/// The file, with the fields that are obeyed.
+/// The KubeletConfiguration fields that this kubelet implements.
 #[derive(Debug, Default, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase", default)]
 struct File {
@@ -250,7 +250,7 @@ struct ByPriority {
     shutdown_grace_period_seconds: u64,
 }
 
-/// Mistakes, collected while values are read.
+/// Collects errors so that they are reported together.
 #[derive(Default)]
 struct ValidationErrors(Vec<String>);
 
@@ -259,7 +259,7 @@ impl ValidationErrors {
         self.0.push(format!("{field} {value:?}: {why}"));
     }
 
-    /// A span as Go writes it, such as `1m30s`.
+    /// Parses a Go duration, such as `1m30s`.
     fn duration(&mut self, field: &str, text: &str) -> Option<Duration> {
         let parsed = fixed_fields::span(text);
         if parsed.is_none() {
@@ -268,16 +268,16 @@ impl ValidationErrors {
         parsed
     }
 
-    /// A span where no time stands for the default, as Go has it for fields that are never absent.
+    /// Parses a duration for which zero means `default`, as for non-pointer fields in Go.
     fn duration_or(&mut self, field: &str, text: Option<&String>, default: Duration) -> Duration {
         text.and_then(|text| self.duration(field, text)).filter(|span| !span.is_zero()).unwrap_or(default)
     }
 }
 
 impl Configuration {
-    /// Reads a file's text; an empty one sets nothing.
+    /// Parses and validates a file's text. An empty file yields the defaults.
     pub fn parse(text: &str) -> Result<Self, Error> {
-        // To YAML an empty document is null.
+        // An empty YAML document is null.
         let file: Option<File> = kontiki_yaml::from_slice_strict(text.as_bytes()).map_err(Error::Format)?;
         let mut mistakes = ValidationErrors::default();
         let read = Self::default().with(file.unwrap_or_default(), &mut mistakes);
@@ -297,7 +297,7 @@ impl Configuration {
         }
         if let Some(size) = &file.container_log_max_size {
             match size.parse::<Quantity>() {
-                // As Kubernetes has it, a negative size is none.
+                // As in Kubernetes, a negative size disables the limit.
                 Ok(size) => self.logs.bytes_max = u64::try_from(size.whole()).ok(),
                 Err(_) => mistakes.add("containerLogMaxSize", size, "not a quantity"),
             }
@@ -376,13 +376,13 @@ impl Configuration {
     }
 
     fn read_eviction(&mut self, file: &File, mistakes: &mut ValidationErrors) {
-        // As Kubernetes has it, the thresholds of a file are all there are, unless it wants the defaults beside them.
+        // As in Kubernetes, the file's thresholds replace all defaults unless `mergeDefaultEvictionSettings` is set.
         if let Some(hard) = &file.eviction_hard {
             let before = if file.merge_default_eviction_settings { default_thresholds() } else { Thresholds::new() };
             self.eviction.hard = read_thresholds("evictionHard", hard, before, mistakes);
         }
         self.eviction.soft = soft_thresholds(file, mistakes);
-        // For thresholds nothing makes no sense, but here it is the default.
+        // Zero is invalid as a threshold, but is the default for minimum reclaim.
         let is_something = |text: &str| !text.parse::<Quantity>().is_ok_and(Quantity::is_zero);
         let reclaim = file.eviction_minimum_reclaim.clone().into_iter().filter(|(_, text)| is_something(text)).collect();
         self.eviction.reclaim = read_thresholds("evictionMinimumReclaim", &reclaim, Thresholds::new(), mistakes);
@@ -397,7 +397,7 @@ fn default_thresholds() -> Thresholds {
     thresholds::DEFAULTS.iter().filter_map(one).filter_map(|(signal, least)| Some((signal, least?))).collect()
 }
 
-/// Reads amounts by signal on top of others.
+/// Parses thresholds by eviction signal and merges them into `wanted`.
 fn read_thresholds(
     field: &str,
     texts: &BTreeMap<String, String>,

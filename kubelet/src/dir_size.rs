@@ -18,16 +18,16 @@ use tokio::{
 
 use crate::disk;
 
-/// Who asks waits so long for a new size, and takes the old one then.
+/// How long a caller waits for a fresh size before it gets the cached one.
 const PATIENCE: Duration = Duration::from_millis(500);
-/// A size is good for this long, and for so many times as long as it took to find out.
+/// Cache TTL: the larger of this duration and this multiple of the scan time.
 const REST: (Duration, u32) = (Duration::from_secs(5), 10);
-/// A folder that nobody has asked about for so long is forgotten.
+/// A cache entry is dropped after going unrequested for this long.
 const FORGOTTEN: Duration = Duration::from_secs(600);
-/// Folders that are measured at the same time.
+/// Maximum number of concurrent directory scans.
 const AT_ONCE: usize = 4;
 
-/// Bytes and inodes of a folder, when they are to be counted again, and whether somebody does so now.
+/// A directory's bytes and inodes, when the next scan is due, and whether a scan is in progress.
 #[derive(Clone, Copy)]
 struct Size {
     found: (u64, u64),
@@ -35,13 +35,13 @@ struct Size {
     is_counted: bool,
 }
 
-/// A size that may be followed, and when somebody has last asked for it.
+/// A cache entry: the time of the last request, and a watch channel with the size.
 type Known = (Instant, Arc<watch::Sender<Size>>);
 
 static SIZES: LazyLock<Mutex<HashMap<PathBuf, Known>>> = LazyLock::new(Mutex::default);
 static TURNS: Semaphore = Semaphore::const_new(AT_ONCE);
 
-/// Bytes and number of the files and folders below a folder; nothing where they were never counted to the end.
+/// The bytes and inodes used under a directory. Zero until the first scan completes.
 pub async fn of(folder: PathBuf) -> (u64, u64) {
     let now = Instant::now();
     let size = {
@@ -61,7 +61,7 @@ pub async fn of(folder: PathBuf) -> (u64, u64) {
         tokio::spawn(count(folder, Arc::clone(&size)));
     }
     let mut news = size.subscribe();
-    // The old one is better than none.
+    // On timeout, return the stale value.
     let _ = tokio::time::timeout(PATIENCE, news.wait_for(|size| !size.is_counted)).await;
     size.borrow().found
 }
@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_folder_is_counted_now_and_then() {
+    async fn directory_size_is_cached_until_it_expires() {
         let folder = tempfile::tempdir().unwrap();
         let inodes = async || of(folder.path().to_owned()).await.1;
         fs::write(folder.path().join("one"), "1").unwrap();

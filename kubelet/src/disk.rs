@@ -13,10 +13,10 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use crate::runtime::FileSystem;
 
-/// Bytes that are read of a file that a container may have written.
+/// Maximum number of bytes read from a file that a container may have written.
 const FOREIGN_BYTES_MAX: u64 = 1 << 20;
 
-/// Room of the file system that holds a folder; zero where it cannot be asked.
+/// Capacity and free space of the file system that contains a directory. Zero if `statvfs` fails.
 pub fn file_system(folder: &Path) -> FileSystem {
     statvfs(folder).map_or_else(
         |_| FileSystem::default(),
@@ -29,8 +29,8 @@ pub fn file_system(folder: &Path) -> FileSystem {
     )
 }
 
-/// Writes a file anew, as JSON. A kubelet that ends in the middle leaves the old one or the new one, and so does a power cut; once this
-/// returns it is the new one.
+/// Atomically replaces a file with `value` as JSON. A crash or power loss leaves either the old or the new contents; the new
+/// contents are durable on return.
 pub fn replace(file: &Path, value: &impl Serialize) -> io::Result<()> {
     let fresh = file.with_extension("new");
     let mut writer = File::create(&fresh)?;
@@ -40,7 +40,7 @@ pub fn replace(file: &Path, value: &impl Serialize) -> io::Result<()> {
     file.parent().map_or(Ok(()), |folder| File::open(folder)?.sync_all())
 }
 
-/// Reads such a file; nothing where there is none.
+/// Reads a JSON file. Returns `None` if it does not exist.
 pub fn read<T: DeserializeOwned>(file: &Path) -> io::Result<Option<T>> {
     match fs::read(file) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -48,10 +48,11 @@ pub fn read<T: DeserializeOwned>(file: &Path) -> io::Result<Option<T>> {
     }
 }
 
-/// The beginning of a file below a folder that is a container's: links lead nowhere else, and what is no plain file is none.
+/// Reads the start of a file in a directory that a container controls. Symlinks cannot escape the directory. Returns `None` for
+/// anything but a regular file.
 pub fn read_inside(folder: &Path, path: &str) -> Option<Vec<u8>> {
     let folder = openat2(CWD, folder, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), ResolveFlags::empty()).ok()?;
-    // Looked at before it is opened: a pipe would wait for ever, and some devices act on being opened.
+    // Check the type before opening for reading: a FIFO would block forever, and opening some devices has side effects.
     let inside = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
     let held = File::from(openat2(folder, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), inside).ok()?);
     if !held.metadata().ok()?.is_file() {
@@ -63,7 +64,7 @@ pub fn read_inside(folder: &Path, path: &str) -> Option<Vec<u8>> {
     Some(bytes)
 }
 
-/// Bytes and number of the files and folders below a folder, links not followed.
+/// The bytes and inodes used under a directory. Does not follow symlinks.
 pub fn size(folder: &Path) -> (u64, u64) {
     let mut total = (0, 0);
     let mut left = vec![folder.to_owned()];
@@ -85,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_size_of_what_lies_in_a_folder() {
+    fn size_counts_bytes_and_inodes_recursively() {
         let folder = tempfile::tempdir().unwrap();
         fs::create_dir(folder.path().join("a")).unwrap();
         fs::write(folder.path().join("a/b"), vec![1; 10_000]).unwrap();

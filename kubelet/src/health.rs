@@ -11,14 +11,13 @@ use tokio::sync::watch;
 
 use crate::runtime::RuntimeStatus;
 
-/// What a node can be short of, under the names of its conditions.
+/// A node pressure condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Pressure {
-    /// Memory.
     Memory,
     /// Bytes or inodes of a file system.
     Disk,
-    /// Numbers for processes.
+    /// Process IDs.
     Pid,
 }
 
@@ -33,30 +32,29 @@ impl Pressure {
     }
 }
 
-/// How the node is.
+/// A snapshot of the node's health.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Health {
-    /// The machine goes down.
+    /// Whether the host is shutting down.
     pub shutting_down: bool,
     /// Readiness and features of the container runtime.
     pub runtime: RuntimeStatus,
     /// Why the node's network cannot serve pods. It makes the node NotReady.
     pub network_error: Option<String>,
-    /// What it is short of.
     pub pressures: BTreeSet<Pressure>,
     /// Attached volumes that must stay attached, by their names in the status.
     pub volumes_in_use: BTreeSet<String>,
-    /// Devices of each resource that plugins have brought: all of them, and those that can be used.
+    /// Total and healthy device counts, by device plugin resource.
     pub devices: BTreeMap<String, (usize, usize)>,
 }
 
-/// How the node is, followed.
+/// A shared, watchable handle to the node's health.
 #[derive(Clone, Debug)]
 pub struct NodeHealth {
     /// Whether the kubelet has received its pods from a server.
     pub has_pods: watch::Sender<bool>,
     now: watch::Sender<Health>,
-    /// What the API server was told last.
+    /// The state last reported to the API server.
     told: watch::Sender<Health>,
 }
 
@@ -71,17 +69,17 @@ impl Default for NodeHealth {
 }
 
 impl NodeHealth {
-    /// As it is.
+    /// Returns the current state.
     pub fn now(&self) -> Health {
         self.now.borrow().clone()
     }
 
-    /// Follows it.
+    /// Subscribes to changes.
     pub fn follow(&self) -> watch::Receiver<Health> {
         self.now.subscribe()
     }
 
-    /// The machine goes down.
+    /// Marks the node as shutting down.
     pub fn shut_down(&self) {
         self.now.send_modify(|health| health.shutting_down = true);
     }
@@ -100,7 +98,7 @@ impl NodeHealth {
         self.now.send_if_modified(|health| std::mem::replace(&mut health.network_error, error) != health.network_error);
     }
 
-    /// What the node is short of now.
+    /// Sets the current pressure conditions.
     pub fn set_pressures(&self, pressures: BTreeSet<Pressure>) {
         self.now.send_if_modified(|health| {
             let changed = health.pressures != pressures;
@@ -109,14 +107,14 @@ impl NodeHealth {
         });
     }
 
-    /// A volume is about to be used, or is used no longer.
+    /// Adds a volume to the volumes in use, or removes it.
     pub fn use_volume(&self, name: &str, is_used: bool) {
         self.now.send_if_modified(|health| {
             if is_used { health.volumes_in_use.insert(name.to_owned()) } else { health.volumes_in_use.remove(name) }
         });
     }
 
-    /// Which devices there are.
+    /// Sets the device counts.
     pub fn set_devices(&self, devices: BTreeMap<String, (usize, usize)>) {
         self.now.send_if_modified(|health| {
             let changed = health.devices != devices;
@@ -125,16 +123,16 @@ impl NodeHealth {
         });
     }
 
-    /// The API server knows it.
+    /// Records that `health` was reported to the API server.
     pub fn was_told(&self, health: Health) {
         self.told.send_replace(health);
     }
 
-    /// Waits until the API server knows how the node is, for so long.
+    /// Waits up to `deadline` for the current state to be reported to the API server.
     pub async fn until_told(&self, deadline: Duration) {
         let mut told = self.told.subscribe();
         let knows = told.wait_for(|told| *told == *self.now.borrow());
-        // Without an API server there is nobody to tell.
+        // Proceed on timeout: the API server may be unreachable.
         let _ = tokio::time::timeout(deadline, knows).await;
     }
 }

@@ -7,22 +7,23 @@
 
 use std::{fs, path::Path};
 
-/// Names and values, as Kubernetes has them.
+/// Sysctl names and values, as in Kubernetes.
 const SETTINGS: [(&str, &str); 6] = [
-    // Limits bound what pods have. A large process, such as a database that saves itself, may fork whatever is free just now.
+    // Pod limits bound memory use. A large process, such as a database taking a snapshot, must be able to fork regardless of free
+    // memory.
     ("vm/overcommit_memory", "1"),
     ("vm/panic_on_oom", "0"),
-    // A node that cannot go on starts again by itself.
+    // Reboot automatically after a kernel panic or oops.
     ("kernel/panic", "10"),
     ("kernel/panic_on_oops", "1"),
-    // Root of all containers is one user to the kernel, and shares what it grants one.
+    // Root in all containers is the same user to the kernel and shares one key quota.
     ("kernel/keys/root_maxkeys", "1000000"),
     ("kernel/keys/root_maxbytes", "25000000"),
 ];
-/// The namespace of processes that a kernel begins with: who is in another one has not the whole machine.
+/// The initial PID namespace. A kubelet in any other one shares the machine.
 const FIRST_NAMESPACE: &str = "pid:[4026531836]";
 
-/// Makes the settings, or says which are wrong where they are not to be changed.
+/// Sets the kernel parameters. With `is_protected`, changes nothing and fails if any differ.
 pub fn settle(is_protected: bool) -> Result<(), String> {
     let has_machine = || fs::read_link("/proc/self/ns/pid").is_ok_and(|own| own.as_os_str() == FIRST_NAMESPACE);
     if is_protected || has_machine() { apply("/proc/sys".as_ref(), is_protected) } else { Ok(()) }
@@ -52,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn settings_are_made_or_demanded() {
+    fn sysctls_are_set_or_only_validated_when_protected() {
         let folder = tempfile::tempdir().unwrap();
         let file = |name: &str| folder.path().join(name);
         for (name, wanted) in SETTINGS {

@@ -14,7 +14,7 @@ impl KeyLocks {
     pub async fn lock(&self, name: &str) -> OwnedMutexGuard<()> {
         let lock = {
             let mut locks = self.0.lock();
-            // Nobody waits for one that only the map holds.
+            // Drop locks that have no holder or waiter.
             locks.retain(|_, lock| Arc::strong_count(lock) > 1);
             Arc::clone(locks.entry(name.to_owned()).or_default())
         };
@@ -29,7 +29,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn only_who_speaks_of_the_same_waits() {
+    async fn lock_blocks_only_callers_with_the_same_key() {
         let locks = KeyLocks::default();
         let first = locks.lock("a").await;
         drop(locks.lock("b").await);

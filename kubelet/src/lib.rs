@@ -49,7 +49,7 @@ pub use self::options::{Certificate, Error, Isolate, Options};
 pub use self::volumes::local::DIRECTORY as LOCAL_VOLUMES;
 use self::{device_plugins::pod_resources, runtime::instrumented::Instrumented};
 
-/// Runs the kubelet until `cancel`, or until the machine goes down and all pods have ended.
+/// Runs the kubelet until cancelled, or until all pods have terminated during a node shutdown.
 pub fn run(options: Options, cancel: CancellationToken) -> BoxFuture<'static, Result<(), Error>> {
     Box::pin(all_parts(options, cancel))
 }
@@ -61,12 +61,12 @@ async fn all_parts(mut options: Options, cancel: CancellationToken) -> Result<()
     options.cgroups = Arc::new(Instrumented(options.cgroups));
     let make =
         |path: &std::path::PathBuf| std::fs::create_dir_all(path).map_err(|source| Error::Folder { path: path.clone(), source });
-    // Manifests name these, and want them to be there.
+    // Pod manifests mount these directories and require them to exist.
     for folder in ["pods", "plugins", plugins::FOLDER, device_plugins::FOLDER, pod_resources::FOLDER] {
         make(&options.root.join(folder))?;
     }
     make(&options.logs)?;
-    // Secrets of pods lie here.
+    // The root directory holds pods' Secrets.
     let private = std::fs::set_permissions(&options.root, std::fs::Permissions::from_mode(0o750));
     private.map_err(|source| Error::Folder { path: options.root.clone(), source })?;
     volumes::local::sweep_aside(options.root.clone());

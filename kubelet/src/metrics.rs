@@ -44,16 +44,12 @@ struct StorageOperation {
     volume_plugin: String,
 }
 
-/// Whose probe was answered, and how.
+/// The labels of the probe result counter.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
 pub struct Probed {
-    /// Name of the container.
     pub container: String,
-    /// Namespace of the pod.
     pub namespace: String,
-    /// Name of the pod.
     pub pod: String,
-    /// UID of the pod.
     pub pod_uid: String,
     /// `Liveness`, `Readiness` or `Startup`.
     pub probe_type: &'static str,
@@ -124,14 +120,14 @@ static PROVIDER_ERRORS: LazyLock<Family<Plugin, Counter>> = LazyLock::new(Family
 static PROBES: LazyLock<Family<Probed, Counter>> = LazyLock::new(Family::default);
 static PROBE_SECONDS: LazyLock<Family<Timed, Histogram>> = LazyLock::new(|| histograms(usual));
 static EXPORTERS_ASKED: LazyLock<Family<Version, Counter>> = LazyLock::new(Family::default);
-/// Requests and failures of each call.
+/// Request and error counters for each PodResources method.
 static EXPORTERS_CALLS: LazyLock<BTreeMap<String, Family<Version, BareCounter>>> = LazyLock::new(|| {
     let calls = ["list", "get", "get_allocatable"].into_iter();
     let names = calls.flat_map(|call| [format!("requests_{call}"), format!("errors_{call}")]);
     names.map(|name| (name, Family::default())).collect()
 });
 
-/// Makes them part of `/metrics`.
+/// Registers the metrics served at `/metrics`.
 pub fn register(registry: &mut Registry) {
     registry.register("storage_operation_duration_seconds", "Duration of volume operations", STORAGE_SECONDS.clone());
     let registry = registry.sub_registry_with_prefix("kubelet");
@@ -159,13 +155,13 @@ pub fn register(registry: &mut Registry) {
     }
 }
 
-/// Makes those of probes a page of their own, `/metrics/probes`.
+/// Registers the metrics served at `/metrics/probes`.
 pub fn register_probes(registry: &mut Registry) {
     registry.register("prober_probe", "Number of probes by result", PROBES.clone());
     registry.register("prober_probe_duration_seconds", "Duration of successful probes", PROBE_SECONDS.clone());
 }
 
-/// The runtime did something, or failed to.
+/// Records a runtime operation.
 pub fn runtime_operation(operation_type: &'static str, failed: bool, took: Duration) {
     let labels = Operation { operation_type };
     OPERATIONS.get_or_create(&labels).inc();
@@ -175,7 +171,7 @@ pub fn runtime_operation(operation_type: &'static str, failed: bool, took: Durat
     }
 }
 
-/// A sandbox was made, or not.
+/// Records an attempt to create a sandbox.
 pub fn sandbox_run(runtime_handler: &str, failed: bool, took: Duration) {
     let labels = Handler { runtime_handler: runtime_handler.to_owned() };
     SANDBOX_SECONDS.get_or_create(&labels).observe(took.as_secs_f64());
@@ -184,18 +180,18 @@ pub fn sandbox_run(runtime_handler: &str, failed: bool, took: Duration) {
     }
 }
 
-/// A round of work on a pod has ended: `create` is the first, `update` one that follows a change, `sync` any other.
+/// Records a pod sync. The type is `create` for the first, `update` after a change, and `sync` otherwise.
 pub fn worked(operation_type: &'static str, took: Duration) {
     WORKER_SECONDS.get_or_create(&Operation { operation_type }).observe(took.as_secs_f64());
 }
 
-/// A pod runs, so long after it came to the node and after it was created.
+/// Records a pod's startup latency, both since the kubelet first saw it and since its creation.
 pub fn pod_started(since_seen: Duration, since_created: Duration) {
     START_SECONDS.observe(since_seen.as_secs_f64());
     TOTAL_START_SECONDS.observe(since_created.as_secs_f64());
 }
 
-/// An image was pulled.
+/// Records an image pull.
 pub fn image_pulled(bytes: u64, took: Duration) {
     const MEGABYTE: u64 = 1 << 20;
     let image_size_in_bytes = match bytes / MEGABYTE {
@@ -215,7 +211,7 @@ pub fn image_pulled(bytes: u64, took: Duration) {
     PULL_SECONDS.get_or_create(&ImageSize { image_size_in_bytes }).observe(took.as_secs_f64());
 }
 
-/// A provider of credentials has answered, or not.
+/// Records a credential provider call.
 pub fn credentials_asked(plugin: &str, failed: bool, took: Duration) {
     let labels = Plugin { plugin_name: plugin.to_owned() };
     PROVIDER_SECONDS.get_or_create(&labels).observe(took.as_secs_f64());
@@ -224,17 +220,17 @@ pub fn credentials_asked(plugin: &str, failed: bool, took: Duration) {
     }
 }
 
-/// A pod had to go because of that signal.
+/// Counts an eviction caused by `signal`.
 pub fn evicted(signal: &str) {
     EVICTIONS.get_or_create(&Signal { eviction_signal: signal.to_owned() }).inc();
 }
 
-/// The node did not take a pod.
+/// Counts a pod rejected at admission.
 pub fn rejected(reason: &str) {
     REJECTIONS.get_or_create(&Reason { reason: reason.to_owned() }).inc();
 }
 
-/// An exporter of figures has asked whose devices are whose.
+/// Counts a request to the PodResources API.
 pub fn exporter_asked(call: &str, failed: bool) {
     let labels = Version { server_api_version: "v1" };
     EXPORTERS_ASKED.get_or_create(&labels).inc();
@@ -246,23 +242,23 @@ pub fn exporter_asked(call: &str, failed: bool) {
     }
 }
 
-/// A volume was made ready for a pod, or not.
+/// Records an attempt to mount a volume.
 pub fn mounted(volume_plugin: &str, failed: bool, took: Duration) {
     let (status, volume_plugin) = (if failed { "fail-unknown" } else { "success" }, volume_plugin.to_owned());
     let labels = StorageOperation { migrated: false, operation_name: "volume_mount", status, volume_plugin };
     STORAGE_SECONDS.get_or_create(&labels).observe(took.as_secs_f64());
 }
 
-/// A probe was answered.
+/// Records a probe result.
 pub fn probed(labels: &Probed, took: Duration) {
     PROBES.get_or_create(labels).inc();
-    // Kubernetes times no failures.
+    // Kubernetes does not record the duration of failed probes.
     if labels.result == "successful" {
         PROBE_SECONDS.get_or_create(&Timed::of(labels)).observe(took.as_secs_f64());
     }
 }
 
-/// A container is gone: nobody asks how often it was probed.
+/// Removes the probe metrics of a container that is gone.
 pub fn forget_probes(labels: &Probed) {
     for probe_type in ["Liveness", "Readiness", "Startup"] {
         for result in ["successful", "failed"] {
@@ -278,7 +274,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn good_answers_to_probes_are_timed_until_their_container_is_gone() {
+    fn successful_probes_are_timed_and_metrics_are_removed_with_the_container() {
         let mut registry = Registry::default();
         register_probes(&mut registry);
         let labels = Probed {

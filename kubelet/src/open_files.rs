@@ -7,30 +7,30 @@ use std::{io, sync::OnceLock};
 
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit, setrlimit};
 
-/// What this process was started with, once it has raised it.
+/// The original limit, saved by the first call to `raise`.
 static BEFORE: OnceLock<Rlimit> = OnceLock::new();
 
-/// Lets this process open as many files as it may at most.
+/// Raises this process's soft limit to its hard limit.
 pub fn raise() -> io::Result<()> {
     let before = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: before.maximum, maximum: before.maximum })?;
-    // Only the first time was there anything to raise.
+    // Only the first call reads the original limit.
     let _ = BEFORE.set(before);
     Ok(())
 }
 
-/// The soft limit that there was before [`raise`]; none where nothing was raised, or there was no bound.
+/// The soft limit before [`raise`]. `None` if it was never raised or was unlimited.
 #[must_use]
 pub fn before() -> Option<u64> {
     BEFORE.get()?.current
 }
 
-/// Sets the soft limit of this process, which whatever it starts has too.
+/// Sets this process's soft limit, which child processes inherit.
 pub fn lower(files: u64) -> io::Result<()> {
     Ok(setrlimit(Resource::Nofile, Rlimit { current: Some(files), ..getrlimit(Resource::Nofile) })?)
 }
 
-/// Gives a process that this one has started the limit that there was before [`raise`].
+/// Resets a child process to the limit from before [`raise`].
 pub fn give_back(child: u32) -> io::Result<()> {
     let (Some(before), Some(child)) = (BEFORE.get(), i32::try_from(child).ok().and_then(Pid::from_raw)) else { return Ok(()) };
     prlimit(Some(child), Resource::Nofile, *before)?;
@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_started_has_the_limit_that_there_was() {
+    fn child_process_gets_the_original_limit() {
         let before = getrlimit(Resource::Nofile);
         lower(100).unwrap();
         raise().unwrap();

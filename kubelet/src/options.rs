@@ -21,16 +21,17 @@ use crate::{
     runtime::{CgroupManager, ImageService, RuntimeService},
 };
 
-/// Told of a pod and its addresses before anything runs in it; says whether the pod's network policies hold, after a while at most.
+/// Called with a pod and its addresses before its containers start. Waits a bounded time and returns whether the pod's
+/// NetworkPolicies are enforced.
 pub type Isolate = Arc<dyn Fn(&Pod, &[IpAddr]) -> BoxFuture<'static, bool> + Send + Sync>;
 
-/// Tells the node's certificate and key as they are now: whoever renews them does not start the node again.
+/// Returns the node's current certificate and key, so that rotation needs no restart.
 pub type Certificate = Arc<dyn Fn() -> Arc<CertifiedKey> + Send + Sync>;
 
-/// What the kubelet needs.
+/// The kubelet's settings and dependencies.
 #[derive(Clone)]
 pub struct Options {
-    /// The way to the API, as `system:node:<name>`.
+    /// The API client, authenticated as `system:node:<name>`.
     pub client: Client,
     /// Runs sandboxes and containers.
     pub runtime: Arc<dyn RuntimeService>,
@@ -38,7 +39,6 @@ pub struct Options {
     pub images: Arc<dyn ImageService>,
     /// The cgroups in which the runtime runs pods.
     pub cgroups: Arc<dyn CgroupManager>,
-    /// Name of the node.
     pub node_name: String,
     /// Addresses of the node: one, or one of each family.
     pub node_ips: Vec<IpAddr>,
@@ -52,76 +52,72 @@ pub struct Options {
     pub labels: BTreeMap<String, String>,
     /// Taints that the node gets when it registers: key, value, effect.
     pub taints: Vec<(String, String, String)>,
-    /// Folder of the kubelet's own files; volumes lie in `pods/<uid>/volumes`.
+    /// The kubelet's root directory. Volumes are in `pods/<uid>/volumes`.
     pub root: PathBuf,
-    /// Folder of containers' logs.
+    /// The directory of container logs.
     pub logs: PathBuf,
-    /// What the node can really use.
+    /// The resources actually available to the node.
     pub capacity: Capacity,
-    /// Resolvers that pods are told, the cluster's DNS server usually.
+    /// Nameservers for pods, usually the cluster DNS server.
     pub cluster_dns: Vec<IpAddr>,
-    /// Domain of the cluster's names.
+    /// The cluster's DNS domain.
     pub cluster_domain: String,
-    /// Whoever keeps the node's network policies.
+    /// The hook into the node's NetworkPolicy enforcement.
     pub isolate: Isolate,
     /// Where the kubelet's API listens.
     pub listen: SocketAddr,
-    /// Certificate of that API.
+    /// The serving certificate of the kubelet's API.
     pub certificate: Certificate,
-    /// Authority of its clients, PEM.
+    /// The CA for verifying client certificates.
     pub client_ca_pem: String,
     /// The node's own `/etc/resolv.conf`.
     pub node_resolv_conf: String,
     /// The flags that the process runs with, for `/flagz`.
     pub flags: BTreeMap<String, String>,
-    /// Programs that have credentials for registries.
+    /// Image credential provider plugins.
     pub image_credentials: Arc<Providers>,
-    /// What its configuration file sets.
+    /// The settings from the configuration file.
     pub configuration: Arc<Configuration>,
-    /// Cancelled when the machine goes down: pods end in order, then the kubelet.
+    /// Cancelled on node shutdown: pods terminate in order, then the kubelet exits.
     pub machine_stops: CancellationToken,
     /// Annotations with which the Node is registered.
     pub annotations: BTreeMap<String, String>,
 }
 
 impl Options {
-    /// What pods may ask for.
+    /// The resources allocatable to pods.
     #[must_use]
     pub fn allocatable(&self) -> Capacity {
         allocatable(&self.capacity, &self.configuration.reserved, &self.configuration.eviction.hard)
     }
 }
 
-/// Why the kubelet does not run.
+/// An error that prevents the kubelet from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Its API cannot be served.
+    /// The kubelet's API cannot be served.
     #[error("cannot serve the kubelet's API on {address}")]
     Listen {
-        /// The address.
         address: SocketAddr,
-        /// The reason.
         #[source]
         source: std::io::Error,
     },
     /// A certificate or key is unusable.
     #[error("the kubelet's certificate cannot be used: {0}")]
     Tls(String),
-    /// It is not known who may use private images.
+    /// The access records of private images cannot be read.
     #[error("cannot read the image access records; remove image_access.json if the node has no private images")]
     ImageAccess(#[source] std::io::Error),
-    /// Processors and memory cannot be given out as the configuration wants it.
+    /// The topology manager policy cannot be applied on this machine.
     #[error("cannot apply topologyManagerPolicy: {0}")]
     Placement(String),
-    /// The kernel is not set as pods count on, and is not to be changed.
+    /// Kernel parameters differ from the required values, and `protectKernelDefaults` forbids changing them.
     #[error("protectKernelDefaults: {0}")]
     Kernel(String),
-    /// A folder cannot be made.
+    /// A directory cannot be created.
     #[error("cannot create {path}")]
     Folder {
-        /// The folder.
         path: PathBuf,
-        /// The reason.
         #[source]
         source: std::io::Error,
     },

@@ -20,41 +20,41 @@ use kontiki_proto::{
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// Folder of plugins' sockets, below the kubelet's own.
+/// The directory of registration sockets, relative to the kubelet root.
 pub const FOLDER: &str = "plugins_registry";
-/// How often it is looked at.
+/// Interval between scans of the directory.
 const PERIOD: Duration = Duration::from_secs(1);
-/// How long a plugin may take to say who it is.
+/// Timeout for registration calls to a plugin.
 const DEADLINE: Duration = Duration::from_secs(10);
-/// First and longest wait before one that could not be taken is asked again.
+/// Initial and maximum backoff after a failed registration.
 const RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(120));
 
-/// Who has a use for plugins of one type.
+/// The handler for one type of plugin.
 #[async_trait]
 pub trait Host: Send + Sync {
-    /// What such plugins call themselves, such as `CSIPlugin`.
+    /// The type that its plugins report, such as `CSIPlugin`.
     fn plugin_type(&self) -> &'static str;
-    /// Takes one whose calls go to `endpoint`, or says why not.
+    /// Validates and registers the plugin that serves at `endpoint`.
     async fn take(self: Arc<Self>, endpoint: &Path, info: &PluginInfo) -> Result<(), String>;
-    /// One that was taken is gone.
+    /// Deregisters a plugin whose socket is gone.
     async fn forget(self: Arc<Self>, endpoint: &Path, name: &str);
 }
 
-/// Sockets by path, with what changes when another program makes one in the same place.
+/// The inode and ctime of each socket, by path. They change when a socket is recreated.
 type Sockets = BTreeMap<PathBuf, (u64, i64)>;
 
-/// A plugin that was taken.
+/// A registered plugin.
 struct Taken {
     host: Arc<dyn Host>,
     endpoint: PathBuf,
     name: String,
 }
 
-/// What became of a socket.
+/// The registration state of a socket.
 struct Known {
     identity: (u64, i64),
     taken: Option<Taken>,
-    /// When it is asked again, and how long the wait before was.
+    /// The time of the next retry, and the current backoff.
     again: Option<(Instant, Duration)>,
 }
 
@@ -64,7 +64,7 @@ impl Known {
     }
 }
 
-/// Finds plugins below the kubelet's folder until `cancel`.
+/// Discovers and registers plugins under the kubelet root until cancelled.
 pub async fn run(root: &Path, hosts: Vec<Arc<dyn Host>>, cancel: CancellationToken) {
     let folder = root.join(FOLDER);
     let look = async {
@@ -101,7 +101,7 @@ pub async fn run(root: &Path, hosts: Vec<Arc<dyn Host>>, cancel: CancellationTok
     }
 }
 
-/// Sockets in the folder and one level below.
+/// Lists the sockets in the directory and its immediate subdirectories.
 fn sockets(folder: &Path) -> Sockets {
     let entries = |folder: &Path| fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
     let all = entries(folder).flat_map(|path| if path.is_dir() { entries(&path).collect() } else { vec![path] });
@@ -112,8 +112,8 @@ fn sockets(folder: &Path) -> Sockets {
     all.filter_map(|path| identity(&path).map(|identity| (path, identity))).collect()
 }
 
-/// Asks who is behind a socket, and gives it to whoever has a use for it. Says as well whether the plugin knows that it was taken:
-/// some wait for that.
+/// Queries the plugin at `socket` and registers it with the handler for its type. Also returns whether the plugin was notified of
+/// the success, which some plugins wait for.
 async fn ask(hosts: &[Arc<dyn Host>], socket: &Path) -> (Option<Taken>, bool) {
     let mut client = RegistrationClient::new(plugin::channel(socket));
     let info = match plugin::within(DEADLINE, client.get_info(InfoRequest {})).await {
@@ -163,7 +163,7 @@ mod tests {
     use super::*;
     use crate::testing;
 
-    /// Takes all plugins.
+    /// A handler that accepts every plugin.
     struct Anyone;
 
     #[async_trait]
@@ -179,7 +179,7 @@ mod tests {
         async fn forget(self: Arc<Self>, _: &Path, _: &str) {}
     }
 
-    /// Says who it is, and hears what became of that, or not.
+    /// A mock plugin. With `is_deaf`, `NotifyRegistrationStatus` fails.
     struct Plugin {
         is_deaf: bool,
     }
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_plugin_that_does_not_hear_that_it_was_taken_is_told_again() {
+    async fn failed_registration_notification_is_flagged_for_retry() {
         let folder = tempfile::tempdir().unwrap();
         let hosts: Vec<Arc<dyn Host>> = vec![Arc::new(Anyone)];
         for is_deaf in [false, true] {
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn only_sockets_are_plugins_and_a_new_one_is_another() {
+    fn scan_finds_only_sockets_and_detects_recreated_ones() {
         let folder = tempfile::tempdir().unwrap();
         fs::write(folder.path().join("file"), "").unwrap();
         fs::create_dir(folder.path().join("below")).unwrap();

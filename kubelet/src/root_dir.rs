@@ -11,11 +11,11 @@ use std::{
 
 use nix::mount::{MsFlags, mount};
 
-/// As `--root-dir` of Kubernetes' kubelet.
+/// The default `--root-dir` of Kubernetes' kubelet.
 pub const PLACE: &str = "/var/lib/kubelet";
 
-/// Shows a folder where others expect the kubelet's; the path by which it is to be called. That is its own where the place
-/// is taken, or cannot be made.
+/// Bind-mounts `folder` at `PLACE` and returns the path to use. Falls back to `folder` if the mount point is in use or the mount
+/// fails.
 #[must_use]
 pub fn mount_at_default_path(folder: &Path) -> PathBuf {
     match bind(folder, Path::new(PLACE)) {
@@ -40,8 +40,8 @@ fn bind(folder: &Path, place: &Path) -> io::Result<()> {
             return Err(io::Error::other("the mount point is not empty"));
         }
         mount(Some(folder), place, nothing, MsFlags::MS_BIND | MsFlags::MS_REC, nothing)?;
-        // What is mounted there is not to be seen a second time where the folder lies. Only now: drivers that run share these
-        // mounts with the node, and what they mount after a restart of the kubelet must still arrive.
+        // Keep submounts from propagating back to the source directory. Only on the first mount: running drivers share this mount
+        // with the node, and their mounts must still propagate after a kubelet restart.
         mount(nothing, place, nothing, MsFlags::MS_PRIVATE | MsFlags::MS_REC, nothing)?;
     }
     mount(nothing, place, nothing, MsFlags::MS_SHARED | MsFlags::MS_REC, nothing)?;
@@ -57,8 +57,8 @@ mod tests {
 
     #[test]
     #[ignore = "needs root"]
-    fn the_folder_is_seen_where_it_is_expected_unless_somebody_is_there() {
-        // The thread's own mounts, which end with it.
+    fn directory_is_bind_mounted_unless_mount_point_is_in_use() {
+        // A per-thread mount namespace, which is destroyed when the thread exits.
         let tried = std::thread::spawn(|| {
             unshare(CloneFlags::CLONE_NEWNS).unwrap();
             mount(None::<&str>, "/", None::<&str>, MsFlags::MS_PRIVATE | MsFlags::MS_REC, None::<&str>).unwrap();
@@ -67,7 +67,7 @@ mod tests {
             bind(&folder, &place).unwrap();
             fs::write(folder.join("file"), "").unwrap();
             assert!(place.join("file").exists());
-            // A driver's container sees the place, and goes on while the kubelet starts again.
+            // A driver's container mounts the directory and keeps running across a kubelet restart.
             let driver = root.path().join("driver");
             fs::create_dir_all(place.join("volume")).unwrap();
             fs::create_dir(&driver).unwrap();

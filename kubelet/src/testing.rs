@@ -19,7 +19,7 @@ use tonic::transport::server::Router;
 
 use crate::runtime::{Container, ContainerState};
 
-/// Objects by their paths. Nothing can be written.
+/// A read-only mock API with objects keyed by URL path.
 struct Api(BTreeMap<String, Value>);
 
 #[async_trait]
@@ -34,13 +34,13 @@ impl Transport for Api {
     }
 }
 
-/// A client of an API that has these objects: kind, namespace, name, and what is in them.
+/// A client for a mock API with these objects, each given as resource, namespace, name and body.
 pub fn client(objects: &[(ResourceKey, &str, &str, Value)]) -> Client {
     let object = |(key, namespace, name, object): &(ResourceKey, &str, &str, Value)| (key.path(namespace, name), object.clone());
     Client::new(Arc::new(Api(objects.iter().map(object).collect())), "test")
 }
 
-/// Answers at a socket until the test ends.
+/// Serves gRPC on a Unix socket until the test ends.
 pub fn serve(socket: &Path, services: Router) {
     let listener = UnixListener::bind(socket).unwrap();
     let incoming = Box::pin(stream::unfold(listener, |listener| async {
@@ -50,7 +50,7 @@ pub fn serve(socket: &Path, services: Router) {
     tokio::spawn(services.serve_with_incoming(incoming));
 }
 
-/// A container that ran from one moment to another, in nanoseconds since the epoch.
+/// An exited container. Times are in nanoseconds since the epoch.
 pub fn ended(name: &str, attempt: u32, started_at: i64, finished_at: i64) -> Container {
     Container {
         id: format!("{name}{attempt}"),

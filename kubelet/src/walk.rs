@@ -19,19 +19,19 @@ use rustix::{
     io::Errno,
 };
 
-/// Folders within one folder that are remembered at a time.
+/// Maximum number of subdirectory names buffered per level.
 const BATCH: usize = 1000;
-/// How often a folder is gone through that still has something in it: some file systems pass over entries when others vanish.
+/// Limit on removal passes over a non-empty directory. Some file systems skip entries when others are deleted during a listing.
 const ROUNDS_MAX: usize = 20;
 const FOLDER: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
-/// A folder on the way to where the walk is.
+/// A directory on the path from the root to the walk's current position.
 struct Level {
-    /// Device and number of the folder, by which it is known again.
+    /// Device and inode number, verified when the walk returns through `..`.
     identity: (u64, u64),
-    /// Folders in it that come next, the first of them last.
+    /// Subdirectories still to visit, in reverse order.
     left: Vec<CString>,
-    /// Where reading it goes on; none at its end.
+    /// The offset at which to resume reading; `None` at the end.
     next: Option<i64>,
 }
 
@@ -40,7 +40,7 @@ impl Level {
         Ok(Self { identity: identity(folder)?, left: Vec::new(), next: Some(0) })
     }
 
-    /// Visits the files that come next, up to the folders that are remembered.
+    /// Reads from the offset `from`, visiting files and buffering up to `BATCH` subdirectories.
     fn read(&mut self, folder: &OwnedFd, from: i64, visit: &mut Visit<'_>) -> io::Result<()> {
         let mut entries = Dir::read_from(folder)?;
         entries.seek(from)?;
@@ -66,10 +66,10 @@ impl Level {
     }
 }
 
-/// Hears of an entry: the folder that has it, its name, and whether it was a folder when it was looked at.
+/// Called with each entry's parent directory, its name, and whether it was a directory when listed.
 type Visit<'a> = dyn FnMut(BorrowedFd<'_>, &CStr, bool) -> io::Result<()> + 'a;
 
-/// Visits everything below a folder, which comes after what is in it.
+/// Visits everything under a directory in post-order.
 pub fn below(folder: &Path, visit: &mut Visit<'_>) -> io::Result<()> {
     let mut here = openat(CWD, folder, FOLDER, Mode::empty())?;
     let mut levels = vec![Level::new(&here)?];
@@ -82,7 +82,7 @@ pub fn below(folder: &Path, visit: &mut Visit<'_>) -> io::Result<()> {
                     levels.push(Level::new(&inner)?);
                     here = inner;
                 }
-                // A mount, or no folder any more: what is in it is not ours.
+                // A mount point, or a directory that was removed or replaced: do not descend.
                 Err(Errno::XDEV | Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => {
                     visit(here.as_fd(), name, true)?;
                     level.left.pop();
@@ -104,7 +104,7 @@ pub fn below(folder: &Path, visit: &mut Visit<'_>) -> io::Result<()> {
     Ok(())
 }
 
-/// Removes a folder with all that is in it, mounts apart: they are an error. One that is gone is fine.
+/// Removes a directory recursively. Fails if it contains a mount, and succeeds if it does not exist.
 pub fn remove(folder: &Path) -> io::Result<()> {
     let gone = |result: io::Result<()>| match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -131,7 +131,8 @@ pub fn remove(folder: &Path) -> io::Result<()> {
     gone(fs::remove_dir(folder))
 }
 
-/// Takes the marks off a file and its folder that keep even root from removing it: a privileged container can set them.
+/// Clears the immutable and append-only flags of a file and its parent. A privileged container can set them, and they block
+/// removal even by root.
 fn free(folder: BorrowedFd<'_>, name: &CStr) -> io::Result<()> {
     let unmark = |file: BorrowedFd<'_>| -> io::Result<()> {
         let marks = ioctl_getflags(file)?;
@@ -139,7 +140,7 @@ fn free(folder: BorrowedFd<'_>, name: &CStr) -> io::Result<()> {
     };
     unmark(folder)?;
     let kind = FileType::from_raw_mode(statat(folder, name, AtFlags::SYMLINK_NOFOLLOW)?.st_mode);
-    // Opening a device may do something.
+    // Opening a device may have side effects.
     if matches!(kind, FileType::RegularFile | FileType::Directory) {
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         unmark(openat(folder, name, flags, Mode::empty())?.as_fd())?;
@@ -154,7 +155,7 @@ fn identity(folder: &OwnedFd) -> io::Result<(u64, u64)> {
 
 fn is_folder(folder: &OwnedFd, entry: &DirEntry) -> bool {
     match entry.file_type() {
-        // Not every file system says it here.
+        // Not every file system fills in `d_type`.
         FileType::Unknown => statat(folder, entry.file_name(), AtFlags::SYMLINK_NOFOLLOW)
             .is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode) == FileType::Directory),
         kind => kind == FileType::Directory,
@@ -171,14 +172,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_goes_with_all_that_is_in_it_and_nothing_else() {
+    fn remove_deletes_tree_without_following_symlinks() {
         let place = tempfile::tempdir().unwrap();
         let folder = place.path().join("folder");
         fs::create_dir_all(folder.join("a/b")).unwrap();
         fs::write(folder.join("a/b/file"), "").unwrap();
         fs::write(place.path().join("other"), "").unwrap();
         symlink(place.path(), folder.join("a/link")).unwrap();
-        // More than are remembered at a time.
+        // More than one batch.
         (0..BATCH * 2 + 10).for_each(|number| fs::create_dir(folder.join(number.to_string())).unwrap());
         remove(&folder).unwrap();
         remove(&folder).unwrap();
@@ -188,7 +189,7 @@ mod tests {
 
     #[test]
     #[ignore = "needs root"]
-    fn what_nobody_may_change_goes_as_well() {
+    fn remove_deletes_immutable_and_append_only_entries() {
         let place = tempfile::tempdir().unwrap();
         let folder = place.path().join("folder");
         fs::create_dir_all(folder.join("a")).unwrap();
@@ -201,9 +202,9 @@ mod tests {
         assert!(!folder.exists());
     }
 
-    /// More folders than a thread has room for in its stack, and than files may be open.
+    /// The depth would overflow the thread's stack in a recursive walk, and exceeds the usual open file limit.
     #[test]
-    fn no_folder_is_too_deep() {
+    fn remove_handles_deeply_nested_directories() {
         let place = tempfile::tempdir().unwrap();
         let folder = place.path().join("folder");
         fs::create_dir(&folder).unwrap();

@@ -17,7 +17,7 @@ use nix::{
     sys::stat::{Mode, mkdirat},
 };
 
-/// Binds a folder over another; `arguments` are both, and how later mounts are passed on.
+/// Bind-mounts a directory. `arguments` are the source, the target and the mount propagation.
 pub fn run(arguments: &[String]) -> anyhow::Result<()> {
     let [source, target, propagation] = arguments else { bail!("usage: kontiki-shim --bind SOURCE TARGET PROPAGATION") };
     let nothing = None::<&str>;
@@ -26,16 +26,16 @@ pub fn run(arguments: &[String]) -> anyhow::Result<()> {
     pass_on(Path::new(target), propagation)
 }
 
-/// Says how later mounts below a container's folder are passed on; `arguments` are the container's root, the path as the
-/// container sees it, whose links lead nowhere else, and how.
+/// Sets the propagation of a container's mount. `arguments` are the container's root, the path inside it, and the propagation.
+/// Symbolic links resolve within the root.
 pub fn propagate(arguments: &[String]) -> anyhow::Result<()> {
     let [root, path, propagation] = arguments else { bail!("usage: kontiki-shim --propagate ROOT PATH PROPAGATION") };
     let found = find(Path::new(root), path).with_context(|| format!("find {path}"))?;
     pass_on(&at(&found), propagation).with_context(|| path.clone())
 }
 
-/// Makes a folder of a container, in its volumes as well, and those above it, where they are missing; `arguments` are the
-/// container's root and the path as the container sees it.
+/// Creates a directory and its missing parents in a container, including in its volumes. `arguments` are the container's root and
+/// the path inside it.
 pub fn create_directory(arguments: &[String]) -> anyhow::Result<()> {
     let [root, path] = arguments else { bail!("usage: kontiki-shim --make-folder ROOT PATH") };
     let root = Path::new(root);
@@ -55,7 +55,7 @@ pub fn create_directory(arguments: &[String]) -> anyhow::Result<()> {
     find(root, &above).map(drop).with_context(|| format!("mkdir {path}"))
 }
 
-/// A path below a root, as a process sees it whose root that is.
+/// Opens `path`, resolving it as if `root` were the root directory.
 fn find(root: &Path, path: impl AsRef<Path>) -> anyhow::Result<OwnedFd> {
     let how = OpenHow::new().flags(OFlag::O_PATH | OFlag::O_CLOEXEC).resolve(ResolveFlag::RESOLVE_IN_ROOT);
     Ok(openat2(&File::open(root)?, path.as_ref(), how)?)
@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn links_of_a_container_lead_to_its_own_folders() {
+    fn symlinks_resolve_within_the_container_root() {
         let root = tempfile::tempdir().unwrap();
         let root = root.path().canonicalize().unwrap();
         fs::create_dir_all(root.join("run/secrets")).unwrap();
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_folder_is_made_within_the_root() {
+    fn missing_directory_is_created_within_the_root() {
         let place = tempfile::tempdir().unwrap();
         let root = place.path().join("root");
         fs::create_dir_all(root.join("volume")).unwrap();

@@ -13,28 +13,28 @@ use kontiki_shim::frame;
 
 const SOCKET: &str = "console.sock";
 
-/// A socket that waits for one terminal.
+/// A Unix socket that receives one terminal descriptor.
 pub struct Console {
     listener: UnixListener,
     path: PathBuf,
 }
 
 impl Console {
-    /// Listens in the sandbox's folder.
+    /// Listens in the sandbox directory.
     pub fn bind() -> io::Result<Console> {
-        // Left over from an attempt that failed.
+        // Remove the socket of a failed attempt.
         let _ = fs::remove_file(SOCKET);
         let listener = UnixListener::bind(SOCKET)?;
-        // libcontainer makes a link to it from a folder of its own, so the path must be whole.
+        // The path must be absolute, because libcontainer symlinks to it from another directory.
         Ok(Console { listener, path: std::env::current_dir()?.join(SOCKET) })
     }
 
-    /// What libcontainer is to connect to.
+    /// The socket path to pass to libcontainer.
     pub fn path(&self) -> PathBuf {
         self.path.clone()
     }
 
-    /// The terminal, once the container has been made: the message lies in the queue by then.
+    /// Receives the terminal without blocking. Call it after the container is created, when the message is already queued.
     pub fn terminal(&self) -> io::Result<OwnedFd> {
         self.listener.set_nonblocking(true)?;
         let (stream, _): (UnixStream, _) = self.listener.accept()?;
@@ -47,7 +47,7 @@ impl Console {
 
 impl Drop for Console {
     fn drop(&mut self) {
-        // The next one removes it as well.
+        // If this fails, the next `bind` removes it.
         let _ = fs::remove_file(SOCKET);
     }
 }

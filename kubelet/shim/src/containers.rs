@@ -24,10 +24,9 @@ use crate::{
     status,
 };
 
-/// What containers say is not for every user of the node; containerd has the same.
+/// Container logs are not world-readable, as in containerd.
 const LOG_MODE: u32 = 0o640;
 
-/// One container.
 struct Container {
     status: ContainerStatus,
     bundle: PathBuf,
@@ -41,12 +40,12 @@ struct Container {
     shares_processes: bool,
 }
 
-/// All containers by identifier.
+/// The pod's containers by ID.
 #[derive(Default)]
 pub struct Containers(BTreeMap<String, Container>);
 
 impl Containers {
-    /// Creates and starts one; the error is for the user.
+    /// Creates and starts a container. The error message is shown to the user.
     pub fn start(&mut self, request: StartContainer) -> Result<(), String> {
         if self.0.contains_key(&request.id) {
             return Err("the container was already started".to_owned());
@@ -73,7 +72,7 @@ impl Containers {
         Ok(())
     }
 
-    /// Sends a signal to a container's first process; one that has ended is left alone.
+    /// Sends a signal to a container's init process, unless it has exited.
     pub fn kill(&self, id: &str, signal: i32) -> Result<(), String> {
         let Some(container) = self.0.get(id) else {
             return Err(format!("container {id} not found"));
@@ -85,25 +84,24 @@ impl Containers {
         Ok(())
     }
 
-    /// Kills everything.
+    /// Sends SIGKILL to every container.
     pub fn kill_all(&self) {
         for id in self.0.keys() {
-            // It may have ended meanwhile.
+            // The container may have exited already.
             let _ = self.kill(id, SIGKILL);
         }
     }
 
-    /// Whether any container runs.
     pub fn any_running(&self) -> bool {
         self.0.values().any(|container| container.status.pid > 0)
     }
 
-    /// Bundle of a container that runs.
+    /// A container's OCI bundle directory, if it is running.
     pub fn running_bundle(&self, id: &str) -> Option<PathBuf> {
         self.0.get(id).filter(|container| container.status.pid > 0).map(|container| container.bundle.clone())
     }
 
-    /// Copies output to two pipes from now on; what is returned leads to the input, or is the terminal.
+    /// Starts copying stdout and stderr to two pipes. Returns the container's stdin or terminal, if it has one.
     pub fn attach(&mut self, id: &str, pipes: Vec<OwnedFd>) -> Result<Option<OwnedFd>, String> {
         let container = self.0.get_mut(id).filter(|container| container.status.pid > 0);
         let Some(container) = container else { return Err(format!("container {id} is not running")) };
@@ -118,8 +116,8 @@ impl Containers {
         input.map(|input| input.try_clone_to_owned()).transpose().map_err(|error| format!("cannot attach: {error}"))
     }
 
-    /// Goes on with the log in the file of that name, made anew where there is none. Until then, and if it cannot be
-    /// opened, all goes to the file that is open, whatever its name is now: no line is lost.
+    /// Reopens the log file after rotation, creating it if needed. Until that succeeds, output goes to the old file, so no line
+    /// is lost.
     pub fn reopen_log(&mut self, id: &str) -> Result<(), String> {
         let container = self.0.get_mut(id).filter(|container| container.status.pid > 0);
         let Some(container) = container else { return Err(format!("container {id} is not running")) };
@@ -127,14 +125,14 @@ impl Containers {
         Ok(())
     }
 
-    /// Closes a container's input.
+    /// Closes a container's stdin.
     pub fn close_input(&mut self, id: &str) {
         if let Some(container) = self.0.get_mut(id) {
             container.stdin = None;
         }
     }
 
-    /// Forgets a container that has ended.
+    /// Removes the state of an exited container.
     pub fn delete(&mut self, id: &str) -> Result<(), String> {
         if self.0.get(id).is_some_and(|container| container.status.pid > 0) {
             return Err(format!("container {id} is running"));
@@ -144,12 +142,11 @@ impl Containers {
         Ok(())
     }
 
-    /// The state of all.
     pub fn statuses(&self) -> Vec<ContainerStatus> {
         self.0.values().map(|container| container.status.clone()).collect()
     }
 
-    /// Streams to wait on: identifier, number within the container, what each waits for.
+    /// The streams to poll: container ID, stream index, and the descriptor and events to wait for.
     pub fn outputs(&self) -> impl Iterator<Item = (&str, usize, (BorrowedFd<'_>, PollFlags))> {
         self.0.iter().flat_map(|(id, container)| {
             let outputs = container.outputs.iter().enumerate();
@@ -157,7 +154,7 @@ impl Containers {
         })
     }
 
-    /// Moves a stream on; one that has ended goes.
+    /// Copies one chunk of a stream, and removes the stream at EOF.
     pub fn pump(&mut self, id: &str, index: usize) {
         let Some(container) = self.0.get_mut(id) else {
             return;
@@ -170,7 +167,7 @@ impl Containers {
         }
     }
 
-    /// Notes the end of a process, if it was a container's first.
+    /// Records the exit and returns the final status, if the process was a container's init.
     pub fn exited(&mut self, end: End) -> Option<ContainerStatus> {
         let container = self.0.values_mut().find(|container| container.status.pid == end.pid.as_raw())?;
         if let (true, Some(group)) = (container.shares_processes, &container.memory_cgroup) {
@@ -185,11 +182,11 @@ impl Containers {
     }
 }
 
-/// Kills what is left in a group.
+/// Kills the remaining processes in a cgroup.
 fn kill_group(group: &Path) {
     let processes = fs::read_to_string(group.join("cgroup.procs")).unwrap_or_default();
     for pid in processes.lines().filter_map(|line| line.parse().ok()).filter(|pid| *pid > 1) {
-        // It may have ended meanwhile.
+        // The process may have exited already.
         let _ = processes::signal(Pid::from_raw(pid), SIGKILL);
     }
 }
@@ -213,10 +210,9 @@ mod tests {
 
     use super::*;
 
-    /// Aim: a log that is rotated loses no line, whenever it is. Method: lines before the new name, between the names and
-    /// after the new file, and a line that is half written in between.
+    /// Writes before the rename, between the rename and the reopen, and afterwards, with a partial line pending at each step.
     #[test]
-    fn a_log_goes_on_in_a_new_file() {
+    fn log_rotation_loses_no_lines() {
         let folder = tempfile::tempdir().unwrap();
         let (log_path, old) = (folder.path().join("c/0.log"), folder.path().join("c/0.log.1"));
         let source = folder.path().join("output");
@@ -253,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn other_users_of_the_node_cannot_read_a_log() {
+    fn log_is_not_world_readable() {
         let folder = tempfile::tempdir().unwrap();
         let log = open_log(&folder.path().join("c/0.log")).unwrap();
         assert_eq!(log.metadata().unwrap().mode() & 0o007, 0);

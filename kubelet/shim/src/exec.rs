@@ -23,10 +23,10 @@ use crate::{
     users::Identity,
 };
 
-/// The process to run, in OCI's words; one at a time, so one name will do.
+/// File for the OCI process spec. Commands are started one at a time, so a fixed name suffices.
 const PROCESS: &str = "exec.json";
 
-/// Starts a command; the error is for the user.
+/// Starts a command. The error message is shown to the user.
 pub fn exec(request: &ExecProcess, bundle: &Path, descriptors: Vec<OwnedFd>) -> Result<(Pid, Option<OwnedFd>), String> {
     let mark = report::mark();
     let started = build(request, bundle, descriptors);
@@ -63,10 +63,10 @@ fn build(
     Ok((Pid::from_raw(pid.as_raw()), None))
 }
 
-/// What programs are told of a terminal: those of clients understand as much.
+/// The terminal type for commands with a TTY. Clients' terminals support at least xterm.
 const TERMINAL: &str = "TERM=xterm";
 
-/// The container's own process with another command: user, environment and capabilities stay.
+/// The container's process spec with the command replaced. It keeps the user, environment and capabilities.
 fn process(config: &Value, request: &ExecProcess) -> Value {
     let mut process = config.get("process").cloned().unwrap_or_else(|| json!({}));
     if let Some(fields) = process.as_object_mut() {
@@ -82,14 +82,14 @@ fn process(config: &Value, request: &ExecProcess) -> Value {
     process
 }
 
-/// libcontainer leaves a socket for each command; probes would fill the folder.
+/// Removes the socket that libcontainer leaves for each command; exec probes would otherwise fill the directory.
 fn clean(id: &str) {
     let Ok(entries) = fs::read_dir(Path::new(STATE).join(id)) else {
         return;
     };
     for entry in entries.flatten() {
         if entry.file_name().to_string_lossy().starts_with("tenant-") {
-            // Another attempt follows with the next command.
+            // Retried with the next command.
             let _ = fs::remove_file(entry.path());
         }
     }
@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_with_a_terminal_knows_it() {
+    fn exec_with_tty_sets_term() {
         let config = json!({"process": {"env": ["TERM=dumb", "A=1"], "cwd": "/w"}});
         let with = |tty| {
             let command = vec!["top".to_owned()];

@@ -21,12 +21,12 @@ use nix::{
 
 use crate::{seccomp::Filter, users::Identity};
 
-/// Runs the program as it stands in the specification.
+/// Executes the process of an OCI spec.
 #[derive(Clone)]
 pub struct ShimExecutor {
-    /// System calls that it may make.
+    /// The seccomp filter to install before `exec`.
     pub filter: Option<Filter>,
-    /// Who it becomes before, where libcontainer does not see to that.
+    /// The user namespace and credentials to switch to before `exec`, when libcontainer does not do so.
     pub identity: Option<Identity>,
 }
 
@@ -58,7 +58,7 @@ impl Executor for ShimExecutor {
     }
 }
 
-/// Where the program is, or why it cannot be run.
+/// Resolves `program` against the search path and checks that it is executable.
 fn find(program: &str, path: &str) -> Result<PathBuf, String> {
     if program.contains('/') {
         return runnable(Path::new(program)).map_err(|errno| match errno {
@@ -84,21 +84,22 @@ fn runnable(path: &Path) -> Result<PathBuf, Errno> {
     Ok(path.to_owned())
 }
 
-/// The shim blocks SIGCHLD (it reads a descriptor instead), Rust ignores SIGPIPE, and what a shell starts in the
-/// background ignores SIGINT and SIGQUIT. All would be inherited, and a shell cannot trap what was ignored before it.
+/// Resets the signal mask and dispositions. The shim blocks SIGCHLD for its signalfd, Rust ignores SIGPIPE, and a shell's
+/// background jobs ignore SIGINT and SIGQUIT. The container would inherit these, and a shell cannot trap a signal ignored at its
+/// start.
 #[allow(unsafe_code)]
 fn inherit_default_signals() {
     // No call can fail with these arguments.
     let _ = sigprocmask(SigmaskHow::SIG_SETMASK, Some(&SigSet::empty()), None);
     for caught in Signal::iterator().filter(|caught| !matches!(caught, Signal::SIGKILL | Signal::SIGSTOP)) {
-        // SAFETY: sets the default disposition, no handler of ours runs; the process has one thread and is about to
-        // replace itself. The standard library has no safe call for it.
+        // SAFETY: this sets the default disposition and installs no handler; the process is single-threaded and about to `exec`.
+        // The standard library has no safe wrapper.
         let _ = unsafe { signal(caught, SigHandler::SigDfl) };
     }
 }
 
-/// Variables in the order of the specification. libcontainer sets them in another one each time, and programs print and hash
-/// them as they come.
+/// Sorts environment variables into the order of the OCI spec. libcontainer sets them in random order, which affects programs
+/// that print or hash them.
 fn ordered(wanted: &[String], all: impl Iterator<Item = (OsString, OsString)>) -> Vec<OsString> {
     let name = |entry: &String| entry.split('=').next().unwrap_or_default().to_owned();
     let names: Vec<String> = wanted.iter().map(name).collect();
@@ -112,7 +113,7 @@ fn ordered(wanted: &[String], all: impl Iterator<Item = (OsString, OsString)>) -
     all.into_iter().map(entry).collect()
 }
 
-/// Becomes the program; comes back only with an error.
+/// Executes the program; returns only on error.
 fn become_program(spec: &Spec) -> Result<Infallible, Box<dyn std::error::Error + Send + Sync>> {
     let process = spec.process().as_ref();
     let arguments = process.and_then(|process| process.args().clone()).unwrap_or_default();
@@ -129,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn variables_have_the_order_of_the_specification() {
+    fn environment_keeps_spec_order() {
         let wanted = ["B=1", "A=2", "PATH=/bin"].map(str::to_owned);
         let set = [("PATH", "/bin"), ("A", "2"), ("LISTEN_PID", "1"), ("B", "1")];
         let set = set.into_iter().map(|(name, value)| (name.into(), value.into()));
@@ -137,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn says_why_a_program_cannot_run() {
+    fn lookup_error_states_why_program_cannot_run() {
         let cases = [
             ("sh", "/usr/bin:/bin", None),
             ("no-such-program", "/usr/bin", Some("exec: \"no-such-program\": executable file not found in $PATH")),

@@ -14,12 +14,12 @@ use std::{
 use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, UnixAddr, recvmsg, sendmsg};
 use serde::{Serialize, de::DeserializeOwned};
 
-/// Longest frame: a command line may have 128 KiB per argument.
+/// Maximum frame size. A command line may have 128 KiB per argument.
 pub const FRAME_BYTES_MAX: usize = 4 << 20;
-/// Most descriptors beside a frame: input, output, error.
+/// Maximum number of descriptors per frame: stdin, stdout and stderr.
 pub const DESCRIPTORS_MAX: usize = 3;
 
-/// The bytes of one value.
+/// Serializes a value as a frame.
 pub fn encode<T: Serialize>(value: &T) -> io::Result<Vec<u8>> {
     let body = serde_json::to_vec(value)?;
     if body.len() > FRAME_BYTES_MAX {
@@ -47,8 +47,8 @@ pub fn decode<T: DeserializeOwned>(buffer: &mut Vec<u8>) -> io::Result<Option<T>
     Ok(Some(value))
 }
 
-/// Does again what a signal has interrupted: the kernel does so by itself only where a socket has no deadline, and a process whose
-/// children end has signals all the time. Each try has the whole deadline, so that the time of all of them together is looked at.
+/// Retries `call` on `EINTR`. The kernel does not restart calls on a socket with a timeout, and SIGCHLD is frequent. Each retry
+/// resets the socket's timeout, so the total time is checked against `deadline`.
 pub fn uninterrupted<T>(deadline: Option<Duration>, mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     let begin = Instant::now();
     loop {
@@ -79,7 +79,7 @@ pub fn send<T: Serialize>(stream: &UnixStream, value: &T, descriptors: &[RawFd])
     Ok(())
 }
 
-/// Reads what is there into `buffer`, and descriptors into `descriptors`. 0 means the end.
+/// Reads the available bytes into `buffer`, and descriptors into `descriptors`. Returns 0 at EOF.
 pub fn receive(stream: &UnixStream, buffer: &mut Vec<u8>, descriptors: &mut Vec<OwnedFd>) -> io::Result<usize> {
     uninterrupted(stream.read_timeout()?, || receive_once(stream, buffer, descriptors))
 }
@@ -101,7 +101,7 @@ fn receive_once(stream: &UnixStream, buffer: &mut Vec<u8>, descriptors: &mut Vec
     Ok(read)
 }
 
-/// Reads one value from a blocking stream, with the descriptors that came along; what follows stays in `buffer`.
+/// Reads one value and its descriptors from a blocking stream. Any further bytes stay in `buffer`.
 pub fn read<T: DeserializeOwned>(stream: &UnixStream, buffer: &mut Vec<u8>, descriptors: &mut Vec<OwnedFd>) -> io::Result<T> {
     loop {
         if let Some(value) = decode(buffer)? {
@@ -113,7 +113,7 @@ pub fn read<T: DeserializeOwned>(stream: &UnixStream, buffer: &mut Vec<u8>, desc
     }
 }
 
-/// Takes over a descriptor that the kernel has just handed to this process.
+/// Takes ownership of a descriptor that was just received through `SCM_RIGHTS`.
 #[allow(unsafe_code)]
 fn adopt(descriptor: RawFd) -> OwnedFd {
     // SAFETY: the number comes from SCM_RIGHTS of a message received in this call, so it is open, belongs to
@@ -139,7 +139,7 @@ mod tests {
     use crate::protocol::Request;
 
     #[test]
-    fn a_frame_is_taken_only_when_whole() {
+    fn decode_consumes_only_a_complete_frame() {
         let bytes = encode(&Request::Kill { id: "a".into(), signal: 15 }).unwrap();
         let mut buffer = bytes[..bytes.len() - 1].to_vec();
         assert!(decode::<Request>(&mut buffer).unwrap().is_none());
@@ -150,15 +150,15 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_that_is_too_long_is_refused() {
+    fn oversized_frame_is_rejected() {
         let mut buffer = u32::MAX.to_le_bytes().to_vec();
         assert!(decode::<Request>(&mut buffer).is_err());
     }
 
-    /// Aim: a signal in the middle of a wait that has a deadline is no error. Method: many of them before the frame comes.
+    /// Sends many signals to a thread that is blocked in a read with a timeout, before the frame arrives.
     #[test]
     #[allow(unsafe_code)]
-    fn signals_end_no_wait() {
+    fn read_with_timeout_retries_after_signals() {
         extern "C" fn ignore(_: i32) {}
         let action = SigAction::new(SigHandler::Handler(ignore), SaFlags::SA_RESTART, SigSet::empty());
         // SAFETY: the handler does nothing.
@@ -167,7 +167,7 @@ mod tests {
         right.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
         let reader = std::thread::spawn(move || read::<Request>(&right, &mut Vec::new(), &mut Vec::new()).map(drop));
         for _ in 0..10_000 {
-            // SAFETY: nobody has waited for the thread's end, so that its number is still its own.
+            // SAFETY: the thread has not been joined, so its ID is still valid.
             unsafe { libc::pthread_kill(reader.as_pthread_t(), libc::SIGUSR1) };
             std::thread::yield_now();
         }
@@ -176,14 +176,14 @@ mod tests {
     }
 
     #[test]
-    fn a_deadline_holds_whatever_interrupts() {
+    fn deadline_expires_despite_repeated_interrupts() {
         let interrupted = || Err::<(), _>(io::ErrorKind::Interrupted.into());
         let ended = uninterrupted(Some(Duration::from_millis(1)), interrupted).unwrap_err();
         assert_eq!(ended.kind(), io::ErrorKind::TimedOut);
     }
 
     #[test]
-    fn descriptors_travel_with_the_frame() {
+    fn descriptors_are_passed_with_the_frame() {
         let (left, right) = UnixStream::pair().unwrap();
         let mut file = tempfile::tempfile().unwrap();
         send(&left, &Request::State, &[file.as_raw_fd()]).unwrap();

@@ -23,20 +23,20 @@ use serde_json::Value;
 
 use crate::{console::Console, executor::ShimExecutor, report, sandbox, seccomp};
 
-/// Folder of libcontainer's own state, within the sandbox's folder.
+/// libcontainer's state directory, relative to the sandbox directory.
 pub const STATE: &str = "oci";
 
-/// A container that runs.
+/// A started container.
 pub struct Launched {
-    /// Its first process.
+    /// The container's init process.
     pub pid: Pid,
-    /// Where its output comes from, with the stream's name.
+    /// Name and read end of each output stream.
     pub outputs: Vec<(&'static str, OwnedFd)>,
-    /// Its input, where it stays open.
+    /// Write end of stdin, if it stays open.
     pub stdin: Option<OwnedFd>,
 }
 
-/// Creates and starts a container; the error is for the user.
+/// Creates and starts a container. The error message is shown to the user.
 pub fn launch(request: &StartContainer) -> Result<Launched, String> {
     let mark = report::mark();
     let launched = build(request);
@@ -47,9 +47,9 @@ pub fn launch(request: &StartContainer) -> Result<Launched, String> {
     })
 }
 
-/// Removes what libcontainer keeps of a container.
+/// Removes libcontainer's state for a container.
 pub fn forget(id: &str) {
-    // Not there if the container never got that far.
+    // The directory does not exist if creation failed early.
     let _ = fs::remove_dir_all(Path::new(STATE).join(id));
 }
 
@@ -82,7 +82,7 @@ fn build(request: &StartContainer) -> Result<Launched, Box<dyn Error + Send + Sy
     Ok(Launched { pid, outputs: vec![("stdout", output), ("stderr", errors)], stdin: input })
 }
 
-/// The end that the container reads, and the other one if input is to stay open.
+/// Returns the container's stdin, and its write end if `open` is set.
 fn input(open: bool) -> Result<(OwnedFd, Option<OwnedFd>), Box<dyn Error + Send + Sync>> {
     if open {
         let (reader, writer) = pipe2(OFlag::O_CLOEXEC)?;
@@ -96,19 +96,19 @@ fn first_process(container: &Container) -> Result<Pid, Box<dyn Error + Send + Sy
     Ok(Pid::from_raw(pid.as_raw()))
 }
 
-/// Kills a process that was made but cannot be used.
+/// Kills the init process of a container that failed to start, and returns `error`.
 fn abandon(pid: Pid, error: Box<dyn Error + Send + Sync>) -> Box<dyn Error + Send + Sync> {
-    // It may have ended by itself.
+    // The process may have exited already.
     let _ = kill(pid, Signal::SIGKILL);
     error
 }
 
-/// Makes reading return instead of waiting: the shim has one thread.
+/// Sets `O_NONBLOCK`: the shim is single-threaded and must not block.
 pub fn set_nonblocking(descriptor: &OwnedFd) -> nix::Result<()> {
     fcntl(descriptor, FcntlArg::F_SETFL(OFlag::O_NONBLOCK)).map(drop)
 }
 
-/// An error with its causes, and what the cloned child said about it, which does not travel in the error.
+/// Formats an error with its causes, plus the detail that the cloned child logged after `mark`, which the error lacks.
 pub fn explain(error: &(dyn Error + 'static), mark: u64) -> String {
     let mut message = error.to_string();
     let mut cause = error.source();

@@ -5,17 +5,17 @@
 
 use jiff::Timestamp;
 
-/// Longest piece of a line in one entry, as containerd cuts them.
+/// Maximum number of bytes of a line in one entry, as in containerd.
 pub const PIECE_BYTES_MAX: usize = 16 * 1024;
 
-/// Cuts one stream into log entries.
+/// Splits one stream into log entries.
 pub struct Framer {
     stream: &'static str,
     pending: Vec<u8>,
 }
 
 impl Framer {
-    /// For `stdout` or `stderr`.
+    /// `stream` is `stdout` or `stderr`.
     pub fn new(stream: &'static str) -> Framer {
         Framer { stream, pending: Vec::new() }
     }
@@ -25,7 +25,7 @@ impl Framer {
         self.stream
     }
 
-    /// Takes bytes in and appends the entries that are ready to `entries`.
+    /// Consumes `bytes` and appends the completed entries to `entries`.
     pub fn push(&mut self, mut bytes: &[u8], now: Timestamp, entries: &mut Vec<u8>) {
         while let Some(end) = bytes.iter().position(|byte| *byte == b'\n') {
             self.fill(&bytes[..end], now, entries);
@@ -34,12 +34,12 @@ impl Framer {
         }
         self.fill(bytes, now, entries);
         if self.pending.is_empty() {
-            // A quiet stream keeps no buffer.
+            // Free the buffer, so that an idle stream holds no memory.
             self.pending = Vec::new();
         }
     }
 
-    /// The stream has ended: what is left is a line without its end.
+    /// Flushes an unterminated last line as a partial entry at EOF.
     pub fn finish(&mut self, now: Timestamp, entries: &mut Vec<u8>) {
         if !self.pending.is_empty() {
             self.emit('P', now, entries);
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_are_whole_whatever_the_chunks() {
+    fn lines_are_reassembled_across_chunks() {
         check(&["a\nb\n"], &[('F', "a"), ('F', "b")]);
         check(&["a", "b\n", "\n"], &[('F', "ab"), ('F', "")]);
         check(&["end without newline"], &[('P', "end without newline")]);
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn long_lines_are_cut_into_pieces() {
+    fn long_lines_are_split_into_partial_entries() {
         let long = "x".repeat(PIECE_BYTES_MAX);
         check(&[&long, "\n"], &[('F', &long)]);
         check(&[&format!("{long}yz\n")], &[('P', &long), ('F', "yz")]);

@@ -16,13 +16,13 @@ use nix::{
 
 use crate::logs::{Framer, PIECE_BYTES_MAX};
 
-/// Bytes that a pipe or a terminal holds where nobody has changed that.
+/// Default buffer capacity of a pipe or terminal.
 const HELD_BYTES: usize = 64 * 1024;
-/// Bytes that a client's pipe is to hold once nobody waits for it any more, the most that the kernel gives to everybody: more
-/// than the container's own pipe and one piece.
+/// Size to which a client's pipe is enlarged for the final, non-blocking flush. It is the kernel's limit for unprivileged
+/// processes, and exceeds the container's pipe plus one chunk.
 const LEFT_BYTES_MAX: i32 = 1 << 20;
 
-/// A stream.
+/// A container's stdout, stderr or terminal.
 pub struct Output {
     source: File,
     framer: Framer,
@@ -30,15 +30,15 @@ pub struct Output {
     clients: Vec<Client>,
 }
 
-/// Who gets a copy.
+/// An attached client, which receives a copy of the stream.
 struct Client {
     pipe: File,
-    /// What did not fit in.
+    /// Bytes that did not fit into the pipe.
     rest: Vec<u8>,
 }
 
 impl Client {
-    /// Writes what fits in; says whether somebody still reads.
+    /// Writes as much as fits; returns whether the client is still connected.
     fn write(&mut self) -> bool {
         while !self.rest.is_empty() {
             match self.pipe.write(&self.rest) {
@@ -51,7 +51,7 @@ impl Client {
     }
 }
 
-/// What reading came to.
+/// The result of one read.
 enum Progress {
     Read(usize),
     Empty,
@@ -59,7 +59,7 @@ enum Progress {
 }
 
 impl Output {
-    /// Of `source`, which does not block; `stream` is `stdout` or `stderr`.
+    /// `source` must be non-blocking; `stream` is `stdout` or `stderr`.
     pub fn new(stream: &'static str, source: OwnedFd, is_terminal: bool) -> Self {
         Self { source: source.into(), framer: Framer::new(stream), is_terminal, clients: Vec::new() }
     }
@@ -69,23 +69,23 @@ impl Output {
         self.framer.stream()
     }
 
-    /// The terminal that it comes from, if it does.
+    /// The source descriptor, if it is a terminal.
     pub fn terminal(&self) -> Option<BorrowedFd<'_>> {
         self.is_terminal.then(|| self.source.as_fd())
     }
 
-    /// Copies all that follows to a pipe, which does not block.
+    /// Copies all subsequent output to `pipe`, which must be non-blocking.
     pub fn attach(&mut self, pipe: OwnedFd) {
         self.clients.push(Client { pipe: pipe.into(), rest: Vec::new() });
     }
 
-    /// What has to happen before the stream goes on: a client has room again, or there is something to read.
+    /// The descriptor and event to poll: a slow client becoming writable, or else the source becoming readable.
     pub fn awaited(&self) -> (BorrowedFd<'_>, PollFlags) {
         let slow = self.clients.iter().find(|client| !client.rest.is_empty());
         slow.map_or((self.source.as_fd(), PollFlags::POLLIN), |client| (client.pipe.as_fd(), PollFlags::POLLOUT))
     }
 
-    /// Moves one piece on; says whether more may come.
+    /// Copies one chunk; returns false at EOF.
     pub fn pump(&mut self, log: &mut File) -> bool {
         if self.clients.iter().any(|client| !client.rest.is_empty()) {
             self.clients.retain_mut(Client::write);
@@ -94,11 +94,10 @@ impl Output {
         !matches!(self.read(log), Progress::Ended)
     }
 
-    /// Takes the last of it, and waits for nobody. Others than the container may still write, so that no more is read than what
-    /// the stream can hold.
+    /// Drains the stream without blocking. Other processes may still be writing, so it reads no more than the stream's capacity.
     pub fn finish(mut self, log: &mut File) {
         for client in &mut self.clients {
-            // With less room it may miss the end.
+            // If this fails, the client may miss the last output.
             let _ = fcntl(&client.pipe, FcntlArg::F_SETPIPE_SZ(LEFT_BYTES_MAX));
             client.write();
         }
@@ -130,7 +129,7 @@ impl Output {
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Progress::Empty,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => Progress::Read(0),
-            // A terminal says EIO once nobody has it open any more.
+            // A terminal returns EIO once its other side is closed.
             Err(_) => Progress::Ended,
         }
     }
@@ -156,7 +155,7 @@ mod tests {
     use super::*;
     use crate::launch::set_nonblocking;
 
-    /// A stream with a client that reads nothing yet: the stream, its far end, the client's end.
+    /// Returns a stream with an attached client, the stream's write end, and the client's read end.
     fn attached() -> (Output, File, File) {
         let ((source, writer), (reader, client)) = (pipe().unwrap(), pipe().unwrap());
         set_nonblocking(&source).unwrap();
@@ -176,10 +175,9 @@ mod tests {
         flags
     }
 
-    /// Aim: a client misses nothing however slowly it reads. Method: more than fits into all pipes, read only once nothing
-    /// moves any more.
+    /// Writes more than all pipes can hold, and starts reading only once the stream has stalled.
     #[test]
-    fn a_slow_client_gets_everything() {
+    fn slow_client_receives_all_output() {
         let (mut output, mut writer, mut reader) = attached();
         let mut log = tempfile::tempfile().unwrap();
         let sent = text(1 << 20);
@@ -203,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_a_stream_waits_in_the_clients_pipe() {
+    fn finish_flushes_remaining_output_to_client_pipe() {
         let (mut output, mut writer, mut reader) = attached();
         let mut log = tempfile::tempfile().unwrap();
         let mut sent = Vec::new();
@@ -223,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn who_writes_for_ever_keeps_nobody_busy() {
+    fn finish_reads_a_bounded_amount_from_an_endless_writer() {
         let mut log = tempfile::tempfile().unwrap();
         Output::new("stdout", File::open("/dev/zero").unwrap().into(), false).finish(&mut log);
         let written = log.metadata().unwrap().len();

@@ -19,32 +19,32 @@ use nix::{
 
 use crate::processes;
 
-/// What the process needs of a stack.
+/// Stack size of the pause process.
 const STACK_BYTES: usize = 256 * 1024;
-/// User and group that own nothing, and are among those of every pod.
+/// A UID and GID that owns no files and is mapped in every pod's user namespace.
 const NOBODY: u32 = 65_535;
 
-/// Starts it; the number is as this process sees it. With `users` it has users of its own, and becomes their root once a
-/// byte says that they are known.
+/// Starts the pause process and returns its PID in the shim's namespace. With a new user namespace, the process waits for a byte
+/// on `users`, which signals that the ID maps are written, and then becomes root of that namespace.
 #[allow(unsafe_code)]
 pub fn start(namespaces: CloneFlags, mut users: Option<File>) -> Result<Pid, Errno> {
     let mut stack = vec![0; STACK_BYTES];
-    // SAFETY: without CLONE_VM the child has a copy of this process's memory and of the stack, so neither outlives
-    // its owner; this process has one thread, so no lock is held that nobody could release; the callback never
-    // returns into code of the parent. Nothing safe makes a process in a new PID namespace without a second fork.
+    // SAFETY: without CLONE_VM the child has its own copy of this process's memory and of the stack, so neither outlives its
+    // owner; this process is single-threaded, so the child inherits no lock held by another thread; the callback never returns
+    // into the parent's code. No safe API creates a process in a new PID namespace without a second fork.
     unsafe { clone(Box::new(|| wait(users.as_mut())), &mut stack, namespaces, Some(Signal::SIGCHLD as i32)) }
 }
 
-/// Reaps for ever; ends with its parent.
+/// Reaps orphans until the parent exits.
 fn wait(users: Option<&mut File>) -> isize {
     if prctl::set_pdeathsig(Signal::SIGKILL).is_err() {
         return 1;
     }
-    // Until it is the pod's root it is the node's, which no process of the pod may get hold of.
+    // Until this switch the process has the host's root UID, which the pod's processes must not gain access to.
     if users.is_some_and(|users| become_root(users).is_err()) {
         return 1;
     }
-    // The kubelet waits for a word of the shim on this pipe, not of this process.
+    // Release the inherited pipe on which the kubelet waits for the shim's readiness.
     if let Ok(null) = File::options().write(true).open("/dev/null") {
         let _ = dup2_stdout(&null).and_then(|()| dup2_stderr(&null));
     }
@@ -57,7 +57,7 @@ fn wait(users: Option<&mut File>) -> isize {
         return 1;
     }
     loop {
-        // One signal may stand for many; what counts is who has ended.
+        // SIGCHLD signals coalesce, so reap all exited children after each.
         if children.wait().is_err() {
             return 1;
         }
@@ -65,22 +65,22 @@ fn wait(users: Option<&mut File>) -> isize {
     }
 }
 
-/// Leaves the node's files, and gives up its rights.
+/// Switches to an empty root file system and drops all privileges.
 fn strip() -> Result<(), Errno> {
     let nothing = None::<&str>;
     unshare(CloneFlags::CLONE_NEWNS)?;
     mount(nothing, "/", nothing, MsFlags::MS_REC | MsFlags::MS_PRIVATE, nothing)?;
-    // It takes some folder to be another one for this process.
+    // Any existing directory can serve as the mount point of the new root.
     mount(Some("tmpfs"), "/proc", Some("tmpfs"), MsFlags::MS_RDONLY, nothing)?;
     chdir("/proc")?;
     pivot_root(".", ".")?;
     umount2(".", MntFlags::MNT_DETACH)?;
     chdir("/")?;
     if become_nobody().is_err() {
-        // Some nested containers have no user but root. It has no rights then either.
+        // Some nested containers map only root. Drop its capabilities instead.
         caps::clear(None, CapSet::Permitted).map_err(|_| Errno::EPERM)?;
     }
-    // Another user's process does not end with its parent unless it says so again.
+    // Changing credentials clears the parent-death signal, so set it again.
     prctl::set_pdeathsig(Signal::SIGKILL)
 }
 
@@ -91,14 +91,14 @@ fn become_nobody() -> Result<(), Errno> {
     setresuid(user, user, user)
 }
 
-/// Becomes root of its user namespace.
+/// Waits for the ID maps, then becomes root of the user namespace.
 fn become_root(users: &mut File) -> std::io::Result<()> {
     users.read_exact(&mut [0])?;
     let (user, group) = (Uid::from_raw(0), Gid::from_raw(0));
     setgroups(&[])?;
     setresgid(group, group, group)?;
     setresuid(user, user, user)?;
-    // As above.
+    // Changing credentials clears the parent-death signal, so set it again.
     Ok(prctl::set_pdeathsig(Signal::SIGKILL)?)
 }
 
@@ -117,11 +117,11 @@ mod tests {
 
     #[test]
     #[ignore = "needs root"]
-    fn nothing_of_the_node_is_found_in_it() {
+    fn pause_process_has_empty_root_and_no_capabilities() {
         const ALONE: &str = "KONTIKI_TEST_ALONE";
         if std::env::var_os(ALONE).is_none() {
-            // As the shim it may have no thread that holds a lock while it makes the process.
-            let name = "pause::tests::nothing_of_the_node_is_found_in_it";
+            // Re-run this test in its own process: as in the shim, no other thread may hold a lock during `clone`.
+            let name = "pause::tests::pause_process_has_empty_root_and_no_capabilities";
             let mut alone = Command::new(std::env::current_exe().unwrap());
             return assert!(alone.args(["--ignored", "--exact", name]).env(ALONE, "1").status().unwrap().success());
         }

@@ -3,23 +3,22 @@
 
 use nix::{errno::Errno, libc, unistd::Pid};
 
-/// How a child has ended.
+/// The exit status of a child process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct End {
-    /// Who it was.
     pub pid: Pid,
     /// Exit code; 0 after a signal.
     pub code: i32,
-    /// Signal that ended it, or 0.
+    /// The terminating signal, or 0.
     pub signal: i32,
 }
 
-/// Collects a child that has ended, orphans included; none where all others run, or there are none.
+/// Reaps one exited child or orphan without blocking; `None` if there is none.
 #[allow(unsafe_code)]
 pub fn reap() -> Option<End> {
     loop {
         let mut status = 0;
-        // SAFETY: waitpid writes one integer to a place that lives through the call.
+        // SAFETY: waitpid writes one integer to `status`, which outlives the call.
         let pid = unsafe { libc::waitpid(-1, &raw mut status, libc::WNOHANG) };
         if pid <= 0 {
             return None;
@@ -51,10 +50,10 @@ mod tests {
 
     use super::*;
 
-    /// Aim: no end is missed, whatever ended a process. Method: signals that nix has a name for, and one that it has none for.
-    /// No other test of this crate may have children: they would be collected here.
+    /// Uses one signal that nix supports and one that it does not. No other test of this crate may have child processes: they
+    /// would be reaped here.
     #[test]
-    fn real_time_signals_arrive_and_are_told_of() {
+    fn real_time_signals_are_sent_and_reported() {
         for number in [15, 37] {
             let child = Command::new("sleep").arg("600").spawn().unwrap();
             let pid = Pid::from_raw(i32::try_from(child.id()).unwrap());

@@ -7,103 +7,101 @@ use std::{collections::BTreeMap, path::PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-/// Name of the socket within a sandbox's folder.
+/// Name of the socket in the sandbox directory.
 pub const SOCKET: &str = "shim.sock";
-/// Name of the settings within a sandbox's folder.
+/// Name of the settings file in the sandbox directory.
 pub const SETTINGS: &str = "shim.json";
-/// What the shim writes to standard output once it listens.
+/// The line that the shim writes to stdout once it is listening.
 pub const READY: &str = "ready";
-/// File that is the PID namespace that all containers of a pod share, where they do.
+/// File to which the pod's shared PID namespace is bind-mounted, if it has one.
 pub const PROCESSES: &str = "processes";
-/// File that is the user namespace that all containers of a pod share, where the pod has users of its own.
+/// File to which the pod's user namespace is bind-mounted, if it has one.
 pub const USERS: &str = "users";
-/// Users and groups of a pod that has its own.
+/// Number of UIDs and GIDs mapped in a pod's user namespace.
 pub const USERS_OF_A_POD: u32 = 65_536;
 
-/// What a shim is told at its start, by file.
+/// The settings file that a shim reads at startup.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Settings {
     /// Host name inside the pod.
     pub hostname: String,
-    /// Whether the pod shares the node's network, and its host name with it.
+    /// Whether the pod shares the node's network and UTS namespaces.
     pub host_network: bool,
     /// Kernel parameters inside the pod.
     pub sysctls: BTreeMap<String, String>,
-    /// Whether the pod shares the node's queues, semaphores and shared memory.
+    /// Whether the pod shares the node's IPC namespace.
     #[serde(default)]
     pub host_ipc: bool,
-    /// Whether the pod's containers see each other's processes.
+    /// Whether the pod's containers share a PID namespace.
     #[serde(default)]
     pub share_processes: bool,
-    /// User and group of the node that the pod's root is, the first of [`USERS_OF_A_POD`] in a row; none where the pod has
-    /// the node's own.
+    /// The host UID and GID of the pod's root, the first of [`USERS_OF_A_POD`] consecutive IDs; `None` without a user namespace.
     #[serde(default)]
     pub first_user: Option<u32>,
 }
 
-/// What the kubelet asks for.
+/// A request from the kubelet to the shim.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Request {
     /// Create and start a container.
     Start(StartContainer),
-    /// Send a signal to a container's first process.
+    /// Send a signal to a container's init process.
     Kill {
-        /// Container.
+        /// Container ID.
         id: String,
-        /// Number of the signal.
+        /// Signal number.
         signal: i32,
     },
-    /// Run a command in a container; its streams come as file descriptors with the request:
-    /// input (if wanted), output, error; none with a terminal, whose descriptor goes back.
+    /// Run a command in a container. The request carries descriptors for stdin (optional), stdout and stderr. With a TTY it
+    /// carries none, and the reply carries the terminal's.
     Exec(ExecProcess),
-    /// Copy a container's output to two pipes that come with the request: output, errors. The way to its input goes
-    /// back, or its terminal.
+    /// Copy a container's stdout and stderr to two pipes that the request carries. The reply carries its stdin or terminal.
     Attach {
-        /// Container.
+        /// Container ID.
         id: String,
     },
-    /// Go on with a container's log in a new file: the one before was given another name.
+    /// Reopen a container's log file after rotation.
     ReopenLog {
-        /// Container.
+        /// Container ID.
         id: String,
     },
-    /// Nobody will write to a container's input any more.
+    /// Close a container's stdin.
     CloseInput {
-        /// Container.
+        /// Container ID.
         id: String,
     },
-    /// Tell the state of all containers.
+    /// Return the status of all containers.
     State,
-    /// Tell of each container that ends, from now on.
+    /// Subscribe to container exit events.
     Watch,
-    /// Forget a container that has ended.
+    /// Remove the state of an exited container.
     Delete {
-        /// Container.
+        /// Container ID.
         id: String,
     },
-    /// Kill all containers and end.
+    /// Kill all containers and exit.
     Shutdown,
 }
 
 /// A container to start.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct StartContainer {
-    /// Identifier.
+    /// Container ID.
     pub id: String,
-    /// Folder with `config.json`.
+    /// OCI bundle directory, which contains `config.json`.
     pub bundle: PathBuf,
     /// Log to append to.
     pub log_path: PathBuf,
-    /// File that the state is written to, durably once the container has ended.
+    /// The status file, which is synced to disk when the container exits.
     pub status_path: PathBuf,
-    /// Folder of the cgroup that counts out-of-memory kills.
+    /// Directory of the memory cgroup, for counting OOM kills.
     pub memory_cgroup: Option<PathBuf>,
     /// Whether the container has a terminal.
     pub tty: bool,
     /// Whether standard input stays open.
     pub stdin: bool,
-    /// Whether its processes live in a PID namespace that is not its own: they do not end with the first one.
+    /// Whether the container shares a PID namespace, so that its other processes survive the exit of its init.
     #[serde(default)]
     pub shares_processes: bool,
 }
@@ -111,41 +109,38 @@ pub struct StartContainer {
 /// A command to run in a container.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ExecProcess {
-    /// Container.
+    /// Container ID.
     pub id: String,
     /// Command and arguments.
     pub command: Vec<String>,
-    /// Whether standard input comes first among the descriptors.
+    /// Whether the first descriptor of the request is stdin.
     pub stdin: bool,
     /// Whether the command has a terminal.
     pub tty: bool,
-    /// Whether the command is killed when the connection ends before it.
+    /// Whether to kill the command if the connection closes before it exits.
     pub kill_on_close: bool,
 }
 
-/// What the shim answers.
+/// A response or event from the shim.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Reply {
-    /// Done as asked.
+    /// The request succeeded.
     Done,
-    /// The command runs; with a terminal its descriptor comes along.
+    /// The command has started. With a TTY, the reply carries the terminal's descriptor.
     ExecStarted,
-    /// The command has ended.
+    /// The command has exited.
     ExecExited {
         /// Exit code; 128 + n after signal n.
         code: i32,
     },
-    /// All containers.
-    State {
-        /// The containers.
-        containers: Vec<ContainerStatus>,
-    },
-    /// A container has ended.
+    /// The status of all containers.
+    State { containers: Vec<ContainerStatus> },
+    /// A container has exited.
     Exited(ContainerStatus),
-    /// It could not be done.
+    /// The request failed.
     Failed {
-        /// Why, for the user.
+        /// Error message for the user.
         message: String,
     },
 }
@@ -153,9 +148,9 @@ pub enum Reply {
 /// State of one container, also the contents of its status file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContainerStatus {
-    /// Identifier.
+    /// Container ID.
     pub id: String,
-    /// First process; 0 once it has ended.
+    /// PID of the init process; 0 once it has exited.
     pub pid: i32,
     /// Nanoseconds since the epoch.
     pub started_at: i64,
@@ -163,10 +158,10 @@ pub struct ContainerStatus {
     pub finished_at: i64,
     /// Exit code; 128 + n after signal n.
     pub exit_code: i32,
-    /// Signal that ended it, or 0.
+    /// The terminating signal, or 0.
     pub signal: i32,
-    /// Kubernetes' word for the end: `Completed`, `Error`, `OOMKilled`, `StartError`.
+    /// Kubernetes' termination reason: `Completed`, `Error`, `OOMKilled` or `StartError`.
     pub reason: String,
-    /// Further words on the end.
+    /// Details about the termination.
     pub message: String,
 }

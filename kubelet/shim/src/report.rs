@@ -16,17 +16,17 @@ use tracing::{
     span,
 };
 
-/// File that errors go to, relative to the sandbox's folder; the kubelet makes it standard error.
+/// The error log, relative to the sandbox directory. The kubelet redirects the shim's stderr to it.
 pub const LOG: &str = "shim.log";
-/// Length from which on it begins anew: a probe that cannot run adds to it as long as the pod lives, and it lies in memory.
+/// Size above which the log is truncated. It is on tmpfs, and a probe that cannot run appends to it for the pod's lifetime.
 const LOG_BYTES_MAX: u64 = 1 << 20;
 
-/// Writes each error event as one line to standard error.
+/// Appends each error event to the log as one line.
 struct ErrorLines;
 
-/// Starts to collect; once, at the start.
+/// Installs the global subscriber. Called once, at startup.
 pub fn install() {
-    // A second subscriber cannot be there: this is the program's only call.
+    // Cannot fail: no other subscriber is ever installed.
     let _ = tracing::subscriber::set_global_default(ErrorLines);
 }
 
@@ -50,7 +50,7 @@ impl Subscriber for ErrorLines {
     fn event(&self, event: &Event<'_>) {
         let mut line = Line::default();
         event.record(&mut line);
-        // The child's standard error is the container's by now: append by the name that the parent opened.
+        // The child's stderr is already the container's, so write to the file that the parent opened.
         append(&format!("{}{}\n", line.message, line.fields));
     }
 
@@ -77,28 +77,28 @@ impl Visit for Line {
 }
 
 thread_local! {
-    /// Opened before the first clone: the child has no path to it any more after it has changed its root.
+    /// Opened before the first clone, because the path is unreachable after the child has changed its root.
     static SINK: Option<File> = File::options().append(true).create(true).open(LOG).ok();
 }
 
 fn append(line: &str) {
     SINK.with(|sink| {
         if let Some(mut file) = sink.as_ref() {
-            // Nobody is left to tell if the log itself fails.
+            // A failure to write the log cannot be reported anywhere.
             let _ = std::io::Write::write_all(&mut file, line.as_bytes());
         }
     });
 }
 
-/// Where the log ends now; also opens it for the children to come.
+/// Returns the log's current end offset. Also opens the log, so that later children inherit it.
 pub fn mark() -> u64 {
     SINK.with(|sink| sink.as_ref().map_or(0, end))
 }
 
-/// Where a log ends; one that is too long begins anew.
+/// Returns the log's length, after truncating it if it is too long.
 fn end(log: &File) -> u64 {
     match log.metadata().map_or(0, |metadata| metadata.len()) {
-        // A log that cannot be cut goes on.
+        // If truncation fails, keep appending.
         length if length > LOG_BYTES_MAX => log.set_len(0).map_or(length, |()| 0),
         length => length,
     }
@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_log_that_is_too_long_begins_anew() {
+    fn oversized_log_is_truncated() {
         let log = tempfile::tempfile().unwrap();
         for (length, left) in [(LOG_BYTES_MAX, LOG_BYTES_MAX), (LOG_BYTES_MAX + 1, 0)] {
             log.set_len(length).unwrap();

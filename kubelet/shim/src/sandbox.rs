@@ -19,25 +19,25 @@ use nix::{
 
 use crate::{pause, users};
 
-/// Score of the shim itself: the kernel takes the containers first.
+/// The shim's `oom_score_adj`, so that the OOM killer picks containers first.
 const OOM_SCORE: &str = "-998";
 
-/// What is open to everybody in a network of the pod's own, as other runtimes have it: low ports, and ping.
+/// Sysctls that allow unprivileged low ports and ping in a pod's network namespace, as in other runtimes.
 const OPEN: [(&str, &str); 2] = [("net.ipv4.ip_unprivileged_port_start", "0"), ("net.ipv4.ping_group_range", "0 2147483647")];
 
-/// Leaves the kubelet's session and enters the pod's namespaces.
-/// Returns the process whose PID namespace the containers are to share, if they are.
+/// Leaves the kubelet's session and enters the pod's namespaces. Returns the pause process if the containers share a PID
+/// namespace.
 pub fn enter() -> anyhow::Result<Option<Pid>> {
     let text = fs::read(SETTINGS).context("cannot read the settings")?;
     let settings: Settings = serde_json::from_slice(&text).context("cannot parse the settings")?;
-    // Fails only where this process leads a session already.
+    // Fails only if this process is already a process group leader.
     let _ = setsid();
     nix::sys::prctl::set_child_subreaper(true).context("cannot become subreaper")?;
     let mut namespaces = if settings.host_ipc { CloneFlags::empty() } else { CloneFlags::CLONE_NEWIPC };
     if !settings.host_network {
         namespaces |= CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWUTS;
     }
-    // Whoever started the kubelet may be in groups that no container is to be in. Not allowed in some nested containers.
+    // Containers must not inherit the kubelet's supplementary groups. Not permitted in some nested containers.
     let _ = setgroups(&[]);
     reset_oom_score();
     leave_batch_policy();
@@ -64,8 +64,8 @@ pub fn enter() -> anyhow::Result<Option<Pid>> {
     Ok(pause)
 }
 
-/// Makes a namespace a file of the sandbox's folder, where containers find it: the process that it came from is not theirs to
-/// look into.
+/// Bind-mounts a namespace to a file in the sandbox directory. Containers join it through that file, because they cannot access
+/// the `/proc` entry of its process.
 pub fn keep(namespace: &Path, file: &str) -> anyhow::Result<()> {
     fs::File::create(file)?;
     let nothing = None::<&str>;
@@ -73,10 +73,10 @@ pub fn keep(namespace: &Path, file: &str) -> anyhow::Result<()> {
         .with_context(|| format!("cannot bind-mount the namespace {file}"))
 }
 
-/// Lets who is not root do what harms nobody else in this network.
+/// Allows unprivileged users to bind low ports and to ping in this network namespace.
 fn open_network() {
     for (name, value) in OPEN {
-        // Not allowed in some nested containers; then it is root's alone.
+        // Not permitted in some nested containers; these operations then require root.
         let _ = set_sysctl(name, value);
     }
 }
@@ -86,7 +86,8 @@ fn set_sysctl(name: &str, value: &str) -> anyhow::Result<()> {
     fs::write(&path, value).with_context(|| format!("cannot set sysctl {name}"))
 }
 
-/// File of a kernel parameter; its name never leaves /proc/sys. Where a dot comes first, a slash stands for a dot (sysctl.d(5)).
+/// The path of a sysctl; `None` if it would escape /proc/sys. If the first separator is a dot, a slash stands for a dot
+/// (sysctl.d(5)).
 fn sysctl_path(name: &str) -> Option<PathBuf> {
     let has_slashes = name.matches(['.', '/']).next() == Some("/");
     let swapped = || name.split('.').map(|part| part.replace('/', ".")).collect::<Vec<_>>().join("/");
@@ -95,16 +96,17 @@ fn sysctl_path(name: &str) -> Option<PathBuf> {
     sound.then(|| Path::new("/proc/sys").join(relative))
 }
 
-/// libcontainer sets a container's score on this process for its children to inherit; take it back.
+/// Restores the shim's OOM score. libcontainer sets a container's score on this process for the child to inherit.
 pub fn reset_oom_score() {
-    // Not allowed in some nested containers; then the shim is as likely a victim as anyone.
+    // Not permitted in some nested containers; the shim then has no OOM protection.
     let _ = fs::write("/proc/self/oom_score_adj", OOM_SCORE);
 }
 
-/// A kubelet in a server's process starts shims from threads that wait for their turn while they are busy, and containers would for ever.
+/// Resets `SCHED_BATCH`, which containers would inherit. A kubelet in a server's process may start shims from threads with that
+/// policy.
 #[allow(unsafe_code)]
 fn leave_batch_policy() {
-    // SAFETY: both take numbers, and parameters for which zero is a value.
+    // SAFETY: both calls take integers, and an all-zero `sched_param` is valid.
     unsafe {
         if libc::sched_getscheduler(0) == libc::SCHED_BATCH {
             libc::sched_setscheduler(0, libc::SCHED_OTHER, &std::mem::zeroed());
@@ -112,7 +114,7 @@ fn leave_batch_policy() {
     }
 }
 
-/// Tells the kubelet that the socket listens, and lets go of the pipe that it waits on.
+/// Reports readiness to the kubelet and closes the pipe that it waits on.
 pub fn announce() -> anyhow::Result<()> {
     let mut output = std::io::stdout();
     writeln!(output, "{READY}")?;
@@ -129,8 +131,8 @@ mod tests {
 
     #[test]
     #[ignore = "needs root"]
-    fn everybody_may_listen_and_ping_in_a_network_of_its_own() {
-        // A network is entered by one thread alone, and goes with it.
+    fn pod_network_allows_unprivileged_low_ports_and_ping() {
+        // The network namespace applies only to this thread, and is destroyed with it.
         let found = std::thread::spawn(|| {
             unshare(CloneFlags::CLONE_NEWNET).unwrap();
             open_network();

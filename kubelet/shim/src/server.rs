@@ -33,10 +33,9 @@ use crate::{
     processes::{self, End},
 };
 
-/// Most connections at once; a probe or a session has one each.
+/// Maximum number of concurrent connections. Each exec probe or session uses one.
 const CONNECTIONS_MAX: usize = 256;
 
-/// One peer.
 struct Connection {
     stream: UnixStream,
     buffer: Vec<u8>,
@@ -51,7 +50,7 @@ struct Command {
     kill_on_close: bool,
 }
 
-/// What `poll` can be ready for.
+/// An event source for `poll`.
 enum Source {
     Listener,
     Signals,
@@ -72,13 +71,13 @@ pub struct Server {
 }
 
 impl Server {
-    /// Listens in the sandbox's folder, for root only.
+    /// Listens on a root-only socket in the sandbox directory.
     pub fn bind(pause: Option<Pid>) -> anyhow::Result<Server> {
         let mut children = SigSet::empty();
         children.add(Signal::SIGCHLD);
         sigprocmask(SigmaskHow::SIG_BLOCK, Some(&children), None)?;
         let signals = SignalFd::with_flags(&children, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
-        // Of an earlier shim of this sandbox; two cannot run, the kubelet starts one.
+        // Remove a stale socket. The kubelet never runs two shims for one sandbox.
         let _ = fs::remove_file(SOCKET);
         let mask = umask(Mode::from_bits_truncate(0o177));
         let listener = UnixListener::bind(SOCKET).context("cannot listen")?;
@@ -95,7 +94,7 @@ impl Server {
         })
     }
 
-    /// Serves until the kubelet says that it is over.
+    /// Serves until a shutdown is requested or the pause process exits, and all containers have exited.
     pub fn serve(&mut self) -> anyhow::Result<()> {
         while !self.ending || self.containers.any_running() {
             for (source, closed) in self.wait()? {
@@ -107,12 +106,12 @@ impl Server {
                 }
             }
         }
-        // Gone before the process is: whoever finds no socket knows that there is no shim.
+        // Remove the socket before exiting: clients treat a missing socket as a stopped shim.
         let _ = fs::remove_file(SOCKET);
         Ok(())
     }
 
-    /// Waits until something is ready. Outputs come last to first, so that removing one moves no other.
+    /// Polls all sources. Outputs are returned in reverse order, so that removing one does not shift the indices of the rest.
     fn wait(&self) -> anyhow::Result<Vec<(Source, bool)>> {
         let mut sources = vec![Source::Listener, Source::Signals];
         let mut polled =
@@ -153,7 +152,7 @@ impl Server {
         self.next_connection += 1;
     }
 
-    /// Reads from a connection and does what it asks; drops it at its end or when it makes no sense.
+    /// Reads and handles a request. Closes the connection on EOF, an error or a malformed request.
     fn receive(&mut self, number: u64, closed: bool) {
         let Some(connection) = self.connections.get_mut(&number) else {
             return;
@@ -182,7 +181,7 @@ impl Server {
             return;
         };
         if let Some(Command { pid, kill_on_close: true }) = connection.command {
-            // The command leads a group of its own; it may have ended already.
+            // The command is a process group leader; it may have exited already.
             let _ = killpg(pid, Signal::SIGKILL);
         }
     }
@@ -256,19 +255,19 @@ impl Server {
             return;
         };
         if frame::send(&connection.stream, reply, descriptors).is_err() {
-            // It has gone, or does not read: the kubelet connects again.
+            // The peer has disconnected or is not reading. The kubelet reconnects.
             self.hang_up(number);
         }
     }
 
-    /// Collects every process that has ended, orphans included.
+    /// Reaps all exited processes, including orphans.
     fn reap(&mut self) {
-        // One signal may stand for many; what counts is what wait says.
+        // SIGCHLD signals coalesce, so drain them and rely on `waitpid`.
         while let Ok(Some(_)) = self.signals.read_signal() {}
         while let Some(end) = processes::reap() {
             let End { pid, code, signal } = end;
             if self.pause == Some(pid) {
-                // The kernel has killed all containers with it.
+                // When PID 1 exits, the kernel kills all containers in its namespace.
                 self.ending = true;
             }
             if let Some(status) = self.containers.exited(end) {

@@ -15,7 +15,7 @@ use nix::{
     sys::socket::{ControlMessage, MsgFlags, sendmsg},
 };
 
-/// After this long without an agent, a query had better fail at once.
+/// After this long without an agent the sockets are closed, so that queries fail fast.
 const HOLD_MILLISECONDS: u16 = 30_000;
 
 /// Returns when a client sends a byte, or none has connected in time.
@@ -25,7 +25,7 @@ pub fn run() -> io::Result<()> {
     let sockets = [io::stdout().as_raw_fd(), io::stderr().as_raw_fd()];
     while poll(&mut [PollFd::new(listener.as_fd(), PollFlags::POLLIN)], HOLD_MILLISECONDS) != Ok(0) {
         let (mut agent, _) = listener.accept()?;
-        // An agent that has died meanwhile has a successor.
+        // If the agent has died, the next one connects.
         let _ = sendmsg::<()>(
             agent.as_raw_fd(),
             &[IoSlice::new(&[0])],

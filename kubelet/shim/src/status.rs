@@ -11,7 +11,7 @@ use std::{
 use jiff::Timestamp;
 use kontiki_shim::protocol::ContainerStatus;
 
-/// Completes a status with the way the first process ended: an exit code, or a signal.
+/// Records the exit code or terminating signal of a container's init in its status.
 pub fn end(status: &mut ContainerStatus, code: i32, signal: i32, oom_kills: u64, now: Timestamp) {
     status.pid = 0;
     status.finished_at = nanoseconds(now);
@@ -30,7 +30,7 @@ pub fn nanoseconds(now: Timestamp) -> i64 {
     i64::try_from(now.as_nanosecond()).unwrap_or(i64::MAX)
 }
 
-/// Processes that the kernel has killed in a cgroup for want of memory, by either version's file.
+/// The number of OOM kills in a cgroup, under v1 or v2.
 pub fn oom_kills(cgroup: &Path) -> u64 {
     ["memory.events", "memory.oom_control"]
         .iter()
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_end_in_kubernetes_words() {
+    fn exit_maps_to_kubernetes_code_and_reason() {
         let cases = [
             ((0, 0, 0), (0, "Completed")),
             ((0, 0, 1), (0, "Completed")),
@@ -80,14 +80,14 @@ mod tests {
     }
 
     #[test]
-    fn reads_the_count_of_both_cgroup_versions() {
+    fn oom_kill_count_is_parsed_for_cgroup_v1_and_v2() {
         assert_eq!(parse_oom_kills("oom_kill_disable 0\nunder_oom 0\noom_kill 3\n"), 3);
         assert_eq!(parse_oom_kills("low 0\nhigh 0\nmax 9\noom 1\noom_kill 1\noom_group_kill 0\n"), 1);
         assert_eq!(parse_oom_kills(""), 0);
     }
 
     #[test]
-    fn a_status_is_read_back() {
+    fn status_file_round_trips() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("status.json");
         let status = ContainerStatus { id: "c".into(), exit_code: 2, ..ContainerStatus::default() };

@@ -28,7 +28,8 @@ use serde_json::{Value, json};
 
 use crate::{pause, sandbox, seccomp::Filter};
 
-/// Makes the namespaces and enters them; with `share_processes` also one for processes, whose first is returned.
+/// Creates the namespaces and joins the network, UTS and IPC ones. With `share_processes`, also creates a PID namespace and
+/// returns its pause process.
 pub fn enter(first: u32, namespaces: CloneFlags, share_processes: bool) -> anyhow::Result<Option<Pid>> {
     let (reader, writer) = pipe()?;
     let mut made = namespaces | CloneFlags::CLONE_NEWUSER;
@@ -56,21 +57,21 @@ pub fn enter(first: u32, namespaces: CloneFlags, share_processes: bool) -> anyho
     Ok(None)
 }
 
-/// Who a command becomes in a container of such a pod.
+/// The credentials of an exec command in a pod with a user namespace.
 #[derive(Clone)]
 pub struct Identity {
     namespace: Arc<File>,
     user: Uid,
     group: Gid,
     groups: Vec<Gid>,
-    /// Capabilities that it may ever hold.
+    /// The capability bounding set.
     bounding: Vec<String>,
     no_new_privileges: bool,
 }
 
 impl Identity {
-    /// Takes it from a container's `process`, which is left as one that may enter the user namespace. None where the pod has the
-    /// node's users.
+    /// Extracts the credentials from `process`, and replaces them with those needed to enter the user namespace. `None` if the
+    /// pod has no user namespace.
     pub fn take(namespaces: &Value, process: &mut Value) -> io::Result<Option<Self>> {
         let is_users = |namespace: &Value| namespace["type"] == "user";
         if !namespaces.as_array().is_some_and(|namespaces| namespaces.iter().any(is_users)) {
@@ -94,7 +95,8 @@ impl Identity {
         Ok(Some(identity))
     }
 
-    /// Becomes it, bound to a filter: the kernel takes one from the namespace's root, or from who can gain nothing any more.
+    /// Enters the user namespace, switches to these credentials and installs `filter`. The kernel accepts a filter only from the
+    /// namespace's root or with `no_new_privs`, which determines the order.
     pub fn assume(&self, filter: Option<&Filter>) -> anyhow::Result<()> {
         setns(&*self.namespace, CloneFlags::CLONE_NEWUSER)?;
         let given = caps::read(None, CapSet::Bounding)?;

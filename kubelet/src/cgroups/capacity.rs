@@ -19,29 +19,28 @@ use super::Hierarchies;
 /// The node's capacity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Capacity {
-    /// Thousandths of a CPU.
+    /// CPU in millicores.
     pub cpu_millis: u64,
-    /// Bytes of memory.
     pub memory_bytes: u64,
-    /// Number of pods.
+    /// Maximum number of pods.
     pub pods: u64,
     /// Bytes of the file system that holds images and containers.
     pub ephemeral_storage_bytes: u64,
 }
 
-/// Bounds that one cgroup sets.
+/// The limits of one cgroup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Bounds {
     cpu_millis: Option<u64>,
     memory_bytes: Option<u64>,
 }
 
-/// Reads the capacity of this node, whose files lie in `storage` and which takes so many pods.
+/// Reads this node's capacity. `storage` is its data directory, and `pods` its pod limit.
 pub fn capacity(hierarchies: &Hierarchies, storage: &Path, pods: u64) -> Capacity {
     let meminfo = fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let bounds = groups(hierarchies).iter().map(|group| read_bounds(group)).fold(Bounds::default(), narrower);
     let online = affinity() * 1000;
-    // Who was promised memory cannot have what is set aside in huge pages.
+    // Preallocated huge pages are not available for memory requests.
     let set_aside = memory_field(&meminfo, "Hugetlb:").unwrap_or(0);
     let memory = memory_field(&meminfo, "MemTotal:").unwrap_or(0).saturating_sub(set_aside);
     Capacity {
@@ -52,15 +51,14 @@ pub fn capacity(hierarchies: &Hierarchies, storage: &Path, pods: u64) -> Capacit
     }
 }
 
-/// Memory that this node can still get: what the machine has left, or less where a group around the node is nearer to
-/// its limit.
+/// Bytes of memory available to this node: the minimum of `MemAvailable` and the headroom of each enclosing cgroup.
 pub fn available_memory(hierarchies: &Hierarchies) -> Option<u64> {
     let meminfo = fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let left = groups(hierarchies).into_iter().filter_map(|group| memory_left(&group));
     left.chain(memory_field(&meminfo, "MemAvailable:")).min()
 }
 
-/// Memory below a group's limit, what can simply be dropped counted as free; none where it has no limit.
+/// Headroom below a cgroup's memory limit, counting inactive file cache as free; `None` without a limit.
 fn memory_left(group: &Path) -> Option<u64> {
     let read = |file: &str| fs::read_to_string(group.join(file)).ok();
     let number = |file: &str| read(file)?.trim().parse::<u64>().ok();
@@ -72,7 +70,7 @@ fn memory_left(group: &Path) -> Option<u64> {
     Some(limit.saturating_sub(used.saturating_sub(droppable)))
 }
 
-/// The node's groups and this process's, with all around them.
+/// The cgroups of the node and of this process, with their ancestors.
 fn groups(hierarchies: &Hierarchies) -> Vec<PathBuf> {
     let of_node = ["cpu", "cpuset", "memory"].into_iter().filter_map(|controller| hierarchies.folder(controller, ""));
     let folders = of_node.chain(own_groups(hierarchies)).collect::<Vec<_>>();
@@ -83,7 +81,7 @@ fn groups(hierarchies: &Hierarchies) -> Vec<PathBuf> {
     folders.iter().flat_map(around).collect()
 }
 
-/// Groups of this process, which may lie elsewhere than the node's root.
+/// This process's cgroups, which may be outside the node's root cgroup.
 fn own_groups(hierarchies: &Hierarchies) -> Vec<PathBuf> {
     let text = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let mut groups = Vec::new();
@@ -123,14 +121,14 @@ fn read_bounds(group: &Path) -> Bounds {
     }
 }
 
-/// `quota period` in microseconds as thousandths of a CPU.
+/// Converts `quota period`, both in microseconds, to millicores.
 fn quota(text: &str) -> Option<u64> {
     let (quota, period) = text.trim().split_once(' ')?;
     let (quota, period): (u64, u64) = (quota.parse().ok()?, period.parse().ok()?);
     (quota > 0).then(|| quota * 1000 / period.max(1))
 }
 
-/// CPUs in a list such as `0-3,8` as thousandths; none if the list is empty.
+/// Converts a CPU list such as `0-3,8` to millicores; `None` if it is empty.
 fn cpu_list(text: &str) -> Option<u64> {
     let mut count = 0;
     for range in text.trim().split(',').filter(|range| !range.is_empty()) {
@@ -152,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quotas_and_lists() {
+    fn cpu_quotas_cpu_lists_and_meminfo_are_parsed() {
         assert_eq!(quota("150000 100000\n"), Some(1500));
         assert_eq!(quota("max 100000"), None);
         assert_eq!(quota("-1 100000"), None);
@@ -162,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn bounds_of_a_group_of_either_version() {
+    fn limits_and_headroom_are_read_from_cgroup_v1_and_v2() {
         let folder = tempfile::tempdir().unwrap();
         let write = |file: &str, value: &str| fs::write(folder.path().join(file), value).unwrap();
         assert_eq!(read_bounds(folder.path()), Bounds::default());

@@ -5,11 +5,11 @@ use std::{collections::BTreeMap, fs, path::Path};
 use super::{hierarchy::Hierarchies, table::Version};
 use crate::runtime::{ContainerDetails, DiskUsage};
 
-/// Processes that are looked into: a container with more must not hold up who asks.
+/// Maximum number of processes to inspect, so that a large container does not delay the caller.
 const PROCESSES_MAX: usize = 1000;
 
 impl Hierarchies {
-    /// Looks at each process of a group, and at its disks.
+    /// Collects a cgroup's process, file descriptor and disk I/O stats.
     pub fn details(&self, path: &str) -> ContainerDetails {
         let disks = match self.version() {
             Version::V1 => disks(&self.read("blkio", path, "blkio.throttle.io_service_bytes_recursive"), ["Read ", "Write "]),
@@ -21,7 +21,7 @@ impl Hierarchies {
         let limits = first.and_then(|file| fs::read_to_string(file).ok()).unwrap_or_default();
         let (mut open_files, mut sockets) = (0, 0);
         for process in processes.lines().take(PROCESSES_MAX) {
-            // It may have ended meanwhile.
+            // The process may have exited already.
             for file in fs::read_dir(folder(process).join("fd")).into_iter().flatten().flatten() {
                 open_files += 1;
                 let to = fs::read_link(file.path()).unwrap_or_default();
@@ -38,13 +38,13 @@ impl Hierarchies {
     }
 }
 
-/// From `/proc/PID/limits`: what counts now, before what it could be raised to.
+/// Parses the soft open file limit from `/proc/PID/limits`.
 fn open_files_max(limits: &str) -> Option<u64> {
     let line = limits.lines().find_map(|line| line.strip_prefix("Max open files"))?;
     line.split_whitespace().next()?.parse().ok()
 }
 
-/// Each disk with the sums of what follows two words: a line is `8:0 Read 12` or `8:0 rbytes=12 wbytes=3`.
+/// Sums the read and write counters, whose keys are `words`, per device. A line is `8:0 Read 12` or `8:0 rbytes=12 wbytes=3`.
 fn disks(text: &str, words: [&str; 2]) -> Vec<DiskUsage> {
     let mut disks = BTreeMap::<(u32, u32), [u64; 2]>::new();
     for line in text.lines() {
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_versions_tell_the_same_of_each_disk() {
+    fn disk_stats_match_between_cgroup_v1_and_v2() {
         let figures = |text: &str, words| -> Vec<_> {
             disks(text, words).into_iter().map(|disk| (disk.number, disk.read, disk.written)).collect()
         };
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn the_limit_is_the_one_that_counts_now() {
+    fn open_files_max_is_the_soft_limit() {
         let line = |soft: &str| format!("Limit  Soft Limit  Hard Limit  Units\nMax open files            {soft}  4096  files\n");
         assert_eq!((open_files_max(&line("1024")), open_files_max(&line("unlimited"))), (Some(1024), None));
     }

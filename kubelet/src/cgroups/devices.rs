@@ -17,14 +17,14 @@ use nix::{
     sys::resource::{RLIM_INFINITY, Resource, setrlimit},
 };
 
-/// Commands of `bpf(2)`, and its words for such programs (`linux/bpf.h`).
+/// Commands, program type, attach type and flag for `bpf(2)`, from `linux/bpf.h`.
 const LOAD: c_long = 5;
 const ATTACH: c_long = 8;
 const CGROUP_DEVICE_PROGRAM: u32 = 15;
 const CGROUP_DEVICE: u32 = 6;
 const ALLOW_MULTI: u32 = 2;
 
-/// Instructions: what they do, their two registers, how far they jump, a number.
+/// eBPF opcodes. An instruction has an opcode, two registers, an offset and an immediate.
 const LOAD_WORD: u8 = 0x61;
 const AND: u8 = 0x54;
 const SHIFT_RIGHT: u8 = 0x74;
@@ -33,7 +33,7 @@ const MOVE: u8 = 0xb7;
 const JUMP_UNLESS: u8 = 0x55;
 const JUMP_UNLESS_REGISTER: u8 = 0x5d;
 const EXIT: u8 = 0x95;
-/// Registers: what the kernel gives and scratch later, the answer, and what is asked about.
+/// Registers: the return value, the context pointer (later scratch), and the fields of the access request.
 const ANSWER: u8 = 0;
 const CONTEXT: u8 = 1;
 const KIND: u8 = 2;
@@ -47,7 +47,7 @@ fn instruction(code: u8, to: u8, from: u8, offset: i16, number: i32) -> [u8; 8] 
     [code, registers, offset[0], offset[1], number[0], number[1], number[2], number[3]]
 }
 
-/// A rule's kind, access, major and minor number; none stands for all numbers.
+/// Parses a rule into device type, access mask, major and minor number. A number is `None` for the wildcard.
 fn parse(rule: &str) -> Option<(i32, i32, Option<i32>, Option<i32>)> {
     let mut words = rule.split(' ');
     let kind = if words.next()? == "b" { 1 } else { 2 };
@@ -61,7 +61,7 @@ fn parse(rule: &str) -> Option<(i32, i32, Option<i32>, Option<i32>)> {
     Some((kind, access.fold(0, |all, one| all | one), number(major)?, number(minor)?))
 }
 
-/// A program that allows what one of the rules allows.
+/// Compiles a program that allows an access if any rule matches.
 fn program<'a>(rules: impl Iterator<Item = &'a str>) -> Vec<[u8; 8]> {
     let mut program = vec![
         instruction(LOAD_WORD, KIND, CONTEXT, 0, 0),
@@ -74,7 +74,7 @@ fn program<'a>(rules: impl Iterator<Item = &'a str>) -> Vec<[u8; 8]> {
     for (kind, access, major, minor) in rules.filter_map(parse) {
         let numbers = [(MAJOR, major), (MINOR, minor)].into_iter().filter_map(|(register, number)| Some((register, number?)));
         let numbers: Vec<_> = numbers.collect();
-        // Past what is left of this rule: three more steps about the access, one for each number, and the answer.
+        // Jump offset to the next rule: three instructions for the access check, one per device number, and two to return.
         let mut left = 5 + i16::try_from(numbers.len()).unwrap_or_default();
         program.push(instruction(JUMP_UNLESS, KIND, 0, left, kind));
         program.push(instruction(MOVE_REGISTER, CONTEXT, ACCESS, 0, 0));
@@ -114,10 +114,10 @@ struct Attach {
     flags: u32,
 }
 
-/// Allows a group's processes these devices and no others.
+/// Restricts a cgroup's processes to the devices in `rules`.
 pub fn restrict<'a>(group: &Path, rules: impl Iterator<Item = &'a str>) -> io::Result<()> {
     match attach(&File::open(group)?, &program(rules)) {
-        // Who is root in a user namespace alone can make no devices anyway.
+        // Root in a user namespace cannot create device nodes anyway.
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied && !has_all_users() => Ok(()),
         result => result,
     }
@@ -137,7 +137,7 @@ fn attach(group: &File, program: &[[u8; 8]]) -> io::Result<()> {
         ..Load::default()
     };
     let loaded = match call(LOAD, &load) {
-        // Before 5.11 the kernel counts programs as locked memory, of which there is enough for a dozen containers.
+        // Before Linux 5.11, programs count against `RLIMIT_MEMLOCK`, whose default suffices for only a dozen containers.
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied && may_lock_memory() => call(LOAD, &load),
         loaded => loaded,
     };
@@ -147,22 +147,22 @@ fn attach(group: &File, program: &[[u8; 8]]) -> io::Result<()> {
     call(ATTACH, &Attach { target, program, attach_type: CGROUP_DEVICE, flags: ALLOW_MULTI }).map(drop)
 }
 
-/// Lifts this process's limit of locked memory; whether it could be lifted.
+/// Removes this process's `RLIMIT_MEMLOCK`; returns whether that succeeded.
 fn may_lock_memory() -> bool {
     setrlimit(Resource::RLIMIT_MEMLOCK, RLIM_INFINITY, RLIM_INFINITY).is_ok()
 }
 
 #[allow(unsafe_code)]
 fn call<T>(command: c_long, attributes: &T) -> io::Result<i32> {
-    // SAFETY: the kernel reads as many bytes of the attributes as it is told that there are, and through them a program and a
-    // text that outlive the call; it writes nothing, for no log is asked for. Neither nix nor rustix has this call.
+    // SAFETY: the kernel reads `size_of::<T>()` bytes of the attributes, and through them a program and a license string that
+    // outlive the call. It writes nothing, because no log is requested. Neither nix nor rustix wraps this call.
     let result = unsafe { libc::syscall(libc::SYS_bpf, command, std::ptr::from_ref(attributes), size_of::<T>()) };
     if result < 0 { Err(io::Error::last_os_error()) } else { i32::try_from(result).map_err(io::Error::other) }
 }
 
 #[allow(unsafe_code)]
 fn descriptor(number: i32) -> OwnedFd {
-    // SAFETY: the kernel has just made it for this process, and nobody else knows its number.
+    // SAFETY: the kernel has just returned this descriptor, so it is open and has no other owner.
     unsafe { OwnedFd::from_raw_fd(number) }
 }
 
@@ -180,9 +180,9 @@ mod tests {
 
     #[test]
     #[ignore = "needs root"]
-    fn processes_of_a_group_use_its_devices_alone() {
+    fn cgroup_can_access_only_allowed_devices() {
         let tried = std::thread::spawn(|| {
-            // The thread's own mounts, which end with it.
+            // A private mount namespace, which is destroyed with the thread.
             unshare(CloneFlags::CLONE_NEWNS).unwrap();
             let nothing = None::<&str>;
             mount(nothing, "/", nothing, MsFlags::MS_REC | MsFlags::MS_PRIVATE, nothing).unwrap();

@@ -12,7 +12,7 @@ use anyhow::{Result, ensure};
 use super::{Hierarchies, available_memory, slices, table};
 use crate::runtime::{NodeStats, Resources};
 
-/// Hierarchies without controllers beside cgroup v1, in which runc creates a pod's cgroup too.
+/// Controller-less hierarchies on cgroup v1 hosts, in which runc also creates a pod's cgroup.
 const TRACKING_HIERARCHIES: [&str; 2] = ["/sys/fs/cgroup/systemd", "/sys/fs/cgroup/unified"];
 
 /// How cgroups are created. The kubelet and the runtime must use the same driver.

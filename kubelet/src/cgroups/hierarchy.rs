@@ -18,9 +18,9 @@ use nix::{
 
 use super::table::{Setting, Version};
 
-/// How long a group may take to empty after its processes were killed.
+/// Timeout for a cgroup to become empty after its processes are killed.
 const REMOVE_DEADLINE: Duration = Duration::from_secs(5);
-/// Between two attempts to remove a group.
+/// Retry interval for removing a cgroup.
 const REMOVE_PAUSE: Duration = Duration::from_millis(10);
 
 /// One mounted hierarchy.
@@ -30,7 +30,7 @@ struct Hierarchy {
     mount_point: PathBuf,
 }
 
-/// The mounted hierarchies, and the node's root below each.
+/// The mounted cgroup hierarchies, and the node's root cgroup in them.
 #[derive(Clone, Debug)]
 pub struct Hierarchies {
     version: Version,
@@ -39,7 +39,7 @@ pub struct Hierarchies {
 }
 
 impl Hierarchies {
-    /// Finds what is mounted here; `root` is the node's own group in each hierarchy.
+    /// Detects the mounted hierarchies; `root` is the node's cgroup in each.
     pub fn detect(root: &str) -> io::Result<Hierarchies> {
         let (version, mounted) = parse_mounts(&fs::read_to_string("/proc/self/mountinfo")?);
         if mounted.is_empty() {
@@ -48,29 +48,28 @@ impl Hierarchies {
         Ok(Hierarchies { version, mounted, root: PathBuf::from(root.trim_matches('/')) })
     }
 
-    /// The same hierarchies from the group in which this process runs; none where that is everybody's.
+    /// The same hierarchies, rooted at this process's cgroup; `None` if that is the root cgroup.
     pub fn own(&self) -> Option<Hierarchies> {
         let root = own_group(&fs::read_to_string("/proc/self/cgroup").ok()?, self.version)?;
         Some(Hierarchies { root, ..self.clone() })
     }
 
-    /// When a group was made, as near as the kernel tells it; nanoseconds since the epoch.
+    /// A cgroup's creation time, approximated by its mtime, in nanoseconds since the epoch.
     pub fn made_at(&self, path: &str) -> i64 {
         let times = self.folders(path).into_iter().filter_map(|(_, folder)| fs::metadata(folder).ok());
         times.map(|folder| folder.mtime().saturating_mul(1_000_000_000)).min().unwrap_or(0)
     }
 
-    /// Version of the interface.
     pub fn version(&self) -> Version {
         self.version
     }
 
-    /// A group's path from the roots of the hierarchies, as OCI's `cgroupsPath` wants it.
+    /// A cgroup's absolute path within the hierarchies, as required for OCI's `cgroupsPath`.
     pub fn absolute(&self, path: &str) -> PathBuf {
         Path::new("/").join(&self.root).join(path.trim_matches('/'))
     }
 
-    /// A group's folder in the hierarchy of `controller`.
+    /// A cgroup's directory in the hierarchy of `controller`.
     pub fn folder(&self, controller: &str, path: &str) -> Option<PathBuf> {
         let mount_point = self.mount_point(controller)?;
         Some(mount_point.join(&self.root).join(path.trim_matches('/')))
@@ -85,12 +84,12 @@ impl Hierarchies {
         Some(&hierarchy.mount_point)
     }
 
-    /// Each hierarchy's mount point and the group's folder in it.
+    /// Each hierarchy's mount point and the cgroup's directory in it.
     pub fn folders(&self, path: &str) -> Vec<(PathBuf, PathBuf)> {
         self.mounted.iter().map(|hierarchy| (hierarchy.mount_point.clone(), self.below(hierarchy, path))).collect()
     }
 
-    /// The group's folder in each hierarchy by the name of the hierarchy, and of each controller where it has several.
+    /// The cgroup's directory by hierarchy name. Co-mounted controllers, such as `cpu,cpuacct`, are also listed individually.
     pub fn named(&self, path: &str) -> Vec<(String, PathBuf)> {
         let mut named = Vec::new();
         for hierarchy in &self.mounted {
@@ -104,7 +103,7 @@ impl Hierarchies {
         named
     }
 
-    /// Makes a group with all above it, and writes its settings.
+    /// Creates a cgroup and its ancestors, and writes its settings.
     pub fn create(&self, path: &str, settings: &[Setting]) -> io::Result<()> {
         for hierarchy in &self.mounted {
             let mut folder = hierarchy.mount_point.clone();
@@ -119,7 +118,7 @@ impl Hierarchies {
         self.apply(path, settings)
     }
 
-    /// Writes settings to a group that exists.
+    /// Writes settings to an existing cgroup.
     pub fn apply(&self, path: &str, settings: &[Setting]) -> io::Result<()> {
         for setting in settings {
             let Some(folder) = self.folder(setting.controller, path) else {
@@ -138,14 +137,14 @@ impl Hierarchies {
         Ok(())
     }
 
-    /// Kills all processes in a group and below it.
+    /// Kills all processes in a cgroup and its descendants.
     pub fn kill(&self, path: &str) {
         for (_, folder) in self.folders(path) {
             kill_tree(&folder);
         }
     }
 
-    /// Kills what is in a group and removes it and what is below it. One that is gone is fine.
+    /// Removes a cgroup and its descendants, killing their processes. Succeeds if it does not exist.
     pub fn remove(&self, path: &str) -> io::Result<()> {
         let deadline = Instant::now() + REMOVE_DEADLINE;
         for (_, folder) in self.folders(path) {
@@ -165,7 +164,7 @@ impl Hierarchies {
     }
 }
 
-/// Makes one folder; a new cpuset is empty and takes no process until it has its parent's CPUs and memory nodes.
+/// Creates one cgroup directory. A new cpuset is empty and accepts no process, so it gets its parent's CPUs and memory nodes.
 fn make(folder: &Path, hierarchy: &Hierarchy) -> io::Result<()> {
     match fs::create_dir(folder) {
         Ok(()) => {}
@@ -185,23 +184,23 @@ fn make(folder: &Path, hierarchy: &Hierarchy) -> io::Result<()> {
     Ok(())
 }
 
-/// Lets the children of a v2 group use what it has. One at a time: a controller that is not there spoils only itself.
+/// Enables controllers for a v2 cgroup's children, one per write, so that a missing controller does not fail the others.
 fn enable_controllers(folder: &Path) {
     for controller in ["cpu", "cpuset", "memory", "pids", "io", "hugetlb"] {
-        // Refused where the group holds processes itself; the limit then fails with its own message.
+        // Fails if the cgroup has processes of its own; writing the limit then reports the error.
         let _ = fs::write(folder.join("cgroup.subtree_control"), format!("+{controller}"));
     }
 }
 
 fn kill_tree(folder: &Path) {
-    // v2 from kernel 5.14 on; what it leaves, signals take.
+    // Needs cgroup v2 and Linux 5.14; the signals below are the fallback.
     let _ = fs::write(folder.join("cgroup.kill"), "1");
     for child in children(folder) {
         kill_tree(&child);
     }
     let processes = fs::read_to_string(folder.join("cgroup.procs")).unwrap_or_default();
     for pid in processes.lines().filter_map(|line| line.parse().ok()).filter(|pid| *pid > 1) {
-        // It may have ended meanwhile.
+        // The process may have exited already.
         let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
     }
 }
@@ -221,7 +220,7 @@ fn children(folder: &Path) -> Vec<PathBuf> {
     entries.flatten().filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).map(|entry| entry.path()).collect()
 }
 
-/// A process's group by its `/proc/PID/cgroup`: that of the only hierarchy, or of the one that counts memory.
+/// Parses a process's unified (v2) or memory (v1) cgroup from `/proc/PID/cgroup`; `None` for the root cgroup.
 fn own_group(text: &str, version: Version) -> Option<PathBuf> {
     let is_meant = |controllers: &str| match version {
         Version::V1 => controllers.split(',').any(|controller| controller == "memory"),
@@ -233,7 +232,7 @@ fn own_group(text: &str, version: Version) -> Option<PathBuf> {
     (!group.is_empty()).then(|| PathBuf::from(group))
 }
 
-/// The hierarchies in `/proc/self/mountinfo`. With v1 controllers mounted, a v2 hierarchy beside them has none.
+/// Parses the hierarchies from `/proc/self/mountinfo`. In hybrid mode the v2 hierarchy has no controllers and is ignored.
 fn parse_mounts(mountinfo: &str) -> (Version, Vec<Hierarchy>) {
     let mut v1: Vec<Hierarchy> = Vec::new();
     let mut v2: Vec<Hierarchy> = Vec::new();
@@ -295,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_has_a_group_unless_it_is_everybodys() {
+    fn own_cgroup_is_parsed_and_is_none_for_the_root() {
         let first = "9:name=systemd:/user\n4:cpu,memory:/system.slice/kontiki.service\n0::/\n";
         let group = |text, version| own_group(text, version).map(|group| group.to_string_lossy().into_owned());
         assert_eq!(group(first, Version::V1).as_deref(), Some("system.slice/kontiki.service"));
@@ -304,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn folders_lie_below_the_nodes_root() {
+    fn cgroup_directories_are_below_the_node_root() {
         let (version, mounted) = parse_mounts(V1);
         let hierarchies = Hierarchies { version, mounted, root: "kontiki/dev/server-1".into() };
         let folder = hierarchies.folder("cpuacct", "kubepods/pod1").map(|path| path.to_string_lossy().into_owned());

@@ -6,13 +6,13 @@ use std::{collections::BTreeMap, fs, io, path::Path, sync::LazyLock};
 
 use super::{hierarchy::Hierarchies, table::Version};
 
-/// What names of resources begin with; the size of a page follows.
+/// Prefix of huge page resource names, followed by the page size.
 pub const PREFIX: &str = "hugepages-";
 
-/// Bytes in pages of each size.
+/// Total bytes by page size.
 pub type Pages = BTreeMap<u64, u64>;
 
-/// What the node has, as the kubelet found it at its start.
+/// The node's huge page pools, read once at startup.
 pub static OF_NODE: LazyLock<Pages> = LazyLock::new(|| read(Path::new("/sys/kernel/mm/hugepages")));
 
 fn read(folder: &Path) -> Pages {
@@ -25,14 +25,14 @@ fn read(folder: &Path) -> Pages {
     fs::read_dir(folder).into_iter().flatten().flatten().filter_map(one).collect()
 }
 
-/// A size in its largest whole unit, each unit with the end that it is given.
+/// Formats a size in its largest whole unit (K, M or G), followed by the suffix `end`.
 fn in_words(size: u64, end: &str) -> String {
     let (unit, letter) =
         [(1 << 30, 'G'), (1 << 20, 'M')].into_iter().find(|(unit, _)| size.is_multiple_of(*unit)).unwrap_or((1024, 'K'));
     format!("{}{letter}{end}", size / unit)
 }
 
-/// The resource that stands for pages of a size, such as `hugepages-2Mi`.
+/// The resource name for a page size, such as `hugepages-2Mi`.
 pub fn resource(size: u64) -> String {
     format!("{PREFIX}{}", in_words(size, "i"))
 }
@@ -43,13 +43,13 @@ pub fn cgroup_name(size: u64) -> String {
 }
 
 impl Hierarchies {
-    /// Lets a group use so much of what the node has, and nothing of other sizes.
+    /// Sets a cgroup's limit for each of the node's huge page pools. Sizes missing from `wanted` get a limit of zero.
     pub fn limit_pages(&self, path: &str, wanted: &Pages) -> io::Result<()> {
         let file = if self.version() == Version::V1 { "limit_in_bytes" } else { "max" };
         let Some(folder) = self.folder("hugetlb", path) else { return Ok(()) };
         for size in OF_NODE.iter().filter(|(_, all)| **all > 0).map(|(size, _)| size) {
             let file = folder.join(format!("hugetlb.{}.{file}", cgroup_name(*size)));
-            // Where nobody counts them, nobody is held back.
+            // Without the hugetlb controller, the limit is not enforced.
             if file.exists() {
                 fs::write(file, wanted.get(size).copied().unwrap_or(0).to_string())?;
             }
@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_set_aside_is_found() {
+    fn preallocated_pools_are_read_from_sysfs() {
         let folder = tempfile::tempdir().unwrap();
         for (name, count) in [("hugepages-2048kB", "3\n"), ("hugepages-1048576kB", "0\n"), ("hugepages-64kB", "1\n")] {
             fs::create_dir(folder.path().join(name)).unwrap();

@@ -4,10 +4,10 @@
 
 use crate::runtime::{Pressure, Stall};
 
-/// Reads a `*.pressure` file. `None` where the kernel does not measure, or says it otherwise.
+/// Parses a `*.pressure` file. `None` if PSI is unavailable or the format is not recognized.
 pub fn read(text: &str) -> Option<Pressure> {
     let line = |kind: &str| text.lines().find_map(|line| stall(line.strip_prefix(kind)?));
-    // Old kernels do not say "full" of processors.
+    // Old kernels have no "full" line for CPU.
     Some(Pressure { some: line("some ")?, full: line("full ").unwrap_or_default() })
 }
 
@@ -28,7 +28,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_kernel_says_is_read() {
+    fn psi_file_is_parsed() {
         let text = "some avg10=36.00 avg60=39.48 avg300=0.07 total=7438\nfull avg10=0.00 avg60=0.00 avg300=0.00 total=3\n";
         let found = read(text).unwrap_or_default();
         assert_eq!(found.some, Stall { microseconds: 7438, averages: [3600, 3948, 7] });

@@ -4,25 +4,24 @@
 
 use crate::runtime::Resources;
 
-/// Version of the kernel's interface.
+/// The cgroup version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Version {
     /// A hierarchy for each controller.
     V1,
-    /// One hierarchy.
+    /// The unified hierarchy.
     V2,
 }
 
-/// One value for one file.
+/// A value to write to a cgroup interface file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Setting {
-    /// Controller whose file it is.
+    /// The controller that provides the file.
     pub controller: &'static str,
-    /// Name of the file.
+    /// File name, such as `cpu.max`.
     pub file: &'static str,
-    /// What to write.
     pub value: String,
-    /// Whether there are kernels without the file, and nothing to set then.
+    /// Whether to skip the setting on a kernel that lacks the file.
     pub is_optional: bool,
 }
 
@@ -32,11 +31,11 @@ impl Setting {
     }
 }
 
-/// Period of the CPU quota where none is given, in microseconds.
+/// Default period of the CPU quota, in microseconds.
 pub(super) const CPU_PERIOD: u64 = 100_000;
 
-/// Devices that any container may use, as v1's device controller spells them: make any node, use only these
-/// (null, zero, full, random, urandom, tty, console, ptmx, pts).
+/// Default device rules, in the syntax of the v1 device controller: `mknod` of any device, but access only to null, zero, full,
+/// random, urandom, tty, console, ptmx and pts.
 const DEVICES: [&str; 11] = [
     "c *:* m",
     "b *:* m",
@@ -51,7 +50,7 @@ const DEVICES: [&str; 11] = [
     "c 136:* rwm",
 ];
 
-/// Settings for limits.
+/// The settings that enforce the limits in `resources`.
 pub fn limits(version: Version, resources: &Resources) -> Vec<Setting> {
     let mut settings = Vec::new();
     let mut set = |controller, file, value: String| settings.push(Setting::new(controller, file, value));
@@ -92,12 +91,12 @@ pub fn limits(version: Version, resources: &Resources) -> Vec<Setting> {
     settings
 }
 
-/// Processors that a group runs on, the same in both versions.
+/// The setting that pins a cgroup to `cpus`; the same in both versions.
 pub fn cpuset(cpus: String) -> Setting {
     Setting::new("cpuset", "cpuset.cpus", cpus)
 }
 
-/// Settings that replace those of a group that runs: what has no limit any more is said so.
+/// The settings that update an existing cgroup. Absent CPU and memory limits are explicitly reset to unlimited.
 pub fn update(version: Version, resources: &Resources) -> Vec<Setting> {
     limits(version, &replacing(resources))
 }
@@ -112,8 +111,8 @@ pub(super) fn replacing(resources: &Resources) -> Resources {
     }
 }
 
-/// Settings of a container that its pod has not: devices under v1, `own` ones as `b 8:0 rwm`; under v2 whether it dies as a whole
-/// for want of memory, and how much of its memory may go to a disk.
+/// Container-only settings. Under v1: the device rules, including `own` ones such as `b 8:0 rwm`. Under v2: group OOM kill and
+/// the swap limit.
 pub fn container(version: Version, privileged: bool, own: &[String], resources: &Resources) -> Vec<Setting> {
     match version {
         Version::V1 if privileged => Vec::new(),
@@ -129,7 +128,7 @@ pub fn container(version: Version, privileged: bool, own: &[String], resources: 
     }
 }
 
-/// Devices that a container may use: those that all may, and its own.
+/// A container's device rules: the defaults, followed by its own.
 pub fn devices(own: &[String]) -> impl Iterator<Item = &str> {
     DEVICES.into_iter().chain(own.iter().map(String::as_str))
 }
@@ -139,7 +138,7 @@ pub(super) fn weight(shares: u64) -> u64 {
     1 + (shares.clamp(2, 262_144) - 2) * 9999 / 262_142
 }
 
-/// A count, or `max` where there is no limit.
+/// Formats a limit; zero or a negative value becomes `max`.
 fn count(value: i64) -> String {
     if value <= 0 { "max".to_owned() } else { value.to_string() }
 }
@@ -157,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_of_a_pod_in_both_versions() {
+    fn pod_limits_map_to_v1_and_v2_files() {
         let resources = Resources {
             cpu_shares: Some(512),
             cpu_quota: Some(50_000),
@@ -203,14 +202,14 @@ mod tests {
     }
 
     #[test]
-    fn no_quota_is_said_in_each_version() {
+    fn unlimited_cpu_quota_is_written_in_v1_and_v2_syntax() {
         let resources = Resources { cpu_quota: Some(-1), ..Resources::default() };
         check(Version::V1, &resources, &["cpu/cpu.cfs_period_us = 100000", "cpu/cpu.cfs_quota_us = -1"]);
         check(Version::V2, &resources, &["cpu/cpu.max = max 100000"]);
     }
 
     #[test]
-    fn an_update_takes_limits_away_as_well() {
+    fn update_resets_absent_limits() {
         let lines = |version| {
             let settings = update(version, &Resources { cpu_shares: Some(25), ..Resources::default() });
             settings.into_iter().map(|setting| format!("{} = {}", setting.file, setting.value)).collect::<Vec<_>>()
@@ -226,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plain_container_gets_few_devices() {
+    fn container_settings_cover_devices_oom_group_and_swap() {
         let settings = container(Version::V1, false, &["b 8:0 rwm".to_owned()], &Resources::default());
         assert_eq!((settings[0].value.as_str(), settings[settings.len() - 1].value.as_str()), ("a", "b 8:0 rwm"));
         assert!(container(Version::V1, true, &[], &Resources::default()).is_empty());

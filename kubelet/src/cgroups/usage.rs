@@ -6,7 +6,7 @@ use super::{hierarchy::Hierarchies, pressure, table::Version};
 use crate::runtime::{Pressures, Throttling, Transfer, Usage};
 
 impl Hierarchies {
-    /// What a group has used; zero where there is nothing to read.
+    /// A cgroup's resource usage. Unreadable counters are zero.
     pub fn usage(&self, path: &str) -> Usage {
         let read = |controller: &str, file: &str| self.read(controller, path, file);
         match self.version() {
@@ -15,7 +15,7 @@ impl Hierarchies {
         }
     }
 
-    /// A file of a group; nothing where there is none.
+    /// Reads a cgroup interface file; empty if it cannot be read.
     pub(super) fn read(&self, controller: &str, path: &str, file: &str) -> String {
         self.folder(controller, path).and_then(|folder| fs::read_to_string(folder.join(file)).ok()).unwrap_or_default()
     }
@@ -100,7 +100,7 @@ fn number(text: &str) -> u64 {
     text.trim().parse().unwrap_or(0)
 }
 
-/// A number of bytes, unless it stands for no end.
+/// Parses a value; `None` if it is absent or means unlimited.
 fn known(text: &str) -> Option<u64> {
     text.trim().parse().ok().filter(|bytes| *bytes < 1 << 62)
 }
@@ -109,7 +109,7 @@ fn field(text: &str, name: &str) -> u64 {
     text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')).map_or(0, number)
 }
 
-/// The sum over all disks of what follows a word: a line is `8:0 Read 12` or `8:0 rbytes=12 wbytes=3`.
+/// Sums the counter with the key `word` over all devices. A line is `8:0 Read 12` or `8:0 rbytes=12 wbytes=3`.
 fn of_disks(text: &str, word: &str) -> u64 {
     let rest =
         |line: &str| line.split_once(' ')?.1.split_once(word).map(|(_, rest)| number(rest.split(' ').next().unwrap_or(rest)));
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn both_versions_tell_the_same() {
+    fn usage_matches_between_cgroup_v1_and_v2() {
         let usage = first(|_, file| {
             let text = match file {
                 "memory.stat" => "cache 1\ntotal_cache 7\ntotal_rss 5\ntotal_inactive_file 2\n",

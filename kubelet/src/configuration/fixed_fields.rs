@@ -9,7 +9,7 @@ use std::time::Duration;
 use jiff::SignedDuration;
 use serde_norway::{Mapping, Value};
 
-/// Paths of fields, and the values that change nothing; the first is told to whoever wants another.
+/// Field paths and their accepted values. Error messages name the first value.
 const SETTLED: &[(&str, &[&str])] = &[
     ("address", &["0.0.0.0"]),
     ("authentication.anonymous.enabled", &["false"]),
@@ -35,7 +35,7 @@ const SETTLED: &[(&str, &[&str])] = &[
     ("enforceNodeAllocatable", &["pods"]),
     ("eventBurst", &["100", "0"]),
     ("eventRecordQPS", &["50"]),
-    // Both versions of control groups are known.
+    // Both cgroup versions are supported.
     ("failCgroupV1", &["false", "true"]),
     ("failSwapOn", &["false"]),
     ("fileCheckFrequency", &["20s"]),
@@ -78,7 +78,7 @@ const SETTLED: &[(&str, &[&str])] = &[
     ("registerWithTaints", &[]),
     ("registryBurst", &["10", "0"]),
     ("registryPullQPS", &["5"]),
-    // kubeadm always wants it. Whoever made the node's certificate renews it.
+    // kubeadm always sets it. Renewal depends on how the node obtained its certificate, not on this field.
     ("rotateCertificates", &["false", "true"]),
     ("runOnce", &["false"]),
     ("runtimeRequestTimeout", &["2m0s"]),
@@ -100,12 +100,12 @@ const SETTLED: &[(&str, &[&str])] = &[
     ("volumePluginDir", &["/usr/libexec/kubernetes/kubelet-plugins/volume/exec/"]),
     ("volumeStatsAggPeriod", &["1m0s"]),
 ];
-/// May say anything: TLS is spoken with forward secrecy and authenticated ciphers alone, as such lists want it.
+/// Any value is accepted: the kubelet uses only AEAD ciphers with forward secrecy, which such lists are meant to enforce.
 const CIPHERS: &str = "tlsCipherSuites";
-/// Those of them that are lists.
+/// The fixed fields whose value is a list.
 const LISTS: [&str; 1] = ["enforceNodeAllocatable"];
 
-/// The settled fields with their values, as a running kubelet tells them. Those without one are left out.
+/// The fixed fields with their values, as a running kubelet reports them. Fields without a value are omitted.
 pub fn told() -> serde_json::Map<String, serde_json::Value> {
     let mut told = serde_json::json!({});
     for (path, values) in SETTLED {
@@ -117,7 +117,7 @@ pub fn told() -> serde_json::Map<String, serde_json::Value> {
     told.as_object_mut().map(std::mem::take).unwrap_or_default()
 }
 
-/// What a file says in vain, as sentences. `obeyed` are the fields that are read elsewhere.
+/// Returns an error message for each unknown field or unsupported value. `obeyed` are the fields that are parsed elsewhere.
 pub fn in_vain(file: &Mapping, obeyed: &Mapping) -> Vec<String> {
     let mut found = Vec::new();
     look("", file, Some(obeyed), &mut found);
@@ -154,7 +154,8 @@ fn in_words(value: &Value) -> String {
     }
 }
 
-/// Go leaves out nothing that is a struct: a span of no time stands for the default, as empty text does.
+/// Whether a value is unset. Go's `omitempty` does not omit structs, so a zero duration means the default, as an empty string
+/// does.
 fn says_nothing(value: &Value) -> bool {
     match value {
         Value::Null => true,
@@ -170,7 +171,7 @@ fn is_same(value: &Value, settled: &str) -> bool {
     text == settled || span(&text).is_some_and(|one| span(settled) == Some(one))
 }
 
-/// A span as Go writes it, such as `1m30s`.
+/// Parses a Go duration, such as `1m30s`.
 pub fn span(text: &str) -> Option<Duration> {
     if text == "0" {
         return Some(Duration::ZERO);

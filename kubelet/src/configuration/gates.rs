@@ -4,7 +4,7 @@
 //!
 //! <https://kubernetes.io/docs/reference/command-line-tools-reference/feature-gates/>
 
-/// Gates that are open.
+/// Enabled feature gates.
 const OPEN: &str = "\
     APIResponseCompression APIServerIdentity APIServerTracing AggregatedDiscoveryRemoveBetaType \
     AllowParsingUserUIDFromCertAuth AllowServiceExternalIPs AnonymousAuthConfigurableEndpoints AnyVolumeDataSource \
@@ -49,7 +49,7 @@ const OPEN: &str = "\
     TranslateStreamCloseWebsocketRequests UnauthenticatedHTTP2DOSMitigation UnknownVersionInteroperabilityProxy \
     UnlockWhileProcessingFIFO UserNamespacesSupport VolumeAttributesClass WatchCacheInitializationPostStartHook WatchList \
     WatchListClient WinDSR WinOverlay WindowsGracefulNodeShutdown";
-/// Gates that are closed.
+/// Disabled feature gates.
 const CLOSED: &str = "\
     APIServingWithRoutine AllAlpha AllBeta AllowDNSOnlyNodeCSR AllowInsecureKubeletCertificateSigningRequests \
     AllowOverwriteTerminationGracePeriodSeconds AllowUnsafeMalformedObjectDeletion CBORServingAndStorage \
@@ -70,7 +70,7 @@ const CLOSED: &str = "\
     TopologyManagerPolicyAlphaOptions UserNamespacesHostNetworkSupport VolumeLimitScaling WindowsCPUAndMemoryAffinity \
     WindowsHostNetwork WorkloadAwarePreemption WorkloadWithJob";
 
-/// Why a gate cannot be as a file wants it.
+/// Returns an error message if the gate is unknown or the requested value differs from its fixed one.
 pub fn refusal(gate: &str, is_open: bool) -> Option<&'static str> {
     let is_among = |gates: &str| gates.split(' ').any(|known| known == gate);
     match (is_among(OPEN), is_among(CLOSED)) {
@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_gate_may_be_as_it_is() {
+    fn feature_gate_accepts_only_its_default() {
         assert_eq!((refusal("GracefulNodeShutdown", true), refusal("AllAlpha", false)), (None, None));
         assert!(refusal("GracefulNodeShutdown", false).is_some() && refusal("AllAlpha", true).is_some());
         assert_eq!(refusal("Graceful", true), Some("unrecognized feature gate"));

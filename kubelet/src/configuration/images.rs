@@ -6,7 +6,7 @@ use super::{Configuration, File, ValidationErrors};
 use crate::images::verification::Verification;
 
 impl Configuration {
-    /// Reads them.
+    /// Applies and validates the image fields.
     pub(super) fn read_images(&mut self, file: &File, mistakes: &mut ValidationErrors) {
         self.images.high = file.image_gc_high_threshold_percent.unwrap_or(self.images.high);
         self.images.low = file.image_gc_low_threshold_percent.unwrap_or(self.images.low);

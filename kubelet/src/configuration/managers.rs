@@ -12,7 +12,7 @@ use crate::{
     topology_manager::{Policy, numa::Amounts},
 };
 
-/// Memory of one node that pods do not get.
+/// The memory reservation of one NUMA node.
 #[derive(Debug, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct ReservedMemory {
@@ -20,7 +20,7 @@ pub struct ReservedMemory {
     limits: BTreeMap<String, String>,
 }
 
-/// Policies by their names.
+/// Topology manager policies by name.
 const POLICIES: [(&str, Policy); 4] = [
     ("none", Policy::None),
     ("best-effort", Policy::BestEffort),
@@ -28,11 +28,11 @@ const POLICIES: [(&str, Policy); 4] = [
     ("single-numa-node", Policy::SingleNode),
 ];
 
-/// Options of processors that nobody obeys here; they may be switched off.
+/// Unsupported CPU manager policy options. Only `false` is accepted.
 const OTHERS: [&str; 4] =
     ["distribute-cpus-across-numa", "align-by-socket", "distribute-cpus-across-cores", "prefer-align-cpus-by-uncorecache"];
 
-/// As Go reads it.
+/// Parses a boolean like Go's `strconv.ParseBool`.
 fn is_true(text: &str) -> Option<bool> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
@@ -42,21 +42,21 @@ fn is_true(text: &str) -> Option<bool> {
 }
 
 impl Policy {
-    /// Its name in settings.
+    /// The value of `topologyManagerPolicy`.
     pub fn name(self) -> &'static str {
         POLICIES.iter().find(|(_, policy)| *policy == self).map_or("", |(name, _)| name)
     }
 }
 
 impl Configuration {
-    /// Reads them; what is kept for the system and for eviction is known by then.
+    /// Applies and validates the managers' fields. The reservations and eviction thresholds must be read first.
     pub(super) fn read_placement(&mut self, file: &File, mistakes: &mut ValidationErrors) {
         if let Some(list) = file.reserved_system_cpus.as_ref().filter(|list| !list.is_empty()) {
             let reserved = topology::parse(list);
             if reserved.is_empty() {
                 mistakes.add("reservedSystemCPUs", list, "must be a list such as 0,2-3");
             }
-            // They are what is kept, whatever else is said of processors.
+            // `reservedSystemCPUs` overrides the CPU of `kubeReserved` and `systemReserved`.
             let [kubelet, system] = &mut self.reserved;
             (kubelet.cpu_millis, system.cpu_millis) = (u64::try_from(reserved.len()).unwrap_or(0) * 1000, 0);
             self.cpu_policy.reserved = Some(reserved);
@@ -118,7 +118,7 @@ impl Configuration {
         }
     }
 
-    /// Bytes by node. All together are what is kept for the system and for eviction.
+    /// Reserved bytes by NUMA node. The total must equal the reservations plus the hard eviction threshold.
     fn reserved_memory(&self, file: &File, mistakes: &mut ValidationErrors) -> BTreeMap<u32, Amounts> {
         let mut nodes = BTreeMap::<u32, Amounts>::new();
         let mut total = 0;
@@ -137,7 +137,7 @@ impl Configuration {
         let kept: u64 = self.reserved.iter().map(|reserved| reserved.memory_bytes).sum();
         let wanted = match self.eviction.hard.get(&Signal::Memory) {
             Some(ThresholdValue::Amount(least)) => Some(kept + least),
-            // How much that is only the machine knows.
+            // A percentage depends on the machine's memory, so the total cannot be checked here.
             Some(ThresholdValue::Part(_)) => None,
             None => Some(kept),
         };

@@ -6,14 +6,14 @@ fn mistakes(text: &str) -> String {
 }
 
 #[test]
-fn a_file_that_says_nothing_leaves_the_defaults() {
+fn empty_file_yields_the_defaults() {
     for text in ["", "{}", "apiVersion: kubelet.config.k8s.io/v1beta1\nkind: KubeletConfiguration\n"] {
         assert_eq!(Configuration::parse(text).ok(), Some(Configuration::default()), "{text}");
     }
 }
 
 #[test]
-fn values_are_read() {
+fn log_seccomp_and_shutdown_settings_are_parsed() {
     let text = "containerLogMaxSize: 1Mi\ncontainerLogMaxFiles: 3\ncontainerLogMonitorInterval: 1m30s\nseccompDefault: true\nenableSystemLogQuery: true\n\
                 shutdownGracePeriod: 30s\nshutdownGracePeriodCriticalPods: 10s\n";
     let read = Configuration::parse(text).unwrap_or_default();
@@ -27,7 +27,7 @@ fn values_are_read() {
 }
 
 #[test]
-fn thresholds_of_a_file_are_all_there_are() {
+fn hard_eviction_thresholds_replace_the_defaults_unless_merged() {
     let hard = |text: &str| Configuration::parse(text).unwrap_or_default().eviction.hard;
     assert_eq!(hard("").len(), 5);
     assert_eq!(hard("evictionHard: {memory.available: 1Gi, nodefs.available: 0%}").len(), 1);
@@ -38,7 +38,7 @@ fn thresholds_of_a_file_are_all_there_are() {
 }
 
 #[test]
-fn a_soft_threshold_has_its_time() {
+fn soft_eviction_threshold_requires_a_grace_period() {
     let soft = "evictionSoft: {memory.available: 1Gi}\nevictionMinimumReclaim: {memory.available: 0Mi, nodefs.available: 1Gi}\n\
                 evictionMaxPodGracePeriod: 60\n";
     let read = Configuration::parse(&format!("{soft}evictionSoftGracePeriod: {{memory.available: 1m30s}}")).unwrap_or_default();
@@ -54,7 +54,7 @@ fn a_soft_threshold_has_its_time() {
 }
 
 #[test]
-fn a_node_keeps_some_for_itself() {
+fn reserved_resources_and_pod_limits_are_parsed() {
     let read = Configuration::parse("maxPods: 20\npodPidsLimit: 100\nkubeReserved: {cpu: 100m}\nsystemReserved: {memory: 1Ki}");
     let read = read.unwrap_or_default();
     assert_eq!((read.pods_max, read.pod_pids_max), (20, Some(100)));
@@ -67,7 +67,7 @@ fn a_node_keeps_some_for_itself() {
 }
 
 #[test]
-fn containers_have_processors_and_memory_near_to_each_other() {
+fn cpu_memory_and_topology_manager_settings_are_parsed() {
     let read = Configuration::parse(
         "cpuManagerPolicy: static\ncpuManagerPolicyOptions: {full-pcpus-only: \"true\", align-by-socket: \"false\"}\n\
          reservedSystemCPUs: 0,4-5\nkubeReserved: {cpu: 1, memory: 900Mi}\nevictionHard: {memory.available: 100Mi}\n\
@@ -90,7 +90,7 @@ fn containers_have_processors_and_memory_near_to_each_other() {
 }
 
 #[test]
-fn priorities_are_sorted() {
+fn shutdown_grace_periods_are_sorted_by_priority() {
     let text = "shutdownGracePeriodByPodPriority:\n- {priority: 100, shutdownGracePeriodSeconds: 1}\n\
                 - {priority: 0, shutdownGracePeriodSeconds: 2}\n";
     let read = Configuration::parse(text).unwrap_or_default();
@@ -98,7 +98,7 @@ fn priorities_are_sorted() {
 }
 
 #[test]
-fn mistakes_are_told_together_and_unknown_fields_by_name() {
+fn validation_errors_are_aggregated_and_name_unknown_fields() {
     let told = mistakes("containerLogMaxSize: much\ncontainerLogMaxFiles: 1\nshutdownGracePeriod: soon\nkind: Pod");
     for part in ["containerLogMaxSize \"much\"", "containerLogMaxFiles 1", "shutdownGracePeriod \"soon\"", "kind \"Pod\""] {
         assert!(told.contains(part), "{part}: {told}");
@@ -110,7 +110,7 @@ fn mistakes_are_told_together_and_unknown_fields_by_name() {
 }
 
 #[test]
-fn a_file_of_kubeadm_is_taken() {
+fn kubeadm_configuration_is_accepted() {
     let text = "
 apiVersion: kubelet.config.k8s.io/v1beta1
 authentication:
@@ -159,7 +159,7 @@ volumeStatsAggPeriod: 0s
 }
 
 #[test]
-fn what_is_settled_is_told_and_can_be_said() {
+fn fixed_settings_are_reported_and_accepted_as_input() {
     let told = serde_json::Value::Object(told());
     assert_eq!(told["cgroupsPerQOS"], true);
     assert_eq!(told["healthzPort"], 10248);
@@ -169,7 +169,7 @@ fn what_is_settled_is_told_and_can_be_said() {
 }
 
 #[test]
-fn a_file_that_hardens_a_node_is_taken() {
+fn hardened_configuration_is_accepted() {
     let text = "
 protectKernelDefaults: true
 rotateCertificates: true
@@ -182,7 +182,7 @@ tlsCipherSuites: [TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256, TLS_ECDHE_ECDSA_WITH_AE
 }
 
 #[test]
-fn what_has_no_effect_is_refused_by_its_path() {
+fn unsupported_settings_are_rejected_with_their_field_path() {
     let told =
         mistakes("authentication: {anonymous: {enabled: true}}\ncpuCFSQuota: false\nsyncFrequence: 1s\nlogging: {colour: red}");
     for part in [
@@ -196,7 +196,7 @@ fn what_has_no_effect_is_refused_by_its_path() {
 }
 
 #[test]
-fn images_are_fetched_as_many_at_once_as_is_said() {
+fn parallel_image_pull_limit_is_configurable() {
     let most = |text: &str| Configuration::parse(text).unwrap_or_default().pulls_max;
     assert_eq!((most(""), most("serializeImagePulls: false"), most("serializeImagePulls: true")), (5, 5, 1));
     assert_eq!(most("serializeImagePulls: false\nmaxParallelImagePulls: 9"), 9);
@@ -205,14 +205,14 @@ fn images_are_fetched_as_many_at_once_as_is_said() {
 }
 
 #[test]
-fn a_restart_waits_no_longer_than_is_set() {
+fn maximum_restart_backoff_is_configurable() {
     let longest = |text: &str| Configuration::parse(text).unwrap_or_default().restart_wait_max.as_secs();
     assert_eq!((longest(""), longest("crashLoopBackOff: {maxContainerRestartPeriod: 5s}")), (300, 5));
     assert!(mistakes("crashLoopBackOff: {maxContainerRestartPeriod: 10m}").contains("between 1s and 300s"));
 }
 
 #[test]
-fn gates_may_be_named_as_they_are() {
+fn feature_gates_are_accepted_only_with_their_fixed_values() {
     assert_eq!(mistakes("featureGates: {RotateKubeletServerCertificate: true, GracefulNodeShutdown: true, AllAlpha: false}"), "");
     let refused = mistakes("featureGates: {EventedPLEG: true, Nothing: true}");
     assert!(refused.contains("featureGates[EventedPLEG] true: always disabled in this kubelet"), "{refused}");

@@ -25,36 +25,36 @@ use crate::{
 
 const FILE: &str = "processors.json";
 
-/// Who may have what.
+/// The CPU manager policy and its options.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Policy {
-    /// Whether containers of Guaranteed pods that ask for whole processors have them for themselves.
+    /// Static policy: containers of Guaranteed pods that request whole CPUs get exclusive CPUs.
     pub is_exclusive: bool,
-    /// Whether they have whole cores, so that nobody else runs on the other threads.
+    /// `full-pcpus-only`: allocate whole physical cores, so that no other container runs on the sibling threads.
     pub has_whole_cores: bool,
-    /// Whether nobody at all runs on those that are kept for the system.
+    /// `strict-cpu-reservation`: exclude the reserved CPUs from the shared pool.
     pub is_strict: bool,
-    /// Those that are kept for the system, where they are named.
+    /// `reservedSystemCPUs`, if set.
     pub reserved: Option<Set>,
 }
 
-/// Who has which: by the pod's UID and the container's name.
+/// Exclusive CPU assignments, by pod UID and container name.
 type Held = BTreeMap<String, BTreeMap<String, Set>>;
 
-/// The node's processors.
+/// Tracks the node's exclusive CPU assignments and the shared pool.
 pub struct CpuManager {
     runtime: Arc<dyn RuntimeService>,
     file: PathBuf,
     policy: Policy,
-    /// None where containers run wherever they like.
+    /// Empty under the `none` policy.
     all: Vec<Cpu>,
-    /// Those that are never anybody's own.
+    /// CPUs that are never assigned exclusively.
     reserved: Set,
     held: Mutex<Held>,
 }
 
 impl CpuManager {
-    /// For a machine with these nodes, with what an earlier kubelet wrote down.
+    /// Creates the manager for the NUMA nodes in `machine`, restoring the assignments from the checkpoint file.
     pub fn new(options: &Options, machine: &[Node]) -> Self {
         let policy = options.configuration.cpu_policy.clone();
         let all = if policy.is_exclusive { topology::read(machine) } else { Vec::new() };
@@ -71,14 +71,14 @@ impl CpuManager {
         Self { runtime, file, policy, all, reserved, held: Mutex::new(held.unwrap_or_default()) }
     }
 
-    /// How many processors containers are to have for themselves together.
+    /// The total number of exclusive CPUs that `containers` need.
     pub fn wanted<'a>(&self, pod: &Pod, containers: impl Iterator<Item = &'a ContainerSpec>) -> usize {
-        // Others end before these begin.
+        // Ordinary init containers exit before these start.
         let lasting = containers.filter(|spec| model::list_of(pod, &spec.name) == "containers" || model::is_sidecar(spec));
         if self.all.is_empty() { 0 } else { lasting.filter_map(|spec| wanted(pod, spec)).sum() }
     }
 
-    /// Which nodes so many may come from.
+    /// Topology hints: the sets of NUMA nodes that can supply `count` CPUs.
     pub fn hints(&self, count: usize) -> Hints {
         let (free, ids) = (self.free(&self.held.lock()), ids(&self.all));
         let of = |nodes: Nodes, set: &Set| u64::try_from(self.on(nodes, set).len()).unwrap_or(u64::MAX);
@@ -86,7 +86,7 @@ impl CpuManager {
         hints(nodes, u64::try_from(count).unwrap_or(u64::MAX), |nodes| of(nodes, &ids), |nodes| of(nodes, &free))
     }
 
-    /// Gives a container its own processors, of these nodes as far as they have some.
+    /// Assigns exclusive CPUs to a container, preferring the NUMA nodes in `near`.
     pub fn give(&self, pod: &Pod, spec: &ContainerSpec, near: Option<Nodes>) -> Result<(), AdmissionError> {
         let count = self.wanted(pod, std::iter::once(spec));
         if count == 0 || !self.own(model::uid(pod), &spec.name).is_empty() {
@@ -121,19 +121,19 @@ impl CpuManager {
         Ok(())
     }
 
-    /// Those of a set that belong to these nodes.
+    /// The CPUs in `set` that belong to the given NUMA nodes.
     fn on(&self, nodes: Nodes, set: &Set) -> Set {
         let is_there = |cpu: &&Cpu| nodes & bit(cpu.node) != 0 && set.contains(&cpu.id);
         self.all.iter().filter(is_there).map(|cpu| cpu.id).collect()
     }
 
-    /// Those that somebody may get for himself.
+    /// The CPUs that are still available for exclusive assignment.
     fn free(&self, held: &Held) -> Set {
         let free: Set = self.untaken(held).difference(&self.reserved).copied().collect();
         if self.policy.has_whole_cores { topology::whole_cores(&self.all, &free) } else { free }
     }
 
-    /// What a container may run on; `None` where that does not matter.
+    /// The container's cpuset, or `None` if it is unrestricted.
     pub fn of(&self, pod: &str, container: &str) -> Option<String> {
         if self.all.is_empty() {
             return None;
@@ -143,29 +143,29 @@ impl CpuManager {
         Some(topology::list(&own.cloned().unwrap_or_else(|| self.shared(&held))))
     }
 
-    /// A container's own processors.
+    /// The container's exclusive CPUs.
     pub fn own(&self, pod: &str, container: &str) -> Set {
         self.held.lock().get(pod).and_then(|own| own.get(container)).cloned().unwrap_or_default()
     }
 
-    /// Processors that somebody may have for himself.
+    /// All CPUs that are eligible for exclusive assignment.
     pub fn allocatable(&self) -> Set {
         ids(&self.all).difference(&self.reserved).copied().collect()
     }
 
-    /// Whether a pod has processors of its own.
+    /// Whether a pod has exclusive CPUs.
     pub fn has(&self, pod: &str) -> bool {
         self.held.lock().contains_key(pod)
     }
 
-    /// Takes back what a pod had whose containers have ended.
+    /// Releases the CPUs of a pod whose containers have terminated.
     pub async fn release(&self, pod: &str) {
         if self.held.lock().remove(pod).is_some() {
             self.changed().await;
         }
     }
 
-    /// Takes back what other pods had than those that are there, and puts everybody in his place.
+    /// Releases the CPUs of pods for which `is_there` is false, and updates the cpusets of running containers.
     pub async fn keep(&self, is_there: impl Fn(&str) -> bool) {
         if !self.all.is_empty() {
             self.held.lock().retain(|pod, _| is_there(pod));
@@ -173,27 +173,27 @@ impl CpuManager {
         }
     }
 
-    /// Moves a container that was started on `given` if its processors are others by now.
+    /// Updates the cpuset of a container that was started with `given`, if its assignment has changed since.
     pub async fn settle(&self, id: &str, pod: &str, container: &str, given: Option<&str>) {
         if let Some(now) = self.of(pod, container).filter(|now| Some(now.as_str()) != given) {
             self.pin(id, &now).await;
         }
     }
 
-    /// What is nobody's own.
+    /// The CPUs that are not assigned exclusively.
     fn untaken(&self, held: &Held) -> Set {
         let taken: Set = held.values().flat_map(BTreeMap::values).flatten().copied().collect();
         ids(&self.all).difference(&taken).copied().collect()
     }
 
-    /// Where all others run.
+    /// The shared pool, used by containers without exclusive CPUs.
     fn shared(&self, held: &Held) -> Set {
         let untaken = self.untaken(held);
         let free: Set = untaken.difference(&self.reserved).copied().collect();
         if self.policy.is_strict && !free.is_empty() { free } else { untaken }
     }
 
-    /// Writes down who has which, and moves the containers that share the rest.
+    /// Checkpoints the assignments and updates the cpusets of running containers.
     pub async fn changed(&self) {
         if let Err(error) = disk::replace(&self.file, &*self.held.lock()) {
             tracing::error!(%error, "cannot save the CPU assignments");
@@ -210,7 +210,7 @@ impl CpuManager {
 
     async fn pin(&self, id: &str, cpus: &str) {
         if let Err(error) = self.runtime.pin_container(id, cpus).await {
-            // It may have ended.
+            // The container may have exited.
             tracing::debug!(container = id, cpus, %error, "cannot update a container's cpuset");
         }
     }
@@ -220,7 +220,7 @@ fn ids(all: &[Cpu]) -> Set {
     all.iter().map(|cpu| cpu.id).collect()
 }
 
-/// How many processors a container is to have for itself.
+/// The number of exclusive CPUs that a container qualifies for.
 fn wanted(pod: &Pod, spec: &ContainerSpec) -> Option<usize> {
     let resources = spec.resources.as_ref().filter(|_| qos_class(pod) == "Guaranteed")?;
     let amount = |list: &Option<BTreeMap<String, k8s_openapi::apimachinery::pkg::api::resource::Quantity>>| {
@@ -238,7 +238,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_asks_for_whole_processors_and_is_guaranteed_has_them_alone() {
+    fn only_guaranteed_pods_with_integer_requests_get_exclusive_cpus() {
         let pod = |cpu: &str, memory: &str| -> Pod {
             let resources = json!({"requests": {"cpu": cpu, "memory": "1Mi"}, "limits": {"cpu": cpu, "memory": memory}});
             let spec = json!({"containers": [{"name": "a", "resources": resources}]});

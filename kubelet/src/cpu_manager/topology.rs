@@ -7,21 +7,20 @@ use std::{
 
 use crate::topology_manager::numa::Node;
 
-/// Numbers of processors.
+/// A set of CPU IDs.
 pub type Set = BTreeSet<u32>;
 
-/// One processor and where it is.
+/// A logical CPU and its position in the topology.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Cpu {
-    /// Its number.
     pub id: u32,
-    /// Its core, whose other threads share everything with it.
+    /// The socket ID and core ID, shared by sibling hardware threads.
     pub core: (u32, u32),
-    /// The memory node that is nearest to it.
+    /// The NUMA node ID.
     pub node: u32,
 }
 
-/// The processors that this process may run on. One of which nothing is known is a core of its own.
+/// Reads the CPUs that this process may run on. A CPU without topology information counts as a separate core.
 pub fn read(machine: &[Node]) -> Vec<Cpu> {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let allowed = status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:")).unwrap_or_default();
@@ -37,7 +36,7 @@ pub fn read(machine: &[Node]) -> Vec<Cpu> {
     parse(allowed).into_iter().map(cpu).collect()
 }
 
-/// Reads a list such as `0,2-3`.
+/// Parses a CPU list such as `0,2-3`.
 pub fn parse(list: &str) -> Set {
     let range = |part: &str| {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
@@ -46,7 +45,7 @@ pub fn parse(list: &str) -> Set {
     list.split(',').filter_map(range).flatten().collect()
 }
 
-/// Writes such a list.
+/// Formats a CPU list such as `0,2-3`.
 pub fn list(set: &Set) -> String {
     let mut ranges: Vec<(u32, u32)> = Vec::new();
     for id in set {
@@ -59,20 +58,20 @@ pub fn list(set: &Set) -> String {
     ranges.into_iter().map(text).collect::<Vec<_>>().join(",")
 }
 
-/// Processors that a core has.
+/// The number of hardware threads per core.
 pub fn threads(all: &[Cpu]) -> usize {
     let cores: BTreeSet<_> = all.iter().map(|cpu| cpu.core).collect();
     all.len().checked_div(cores.len()).unwrap_or(1).max(1)
 }
 
-/// Those of the free processors whose whole core is free.
+/// The free CPUs whose sibling threads are all free too.
 pub fn whole_cores(all: &[Cpu], free: &Set) -> Set {
     let is_whole = |core| all.iter().filter(|cpu| cpu.core == core).all(|cpu| free.contains(&cpu.id));
     all.iter().filter(|cpu| is_whole(cpu.core)).map(|cpu| cpu.id).collect()
 }
 
-/// So many of the free processors: whole sockets, then whole nodes, then whole cores, then threads of cores that are used already, so that as few
-/// neighbours as possible are disturbed. `None` where there are too few.
+/// Chooses `count` free CPUs: whole sockets, then whole NUMA nodes, then whole cores, then threads of partly used cores, to
+/// minimize interference between containers. Returns `None` if too few are free.
 pub fn choose(all: &[Cpu], free: &Set, count: usize) -> Option<Set> {
     if free.len() < count {
         return None;
@@ -108,13 +107,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lists_as_the_kernel_has_them() {
+    fn cpu_lists_round_trip_in_kernel_format() {
         assert_eq!(list(&parse("0,2-4, 7\n")), "0,2-4,7");
         assert_eq!(list(&parse("")), "");
     }
 
     #[test]
-    fn what_lies_together_is_taken_together() {
+    fn allocation_prefers_whole_sockets_and_cores() {
         // Two sockets of two cores of two threads: 0 and 4 are one core.
         let all: Vec<Cpu> = (0..8).map(|id| Cpu { id, core: (id % 4 / 2, id % 2), node: id % 4 / 2 }).collect();
         let choose = |free: &str, count| choose(&all, &parse(free), count).map(|set| list(&set));

@@ -9,10 +9,10 @@ use std::{
 
 use super::{Csi, Driver, node_objects};
 
-/// The shortest period that a CSIDriver may name.
+/// The shortest update period that a CSIDriver may specify.
 const STEP: Duration = Duration::from_secs(10);
 
-/// Keeps the node's CSINode true, for as long as it is polled.
+/// Keeps the attach limits in the node's CSINode up to date. Never returns.
 pub async fn run(csi: &Csi) {
     let mut asked: BTreeMap<String, Instant> = BTreeMap::new();
     loop {
@@ -21,7 +21,7 @@ pub async fn run(csi: &Csi) {
         asked.retain(|name, _| drivers.contains_key(name));
         for (name, driver) in drivers {
             let since = asked.entry(name.clone()).or_insert_with(Instant::now);
-            // What cannot be read now is read with the next step.
+            // A failed read is retried on the next tick.
             let period = csi.spec(&name).await.map_or(0, |spec| spec.node_allocatable_update_period_seconds);
             if !is_due(period, since.elapsed()) {
                 continue;
@@ -34,12 +34,12 @@ pub async fn run(csi: &Csi) {
     }
 }
 
-/// Whether a driver with that period in seconds, 0 for none, is asked again. Steps are not exact: half of one is no reason to wait.
+/// Whether a refresh is due. `period` is in seconds; 0 disables it. Ticks are inexact, so a refresh may be half a tick early.
 fn is_due(period: u64, since: Duration) -> bool {
     period > 0 && since + STEP / 2 >= Duration::from_secs(period)
 }
 
-/// Asks a driver how many volumes the node can have now, and tells the API.
+/// Queries the driver's current attach limit and writes it to the CSINode.
 pub async fn recount(csi: &Csi, name: &str, driver: &Driver) -> Result<(), String> {
     let info = driver.describe_node().await?;
     node_objects::update(&csi.client, &csi.node, name, &info).await.map_err(|error| error.to_string())
@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_driver_is_asked_as_often_as_it_wants() {
+    fn attach_limit_is_refreshed_at_the_configured_period() {
         let due = |period, since| is_due(period, Duration::from_secs(since));
         assert_eq!([due(0, 1000), due(10, 10), due(30, 20), due(30, 29)], [false, true, false, true]);
     }

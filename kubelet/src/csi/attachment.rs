@@ -9,9 +9,9 @@ use tonic::Code;
 
 use super::{Csi, VolumeSpec};
 
-/// How long a volume may take, as Kubernetes has it.
+/// Timeout for a volume to attach, as in Kubernetes.
 const DEADLINE: Duration = Duration::from_secs(123);
-/// How long the API server may take to hear that the volume is about to be used.
+/// Timeout for reporting the volume as in use to the API server.
 const TOLD_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Default, Deserialize)]
@@ -30,16 +30,15 @@ struct Metadata {
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct Status {
-    /// What the driver wants to hear again on the node.
+    /// The publish context to pass to the driver's node service.
     attachment_metadata: HashMap<String, String>,
-    /// Why it could not be attached.
     attach_error: AttachError,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct AttachError {
-    /// As gRPC has them.
+    /// A gRPC status code.
     error_code: Option<i32>,
 }
 
@@ -56,14 +55,14 @@ impl Csi {
         tokio::time::timeout(DEADLINE, is_there).await.map_err(|_| "context deadline exceeded".to_owned())
     }
 
-    /// Whether it is not attached because the node has as many volumes of its driver as it can have.
+    /// Whether the attachment failed because the node has reached the driver's attach limit.
     pub(super) async fn is_exhausted(&self, wanted: &VolumeSpec) -> bool {
         let found = self.client.get::<VolumeAttachment>(VOLUME_ATTACHMENTS, "", &wanted.attachment(&self.node)).await;
         found.is_ok_and(|attachment| attachment.status.attach_error.error_code == Some(i32::from(Code::ResourceExhausted)))
     }
 
-    /// Says that the volume is about to be used: whoever detaches volumes leaves such ones alone. Returns what its driver
-    /// said when it was attached.
+    /// Marks the volume as in use, so that the attach/detach controller does not detach it. Returns the attachment's publish
+    /// context.
     pub(super) async fn keep_attached(&self, wanted: &VolumeSpec) -> Result<HashMap<String, String>, String> {
         self.health.use_volume(&wanted.unique_name(), true);
         self.health.until_told(TOLD_MAX).await;

@@ -14,16 +14,16 @@ use kontiki_proto::{
 };
 use tonic::{Code, Status, transport::Channel};
 
-/// How long a driver may take for anything, as Kubernetes has it.
+/// Timeout for volume operations, as in Kubernetes.
 const DEADLINE: Duration = Duration::from_secs(120);
 
-/// How long it may take to say what it is: other drivers wait meanwhile.
+/// Timeout for info and capability calls, which block the registration of other drivers.
 const MEETING_MAX: Duration = Duration::from_secs(30);
 
-/// Whether a driver that answers so may be at work, or never have heard the request.
+/// Whether the error is non-final: the operation may still be in progress, or may never have reached the driver.
 pub fn may_still_work(status: &Status) -> bool {
     use Code::{Aborted, Cancelled, DeadlineExceeded, ResourceExhausted, Unavailable};
-    // What has a cause was never the driver's word.
+    // A status with a source is a transport error, not a response from the driver.
     std::error::Error::source(status).is_some()
         || matches!(status.code(), Cancelled | DeadlineExceeded | Unavailable | ResourceExhausted | Aborted)
 }
@@ -45,7 +45,7 @@ macro_rules! calls {
 }
 
 impl Driver {
-    /// Asks the driver behind a socket for what it can, and what it calls this node.
+    /// Connects to the driver's socket and queries its capabilities and node info.
     pub async fn meet(endpoint: &Path) -> Result<(Self, NodeGetInfoResponse), String> {
         let mut node = NodeClient::new(plugin::channel(endpoint));
         let words = |status| plugin::error_message(&status);
@@ -58,39 +58,39 @@ impl Driver {
         Ok((Self { capabilities: capabilities.collect(), node }, info))
     }
 
-    /// Asks again what the driver says of this node.
+    /// Calls `NodeGetInfo`.
     pub async fn describe_node(&self) -> Result<NodeGetInfoResponse, String> {
         let asked = plugin::within(MEETING_MAX, self.node.clone().node_get_info(NodeGetInfoRequest {})).await;
         asked.map_err(|status| plugin::error_message(&status))
     }
 
-    /// Whether it can do something.
+    /// Whether the driver has the capability.
     pub fn can(&self, what: rpc::Type) -> bool {
         self.capabilities.contains(&what)
     }
 
-    /// Asks how full and how well a volume is.
+    /// Queries a volume's usage and health.
     pub async fn stats(&self, request: NodeGetVolumeStatsRequest) -> Result<NodeGetVolumeStatsResponse, String> {
         let asked = plugin::within(DEADLINE, self.node.clone().node_get_volume_stats(request)).await;
         asked.map_err(|status| plugin::error_message(&status))
     }
 
-    /// Lets a file system fill its disk. What is to follow depends on why a driver does not.
+    /// Expands a file system to fill its volume. Returns the gRPC status because error handling depends on the code.
     pub async fn expand(&self, request: NodeExpandVolumeRequest) -> Result<(), Status> {
         plugin::within(DEADLINE, self.node.clone().node_expand_volume(request)).await.map(drop)
     }
 
-    /// Makes a volume usable on the node. Whether it is to be taken back depends on why a driver does not.
+    /// Stages a volume on the node. Returns the gRPC status because the code determines whether it must be unstaged.
     pub async fn stage(&self, request: NodeStageVolumeRequest) -> Result<(), Status> {
         plugin::within(DEADLINE, self.node.clone().node_stage_volume(request)).await.map(drop)
     }
 
     calls! {
-        /// Makes a volume unusable on the node.
+        /// Unstages a volume from the node.
         unstage(NodeUnstageVolumeRequest) = node_unstage_volume;
-        /// Shows a volume to a pod.
+        /// Mounts a volume at a pod's target path.
         publish(NodePublishVolumeRequest) = node_publish_volume;
-        /// The way back.
+        /// Unmounts a volume from a pod's target path.
         unpublish(NodeUnpublishVolumeRequest) = node_unpublish_volume;
     }
 }

@@ -20,28 +20,27 @@ use tonic::Code;
 
 use super::{Csi, driver::may_still_work, mount::MountOperation, text};
 
-/// Condition of a claim whose node has yet to do its part.
+/// PVC condition: node-side expansion is pending.
 const PENDING: &str = "FileSystemResizePending";
-/// Condition of a claim whose node cannot do it.
+/// PVC condition: node-side expansion failed.
 const FAILED: &str = "NodeResizeError";
-/// All conditions that tell of growth; they go when it is done.
+/// All resize conditions. They are removed when the expansion completes.
 const CONDITIONS: [&str; 4] = [PENDING, FAILED, "Resizing", "ControllerResizeError"];
 
-/// What a claim waits for.
+/// A pending node-side expansion of a PVC.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Growth {
-    /// The claim's namespace.
     pub namespace: String,
-    /// The claim's name.
+    /// The PVC's name.
     pub claim: String,
-    /// What the volume has, a quantity.
+    /// The target size, as a quantity.
     pub capacity: String,
-    /// The claim's conditions.
+    /// The PVC's current conditions.
     pub conditions: Vec<Value>,
 }
 
-/// What is left to do for a claim and its volume, if anything is and a pod that does not only read is there to do it for: a file system
-/// that nobody may write to cannot grow.
+/// Returns the pending expansion of a PVC, if any. Always `None` for a read-only mount (`is_read`), because a read-only file
+/// system cannot be expanded.
 pub fn growth(claim: &PersistentVolumeClaim, volume: &PersistentVolume, is_read: bool) -> Option<Growth> {
     let status = claim.status.as_ref().filter(|_| !is_read)?;
     let conditions = status.conditions.as_deref().unwrap_or_default();
@@ -54,7 +53,7 @@ pub fn growth(claim: &PersistentVolumeClaim, volume: &PersistentVolume, is_read:
     };
     let is_asked = match status.allocated_resource_statuses.as_ref().and_then(|statuses| statuses.get("storage")) {
         Some(said) => said == "NodeResizePending" || said == "NodeResizeInProgress",
-        // Nobody else keeps a record of the volume's growth: its size tells.
+        // No controller records the resize status, so compare the sizes.
         None if allocated.is_none() => is_larger() == Some(true),
         None => conditions.iter().any(|condition| condition.type_ == PENDING && condition.status == "True"),
     };
@@ -67,12 +66,12 @@ pub fn growth(claim: &PersistentVolumeClaim, volume: &PersistentVolume, is_read:
 }
 
 impl Growth {
-    /// Says in the claim that the file system fills the volume.
+    /// Records the completed expansion in the PVC's status.
     pub async fn finish(&self, client: &Client) -> Result<(), String> {
         self.say(client, self.finished()).await
     }
 
-    /// Says in the claim why it does not; what never will is not tried again until somebody asks for another size.
+    /// Records a failure in the PVC's status. An infeasible expansion is not retried until a different size is requested.
     pub async fn fail(&self, client: &Client, error: &str, is_infeasible: bool) -> Result<(), String> {
         match self.failed(error, is_infeasible, Timestamp::now()) {
             Some(status) => self.say(client, status).await,
@@ -86,7 +85,7 @@ impl Growth {
         json!({ "capacity": { "storage": self.capacity }, "conditions": conditions, "allocatedResourceStatuses": null })
     }
 
-    /// Nothing where the claim says so already.
+    /// The status patch for a failure, or `None` if the PVC already reports it.
     fn failed(&self, error: &str, is_infeasible: bool, now: Timestamp) -> Option<Value> {
         let message = format!("failed to expand pvc with {error}");
         let is_known = |condition: &Value| condition["type"] == FAILED && condition["message"] == message;
@@ -112,7 +111,7 @@ impl Growth {
 }
 
 impl Csi {
-    /// Lets the file system fill the volume, and says in the claim how that went.
+    /// Expands the file system and records the outcome in the PVC's status.
     pub(super) async fn expand(&self, passage: &MountOperation<'_>, growth: &Growth) -> Result<(), String> {
         if passage.driver.can(rpc::Type::ExpandVolume) {
             let required_bytes = growth.capacity.parse::<Quantity>().map(|quantity| quantity.whole()).unwrap_or_default();
@@ -130,7 +129,7 @@ impl Csi {
                 if !may_still_work(&status) {
                     growth.fail(&self.client, &error, is_infeasible).await?;
                 }
-                // A driver that cannot do it while the volume is used keeps no pod from using it.
+                // A driver without online expansion must not block the mount.
                 return if status.code() == Code::FailedPrecondition { Ok(()) } else { Err(error) };
             }
         }
@@ -152,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_says_that_its_file_system_is_behind() {
+    fn pending_expansion_is_detected_from_pvc_status() {
         assert_eq!(asked(json!({"phase": "Bound", "capacity": {"storage": "2Gi"}})), None);
         assert_eq!(asked(json!({"capacity": {"storage": "1Gi"}})).unwrap().capacity, "2Gi");
         let with = |said: &str| {
@@ -166,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_is_told_how_its_growth_ended() {
+    fn expansion_outcome_is_recorded_in_pvc_status() {
         let conditions = json!([{"type": PENDING, "status": "True"}, {"type": "Other", "status": "True"}]);
         let mut growth = asked(json!({"capacity": {"storage": "1Gi"}, "conditions": conditions})).unwrap();
         let kinds = |status: &Value| -> Vec<String> {

@@ -51,7 +51,7 @@ use crate::{
     volumes::{self, Access},
 };
 
-/// First and longest pause before a driver is asked again to take a volume back, as Kubernetes has them.
+/// Initial and maximum backoff for unpublishing a volume, as in Kubernetes.
 const RETRY: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(122));
 
 /// The node's drivers and their volumes.
@@ -62,28 +62,28 @@ pub struct Csi {
     health: NodeHealth,
     own: OwnNode,
     drivers: Mutex<BTreeMap<String, Driver>>,
-    /// What is asked of a driver about one volume is asked in turn: a pod that ends and one that begins may want it at once.
+    /// Serializes driver calls per volume: a terminating pod and a starting pod may use the same one.
     locks: KeyLocks,
-    /// What is known of volumes that drivers make usable for all pods; nothing of one that its driver may be at work on.
+    /// Staging state by unique volume name. No entry while the outcome of a driver call is uncertain.
     staged: Mutex<HashMap<String, Staging>>,
-    /// What pods see since this kubelet runs, and whether the driver wants to be asked again and again.
+    /// Target paths published since the kubelet started, each with the driver's `requiresRepublish` setting.
     published: Mutex<HashMap<PathBuf, bool>>,
-    /// Pods, by UID, whose volumes the node cannot have beside those that it has.
+    /// UIDs of pods with a volume that exceeds the node's attach limit.
     beyond_limit: Mutex<BTreeSet<String>>,
 }
 
-/// Whether a volume is usable for all pods of the node.
+/// The staging state of a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Staging {
-    /// An earlier kubelet may have seen to it.
+    /// Possibly staged before the kubelet restarted.
     Inherited,
-    /// It is.
+    /// Staged successfully.
     Done,
-    /// Its driver has refused, and need not take back what it has not done.
+    /// Staging failed with a final error, so no unstage call is needed.
     Refused,
 }
 
-/// What a CSIDriver object says.
+/// The fields of a CSIDriver that the kubelet reads.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct DriverObject {
@@ -91,7 +91,7 @@ struct DriverObject {
 }
 
 impl Csi {
-    /// No driver yet; volumes that an earlier kubelet left are in use.
+    /// Starts with no drivers. Volumes left by a previous kubelet process are marked as in use.
     pub fn new(options: &Options, health: &NodeHealth, own: &OwnNode) -> Self {
         let mut staged = HashMap::new();
         for (_, record) in records::staged(&options.root) {
@@ -114,7 +114,7 @@ impl Csi {
         }
     }
 
-    /// Whether the last volume that a pod waited for was one too many for the node. It is said once.
+    /// Whether the last volume that the pod waited for exceeded the node's attach limit. Clears the flag.
     pub fn was_beyond_limit(&self, uid: &str) -> bool {
         self.beyond_limit.lock().remove(uid)
     }
@@ -135,7 +135,7 @@ impl Csi {
         }
     }
 
-    /// What the driver's CSIDriver says; one that has none is as if it said nothing.
+    /// Fetches the driver's CSIDriver spec, or the defaults if it has none.
     async fn spec(&self, driver: &str) -> Result<DriverSpec, String> {
         match self.client.get::<DriverObject>(CSI_DRIVERS, "", driver).await {
             Ok(object) => Ok(object.spec),
@@ -152,7 +152,7 @@ impl Csi {
         Ok(volumes::secret_bytes(&secret).into_iter().map(text).collect())
     }
 
-    /// Tokens of the pod's service account, by whom they are for.
+    /// The pod's ServiceAccount tokens, as a JSON object keyed by audience.
     async fn tokens(&self, access: &Access<'_>, pod: &Pod, spec: &DriverSpec) -> Result<String, String> {
         let mut tokens = serde_json::Map::new();
         for request in &spec.token_requests {
@@ -163,13 +163,14 @@ impl Csi {
         Ok(serde_json::Value::Object(tokens).to_string())
     }
 
-    /// Lets drivers take a pod's volumes back, for as long as it takes: another node may wait for them.
+    /// Unpublishes a pod's volumes and unstages the unused ones. Retries unpublishing indefinitely, because another node may need
+    /// them.
     pub async fn give_back(&self, volumes: &Path) {
         let own = records::of_pod(volumes);
         let mut pause = RETRY.0;
         loop {
             let unpublished = self.unpublish(volumes).await;
-            // What is the pod's no more need not wait for what still is.
+            // Unstage the unpublished volumes even if others failed to unpublish.
             self.unstage_unused(|volume| own.iter().any(|(_, own)| own.is_same_volume(volume))).await;
             let Err(error) = unpublished else { return };
             tracing::warn!(volumes = %volumes.display(), error, "cannot unpublish a volume; retrying");
@@ -178,7 +179,7 @@ impl Csi {
         }
     }
 
-    /// Takes a pod's volumes away from it. One whose driver is gone, or does not answer, keeps no other.
+    /// Unpublishes a pod's volumes concurrently, so that a missing or unresponsive driver does not block the others.
     async fn unpublish(&self, volumes: &Path) -> Result<(), String> {
         let one = async |(place, record): (PathBuf, Record)| {
             let _turn = self.locks.lock(&record.unique_name()).await;
@@ -192,8 +193,8 @@ impl Csi {
         futures::future::join_all(records::of_pod(volumes).into_iter().map(one)).await.into_iter().collect()
     }
 
-    /// Gives back those of the volumes that are meant which no pod of the node has. One that cannot be given back stays
-    /// attached, is in nobody's way, and is tried again later.
+    /// Unstages the volumes that match `is_meant` and that no pod on the node uses. On failure a volume stays attached, blocks
+    /// nothing, and is retried later.
     async fn unstage_unused(&self, is_meant: impl Fn(&Record) -> bool) {
         for (place, record) in records::staged(&self.root).into_iter().filter(|(_, record)| is_meant(record)) {
             if let Err(error) = self.unstage(&place, &record).await {

@@ -23,31 +23,31 @@ use crate::{
     volumes::{self, Access, Fault, Step},
 };
 
-/// Where a pod's service account has its tokens for a driver.
+/// The key under which the pod's ServiceAccount tokens are passed to the driver.
 const TOKENS: &str = "csi.storage.k8s.io/serviceAccount.tokens";
 
-/// A volume on its way to a pod.
+/// Parameters shared by the steps of mounting one volume for a pod.
 pub struct MountOperation<'a> {
     pub wanted: &'a VolumeSpec,
     pub driver: Driver,
     pub capability: VolumeCapability,
-    /// What the containers are to see.
+    /// The target path, which is mounted into the containers.
     pub target: PathBuf,
-    /// What is usable for the whole node; empty where the driver has no such thing.
+    /// The node-wide staging path. Empty if the volume is not staged.
     pub staging: String,
     spec: DriverSpec,
-    /// What attaching the volume gave.
+    /// The metadata from the VolumeAttachment.
     publish_context: HashMap<String, String>,
 }
 
 impl Csi {
-    /// Shows a volume to a pod below its `volumes` folder; the folder that its containers are to see.
+    /// Mounts a volume under the pod's `volumes` directory. Returns the path to mount into its containers.
     pub async fn mount(&self, access: &Access<'_>, pod: &Pod, wanted: &VolumeSpec, volumes: &Path) -> Result<PathBuf, Fault> {
         let place = records::place(volumes, &wanted.name);
         let target = place.join(MOUNT);
         match self.bring(access, pod, wanted, &place, target.clone()).await {
             Err(error) if !access.is_refresh && self.published.lock().contains_key(&target) => {
-                // What a container saw before is good enough for the next one.
+                // A starting container can use the existing mount.
                 tracing::debug!(volume = wanted.name, %error, "cannot republish a volume; keeping the existing mount");
             }
             done => done?,
@@ -76,7 +76,7 @@ impl Csi {
         if is_attached && let Err(late) = self.until_attached(wanted).await {
             if spec.node_allocatable_update_period_seconds > 0 && self.is_exhausted(wanted).await {
                 self.beyond_limit.lock().insert(model::uid(pod).to_owned());
-                // The scheduler is to know before it sends the next one.
+                // Update the limit before the scheduler places another pod here.
                 if let Err(error) = attach_limit::recount(self, &wanted.driver, &driver).await {
                     tracing::warn!(driver = wanted.driver, error, "cannot update the node's volume attach limit");
                 }
@@ -84,7 +84,7 @@ impl Csi {
             return Err(Step::Attach.failed(late));
         }
         let _turn = self.locks.lock(&wanted.unique_name()).await;
-        // Another one may have had its turn before.
+        // Another task may have published the volume before the lock was acquired.
         let is_republished = self.published.lock().get(&target).copied();
         let staging = records::staging(&self.root, &wanted.driver, &wanted.handle);
         self.write_down(wanted, is_attached, place, &staging)?;
@@ -111,14 +111,14 @@ impl Csi {
             self.expand(&passage, growth).await.map_err(|error| Step::Expand.failed(error))?;
         }
         if is_republished != Some(false) {
-            // Files that the driver has just written are its own.
+            // Newly published files are owned by the driver, so apply `fsGroup`.
             passage.give(pod).await?;
         }
         self.published.lock().insert(passage.target.clone(), passage.spec.requires_republish);
         Ok(())
     }
 
-    /// The records come before the driver's deeds: what is not written down would never be taken back.
+    /// Writes the records. Must precede the driver calls, because an unrecorded volume would never be cleaned up.
     fn write_down(&self, wanted: &VolumeSpec, is_attached: bool, place: &Path, staging: &Path) -> Result<(), String> {
         let record = self.record(wanted, is_attached);
         let places = [Some(place), Some(staging).filter(|_| !wanted.is_ephemeral)];
@@ -126,7 +126,7 @@ impl Csi {
         written.try_for_each(|(place, written)| written.map_err(|error| format!("write {}: {error}", place.display())))
     }
 
-    /// Remembers what a driver has said. No refusal takes away what it may have done for an earlier kubelet.
+    /// Records the outcome of a stage call. A failure does not clear `Inherited`, because the volume may already be staged.
     fn learn(&self, volume: &str, staging: Option<Staging>) {
         let mut staged = self.staged.lock();
         if staging != Some(Staging::Done) && staged.get(volume) == Some(&Staging::Inherited) {
@@ -139,7 +139,7 @@ impl Csi {
         }
     }
 
-    /// Makes the volume usable for all pods of the node, unless it is.
+    /// Stages the volume unless it is already staged.
     async fn stage(&self, passage: &MountOperation<'_>) -> Result<(), String> {
         let name = passage.wanted.unique_name();
         if self.staged.lock().get(&name) == Some(&Staging::Done) {
@@ -190,7 +190,7 @@ impl Csi {
 }
 
 impl MountOperation<'_> {
-    /// Gives the files to the pod's group, unless the driver has done so.
+    /// Applies the pod's `fsGroup` to the files, unless the driver does so itself.
     async fn give(&self, pod: &Pod) -> Result<(), String> {
         let is_ours = self.wanted.is_given_to_group(&self.spec) && !self.driver.can(rpc::Type::VolumeMountGroup);
         match volumes::group(pod).filter(|_| is_ours) {

@@ -9,12 +9,12 @@ use kontiki_client::{Client, Error, Patch};
 use kontiki_proto::csi::NodeGetInfoResponse;
 use serde_json::{Value, json};
 
-/// How often the Node is read and written where others are faster.
+/// Maximum number of attempts to update the Node on conflicts.
 const ATTEMPTS: u32 = 10;
-/// What each driver calls the node, in JSON.
+/// Annotation with a JSON map from driver name to node ID.
 const NODE_IDS: &str = "csi.volume.kubernetes.io/nodeid";
 
-/// Makes the node's CSINode, as every node has one, also without drivers.
+/// Ensures that the node's CSINode exists. Every node has one, even without drivers.
 pub async fn ensure(client: &Client, node: &str) -> Result<(), Error> {
     let own: Value = client.get(NODES, "", node).await?;
     let owner = json!({ "apiVersion": "v1", "kind": "Node", "name": node, "uid": own["metadata"]["uid"] });
@@ -32,12 +32,12 @@ pub async fn ensure(client: &Client, node: &str) -> Result<(), Error> {
     if owners.is_some_and(|owners| owners.iter().any(|owner| owner["uid"] == own["metadata"]["uid"])) {
         return Ok(());
     }
-    // It was made for a node of the same name that is gone, and would be collected with it.
+    // The CSINode is owned by a deleted Node of the same name and would be garbage collected.
     client.delete(CSI_NODES, "", node, &kontiki_client::DeleteOptions::default()).await?;
     client.create::<Value>(CSI_NODES, "", &object).await.map(drop)
 }
 
-/// A driver in the CSINode.
+/// Builds a driver's entry in the CSINode.
 fn entry(driver: &str, info: &NodeGetInfoResponse) -> Value {
     let mut keys: Vec<&String> = segments(info).keys().collect();
     keys.sort();
@@ -53,7 +53,7 @@ fn segments(info: &NodeGetInfoResponse) -> &HashMap<String, String> {
     info.accessible_topology.as_ref().map_or(&NOWHERE, |topology| &topology.segments)
 }
 
-/// The node's drivers as the annotation has them, with one set or removed.
+/// The value of the node ID annotation with one driver set or removed.
 fn node_ids(node: &Value, driver: &str, id: Option<&str>) -> Value {
     let text = node["metadata"]["annotations"][NODE_IDS].as_str().unwrap_or("{}");
     let mut ids: BTreeMap<String, String> = serde_json::from_str(text).unwrap_or_default();
@@ -64,7 +64,7 @@ fn node_ids(node: &Value, driver: &str, id: Option<&str>) -> Value {
     if ids.is_empty() { Value::Null } else { json!(json!(ids).to_string()) }
 }
 
-/// Says that a driver is there.
+/// Adds a driver to the Node and the CSINode.
 pub async fn install(client: &Client, node: &str, driver: &str, info: &NodeGetInfoResponse) -> Result<(), String> {
     let words = |error: Error| error.to_string();
     describe(client, node, driver, Some(info)).await?;
@@ -72,18 +72,18 @@ pub async fn install(client: &Client, node: &str, driver: &str, info: &NodeGetIn
     if update(client, node, driver, info).await.is_ok() {
         return Ok(());
     }
-    // Of an entry only the number of volumes can be changed; else it is removed and made anew.
+    // Only an entry's attach limit is mutable. For other changes, remove and recreate the entry.
     remove(client, node, driver).await.map_err(words)?;
     update(client, node, driver, info).await.map_err(words)
 }
 
-/// Writes to the CSINode what a driver says of the node.
+/// Writes a driver's node info to the CSINode.
 pub async fn update(client: &Client, node: &str, driver: &str, info: &NodeGetInfoResponse) -> Result<(), Error> {
     let entry = Patch::Strategic(json!({ "spec": { "drivers": [entry(driver, info)] } }));
     client.patch::<Value>(CSI_NODES, "", node, None, entry).await.map(drop)
 }
 
-/// Writes to the Node what a driver says of it, or takes it away where the driver is gone. Others write to it at the same time.
+/// Writes a driver's node ID and topology labels to the Node, or removes the ID if `info` is `None`. Retries on conflicts.
 async fn describe(client: &Client, node: &str, driver: &str, info: Option<&NodeGetInfoResponse>) -> Result<(), String> {
     for left in (0..ATTEMPTS).rev() {
         let own: Value = client.get(NODES, "", node).await.map_err(|error| error.to_string())?;
@@ -114,7 +114,7 @@ async fn remove(client: &Client, node: &str, driver: &str) -> Result<(), Error> 
     client.patch::<Value>(CSI_NODES, "", node, None, gone).await.map(drop)
 }
 
-/// Says that a driver is gone.
+/// Removes a driver from the CSINode and the Node.
 pub async fn uninstall(client: &Client, node: &str, driver: &str) -> Result<(), String> {
     remove(client, node, driver).await.map_err(|error| error.to_string())?;
     describe(client, node, driver, None).await
@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_driver_says_where_and_how_much() {
+    fn csinode_entry_has_topology_keys_and_attach_limit() {
         let topology = Topology { segments: HashMap::from([("zone".to_owned(), "a".to_owned())]) };
         let info =
             NodeGetInfoResponse { node_id: "i-1".to_owned(), max_volumes_per_node: 9, accessible_topology: Some(topology) };

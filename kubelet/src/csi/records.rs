@@ -12,30 +12,28 @@ use sha2::{Digest, Sha256};
 
 use crate::disk;
 
-/// Folder of drivers' volumes among a pod's.
+/// The subdirectory for CSI volumes in a pod's volumes directory.
 pub const FOLDER: &str = "kubernetes.io~csi";
 const FILE: &str = "vol_data.json";
-/// Folder of what drivers have made usable, below the kubelet's own.
+/// The directory of staged volumes, relative to the kubelet root.
 const STAGED: &str = "plugins/kubernetes.io/csi";
-/// What the driver makes in the folder of a pod's volume.
+/// The name of the target path that the driver creates in a pod's volume directory.
 pub const MOUNT: &str = "mount";
-/// What it is given in that of a volume for all pods.
+/// The name of the staging path in a staged volume's directory.
 pub const GLOBAL_MOUNT: &str = "globalmount";
 
-/// One volume of a pod.
+/// The contents of a volume's `vol_data.json`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Record {
-    /// Name of the PersistentVolume, or of the pod's own volume.
+    /// Name of the PersistentVolume or inline volume.
     #[serde(rename = "specVolID")]
     pub name: String,
-    /// The driver's name for it.
+    /// The driver's ID for the volume.
     pub volume_handle: String,
-    /// The driver.
     pub driver_name: String,
-    /// The node.
     pub node_name: String,
-    /// Name of the VolumeAttachment; empty where the driver attaches nothing.
+    /// Name of the VolumeAttachment. Empty if the volume requires no attachment.
     #[serde(rename = "attachmentID")]
     pub attachment_id: String,
     /// `Persistent` or `Ephemeral`.
@@ -48,35 +46,35 @@ impl Record {
         volume_name(&self.driver_name, &self.volume_handle)
     }
 
-    /// Whether both are about one volume.
+    /// Whether both records refer to the same volume.
     pub fn is_same_volume(&self, other: &Self) -> bool {
         (&self.driver_name, &self.volume_handle) == (&other.driver_name, &other.volume_handle)
     }
 }
 
-/// Folder of a volume among a pod's volumes.
+/// The directory of a CSI volume under a pod's `volumes` directory.
 pub fn place(volumes: &Path, name: &str) -> PathBuf {
     volumes.join(FOLDER).join(name)
 }
 
-/// Folder of a volume among those that are usable for all pods of the node.
+/// The node-wide directory of a staged volume.
 pub fn staging(root: &Path, driver: &str, handle: &str) -> PathBuf {
     root.join(STAGED).join(driver).join(hex::encode(Sha256::digest(handle)))
 }
 
-/// Writes a record down, before the driver hears of the volume.
+/// Writes a record. Must precede any driver call for the volume.
 pub fn write(place: &Path, record: &Record) -> io::Result<()> {
     fs::create_dir_all(place)?;
     disk::replace(&place.join(FILE), record)
 }
 
-/// Takes a volume's folder away, in which the driver made or was given `mount`. What is not empty stays, and is an error.
+/// Removes a volume's directory, including the mount point `mount`. A non-empty directory is kept and returns an error.
 pub fn remove(place: &Path, mount: &str) -> io::Result<()> {
     let gone = |result: io::Result<()>| match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         other => other,
     };
-    // A file where the volume was a device.
+    // The mount point of a block volume is a file.
     let mount = place.join(mount);
     gone(if mount.is_file() { fs::remove_file(&mount) } else { fs::remove_dir(&mount) })?;
     gone(fs::remove_file(place.join(FILE)))?;
@@ -87,7 +85,7 @@ fn below(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
-/// The record in a volume's folder, if there is one.
+/// Reads the record in a volume's directory, if any.
 pub fn read(place: &Path) -> Option<Record> {
     serde_json::from_slice(&fs::read(place.join(FILE)).ok()?).ok()
 }
@@ -96,12 +94,12 @@ fn with_records(places: impl Iterator<Item = PathBuf>) -> Vec<(PathBuf, Record)>
     places.filter_map(|place| read(&place).map(|record| (place, record))).collect()
 }
 
-/// Folders and records of a pod's volumes.
+/// The directories and records of a pod's volumes.
 pub fn of_pod(volumes: &Path) -> Vec<(PathBuf, Record)> {
     with_records(below(&volumes.join(FOLDER)))
 }
 
-/// Folders and records of volumes that are usable for all pods.
+/// The directories and records of staged volumes.
 pub fn staged(root: &Path) -> Vec<(PathBuf, Record)> {
     with_records(below(&root.join(STAGED)).flat_map(|driver| below(&driver)))
 }
@@ -117,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_outlives_the_kubelet_and_goes_with_its_volume() {
+    fn record_persists_until_its_volume_is_removed() {
         let root = tempfile::tempdir().unwrap();
         let record = |handle: &str| Record { volume_handle: handle.to_owned(), ..Record::default() };
         let places = ["a", "b"].map(|pod| place(&root.path().join("pods").join(pod).join("volumes"), "pv"));

@@ -9,14 +9,14 @@ use tokio_util::sync::CancellationToken;
 use super::{Csi, Driver, attach_limit, node_objects};
 use crate::plugins::Host;
 
-/// How often volumes are looked for that nobody uses.
+/// Interval between scans for unused staged volumes.
 const SWEEP_PERIOD: Duration = Duration::from_secs(30);
-/// First and longest wait before the API is asked again.
+/// Initial and maximum backoff for API requests.
 const RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(120));
 
-/// Keeps the node's volumes in order until `cancel`.
+/// Creates the CSINode, then unstages unused volumes and refreshes attach limits until cancelled.
 pub async fn run(csi: Arc<Csi>, cancel: CancellationToken) {
-    // What could not be given back when its last pod ended, or was left by an earlier kubelet.
+    // Covers volumes that failed to unstage when their last pod terminated, or that a previous kubelet process left.
     let sweep = async {
         announce(&csi).await;
         loop {
@@ -31,9 +31,9 @@ pub async fn run(csi: Arc<Csi>, cancel: CancellationToken) {
     }
 }
 
-/// Makes the CSINode of a node without drivers; whoever reads it then knows that there are none.
+/// Creates the CSINode even without drivers, so that clients can see that there are none.
 async fn announce(csi: &Csi) {
-    // The node itself is registered at the same time.
+    // The Node is being registered concurrently and may not exist yet.
     let mut pause = RETRY.0;
     while let Err(error) = node_objects::ensure(&csi.client, &csi.node).await {
         tracing::debug!(%error, "the node has no CSINode yet; retrying");
@@ -42,7 +42,7 @@ async fn announce(csi: &Csi) {
     }
 }
 
-/// Why a driver cannot be used.
+/// The reason to reject a driver, if any.
 fn refusal(info: &PluginInfo) -> Option<String> {
     let speaks = |version: &String| version.trim_start_matches('v').starts_with("1.");
     let versions = info.supported_versions.join(", ");
@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_driver_of_an_unknown_version_is_refused() {
+    fn driver_with_unsupported_version_is_rejected() {
         let info = |version: &str| PluginInfo { supported_versions: vec![version.to_owned()], ..PluginInfo::default() };
         assert_eq!(refusal(&info("1.0.0")), None);
         assert!(refusal(&info("0.3.0")).is_some());

@@ -15,22 +15,21 @@ use super::{
 };
 use crate::runtime::FileSystem;
 
-/// How long a driver's word is good: it may have to ask others, and many ask the kubelet.
+/// Cache TTL. The driver may have to query a backend, and the kubelet's stats are requested often.
 const GOOD_FOR: Duration = Duration::from_secs(60);
 
-/// Asks the driver of one volume now and then.
+/// Caches the stats of one volume.
 pub struct Gauge {
     csi: Arc<Csi>,
     last: Mutex<Option<(Instant, VolumeStats)>>,
 }
 
 impl Gauge {
-    /// One that has not been looked at.
     pub fn new(csi: &Arc<Csi>) -> Self {
         Self { csi: Arc::clone(csi), last: Mutex::default() }
     }
 
-    /// What the driver says of the volume that a pod sees there.
+    /// The stats of the volume published at `target`, from the cache if they are fresh.
     pub async fn measure(&self, target: &Path) -> VolumeStats {
         let last = *self.last.lock();
         if let Some((_, told)) = last.filter(|(at, _)| at.elapsed() < GOOD_FOR) {
@@ -42,17 +41,17 @@ impl Gauge {
     }
 }
 
-/// What a driver says of a volume.
+/// Volume stats reported by a driver.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct VolumeStats {
-    /// What it has; none where the driver does not say.
+    /// Capacity and usage, if reported.
     pub room: Option<FileSystem>,
-    /// Whether something is wrong with it, where the driver knows.
+    /// Whether the volume condition is abnormal, if reported.
     pub is_abnormal: Option<bool>,
 }
 
 impl Csi {
-    /// Asks the driver of a volume that a pod sees there. Nothing is known of what is no driver's, nor where it cannot say.
+    /// Queries the driver of the volume at `target`. Returns empty stats for a non-CSI volume or if the driver provides none.
     async fn measure(&self, target: &Path) -> VolumeStats {
         let Some(record) = target.parent().and_then(records::read) else { return VolumeStats::default() };
         let Ok(driver) = self.driver(&record.driver_name) else { return VolumeStats::default() };
@@ -95,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_driver_says_how_full_a_volume_is_and_whether_it_is_well() {
+    fn driver_response_is_converted_to_usage_and_condition() {
         let usage = |unit: Unit, total, available| VolumeUsage { unit: unit.into(), total, available, used: total - available };
         let said = NodeGetVolumeStatsResponse {
             usage: vec![usage(Unit::Inodes, 10, 4), usage(Unit::Bytes, 100, 30)],

@@ -26,7 +26,7 @@ use crate::{testing, volumes::Tokens};
 #[derive(Clone, Default)]
 struct Folders {
     is_broken: std::sync::Arc<AtomicBool>,
-    /// What it says when it is to make a volume usable, and what it was asked for.
+    /// The error to return from `NodeStageVolume`.
     refusal: std::sync::Arc<Mutex<Option<Status>>>,
     asked: std::sync::Arc<Mutex<Vec<&'static str>>>,
 }
@@ -128,7 +128,7 @@ async fn node(root: &Path, driver: &Folders, spec: &serde_json::Value) -> Csi {
 }
 
 #[tokio::test]
-async fn a_driver_that_is_gone_keeps_no_volume_of_another() {
+async fn missing_driver_does_not_block_cleanup_of_other_volumes() {
     let root = tempfile::tempdir().unwrap();
     let csi = node(root.path(), &Folders::default(), &json!({})).await;
     let volumes = root.path().join("pods/u/volumes");
@@ -154,7 +154,7 @@ async fn a_driver_that_is_gone_keeps_no_volume_of_another() {
 }
 
 #[tokio::test]
-async fn a_volume_that_is_shown_again_is_the_groups_and_stays_if_that_fails() {
+async fn republish_applies_fs_group_and_keeps_the_mount_on_failure() {
     let root = tempfile::tempdir().unwrap();
     let driver = Folders::default();
     let spec = json!({"volumeLifecycleModes": ["Ephemeral"], "fsGroupPolicy": "File", "requiresRepublish": true});
@@ -178,7 +178,7 @@ async fn a_volume_that_is_shown_again_is_the_groups_and_stays_if_that_fails() {
 }
 
 #[tokio::test]
-async fn a_volume_that_is_one_too_many_is_known_by_its_attachment() {
+async fn exceeded_attach_limit_is_detected_from_the_attach_error() {
     let root = tempfile::tempdir().unwrap();
     let source = json!({"driver": "folders", "volumeHandle": "h"});
     let volume = serde_json::from_value(json!({"metadata": {"name": "v"}, "spec": {"csi": source}})).unwrap();
@@ -191,7 +191,7 @@ async fn a_volume_that_is_one_too_many_is_known_by_its_attachment() {
 }
 
 #[tokio::test]
-async fn a_volume_is_made_usable_once_and_taken_back_unless_that_was_refused() {
+async fn volume_is_staged_once_and_unstaged_except_after_a_final_error() {
     let root = tempfile::tempdir().unwrap();
     let driver = Folders::default();
     let spec = json!({"volumeLifecycleModes": ["Persistent"], "attachRequired": false});

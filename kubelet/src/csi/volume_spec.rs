@@ -24,69 +24,64 @@ use crate::{
 /// Namespace and name of a Secret.
 pub type SecretName = (String, String);
 
-/// A volume as a pod wants it.
+/// A CSI volume as requested by a pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VolumeSpec {
-    /// The driver.
     pub driver: String,
-    /// The driver's name for the volume.
+    /// The driver's ID for the volume.
     pub handle: String,
-    /// Name of the PersistentVolume, or of the pod's own volume.
+    /// Name of the PersistentVolume or inline volume.
     pub name: String,
-    /// File system; the driver's choice where empty.
+    /// File system type. If empty, the driver chooses.
     pub fs_type: String,
-    /// What the driver said of the volume when it made it, or the pod says.
+    /// `volumeAttributes` of the PersistentVolume or inline volume.
     pub attributes: HashMap<String, String>,
-    /// Options of the mount.
     pub mount_options: Vec<String>,
-    /// Ways in which the volume may be mounted.
     pub access_modes: Vec<String>,
-    /// Whether the pod only reads.
     pub read_only: bool,
-    /// Whether the volume lives and dies with the pod.
+    /// Whether this is an inline volume that shares the pod's lifetime.
     pub is_ephemeral: bool,
-    /// Whether containers see a device, not files.
+    /// Whether this is a raw block volume.
     pub is_block: bool,
-    /// What the driver needs to make the volume usable.
+    /// The Secret for `NodeStageVolume`.
     pub stage_secret: Option<SecretName>,
-    /// What it needs to show it to a pod.
+    /// The Secret for `NodePublishVolume`.
     pub publish_secret: Option<SecretName>,
-    /// What it needs to let it grow.
+    /// The Secret for `NodeExpandVolume`.
     pub expand_secret: Option<SecretName>,
-    /// What the volume's claim waits for.
+    /// The PVC's pending expansion, if any.
     pub growth: Option<Growth>,
 }
 
-/// What a CSIDriver object says.
+/// The spec of a CSIDriver.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct DriverSpec {
-    /// Whether volumes have to be attached to the node first; true where absent.
+    /// Whether volumes must be attached to the node first. Defaults to true.
     pub attach_required: Option<bool>,
-    /// Whether the driver wants to know for whom a volume is.
+    /// Whether the driver receives pod information in the volume context.
     pub pod_info_on_mount: bool,
-    /// Which volumes it is for: `Persistent` ones, or `Ephemeral` ones that pods describe. The API always says it; none where
-    /// there is no such object.
+    /// Supported modes: `Persistent`, `Ephemeral` (inline) or both. The API server defaults it, so it is empty only if there is
+    /// no CSIDriver.
     pub volume_lifecycle_modes: Vec<String>,
     /// `ReadWriteOnceWithFSType`, `File` or `None`.
     pub fs_group_policy: String,
-    /// Whether volumes are published again and again.
+    /// Whether volumes are republished periodically.
     pub requires_republish: bool,
-    /// Tokens of the pod's service account that the driver wants.
+    /// ServiceAccount tokens to pass to the driver.
     pub token_requests: Vec<TokenRequest>,
-    /// Whether it gets these among the secrets.
+    /// Whether the tokens are passed in the secrets instead of the volume context.
     pub service_account_token_in_secrets: bool,
-    /// How often the driver is asked how many volumes the node can have; never where 0.
+    /// Interval for refreshing the attach limit. 0 disables it.
     pub node_allocatable_update_period_seconds: u64,
 }
 
-/// A token that a driver wants.
+/// A ServiceAccount token that a driver requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct TokenRequest {
-    /// Whom it is for; the API server where empty.
+    /// Empty means the API server's audience.
     pub audience: String,
-    /// How long it is good.
     pub expiration_seconds: Option<i64>,
 }
 
@@ -96,7 +91,7 @@ fn named(reference: Option<&SecretReference>) -> Option<SecretName> {
 }
 
 impl VolumeSpec {
-    /// A PersistentVolume; `None` where it is no driver's.
+    /// The spec of a PersistentVolume, or `None` if it is not a CSI volume.
     pub fn persistent(volume: &PersistentVolume, read_only: bool) -> Option<Self> {
         let spec = volume.spec.as_ref()?;
         let source = spec.csi.as_ref()?;
@@ -118,7 +113,7 @@ impl VolumeSpec {
         })
     }
 
-    /// A volume that the pod itself describes; `None` where it is no driver's.
+    /// The spec of an inline volume, or `None` if it is not a CSI volume.
     pub fn inline(pod: &Pod, volume: &Volume) -> Option<Self> {
         let source = volume.csi.as_ref()?;
         let secret = source.node_publish_secret_ref.as_ref();
@@ -140,7 +135,8 @@ impl VolumeSpec {
         if self.is_ephemeral { "Ephemeral" } else { "Persistent" }
     }
 
-    /// Why its driver is not for such a volume: what a pod describes itself no administrator has looked at.
+    /// Returns an error message if the driver does not support the volume's lifecycle mode. Inline volumes are opt-in, because no
+    /// administrator reviews their attributes.
     pub fn refusal(&self, spec: &DriverSpec) -> Option<String> {
         let (mode, driver, modes) = (self.lifecycle_mode(), &self.driver, &spec.volume_lifecycle_modes);
         let is_allowed = if modes.is_empty() { !self.is_ephemeral } else { modes.iter().any(|allowed| allowed == mode) };
@@ -152,7 +148,7 @@ impl VolumeSpec {
         (!is_allowed).then(|| format!("volume mode \"{mode}\" not supported by driver {driver} ({reason})"))
     }
 
-    /// That its driver is not there.
+    /// The error for a driver that is not registered.
     pub fn without_driver(&self, error: &str) -> Fault {
         let (step, what) = if self.is_ephemeral {
             (Step::Show, "mounter.SetUpAt failed to get CSI client")
@@ -162,17 +158,17 @@ impl VolumeSpec {
         step.failed(format!("kubernetes.io/csi: {what}: {error}"))
     }
 
-    /// Its name in the node's status.
+    /// The volume's name in the node's status.
     pub fn unique_name(&self) -> String {
         volume_name(&self.driver, &self.handle)
     }
 
-    /// Name of its VolumeAttachment.
+    /// The name of the volume's VolumeAttachment on `node`.
     pub fn attachment(&self, node: &str) -> String {
         attachment_name(&self.driver, &self.handle, node)
     }
 
-    /// How it is to be mounted; `group` where the driver sees to the files' group.
+    /// The access type and mode to request. `group` is set if the driver applies `fsGroup` itself.
     pub fn capability(&self, driver: &Driver, group: Option<u32>) -> VolumeCapability {
         let tells_pods_apart = driver.can(rpc::Type::SingleNodeMultiWriter);
         let files = || MountVolume {
@@ -187,7 +183,7 @@ impl VolumeSpec {
         }
     }
 
-    /// Whether the kubelet gives the files to the pod's group.
+    /// Whether the kubelet applies the pod's `fsGroup` to the volume.
     pub fn is_given_to_group(&self, spec: &DriverSpec) -> bool {
         let is_once = self.is_ephemeral || self.access_modes.iter().any(|mode| mode.starts_with("ReadWriteOnce"));
         match spec.fs_group_policy.as_str() {
@@ -198,7 +194,7 @@ impl VolumeSpec {
         }
     }
 
-    /// What the driver is told beside the volume's own attributes, if it wants to know.
+    /// Pod information to add to the volume context. Empty unless the driver sets `podInfoOnMount`.
     pub fn pod_information(&self, pod: &Pod, spec: &DriverSpec) -> HashMap<String, String> {
         if !spec.pod_info_on_mount {
             return HashMap::new();
@@ -215,7 +211,7 @@ impl VolumeSpec {
     }
 }
 
-/// Drivers that tell pods of one node apart know two modes more.
+/// Maps an access mode to CSI. Drivers with `SINGLE_NODE_MULTI_WRITER` support two additional modes.
 fn mode(access_mode: Option<&String>, tells_pods_apart: bool) -> Mode {
     match (access_mode.map_or("ReadWriteOnce", String::as_str), tells_pods_apart) {
         ("ReadWriteMany", _) => Mode::MultiNodeMultiWriter,
@@ -239,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_is_described_by_whoever_made_it() {
+    fn spec_is_built_from_persistent_and_inline_volumes() {
         let source = json!({
             "driver": "d", "volumeHandle": "h", "fsType": "ext4", "volumeAttributes": {"k": "v"},
             "nodeStageSecretRef": {"name": "s", "namespace": "m"},
@@ -260,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn modes_in_the_drivers_terms() {
+    fn access_modes_map_to_csi_modes() {
         let mode = |name: &str, apart| mode(Some(&name.to_owned()), apart);
         assert_eq!(mode("ReadWriteOnce", false), Mode::SingleNodeWriter);
         assert_eq!(mode("ReadWriteOnce", true), Mode::SingleNodeMultiWriter);
@@ -270,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_given_to_the_group_as_the_driver_says() {
+    fn fs_group_is_applied_according_to_the_driver_policy() {
         let spec = |policy: &str| DriverSpec { fs_group_policy: policy.to_owned(), ..DriverSpec::default() };
         let with = |fs_type: &str, mode: &str, read_only| VolumeSpec {
             fs_type: fs_type.to_owned(),
@@ -291,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn a_driver_is_only_used_for_the_volumes_that_it_is_for() {
+    fn unsupported_lifecycle_mode_is_rejected() {
         let refusal = |modes: &[&str], is_ephemeral| {
             let volume_lifecycle_modes = modes.iter().map(|mode| (*mode).to_owned()).collect();
             let wanted = VolumeSpec { driver: "d".into(), is_ephemeral, ..VolumeSpec::default() };
@@ -307,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn a_driver_hears_of_the_pod_if_it_wants_to() {
+    fn pod_info_is_passed_only_with_pod_info_on_mount() {
         let wanted = VolumeSpec { is_ephemeral: true, ..VolumeSpec::default() };
         assert!(wanted.pod_information(&pod(), &DriverSpec::default()).is_empty());
         let told = wanted.pod_information(&pod(), &DriverSpec { pod_info_on_mount: true, ..DriverSpec::default() });
@@ -315,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_that_a_pod_describes_is_given_to_its_group() {
+    fn fs_group_applies_to_inline_volumes_with_an_fs_type() {
         let is_given = |fs_type: &str| {
             let volume = serde_json::from_value(json!({"name": "v", "csi": {"driver": "d", "fsType": fs_type}})).unwrap();
             VolumeSpec::inline(&pod(), &volume).unwrap().is_given_to_group(&DriverSpec::default())

@@ -12,62 +12,61 @@ use crate::{
     topology_manager::{Hints, Nodes, bit, hints},
 };
 
-/// What a plugin says of a device that can be used.
+/// The health value of a usable device.
 const HEALTHY: &str = "Healthy";
 
-/// Devices that a container has of one resource.
+/// The devices of one resource that are allocated to a container.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Held {
     /// UID of the pod.
     pub pod: String,
     /// Name of the container.
     pub container: String,
-    /// The resource.
     pub resource: String,
-    /// The devices.
+    /// Device IDs.
     pub devices: BTreeSet<String>,
-    /// What the container needs for them.
+    /// The plugin's `Allocate` response.
     pub needs: ContainerAllocateResponse,
 }
 
-/// Devices that a container may get.
+/// Candidate devices for a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Choice {
-    /// Those that an init container of the pod had: the next gets them first.
+    /// Devices that must be included, such as those reused from the pod's init containers.
     pub kept: BTreeSet<String>,
-    /// Those that nobody has.
+    /// The remaining available devices.
     pub free: BTreeSet<String>,
 }
 
-/// All devices by resource, and who has them.
+/// All devices by resource name, and their allocations.
 #[derive(Clone, Debug, Default)]
 pub struct Inventory {
-    /// A resource stays known when its plugin is gone.
+    /// A resource keeps its entry after its plugin disconnects.
     pub resources: BTreeMap<String, Vec<Device>>,
-    /// Devices that containers have.
+    /// Current allocations.
     pub held: Vec<Held>,
 }
 
-/// Whether a container ends before the next of its pod begins.
+/// Whether a container is an ordinary init container, which exits before the next one starts.
 fn is_passing(pod: &Pod, container: &str) -> bool {
     model::init_containers(pod).iter().any(|init| init.name == container && !model::is_sidecar(init))
 }
 
-/// The nodes of the machine that a device is near.
+/// The NUMA nodes that a device has affinity to.
 fn nodes(device: &Device) -> Nodes {
     let nodes = device.topology.iter().flat_map(|topology| &topology.nodes);
     nodes.filter_map(|node| u32::try_from(node.id).ok()).fold(0, |all, node| all | bit(node))
 }
 
 impl Inventory {
-    /// Devices of a resource, and those of them that can be used.
+    /// The total and healthy device counts of each resource.
     pub fn amounts(&self) -> BTreeMap<String, (usize, usize)> {
         let count = |devices: &Vec<Device>| (devices.len(), devices.iter().filter(|device| device.health == HEALTHY).count());
         self.resources.iter().map(|(name, devices)| (name.clone(), count(devices))).collect()
     }
 
-    /// Resources of plugins that a container asks for and has not yet, with their amounts. What it has claimed instead is no
-    /// plugin's, even if one has brought such devices before.
+    /// The plugin resources that a container requests and has not been allocated yet, with their amounts. Excludes resources
+    /// backed by a DRA claim, even if a plugin once advertised them.
     pub fn wants(&self, pod: &Pod, spec: &ContainerSpec) -> Vec<(String, usize)> {
         let limits = spec.resources.as_ref().and_then(|resources| resources.limits.as_ref());
         let wanted = limits.into_iter().flatten().filter_map(|(name, amount)| {
@@ -80,7 +79,7 @@ impl Inventory {
         wanted.collect()
     }
 
-    /// Which nodes the devices of containers may come from: a wish for each resource that lies near some.
+    /// Topology hints for the containers' devices: one list per resource with NUMA affinity.
     pub fn topology_hints(&self, pod: &Pod, containers: &[&ContainerSpec]) -> Vec<Hints> {
         let (mut passing, mut lasting) = (BTreeMap::<String, usize>::new(), BTreeMap::<String, usize>::new());
         for spec in containers {
@@ -93,7 +92,7 @@ impl Inventory {
                 }
             }
         }
-        // Those that begin later inherit what the others had.
+        // Later containers reuse the devices of init containers.
         for (resource, amount) in passing {
             let all = lasting.entry(resource).or_default();
             *all = amount.max(*all);
@@ -102,7 +101,7 @@ impl Inventory {
         lasting.iter().filter_map(of).collect()
     }
 
-    /// Which nodes so many devices may come from; none where that does not matter.
+    /// The sets of NUMA nodes that can supply `amount` devices, or `None` if the resource has no NUMA affinity.
     fn hints(&self, pod: &Pod, spec: &ContainerSpec, resource: &str, amount: usize) -> Option<Hints> {
         let near: BTreeMap<&String, Nodes> =
             self.resources.get(resource)?.iter().map(|device| (&device.id, nodes(device))).collect();
@@ -116,15 +115,15 @@ impl Inventory {
         let has = |nodes: Nodes| count(near.values().filter(|own| **own & nodes != 0).count());
         let has_free = |nodes: Nodes| {
             let of_both = choice.kept.iter().chain(&choice.free).filter(|device| is_on(nodes, device));
-            // What an init container had is taken first, wherever it is.
+            // Devices of init containers are always reused first, so a hint must cover them.
             let is_kept = choice.kept.iter().all(|device| near.get(device) == Some(&0) || is_on(nodes, device));
             if is_kept { count(of_both.count()) } else { 0 }
         };
         Some(hints(all, count(amount), has, has_free))
     }
 
-    /// The devices from which a container may get so many, of these nodes as far as they have some; in Kubernetes' words why
-    /// there are not enough.
+    /// The candidates for allocating `amount` devices, preferring the NUMA nodes in `near`. Fails with the Kubernetes error
+    /// message if there are too few.
     pub fn choose(
         &self,
         pod: &Pod,
@@ -147,7 +146,7 @@ impl Inventory {
         let may_have = |device: &&&String| healthy.contains(**device) && !taken.contains(**device);
         let kept: BTreeSet<String> = passing.iter().filter(may_have).take(amount).map(|device| (*device).clone()).collect();
         let rest = healthy.iter().filter(|device| !taken.contains(**device) && !kept.contains(**device));
-        // What an init container had and this one does not take is still that pod's.
+        // Init container devices that this container does not reuse stay allocated to the pod.
         let free: BTreeSet<String> = rest.map(|device| (*device).clone()).collect();
         if kept.len() + free.len() < amount {
             let available = kept.len() + free.len();
@@ -164,19 +163,19 @@ impl Inventory {
         Ok(Choice { free: &free - &close, kept: &kept | &close })
     }
 
-    /// A container has devices.
+    /// Records an allocation.
     pub fn hold(&mut self, held: Held) {
         self.held.push(held);
     }
 
-    /// Forgets what other pods had than those that are there; says whether there was any.
+    /// Releases the devices of pods for which `is_there` is false. Returns whether any were released.
     pub fn keep(&mut self, is_there: impl Fn(&str) -> bool) -> bool {
         let before = self.held.len();
         self.held.retain(|held| is_there(&held.pod));
         self.held.len() != before
     }
 
-    /// How the devices are that a container has, as `allocatedResourcesStatus` tells it. What nobody says is ill is well.
+    /// The container's `allocatedResourcesStatus`. A device is healthy unless reported otherwise.
     pub fn state_of(&self, pod: &str, container: &str) -> Vec<Value> {
         let held = self.held.iter().filter(|held| held.pod == pod && held.container == container);
         let one = |held: &Held| {
@@ -188,7 +187,7 @@ impl Inventory {
         held.map(one).collect()
     }
 
-    /// What a container has.
+    /// The container's allocations.
     pub fn held_by(&self, pod: &str, container: &str) -> Vec<Held> {
         self.held.iter().filter(|held| held.pod == pod && held.container == container).cloned().collect()
     }
@@ -205,7 +204,7 @@ mod tests {
     const GPU: &str = "example.com/gpu";
 
     #[test]
-    fn a_container_knows_how_its_devices_are() {
+    fn container_status_reports_device_health() {
         let mut inventory = inventory(&[("0", "Healthy"), ("1", "Unhealthy")]);
         let devices = ["0", "1"].map(str::to_owned).into();
         let needs = ContainerAllocateResponse::default();
@@ -240,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_inherits_what_an_init_container_had_and_nobody_else_does() {
+    fn init_container_devices_are_reused_only_within_the_pod() {
         let mut all = inventory(&[("a", HEALTHY), ("b", HEALTHY), ("c", "Unhealthy")]);
         assert_eq!(all.amounts()[GPU], (3, 2));
         let (one, other) = (pod("1", 1, 2), pod("2", 0, 1));
@@ -257,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_container_has_claimed_no_plugin_gives_it() {
+    fn resources_backed_by_a_dra_claim_are_not_allocated_by_plugins() {
         let all = inventory(&[]);
         let mut one = pod("1", 1, 1);
         let mapping = json!({"containerName": "main", "resourceName": GPU, "requestName": "r"});
@@ -268,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn devices_come_from_the_nodes_that_were_agreed_upon() {
+    fn allocation_prefers_the_selected_numa_nodes() {
         let mut all = inventory(&[("a", HEALTHY), ("b", HEALTHY), ("c", HEALTHY), ("d", "Unhealthy")]);
         let one = pod("1", 0, 2);
         let main = &model::containers(&one)[0];
@@ -284,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_device_that_works_there_is_none() {
+    fn allocation_fails_without_healthy_devices() {
         let mut all = inventory(&[("a", "Unhealthy")]);
         let one = pod("1", 0, 1);
         let refused = take(&mut all, &one, &model::containers(&one)[0], 1).unwrap_err();

@@ -42,17 +42,17 @@ use crate::{
     topology_manager::{Hints, Nodes},
 };
 
-/// Folder of plugins' sockets, below the kubelet's own.
+/// The directory of plugin sockets, relative to the kubelet root.
 pub const FOLDER: &str = "device-plugins";
-/// How long a plugin may take to answer.
+/// Timeout for calls to a plugin.
 const DEADLINE: Duration = Duration::from_secs(30);
 
-/// The way to a plugin.
+/// A connection to a registered plugin.
 #[derive(Clone)]
 struct Plugin {
     client: DevicePluginClient<Channel>,
     options: DevicePluginOptions,
-    /// Which registration it came with: a later one of the same resource counts.
+    /// Registration sequence number. The latest registration for a resource wins.
     number: u64,
 }
 
@@ -62,18 +62,18 @@ pub struct DevicePlugins {
     health: NodeHealth,
     inventory: Mutex<Inventory>,
     plugins: Mutex<BTreeMap<String, Plugin>>,
-    /// How many have registered so far.
+    /// The number of registrations so far.
     registered: AtomicU64,
-    /// Devices are given out one container after the other: a plugin is asked between the choice and the record.
+    /// Serializes allocations, because the plugin is called between choosing devices and recording them.
     turn: tokio::sync::Mutex<()>,
-    /// Rung when a device is there, gone or in another state.
+    /// Notified when a device is added, is removed or changes health.
     changed: Notify,
-    /// Cancelled when the kubelet ends.
+    /// Cancelled on kubelet shutdown.
     cancel: CancellationToken,
 }
 
 impl DevicePlugins {
-    /// No plugin yet; who had which device is known.
+    /// Starts with no plugins and restores the allocations from the checkpoint.
     pub fn new(options: &Options, health: &NodeHealth, cancel: &CancellationToken) -> Arc<Self> {
         let folder = options.root.join(FOLDER);
         let inventory = records::read(&folder).unwrap_or_else(|error| {
@@ -92,14 +92,14 @@ impl DevicePlugins {
         })
     }
 
-    /// Which nodes of the machine the devices of containers may come from: a wish for each resource that lies near some.
+    /// Topology hints for the containers' devices: one list per resource with NUMA affinity.
     pub fn topology_hints(&self, pod: &Pod, containers: &[&ContainerSpec]) -> Vec<Hints> {
         self.inventory.lock().topology_hints(pod, containers)
     }
 
-    /// What a container needs for its devices, which are made ready for it.
+    /// Calls `PreStartContainer` where required, and returns the `Allocate` responses for the container's devices.
     pub async fn start(&self, pod: &Pod, spec: &ContainerSpec) -> Result<Vec<ContainerAllocateResponse>, String> {
-        // Whoever was admitted has its devices; a pod whose record is lost gets others.
+        // An admitted pod already has its devices. If its checkpoint was lost, allocate new ones.
         self.give(pod, spec, None).await?;
         let held = self.inventory.lock().held_by(model::uid(pod), &spec.name);
         for one in &held {
@@ -114,12 +114,12 @@ impl DevicePlugins {
         Ok(held.into_iter().map(|one| one.needs).collect())
     }
 
-    /// Waits until something is another.
+    /// Waits until the device list or a device's health changes.
     pub async fn changed(&self) {
         self.changed.notified().await;
     }
 
-    /// Adds to a pod's status how the devices of its containers are.
+    /// Adds device health to the container statuses of a pod.
     pub fn add_health_to_status(&self, uid: &str, status: &mut Value) {
         let inventory = self.inventory.lock();
         for container in status["containerStatuses"].as_array_mut().into_iter().flatten() {
@@ -135,12 +135,12 @@ impl DevicePlugins {
         self.inventory.lock().held.iter().any(|held| held.pod == uid)
     }
 
-    /// Takes back what a pod had whose containers have ended.
+    /// Releases the devices of a pod whose containers have terminated.
     pub fn release(&self, uid: &str) {
         self.keep(|other| other != uid);
     }
 
-    /// Takes back what other pods had than those that are there.
+    /// Releases the devices of pods for which `is_there` is false.
     pub fn keep(&self, is_there: impl Fn(&str) -> bool) {
         let released = self.inventory.lock().keep(is_there);
         if released {
@@ -148,7 +148,7 @@ impl DevicePlugins {
         }
     }
 
-    /// Gives a container its devices, of these nodes as far as they have some.
+    /// Allocates a container's devices, preferring the NUMA nodes in `near`.
     pub async fn give(&self, pod: &Pod, spec: &ContainerSpec, near: Option<Nodes>) -> Result<(), String> {
         if self.inventory.lock().wants(pod, spec).is_empty() {
             return Ok(());
@@ -177,14 +177,14 @@ impl DevicePlugins {
         }
     }
 
-    /// Tells the node's status what there is.
+    /// Publishes the device counts for the node's status and signals the change.
     fn notify(&self) {
         self.health.set_devices(self.inventory.lock().amounts());
         self.changed.notify_one();
     }
 }
 
-/// So many devices of those that may be had, as the plugin likes them best.
+/// Picks `amount` devices from the candidates, honoring the plugin's preferred allocation.
 async fn preferred(plugin: &Plugin, choice: Choice, amount: usize) -> Result<BTreeSet<String>, String> {
     let Choice { kept, free } = choice;
     let mut wish = Vec::new();
@@ -202,7 +202,7 @@ async fn preferred(plugin: &Plugin, choice: Choice, amount: usize) -> Result<BTr
         })?;
         wish = answer.container_responses.into_iter().flat_map(|one| one.device_ids).collect();
     }
-    // A wish for what may not be had is none.
+    // Ignore preferred devices that are not available.
     let wished = wish.into_iter().filter(|device| free.contains(device));
     let mut devices = kept;
     for device in wished.collect::<Vec<_>>().into_iter().chain(free.iter().cloned()) {
@@ -214,7 +214,7 @@ async fn preferred(plugin: &Plugin, choice: Choice, amount: usize) -> Result<BTr
     Ok(devices)
 }
 
-/// What a container needs to use these devices.
+/// Calls `Allocate`, which returns the container settings needed to use the devices.
 async fn needs(plugin: &Plugin, devices: &BTreeSet<String>) -> Result<ContainerAllocateResponse, String> {
     let request = ContainerAllocateRequest { device_ids: devices.iter().cloned().collect() };
     let mut client = plugin.client.clone();

@@ -22,11 +22,11 @@ use crate::{
     pods::{Drivers, Pods, model},
 };
 
-/// Folder of the socket, below the kubelet's own.
+/// The socket's directory, relative to the kubelet root.
 pub const FOLDER: &str = "pod-resources";
 const SOCKET: &str = "kubelet.sock";
 
-/// Serves the socket until `cancel`.
+/// Serves the API until cancelled.
 pub async fn run(folder: PathBuf, pods: Pods, drivers: Drivers, cancel: CancellationToken) {
     let listener = match listen(&folder.join(SOCKET)) {
         Ok(listener) => listener,
@@ -56,7 +56,7 @@ struct Lister {
     drivers: Drivers,
 }
 
-/// Devices of a resource, in groups that are near the same processors.
+/// The devices of a resource that match `is_meant`, grouped by NUMA affinity.
 fn grouped(inventory: &Inventory, resource: &str, is_meant: impl Fn(&str) -> bool) -> Vec<ContainerDevices> {
     let known = inventory.resources.get(resource).map(Vec::as_slice).unwrap_or_default();
     let near = |device: &kontiki_proto::deviceplugin::Device| -> Vec<i64> {
@@ -74,7 +74,7 @@ fn grouped(inventory: &Inventory, resource: &str, is_meant: impl Fn(&str) -> boo
     places.into_iter().map(group).collect()
 }
 
-/// What the containers of a pod have.
+/// The resources allocated to a pod's containers.
 fn of_pod(inventory: &Inventory, drivers: &Drivers, pod: &Pod) -> PodResources {
     let all = model::init_containers(pod).iter().filter(|container| model::is_sidecar(container));
     let container = |spec: &ContainerSpec| {
@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn devices_are_listed_by_the_processors_that_they_are_near() {
+    fn devices_are_grouped_by_numa_node() {
         let device = |id: &str, node: Option<i64>| Device {
             id: id.to_owned(),
             health: "Healthy".to_owned(),

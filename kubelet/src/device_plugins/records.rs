@@ -14,7 +14,7 @@ const FILE: &str = "allocations.json";
 
 #[derive(Default, Serialize, Deserialize)]
 struct Records {
-    /// Resources that plugins have brought: containers that ask for them wait for these, not for somebody else.
+    /// Names of resources that plugins have advertised, so that requests for them still require a plugin after a restart.
     resources: Vec<String>,
     held: Vec<Record>,
 }
@@ -25,11 +25,11 @@ struct Record {
     container: String,
     resource: String,
     devices: Vec<String>,
-    /// The plugin's answer as it came, base64.
+    /// The plugin's `Allocate` response, as base64-encoded protobuf.
     needs: String,
 }
 
-/// Reads them; nothing where there are none.
+/// Reads the checkpoint. Returns an empty inventory if there is none.
 pub fn read(folder: &Path) -> io::Result<Inventory> {
     let Records { resources, held } = disk::read(&folder.join(FILE))?.unwrap_or_default();
     let held = held.into_iter().map(|record| {
@@ -42,7 +42,7 @@ pub fn read(folder: &Path) -> io::Result<Inventory> {
     Ok(Inventory { resources, held: held.collect::<io::Result<_>>()? })
 }
 
-/// Writes them, all or nothing.
+/// Writes the checkpoint atomically.
 pub fn write(folder: &Path, inventory: &Inventory) -> io::Result<()> {
     let record = |held: &Held| Record {
         pod: held.pod.clone(),
@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_next_kubelet_knows_who_has_what() {
+    fn checkpoint_round_trips_allocations() {
         let folder = tempfile::tempdir().unwrap();
         assert!(read(folder.path()).unwrap().held.is_empty());
         let needs = ContainerAllocateResponse { envs: [("A".to_owned(), "1".to_owned())].into(), ..Default::default() };

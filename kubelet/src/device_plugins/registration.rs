@@ -26,17 +26,17 @@ use tonic::{Code, Request, Response, Status, transport::Channel};
 use super::{DEADLINE, DevicePlugins, Plugin};
 use crate::plugins::Host;
 
-/// The kubelet's socket; plugins that see a new one register again.
+/// The kubelet's socket. Plugins re-register when it is recreated.
 const SOCKET: &str = "kubelet.sock";
-/// What plugins must speak.
+/// The API version that plugins must support.
 const VERSION: &str = "v1beta1";
-/// How long a resource counts as the node's after its plugin went: it may only be starting again.
+/// How long a resource stays in the node's capacity after its plugin disconnects, to allow for a restart.
 const PATIENCE: Duration = Duration::from_secs(300);
 
-/// About how long a plugin that does not answer yet is left alone.
+/// Retry delay, before jitter, for a plugin that is not serving yet.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Serves the socket until `cancel`.
+/// Serves the registration socket until cancelled.
 pub async fn run(plugins: Arc<DevicePlugins>, cancel: CancellationToken) {
     let listener = match listen(&plugins.folder) {
         Ok(listener) => listener,
@@ -44,7 +44,7 @@ pub async fn run(plugins: Arc<DevicePlugins>, cancel: CancellationToken) {
             return tracing::error!(%error, "cannot start the device plugin registration server; pods get no plugin devices");
         }
     };
-    // A resource whose plugin does not come back must not look as if it were there.
+    // Report zero capacity for checkpointed resources until their plugins re-register.
     plugins.notify();
     let incoming = Box::pin(stream::unfold(listener, |listener| async {
         let accepted = listener.accept().await.map(|(stream, _)| stream);
@@ -57,7 +57,7 @@ pub async fn run(plugins: Arc<DevicePlugins>, cancel: CancellationToken) {
     }
 }
 
-/// Makes the socket. Those of plugins that knew an earlier kubelet go, which tells them to make new ones.
+/// Binds the socket. First removes all existing sockets, which signals plugins to recreate theirs.
 fn listen(folder: &Path) -> io::Result<UnixListener> {
     for entry in fs::read_dir(folder)?.flatten().filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_socket())) {
         fs::remove_file(entry.path())?;
@@ -65,10 +65,9 @@ fn listen(folder: &Path) -> io::Result<UnixListener> {
     UnixListener::bind(folder.join(SOCKET))
 }
 
-/// Where plugins register.
 struct RegistrationService(Arc<DevicePlugins>);
 
-/// Why a plugin for a resource is not taken.
+/// The reason to reject a plugin's registration, if any.
 fn refusal(versions: &[String], name: &str) -> Option<String> {
     if !versions.iter().any(|version| version == VERSION) {
         let versions = versions.join(", ");
@@ -98,7 +97,7 @@ impl Registration for RegistrationService {
     }
 }
 
-/// The way in which plugins register that have their sockets among those of all kinds.
+/// Registration through the generic plugin watcher directory.
 #[async_trait]
 impl Host for DevicePlugins {
     fn plugin_type(&self) -> &'static str {
@@ -113,11 +112,11 @@ impl Host for DevicePlugins {
     }
 
     async fn forget(self: Arc<Self>, _endpoint: &Path, _name: &str) {
-        // The end of its list says so.
+        // Deregistration is handled when the `ListAndWatch` stream ends.
     }
 }
 
-/// What a plugin can. One that registers while its own server still starts is asked again.
+/// Fetches a plugin's options. Retries on `Unavailable`, because a plugin may register while its server is still starting.
 async fn options(client: &mut DevicePluginClient<Channel>) -> Result<Response<DevicePluginOptions>, Status> {
     loop {
         match client.get_device_plugin_options(Empty {}).await {
@@ -130,7 +129,7 @@ async fn options(client: &mut DevicePluginClient<Channel>) -> Result<Response<De
 }
 
 impl DevicePlugins {
-    /// Follows a plugin in the background, once it has told what it can.
+    /// Fetches a plugin's options, then watches its devices in a background task.
     async fn greet(self: Arc<Self>, resource: String, endpoint: &Path) -> Result<(), String> {
         let mut client = DevicePluginClient::new(plugin::channel(endpoint));
         let options = plugin::within(DEADLINE, options(&mut client)).await;
@@ -145,15 +144,15 @@ impl DevicePlugins {
         Ok(())
     }
 
-    /// Takes a plugin's devices as the node's for as long as it tells of them.
+    /// Mirrors a plugin's `ListAndWatch` stream into the inventory, and marks the devices unhealthy when it ends.
     async fn follow(&self, resource: String, options: DevicePluginOptions, mut client: DevicePluginClient<Channel>) {
         let number = self.registered.fetch_add(1, Ordering::Relaxed);
         let plugin = Plugin { client: client.clone(), options, number };
         self.plugins.lock().insert(resource.clone(), plugin);
-        // One that never tells its devices has none.
+        // A plugin that never sends a list has zero devices.
         self.inventory.lock().resources.entry(resource.clone()).or_default();
         self.notify();
-        // Some look for their devices before they say anything, for as long as that takes.
+        // No timeout: some plugins discover their devices before they respond.
         let told = client.list_and_watch(Empty {}).await.inspect_err(|status| {
             tracing::warn!(resource, error = plugin::error_message(status), "cannot list the devices of a device plugin");
         });
@@ -191,7 +190,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_plugin_has_a_name_of_its_own_and_speaks_the_right_version() {
+    fn registration_validates_resource_name_and_api_version() {
         let with = |version: &str, name: &str| refusal(&[version.to_owned()], name);
         assert_eq!(with("v1beta1", "nvidia.com/gpu"), None);
         assert!(with("v1alpha", "nvidia.com/gpu").unwrap().contains("is not supported by kubelet"));

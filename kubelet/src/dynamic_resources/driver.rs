@@ -18,17 +18,16 @@ use tonic::transport::Channel;
 
 use super::Device;
 
-/// How long a driver may take to answer.
+/// Timeout for calls to a driver.
 const DEADLINE: Duration = Duration::from_secs(45);
 
 /// A driver on this node.
 #[derive(Clone)]
 pub struct Driver {
-    /// Its socket.
+    /// The path of the driver's socket.
     pub endpoint: PathBuf,
-    /// The way to it.
     pub channel: Channel,
-    /// Cancelled once it is forgotten.
+    /// Cancelled when the driver is deregistered.
     pub gone: CancellationToken,
     way: Client,
 }
@@ -40,7 +39,7 @@ enum Client {
 }
 
 impl Driver {
-    /// One that speaks these versions.
+    /// Creates a client for the newest supported API version in `versions`.
     pub fn new(endpoint: &Path, versions: &[String]) -> Result<Self, String> {
         let speaks = |version: &str| versions.iter().any(|own| own == version);
         let channel = plugin::channel(endpoint);
@@ -55,7 +54,7 @@ impl Driver {
         Ok(Self { endpoint: endpoint.to_owned(), channel, gone: CancellationToken::new(), way })
     }
 
-    /// Makes claims ready; for each its devices, or why not.
+    /// Calls `NodePrepareResources`. Returns the devices or the error for each claim UID.
     pub async fn prepare(&self, claims: &[Claim]) -> Result<BTreeMap<String, Result<Vec<Device>, String>>, String> {
         let request = NodePrepareResourcesRequest { claims: claims.to_vec() };
         let answer = match self.way.clone() {
@@ -77,7 +76,7 @@ impl Driver {
         Ok(claims.collect())
     }
 
-    /// Takes a claim's devices back.
+    /// Calls `NodeUnprepareResources` for one claim.
     pub async fn unprepare(&self, claim: &Claim) -> Result<(), String> {
         let request = NodeUnprepareResourcesRequest { claims: vec![claim.clone()] };
         let answer = match self.way.clone() {
@@ -98,7 +97,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_newest_version_counts() {
+    async fn newest_supported_api_version_is_used() {
         let with = |versions: &[&str]| {
             let versions: Vec<_> = versions.iter().map(|version| (*version).to_owned()).collect();
             Driver::new(Path::new("/none"), &versions).map(|driver| matches!(driver.way, Client::V1(_)))

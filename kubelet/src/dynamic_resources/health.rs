@@ -21,14 +21,14 @@ use tonic::{Code, Status};
 
 use super::{Claims, Driver};
 
-/// How long a driver's word is good, unless it says that too.
+/// How long a health report is valid, unless it specifies its own timeout.
 const GOOD_FOR: Duration = Duration::from_secs(30);
-/// Before a driver is asked again that listened to nobody.
+/// Delay before reopening a health stream.
 const RETRY: Duration = Duration::from_secs(5);
-/// Bytes of a message that are kept.
+/// Messages are truncated to this many bytes.
 const MESSAGE_MAX: usize = 1024;
 
-/// What a driver has said of a device.
+/// A driver's health report for one device.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Report {
     state: &'static str,
@@ -36,24 +36,24 @@ struct Report {
     good_for: Duration,
 }
 
-/// A device by its pool and its name there, and when its driver spoke of it last.
+/// The latest report and its arrival time, by pool and device name.
 type Reports = BTreeMap<(String, String), (Report, Instant)>;
 
-/// What drivers have said, by their sockets.
+/// Health reports by driver socket.
 #[derive(Default)]
 pub struct Health {
     said: Mutex<BTreeMap<PathBuf, Reports>>,
-    /// Rung when a device is in another state.
+    /// Notified when a device's health changes.
     changed: Notify,
 }
 
 impl Health {
-    /// Waits until a device is in another state.
+    /// Waits until a device's health changes.
     pub async fn changed(&self) {
         self.changed.notified().await;
     }
 
-    /// The state of a device of one of these drivers, and what is said of it.
+    /// A device's health and message, from the latest report by any of `endpoints`. `Unknown` if it is missing or expired.
     pub fn of(&self, endpoints: &[PathBuf], pool: &str, name: &str, now: Instant) -> (&'static str, Option<String>) {
         let said = self.said.lock();
         let device = (pool.to_owned(), name.to_owned());
@@ -63,7 +63,7 @@ impl Health {
             .map_or(("Unknown", None), |(word, _)| (word.state, Some(word.message.clone()).filter(|message| !message.is_empty())))
     }
 
-    /// Forgets what a driver has said.
+    /// Discards a driver's reports.
     pub fn forget(&self, endpoint: &Path) {
         if self.said.lock().remove(endpoint).is_some() {
             self.changed.notify_one();
@@ -111,12 +111,13 @@ fn word(said: &DeviceHealth) -> Report {
 }
 
 impl Claims {
-    /// Waits until a claimed device is in another state.
+    /// Waits until a claimed device's health changes.
     pub async fn changed(&self) {
         self.health.changed().await;
     }
 
-    /// Hears from a driver how its devices are, for ever, unless it never says so.
+    /// Receives a driver's health reports, reconnecting indefinitely. Returns if the driver does not implement the health
+    /// service.
     pub(super) async fn listen(self: Arc<Self>, driver: Driver) {
         loop {
             let heard = self.health.hear(&driver).await;
@@ -136,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_drivers_word_is_good_for_a_while() {
+    fn health_report_expires_after_its_timeout() {
         let (health, driver, began) = (Health::default(), PathBuf::from("/d"), Instant::now());
         let said = |name: &str, state: HealthStatus, seconds: i64| DeviceHealth {
             device: Some(DeviceIdentifier { pool_name: "p".to_owned(), device_name: name.to_owned() }),
@@ -156,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_message_is_cut_between_letters() {
+    fn long_message_is_truncated_at_a_character_boundary() {
         let said = DeviceHealth { message: "ä".repeat(MESSAGE_MAX), ..DeviceHealth::default() };
         let message = word(&said).message;
         assert!(message.len() <= MESSAGE_MAX && message.ends_with("ä..."), "{message}");

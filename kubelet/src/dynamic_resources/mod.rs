@@ -37,28 +37,27 @@ use self::{
 };
 use crate::{Options, key_locks::KeyLocks, plugins::Host, pods::model};
 
-/// First and longest pause before a driver is asked again to take devices back.
+/// Initial and maximum backoff for unpreparing a claim.
 const RETRY: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));
 
-/// The node's drivers and the claims that are ready here.
+/// The node's DRA drivers and prepared claims.
 pub struct Claims {
     client: Client,
     node: String,
     folder: PathBuf,
-    /// By name; while one is replaced there are two, of which the later counts.
+    /// By driver name. During a rolling update there are two instances, and the newer one is used.
     drivers: Mutex<BTreeMap<String, Vec<Driver>>>,
     /// By the claims' UIDs.
     prepared: Mutex<BTreeMap<String, Prepared>>,
-    /// How devices are.
     health: Health,
-    /// What is asked about a claim is asked in turn: a pod that ends and one that begins may share it.
+    /// Serializes operations per claim: a terminating pod and a starting pod may share one.
     locks: KeyLocks,
-    /// Cancelled when the kubelet ends.
+    /// Cancelled on kubelet shutdown.
     cancel: CancellationToken,
 }
 
 impl Claims {
-    /// No driver yet; what was made ready for pods is known.
+    /// Starts with no drivers and restores the prepared claims from the checkpoint.
     pub fn new(options: &Options, cancel: &CancellationToken) -> Arc<Self> {
         let prepared = records::read(&options.root).unwrap_or_else(|error| {
             tracing::error!(%error, "cannot read the prepared ResourceClaims; they will be prepared again");
@@ -76,10 +75,10 @@ impl Claims {
         })
     }
 
-    /// Makes the claims of a pod ready, or says why they are not. May be repeated.
+    /// Prepares a pod's claims. Idempotent.
     pub async fn prepare(&self, pod: &Pod) -> Result<(), String> {
         let names = claim_names(pod)?;
-        // In one order for all pods, so that none of them wait for each other.
+        // Lock in sorted order to avoid deadlocks between pods.
         let all: BTreeSet<&String> = names.values().chain(extended_claim(pod)).collect();
         if all.iter().all(|name| self.is_ready(pod, name)) {
             return Ok(());
@@ -113,30 +112,30 @@ impl Claims {
         Ok(())
     }
 
-    /// Whether a claim is ready for a pod.
+    /// Whether a claim is prepared for a pod.
     fn is_ready(&self, pod: &Pod, name: &str) -> bool {
         let is_it = |claim: &Prepared| claim.has_name(model::namespace(pod), name) && claim.pods.contains(model::uid(pod));
         self.prepared.lock().values().any(|claim| is_it(claim) && claim.left().next().is_none())
     }
 
-    /// Drivers that have not made a claim ready yet.
+    /// The drivers that have not prepared a claim yet.
     fn left(&self, uid: &str) -> Vec<String> {
         self.prepared.lock().get(uid).into_iter().flat_map(Prepared::left).cloned().collect()
     }
 
-    /// Writes down that a pod is about to use a claim, if it may.
+    /// Checks that the pod may use the claim, and checkpoints it as a user.
     async fn note(&self, pod: &Pod, name: &str) -> Result<ClaimName, String> {
         let namespace = model::namespace(pod);
         let fetched: Result<Value, _> = self.client.get(RESOURCE_CLAIMS, namespace, name).await;
         let claim = fetched.map_err(|error| format!("fetch ResourceClaim {namespace}/{name}: {error}"))?;
         let uid = claim["metadata"]["uid"].as_str().unwrap_or_default().to_owned();
         let drivers = usable(&claim, pod)?;
-        // Who was never asked is not to be asked to take it back.
+        // Fail before checkpointing, so that a driver that was never called does not have to unprepare the claim.
         drivers.iter().try_for_each(|driver| self.driver(driver).map(drop))?;
         {
             let mut prepared = self.prepared.lock();
             if let Some((old, _)) = prepared.iter().find(|(other, known)| **other != uid && known.has_name(namespace, name)) {
-                // Its containers may still run.
+                // Containers may still be using the old claim.
                 let why = format!("old ResourceClaim with same name {name} and different UID {old} still exists");
                 return Err(format!("{why} (previous pod force-deleted?!)"));
             }
@@ -150,7 +149,7 @@ impl Claims {
         Ok(ClaimName { namespace: namespace.to_owned(), uid, name: name.to_owned() })
     }
 
-    /// Names under which the runtime finds what a container needs for its claims.
+    /// The CDI device IDs for a container's claims.
     pub fn needs(&self, pod: &Pod, spec: &ContainerSpec) -> Result<Vec<String>, String> {
         let wanted = wanted(pod, spec)?;
         if wanted.is_empty() {
@@ -167,12 +166,12 @@ impl Claims {
         Ok(needs.into_iter().collect())
     }
 
-    /// Whether a pod has claims that are ready.
+    /// Whether a pod has prepared claims.
     pub fn has(&self, uid: &str) -> bool {
         self.prepared.lock().values().any(|claim| claim.pods.contains(uid))
     }
 
-    /// Lets drivers take back what no other pod uses, for as long as it takes.
+    /// Unprepares a pod's claims that no other pod uses. Retries indefinitely.
     pub async fn release(&self, uid: &str) {
         let mut pause = RETRY.0;
         while let Err(error) = self.try_release(|pod| pod != uid).await {
@@ -182,7 +181,7 @@ impl Claims {
         }
     }
 
-    /// Takes back what other pods had than those that are there.
+    /// Releases the claims of pods for which `is_there` is false.
     pub async fn keep(&self, is_there: impl Fn(&str) -> bool) {
         if let Err(error) = self.try_release(is_there).await {
             tracing::warn!(error, "cannot unprepare a ResourceClaim");
@@ -201,7 +200,7 @@ impl Claims {
             prepared.iter().filter(|(_, claim)| concerned(claim)).map(name).collect()
         };
         let given_back = claims.iter().map(|claim| self.give_back(claim, &is_there));
-        // One driver that does not answer keeps nobody from the others.
+        // Run concurrently, so that an unresponsive driver does not block the others.
         futures::future::join_all(given_back).await.into_iter().collect()
     }
 
@@ -214,7 +213,7 @@ impl Claims {
                 known.pods.retain(|pod| is_there(pod));
                 Vec::new()
             } else {
-                // Whoever goes last stays in the record until the drivers have agreed.
+                // The last pod stays in the checkpoint until the drivers have unprepared the claim.
                 known.drivers.keys().cloned().collect()
             }
         };
@@ -240,7 +239,7 @@ impl Claims {
     }
 }
 
-/// Names of a pod's claims by the names that its containers know. Of a template none may come.
+/// Maps the claim names in the pod's spec to ResourceClaim names. A template may yield no ResourceClaim.
 fn claim_names(pod: &Pod) -> Result<BTreeMap<String, String>, String> {
     let claims = pod.spec.as_ref().and_then(|spec| spec.resource_claims.as_deref()).unwrap_or_default();
     let made = pod.status.as_ref().and_then(|status| status.resource_claim_statuses.as_deref()).unwrap_or_default();
@@ -259,13 +258,13 @@ fn claim_names(pod: &Pod) -> Result<BTreeMap<String, String>, String> {
     Ok(names)
 }
 
-/// Name of the claim that the scheduler made for a pod's extended resources.
+/// The name of the claim that the scheduler created for a pod's extended resources.
 fn extended_claim(pod: &Pod) -> Option<&String> {
     let status = pod.status.as_ref()?.extended_resource_claim_status.as_ref()?;
     Some(&status.resource_claim_name)
 }
 
-/// Claims that a container uses: their names, and of each the request that is meant; all of them without one.
+/// The claims that a container uses, as claim name and request name. `None` selects all requests.
 fn wanted(pod: &Pod, spec: &ContainerSpec) -> Result<Vec<(String, Option<String>)>, String> {
     let named = spec.resources.as_ref().and_then(|resources| resources.claims.as_deref()).unwrap_or_default();
     let mut wanted = Vec::new();
@@ -280,7 +279,7 @@ fn wanted(pod: &Pod, spec: &ContainerSpec) -> Result<Vec<(String, Option<String>
     Ok(wanted)
 }
 
-/// The drivers of a claim's devices; an error where the pod may not use it.
+/// The drivers of a claim's devices. Fails if the claim is not allocated or not reserved for the pod.
 fn usable(claim: &Value, pod: &Pod) -> Result<BTreeSet<String>, String> {
     let name = claim["metadata"]["name"].as_str().unwrap_or_default();
     let status = &claim["status"];
@@ -295,7 +294,7 @@ fn usable(claim: &Value, pod: &Pod) -> Result<BTreeSet<String>, String> {
     Ok(results.into_iter().flatten().filter_map(|result| result["driver"].as_str()).map(str::to_owned).collect())
 }
 
-/// Takes the driver at a socket out of a list.
+/// Removes the driver at `endpoint` from the list and cancels its health stream.
 fn let_go(drivers: &mut Vec<Driver>, endpoint: &Path) {
     drivers.retain(|driver| {
         let stays = driver.endpoint != endpoint;

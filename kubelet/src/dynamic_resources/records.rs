@@ -12,77 +12,73 @@ use crate::disk;
 
 const FILE: &str = "dra_manager_state";
 
-/// A claim that is ready, or about to be.
+/// A claim that is prepared or being prepared.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Prepared {
-    /// Its namespace.
     pub namespace: String,
-    /// Its name.
     pub name: String,
     /// UIDs of pods that use it.
     pub pods: BTreeSet<String>,
-    /// Its devices by driver; none where the driver has not said yet.
+    /// Devices by driver. `None` until the driver has prepared the claim.
     pub drivers: BTreeMap<String, Option<Vec<Device>>>,
-    /// Drivers that are to say anew which devices there are: what they made ready may be gone with a restart of the node.
+    /// Drivers that must prepare the claim again, because a node reboot may have discarded their state.
     #[serde(skip)]
     pub to_ask: BTreeSet<String>,
 }
 
-/// A device that is ready.
+/// A prepared device.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Device {
-    /// Requests that it is for; all where there are none.
+    /// The requests that the device satisfies. Empty means all.
     pub requests: Vec<String>,
-    /// Names under which the runtime finds what a container needs.
+    /// CDI device IDs.
     pub cdi: Vec<String>,
-    /// The pool that it is in.
     pub pool: String,
-    /// Its name there.
+    /// The device's name within the pool.
     pub name: String,
-    /// Which part of a shared device it is.
+    /// The share ID, if the device is shared.
     pub share: Option<String>,
 }
 
 impl Prepared {
-    /// A claim that nobody uses yet.
+    /// A claim with no pods yet.
     pub fn new(namespace: &str, name: &str) -> Self {
         Self { namespace: namespace.to_owned(), name: name.to_owned(), ..Self::default() }
     }
 
-    /// Whether it is that one.
     pub fn has_name(&self, namespace: &str, name: &str) -> bool {
         (self.namespace.as_str(), self.name.as_str()) == (namespace, name)
     }
 
-    /// Drivers that have not made it ready yet.
+    /// The drivers that have not prepared the claim yet.
     pub fn left(&self) -> impl Iterator<Item = &String> {
         let is_left = |(driver, devices): &(&String, &Option<Vec<Device>>)| devices.is_none() || self.to_ask.contains(*driver);
         self.drivers.iter().filter(is_left).map(|(driver, _)| driver)
     }
 
-    /// Its devices, each with its driver.
+    /// The claim's devices, each with its driver's name.
     pub fn devices(&self) -> impl Iterator<Item = (&String, &Device)> {
         self.drivers.iter().flat_map(|(driver, devices)| devices.iter().flatten().map(move |device| (driver, device)))
     }
 }
 
 impl Device {
-    /// Whether it is for a request. One of alternatives is named `request/alternative`.
+    /// Whether the device satisfies `request`. Subrequests are named `request/subrequest`.
     pub fn is_for(&self, request: &str) -> bool {
         let is_it = |own: &String| own.split('/').next() == Some(request);
         self.requests.is_empty() || self.requests.iter().any(is_it)
     }
 }
 
-/// Reads them; nothing where there are none. All drivers are to be asked again.
+/// Reads the checkpoint, if any, and marks every claim to be prepared again.
 pub fn read(folder: &Path) -> io::Result<BTreeMap<String, Prepared>> {
     let mut all: BTreeMap<String, Prepared> = disk::read(&folder.join(FILE))?.unwrap_or_default();
     all.values_mut().for_each(|claim| claim.to_ask = claim.drivers.keys().cloned().collect());
     Ok(all)
 }
 
-/// Writes them, all or nothing.
+/// Writes the checkpoint atomically.
 pub fn write(folder: &Path, prepared: &BTreeMap<String, Prepared>) -> io::Result<()> {
     disk::replace(&folder.join(FILE), prepared)
 }
@@ -93,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_next_kubelet_knows_who_has_what_and_asks_for_the_devices() {
+    fn restored_claims_are_marked_to_be_prepared_again() {
         let folder = tempfile::tempdir().unwrap();
         assert!(read(folder.path()).unwrap().is_empty());
         let mut claim = Prepared::new("n", "c");
@@ -107,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn a_device_is_for_its_requests() {
+    fn device_matches_its_requests_and_subrequests() {
         let device = |requests: &[&str]| {
             let requests = requests.iter().map(|one| (*one).to_owned()).collect();
             Device { requests, ..Device::default() }

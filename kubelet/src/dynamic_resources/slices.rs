@@ -9,12 +9,12 @@ use tokio_util::sync::CancellationToken;
 
 use super::Claims;
 
-/// How long a driver may be away: it may only be starting again, as may the kubelet.
+/// Grace period before deletion, to allow for a restart of the driver or the kubelet.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// Before the API is asked again.
+/// Delay before retrying a failed API request.
 const RETRY: Duration = Duration::from_secs(5);
 
-/// Removes what drivers offered that do not come back after the kubelet's start, until `cancel`.
+/// Deletes the ResourceSlices of drivers that do not re-register after kubelet startup. Stops when cancelled.
 pub async fn run(claims: Arc<Claims>, cancel: CancellationToken) {
     tokio::select! {
         () = claims.remove_slices(None) => {}
@@ -23,7 +23,7 @@ pub async fn run(claims: Arc<Claims>, cancel: CancellationToken) {
 }
 
 impl Claims {
-    /// Removes what a driver offered, or each of them, unless it comes back soon.
+    /// Deletes the ResourceSlices of `driver` (all drivers if `None`) unless it re-registers within the grace period.
     pub(super) async fn remove_slices(&self, driver: Option<&str>) {
         tokio::time::sleep(PATIENCE).await;
         while let Err(error) = self.try_remove_slices(driver).await {

@@ -15,7 +15,7 @@ use super::{
 use crate::pods::model;
 
 impl Claims {
-    /// Adds to a pod's status how the claimed devices of its containers are.
+    /// Adds the health of claimed devices to the container statuses of a pod.
     pub fn add_health_to_status(&self, pod: &Pod, status: &mut Value) {
         let Ok(names) = claim_names(pod) else { return };
         let prepared = self.prepared.lock();
@@ -29,7 +29,7 @@ impl Claims {
                 let meant = devices.filter(|(_, device)| request.is_none_or(|request| device.is_for(request)));
                 let mut resources: Vec<Value> = Vec::new();
                 for told in meant.map(|(driver, device)| self.state_of(driver, device)) {
-                    // Devices may have a name in common, under which the runtime finds them.
+                    // Several devices may share a CDI ID.
                     if !resources.iter().any(|known| known["resourceID"] == told["resourceID"]) {
                         resources.push(told);
                     }

@@ -20,7 +20,7 @@ fn pod(spec: &Value, status: &Value) -> Pod {
 }
 
 #[test]
-fn a_pods_claims_have_names_once_they_are_made() {
+fn template_claim_names_are_resolved_from_pod_status() {
     let claims = json!([
         {"name": "own", "resourceClaimTemplateName": "t"},
         {"name": "shared", "resourceClaimName": "s"},
@@ -34,7 +34,7 @@ fn a_pods_claims_have_names_once_they_are_made() {
 }
 
 #[test]
-fn a_container_uses_what_it_names_and_what_stands_for_its_resources() {
+fn container_uses_its_named_claims_and_extended_resource_claim() {
     let container = |name: &str, claims: Value| json!({"name": name, "resources": {"claims": claims}});
     let containers =
         json!([container("a", json!([{"name": "own", "request": "r"}, {"name": "own"}])), container("b", json!([]))]);
@@ -52,7 +52,7 @@ fn a_container_uses_what_it_names_and_what_stands_for_its_resources() {
 }
 
 #[test]
-fn only_whom_a_claim_is_reserved_for_may_use_it() {
+fn claim_must_be_allocated_and_reserved_for_the_pod() {
     let pod = pod(&json!({"containers": []}), &json!({}));
     let claim = |status: Value| json!({"metadata": {"name": "c"}, "status": status});
     let results = json!({"devices": {"results": [{"driver": "a"}, {"driver": "b"}, {"driver": "a"}]}});
@@ -63,7 +63,7 @@ fn only_whom_a_claim_is_reserved_for_may_use_it() {
     assert_eq!(usable(&own, &pod).unwrap(), ["a", "b"].map(str::to_owned).into());
 }
 
-/// Makes every claim ready with a device that has the number of the call.
+/// A mock driver that prepares every claim with a device whose CDI ID contains the call count.
 struct Counts(AtomicUsize);
 
 #[async_trait]
@@ -88,7 +88,7 @@ impl DraPlugin for Counts {
     }
 }
 
-/// The claims of a node whose only driver `d` is at a socket, with what is on the disk.
+/// Creates `Claims` from the checkpoint in `root`, with a single driver `d` at `socket`.
 fn of_driver(client: &Client, root: &Path, socket: &Path) -> Claims {
     Claims {
         client: client.clone(),
@@ -103,7 +103,7 @@ fn of_driver(client: &Client, root: &Path, socket: &Path) -> Claims {
 }
 
 #[tokio::test]
-async fn a_claim_waits_for_the_end_of_one_that_had_its_name() {
+async fn prepare_fails_while_an_old_claim_with_the_same_name_exists() {
     let root = tempfile::tempdir().unwrap();
     let results = json!({"devices": {"results": [{"driver": "d"}]}});
     let status = json!({"allocation": results, "reservedFor": [{"uid": "1"}]});
@@ -116,7 +116,7 @@ async fn a_claim_waits_for_the_end_of_one_that_had_its_name() {
 }
 
 #[tokio::test]
-async fn a_driver_is_asked_again_after_a_restart() {
+async fn claim_is_prepared_again_after_kubelet_restart() {
     let root = tempfile::tempdir().unwrap();
     let socket = root.path().join("socket");
     testing::serve(&socket, tonic::transport::Server::builder().add_service(DraPluginServer::new(Counts(AtomicUsize::new(0)))));
@@ -135,7 +135,7 @@ async fn a_driver_is_asked_again_after_a_restart() {
             let devices = held.iter().flat_map(|claim| &claim.claim_resources);
             devices.map(|one| format!("{} {} {}", one.driver_name, one.device_name, one.cdi_devices[0].name)).collect()
         };
-        // Whoever runs has its device whether or not a container has started since.
+        // After a restart, checkpointed devices are reported even before the claim is prepared again.
         assert_eq!(named(), if start > 0 { vec!["d gpu a/b=0".to_owned()] } else { Vec::new() });
         for _ in 0..2 {
             claims.prepare(&pod).await.unwrap();

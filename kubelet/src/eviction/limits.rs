@@ -16,7 +16,7 @@ fn positive(text: Option<&QuantityText>) -> Option<(u64, &str)> {
     amount.filter(|amount| *amount > 0).map(|amount| (amount, text))
 }
 
-/// Empty folders with a limit: volume, bytes, the limit as it is written.
+/// `emptyDir` volumes with a size limit: the name, the limit in bytes and the limit as written.
 fn folders(pod: &Pod) -> impl Iterator<Item = (&str, u64, &str)> {
     let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
     volumes.iter().filter_map(|volume| {
@@ -25,7 +25,7 @@ fn folders(pod: &Pod) -> impl Iterator<Item = (&str, u64, &str)> {
     })
 }
 
-/// Containers with a limit on what they write.
+/// Containers with an ephemeral storage limit.
 fn containers(pod: &Pod) -> impl Iterator<Item = (&str, u64, &str)> {
     model::containers(pod).iter().filter_map(|spec| {
         let limits = spec.resources.as_ref()?.limits.as_ref()?;
@@ -34,17 +34,17 @@ fn containers(pod: &Pod) -> impl Iterator<Item = (&str, u64, &str)> {
     })
 }
 
-/// What a pod may write in all, by the limits of all of its containers.
+/// The pod's total ephemeral storage limit, computed from its containers' limits.
 fn total(pod: &Pod) -> Option<Quantity> {
     kontiki_api::kinds::pod::resources::pod_limits(&sized(pod)).get(RESOURCE).copied()
 }
 
-/// Whether a pod must be measured at all.
+/// Whether a pod has any storage limit and so needs to be measured.
 pub fn has_limits(pod: &Pod) -> bool {
     folders(pod).next().is_some() || total(pod).is_some_and(|limit| limit.whole() > 0)
 }
 
-/// Why a pod must go: the signal, as metrics name it, and Kubernetes' words; none where it keeps to its limits.
+/// If the pod exceeds a limit, returns the signal name for metrics and the Kubernetes eviction message.
 pub fn exceeded(one: &PodUse) -> Option<(&'static str, String)> {
     let used = |volume: &str| one.empty_dirs.iter().find(|(name, _)| name == volume).map_or(0, |(_, used)| *used);
     if let Some((volume, _, limit)) = folders(&one.pod).find(|(volume, limit, _)| used(volume) > *limit) {
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn who_writes_more_than_it_may() {
+    fn exceeded_empty_dir_container_and_pod_limits_are_detected() {
         check(2 << 20, 1 << 20, 0, None);
         let words = "Usage of EmptyDir volume \"cache\" exceeds the limit \"2Mi\". ";
         check((2 << 20) + 1, 0, 0, Some(("emptydirfs.limit", words)));
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_that_only_a_sidecar_has_counts() {
+    fn sidecar_limit_counts_toward_the_pod_limit() {
         let sidecar = json!({"name": "s", "restartPolicy": "Always", "resources": {"limits": {"ephemeral-storage": "1Mi"}}});
         let spec = json!({"initContainers": [sidecar], "containers": [{"name": "a"}]});
         let pod: Pod = serde_json::from_value(json!({"spec": spec})).unwrap();

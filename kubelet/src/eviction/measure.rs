@@ -28,7 +28,7 @@ pub async fn node(options: &Options) -> Measures {
     if let Some(available) = stats.memory_available {
         add(Signal::Memory, available, capacity);
     }
-    // As much as the group of all pods is given.
+    // Matches the memory limit of the parent cgroup of all pods.
     let of_pods = allocatable(&options.capacity, &options.configuration.reserved, &Thresholds::new()).memory_bytes;
     add(Signal::PodMemory, of_pods.saturating_sub(stats.pods.memory_working_set), of_pods);
     let of = |room: &FileSystem| ((room.available_bytes, room.capacity_bytes), (room.inodes_free, room.inodes));
@@ -45,7 +45,7 @@ pub async fn node(options: &Options) -> Measures {
     measures
 }
 
-/// Numbers for processes, and those that are left.
+/// The node's total and available PIDs.
 pub fn processes() -> Option<Measure> {
     let number = |file: &str| fs::read_to_string(file).ok()?.trim().parse::<u64>().ok();
     let capacity = number("/proc/sys/kernel/pid_max")?.min(number("/proc/sys/kernel/threads-max")?);
@@ -53,12 +53,12 @@ pub fn processes() -> Option<Measure> {
     Some(Measure { available: capacity.saturating_sub(used), capacity })
 }
 
-/// Threads that there are, in /proc/loadavg: `0.1 0.2 0.3 2/345 6789`.
+/// Parses the total thread count from /proc/loadavg: 345 in `0.1 0.2 0.3 2/345 6789`.
 fn running(loadavg: &str) -> Option<u64> {
     loadavg.split_whitespace().nth(3)?.split_once('/')?.1.parse().ok()
 }
 
-/// Measures a pod; none where nothing of it is there.
+/// Measures a pod's usage. Returns `None` if it has no ready sandbox or stats are unavailable.
 pub async fn pod(options: &Options, pod: Arc<Pod>) -> Option<PodUse> {
     let runtime = &options.runtime;
     let sandboxes = runtime.list_sandboxes().await.ok()?;
@@ -71,13 +71,13 @@ pub async fn pod(options: &Options, pod: Arc<Pod>) -> Option<PodUse> {
         let memory = stats.usage.memory_working_set;
         one.disk = (one.disk.0 + stats.written_bytes, one.disk.1 + stats.written_inodes);
         match one.containers.iter_mut().find(|known| known.name == container.name) {
-            // Another run of the same container; what it wrote is still there.
+            // Another instance of the same container, whose writable layer still uses disk.
             Some(known) => (known.memory, known.disk) = (known.memory.max(memory), known.disk + stats.written_bytes),
             None => one.containers.push(ContainerUse { name: container.name, memory, disk: stats.written_bytes }),
         }
     }
     for container in &mut one.containers {
-        // Of all its runs.
+        // Includes the logs of previous instances.
         let (bytes, inodes) = dir_size::of(config::log_directory(options, &pod).join(&container.name)).await;
         container.disk += bytes;
         one.disk = (one.disk.0 + bytes, one.disk.1 + inodes);
@@ -93,7 +93,7 @@ pub async fn pod(options: &Options, pod: Arc<Pod>) -> Option<PodUse> {
     Some(one)
 }
 
-/// Volumes that begin empty: name, folder, whether they lie in memory.
+/// The pod's `emptyDir` volumes: name, directory, and whether the volume is memory-backed.
 fn empty_dirs(options: &Options, pod: &Pod) -> Vec<(String, PathBuf, bool)> {
     let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
     let one = |volume: &Volume| {
@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn threads_in_the_load() {
+    fn thread_count_is_parsed_from_loadavg() {
         assert_eq!(running("0.00 0.01 0.05 2/345 6789\n"), Some(345));
         assert_eq!(running(""), None);
     }

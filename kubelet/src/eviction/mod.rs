@@ -33,27 +33,24 @@ use crate::{
 
 /// How often the node is measured.
 const PERIOD: Duration = Duration::from_secs(10);
-/// How long an evicted pod may take to be gone before the next one is looked for.
+/// How long to wait for an evicted pod to terminate before choosing the next one.
 const GONE_DEADLINE: Duration = Duration::from_secs(30);
-/// Time for the containers of a pod that is evicted at once, and the least for others.
+/// The grace period for hard evictions, and the minimum for soft ones.
 const GRACE: Duration = Duration::from_secs(1);
 
-/// What the manager works with.
+/// The eviction manager.
 pub struct Manager<'a> {
-    /// The kubelet's options.
     pub options: &'a Options,
-    /// Told of pressures.
+    /// Receives the pressure conditions.
     pub health: &'a NodeHealth,
-    /// The pods.
     pub pods: &'a Handle,
-    /// Records events.
     pub recorder: &'a Recorder,
     /// Removes images.
     pub images: &'a Collector,
 }
 
 impl Manager<'_> {
-    /// Works until `cancel`.
+    /// Runs until cancelled.
     pub async fn run(&self, cancel: CancellationToken) {
         let mut seen = Seen::default();
         let work = async {
@@ -71,7 +68,7 @@ impl Manager<'_> {
         }
     }
 
-    /// Measures once; returns a pod that must go.
+    /// Evaluates the thresholds and limits once. Returns the evicted pod, if any.
     async fn synchronize(&self, seen: &mut Seen) -> Option<PodUse> {
         let policy = &self.options.configuration.eviction;
         let (pressures, short) = seen.evaluate(policy, &measure::node(self.options).await, Timestamp::now());
@@ -83,7 +80,7 @@ impl Manager<'_> {
         let text = format!("Attempting to reclaim {}", worst.signal.resource());
         self.recorder.event(&node::reference(&self.options.node_name), EventType::Warning, "EvictionThresholdMet", text);
         if worst.signal.pressure() == Pressure::Disk {
-            // Images that only they had are nobody's then.
+            // Clean up terminated pods first, so that their images become unused.
             self.pods.clear_ended(self.options).await;
             self.images.free(self.options, self.pods, u64::MAX).await;
             let left = policy.shortages(&measure::node(self.options).await);
@@ -94,7 +91,7 @@ impl Manager<'_> {
         self.one_for(worst).await
     }
 
-    /// A pod that has written more than it may.
+    /// Evicts and returns a pod that exceeds an ephemeral storage limit, if any.
     async fn beyond_limits(&self) -> Option<PodUse> {
         for pod in self.pods.active().into_iter().filter(|pod| limits::has_limits(pod)) {
             let Some(used) = measure::pod(self.options, pod).await else { continue };
@@ -108,7 +105,7 @@ impl Manager<'_> {
         None
     }
 
-    /// The pod that goes for a shortage.
+    /// Evicts and returns the highest-ranked evictable pod for a shortage.
     async fn one_for(&self, shortage: &Shortage) -> Option<PodUse> {
         let mut candidates = Vec::new();
         for pod in self.pods.active() {
@@ -129,7 +126,7 @@ impl Manager<'_> {
         evicted
     }
 
-    /// Ends a pod, unless it is the system's own.
+    /// Evicts a pod unless it is critical. Returns whether it was evicted.
     fn evict(&self, one: &PodUse, told: (String, BTreeMap<String, String>), grace: Duration, is_disruption: bool) -> bool {
         let (message, annotations) = told;
         if rank::is_critical(&one.pod) {
@@ -148,7 +145,7 @@ impl Manager<'_> {
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
         };
-        // One that does not end in time is no reason to let the node run full.
+        // A pod that is slow to terminate must not block further evictions.
         let _ = tokio::time::timeout(GONE_DEADLINE, gone).await;
     }
 }

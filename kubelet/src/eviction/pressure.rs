@@ -13,31 +13,28 @@ use jiff::Timestamp;
 use super::thresholds::{Measures, Signal, ThresholdValue, Thresholds};
 use crate::health::Pressure;
 
-/// When pods must go.
+/// Eviction settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Policy {
-    /// The least that must be left at any time.
+    /// Hard thresholds, which trigger eviction immediately.
     pub hard: Thresholds,
-    /// The least that must be left again within a time.
+    /// Soft thresholds, each with its grace period.
     pub soft: BTreeMap<Signal, (ThresholdValue, Duration)>,
-    /// What must be left beyond a threshold before nobody goes for it any more.
+    /// `evictionMinimumReclaim`: the headroom above a threshold that is required before evictions stop.
     pub reclaim: Thresholds,
-    /// Time for the containers of a pod that goes for a soft threshold, at most.
+    /// Maximum termination grace period for a soft eviction.
     pub grace_max: Duration,
-    /// How long a pressure lasts beyond its shortage.
+    /// How long a pressure condition persists after its threshold was last met.
     pub transition: Duration,
 }
 
 /// A threshold that is met.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shortage {
-    /// Of what.
     pub signal: Signal,
-    /// Whether the threshold is a soft one.
     pub is_soft: bool,
-    /// What must be left.
+    /// The threshold as an absolute amount.
     pub least: u64,
-    /// What is left.
     pub available: u64,
 }
 
@@ -45,14 +42,14 @@ pub struct Shortage {
 type Threshold = (Signal, bool);
 
 impl Policy {
-    /// All thresholds that are met, however long.
+    /// All thresholds that are met, ignoring grace periods.
     pub fn shortages(&self, measures: &Measures) -> Vec<Shortage> {
         self.shortages_beyond(measures, &BTreeSet::new())
     }
 
-    /// Likewise; of what pods went for lately, more must be left.
+    /// Like `shortages`, but adds the minimum reclaim to the `unresolved` thresholds.
     fn shortages_beyond(&self, measures: &Measures, unresolved: &BTreeSet<Threshold>) -> Vec<Shortage> {
-        // What the node must have left, its pods must have left of their part: the kernel would choose whom it kills.
+        // The node's memory threshold also applies to allocatable memory. Otherwise the OOM killer would pick the victim.
         let of_pods = self.hard.get(&Signal::Memory).filter(|_| !self.hard.contains_key(&Signal::PodMemory));
         let of_pods = of_pods.map(|least| (Signal::PodMemory, false, *least));
         let hard = self.hard.iter().map(|(signal, least)| (*signal, false, *least)).chain(of_pods);
@@ -74,25 +71,26 @@ impl Policy {
         met
     }
 
-    /// How long a threshold may be met.
+    /// How long a threshold may be met before eviction starts. Zero for hard thresholds.
     fn patience(&self, (signal, is_soft): Threshold) -> Duration {
         self.soft.get(&signal).filter(|_| is_soft).map_or(Duration::ZERO, |(_, patience)| *patience)
     }
 }
 
-/// What was seen before.
+/// State carried between evaluations.
 #[derive(Clone, Debug, Default)]
 pub struct Seen {
-    /// When each pressure was last there.
+    /// When each pressure condition was last observed.
     pressures: BTreeMap<Pressure, Timestamp>,
-    /// Since when thresholds are met.
+    /// When each currently met threshold was first met.
     since: BTreeMap<Threshold, Timestamp>,
-    /// Those that pods had to go for when they were last looked at.
+    /// The thresholds that required eviction in the last evaluation.
     unresolved: BTreeSet<Threshold>,
 }
 
 impl Seen {
-    /// Pressures that are there, or were a moment ago, so that a node does not flap; and shortages that pods must go for now.
+    /// Returns the pressure conditions, held for the transition period to prevent flapping, and the shortages that require
+    /// eviction.
     pub fn evaluate(&mut self, policy: &Policy, measures: &Measures, now: Timestamp) -> (BTreeSet<Pressure>, Vec<Shortage>) {
         let passed = |since: &Timestamp| Duration::try_from(now.duration_since(*since)).unwrap_or_default();
         let mut met = policy.shortages_beyond(measures, &self.unresolved);
@@ -131,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shortage_is_less_than_the_least() {
+    fn threshold_is_met_when_available_is_below_it() {
         assert!(policy().shortages(&measures(200, 100)).is_empty());
         let told = |measures: &Measures| -> Vec<_> {
             policy().shortages(measures).iter().map(|one| (one.signal, one.is_soft, one.least, one.available)).collect()
@@ -143,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn pods_that_fill_their_part_of_the_memory_are_short_of_it() {
+    fn memory_threshold_also_applies_to_allocatable_memory() {
         let measures = Measures::from([
             (Signal::Memory, Measure { available: 900, capacity: 1000 }),
             (Signal::PodMemory, Measure { available: 99, capacity: 500 }),
@@ -153,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pressure_lasts_for_its_transition_period() {
+    fn pressure_condition_persists_for_the_transition_period() {
         let mut seen = Seen::default();
         let mut pressures = |disk, second| seen.evaluate(&policy(), &measures(900, disk), at(second)).0;
         assert!(pressures(900, 0).is_empty());
@@ -163,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_soft_threshold_waits_and_a_shortage_ends_with_enough() {
+    fn soft_threshold_honors_grace_period_and_minimum_reclaim() {
         let mut seen = Seen::default();
         let mut due = |memory, second| -> Vec<_> {
             let (pressures, due) = seen.evaluate(&policy(), &measures(memory, 900), at(second));

@@ -10,31 +10,27 @@ use kontiki_api::quantity::Quantity;
 use super::{pressure::Shortage, thresholds::Signal};
 use crate::pods::{model, resize::sized};
 
-/// What a container uses.
+/// A container's resource usage.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ContainerUse {
-    /// Its name.
     pub name: String,
-    /// Bytes of memory that cannot simply be dropped.
+    /// Working set, in bytes.
     pub memory: u64,
-    /// Bytes that it has written over its image and to its log.
+    /// Size of the writable layer and logs, in bytes.
     pub disk: u64,
 }
 
-/// What a pod uses.
+/// A pod's resource usage.
 #[derive(Clone, Debug, Default)]
 pub struct PodUse {
-    /// The pod.
     pub pod: Arc<Pod>,
-    /// Bytes of memory that cannot simply be dropped.
+    /// Working set, in bytes.
     pub memory: u64,
-    /// Bytes and inodes of what its containers, logs and folders have written.
+    /// Bytes and inodes used by writable layers, logs and disk-backed `emptyDir` volumes.
     pub disk: (u64, u64),
-    /// Processes.
     pub processes: u64,
-    /// Each container's part.
     pub containers: Vec<ContainerUse>,
-    /// Bytes in each of its empty folders, by volume.
+    /// Bytes used by each `emptyDir`, by volume name.
     pub empty_dirs: Vec<(String, u64)>,
 }
 
@@ -43,7 +39,8 @@ fn requested(pod: &Pod, resource: &str) -> u64 {
     requests.get(resource).and_then(|amount| u64::try_from(amount.whole()).ok()).unwrap_or(0)
 }
 
-/// Puts those who go first in front: who uses more than it asked for, who matters less, who uses most beyond its request.
+/// Sorts pods in eviction order: those that exceed their request first, then by lowest priority, then by largest usage above the
+/// request.
 pub fn rank(pods: &mut [PodUse], signal: Signal) {
     pods.sort_by_cached_key(|one| {
         let priority = one.pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0);
@@ -55,13 +52,13 @@ pub fn rank(pods: &mut [PodUse], signal: Signal) {
             Signal::Pid => one.processes,
         };
         let request = requested(&one.pod, resource);
-        // Nobody asks for processes, so nobody has more of them than it asked for.
+        // PIDs cannot be requested, so no pod exceeds its request.
         let exceeds = signal != Signal::Pid && used > request;
         (Reverse(exceeds), priority, Reverse(i128::from(used) - i128::from(request)))
     });
 }
 
-/// Whether a pod may not be evicted whatever happens: the system's own.
+/// Whether a pod is static or has system-critical priority. Such pods are never evicted.
 pub fn is_critical(pod: &Pod) -> bool {
     const CRITICAL_PRIORITY: i32 = 2_000_000_000;
     model::is_static(pod)
@@ -72,7 +69,7 @@ fn bytes(amount: u64) -> String {
     Quantity::from_whole(i64::try_from(amount).unwrap_or(i64::MAX)).to_binary()
 }
 
-/// Why a pod was evicted, in Kubernetes' words, and what its event says to programs.
+/// Builds the Kubernetes eviction message and the event's annotations.
 pub fn told(shortage: &Shortage, one: &PodUse) -> (String, BTreeMap<String, String>) {
     let resource = shortage.signal.resource();
     let written = |amount| match shortage.signal {
@@ -136,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn who_goes_first() {
+    fn pods_are_ranked_by_exceeded_request_then_priority_then_usage() {
         let pods = || {
             vec![
                 one("within", 0, "200", 100),
@@ -154,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_critical_because_he_says_so() {
+    fn static_pod_annotations_do_not_make_an_api_pod_critical() {
         let is_critical =
             |metadata: serde_json::Value| is_critical(&serde_json::from_value(json!({"metadata": metadata})).unwrap());
         let annotations = json!({"kubernetes.io/config.hash": "1", "kubernetes.io/config.source": "file"});
@@ -163,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_evicted_are_told() {
+    fn eviction_message_names_the_resource_and_offending_containers() {
         let shortage = |signal| Shortage { signal, is_soft: false, least: 100 << 20, available: 52_429_000 };
         let message = |signal, one: &PodUse| told(&shortage(signal), one).0;
         let (said, annotations) = told(&shortage(Signal::Memory), &one("a", 0, "1Mi", 3 << 20));
@@ -184,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn the_systems_own_stay() {
+    fn static_and_system_priority_pods_are_critical() {
         assert!(is_critical(&one("a", 2_000_000_000, "0", 0).pod));
         assert!(!is_critical(&one("a", 1_000_000_000, "0", 0).pod));
         let of_file = json!({"metadata": {"annotations": {"kubernetes.io/config.hash": "x"}}});

@@ -8,26 +8,26 @@ use kontiki_api::quantity::Quantity;
 
 use crate::health::Pressure;
 
-/// What is measured; in the order in which shortages are mended.
+/// An eviction signal. Shortages are handled in declaration order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Signal {
     /// Bytes of memory.
     Memory,
-    /// Bytes of the memory that all pods may have together.
+    /// Bytes of memory allocatable to pods.
     PodMemory,
     /// Bytes of the file system of volumes and logs.
     NodeFs,
-    /// Its inodes.
+    /// Inodes of the node file system.
     NodeFsInodes,
     /// Bytes of the file system of images and containers.
     ImageFs,
-    /// Its inodes.
+    /// Inodes of the image file system.
     ImageFsInodes,
-    /// Numbers for processes.
+    /// Process IDs.
     Pid,
 }
 
-/// All, with their names.
+/// Every signal with its name in the configuration.
 const SIGNALS: [(Signal, &str); 7] = [
     (Signal::Memory, "memory.available"),
     (Signal::PodMemory, "allocatableMemory.available"),
@@ -38,7 +38,7 @@ const SIGNALS: [(Signal, &str); 7] = [
     (Signal::Pid, "pid.available"),
 ];
 
-/// Hard thresholds of a node whose settings say nothing.
+/// The default hard thresholds.
 pub const DEFAULTS: [(&str, &str); 5] = [
     ("memory.available", "100Mi"),
     ("nodefs.available", "10%"),
@@ -48,12 +48,12 @@ pub const DEFAULTS: [(&str, &str); 5] = [
 ];
 
 impl Signal {
-    /// Name in settings.
+    /// The signal's name in the configuration.
     pub fn name(self) -> &'static str {
         SIGNALS.iter().find(|(signal, _)| *signal == self).map_or("", |(_, name)| name)
     }
 
-    /// The condition that it makes.
+    /// The node condition that the signal triggers.
     pub fn pressure(self) -> Pressure {
         match self {
             Self::Memory | Self::PodMemory => Pressure::Memory,
@@ -62,7 +62,7 @@ impl Signal {
         }
     }
 
-    /// Name of what runs out.
+    /// The name of the starved resource.
     pub fn resource(self) -> &'static str {
         match self {
             Self::Memory | Self::PodMemory => "memory",
@@ -73,12 +73,12 @@ impl Signal {
     }
 }
 
-/// The least that must be left.
+/// The minimum that must remain available.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ThresholdValue {
-    /// So many.
+    /// An absolute quantity.
     Amount(u64),
-    /// Millionths of what there is.
+    /// A fraction of capacity, in parts per million.
     Part(u32),
 }
 
@@ -92,7 +92,7 @@ impl std::fmt::Display for ThresholdValue {
 }
 
 impl ThresholdValue {
-    /// In numbers, of a whole.
+    /// The threshold as an absolute amount, given the capacity.
     pub fn of(self, capacity: u64) -> u64 {
         match self {
             Self::Amount(amount) => amount,
@@ -103,10 +103,10 @@ impl ThresholdValue {
     }
 }
 
-/// The least of each signal; one without is not watched.
+/// Thresholds by signal. A signal without an entry is not monitored.
 pub type Thresholds = BTreeMap<Signal, ThresholdValue>;
 
-/// Reads one threshold; none where it can never be met, which switches it off.
+/// Parses one threshold. The value is `None` for 0% and 100%, which disable it.
 pub fn parse(signal: &str, text: &str) -> Result<(Signal, Option<ThresholdValue>), String> {
     let known = SIGNALS.iter().find(|(_, name)| *name == signal);
     let (signal, _) = known.ok_or_else(|| "unsupported eviction signal".to_owned())?;
@@ -120,16 +120,14 @@ pub fn parse(signal: &str, text: &str) -> Result<(Signal, Option<ThresholdValue>
     Ok((*signal, Some(ThresholdValue::Amount(amount.ok_or("a threshold must be a positive quantity or a percentage")?))))
 }
 
-/// What there is of something.
+/// An observation of one signal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Measure {
-    /// What is left.
     pub available: u64,
-    /// All.
     pub capacity: u64,
 }
 
-/// What was measured; what could not be is not here, and no shortage.
+/// Observations by signal. A signal that could not be measured is absent and causes no shortage.
 pub type Measures = BTreeMap<Signal, Measure>;
 
 #[cfg(test)]
@@ -145,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn thresholds_are_amounts_or_parts() {
+    fn thresholds_parse_as_quantities_or_percentages() {
         assert_eq!(defaults().len(), DEFAULTS.len());
         assert_eq!(parse("memory.available", "100Mi"), Ok((Signal::Memory, Some(ThresholdValue::Amount(100 << 20)))));
         assert_eq!(parse("nodefs.available", "12.5%"), Ok((Signal::NodeFs, Some(ThresholdValue::Part(125_000)))));

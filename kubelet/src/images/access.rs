@@ -20,18 +20,18 @@ use crate::{disk, runtime::RegistryAuth};
 
 const FILE: &str = "image_access.json";
 
-/// Credentials as they are remembered.
+/// The stored fingerprint of registry credentials.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Credential {
-    /// UID of the Secret that they lie in: what is renewed there is as good as it was.
+    /// UID of the source Secret. Credentials rotated within the same Secret still match.
     secret: String,
     hash: String,
 }
 
 impl Credential {
-    /// Credentials of a Secret with that UID.
+    /// Fingerprints credentials from the Secret with the UID `secret`.
     pub fn new(secret: &str, auth: &RegistryAuth) -> Self {
-        // The length keeps a name and a password apart.
+        // The length prefix makes the boundary between username and password unambiguous.
         let mut text = format!("{}:{}{}", auth.username.len(), auth.username, auth.password);
         // Hashes are stored, so those of credentials without tokens must not change.
         if !auth.identity_token.is_empty() || !auth.registry_token.is_empty() {
@@ -45,28 +45,27 @@ impl Credential {
     }
 }
 
-/// Who may use an image under one of its names.
+/// The access rights to an image under one of its names.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Users {
-    /// The registry gave it to somebody without credentials.
+    /// The image was pulled anonymously.
     anybody: bool,
     credentials: BTreeSet<Credential>,
 }
 
-/// Images that were pulled with credentials; all others are for everybody, unless that has to be proved.
+/// Pull records. An image without a record is available to all pods, unless verification is required.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Records {
-    /// By the image's identifier, then by its name without tag.
+    /// By image ID, then by name without the tag.
     pulled: BTreeMap<String, BTreeMap<String, Users>>,
-    /// What an earlier kubelet knew is lost: an image that is not listed may be anybody's.
+    /// The previous records were lost, so an unlisted image may be private.
     #[serde(default)]
     are_lost: bool,
 }
 
 impl Records {
-    /// Whether a pod may use an image; `credentials` are its own for the image's registry. Under a name that nobody needed
-    /// credentials for it is for everybody, but not for who names it by its identifier alone: then the name is empty. With
-    /// `proof` it is for those alone of whom it is known that they could pull it.
+    /// Whether a pod with `credentials` for the image's registry may use it. A name without a record is open to all pods, except
+    /// for the empty name (a reference by ID) of a recorded image. With `proof`, a matching pull record is always required.
     fn allow(&self, name: &str, id: &str, credentials: &[Credential], proof: bool) -> bool {
         let proof = proof || self.are_lost;
         let Some(names) = self.pulled.get(id) else { return !proof };
@@ -77,7 +76,7 @@ impl Records {
     }
 
     fn arrived(&mut self, name: &str, id: &str, with: Option<Credential>, proof: bool) {
-        // What is not listed is for everybody, unless that has to be proved.
+        // An unlisted image is available to all pods, unless verification is required.
         let is_listed = self.pulled.get(id).is_some_and(|names| names.contains_key(name));
         if with.is_some() || is_listed || proof || self.are_lost {
             let users = self.pulled.entry(id.to_owned()).or_default().entry(name.to_owned()).or_default();
@@ -87,21 +86,21 @@ impl Records {
     }
 }
 
-/// Who may use the node's images.
+/// Access control for the node's images.
 pub struct ImageAccess {
     file: PathBuf,
     verification: Verification,
     records: Mutex<Records>,
-    /// Images that were written down before they were there: they are not gone, whoever looks for them.
+    /// Images that are recorded but still being pulled. Their records must not be pruned.
     coming: Mutex<BTreeSet<String>>,
 }
 
 impl ImageAccess {
-    /// What an earlier kubelet wrote down in this folder. Where that is damaged each image has to be pulled once by who wants to use
-    /// it: private ones would be everybody's otherwise.
+    /// Loads the records from `folder`. If they are corrupt, pods must pull each image again, because private images would
+    /// otherwise become available to all.
     ///
     /// # Errors
-    /// The file is there and cannot be read.
+    /// The file exists but cannot be read.
     pub fn open(folder: &Path, verification: Verification) -> io::Result<Self> {
         let file = folder.join(FILE);
         let records = match disk::read(&file) {
@@ -128,25 +127,25 @@ impl ImageAccess {
         self.verification.trusts(name) || self.records.lock().allow(name, id, credentials, self.verification.wants_proof())
     }
 
-    /// An image is about to be there that a registry gives for these credentials. Who asks for it without any must never find it
-    /// before that is written down.
+    /// Records a pull with credentials. Must be called before the image becomes visible, so that a pod without credentials can
+    /// never use it.
     pub fn is_coming(&self, name: &str, id: &str, with: Credential) -> io::Result<()> {
         let mut coming = self.coming.lock();
         coming.insert(id.to_owned());
         self.change(|records| records.arrived(name, id, Some(with), self.verification.wants_proof()))
     }
 
-    /// A registry has given an image to somebody without credentials.
+    /// Records an anonymous pull.
     pub fn is_for_anybody(&self, name: &str, id: &str) -> io::Result<()> {
         self.change(|records| records.arrived(name, id, None, self.verification.wants_proof()))
     }
 
-    /// Identifiers of images of which is known who may use them.
+    /// The IDs of images that have pull records.
     pub fn private(&self) -> Vec<String> {
         self.records.lock().pulled.keys().cloned().collect()
     }
 
-    /// Forgets those of `known` images that are gone.
+    /// Removes the records of images in `known` that have been deleted.
     pub fn forget(&self, known: &[String], is_there: impl Fn(&str) -> bool) -> io::Result<()> {
         let mut coming = self.coming.lock();
         let is_gone = |id: &String| known.contains(id) && !coming.contains(id) && !is_there(id);
@@ -155,7 +154,7 @@ impl ImageAccess {
         forgotten
     }
 
-    /// What cannot be written down is not so.
+    /// Applies a change only if it can be persisted.
     fn change(&self, change: impl FnOnce(&mut Records)) -> io::Result<()> {
         let mut records = self.records.lock();
         let mut next = records.clone();
@@ -186,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn a_private_image_is_for_those_who_could_pull_it() {
+    fn private_image_requires_matching_credentials() {
         let folder = tempfile::tempdir().unwrap();
         let access = open(&folder).unwrap();
         assert!(access.is_for_all(NAME, "1"), "nobody pulled it with credentials");
@@ -216,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn an_image_that_came_when_the_kubelet_ended_is_nobodys_yet() {
+    fn image_stays_private_if_the_kubelet_exits_during_its_pull() {
         let folder = tempfile::tempdir().unwrap();
         open(&folder).unwrap().is_coming(NAME, "1", credential("a", "x")).unwrap();
         let access = open(&folder).unwrap();
@@ -224,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn an_image_that_is_not_there_yet_is_not_gone() {
+    fn record_of_a_pull_in_progress_is_not_pruned() {
         let folder = tempfile::tempdir().unwrap();
         let access = open(&folder).unwrap();
         access.is_coming(NAME, "1", credential("a", "x")).unwrap();
@@ -235,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_file_makes_every_image_private() {
+    fn corrupt_records_make_every_image_private() {
         let folder = tempfile::tempdir().unwrap();
         for damaged in ["", "{\"pulled\":", "\0\0\0"] {
             fs::write(folder.path().join(FILE), damaged).unwrap();
@@ -248,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn where_that_is_wanted_an_image_is_for_those_who_could_pull_it() {
+    fn verification_policy_decides_whether_a_pull_record_is_required() {
         let folder = tempfile::tempdir().unwrap();
         let access = ImageAccess::open(folder.path(), Verification::All).unwrap();
         assert!(!access.is_for_all(NAME, "1"), "who has brought it is not known");

@@ -44,7 +44,7 @@ pub fn decompress<'a>(mut source: impl Read + 'a) -> io::Result<Box<dyn Read + '
 /// Unpacks a layer into an empty directory. `wanted` is the digest of the uncompressed stream.
 ///
 /// # Errors
-/// It cannot be unpacked, or has another digest.
+/// Unpacking fails, or the digest does not match.
 pub fn unpack(packed: impl Read, wanted: &str, into: &Path) -> io::Result<Unpacked> {
     let mut hasher = Sha256::new();
     let mut source = observe(decompress(packed)?, |bytes| hasher.update(bytes));

@@ -5,20 +5,18 @@
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// What an image says about its containers.
+/// The container defaults that an image specifies.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageConfig {
     /// Environment as `NAME=value`.
     pub env: Vec<String>,
-    /// Command that the arguments follow.
     pub entrypoint: Vec<String>,
-    /// Arguments.
+    /// Default arguments to the entrypoint.
     pub cmd: Vec<String>,
-    /// Working directory.
     pub working_dir: String,
     /// User and group, by name or number.
     pub user: String,
-    /// Signal that ends a container, such as `SIGQUIT`.
+    /// The signal that stops the container, such as `SIGQUIT`.
     pub stop_signal: String,
     /// Paths declared with `VOLUME`.
     #[serde(default)]
@@ -52,11 +50,11 @@ pub fn field<'a>(object: &'a Value, name: &str) -> &'a Value {
     object.get(name).or_else(any_case).unwrap_or(&Value::Null)
 }
 
-/// Digests of an image's layers as they are without compression, lowest first. With them the digest of a configuration stands for
-/// all that is in an image.
+/// The image's diff IDs (digests of the uncompressed layers), lowest first. Through them, the configuration's digest covers the
+/// whole image.
 ///
 /// # Errors
-/// There is one for each of `wanted` layers, or the configuration belongs to something else than an image.
+/// The configuration is invalid or does not list exactly `wanted` SHA-256 digests.
 pub fn layers(bytes: &[u8], wanted: usize) -> Result<Vec<String>, String> {
     let value: Value = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
     let listed: Vec<String> = serde_json::from_value(field(field(&value, "rootfs"), "diff_ids").clone()).unwrap_or_default();
@@ -79,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_configuration_is_read() {
+    fn image_config_is_parsed() {
         let text = br#"{"config":{"Env":["A=b"],"Cmd":["x"],"User":"nginx","StopSignal":"SIGQUIT","Entrypoint":null}}"#;
         let config = ImageConfig::parse(text).unwrap();
         assert_eq!((config.env.len(), config.cmd.len(), config.entrypoint.len()), (1, 1, 0));
@@ -90,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn layers_are_named_by_digests_alone() {
+    fn diff_ids_must_be_valid_digests_and_match_the_layer_count() {
         let digest = format!("sha256:{}", "0a".repeat(32));
         let config = |digest: &str| format!(r#"{{"rootfs":{{"diff_ids":["{digest}"]}}}}"#).into_bytes();
         assert_eq!(layers(&config(&digest), 1), Ok(vec![digest.clone()]));

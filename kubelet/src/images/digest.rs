@@ -4,21 +4,20 @@
 
 use sha2::{Digest, Sha256, Sha512};
 
-/// A digest in the making.
+/// Computes a digest incrementally.
 pub enum Hasher {
-    /// What nearly everybody uses.
+    /// The usual algorithm.
     Sha256(Sha256),
-    /// The other one that registries have to take.
+    /// The other algorithm registered in the OCI specification.
     Sha512(Sha512),
 }
 
 impl Hasher {
-    /// For comparing with `digest`; whatever has no digest yet gets a SHA-256.
+    /// Creates a hasher with the same algorithm as `digest`. Defaults to SHA-256.
     pub fn like(digest: &str) -> Self {
         if digest.starts_with("sha512:") { Self::Sha512(Sha512::new()) } else { Self::Sha256(Sha256::new()) }
     }
 
-    /// Takes the next bytes.
     pub fn update(&mut self, bytes: &[u8]) {
         match self {
             Self::Sha256(state) => state.update(bytes),
@@ -26,7 +25,7 @@ impl Hasher {
         }
     }
 
-    /// The digest of all of them, such as `sha256:...`.
+    /// Returns the digest, such as `sha256:...`.
     pub fn finish(self) -> String {
         match self {
             Self::Sha256(state) => format!("sha256:{}", hex::encode(state.finalize())),

@@ -20,37 +20,37 @@ use crate::{
     runtime::Image,
 };
 
-/// How often the disk is looked at.
+/// Interval between disk usage checks.
 const PERIOD: Duration = Duration::from_secs(300);
 
-/// When images go.
+/// Image garbage collection settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Policy {
-    /// Percentage of the disk in use from which on images go; at 100 none do.
+    /// Disk usage percentage at which collection starts. 100 disables it.
     pub high: u8,
-    /// Percentage down to which they go.
+    /// Disk usage percentage at which collection stops.
     pub low: u8,
-    /// An image younger than this stays: its container may be about to come.
+    /// Younger images are kept, because their containers may be about to start.
     pub age_min: Duration,
-    /// One that nobody has used for so long goes, however empty the disk is.
+    /// Images unused for this long are removed regardless of disk usage.
     pub age_max: Option<Duration>,
 }
 
-/// What is known of an image over time.
+/// When an image was first detected and last used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Known {
     first: Timestamp,
     last_used: Timestamp,
 }
 
-/// Remembers since when images are unused.
+/// Tracks image usage and removes unused images.
 #[derive(Default)]
 pub struct Collector {
     known: Mutex<BTreeMap<String, Known>>,
 }
 
 impl Collector {
-    /// Looks at the disk until `cancel`.
+    /// Runs garbage collection periodically until cancelled.
     pub async fn run(&self, options: &Options, pods: &Handle, recorder: &Recorder, cancel: CancellationToken) {
         let policy = options.configuration.images;
         let mut period = tokio::time::interval(PERIOD);
@@ -76,7 +76,7 @@ impl Collector {
         }
     }
 
-    /// Removes unused images until so many bytes are free; says how many are.
+    /// Removes unused images until `bytes` are freed. Returns the bytes actually freed.
     pub async fn free(&self, options: &Options, pods: &Handle, bytes: u64) -> u64 {
         let now = Timestamp::now();
         let images = self.look(options, pods, now).await;
@@ -84,7 +84,7 @@ impl Collector {
         remove(options, pods, chosen).await
     }
 
-    /// Takes note of what is there and in use.
+    /// Lists the images and updates their usage timestamps.
     async fn look(&self, options: &Options, pods: &Handle, now: Timestamp) -> Vec<Image> {
         let images = options.images.list_images().await.unwrap_or_default();
         let mut used = used(options, pods).await.unwrap_or_default();
@@ -94,7 +94,7 @@ impl Collector {
     }
 }
 
-/// Identifiers of images that containers have, or pods are about to; `None` if the runtime does not respond.
+/// IDs of the images that containers or active pods reference, or `None` if the runtime does not respond.
 async fn used(options: &Options, pods: &Handle) -> Option<BTreeSet<String>> {
     let containers = options.runtime.list_containers().await.ok()?;
     let mut names: BTreeSet<String> = containers.into_iter().map(|container| container.image).collect();
@@ -110,11 +110,11 @@ async fn used(options: &Options, pods: &Handle) -> Option<BTreeSet<String>> {
     Some(used)
 }
 
-/// Removes images; says how many bytes that frees.
+/// Removes images and returns the bytes freed.
 async fn remove(options: &Options, pods: &Handle, chosen: Vec<(String, u64)>) -> u64 {
     let mut freed = 0;
     for (id, size) in chosen {
-        // Gigabytes take their time, and a pod or an import may have come meanwhile.
+        // Removing large images is slow, so recheck for pods and imports that arrived in the meantime.
         let is_unpinned = options.images.image_status(&id).await.is_ok_and(|image| image.is_some_and(|image| !image.pinned));
         if !is_unpinned || used(options, pods).await.is_none_or(|used| used.contains(&id)) {
             continue;
@@ -133,7 +133,7 @@ async fn remove(options: &Options, pods: &Handle, chosen: Vec<(String, u64)>) ->
 fn note(known: &mut BTreeMap<String, Known>, images: &[Image], used: &BTreeSet<String>, now: Timestamp) {
     known.retain(|id, _| images.iter().any(|image| image.id == *id));
     for image in images {
-        // An image that was never used goes before those that were.
+        // Images that were never used are removed first.
         let entry = known.entry(image.id.clone()).or_insert(Known { first: now, last_used: Timestamp::MIN });
         if used.contains(&image.id) {
             entry.last_used = now;
@@ -146,14 +146,14 @@ fn used_part(capacity: u64, available: u64) -> Option<u64> {
     Some(100 - available.min(capacity).saturating_mul(100).checked_div(capacity)?)
 }
 
-/// That unused images do not make enough room.
+/// The event message for a failure to free enough space.
 fn complaint(capacity: u64, available: u64, freed: u64) -> String {
     let units = ["KiB", "MiB", "GiB", "TiB"].into_iter().zip([10, 20, 30, 40]);
     let unit = units.rev().find(|(_, bits)| capacity >= 1 << bits);
     let size = unit.map_or_else(
         || format!("{capacity} B"),
         |(unit, bits)| {
-            // Down to a tenth, and only to be read.
+            // Round to one decimal place for display.
             let tenths = (u128::from(capacity) * 10 + (1 << (bits - 1))) >> bits;
             format!("{}.{} {unit}", tenths / 10, tenths % 10)
         },
@@ -166,14 +166,14 @@ fn complaint(capacity: u64, available: u64, freed: u64) -> String {
     )
 }
 
-/// Bytes to free; none where the disk is not too full.
+/// The bytes to free, or `None` if usage is below the high threshold.
 fn excess(policy: Policy, capacity: u64, available: u64) -> Option<u64> {
     let used = used_part(capacity, available)?;
     let wanted = capacity / 100 * u64::from(100 - policy.low.min(100));
     (policy.high < 100 && used >= u64::from(policy.high)).then(|| wanted.saturating_sub(available))
 }
 
-/// Images that nobody has used for so long, or since they came, with their sizes.
+/// IDs and sizes of images unused for longer than `age`, counted from their last use or first detection.
 fn expired(images: &[Image], known: &BTreeMap<String, Known>, age: Duration, now: Timestamp) -> Vec<(String, u64)> {
     let unused = |known: &Known| Duration::try_from(now.duration_since(known.last_used.max(known.first))).unwrap_or_default();
     let old = images.iter().filter(|image| known.get(&image.id).is_some_and(|known| unused(known) > age));
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_is_emptied_to_the_low_mark() {
+    fn gc_frees_space_down_to_the_low_threshold() {
         let policy = Policy { high: 85, low: 80, age_min: Duration::ZERO, age_max: None };
         assert_eq!(excess(policy, 1000, 160), None);
         assert_eq!(excess(policy, 1000, 150), Some(50));
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_unused_go_and_the_used_and_new_stay() {
+    fn gc_removes_least_recently_used_images_and_keeps_used_and_new_ones() {
         let image = |id: &str| Image { id: id.to_owned(), size: 10, ..Image::default() };
         let images: Vec<_> = ["used", "long-ago", "lately", "never", "new"].map(image).into();
         let mut known = BTreeMap::new();

@@ -115,7 +115,7 @@ impl Import<'_> {
                 });
                 archive.add_layer(member.size, contents).map_err(at(&path))?;
             }
-            // The ID in the place of a digest pins the image. It also names one without a name, which containerd would refuse.
+            // Using the ID as a digest pins the image. It also gives an unnamed image a name, which containerd requires.
             let repository = record.digests.first().and_then(|name| name.split('@').next()).unwrap_or("import");
             let mut names = record.digests.clone();
             names.extend(Some(format!("{repository}@{}", record.id)).filter(|pin| !record.digests.contains(pin)));
@@ -130,7 +130,7 @@ impl Import<'_> {
     /// The archive cannot be read.
     pub fn inspect(archive: &Path) -> io::Result<Vec<ImageRecord>> {
         let import = Import { stores: &[], tag: None, progress: &|_| {} };
-        // It is not compressed, so nothing is spooled.
+        // The archive is uncompressed, so nothing is spooled.
         Ok(import.read(Source::Path(archive), Path::new(""))?.1.images)
     }
 

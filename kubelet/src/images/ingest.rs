@@ -20,7 +20,7 @@ use super::{
     tree::at,
 };
 
-/// An image being added. On drop, its layers are deleted unless an image or another arrival uses them.
+/// An image being added. On drop, its layers are deleted unless an image or another ingest uses them.
 pub struct Ingest {
     store: Arc<ImageStore>,
     /// Digests of the uncompressed layers, lowest first.
@@ -48,7 +48,7 @@ impl Ingest {
     /// Unpacks a layer from a file. May be called for several layers concurrently.
     ///
     /// # Errors
-    /// The file cannot be unpacked, or has another digest.
+    /// Unpacking fails, or the digest does not match.
     pub fn unpack(&self, layer: &str, packed: &Path) -> io::Result<()> {
         self.unpack_stream(layer, File::open(packed).map_err(at(packed))?)
     }
@@ -94,7 +94,7 @@ impl Drop for Ingest {
     }
 }
 
-/// Of a layer that an image has twice the lower one shows nothing, and overlayfs takes none twice.
+/// Keeps only the topmost occurrence of each layer. It shadows the lower ones, and overlayfs rejects duplicates.
 fn highest(layers: &[String]) -> Vec<String> {
     let is_last = |(number, layer): &(usize, &String)| !layers[number + 1..].contains(layer);
     layers.iter().enumerate().filter(is_last).map(|(_, layer)| layer.clone()).collect()
@@ -121,7 +121,7 @@ mod tests {
             Self { store: Arc::new(ImageStore::open(&folder.path().join("images")).unwrap()), folder }
         }
 
-        /// A layer with that file: its digest, and where it is packed.
+        /// Creates a layer that contains `file`. Returns its digest and the path of its tar file.
         fn layer(&self, file: &str) -> (String, PathBuf) {
             let (bytes, packed) = (archive(&[(file, b"contents")]), self.folder.path().join(file));
             fs::write(&packed, &bytes).unwrap();
@@ -134,7 +134,7 @@ mod tests {
             ImageRecord::clone(&ingest.finish(record(id)).unwrap())
         }
 
-        /// Files and folders of layers, wherever they are.
+        /// The number of entries in the layer and staging directories.
         fn left(&self) -> usize {
             let folders = [self.folder.path().join("images/layers"), self.store.staging().folder().to_owned()];
             folders.iter().map(|folder| fs::read_dir(folder).unwrap().count()).sum()
@@ -147,7 +147,7 @@ mod tests {
 
     #[test]
     #[ignore = "needs root"]
-    fn layers_of_an_image_that_does_not_come_go() {
+    fn layers_of_a_failed_ingest_are_deleted() {
         let node = Node::new();
         let (first, second) = (node.layer("first"), node.layer("second"));
         let ingest = Ingest::new(&node.store, vec![first.0.clone(), second.0.clone()]);
@@ -164,7 +164,7 @@ mod tests {
 
     #[test]
     #[ignore = "needs root"]
-    fn layers_that_an_image_on_its_way_needs_stay() {
+    fn layers_leased_by_an_ingest_are_kept() {
         let node = Node::new();
         let (old, shared, new) = (node.layer("old"), node.layer("shared"), node.layer("new"));
         node.image("1", &[&shared, &old]);
@@ -187,7 +187,7 @@ mod tests {
 
     #[test]
     #[ignore = "needs root"]
-    fn an_image_that_is_there_keeps_its_layers() {
+    fn ingesting_an_existing_image_keeps_its_layers() {
         let node = Node::new();
         let (first, second) = (node.layer("first"), node.layer("second"));
         let before = node.image("1", &[&first, &second, &first]);

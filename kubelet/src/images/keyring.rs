@@ -4,15 +4,15 @@
 //!
 //! <https://kubernetes.io/docs/concepts/containers/images/#config-json>
 
-/// Docker's own registry under the name that its clients write down.
+/// Docker Hub's name in client configuration files, and its name in image references.
 const DOCKER: (&str, &str) = ("index.docker.io", "docker.io");
 
-/// Whether an image, by its whole name without a tag, lies at a place. Stars stand for parts of the host's labels; a path is the
-/// beginning of the image's.
+/// Whether `repository`, a full image name without a tag, matches the pattern `place`. Wildcards match within a host label, and
+/// the path matches as a prefix.
 pub fn fits(place: &str, repository: &str) -> bool {
     let place = place.trim_start_matches("https://").trim_start_matches("http://");
     let (host, path) = place.split_once('/').unwrap_or((place, ""));
-    // Versions of the registry's protocol are no part of the name.
+    // The registry API version is not part of the name.
     let path = ["v1/", "v2/"].iter().find_map(|version| path.strip_prefix(version)).unwrap_or(path).trim_start_matches('/');
     let (own_host, own_path) = repository.split_once('/').unwrap_or((repository, ""));
     own_path.starts_with(path) && is_host(if host == DOCKER.0 { DOCKER.1 } else { host }, own_host)
@@ -31,10 +31,11 @@ fn is_host(pattern: &str, host: &str) -> bool {
         && patterns.iter().zip(&own).all(|(pattern, own)| is_like(pattern.as_bytes(), own.as_bytes()))
 }
 
-/// `*` stands for anything, `?` for one character. Patterns come from anybody's Secrets: only the last star is tried again.
+/// Glob match: `*` matches any sequence and `?` one character. Patterns come from untrusted Secrets, so backtracking is limited
+/// to the last `*`.
 fn is_like(pattern: &[u8], text: &[u8]) -> bool {
     let (mut at, mut read) = (0, 0);
-    // Where pattern and text go on behind that star.
+    // The pattern and text positions at which to resume after the last `*`.
     let mut star: Option<(usize, usize)> = None;
     while read < text.len() {
         match (pattern.get(at).copied(), star) {
@@ -58,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_are_hosts_and_the_beginning_of_paths() {
+    fn patterns_match_by_host_glob_and_path_prefix() {
         for (place, repository, wanted) in [
             ("https://index.docker.io/v1/", "docker.io/library/nginx", true),
             ("quay.io", "quay.io/a/b", true),
@@ -82,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn a_place_may_have_any_number_of_stars() {
+    fn many_wildcards_do_not_cause_exponential_backtracking() {
         let stars = "*".repeat(1 << 19);
         assert!(fits(&format!("{stars}.io"), "quay.io/a") && !fits(&format!("{stars}x.io"), "quay.io/a"));
         let (place, host) = ("*a".repeat(30), "a".repeat(60));

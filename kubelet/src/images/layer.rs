@@ -35,7 +35,7 @@ const HEADER_BYTES_MAX: usize = 1 << 20;
 /// Metadata of an unpacked layer, stored in a file next to its directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Unpacked {
-    /// Bytes of its files.
+    /// Total size of the layer's files, in bytes.
     pub size: u64,
     /// Parent directories that have no entry of their own.
     pub implied: Vec<PathBuf>,
@@ -49,7 +49,7 @@ impl Unpacked {
         layer.with_extension("size")
     }
 
-    /// Reads the metadata; none unless the layer exists.
+    /// Reads the metadata. Returns `None` if the layer does not exist.
     pub fn of(layer: &Path) -> Option<Self> {
         if !layer.is_dir() {
             return None;
@@ -68,7 +68,7 @@ impl Unpacked {
 
     /// Writes the size, then a line for each implied directory, then a NUL and a JSON pair for each link.
     pub fn write(&self, file: &Path) -> io::Result<()> {
-        // An implied directory with such a name keeps the default owner and mode.
+        // Paths that are not UTF-8 or contain a newline are skipped; such a directory keeps the default owner and mode.
         let implied = self.implied.iter().filter_map(|path| path.to_str()).filter(|path| !path.contains('\n'));
         let mut lines: Vec<String> = std::iter::once(self.size.to_string()).chain(implied.map(str::to_owned)).collect();
         for link in &self.links {
@@ -309,7 +309,7 @@ mod tests {
             header.set_gid(0);
             header.set_mtime(0);
             header.set_size(contents.map_or(0, |contents| contents.len() as u64));
-            // As a hostile archive would: the builder itself refuses such names.
+            // Write the name directly, as a malicious archive would: the builder rejects unsafe paths.
             let name = path.as_bytes();
             header.as_mut_bytes()[..name.len()].copy_from_slice(name);
             header.set_cksum();
@@ -320,7 +320,7 @@ mod tests {
 
     #[test]
     #[ignore = "needs root"]
-    fn files_and_folders_are_there() {
+    fn files_and_directories_are_unpacked() {
         let folder = tempfile::tempdir().unwrap();
         let entries = [("./etc/", None), ("etc/passwd", Some("root")), ("usr/bin/tool", Some("")), ("usr/bin/other", Some(""))];
         let unpacked = unpack(&layer(&entries)[..], folder.path()).unwrap();
@@ -333,7 +333,7 @@ mod tests {
 
     #[test]
     #[ignore = "needs root"]
-    fn deletions_become_what_overlayfs_reads() {
+    fn whiteouts_are_converted_to_overlayfs_format() {
         use std::os::unix::fs::FileTypeExt;
         let folder = tempfile::tempdir().unwrap();
         unpack(&layer(&[("a/.wh.gone", Some("")), ("b/.wh..wh..opq", Some(""))])[..], folder.path()).unwrap();
@@ -345,13 +345,13 @@ mod tests {
 
     #[test]
     #[ignore = "needs root"]
-    fn hard_links_lead_within_the_layer() {
+    fn hard_links_resolve_within_the_layer() {
         let folder = tempfile::tempdir().unwrap();
         let target = folder.path().join("layer");
         fs::write(folder.path().join("x"), "outside").unwrap();
         let linked = |to: &str| {
             let mut archive = tar::Builder::new(layer(&[("usr/a", Some("a")), ("usr/b", Some("old"))]));
-            // Without the two empty blocks at its end.
+            // Strip the two end-of-archive blocks.
             let length = archive.get_ref().len() - 1024;
             archive.get_mut().truncate(length);
             for name in ["usr/b", "bin/c"] {
@@ -376,7 +376,7 @@ mod tests {
 
     #[test]
     #[ignore = "needs root"]
-    fn what_is_said_of_an_entry_is_read_to_a_limit() {
+    fn entry_header_size_is_limited() {
         let folder = tempfile::tempdir().unwrap();
         let mut long = tar::Header::new_gnu();
         long.set_entry_type(tar::EntryType::GNULongName);

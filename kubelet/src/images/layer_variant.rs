@@ -61,12 +61,12 @@ fn link_sources(below: &[PathBuf], links: &[(PathBuf, PathBuf)]) -> io::Result<V
     links.iter().map(source).collect()
 }
 
-/// A folder that a layer does not have itself, as the layers below have it.
+/// An implied directory, resolved in the lower layers.
 #[derive(Debug, PartialEq, Eq)]
 struct Found {
-    /// Where it is, below the root, links followed.
+    /// The path relative to the image root, with symlinks resolved.
     path: PathBuf,
-    /// Where it lies on the node; none where no layer has it.
+    /// The directory on the node, or `None` if no layer contains it.
     folder: Option<PathBuf>,
 }
 
@@ -100,18 +100,18 @@ fn find(below: &[PathBuf], path: &Path) -> io::Result<Found> {
     Ok(Found { path, folder })
 }
 
-/// What has to change about a layer. Empty for nearly all.
+/// The differences between a layer and its variant. Empty for almost all layers.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Changes {
-    /// Folders whose contents belong elsewhere, the deepest first.
+    /// Directories to move, as source and destination, deepest first.
     moved: Vec<(PathBuf, PathBuf)>,
-    /// Folders that are to be like others, which lie on the node: owner, group and mode.
+    /// Directories with the owner, group and mode that they inherit from a lower layer.
     alike: Vec<(PathBuf, (u32, u32, u32))>,
     /// Hard links to create, each with a lower layer's file on the node.
     links: Vec<(PathBuf, PathBuf)>,
 }
 
-/// Looks for what has to change about a layer that lacks the folders `implied`, so that it fits on layers, lowest first.
+/// Computes the changes needed to stack a layer with the `implied` directories on `below` (lowest first).
 fn changes(below: &[PathBuf], implied: &[PathBuf]) -> io::Result<Changes> {
     let mut changes = Changes::default();
     let mut folders = BTreeSet::new();
@@ -139,23 +139,23 @@ fn changes(below: &[PathBuf], implied: &[PathBuf]) -> io::Result<Changes> {
 }
 
 impl Changes {
-    /// Whether the layer is right as it is.
+    /// Whether the layer needs no variant.
     fn is_empty(&self) -> bool {
         self.moved.is_empty() && self.alike.is_empty() && self.links.is_empty()
     }
 
-    /// Letters that say which changes these are.
+    /// A short hash that identifies these changes.
     fn name(&self) -> String {
         hex::encode(&Sha256::digest(format!("{self:?}"))[..8])
     }
 
-    /// Makes the changed layer at `target`, which shares the files of the one at `layer`.
+    /// Creates the variant at `target`, with hard links to the files of `layer`.
     fn make(&self, layer: &Path, target: &Path) -> io::Result<()> {
         tree::duplicate(layer, target, Files::Link)?;
         for (path, source) in &self.links {
             fs::hard_link(source, inside(target, path)?).map_err(at(path))?;
         }
-        // Looked at each time anew: links are among what is moved.
+        // Revalidate on every use, because the moves can relocate symlinks.
         let own = |folder: &Path| inside(target, folder).ok().filter(|folder| folder.is_dir());
         for (from, to) in &self.moved {
             let Some(from) = own(from) else { continue };
@@ -172,7 +172,7 @@ impl Changes {
     }
 }
 
-/// Moves what is in a folder into another one, and takes the first away.
+/// Moves the contents of `from` into `to`, then removes `from`.
 fn merge(from: &Path, to: &Path) -> io::Result<()> {
     for entry in fs::read_dir(from)? {
         let entry = entry?;
@@ -194,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_lie_where_the_links_below_lead() {
+    fn files_are_moved_to_the_targets_of_lower_layer_symlinks() {
         let folder = tempfile::tempdir().unwrap();
         let [base, layer, fitted] = ["base", "layer", "fitted"].map(|name| folder.path().join(name));
         fs::create_dir_all(base.join("usr/bin")).unwrap();
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn folders_stay_as_open_as_they_were() {
+    fn implied_directories_inherit_the_lower_layer_mode() {
         let folder = tempfile::tempdir().unwrap();
         let [base, layer, fitted] = ["base", "layer", "fitted"].map(|name| folder.path().join(name));
         for at in [&base, &layer] {
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn links_lead_nowhere_else() {
+    fn symlinks_resolve_within_the_image_root() {
         let folder = tempfile::tempdir().unwrap();
         let base = folder.path().join("base");
         fs::create_dir(&base).unwrap();
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_put_on_the_node_by_a_link_of_the_layer() {
+    fn layer_symlinks_cannot_create_files_on_the_host() {
         for link in ["usr", "usr/bin", "usr/bin/deep"] {
             let folder = tempfile::tempdir().unwrap();
             let [base, layer, fitted, node] = ["base", "layer", "fitted", "node"].map(|name| folder.path().join(name));
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_of_the_node_is_taken_changed_or_looked_at_by_a_link() {
+    fn layer_symlinks_cannot_move_modify_or_read_host_files() {
         let folder = tempfile::tempdir().unwrap();
         let [base, layer, fitted, node] = ["base", "layer", "fitted", "node"].map(|name| folder.path().join(name));
         for at in [base.join("out/open"), layer.clone(), node.join("open"), node.join("data")] {

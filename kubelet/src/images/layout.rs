@@ -36,7 +36,7 @@ pub struct Image {
     pub digests: Vec<String>,
     /// Lowest first.
     pub layers: Vec<Layer>,
-    /// As its configuration declares.
+    /// The platform declared in the image's configuration.
     pub platform: Platform,
 }
 
@@ -218,7 +218,7 @@ impl Reader<'_> {
         Ok(vec![Image { digests: digests.to_vec(), ..self.image(config, layers)? }])
     }
 
-    /// Adds the entries of a Docker `manifest.json`; of those that the layout describes too, only their tags.
+    /// Adds the entries of a Docker `manifest.json`. For images that the OCI layout also describes, adds only the tags.
     fn add_docker_images(&self, entries: &[Value], groups: &mut Vec<Vec<Image>>) -> io::Result<()> {
         for entry in entries {
             let config = field(entry, "Config").as_str().ok_or_else(|| invalid("manifest.json: an entry has no Config"))?;

@@ -4,7 +4,7 @@ use oci_client::Reference;
 
 use crate::runtime::RuntimeError;
 
-/// Parses a name and completes it.
+/// Parses an image reference and fills in the default registry and tag.
 pub fn parse(image: &str) -> Result<Reference, RuntimeError> {
     let invalid = |reason: String| {
         RuntimeError::InvalidImageName(format!(
@@ -39,7 +39,7 @@ pub fn repository(reference: &Reference) -> String {
     format!("{}/{}", reference.registry(), reference.repository())
 }
 
-/// The completed name with its tag, if it is named by tag.
+/// The normalized name with its tag, or `None` if the reference has a digest.
 pub fn tagged(reference: &Reference) -> Option<String> {
     let tag = reference.tag()?;
     reference.digest().is_none().then(|| format!("{}:{tag}", repository(reference)))
@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_completed() {
+    fn references_are_normalized() {
         let cases = [
             ("nginx", "docker.io/library/nginx:latest"),
             ("nginx:1.21", "docker.io/library/nginx:1.21"),
@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_cannot_be_is_refused_in_kubernetes_words() {
+    fn invalid_reference_is_rejected_with_the_kubernetes_message() {
         let error = parse("UPPER").unwrap_err().to_string();
         assert!(error.contains("couldn't parse image name \"UPPER\": invalid reference format"), "{error}");
         assert!(parse("a b").is_err());

@@ -14,9 +14,9 @@ use rustix::fs::Timespec;
 
 use super::tree::invalid;
 
-/// Bytes of a tar block.
+/// The size of a tar block, in bytes.
 pub const BLOCK: usize = 512;
-/// Data regions of one sparse file.
+/// Limit on the data regions of one sparse file.
 const REGIONS_MAX: u64 = 1 << 20;
 
 /// The records of one entry, as keys and values.

@@ -32,7 +32,7 @@ use self::{
 use super::fits;
 use crate::{configuration::span, metrics, runtime::RegistryAuth};
 
-/// How long a program may take.
+/// Timeout for running a provider.
 const DEADLINE: Duration = Duration::from_secs(60);
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -52,23 +52,23 @@ struct Login {
     password: String,
 }
 
-/// What is remembered: until when, and credentials by place.
+/// A cache entry: the expiry time, and credentials by image pattern.
 type Remembered = (Instant, BTreeMap<String, Login>);
 
-/// The programs.
+/// The configured credential providers and their response cache.
 #[derive(Default)]
 pub struct Providers {
     folder: PathBuf,
     all: Vec<Provider>,
-    /// By the program's name, the images and the accounts that its answer was for.
+    /// Cached responses, keyed by provider name, image scope and ServiceAccount key.
     known: Mutex<HashMap<[String; 3], Remembered>>,
 }
 
 impl Providers {
-    /// Reads a `CredentialProviderConfig`; its programs lie in `folder`.
+    /// Parses a `CredentialProviderConfig`. The provider executables are in `folder`.
     ///
     /// # Errors
-    /// What cannot be understood, all mistakes together.
+    /// The configuration is invalid. All validation errors are reported together.
     pub fn parse(text: &str, folder: &Path) -> Result<Self, Error> {
         let all = configuration::read(text)?;
         Ok(Self { folder: folder.to_owned(), all, known: Mutex::default() })
@@ -78,8 +78,8 @@ impl Providers {
         self.all.iter().filter(move |provider| provider.match_images.iter().any(|place| fits(place, repository)))
     }
 
-    /// The node's own credentials for an image, by its whole name without a tag. A program that fails has none. `has_account` says
-    /// whether the pod that wants the image has a service account.
+    /// Node-level credentials for `repository`, a full image name without a tag. Failing providers are skipped. `has_account` is
+    /// whether the pulling pod has a ServiceAccount.
     pub async fn credentials(&self, repository: &str, has_account: bool) -> Vec<RegistryAuth> {
         let mut found = Vec::new();
         let is_asked = |provider: &&Provider| {
@@ -91,7 +91,7 @@ impl Providers {
         found
     }
 
-    /// Credentials that programs give to the service account of the pod that wants an image, each with the account's UID.
+    /// Credentials that providers issue for the pulling pod's ServiceAccount, each with the ServiceAccount's UID.
     pub async fn credentials_of(&self, repository: &str, owner: &dyn Owner) -> Vec<(RegistryAuth, String)> {
         let mut found = Vec::new();
         for (provider, attributes) in
@@ -141,7 +141,7 @@ impl Providers {
         let output = tokio::time::timeout(DEADLINE, self.run(provider, repository, told)).await;
         let output = output.unwrap_or_else(|_| Err("the provider did not respond within a minute".to_owned()));
         metrics::credentials_asked(&provider.name, output.is_err(), began.elapsed());
-        // What it said may hold a password: no part of it is told.
+        // The output may contain a password, so keep it out of the error.
         let answer: Response =
             serde_json::from_slice(&output?).map_err(|_| "the response is not a CredentialProviderResponse")?;
         if answer.api_version != provider.api_version {
@@ -178,7 +178,7 @@ impl Providers {
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
         let mut child = command.spawn().map_err(|error| format!("cannot start the provider: {error}"))?;
         if let Some(mut input) = child.stdin.take() {
-            // One that does not read may still answer.
+            // A provider that does not read stdin may still respond.
             let _ = input.write_all(question.to_string().as_bytes()).await;
         }
         let output = child.wait_with_output().await.map_err(|error| error.to_string())?;
@@ -216,7 +216,7 @@ providers:
   env: [{name: WHO, value: node}]
 ";
 
-    /// A program that writes down what it is asked.
+    /// Creates a provider script that logs its requests.
     fn program() -> tempfile::TempDir {
         let folder = tempfile::tempdir().unwrap();
         let program = folder.path().join("cloud");
@@ -236,7 +236,7 @@ echo '{"kind": "CredentialProviderResponse", "apiVersion": "credentialprovider.k
         asked.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
     }
 
-    /// A pod's account with an annotation or without.
+    /// A mock ServiceAccount: its UID and annotations.
     struct Builder(&'static str, &'static [(&'static str, &'static str)]);
 
     #[async_trait::async_trait]
@@ -252,7 +252,7 @@ echo '{"kind": "CredentialProviderResponse", "apiVersion": "credentialprovider.k
     }
 
     #[tokio::test]
-    async fn a_program_that_wants_to_know_is_told_whose_pod_it_is() {
+    async fn provider_with_token_attributes_receives_the_service_account() {
         let folder = program();
         let attributes = "
   tokenAttributes: {serviceAccountTokenAudience: registry, cacheType: ServiceAccount, requireServiceAccount: true,
@@ -274,7 +274,7 @@ echo '{"kind": "CredentialProviderResponse", "apiVersion": "credentialprovider.k
     }
 
     #[tokio::test]
-    async fn a_program_is_asked_once_for_as_long_as_it_says() {
+    async fn provider_response_is_cached_per_registry() {
         let folder = program();
         let providers = Providers::parse(CONFIGURATION, folder.path()).unwrap();
         for image in ["r.example.com/a", "r.example.com/b"] {
@@ -289,7 +289,7 @@ echo '{"kind": "CredentialProviderResponse", "apiVersion": "credentialprovider.k
     }
 
     #[test]
-    fn mistakes_are_told_together() {
+    fn validation_errors_are_reported_together() {
         let text = CONFIGURATION.replace("cloud", "../cloud").replace("0s", "soon");
         let told = Providers::parse(&text, Path::new("/")).err().unwrap().to_string();
         assert!(

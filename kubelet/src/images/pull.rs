@@ -125,7 +125,7 @@ impl Puller {
 
     /// Downloads and unpacks a layer unless the store has it. `layer` is the digest of its uncompressed contents.
     async fn fetch_layer(&self, pull: &Pull<'_>, blob: &Descriptor, layer: &str) -> Result<(), PullError> {
-        // Per registry, so that one that stalls cannot block pulls from others by claiming their layers.
+        // Lock per registry, so that a stalled registry cannot block pulls of the same layer from other registries.
         let _exclusive = self.layers.lock(&format!("{} {layer}", pull.reference.registry())).await;
         if pull.ingest.has(layer) {
             return Ok(());

@@ -42,7 +42,7 @@ pub use self::{
 use super::registries::{Endpoint, Registries};
 use crate::runtime::RegistryAuth;
 
-/// Most challenges that are answered for one request. There is more than one only if a token that a concurrent request
+/// Maximum number of authentication challenges per request. There is more than one only if a token that a concurrent request
 /// fetched is rejected.
 const CHALLENGES_MAX: usize = 4;
 

@@ -54,17 +54,16 @@ impl StagingDir {
         Ok(Self { _lock: lock(&folder)?, folder })
     }
 
-    /// The folder.
     pub fn folder(&self) -> &Path {
         &self.folder
     }
 
-    /// A new place, which nobody else uses.
+    /// Returns a new unique path in the staging directory.
     pub fn place(&self) -> StagedPath {
         StagedPath(self.folder.join(uuid::Uuid::new_v4().to_string()))
     }
 
-    /// Takes a file or folder away from where others look for it; it is gone for good once what is returned is.
+    /// Moves a file or directory into the staging directory. It is deleted when the result is dropped.
     pub fn discard(&self, path: &Path) -> io::Result<StagedPath> {
         let away = self.place();
         if_there(fs::rename(path, &*away)).map_err(at(path))?;
@@ -74,12 +73,13 @@ impl StagingDir {
 
 impl Drop for StagingDir {
     fn drop(&mut self) {
-        // What cannot be removed now is at the next start.
+        // Leftovers are removed at the next startup.
         let _ = remove(&self.folder);
     }
 }
 
-/// A file or folder that is not whole yet. It goes unless it is moved away: downloads fail, and nobody may wait for them any more.
+/// An incomplete file or directory. It is deleted on drop unless it was moved, which cleans up after failed or cancelled
+/// downloads.
 pub struct StagedPath(PathBuf);
 
 impl Deref for StagedPath {
@@ -102,7 +102,7 @@ fn remove(path: &Path) -> io::Result<()> {
     if_there(if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) })
 }
 
-/// What is not there need not go.
+/// Treats `NotFound` as success.
 pub fn if_there(result: io::Result<()>) -> io::Result<()> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),

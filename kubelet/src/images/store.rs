@@ -37,24 +37,22 @@ struct Sharing {
 /// An image that is on the node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageRecord {
-    /// `sha256:...` of its configuration.
+    /// The configuration's digest: `sha256:...`.
     pub id: String,
-    /// Completed names with tags.
+    /// Normalized names with tags.
     pub tags: Vec<String>,
-    /// Completed names with the manifest's digest.
+    /// Normalized names with the manifest's digest.
     pub digests: Vec<String>,
-    /// Bytes of its unpacked layers.
+    /// Total size of the unpacked layers, in bytes.
     pub size: u64,
-    /// Names of its layers, lowest first. They stay the same as long as it is there: containers use them.
+    /// Layer names, lowest first. They never change while the image exists, because containers mount them.
     pub layers: Vec<String>,
-    /// What it says about containers.
     pub config: ImageConfig,
-    /// How it got onto the node.
     #[serde(default)]
     pub origin: Origin,
 }
 
-/// The source of an image. An image with several sources has the greatest.
+/// The source of an image. If there are several, the one declared last wins.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Origin {
@@ -89,10 +87,10 @@ fn name_matcher(image: &str) -> Option<impl Fn(&ImageRecord) -> bool> {
     })
 }
 
-/// The images of one node. Another process may add to the same folder (`kontiki image import`).
+/// The images of one node. Another process may add to the same directory (`kontiki image import`).
 pub struct ImageStore {
     root: PathBuf,
-    /// The layers in `root`. In a store that shares layers, only those that were there before.
+    /// The layers in `root`. In a store that shares layers, only those added before sharing was enabled.
     own: Arc<Pool>,
     /// The shared pool, and this store's name in it.
     shared: OnceLock<(Arc<Pool>, String)>,
@@ -151,7 +149,7 @@ impl ImageStore {
         Ok(Arc::clone(self.shared()?.map_or(&self.own, |(pool, _)| pool)))
     }
 
-    /// Looks for records of another process, if there can be any.
+    /// Reloads the records if the directory has changed, for example because another process wrote to it.
     fn refresh(&self, known: &mut Known) -> io::Result<()> {
         let folder = self.root.join("images");
         let changed = fs::metadata(&folder).map_err(at(&folder))?.modified()?;
@@ -176,21 +174,21 @@ impl ImageStore {
         known
     }
 
-    /// Keeps all others, of this process too, from changing records and layers in their places. To be held for seconds at most, and
-    /// not to be asked for by one who has it.
+    /// Takes the store's exclusive lock on records and layers, across threads and processes. Not reentrant; hold it for seconds
+    /// at most.
     pub(super) fn alone(&self) -> io::Result<File> {
         let layers = staging::lock(&self.root.join("layers"))?;
-        // Within one tick of the clock a folder changes unseen.
+        // Invalidate the cache: the directory's mtime misses changes within one clock tick.
         self.known.lock().as_of = None;
         Ok(layers)
     }
 
-    /// The folder of everything.
+    /// The store's root directory.
     pub fn root(&self) -> &Path {
         &self.root
     }
 
-    /// Where things are made.
+    /// This process's staging directory.
     pub(super) fn staging(&self) -> &StagingDir {
         self.own.staging()
     }
@@ -204,7 +202,7 @@ impl ImageStore {
         }
     }
 
-    /// The image of that identifier or name.
+    /// Finds an image by ID or name.
     pub fn find(&self, image: &str) -> Option<Arc<ImageRecord>> {
         let known = self.up_to_date();
         let images = &known.images;
@@ -215,19 +213,18 @@ impl ImageStore {
         images.values().find(|record| matches(record)).cloned()
     }
 
-    /// All images.
     pub fn list(&self) -> Vec<Arc<ImageRecord>> {
         self.up_to_date().images.values().cloned().collect()
     }
 
-    /// The image of that identifier, if all of its layers are there.
+    /// Returns the image with this ID if all of its layers exist.
     pub(super) fn whole(&self, id: &str) -> Option<Arc<ImageRecord>> {
         let record = self.up_to_date().images.get(id).cloned()?;
         record.layers.iter().all(|layer| self.layer(layer).is_dir()).then_some(record)
     }
 
-    /// Gives an image that is there the names of `image`, which is the same one; none where it is not there. For who is
-    /// [`alone`](Self::alone).
+    /// Adds the names of `image` to the stored image with the same ID. Returns `None` if that is missing or incomplete. The
+    /// caller must hold the [`alone`](Self::alone) lock.
     pub(super) fn name(&self, image: &ImageRecord) -> io::Result<Option<Arc<ImageRecord>>> {
         let Some(there) = self.whole(&image.id) else { return Ok(None) };
         // A stored record may lack configuration fields.
@@ -238,7 +235,8 @@ impl ImageStore {
         if named == *there { Ok(Some(there)) } else { self.insert(named).map(Some) }
     }
 
-    /// Adds an image whose layers are in their places; its tags leave the images that had them. For who is [`alone`](Self::alone).
+    /// Adds an image whose layers are already stored, and removes its tags from other images. The caller must hold the
+    /// [`alone`](Self::alone) lock.
     pub(super) fn insert(&self, mut record: ImageRecord) -> io::Result<Arc<ImageRecord>> {
         let images = self.records()?;
         // Before the record, so that no other store frees a layer of a recorded image.
@@ -366,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tag_belongs_to_one_image_and_shared_layers_stay() {
+    fn tag_moves_to_the_new_image_and_shared_layers_survive_removal() {
         let folder = tempfile::tempdir().unwrap();
         let store = ImageStore::open(folder.path()).unwrap();
         for layer in ["sha256:l1", "sha256:l2", "sha256:l3"] {
@@ -382,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn a_layer_that_cannot_be_unpacked_leaves_nothing() {
+    fn failed_unpack_leaves_no_staged_files() {
         let folder = tempfile::tempdir().unwrap();
         let store = Arc::new(ImageStore::open(folder.path()).unwrap());
         let packed = store.staging().place();

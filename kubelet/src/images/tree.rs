@@ -110,7 +110,7 @@ impl Attributes {
         })
     }
 
-    /// Sets them on a file. Extended attributes that the file or its file system cannot have are skipped.
+    /// Applies the attributes to a file. Skips extended attributes that the file or its file system does not support.
     pub fn apply(&self, path: &Path) -> io::Result<()> {
         // First, because it clears the setuid bit and file capabilities.
         lchown(path, Some(self.owner.0), Some(self.owner.1))?;

@@ -4,25 +4,25 @@
 
 use super::name;
 
-/// When an image that is there is not simply taken.
+/// Selects the images already on the node that require credential verification.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Verification {
-    /// Whoever names an image may use it.
+    /// Any pod may use any image.
     Never,
-    /// Images that the kubelet has pulled are looked at, those that were brought otherwise are for all.
+    /// Verifies images that the kubelet pulled. Preloaded images are available to all pods.
     #[default]
     Pulled,
-    /// All are looked at but these: names without tag, or beginnings of them that end in a slash.
+    /// Verifies all images except those listed: names without a tag, or prefixes that end in a slash.
     AllBut(Vec<String>),
-    /// All are looked at, however they came.
+    /// Verifies all images, including preloaded ones.
     All,
 }
 
 impl Verification {
-    /// Reads `imagePullCredentialsVerificationPolicy` and `preloadedImagesVerificationAllowlist`.
+    /// Parses `imagePullCredentialsVerificationPolicy` and `preloadedImagesVerificationAllowlist`.
     ///
     /// # Errors
-    /// The field that is wrong, and why.
+    /// Returns the name of the invalid field and the reason.
     pub fn read(policy: Option<&str>, listed: &[String]) -> Result<Self, (&'static str, String)> {
         let wrong = |why: String| ("preloadedImagesVerificationAllowlist", why);
         let policy = match policy {
@@ -54,7 +54,7 @@ impl Verification {
         }
     }
 
-    /// Whether an image of that name, without tag, is for every pod whoever has pulled it.
+    /// Whether the image `name` (without a tag) is exempt from verification.
     #[must_use]
     pub fn trusts(&self, name: &str) -> bool {
         let matches = |listed: &String| name == listed || listed.ends_with('/') && name.starts_with(listed.as_str());
@@ -65,14 +65,14 @@ impl Verification {
         }
     }
 
-    /// Whether an image that nobody is known to have pulled is for nobody.
+    /// Whether access to an image without a pull record is denied.
     #[must_use]
     pub fn wants_proof(&self) -> bool {
         matches!(self, Self::AllBut(_) | Self::All)
     }
 }
 
-/// The name, or the beginning of names, that a pattern stands for.
+/// Converts an allowlist pattern to a normalized name or prefix.
 fn read(pattern: &str) -> Result<String, String> {
     if let Some(beginning) = pattern.strip_suffix('*').filter(|beginning| beginning.ends_with('/')) {
         let is_wrong = beginning.len() == 1 || beginning.contains(['*', ' ']);
@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_list_names_images_and_whole_registries() {
+    fn allowlist_matches_image_names_and_prefixes() {
         let read = |policy: &str, listed: &[&str]| {
             Verification::read(Some(policy), &listed.iter().map(|pattern| (*pattern).to_owned()).collect::<Vec<_>>())
         };

@@ -8,7 +8,7 @@ use ruzstd::decoding::{
     errors::{FrameDecoderError, ReadFrameHeaderError},
 };
 
-/// The content of all frames of a source.
+/// A reader that decompresses all frames of a source.
 pub struct Frames<R> {
     source: R,
     decoder: FrameDecoder,
@@ -17,12 +17,11 @@ pub struct Frames<R> {
 }
 
 impl<R: BufRead> Frames<R> {
-    /// Reads the content of a source.
     pub fn new(source: R) -> Self {
         Self { source, decoder: FrameDecoder::new(), inside: false }
     }
 
-    /// Begins the next frame that has content; `false` at the end of the source.
+    /// Advances to the next non-skippable frame. Returns `false` at the end of the source.
     fn next(&mut self) -> io::Result<bool> {
         while !self.source.fill_buf()?.is_empty() {
             match self.decoder.reset(&mut self.source) {
@@ -70,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn all_frames_are_read_and_those_without_content_skipped() {
+    fn concatenated_frames_are_read_and_skippable_frames_are_ignored() {
         let parts = [b"one ".repeat(100_000), b"two".to_vec()];
         let [first, second] = parts.each_ref().map(|part| compress_to_vec(part.as_slice(), CompressionLevel::Fastest));
         let skipped = [&0x184d_2a50_u32.to_le_bytes()[..], &3_u32.to_le_bytes(), b"abc"].concat();

@@ -26,16 +26,16 @@ use crate::{
     runtime::{Container, ContainerState},
 };
 
-/// When a log goes on in a new file.
+/// Log rotation settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Policy {
-    /// Bytes from which on it does; never where there are none.
+    /// The size at which a log is rotated. `None` disables rotation.
     pub bytes_max: Option<u64>,
-    /// Files of one container, the one that is written to among them.
+    /// Maximum number of log files per container, including the active one.
     pub files_max: usize,
 }
 
-/// Looks at logs until `cancel`.
+/// Rotates logs periodically until cancelled.
 pub async fn run(options: Options, cancel: CancellationToken) {
     let policy = options.configuration.logs;
     let Some(bytes_max) = policy.bytes_max else { return };
@@ -60,7 +60,7 @@ async fn rotate_if_needed(options: &Options, container: &Container, bytes_max: u
     match tokio::fs::metadata(&log).await {
         Ok(metadata) if metadata.len() < bytes_max => return Ok(()),
         Ok(_) => {}
-        // A kubelet before this one ended between renaming and reopening, or somebody removed it.
+        // The kubelet exited between renaming and reopening the log, or the file was deleted.
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(options.runtime.reopen_log(&container.id).await?),
         Err(error) => return Err(error.into()),
     }
@@ -70,7 +70,7 @@ async fn rotate_if_needed(options: &Options, container: &Container, bytes_max: u
     anyhow::ensure!(!old.exists(), "{} already exists", old.display());
     tokio::fs::rename(&log, &old).await?;
     if let Err(error) = options.runtime.reopen_log(&container.id).await {
-        // It goes on as it was; unless the shim made the file before it failed.
+        // Undo the rename, unless the shim created the new file before it failed.
         if !log.exists() {
             tokio::fs::rename(&old, &log).await?;
         }
@@ -79,7 +79,7 @@ async fn rotate_if_needed(options: &Options, container: &Container, bytes_max: u
     Ok(())
 }
 
-/// Removes and packs what went before. Blocks.
+/// Removes and compresses rotated files. Blocks.
 fn prune(log: &Path, files_max: usize) -> io::Result<()> {
     for step in tidy(&before(log)?, files_max) {
         match step {
@@ -90,7 +90,7 @@ fn prune(log: &Path, files_max: usize) -> io::Result<()> {
     Ok(())
 }
 
-/// Files that the log went on from.
+/// Lists a log's rotated files.
 fn before(log: &Path) -> io::Result<Vec<PathBuf>> {
     let (Some(folder), Some(name)) = (log.parent(), log.file_name()) else { return Ok(Vec::new()) };
     let prefix = format!("{}.", name.to_string_lossy());
@@ -104,7 +104,7 @@ fn before(log: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-/// Packs a file; whoever reads its folder meanwhile finds it unpacked or packed, never half. Nobody may read it who could not.
+/// Compresses a file atomically, so that readers never see a partial archive. The archive gets the original's permissions.
 fn pack(path: &Path) -> io::Result<()> {
     let with = |suffix: &str| PathBuf::from(format!("{}{suffix}", path.display()));
     let (half, whole) = (with(retention::HALF), with(retention::PACKED));
@@ -117,7 +117,7 @@ fn pack(path: &Path) -> io::Result<()> {
     fs::remove_file(path)
 }
 
-/// Removes a container's log and all that it went on from. Blocks.
+/// Removes a container's log and its rotated files. Blocks.
 pub fn remove(log: &Path) -> io::Result<()> {
     let there = match before(log) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -132,8 +132,8 @@ pub fn remove(log: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Removes what a container wrote in runs before its last one, now that it runs for the `attempt`th time: a runtime that has lost
-/// these asks for nothing of theirs to be removed. Says which logs they were. Blocks.
+/// Removes the logs of attempts older than `attempt - 1` and returns their paths. They would otherwise leak if the runtime has
+/// lost those containers. Blocks.
 pub fn remove_outlived(folder: &Path, attempt: u32) -> io::Result<BTreeSet<PathBuf>> {
     let mut outlived = BTreeSet::new();
     for entry in fs::read_dir(folder)? {
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn what_went_before_is_packed_and_the_oldest_goes() {
+    fn prune_compresses_rotated_logs_and_removes_the_oldest() {
         let folder = tempfile::tempdir().unwrap();
         let log = folder.path().join("0.log");
         for name in ["0.log", "0.log.1", "0.log.2", "0.log.3", "0.log.4.tmp", "10.log"] {
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn of_runs_that_the_runtime_has_lost_only_the_last_ones_log_stays() {
+    fn only_logs_of_the_current_and_previous_attempt_are_kept() {
         let folder = tempfile::tempdir().unwrap();
         for name in ["0.log", "1.log.20260101-000000.gz", "1.log", "2.log", "3.log", "other"] {
             fs::write(folder.path().join(name), name).unwrap();

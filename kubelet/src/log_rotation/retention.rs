@@ -4,27 +4,26 @@ use std::path::{Path, PathBuf};
 
 use jiff::Timestamp;
 
-/// End of a packed file's name.
+/// Suffix of a compressed file.
 pub const PACKED: &str = ".gz";
-/// End of the name of a file that is being packed.
+/// Suffix of the temporary file used during compression.
 pub const HALF: &str = ".tmp";
 
-/// One thing to do.
+/// An action on a rotated log file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Remove a file.
     Remove(PathBuf),
-    /// Pack a file.
+    /// Compress the file.
     Pack(PathBuf),
 }
 
-/// Name of a log that goes on elsewhere from `now` on: names sort as times do.
+/// The name for a log rotated at `now`. Names sort chronologically.
 pub fn rotated(log: &Path, now: Timestamp) -> PathBuf {
     PathBuf::from(format!("{}.{}", log.display(), now.strftime("%Y%m%d-%H%M%S")))
 }
 
-/// What to do before a log goes on in a new file, so that afterwards there are no more than `files_max`: the new one, the
-/// one before it as it is (somebody may read it still), and packed ones.
+/// Plans the cleanup before a rotation, so that at most `files_max` files remain after it: the new log, the previous one
+/// (uncompressed, because it may still have readers), and compressed older ones.
 pub fn tidy(there: &[PathBuf], files_max: usize) -> Vec<Step> {
     let ends = |path: &Path, end: &str| path.as_os_str().as_encoded_bytes().ends_with(end.as_bytes());
     let packed = |path: &Path| PathBuf::from(format!("{}{PACKED}", path.display()));
@@ -54,7 +53,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_stay_and_are_packed() {
+    fn newest_files_are_kept_and_compressed() {
         check(&[], 5, &[]);
         check(&["l.1"], 5, &["pack l.1"]);
         check(&["l.3", "l.1.gz", "l.2.gz"], 5, &["pack l.3"]);
@@ -63,13 +62,13 @@ mod tests {
     }
 
     #[test]
-    fn what_was_left_in_the_middle_goes() {
+    fn leftovers_of_interrupted_compression_are_removed() {
         check(&["l.1.tmp", "l.1"], 5, &["remove l.1.tmp", "pack l.1"]);
         check(&["l.1", "l.1.gz"], 5, &["remove l.1"]);
     }
 
     #[test]
-    fn names_sort_as_times_do() {
+    fn rotated_name_has_a_sortable_timestamp() {
         let at = |text: &str| text.parse::<Timestamp>().map(|now| rotated(Path::new("/l/0.log"), now)).unwrap_or_default();
         assert_eq!(at("2026-01-02T03:04:05Z"), Path::new("/l/0.log.20260102-030405"));
     }

@@ -12,14 +12,14 @@ use kontiki_api::cidr::Cidr;
 pub struct PodRange(Cidr);
 
 impl PodRange {
-    /// Reads `address/prefix`; a range has at least four addresses.
+    /// Parses `address/prefix`. The range must have at least four addresses.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         Cidr::parse(text).filter(|range| range.prefix() > 0 && range.host_bits() >= 2).map(Self)
     }
 
-    /// The next address that is not taken after that of `last`, in a circle: one that was just given back is used
-    /// again as late as possible. The network's own address, its first and its last are never given.
+    /// The next free address after `last`, wrapping around, so that a released address is reused as late as possible. The network
+    /// address, the first host address and the last address are never allocated.
     #[must_use]
     fn next(&self, is_taken: impl Fn(&IpAddr) -> bool, last: &[IpAddr]) -> Option<IpAddr> {
         let size = 1_u128 << self.0.host_bits();
@@ -44,23 +44,23 @@ impl PodRange {
         self.0.place(address).is_some()
     }
 
-    /// Whether its addresses are of this one's family.
+    /// Whether the range and `address` have the same IP family.
     #[must_use]
     pub fn is_like(&self, address: &IpAddr) -> bool {
         self.0.is_v6() == address.is_ipv6()
     }
 }
 
-/// Addresses in use, each with the sandbox that has it.
+/// Allocated addresses and the sandboxes that own them.
 #[derive(Debug, Default)]
 pub struct Addresses {
     owners: BTreeMap<IpAddr, String>,
-    /// What was given last.
+    /// The most recent allocation.
     last: Vec<IpAddr>,
 }
 
 impl Addresses {
-    /// Gives a sandbox an address of each range, if all have a free one.
+    /// Allocates one address from each range to a sandbox. Returns `None` if any range is exhausted.
     pub fn take(&mut self, ranges: &[PodRange], sandbox: &str) -> Option<Vec<IpAddr>> {
         let given: Vec<IpAddr> = ranges
             .iter()
@@ -71,13 +71,13 @@ impl Addresses {
         Some(given)
     }
 
-    /// Notes what a sandbox has had since before this kubelet began.
+    /// Records existing addresses of a sandbox, for example after a kubelet restart.
     pub fn note(&mut self, addresses: &[IpAddr], sandbox: &str) {
         self.owners.extend(addresses.iter().map(|address| (*address, sandbox.to_owned())));
     }
 
-    /// Takes back what is still the sandbox's. It gives its addresses back when it ends; when it is removed, perhaps much later, they may
-    /// be somebody else's.
+    /// Releases the addresses that the sandbox still owns. They are first released when it stops, so they may have been
+    /// reassigned by the time it is removed.
     pub fn give_back(&mut self, addresses: impl Iterator<Item = IpAddr>, sandbox: &str) {
         for address in addresses {
             if self.owners.get(&address).is_some_and(|owner| owner == sandbox) {
@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_go_round_and_are_never_given_twice() {
+    fn allocation_wraps_around_and_never_duplicates_an_address() {
         for (range, first) in [("10.244.1.0/29", "10.244.1."), ("fd00::1:0/125", "fd00::1:")] {
             let (range, mut addresses, mut given) = ([PodRange::parse(range).unwrap()], Addresses::default(), Vec::new());
             while let Some(address) = addresses.take(&range, &format!("s{}", given.len())) {
@@ -106,14 +106,14 @@ mod tests {
             let second = given[1];
             addresses.give_back([second].into_iter(), "s1");
             assert_eq!(addresses.take(&range, "next"), Some(vec![second]));
-            // The sandbox that had it is removed after it has ended.
+            // The previous owner releases the address again when it is removed.
             addresses.give_back([second].into_iter(), "s1");
             assert_eq!(addresses.take(&range, "third"), None, "it has an owner");
         }
     }
 
     #[test]
-    fn an_address_that_was_given_back_rests() {
+    fn allocation_continues_after_the_last_address() {
         let [first, second] = ["10.244.1.0/24", "fd00:1::/64"].map(|range| PodRange::parse(range).unwrap());
         for (last, next) in [("10.244.1.9", "10.244.1.10"), ("10.244.1.254", "10.244.1.2")] {
             let last = ["fd00:1::7", last].map(|address| address.parse().unwrap());
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_range_is_refused() {
+    fn invalid_ranges_are_rejected() {
         for text in ["", "10.0.0.0", "10.0.0.0/31", "10.0.0.0/0", "x/24"] {
             assert_eq!(PodRange::parse(text), None, "{text}");
         }

@@ -3,13 +3,13 @@
 
 use std::{fs, io, net::IpAddr, path::Path};
 
-/// Where the kernel has its settings.
+/// The directory of network sysctls.
 pub const SETTINGS: &str = "/proc/sys/net";
 
-/// Lets packets through of the families that the node has addresses of.
+/// Enables IP forwarding for the families of `addresses`.
 ///
 /// # Errors
-/// The kernel does not forward and does not let us change that.
+/// A required sysctl cannot be changed.
 pub fn allow(settings: &Path, addresses: &[IpAddr]) -> io::Result<()> {
     if addresses.iter().any(IpAddr::is_ipv4) {
         set(&settings.join("ipv4/ip_forward"), "1")?;
@@ -18,12 +18,13 @@ pub fn allow(settings: &Path, addresses: &[IpAddr]) -> io::Result<()> {
         let interfaces = settings.join("ipv6/conf");
         for interface in fs::read_dir(&interfaces)? {
             let interface = interface?;
-            // A pod must not become the node's way out, nor one that is yet to come: its interface begins with the defaults.
+            // Pods must not become the node's default router. Skip their interfaces, and `default`, which new interfaces inherit.
             if interface.file_name() == "default" || interface.file_name().to_string_lossy().starts_with("veth") {
                 continue;
             }
             let advertised = interface.path().join("accept_ra");
-            // Who forwards hears of no routers, unless told to: the node would lose its own way out.
+            // With forwarding on, the kernel ignores router advertisements unless `accept_ra` is 2, so the node would lose its
+            // default route.
             if fs::read_to_string(&advertised).is_ok_and(|value| value.trim() == "1") {
                 set(&advertised, "2")?;
             }
@@ -33,7 +34,7 @@ pub fn allow(settings: &Path, addresses: &[IpAddr]) -> io::Result<()> {
     Ok(())
 }
 
-/// Writes a setting only if it is another: where it is as wanted, we need not be allowed to.
+/// Writes a sysctl only if it differs, so that a correct value needs no write permission.
 fn set(file: &Path, value: &str) -> io::Result<()> {
     if fs::read_to_string(file).is_ok_and(|now| now.trim() == value) { Ok(()) } else { fs::write(file, value) }
 }
@@ -44,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_forwards_for_its_pods_and_keeps_its_own_way_out() {
+    fn forwarding_is_enabled_and_uplinks_still_accept_router_advertisements() {
         let settings = tempfile::tempdir().unwrap();
         let files = [
             ("ipv4/ip_forward", "0"),

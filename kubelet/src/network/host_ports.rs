@@ -19,25 +19,23 @@ use sha2::{Digest, Sha256};
 
 use super::load_balancers::LoopbackRange;
 
-/// Name of the table.
+/// The name of the nftables table.
 const TABLE: &str = "kontiki-host-ports";
 
-/// One port of the node.
+/// A `hostPort` mapping.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct HostPort {
     /// `tcp`, `udp` or `sctp`.
     pub protocol: String,
-    /// Address of the node; none for all, an unspecified one for all of its family.
+    /// `hostIP`. `None` matches all node addresses, and an unspecified address matches all of its family.
     pub address: Option<IpAddr>,
-    /// Port of the node.
     pub host_port: u16,
-    /// Port of the pod.
+    /// The container port.
     pub pod_port: u16,
 }
 
-/// The tables for these ports, each with an address of its pod, on a node that has addresses of IPv6 or has not. Every node has
-/// the address of the cluster's DNS server, which is no port of the node. Traffic to `load_balancers` is left to the service
-/// proxy. Pure.
+/// Builds the nftables ruleset for `ports`, each paired with a pod IP. The IPv6 table is included only with `has_v6`. Excludes
+/// `cluster_dns`, which is a local address on every node. Traffic to `load_balancers` is left to the service proxy. Pure.
 pub fn ruleset(
     ports: &[(IpAddr, HostPort)],
     has_v6: bool,
@@ -49,22 +47,22 @@ pub fn ruleset(
     table("ip", ports, &format!("fib daddr type local ip daddr != {cluster_dns}{except}"), &except) + &second
 }
 
-/// The table of one family: a port of an address of the other one leads nowhere here. `except` is a match that exempts
-/// loopback addresses from being dropped.
+/// Builds the table for one IP family, skipping mappings of the other. `except` is a match that exempts loopback addresses from
+/// being dropped.
 fn table(ip: &str, ports: &[(IpAddr, HostPort)], to_node: &str, except: &str) -> String {
     let is_ours = |address: &IpAddr| address.is_ipv4() == (ip == "ip");
     let ours = |(pod, port): &&(IpAddr, HostPort)| is_ours(pod) && port.address.as_ref().is_none_or(is_ours);
     let mut sorted: Vec<_> = ports.iter().filter(ours).collect();
-    // A port of one address goes before the same port of all.
+    // Rules for a specific address precede wildcard rules.
     let one = |port: &HostPort| port.address.filter(|address| !address.is_unspecified());
     sorted.sort_by_key(|(pod, port)| (one(port).is_none(), (*port).clone(), *pod));
     let mut text = format!("table {ip} {TABLE}\ndelete table {ip} {TABLE}\n");
-    // Pods whose ports are all of IPv6 must be kept from the loopback, too.
+    // The IPv4 table protects the node's loopback even if all mappings are IPv6.
     if ports.is_empty() || (sorted.is_empty() && ip != "ip") {
         return text;
     }
-    // Answers to 127.0.0.1 may come in on a pod's interface (see [`allow_loopback`]), but those have the gateway's address until
-    // the kernel finds whose they are: what is sent there in plain words is for what listens to the node itself alone.
+    // Replies to 127.0.0.1 may arrive on a pod's interface (see [`allow_loopback`]), but they are addressed to the gateway until
+    // conntrack reverses the NAT. Drop packets addressed directly to loopback, which would reach node-local services.
     let (from_loopback, to_loopback) = if ip == "ip" {
         ("ct status dnat ip saddr 127.0.0.0/8 masquerade", format!("iifname != lo ip daddr 127.0.0.0/8{except} drop"))
     } else {
@@ -78,7 +76,7 @@ fn table(ip: &str, ports: &[(IpAddr, HostPort)], to_node: &str, except: &str) ->
         // Writing to a String cannot fail.
         let _ = writeln!(rules, "    {address}{protocol} dport {host_port} dnat to {}", SocketAddr::new(*pod, *pod_port));
     }
-    // A pod that calls its own port must not hear from itself.
+    // Masquerade hairpin traffic from a pod to its own host port.
     let pods = Vec::from_iter(pods).join(", ");
     let to_itself =
         if pods.is_empty() { pods } else { format!("ct status dnat {ip} saddr . {ip} daddr {{ {pods} }} masquerade") };
@@ -102,7 +100,7 @@ pub fn protect_loopback(load_balancers: Option<LoopbackRange>) -> Result<()> {
     apply(&format!("table ip {TABLE}\ndelete table ip {TABLE}\ntable ip {TABLE} {{ chain foreign {{ {chain} }}; }}\n"))
 }
 
-/// Puts a table in place. Blocks.
+/// Applies a ruleset with `nft`. Blocks.
 pub fn apply(ruleset: &str) -> Result<()> {
     let mut child = Command::new("nft")
         .args(["-f", "-"])
@@ -121,7 +119,7 @@ pub fn apply(ruleset: &str) -> Result<()> {
     Ok(())
 }
 
-/// Whether the kernel has the tables, and nobody has emptied them: that of IPv4 is there with any port. Blocks.
+/// Whether the rules are installed and have not been flushed. Checks the IPv4 table, which exists with any host port. Blocks.
 pub fn is_there() -> Result<bool> {
     has_rule(["ip", TABLE, "incoming"], "jump ports")
 }
@@ -155,7 +153,8 @@ fn has_rule(chain: [&str; 3], text: &str) -> Result<bool> {
     Ok(String::from_utf8_lossy(&output.stdout).contains(text))
 }
 
-/// Lets answers to 127.0.0.1 come in on a pod's interface. The table must be there, or the pod reaches what listens there.
+/// Allows replies to 127.0.0.1 on a pod's interface. The table must be installed, or the pod can reach the node's loopback
+/// services.
 pub fn allow_loopback(host_interface: &str) -> Result<()> {
     let file = format!("/proc/sys/net/ipv4/conf/{host_interface}/route_localnet");
     fs::write(&file, "1").with_context(|| format!("write {file}"))
@@ -175,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_of_one_address_goes_first() {
+    fn rules_for_a_specific_host_ip_precede_wildcard_rules() {
         let text = ruleset(
             &[port("tcp", None, 8080), port("udp", Some("127.0.0.1"), 53), port("tcp", Some("10.0.0.1"), 8080)],
             false,
@@ -196,14 +195,14 @@ mod tests {
         assert_eq!(ruleset(&[], false, DNS, None), "table ip kontiki-host-ports\ndelete table ip kontiki-host-ports\n");
     }
 
-    /// A port of the node leads to the pod's address of each family.
+    /// A host port mapped to both addresses of a dual-stack pod.
     fn dual(protocol: &str, address: Option<&str>, host_port: u16) -> [(IpAddr, HostPort); 2] {
         let (first, port) = port(protocol, address, host_port);
         [(first, port.clone()), ("fd00:1::2".parse().unwrap(), port)]
     }
 
     #[test]
-    fn a_port_leads_to_the_pods_address_of_the_same_family() {
+    fn host_port_maps_to_the_pod_ip_of_the_same_family() {
         let ports = [dual("tcp", None, 8080), dual("tcp", Some("fd00::1"), 81), dual("udp", Some("0.0.0.0"), 53)];
         let text = ruleset(&ports.concat(), true, DNS, None);
         let rules: Vec<_> = text.lines().map(str::trim).filter(|line| line.contains("dnat to")).collect();
@@ -216,10 +215,10 @@ mod tests {
         assert_eq!(rules, wanted);
     }
 
-    /// In a network namespace of its own.
+    /// Runs in a separate network namespace.
     #[test]
     #[ignore = "needs root"]
-    fn the_kernels_program_takes_the_rules() {
+    fn nft_accepts_the_ruleset() {
         let of_v6 = ruleset(&dual("tcp", Some("fd00::1"), 81), true, DNS, None);
         assert!(of_v6.contains("iifname != lo ip daddr 127.0.0.0/8 drop"), "{of_v6}");
         let text = of_v6 + &ruleset(&[dual("tcp", None, 8080), dual("udp", Some("127.0.0.1"), 53)].concat(), true, DNS, None);
@@ -234,7 +233,7 @@ mod tests {
 
     #[test]
     #[ignore = "needs root"]
-    fn rules_that_somebody_flushes_are_missed() {
+    fn flushed_rules_are_detected() {
         at_a_node(|_| {
             for flush in ["flush ruleset\n", "flush table ip kontiki-host-ports\n"] {
                 apply(&ruleset(&[port("tcp", None, 8080)], false, DNS, None))?;
@@ -246,7 +245,7 @@ mod tests {
         });
     }
 
-    /// A pod speaks to the node's loopback, and then the node does; then the node calls the pod's port there.
+    /// Sends a datagram to the node's loopback from the pod and then from the node, then connects to the host port on loopback.
     const SPEAK: &str = r#"
 import ctypes, os, socket, struct, sys
 pod, hardware = sys.argv[1:]
@@ -270,7 +269,7 @@ print(heard.recvfrom(9)[1][0], listener.accept()[1][0])"#;
 
     #[test]
     #[ignore = "needs root"]
-    fn a_pod_with_a_port_is_reached_by_the_nodes_loopback_and_does_not_reach_it() {
+    fn host_port_works_on_loopback_without_exposing_loopback_to_the_pod() {
         at_a_node(|pod| {
             run("ip link set lo up");
             apply(&ruleset(&[port("tcp", None, 8080)], false, DNS, None))?;

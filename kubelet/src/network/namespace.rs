@@ -28,7 +28,7 @@ where
     })
 }
 
-/// Runs blocking work on a thread that ends with it, so that what it does to itself stays there.
+/// Runs blocking work on a temporary thread, so that per-thread state such as the namespace does not leak.
 pub fn on_thread<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
     let thread = std::thread::Builder::new().name("netns".into()).spawn(work).context("start a thread")?;
     thread.join().map_err(|_| anyhow!("the network namespace thread panicked"))?
@@ -58,7 +58,7 @@ pub async fn index_of(handle: &Handle, name: &str) -> Result<u32> {
     find(handle, name).await?.with_context(|| format!("no interface {name}"))
 }
 
-/// Index of an interface, if it is there.
+/// The index of an interface, if it exists.
 pub async fn find(handle: &Handle, name: &str) -> Result<Option<u32>> {
     use futures::TryStreamExt;
     let mut links = handle.link().get().match_name(name.to_owned()).execute();
@@ -69,11 +69,9 @@ pub async fn find(handle: &Handle, name: &str) -> Result<Option<u32>> {
     }
 }
 
-/// Length of the longest packets that Ethernet takes.
 const ETHERNET_MTU: u32 = 1500;
 
-/// Length of the longest packets that the interface with the first of these addresses takes; that of Ethernet, where it is
-/// not known.
+/// The MTU of the interface that has the first of `addresses`. Defaults to the Ethernet MTU.
 pub async fn mtu_of(handle: &Handle, addresses: &[IpAddr]) -> Result<u32> {
     use futures::TryStreamExt;
     let Some(address) = addresses.first() else { return Ok(ETHERNET_MTU) };
@@ -85,7 +83,7 @@ pub async fn mtu_of(handle: &Handle, addresses: &[IpAddr]) -> Result<u32> {
         LinkAttribute::Mtu(mtu) => Some(mtu),
         _ => None,
     });
-    // The loopback takes longer ones than others can.
+    // Ignore the loopback MTU, which is too large for other interfaces.
     Ok(mtu.filter(|mtu| *mtu <= u16::MAX.into()).unwrap_or(ETHERNET_MTU))
 }
 
@@ -99,8 +97,8 @@ pub async fn set_default_route(handle: &Handle, interface: u32, gateway: IpAddr)
     set.with_context(|| format!("set the default route via {gateway}"))
 }
 
-/// Gives an interface an address. Whoever calls knows that nobody else has it: one of IPv6 can be used at once, and not
-/// after the second in which the kernel asks the neighbours.
+/// Adds an address to an interface. The caller guarantees that it is unique, so IPv6 duplicate address detection and its
+/// one-second delay are skipped.
 pub async fn add_address(handle: &Handle, index: u32, address: IpAddr, prefix: u8) -> Result<()> {
     let mut request = handle.address().add(index, address, prefix).replace();
     if address.is_ipv6() {

@@ -15,12 +15,13 @@ use super::{
     namespace::{add_address, find, index_of, inside, mtu_of, on_thread, set_default_route, set_up, with_netlink},
 };
 
-/// The gateway of every pod, for each family: each host interface owns it, and nobody else sees it.
+/// The link-local gateway address of every pod, per IP family. It is assigned to each host-side interface and visible only on
+/// that link.
 const GATEWAYS: (Ipv4Addr, Ipv6Addr) = (Ipv4Addr::new(169, 254, 1, 1), Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1));
 /// Name of the interface inside the pod.
 pub const INTERFACE: &str = "eth0";
 
-/// One pod to connect.
+/// Parameters for connecting one pod.
 #[derive(Clone, Debug)]
 pub struct Connection {
     /// Name of the interface on the node.
@@ -29,11 +30,11 @@ pub struct Connection {
     pub namespace: PathBuf,
     /// Addresses of the pod: one, or one of each family.
     pub addresses: Vec<IpAddr>,
-    /// Addresses of the node, from which the node itself speaks to the pod.
+    /// The node's addresses, used as the source of traffic from the node to the pod.
     pub node_addresses: Vec<IpAddr>,
     /// The pod's MTU; `None` for that of the node's interface.
     pub mtu: Option<u32>,
-    /// Loopback addresses that the pod sends to the node.
+    /// The loopback range of LoadBalancer addresses that the pod routes to the node.
     pub load_balancers: Option<LoopbackRange>,
 }
 
@@ -42,16 +43,16 @@ fn gateway(address: IpAddr) -> IpAddr {
     if address.is_ipv4() { GATEWAYS.0.into() } else { GATEWAYS.1.into() }
 }
 
-/// Length of a prefix that leaves one address.
+/// The prefix length of a single address.
 fn whole(address: IpAddr) -> u8 {
     if address.is_ipv4() { 32 } else { 128 }
 }
 
-/// A route to one address that is on the link itself.
+/// An on-link route to a single address.
 fn on_link(address: IpAddr, interface: u32) -> Result<RouteMessageBuilder<IpAddr>> {
     let route = RouteMessageBuilder::<IpAddr>::new().destination_prefix(address, whole(address));
     let route = route.with_context(|| format!("build the route to {address}"))?.output_interface(interface);
-    // Routes of IPv6 have no scope.
+    // IPv6 routes have no scope.
     Ok(if address.is_ipv4() { route.scope(RouteScope::Link) } else { route })
 }
 
@@ -60,7 +61,7 @@ pub fn host_interface(sandbox: &str) -> String {
     format!("veth{}", &sandbox[..sandbox.len().min(11)])
 }
 
-/// Connects a pod. Blocks; may be repeated.
+/// Connects a pod. Idempotent. Blocks.
 pub fn connect(connection: Connection) -> Result<()> {
     let host = connection.clone();
     on_thread(move || with_netlink(async move |handle| connect_host(&handle, &host).await))?;
@@ -92,9 +93,9 @@ async fn connect_host(handle: &rtnetlink::Handle, connection: &Connection) -> Re
         handle.link().del(index).execute().await.with_context(|| format!("remove the old {name}"))?;
     }
     let namespace = File::open(&connection.namespace).context("open the pod's network namespace")?;
-    // The far end must not meet an interface of the node by name before it is moved.
+    // The peer gets a temporary name, to avoid a collision with a node interface before it is moved.
     let far = format!("p{}", &name[4..]);
-    // Packets that are too long for the node's own network are lost wherever nobody may say so.
+    // Packets larger than the node's MTU are silently lost wherever ICMP is blocked.
     let mtu = match connection.mtu {
         Some(mtu) => mtu,
         None => mtu_of(handle, &connection.node_addresses).await?,
@@ -104,9 +105,10 @@ async fn connect_host(handle: &rtnetlink::Handle, connection: &Connection) -> Re
     let moved = moved.setns_by_fd(namespace.as_raw_fd()).build();
     handle.link().set(moved).execute().await.context("move the interface into the pod")?;
     let index = index_of(handle, name).await?;
-    // Who sends in another pod's name gets around policies. Not allowed in some nested containers; IPv6 has no such thing.
+    // Prevent source spoofing, which would bypass NetworkPolicies. Not permitted in some nested containers; IPv6 has no
+    // equivalent.
     let _ = fs::write(format!("/proc/sys/net/ipv4/conf/{name}/rp_filter"), "1");
-    // Who says that it is a router would get all that the node sends elsewhere.
+    // A pod that sent router advertisements could capture the node's outbound traffic.
     let _ = fs::write(format!("/proc/sys/net/ipv6/conf/{name}/accept_ra"), "0");
     for gateway in connection.addresses.iter().copied().map(gateway) {
         add_address(handle, index, gateway, whole(gateway)).await?;
@@ -115,8 +117,8 @@ async fn connect_host(handle: &rtnetlink::Handle, connection: &Connection) -> Re
     add_routes(handle, index, &connection.addresses, &connection.node_addresses).await
 }
 
-/// Sets the routes to a pod. The node speaks to it from its own address; while it has none, as when that is changed, from the
-/// gateway's.
+/// Adds the routes to a pod, with the node's address as the source. While that address is missing, for example during a change,
+/// the source is the gateway address.
 async fn add_routes(handle: &rtnetlink::Handle, interface: u32, addresses: &[IpAddr], node_addresses: &[IpAddr]) -> Result<()> {
     for address in addresses {
         if let Some(node) = node_addresses.iter().find(|node| node.is_ipv4() == address.is_ipv4()) {
@@ -131,8 +133,7 @@ async fn add_routes(handle: &rtnetlink::Handle, interface: u32, addresses: &[IpA
     Ok(())
 }
 
-/// Sets the routes to these sandboxes again, each with its addresses; one that cannot be reached keeps no other from being so.
-/// Blocks.
+/// Restores the routes to the given sandboxes' addresses. A route that fails does not affect the other sandboxes. Blocks.
 pub fn restore_routes(sandboxes: Vec<(String, Vec<IpAddr>)>, node_addresses: Vec<IpAddr>) -> Result<()> {
     on_thread(move || {
         with_netlink(async move |handle| {
@@ -141,7 +142,7 @@ pub fn restore_routes(sandboxes: Vec<(String, Vec<IpAddr>)>, node_addresses: Vec
                 let name = host_interface(&sandbox);
                 let Some(interface) = find(&handle, &name).await? else { continue };
                 let led = add_routes(&handle, interface, &addresses, &node_addresses).await;
-                // One that ends meanwhile has no interface any more.
+                // Ignore the error if the sandbox has stopped and its interface is gone.
                 if led.is_err() && find(&handle, &name).await?.is_some() {
                     done = done.and(led);
                 }
@@ -156,7 +157,7 @@ pub fn disconnect(host_interface: String) -> Result<()> {
     on_thread(move || {
         with_netlink(async move |handle| match find(&handle, &host_interface).await? {
             Some(index) => match handle.link().del(index).execute().await {
-                // It went with the pod's namespace meanwhile.
+                // Already deleted along with the pod's namespace.
                 Err(rtnetlink::Error::NetlinkError(error)) if error.raw_code() == -nix::libc::ENODEV => Ok(()),
                 other => other.with_context(|| format!("remove {host_interface}")),
             },
@@ -177,16 +178,16 @@ pub(super) mod tests {
 
     use super::*;
 
-    /// What a shell says to a command.
+    /// Runs a shell command and returns its stdout.
     pub fn run(command: &str) -> String {
         let output = Command::new("sh").args(["-ec", command]).output().unwrap();
         assert!(output.status.success(), "{command}: {}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8(output.stdout).unwrap()
     }
 
-    /// Looks at a node with one pod, the process with that number. Only root may make one.
+    /// Runs `look` in the network namespace of a simulated node with one pod, passing the pod's PID. Requires root.
     pub fn at_a_node(look: impl FnOnce(u32) -> Result<()> + Send + 'static) {
-        // The thread's namespace, which ends with it.
+        // The network namespace is destroyed when the thread exits.
         on_thread(|| {
             unshare(CloneFlags::CLONE_NEWNET)?;
             run("ip link add near type veth peer name far; ip link set near mtu 1400 up; ip address add 10.0.0.1/24 dev near");
@@ -211,7 +212,7 @@ pub(super) mod tests {
 
     #[test]
     #[ignore = "needs root"]
-    fn packets_of_a_pod_fit_the_nodes_own_network() {
+    fn pod_inherits_the_node_mtu() {
         at_a_node(|pod| {
             let inside = run(&format!("nsenter --net=/proc/{pod}/ns/net ip link show eth0"));
             let heard = run("cat /proc/sys/net/ipv6/conf/veth0123/accept_ra 2> /dev/null || echo 0");
@@ -223,7 +224,7 @@ pub(super) mod tests {
 
     #[test]
     #[ignore = "needs root"]
-    fn a_pod_is_reached_again_after_its_node_was_without_an_address() {
+    fn pod_routes_are_restored_after_the_node_loses_its_address() {
         at_a_node(|_| {
             let way = || run("ip route show 10.244.1.2");
             let sandboxes = || vec![("0123".to_owned(), vec![IpAddr::from([10, 244, 1, 2])])];

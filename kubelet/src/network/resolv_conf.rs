@@ -2,26 +2,26 @@
 
 use std::net::IpAddr;
 
-/// What resolvers take: servers, domains to search, and letters of one domain and of all.
+/// Resolver limits: nameservers, search domains, and the length of one domain and of the whole search list.
 const SERVERS_MAX: usize = 3;
 const SEARCHES_MAX: usize = 32;
 const SEARCH_LETTERS_MAX: usize = 253;
 const SEARCHES_LETTERS_MAX: usize = 2048;
 
-/// Whom to ask and how.
+/// The contents of a `resolv.conf`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ResolvConf {
-    /// Servers.
+    /// Nameserver addresses.
     pub servers: Vec<String>,
-    /// Domains in which short names are looked for.
+    /// Search domains.
     pub searches: Vec<String>,
     /// Options, such as `ndots:5`.
     pub options: Vec<String>,
 }
 
 impl ResolvConf {
-    /// Reads a node's own. Of several lists of domains the last one counts; its root is no domain, and resolvers of some images
-    /// find nothing at all once it is in their list.
+    /// Parses the node's file. The last `search` line wins. The root domain (`.`) is dropped, because it makes all lookups fail
+    /// with the resolvers of some images.
     #[must_use]
     pub fn parse(text: &str) -> Self {
         let mut found = Self::default();
@@ -40,7 +40,7 @@ impl ResolvConf {
         found
     }
 
-    /// What resolvers take of it: domains, and servers.
+    /// The search domains and nameservers, deduplicated and truncated to the resolver limits.
     fn fitting(&self) -> (Vec<&str>, Vec<&str>) {
         let mut searches: Vec<&str> = once(&self.searches).take(SEARCHES_MAX).collect();
         searches.retain(|domain| domain.len() <= SEARCH_LETTERS_MAX);
@@ -50,7 +50,7 @@ impl ResolvConf {
         (searches, once(&self.servers).take(SERVERS_MAX).collect())
     }
 
-    /// That something of it is left out, in Kubernetes' words.
+    /// The Kubernetes warning messages for entries dropped because of the limits.
     #[must_use]
     pub fn omissions(&self) -> Vec<String> {
         let (searches, servers) = self.fitting();
@@ -66,7 +66,7 @@ impl ResolvConf {
         told
     }
 
-    /// Whether it names a server and none that a pod could ask: each listens on the node's own loopback.
+    /// Whether there are nameservers and all are loopback addresses, which pods cannot reach.
     #[must_use]
     pub fn is_for_the_node_alone(&self) -> bool {
         let is_own = |server: &String| server.parse::<IpAddr>().is_ok_and(|address| address.is_loopback());
@@ -74,7 +74,7 @@ impl ResolvConf {
     }
 }
 
-/// As a file, without what is there twice and what resolvers would not take.
+/// Renders the file, without duplicates or entries beyond the resolver limits.
 impl std::fmt::Display for ResolvConf {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let (searches, servers) = self.fitting();
@@ -89,7 +89,7 @@ impl std::fmt::Display for ResolvConf {
     }
 }
 
-/// Each word once, where it comes first.
+/// Removes duplicates, keeping the first occurrence.
 fn once(words: &[String]) -> impl Iterator<Item = &str> {
     words.iter().enumerate().filter(|(index, word)| !words[..*index].contains(word)).map(|(_, word)| word.as_str())
 }
@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_systemd_writes_for_the_node_is_of_no_use_to_pods() {
+    fn systemd_resolved_stub_is_detected_as_loopback_only() {
         let own = ResolvConf::parse("# by systemd\nnameserver 127.0.0.53\noptions edns0 trust-ad\nsearch .\n");
         assert!(own.is_for_the_node_alone() && own.searches.is_empty());
         let others =
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn resolvers_get_what_they_take() {
+    fn output_is_deduplicated_and_truncated_to_resolver_limits() {
         let words = |text: &str| text.split(' ').map(str::to_owned).collect::<Vec<_>>();
         let mut file = ResolvConf { servers: words("1 2 1 3 4"), searches: words("a b a ."), options: words("ndots:5") };
         assert_eq!(file.to_string(), "search a b .\nnameserver 1\nnameserver 2\nnameserver 3\noptions ndots:5\n");

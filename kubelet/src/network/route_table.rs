@@ -7,20 +7,20 @@ use std::{
     net::{IpAddr, Ipv4Addr},
 };
 
-/// The kernel's table for the network that the thread is in.
+/// The routing table of the calling thread's network namespace.
 const TABLE: &str = "/proc/thread-self/net/route";
 
-/// First address and prefix of what a route leads to.
+/// A route's destination: network address and prefix length.
 pub type Range = (IpAddr, u8);
 
-/// Whether the kernel has no route to one of these ranges. Blocks for a moment.
+/// Whether the route to any of the IPv4 ranges in `wanted` is missing. Blocks briefly.
 pub fn lacks(wanted: impl IntoIterator<Item = Range>) -> bool {
     let Ok(text) = fs::read_to_string(TABLE) else { return false };
     let held = ranges(&text);
     wanted.into_iter().any(|range| range.0.is_ipv4() && !held.contains(&range))
 }
 
-/// Reads the table: addresses and masks are numbers as the machine has them in memory.
+/// Parses the table. Addresses and masks are hexadecimal numbers in native byte order.
 fn ranges(text: &str) -> BTreeSet<Range> {
     let number = |word: Option<&&str>| u32::from_str_radix(word?, 16).ok().map(u32::to_ne_bytes);
     let range = |line: &str| {
@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn routes_are_read_as_the_kernel_writes_them() {
+    fn proc_net_route_is_parsed() {
         let word = |bytes: [u8; 4]| format!("{:08X}", u32::from_ne_bytes(bytes));
         let line =
             |interface: &str, address, mask| format!("{interface}\t{}\t0\t1\t0\t0\t0\t{}\t0\t0\t0\n", word(address), word(mask));

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::runtime::{Network, Traffic};
 
-/// Reads `/proc/net/dev`: interfaces by their names.
+/// Parses `/proc/net/dev` into counters by interface name.
 pub fn carried<'a>(text: &'a str) -> BTreeMap<&'a str, Network> {
     let one = |line: &'a str| {
         let (name, numbers) = line.split_once(':')?;
@@ -25,7 +25,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_interfaces_have_carried() {
+    fn proc_net_dev_is_parsed() {
         let text = "Inter-|   Receive\n face |bytes\n    lo: 1 2 3 0 0 0 0 0 4 5 6 0 0 0 0 0\n  eth0: 100 9 1 3 0 0 0 0 200 8 2 4 0 0 0 0\n";
         let received = Traffic { bytes: 100, packets: 9, errors: 1, dropped: 3 };
         let sent = Traffic { bytes: 200, packets: 8, errors: 2, dropped: 4 };

@@ -25,17 +25,17 @@ use super::wireguard;
 
 /// Name of the interface, and of the table that guards it.
 pub const NAME: &str = "kontiki-pods";
-/// Port of the datagrams.
+/// The tunnel's UDP port.
 pub const PORT: u16 = 4790;
 /// The VXLAN network identifier.
 const NUMBER: u64 = 1;
 
-/// What this node's end of all ways is made from.
+/// The configuration of the local tunnel endpoint.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct End {
     /// Addresses of this node.
     pub own: Vec<IpAddr>,
-    /// Addresses from which the node itself speaks to pods elsewhere: answers must come back the same way.
+    /// Source addresses for traffic from the node to remote pods, so that replies also use the tunnel.
     pub sources: Vec<IpAddr>,
     /// Addresses of all nodes.
     pub nodes: Vec<IpAddr>,
@@ -44,17 +44,17 @@ pub struct End {
 }
 
 impl End {
-    /// The address from which this node sends datagrams to another one: the only one that is believed there.
+    /// The source address for tunnel packets to `node`, whose firewall accepts only node addresses.
     fn own(&self, node: IpAddr) -> Option<IpAddr> {
         self.own.iter().copied().find(|own| own.is_ipv4() == node.is_ipv4())
     }
 
-    /// Whether a node that the kernel takes for no neighbour can be reached by way of others. Without its own address, as
-    /// while that is changed, this one has no neighbours and is better off waiting.
+    /// Whether a tunnel is needed: the kernel rejected `node` as an off-link gateway, but it is routable. False while this node's
+    /// address is missing, for example during a change, because every node is then off-link.
     pub fn is_needed(&self, refusal: &rtnetlink::Error, node: IpAddr) -> bool {
         let (rtnetlink::Error::NetlinkError(error), Some(own)) = (refusal, self.own(node)) else { return false };
         let is_no_neighbour = [-nix::libc::ENETUNREACH, -nix::libc::EHOSTUNREACH].contains(&error.raw_code());
-        // Nothing is sent; the kernel looks for a way.
+        // Connecting a UDP socket only looks up the route and sends nothing.
         is_no_neighbour && UdpSocket::bind((own, 0)).and_then(|socket| socket.connect((node, PORT))).is_ok()
     }
 }
@@ -64,7 +64,7 @@ pub fn link() -> LinkMessage {
     LinkVxlan::new(NAME, 0).port(PORT).collect_metadata(true).gpe().learning(false).build()
 }
 
-/// Makes a route through the interface lead to `node`.
+/// Adds VXLAN encapsulation to a route, with `node` as the remote endpoint.
 pub fn encapsulate(route: RouteMessageBuilder<IpAddr>, end: &End, node: IpAddr) -> Result<RouteMessageBuilder<IpAddr>> {
     Ok(match (end.own(node), node) {
         (Some(IpAddr::V4(own)), IpAddr::V4(node)) => {
@@ -83,10 +83,10 @@ pub fn encapsulate(route: RouteMessageBuilder<IpAddr>, end: &End, node: IpAddr) 
     })
 }
 
-/// The table that keeps everybody but these nodes from their interfaces, and lets pods hear from this node by an address to which
-/// they can answer. It also clamps the TCP segments of pods whose MTU is larger than the tunnel's. Pure.
+/// Builds the nftables table that accepts VXLAN traffic only from `nodes`, and masquerades this node's traffic to an address that
+/// remote pods can reply to. It also clamps the TCP MSS of pods whose MTU is larger than the tunnel's. Pure.
 pub(super) fn guard(nodes: &[IpAddr]) -> String {
-    // What a Service has led here comes from a node and is a pod's all the same.
+    // A packet that a Service has DNATed can have a node's source address although a pod sent it.
     let led = format!("udp dport {PORT} ct status dnat");
     let (mut arriving, mut passing) = (format!("    {led} drop\n"), String::new());
     for (ip, family, is_v4) in [("ip", "ipv4", true), ("ip6", "ipv6", false)] {
@@ -97,7 +97,8 @@ pub(super) fn guard(nodes: &[IpAddr]) -> String {
             let _ = writeln!(arriving, "    udp dport {PORT} meta nfproto {family} drop");
         } else {
             let _ = writeln!(arriving, "    udp dport {PORT} {ip} saddr != {{ {own} }} drop");
-            // Another node's datagrams pass where they come from where that node is: a pod may write any address on its own.
+            // Forward another node's tunnel packets only if they pass a reverse path check, because a pod can spoof its source
+            // address.
             let elsewhere = format!("udp dport {PORT} {ip} daddr {{ {own} }} fib daddr type != local");
             let _ = writeln!(passing, "    {led} {ip} daddr {{ {own} }} drop");
             let _ = writeln!(passing, "    {elsewhere} {ip} saddr != {{ {own} }} drop");
@@ -123,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_nodes_are_heard() {
+    fn firewall_accepts_vxlan_only_from_nodes() {
         let of = |nodes: &[&str]| guard(&nodes.iter().map(|node| node.parse().unwrap()).collect::<Vec<_>>());
         let four = of(&["10.1.0.5", "10.2.0.5"]);
         for rule in [

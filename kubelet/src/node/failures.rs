@@ -11,7 +11,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The consecutive failures of one request.
 pub struct Failures {
-    /// What failed, as the log message starts.
+    /// The start of the log message, naming the failed operation.
     message: &'static str,
     /// How long the request may keep failing before the first warning.
     grace: Duration,

@@ -11,14 +11,14 @@ use super::{HEARTBEAT_GRACE, failures::Failures};
 use crate::Options;
 
 const NAMESPACE: &str = "kube-node-lease";
-/// Seconds after which others think the node dead.
+/// The Lease duration, after which the node is considered unresponsive.
 const DURATION_SECONDS: u32 = 40;
-/// A quarter of it, as Kubernetes renews.
+/// The renewal interval: a quarter of the duration, as in Kubernetes.
 const PERIOD: Duration = Duration::from_secs(10);
-/// Pause after an error.
+/// Retry delay after an error.
 const RETRY: Duration = Duration::from_millis(500);
 
-/// Renews for ever.
+/// Renews the Lease periodically. Never returns.
 pub async fn renew(options: &Options) {
     let mut failures = Failures::new("cannot renew the node's lease", HEARTBEAT_GRACE);
     loop {
@@ -41,9 +41,10 @@ async fn renew_once(client: &Client, name: &str) -> Result<(), Error> {
     let patch = Patch::Merge(json!({ "spec": { "renewTime": renew_time } }));
     match client.patch::<Value>(LEASES, NAMESPACE, name, None, patch).await {
         Err(error) if error.is_not_found() => {
-            // The node may have been made anew, and what belongs to the one before is collected at once.
+            // Fetch the current UID: the Node may have been recreated, and a Lease owned by the old one would be garbage
+            // collected immediately.
             let node = match client.get::<Value>(NODES, "", name).await {
-                // Until it has registered again nobody looks for its heartbeat.
+                // No heartbeat is needed until the node has re-registered.
                 Err(error) if error.is_not_found() => return Ok(()),
                 other => other?,
             };
@@ -74,7 +75,7 @@ mod tests {
 
     use super::*;
 
-    /// Has a node and no Lease.
+    /// A mock API server with a Node and no Lease.
     #[derive(Default)]
     struct Api {
         node_uid: Mutex<&'static str>,
@@ -109,7 +110,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_new_lease_belongs_to_the_node_that_is_there_now() {
+    async fn new_lease_is_owned_by_the_current_node_uid() {
         let api = Arc::new(Api::default());
         let client = Client::new(Arc::<Api>::clone(&api), "test");
         for uid in ["first", "second"] {

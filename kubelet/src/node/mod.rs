@@ -35,22 +35,22 @@ use crate::{Options, health::NodeHealth};
 const REPORT_PERIOD: Duration = Duration::from_secs(300);
 /// How often the status is compared with what was sent.
 const LOOK_PERIOD: Duration = Duration::from_secs(10);
-/// How long a status waits for the list of images before it repeats the last one.
+/// Timeout for listing images, after which the status reuses the previous list.
 const IMAGES_TIMEOUT: Duration = Duration::from_secs(2);
-/// First and longest pause after an error.
+/// Initial and maximum backoff after an error.
 const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(7));
 /// How long registration may fail before a warning: the API servers may be starting too.
 const REGISTRATION_GRACE: Duration = Duration::from_secs(20);
 /// How long status and Lease updates may fail before a warning: enough for an election, and well within the Lease's duration.
 const HEARTBEAT_GRACE: Duration = Duration::from_secs(5);
 
-/// The node, as events refer to it: Kubernetes has the name for the UID there.
+/// The node's object reference for events. As in Kubernetes, the UID is set to the name.
 pub fn reference(node_name: &str) -> ObjectReference {
     let name = node_name.to_owned();
     ObjectReference { api_version: "v1".into(), kind: "Node".into(), uid: name.clone(), name, ..ObjectReference::default() }
 }
 
-/// What the node says of itself, to people.
+/// Records events about the node.
 struct NodeEvents<'a> {
     options: &'a Options,
     recorder: &'a Recorder,
@@ -65,7 +65,7 @@ impl NodeEvents<'_> {
         self.record(EventType::Normal, reason, &format!("Node {} status is now: {reason}", self.options.node_name));
     }
 
-    /// Which processes the machine's want of memory ended.
+    /// Records an event for each system OOM kill.
     async fn record_system_ooms(&self) {
         let watched = oom_watcher::watch(|message| self.record(EventType::Warning, "SystemOOM", message)).await;
         if let Err(error) = watched {
@@ -73,7 +73,7 @@ impl NodeEvents<'_> {
         }
     }
 
-    /// That the machine began anew, if `node` is as it was before.
+    /// Records a reboot event if the boot ID stored in `node` differs from `boot`.
     fn record_reboot(&self, node: &Value, boot: &str) {
         let before = node.pointer("/status/nodeInfo/bootID").and_then(Value::as_str).unwrap_or_default();
         if !before.is_empty() && before != boot {
@@ -83,7 +83,7 @@ impl NodeEvents<'_> {
     }
 }
 
-/// Keeps the node registered and alive until `cancel`.
+/// Registers the node, then renews its Lease and reports its status until cancelled.
 pub async fn run(options: Options, health: NodeHealth, own: OwnNode, recorder: &Recorder, cancel: CancellationToken) {
     let events = NodeEvents { options: &options, recorder };
     events.record(EventType::Normal, "Starting", "Starting kubelet.");
@@ -97,7 +97,7 @@ pub async fn run(options: Options, health: NodeHealth, own: OwnNode, recorder: &
     }
 }
 
-/// Registers the node; ends when it is there. The conditions are those that it has.
+/// Registers the node, retrying until it succeeds. Returns the Node's existing conditions.
 async fn register(events: &NodeEvents<'_>) -> Conditions {
     let mut pause = RETRY.0;
     let mut failures = Failures::new("cannot register the node", REGISTRATION_GRACE);
@@ -121,7 +121,7 @@ async fn try_register(events: &NodeEvents<'_>) -> Result<Conditions, Error> {
     match options.client.create::<Value>(NODES, "", &node).await {
         Ok(_) => Ok(Conditions::default()),
         Err(error) if error.is_already_exists() => {
-            // What a user or a controller set stays; what the machine says is said again.
+            // Preserve the spec and status, which users and controllers may have changed, and reapply only the metadata.
             if let Some(spec) = node.as_object_mut() {
                 spec.remove("spec");
                 spec.remove("status");
@@ -145,7 +145,7 @@ async fn report(events: &NodeEvents<'_>, node_health: &NodeHealth, mut own: OwnN
     let options = events.options;
     let mut health = node_health.follow();
     let mut sent: Option<(Value, tokio::time::Instant)> = None;
-    // Version of the node with what was sent: an older one says nothing new.
+    // The resource version of the last status patch. Older versions from the watch are stale.
     let mut told_in = 0;
     let mut pause = RETRY.0;
     let mut is_closed = false;
@@ -166,7 +166,7 @@ async fn report(events: &NodeEvents<'_>, node_health: &NodeHealth, mut own: OwnN
         }
         let wanted = status(options, &images, &conditions, None);
         let is_old = |(before, at): &(Value, tokio::time::Instant)| *before != wanted || at.elapsed() >= REPORT_PERIOD;
-        // Whoever writes them again and again is answered once a look.
+        // Restore the labels at most once per `LOOK_PERIOD`, in case another client keeps overwriting them.
         let is_rested = sent.as_ref().is_none_or(|(_, at)| at.elapsed() >= LOOK_PERIOD);
         let is_relabelled = is_rested && seen.is_since(told_in) && !seen.has_labels(&lasting_labels());
         let due = is_overwritten || is_relabelled || sent.as_ref().is_none_or(is_old);
@@ -189,7 +189,7 @@ async fn report(events: &NodeEvents<'_>, node_health: &NodeHealth, mut own: OwnN
                 Err(error) => {
                     failures.log(&error);
                     if error.is_not_found() {
-                        // Somebody deleted the node: it registers again.
+                        // The Node was deleted, so register again.
                         conditions = register(events).await;
                     }
                     wait = pause;
@@ -199,7 +199,7 @@ async fn report(events: &NodeEvents<'_>, node_health: &NodeHealth, mut own: OwnN
         }
         tokio::select! {
             () = tokio::time::sleep(wait) => {}
-            // Its sender is held here.
+            // Cannot fail: `node_health` holds the sender.
             _ = health.changed() => {}
             () = own.changed() => {}
         }

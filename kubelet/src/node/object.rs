@@ -15,26 +15,26 @@ use crate::{
     runtime::{Image, RuntimeHandler},
 };
 
-/// Images that a node's status lists at most, as Kubernetes' default.
+/// Maximum number of images in the node's status; the Kubernetes default.
 const IMAGES_MAX: usize = 50;
 
-/// Annotation of a node whose volumes a controller attaches: Kubernetes' own attaches none to others.
+/// Kubernetes' attach/detach controller attaches volumes only to nodes with this annotation.
 const ATTACHED_BY_CONTROLLER: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
 
-/// Marks a Node whose external addresses come from the kubelet's flag, and therefore go with it.
+/// Marks a Node whose external addresses come from the kubelet's flag, so that they are removed when the flag is.
 pub(super) const EXTERNAL_IP_ANNOTATION: &str = "kontiki.io/external-ip";
 /// The addresses that a cloud controller manager should prefer.
 const PROVIDED_IP_ANNOTATION: &str = "alpha.kubernetes.io/provided-node-ip";
 /// Keeps pods off a node until a cloud controller manager has initialized it.
 const UNINITIALIZED_TAINT: &str = "node.cloudprovider.kubernetes.io/uninitialized";
 
-/// What is true of the node, and since when.
+/// The node's conditions and their transition times.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Conditions {
     /// Why the runtime or the network is not ready.
     runtime_error: Option<String>,
     health: Health,
-    /// Status and time of its last change, by type.
+    /// Status and last transition time, by condition type.
     since: BTreeMap<String, (bool, String)>,
 }
 
@@ -46,7 +46,7 @@ fn word(state: bool) -> &'static str {
     if state { "True" } else { "False" }
 }
 
-/// By which an event tells of a condition that has changed.
+/// The event reason for a condition's transition to `state`.
 fn reason(kind: &str, state: bool) -> Option<&'static str> {
     let (when_true, when_false) = match kind {
         "MemoryPressure" => ("NodeHasInsufficientMemory", "NodeHasSufficientMemory"),
@@ -59,12 +59,12 @@ fn reason(kind: &str, state: bool) -> Option<&'static str> {
 }
 
 impl Conditions {
-    /// As a node has them.
+    /// Reads the conditions from a Node object.
     pub fn of(node: &Value) -> Self {
         let mut found = Self::default();
         for condition in node["status"]["conditions"].as_array().into_iter().flatten() {
             let (Some(kind), Some(at)) = (condition["type"].as_str(), condition["lastTransitionTime"].as_str()) else { continue };
-            // What a controller said of a silent node is not what the node said of itself.
+            // `Unknown` is set by a controller for an unresponsive node, never by the kubelet.
             if condition["status"] != "Unknown" {
                 found.since.insert(kind.to_owned(), (condition["status"] == "True", at.to_owned()));
             }
@@ -72,15 +72,15 @@ impl Conditions {
         found
     }
 
-    /// Forgets what somebody overwrote, such as a controller that heard nothing of the node: what is true is then news.
-    /// Returns whether there was any.
+    /// Discards conditions that another writer, such as the node lifecycle controller, has overwritten, so that the next
+    /// observation counts as a transition. Returns whether there were any.
     pub fn give_up(&mut self, said: &[Condition]) -> bool {
         let before = self.since.len();
         self.since.retain(|kind, (state, _)| said.iter().all(|one| one.kind != *kind || one.status == word(*state)));
         self.since.len() != before
     }
 
-    /// Takes note of what is now; says what is news, by the reasons of events.
+    /// Updates the conditions from `health`. Returns the event reasons of those that changed.
     pub fn observe(&mut self, health: &Health, now: Timestamp) -> Vec<&'static str> {
         self.runtime_error = health.network_error.clone().or_else(|| health.runtime.error());
         self.health = health.clone();
@@ -89,14 +89,14 @@ impl Conditions {
             let before = self.since.get(kind).map(|(before, _)| *before);
             if before != Some(state) {
                 self.since.insert(kind.to_owned(), (state, time(now)));
-                // Nobody expects a node to be ready that has just come.
+                // A new node is expected to start as NotReady, so that needs no event.
                 news.extend(reason(kind, state).filter(|reason| *reason != "NodeNotReady" || before.is_some()));
             }
         }
         news
     }
 
-    /// Type, status, reason and message of each.
+    /// The type, status, reason and message of each condition.
     fn all(&self) -> [(&'static str, bool, &'static str, &str); 4] {
         let pressure = |pressure: Pressure, well: (&'static str, &'static str), ill: (&'static str, &'static str)| {
             let is_ill = self.health.pressures.contains(&pressure);
@@ -143,15 +143,15 @@ impl Conditions {
     }
 }
 
-/// What the scheduler and the API server may count on here, in order.
+/// `status.declaredFeatures`, which the scheduler and the API server rely on. Sorted.
 const DECLARED_FEATURES: [&str; 3] = [features::RESIZE_WHOLE, features::RESIZE_INIT, features::RESTART_ALL];
 
-/// What the machine is, whatever others write: the scheduler and images go by these labels.
+/// Labels that the kubelet restores if they are changed, because scheduling and image compatibility depend on them.
 pub fn lasting_labels() -> [(&'static str, &'static str); 2] {
     [("kubernetes.io/os", "linux"), ("kubernetes.io/arch", architecture())]
 }
 
-/// The object to register.
+/// Builds the Node object to register.
 pub fn describe(options: &Options) -> Value {
     let mut labels: BTreeMap<String, String> = options.labels.clone();
     for (key, value) in [
@@ -205,7 +205,7 @@ fn addresses(options: &Options) -> Value {
     internal.chain(external).chain([json!({ "type": "Hostname", "address": options.node_name })]).collect()
 }
 
-/// What a node has or gives, by resource.
+/// Converts capacity or allocatable amounts to a resource list.
 fn amounts(capacity: &Capacity) -> Value {
     json!({
         "cpu": Quantity::from_milli(i64::try_from(capacity.cpu_millis).unwrap_or(i64::MAX)).to_string(),
@@ -215,7 +215,7 @@ fn amounts(capacity: &Capacity) -> Value {
     })
 }
 
-/// The whole status. Without `now` it lacks what changes with time alone.
+/// Builds the full node status. Without `now`, heartbeat times are omitted.
 pub fn status(options: &Options, images: &[Image], conditions: &Conditions, now: Option<Timestamp>) -> Value {
     let (mut capacity, mut allocatable) = (amounts(&options.capacity), amounts(&options.allocatable()));
     for (size, all) in &*huge_pages::OF_NODE {
@@ -250,7 +250,7 @@ pub fn status(options: &Options, images: &[Image], conditions: &Conditions, now:
         "daemonEndpoints": { "kubeletEndpoint": { "Port": options.listen.port() } },
         "images": listed.iter().take(IMAGES_MAX).map(image).collect::<Vec<_>>(),
         "nodeInfo": node_info(options),
-        // A list that is empty is not there.
+        // Null removes the field when the list is empty.
         "volumesInUse": Some(&conditions.health.volumes_in_use).filter(|volumes| !volumes.is_empty()),
     });
     if !options.has_cloud_provider {
@@ -259,8 +259,8 @@ pub fn status(options: &Options, images: &[Image], conditions: &Conditions, now:
     status
 }
 
-/// The strategic patch that makes a node be so. Its key takes two addresses of one type for the same one, so that a list
-/// with two is replaced as a whole.
+/// Wraps `node` in a strategic merge patch. Addresses are merged by type, which would collapse two of the same type, so a list
+/// with several IP addresses is replaced as a whole.
 pub fn patch(mut node: Value) -> Patch {
     let addresses = node.pointer_mut("/status/addresses").and_then(Value::as_array_mut);
     if let Some(addresses) = addresses.filter(|addresses| addresses.iter().filter(|one| one["type"] != "Hostname").count() > 1) {
@@ -277,7 +277,7 @@ fn architecture() -> &'static str {
     }
 }
 
-/// What the kernel calls the time since the machine's last start.
+/// The kernel's boot ID.
 pub fn boot() -> String {
     fs::read_to_string("/proc/sys/kernel/random/boot_id").map(|text| text.trim().to_owned()).unwrap_or_default()
 }
@@ -286,7 +286,7 @@ fn node_info(options: &Options) -> Value {
     let read = |path: &str| fs::read_to_string(path).map(|text| text.trim().to_owned()).unwrap_or_default();
     let system = read("/etc/os-release");
     let machine = read("/etc/machine-id");
-    // Not every machine has one by its firmware.
+    // Not all firmware provides a system UUID.
     let uuid = Some(read("/sys/class/dmi/id/product_uuid")).filter(|uuid| !uuid.is_empty());
     let name = system.lines().find_map(|line| line.strip_prefix("PRETTY_NAME=")).unwrap_or("Linux").trim_matches('"').to_owned();
     let mut info = json!({
@@ -314,7 +314,7 @@ mod tests {
     use crate::runtime::NotReady;
 
     #[test]
-    fn a_transition_is_dated_when_it_happens() {
+    fn last_transition_time_changes_only_on_a_transition() {
         let at = |second: i64| Timestamp::from_second(second).unwrap_or_default();
         let mut conditions = Conditions::default();
         let mut health = Health::default();
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_controller_said_of_a_dead_node_is_a_transition() {
+    fn recovery_from_unknown_counts_as_a_transition() {
         let node = json!({"status": {"conditions": [
             {"type": "Ready", "status": "Unknown", "lastTransitionTime": "2026-01-01T00:00:00Z"},
             {"type": "DiskPressure", "status": "False", "lastTransitionTime": "2026-01-01T00:00:00Z"},

@@ -10,21 +10,21 @@ use std::{
 
 use nix::libc::O_NONBLOCK;
 
-/// Where the kernel gives its messages, one at a read.
+/// The kernel log device. Each read returns one record.
 const MESSAGES: &str = "/dev/kmsg";
-/// How often they are looked at.
+/// The polling interval.
 const PERIOD: Duration = Duration::from_secs(5);
-/// Longest message.
+/// Maximum size of a record.
 const MESSAGE_BYTES_MAX: usize = 8192;
 
-/// Tells of each, until the kernel's messages cannot be read any more, as on a machine whose kernel is somebody else's.
+/// Calls `tell` for each system OOM kill. Returns only if the kernel log is unreadable, as in a container.
 pub async fn watch(tell: impl Fn(&str)) -> io::Result<()> {
     let mut file = File::options().read(true).custom_flags(O_NONBLOCK).open(MESSAGES)?;
     file.seek(SeekFrom::End(0))?;
     let mut record = vec![0; MESSAGE_BYTES_MAX];
     loop {
         match file.read(&mut record) {
-            // Some containers have an empty file there.
+            // In some containers the device is an empty file.
             Ok(0) => return Err(ErrorKind::UnexpectedEof.into()),
             Ok(length) => {
                 if let Some(message) = victim(record.get(..length).unwrap_or_default()) {
@@ -32,14 +32,15 @@ pub async fn watch(tell: impl Fn(&str)) -> io::Result<()> {
                 }
             }
             Err(error) if error.kind() == ErrorKind::WouldBlock => tokio::time::sleep(PERIOD).await,
-            // Some were written over before they were read.
+            // `EPIPE` means that records were overwritten before they were read.
             Err(error) if [ErrorKind::BrokenPipe, ErrorKind::Interrupted].contains(&error.kind()) => {}
             Err(error) => return Err(error),
         }
     }
 }
 
-/// The event that a message is worth: it begins with numbers, and of a group's end it says so.
+/// The event message for a record (`metadata;message`) of a system OOM kill. Cgroup OOM kills have a different prefix and are
+/// ignored.
 fn victim(record: &[u8]) -> Option<String> {
     let record = String::from_utf8_lossy(record);
     let (_, message) = record.split_once(';')?;
@@ -53,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_machines_own_want_is_told_of() {
+    fn only_system_oom_kills_are_reported() {
         let told = |message: &str| victim(format!("3,1042,77023301,-;{message}\n SUBSYSTEM=memory\n").as_bytes());
         let rest = "total-vm:4kB, anon-rss:4kB, UID:0 pgtables:4kB oom_score_adj:0";
         assert_eq!(

@@ -10,47 +10,36 @@ use tokio_util::sync::CancellationToken;
 
 use crate::Options;
 
-/// What the kubelet wants to know of its node.
+/// The fields of the Node that the kubelet reads.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct Node {
-    /// Name, labels and version.
     pub metadata: Metadata,
-    /// What is wanted of it.
     pub spec: Spec,
-    /// How it is said to be.
     pub status: Status,
 }
 
-/// What all objects have.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Metadata {
-    /// Name of the object.
     pub name: String,
-    /// Its labels.
     pub labels: BTreeMap<String, String>,
-    /// Its version.
     pub resource_version: String,
 }
 
-/// What is wanted of the node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Spec {
-    /// What keeps pods away from it.
     pub taints: Vec<Taint>,
-    /// Whether somebody keeps new pods away from it.
+    /// Whether the node is cordoned.
     pub unschedulable: bool,
 }
 
-/// How the node is said to be.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Status {
-    /// What is true of it.
     pub conditions: Vec<Condition>,
-    /// Volumes that a controller has attached to it.
+    /// Set by the attach/detach controller.
     pub volumes_attached: Vec<AttachedVolume>,
 }
 
@@ -58,11 +47,11 @@ pub struct Status {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct AttachedVolume {
-    /// Its driver and the driver's name for it.
+    /// The unique volume name, built from the driver name and the volume handle.
     pub name: String,
 }
 
-/// One thing that is true, false or unknown.
+/// A node condition.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Condition {
@@ -73,12 +62,12 @@ pub struct Condition {
     pub status: String,
 }
 
-/// This node, followed. Cheap to clone.
+/// A watch on this kubelet's Node. Cheap to clone.
 #[derive(Clone)]
 pub struct OwnNode(watch::Receiver<Arc<Node>>);
 
 impl OwnNode {
-    /// Follows it until `cancel`.
+    /// Watches the Node until cancelled.
     #[must_use]
     pub fn follow(options: &Options, cancel: &CancellationToken) -> Self {
         let (sender, receiver) = watch::channel(Arc::default());
@@ -91,41 +80,41 @@ impl OwnNode {
         Self(receiver)
     }
 
-    /// One that nobody follows.
+    /// An empty Node that never changes.
     #[cfg(test)]
     pub fn unknown() -> Self {
         Self(watch::channel(Arc::default()).1)
     }
 
-    /// As it was seen last; empty where it is not there.
+    /// The last observed Node. Empty if it does not exist.
     #[must_use]
     pub fn now(&self) -> Arc<Node> {
         Arc::clone(&self.0.borrow())
     }
 
-    /// Waits until it is another one than was seen last.
+    /// Waits until the Node changes.
     pub async fn changed(&mut self) {
         if self.0.changed().await.is_err() {
-            // Nobody follows it any more: the kubelet ends.
+            // The watch has stopped because the kubelet is shutting down.
             std::future::pending::<()>().await;
         }
     }
 }
 
 impl Node {
-    /// Whether a volume is attached to it.
+    /// Whether the volume is listed in `volumesAttached`.
     #[must_use]
     pub fn has_attached(&self, volume: &str) -> bool {
         self.status.volumes_attached.iter().any(|attached| attached.name == volume)
     }
 
-    /// Whether it has these labels.
+    /// Whether the Node has all of these labels with these values.
     #[must_use]
     pub fn has_labels(&self, labels: &[(&str, &str)]) -> bool {
         labels.iter().all(|(name, value)| self.metadata.labels.get(*name).is_some_and(|own| own == value))
     }
 
-    /// Whether it is at least as new as that version.
+    /// Whether the Node's resource version is at least `version`.
     #[must_use]
     pub fn is_since(&self, version: u64) -> bool {
         self.metadata.resource_version.parse::<u64>().is_ok_and(|own| own >= version)
@@ -137,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_label_that_somebody_changed_or_removed_is_missed() {
+    fn changed_or_removed_label_is_detected() {
         let node = |labels: &[(&str, &str)]| {
             let labels = labels.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
             Node { metadata: Metadata { labels, ..Metadata::default() }, ..Node::default() }

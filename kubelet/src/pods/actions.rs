@@ -18,18 +18,17 @@ use super::{
 };
 use crate::runtime::RuntimeError;
 
-/// Why nothing of a pod runs whose network is not there.
+/// The reason reported for a pod that is waiting for the node's network.
 pub(super) const NO_NETWORK: &str = "NetworkNotReady";
-/// Wait before its network is looked at again.
+/// Delay before rechecking network readiness.
 const NETWORK_RETRY: Duration = Duration::from_millis(200);
 
 /// Why a container did not start.
 pub(super) struct NotStarted {
-    /// Kubernetes' word.
+    /// The Kubernetes reason, such as `ErrImagePull`.
     pub(super) reason: String,
-    /// For the user.
     pub(super) message: String,
-    /// What the status says while the next attempt waits, where that is something else.
+    /// The reason and message to report during the backoff, if they differ.
     pub(super) waiting: Option<(String, String)>,
 }
 
@@ -46,7 +45,7 @@ impl NotStarted {
 }
 
 impl Worker {
-    /// Carries out actions in their order; stops go together.
+    /// Runs all container stops concurrently, then the other actions in order.
     pub(super) async fn act(&self, pod: &Pod, actions: &[Action], observed: &Observed) {
         let ended = Ended::default();
         let stops = actions.iter().filter_map(|action| if let Action::Stop(stop) = action { Some(stop) } else { None });
@@ -61,12 +60,12 @@ impl Worker {
         let done = match action {
             Action::RunSandbox { attempt } => return self.run_sandbox(pod, *attempt).await,
             Action::Start { sandbox, container, attempt } => {
-                // Much is in hand while a container is made; a worker that waits needs none of it.
+                // Box this large future, so that idle workers do not hold its memory.
                 return Box::pin(self.start(pod, sandbox, container, *attempt, observed)).await;
             }
             Action::GiveBack => return self.drivers.release(pod).await,
             Action::Resize { containers } => return self.resize(pod, containers, observed).await,
-            // Those went before.
+            // Handled by `act`.
             Action::Stop(_) => return,
             Action::StopSandbox { id } => return self.record_teardown(pod, id, runtime.stop_sandbox(id).await),
             Action::RemoveSandbox { id } => return self.record_teardown(pod, id, runtime.remove_sandbox(id).await),
@@ -80,7 +79,7 @@ impl Worker {
         };
         if let Err(error) = done {
             tracing::warn!(pod = model::describe(pod), ?action, %error, "a pod action failed; retrying");
-            // Not at once: what failed now would fail again.
+            // An immediate retry would fail again.
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     }
@@ -144,7 +143,8 @@ impl Worker {
         }
     }
 
-    /// Lets the runtime finish what it makes, also if a pod's deletion ends the wait for it: only what is whole is seen and removed.
+    /// Runs a runtime create call in a separate task, so that it completes even if pod deletion cancels the caller. Only fully
+    /// created objects can be listed and removed.
     pub(super) async fn make(
         &self,
         work: impl Future<Output = Result<String, RuntimeError>> + Send + 'static,
@@ -153,7 +153,8 @@ impl Worker {
         self.making.spawn(work).await.map_err(failed)?
     }
 
-    /// What the pod's RuntimeClass wants it to be run by: a pod that is to be fenced in more than others must not run without.
+    /// The handler of the pod's RuntimeClass. A failed lookup is an error, so that a pod never runs with weaker isolation than it
+    /// requested.
     async fn runtime_handler(&self, pod: &Pod) -> Result<String, String> {
         let Some(name) = pod.spec.as_ref().and_then(|spec| spec.runtime_class_name.as_deref()) else { return Ok(String::new()) };
         let class: Result<Value, _> = self.options.client.get(RUNTIME_CLASSES, "", name).await;
@@ -161,7 +162,7 @@ impl Worker {
         Ok(class["handler"].as_str().unwrap_or_default().to_owned())
     }
 
-    /// Remembers a failure; the next attempt with that image comes after `wait`, or after the usual back-off.
+    /// Records a failure. The next attempt with the same image is made after `wait`, or after the default backoff.
     fn fail(&self, name: &str, image: &str, error: NotStarted, wait: Option<Duration>) {
         let mut memory = self.memory.lock();
         let before = memory.failures.get(name).filter(|failure| failure.image == image);
@@ -169,7 +170,7 @@ impl Worker {
         let wait = wait.unwrap_or_else(|| match error.reason.as_str() {
             NO_NETWORK => NETWORK_RETRY,
             "ErrImagePull" => back_off::after(times, back_off::LONGEST),
-            // What is missing may come at any time, and no registry is asked for it.
+            // A fixed delay: the missing dependency may appear at any time, and a retry puts no load on a registry.
             _ => back_off::RETRY,
         });
         let retry_at = Timestamp::now().checked_add(SignedDuration::try_from(wait).unwrap_or_default()).unwrap_or(Timestamp::MAX);
@@ -201,7 +202,7 @@ impl Worker {
         }
     }
 
-    /// Nobody can ask for the log of a removed container.
+    /// Deletes the log of a removed container, which clients cannot request.
     async fn remove_log(&self, pod: &Pod, observed: &Observed, id: &str) {
         let Some(container) = observed.containers.iter().find(|container| container.id == id) else { return };
         let (log, links) = (container.log_path.clone(), log_links::folder(&self.options.logs));
@@ -213,7 +214,7 @@ impl Worker {
     }
 }
 
-/// Whether the API knows of a container that ran.
+/// Whether the pod's status in the API shows that a container has run.
 fn has_run(pod: &Pod) -> bool {
     let all = model::containers(pod).iter().chain(model::init_containers(pod));
     all.into_iter().any(|container| model::known_restarts(pod, &container.name).is_some())

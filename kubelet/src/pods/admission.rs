@@ -19,7 +19,7 @@ use crate::{
     topology_manager::AdmissionError,
 };
 
-/// Kernel parameters that are a pod's own and harm nobody else.
+/// Sysctls that are namespaced and cannot affect other pods.
 /// <https://kubernetes.io/docs/tasks/administer-cluster/sysctl-cluster/#safe-and-unsafe-sysctls>
 const SAFE_SYSCTLS: [&str; 12] = [
     "kernel.shm_rmid_forced",
@@ -36,16 +36,16 @@ const SAFE_SYSCTLS: [&str; 12] = [
     "net.ipv4.tcp_wmem",
 ];
 
-/// How reasons begin that tell what the node has no more of.
+/// The prefix of rejection reasons for insufficient resources, as in `OutOfcpu`.
 pub const NO_ROOM: &str = "OutOf";
 
-/// Pods that have asked to be taken and were not refused, by UID. Of those that come together each must fit beside who asked
-/// before it: if each counted all others, none would be taken where one is too many.
+/// UIDs of pods that have entered admission and were not rejected. Pods that arrive together are checked only against earlier
+/// ones: if each counted all others, one excess pod would get them all rejected.
 #[derive(Default)]
 pub struct Entered(HashSet<String>);
 
 impl Entered {
-    /// Notes one of all pods of the node; says which others have their place and have not ended.
+    /// Records that `pod` has entered admission. Returns the other non-terminated pods in `all` that have entered or started.
     pub fn enter(&mut self, pod: &Pod, mut all: Vec<Arc<Pod>>) -> Vec<Arc<Pod>> {
         self.0.retain(|uid| all.iter().any(|there| model::uid(there) == uid));
         self.0.insert(model::uid(pod).to_owned());
@@ -54,7 +54,7 @@ impl Entered {
         all
     }
 
-    /// A pod that was refused is in nobody's way, also before the API has heard of that.
+    /// Stops counting a rejected pod, even before its status reaches the API.
     pub fn leave(&mut self, pod: &Pod) {
         self.0.remove(model::uid(pod));
     }
@@ -64,19 +64,19 @@ fn refusal(reason: &str, message: impl Into<String>) -> Option<Ended> {
     Some(Ended { reason: reason.to_owned(), message: message.into(), refused: true, ..Ended::default() })
 }
 
-/// A pod whose devices, processors or memory the node cannot give it.
+/// The rejection for a pod whose devices, CPUs or memory cannot be allocated.
 pub fn lacking(lack: AdmissionError) -> Ended {
     Ended { reason: lack.reason.to_owned(), message: lack.message, refused: true, ..Ended::default() }
 }
 
-/// A critical pod for which the others would not make room enough; `missing` names what.
+/// The rejection for a critical pod if preemption cannot free enough of the `missing` resources.
 pub fn without_victims(missing: &str) -> Ended {
     let why = format!("error finding a set of pods to preempt: no set of running pods found to reclaim resources: {missing}");
     let message = format!("Unexpected error while attempting to recover from admission failure: preemption: {why}");
     Ended { reason: "UnexpectedAdmissionError".to_owned(), message, refused: true, ..Ended::default() }
 }
 
-/// A pod with volumes that are one too many for the node, as their driver says.
+/// The rejection for a pod whose volumes exceed their driver's attach limit.
 pub fn beyond_attachments(volumes: &[&str]) -> Ended {
     let all = volumes.join(" ");
     let lists = format!("unmounted volumes=[{all}], unattached volumes=[{all}], failed to process volumes=[]");
@@ -84,12 +84,12 @@ pub fn beyond_attachments(volumes: &[&str]) -> Ended {
     Ended { reason: "VolumeAttachmentLimitExceeded".to_owned(), message, refused: true, ..Ended::default() }
 }
 
-/// Ports of the node that a pod takes.
+/// The pod's ports that set `hostPort`.
 fn host_ports(pod: &Pod) -> impl Iterator<Item = &ContainerPort> {
     model::ports(pod).filter(|port| port.host_port.is_some_and(|number| number > 0))
 }
 
-/// Whether two containers cannot have their ports at the same time.
+/// Whether two host ports conflict.
 fn collide(one: &ContainerPort, other: &ContainerPort) -> bool {
     let protocol = |port: &ContainerPort| port.protocol.clone().unwrap_or_else(|| "TCP".to_owned());
     let every = |address: &Option<String>| matches!(address.as_deref(), None | Some("" | "0.0.0.0"));
@@ -98,7 +98,7 @@ fn collide(one: &ContainerPort, other: &ContainerPort) -> bool {
         && (every(&one.host_ip) || every(&other.host_ip) || one.host_ip == other.host_ip)
 }
 
-/// Why the node takes no pod at all now, or not this one.
+/// Rejects all pods during node shutdown, and non-critical pods under node pressure.
 pub fn refuse_for_health(pod: &Pod, health: &Health) -> Option<Ended> {
     if health.shutting_down {
         return refusal("NodeShutdown", "Pod was rejected as the node is shutting down.");
@@ -106,7 +106,7 @@ pub fn refuse_for_health(pod: &Pod, health: &Health) -> Option<Ended> {
     if health.pressures.is_empty() || is_critical(pod) {
         return None;
     }
-    // Who asked for memory may have what it asked for; who asked for none would be the first to go.
+    // Memory pressure alone rejects only BestEffort pods without a toleration, which would be evicted first.
     let only_memory = health.pressures.iter().eq([&Pressure::Memory]);
     let taint = Taint::new("node.kubernetes.io/memory-pressure", NO_SCHEDULE);
     let tolerates = || tolerations(pod).iter().any(|toleration| toleration.tolerates(&taint));
@@ -117,8 +117,8 @@ pub fn refuse_for_health(pod: &Pod, health: &Health) -> Option<Ended> {
     refusal("Evicted", format!("The node had condition: [{}]. ", conditions.join(" ")))
 }
 
-/// Refuses a pod that sets kernel parameters of the node, or unsafe ones that are not allowed; `net.*` stands for all that
-/// begin so.
+/// Rejects a pod that sets sysctls in a host namespace, or unsafe ones that are not in `allowed`. A trailing `*`, as in `net.*`,
+/// matches by prefix.
 pub fn refuse_for_sysctls(pod: &Pod, allowed: &[String]) -> Option<Ended> {
     let spec = pod.spec.as_ref()?;
     for sysctl in spec.security_context.as_ref()?.sysctls.iter().flatten() {
@@ -136,7 +136,7 @@ pub fn refuse_for_sysctls(pod: &Pod, allowed: &[String]) -> Option<Ended> {
     None
 }
 
-/// Refuses a pod with containers that are to be held back by profiles where there is nothing that does so.
+/// Rejects a pod that requires an AppArmor profile if AppArmor is disabled on the node.
 pub fn refuse_for_apparmor(pod: &Pod, is_enabled: impl FnOnce() -> bool) -> Option<Ended> {
     let mut all = model::init_containers(pod).iter().chain(model::containers(pod));
     let is_wanted = all.any(|spec| config::apparmor(pod, spec).is_some());
@@ -144,7 +144,7 @@ pub fn refuse_for_apparmor(pod: &Pod, is_enabled: impl FnOnce() -> bool) -> Opti
     if is_wanted && !is_enabled() { refusal("AppArmor", message) } else { None }
 }
 
-/// Why the node does not take a pod, beside others that have not ended.
+/// Checks a pod's OS, the pod limit, resource requests and host ports. `others` are the node's other active pods.
 pub fn refuse(pod: &Pod, room: &NodeResources, others: &[Arc<Pod>], pods_max: u64) -> Option<Ended> {
     let pods_here = u64::try_from(others.len()).unwrap_or(u64::MAX);
     let spec = pod.spec.as_ref()?;
@@ -168,7 +168,7 @@ pub fn refuse(pod: &Pod, room: &NodeResources, others: &[Arc<Pod>], pods_max: u6
     refusal(&format!("{NO_ROOM}{name}"), message)
 }
 
-/// Refuses a pod that wants a port of the node that another one has.
+/// Rejects a pod whose host port conflicts with another pod's.
 pub fn refuse_for_ports(pod: &Pod, others: &[Arc<Pod>]) -> Option<Ended> {
     let taken: Vec<&ContainerPort> = others.iter().flat_map(|other| host_ports(other)).collect();
     let collides = host_ports(pod).any(|port| taken.iter().any(|other| collide(port, other)));
@@ -184,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_node_refuses() {
+    fn pod_is_rejected_for_wrong_os_or_insufficient_resources() {
         let room = NodeResources {
             allocatable: Amount { cpu: 1000, memory: 1 << 30 },
             used: Amount { cpu: 600, memory: 0 },
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn profiles_are_for_nodes_that_enforce_them() {
+    fn apparmor_profile_requires_apparmor_on_the_node() {
         let refused = |of_pod: &str, own: &str, is_enabled: bool| {
             let profile = |kind: &str| if kind.is_empty() { json!({}) } else { json!({"appArmorProfile": {"type": kind}}) };
             let containers = json!([{"name": "a", "securityContext": profile(own)}]);
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_sets_safe_parameters_and_those_that_are_allowed() {
+    fn only_safe_and_allowlisted_sysctls_are_admitted() {
         let refused = |sysctl: &str, host_network: bool, allowed: &[String]| {
             let security = json!({"sysctls": [{"name": sysctl, "value": "1"}]});
             let spec = json!({"hostNetwork": host_network, "securityContext": security, "containers": []});
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_under_pressure_takes_few_and_one_that_goes_down_none() {
+    fn node_pressure_restricts_admission_and_shutdown_rejects_all_pods() {
         let pod = |spec: serde_json::Value| serde_json::from_value::<Pod>(json!({"spec": spec})).unwrap();
         let plain = pod(json!({"containers": [{"name": "a"}]}));
         let asking = pod(json!({"containers": [{"name": "a", "resources": {"requests": {"memory": "1Mi"}}}]}));
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_of_the_node_belongs_to_one_pod() {
+    fn conflicting_host_port_is_rejected() {
         let with = |port: serde_json::Value| {
             let spec = json!({"containers": [{"name": "a", "ports": [port]}]});
             serde_json::from_value::<Pod>(json!({"spec": spec})).unwrap()
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn of_init_containers_only_sidecars_take_ports() {
+    fn init_container_host_ports_conflict_only_for_sidecars() {
         let pod = |spec: serde_json::Value| serde_json::from_value::<Pod>(json!({"spec": spec})).unwrap();
         let ports = json!([{"containerPort": 80, "hostPort": 8080}]);
         let others = [Arc::new(pod(json!({"containers": [{"name": "a", "ports": ports}]})))];
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn of_pods_that_come_together_those_are_taken_that_fit() {
+    fn concurrent_pods_are_admitted_in_order_while_they_fit() {
         let pod = |uid: &str, status: serde_json::Value| {
             let pod = json!({"metadata": {"uid": uid}, "spec": {"containers": []}, "status": status});
             Arc::new(serde_json::from_value::<Pod>(pod).unwrap())

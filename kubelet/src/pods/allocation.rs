@@ -17,7 +17,7 @@ use super::{
 use crate::{apparmor, eviction::rank::is_critical, metrics, node::own::Node, runtime::ContainerState, volumes};
 
 impl Worker {
-    /// Looks once whether the node takes the pod; one that has run here before is taken.
+    /// Runs admission once. A pod that has already run on this node is always admitted.
     pub(super) async fn admit(&self, pod: &Pod, desired: &mut watch::Receiver<Desired>) {
         let others = self.pods.enter(pod);
         let observed = self.observe(model::uid(pod)).await;
@@ -52,7 +52,7 @@ impl Worker {
         }
     }
 
-    /// Ends a pod that the node does not take.
+    /// Marks a pod as rejected and records the event.
     pub(super) fn reject(&self, pod: &Pod, refused: Ended) {
         self.pods.leave(pod);
         metrics::rejected(&refused.reason);
@@ -61,14 +61,14 @@ impl Worker {
         self.memory.lock().ended = Some(Ended { message, ..refused });
     }
 
-    /// Why the pod and the node do not suit each other. What is known of the node may be older than the pod.
+    /// Checks that the pod matches the node. The cached Node may be stale, so a mismatch is confirmed against the API.
     async fn mismatch(&self, pod: &Pod) -> Option<Ended> {
         selection::refuse(pod, &self.own.now())?;
         let node: Node = self.options.client.get(NODES, "", &self.options.node_name).await.ok()?;
         selection::refuse(pod, &node)
     }
 
-    /// Other pods of the node that have not ended.
+    /// The node's other non-terminated pods.
     fn others(&self, pod: &Pod) -> Vec<Arc<Pod>> {
         let active = |other: &Arc<Pod>| model::uid(other) != model::uid(pod) && !model::is_over(other);
         self.pods.list().into_iter().filter(active).collect()
@@ -85,18 +85,19 @@ impl Worker {
         NodeResources { allocatable, used: others.iter().fold(Amount::default(), add), cpu_is_fixed: false }
     }
 
-    /// Follows the objects that the pod refers to.
+    /// Watches the objects that the pod references.
     pub(super) fn follow(&self, pod: &Pod) {
         self.objects.follow(model::uid(pod), &volumes::objects::references(pod), &self.user);
     }
 
-    /// What failed for want of something may be tried again at once.
+    /// Clears failures caused by missing dependencies, so that they are retried immediately.
     pub(super) fn clear_config_failures(&self) {
         let missing = |failure: &Failure| matches!(failure.reason.as_str(), "CreateContainerConfigError" | "ContainerCreating");
         self.memory.lock().failures.retain(|_, failure| !missing(failure));
     }
 
-    /// Grants what the pod wishes for, as far as there is room; what it has is what it is run with.
+    /// Allocates the pod's requested resources if they fit. Returns the pod with its allocated resources, which its containers
+    /// run with.
     pub(super) fn allocate(&self, pod: &Pod, observed: &Observed) -> Pod {
         let room =
             || NodeResources { cpu_is_fixed: self.drivers.cpu_manager.has(model::uid(pod)), ..self.room(&self.others(pod)) };
@@ -119,7 +120,7 @@ impl Worker {
             if !memory.actuated.contains_key(&container.id)
                 && let Some(spec) = model::container(&given, &container.name)
             {
-                // Started by the kubelet before this one, with what the status told.
+                // Started before the kubelet restarted, so assume the resources from the pod's status.
                 let resources = Allocation::known(pod).containers.remove(&container.name);
                 let own = resources.or_else(|| spec.resources.clone()).unwrap_or_default();
                 memory.actuated.insert(container.id.clone(), resize::effective(&given, &own));

@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
-/// First wait.
+/// The initial backoff.
 const FIRST: Duration = Duration::from_secs(10);
-/// Longest wait, unless something else is set.
+/// The default maximum backoff.
 pub const LONGEST: Duration = Duration::from_secs(300);
-/// A container that ran this long begins anew: twice the longest wait, as Kubernetes has it.
+/// The backoff resets after a container has run this long: twice the maximum backoff, as in Kubernetes.
 pub const LONG_RUN: Duration = Duration::from_secs(600);
 
-/// Wait before a start is tried again for which something is missing.
+/// Delay before retrying a start that failed because of a missing dependency.
 pub const RETRY: Duration = Duration::from_secs(10);
 
-/// The wait after `times` failures in a row: 10 s, doubled each time, at most `longest`.
+/// The delay after `times` consecutive failures: 10 s, doubled each time, capped at `longest`.
 pub fn after(times: u32, longest: Duration) -> Duration {
     match times {
         0 => Duration::ZERO,
@@ -20,7 +20,7 @@ pub fn after(times: u32, longest: Duration) -> Duration {
     }
 }
 
-/// As Go writes a duration of whole seconds: `10s`, `2m40s`, `5m0s`.
+/// Formats whole seconds as a Go duration: `10s`, `2m40s`, `5m0s`.
 pub fn in_words(duration: Duration) -> String {
     let seconds = duration.as_secs();
     if seconds < 60 { format!("{seconds}s") } else { format!("{}m{}s", seconds / 60, seconds % 60) }
@@ -31,7 +31,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_doubles_up_to_five_minutes() {
+    fn backoff_doubles_up_to_five_minutes() {
         let waits: Vec<_> = (0..8).map(|times| in_words(after(times, LONGEST))).collect();
         assert_eq!(waits, ["0s", "10s", "20s", "40s", "1m20s", "2m40s", "5m0s", "5m0s"]);
         assert_eq!(after(1, Duration::from_secs(4)), Duration::from_secs(4));

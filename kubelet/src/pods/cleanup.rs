@@ -13,7 +13,7 @@ use super::{
 use crate::{Options, runtime::SandboxState, volumes};
 
 impl Handle {
-    /// Removes the containers and logs of pods that are over: the node needs the room. The API knows how they ended.
+    /// Removes the containers and logs of terminated pods to reclaim disk space. Their final status is already in the API.
     pub async fn clear_ended(&self, options: &Options) {
         let over = self.over();
         let sandboxes = options.runtime.list_sandboxes().await.unwrap_or_default();
@@ -40,7 +40,8 @@ async fn remove_logs(options: &Options, pod: &Pod) {
 }
 
 impl Worker {
-    /// Lets go of the volumes of a pod in which nothing runs any more: other nodes may wait for them, and this one for their room.
+    /// Releases the volumes of a pod with no running containers. Other nodes may be waiting for them, and this node may need the
+    /// space.
     pub(super) async fn give_back_volumes(&self, pod: &Pod) {
         self.pods.forget_claims(model::uid(pod));
         let folder = volumes::pod_folder(&self.options.root, pod);
@@ -49,7 +50,7 @@ impl Worker {
         }
     }
 
-    /// The pod is deleted from the API, and its folders from the node.
+    /// Removes the pod's resources and directories from the node, then deletes it from the API.
     pub(super) async fn finish(&self, desired: &Desired) {
         let pod = &desired.pod;
         self.drivers.release(pod).await;

@@ -22,13 +22,14 @@ use crate::{
     runtime::{ContainerConfig, Device, Mount, Processes, Resources, SandboxConfig, Seccomp},
 };
 
-/// Label of a container: its image as the specification named it when it was made.
+/// The container label that records the spec's image at creation time.
 pub const IMAGE: &str = "io.kontiki.container.image";
 
-/// Length of a scheduling period, in microseconds.
+/// The CFS period, in microseconds.
 const CPU_PERIOD: u64 = 100_000;
 
-/// Highest number of a user. Among those above it is one by which the kernel leaves a process who it is: root.
+/// The largest valid UID. Larger values include `(uid_t) -1`, which the kernel treats as "unchanged", leaving the process as
+/// root.
 const USER_MAX: i64 = 2_147_483_647;
 
 /// `Guaranteed`, `Burstable` or `BestEffort`.
@@ -37,10 +38,10 @@ pub fn qos_class(pod: &Pod) -> &'static str {
     kontiki_api::kinds::pod::resources::qos_class(&spec)
 }
 
-/// Group of all pods, and those within it of pods that were promised less than they may use, or nothing.
+/// The parent cgroup of all pods, and its Burstable and BestEffort QoS cgroups.
 pub const GROUPS: [&str; 3] = ["kubepods", "kubepods/burstable", "kubepods/besteffort"];
 
-/// Group of a pod, below the node's own.
+/// The pod's cgroup, relative to the node's cgroup root.
 pub fn cgroup(pod: &Pod) -> String {
     let [all, burstable, best_effort] = GROUPS;
     let group = match qos_class(pod) {
@@ -51,17 +52,17 @@ pub fn cgroup(pod: &Pod) -> String {
     format!("{group}/pod{}", model::uid(pod))
 }
 
-/// Folder of a pod's logs.
+/// The directory of a pod's logs.
 pub fn log_directory(options: &Options, pod: &Pod) -> PathBuf {
     options.logs.join(format!("{}_{}_{}", model::namespace(pod), model::name(pod), model::uid(pod)))
 }
 
-/// A container's log below that folder.
+/// A container's log file, relative to the pod's log directory.
 pub fn log_path(container: &str, attempt: u32) -> PathBuf {
     Path::new(container).join(format!("{attempt}.log"))
 }
 
-/// The sandbox to make, or why there can be none; `runtime_handler` is what the pod's RuntimeClass names.
+/// Builds the sandbox configuration. `runtime_handler` comes from the pod's RuntimeClass.
 pub fn sandbox(options: &Options, pod: &Pod, attempt: u32, runtime_handler: String) -> Result<SandboxConfig, String> {
     let security = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref());
     let sysctls = security.and_then(|security| security.sysctls.as_deref()).unwrap_or_default();
@@ -95,7 +96,7 @@ fn has_privileged_container(pod: &Pod) -> bool {
     regular.chain(ephemeral).flatten().any(|context| context.privileged == Some(true))
 }
 
-/// Ports of the node that lead to a pod with an address of its own.
+/// The pod's host port mappings. Empty for a `hostNetwork` pod.
 fn host_ports(pod: &Pod) -> Vec<HostPort> {
     if model::host_network(pod) {
         return Vec::new();
@@ -112,7 +113,7 @@ fn host_ports(pod: &Pod) -> Vec<HostPort> {
     model::ports(pod).filter_map(one).collect()
 }
 
-/// Whose processes the containers of a pod see.
+/// The PID namespace mode of a pod's containers.
 pub fn processes(pod: &Pod) -> Processes {
     let spec = pod.spec.as_ref();
     if spec.and_then(|spec| spec.host_pid).unwrap_or(false) {
@@ -129,17 +130,17 @@ fn shares(request: Option<Quantity>) -> u64 {
     weight(request.map_or(0, Quantity::milli))
 }
 
-/// The weight of who asks for so many thousandths of a CPU.
+/// Converts a CPU request in millicores to CPU shares.
 pub fn weight(millis: i64) -> u64 {
     (u64::try_from(millis).unwrap_or(0).saturating_mul(1024) / 1000).clamp(2, 262_144)
 }
 
 fn quota(limit: Quantity) -> i64 {
-    // A thousandth of a CPU is a thousandth of the period; the kernel takes no less than a millisecond.
+    // One millicore is a thousandth of the period. The kernel's minimum quota is 1 ms.
     (limit.milli().saturating_mul(i64::try_from(CPU_PERIOD).unwrap_or(0)) / 1000).max(1000)
 }
 
-/// Limits of the pod's group: those that it names as a whole, or the sum of its containers' where each has one.
+/// The limits of the pod's cgroup: the pod-level limits, or the sum of the container limits if every container has one.
 pub fn pod_resources(pod: &Pod) -> Resources {
     let spec = sized(pod);
     let requests = kontiki_api::kinds::pod::resources::pod_requests(&spec);
@@ -155,19 +156,19 @@ pub fn pod_resources(pod: &Pod) -> Resources {
     }
 }
 
-/// Huge pages among limits, by their size in bytes.
+/// Extracts the huge page limits, keyed by page size in bytes.
 fn pages<'a>(limits: impl Iterator<Item = (&'a String, Quantity)>) -> Pages {
     let bytes = |amount: Quantity| u64::try_from(amount.whole()).ok();
     let one = |(name, limit): (&String, Quantity)| Some((bytes(name.strip_prefix(PREFIX)?.parse().ok()?)?, bytes(limit)?));
     limits.filter_map(one).collect()
 }
 
-/// Limit that a pod has as a whole.
+/// The pod-level limit for a resource.
 pub fn whole_limit(pod: &Pod, name: &str) -> Option<Quantity> {
     amount(&whole(pod).limits, name)
 }
 
-/// Limits of a container; one without a limit may use what the pod may.
+/// A container's cgroup settings. A missing limit defaults to the pod-level limit.
 pub fn resources(pod: &Pod, requirements: Option<&ResourceRequirements>, memory_capacity: u64) -> Resources {
     let empty = ResourceRequirements::default();
     let own = requirements.unwrap_or(&empty);
@@ -176,10 +177,10 @@ pub fn resources(pod: &Pod, requirements: Option<&ResourceRequirements>, memory_
     let of_pod = whole(pod).limits;
     let all = [&of_pod, &own.limits].into_iter();
     let is_critical = pod.spec.as_ref().is_some_and(|spec| spec.priority_class_name.as_deref() == Some("system-node-critical"));
-    // What the node cannot do without is killed last, whatever it asked for.
+    // Node-critical pods are OOM-killed last, regardless of their requests.
     let class = if is_critical { "Guaranteed" } else { qos_class(pod) };
     Resources {
-        // Who asks for nothing is taken to ask for all that it may use.
+        // A missing CPU request defaults to the limit.
         cpu_shares: Some(shares(amount(&own.requests, "cpu").or(cpu_limit))),
         cpu_quota: cpu_limit.map(quota),
         cpu_period: cpu_limit.map(|_| CPU_PERIOD),
@@ -190,7 +191,7 @@ pub fn resources(pod: &Pod, requirements: Option<&ResourceRequirements>, memory_
     }
 }
 
-/// How soon a container is killed when memory is short; a sidecar no sooner than all that it is there for.
+/// The container's `oom_score_adj`. A sidecar's is capped at the highest score of the regular containers.
 fn oom_score_of(pod: &Pod, spec: &ContainerSpec, memory_capacity: u64) -> Option<i32> {
     let score = |spec: &ContainerSpec| resources(pod, spec.resources.as_ref(), memory_capacity).oom_score_adj;
     let is_beside = model::is_sidecar(spec) && model::init_containers(pod).iter().any(|init| init.name == spec.name);
@@ -198,7 +199,7 @@ fn oom_score_of(pod: &Pod, spec: &ContainerSpec, memory_capacity: u64) -> Option
     score(spec).into_iter().chain(others.max()).min()
 }
 
-/// What a container asks for, and its share of what the pod asks for beyond its containers.
+/// The container's memory request, plus an equal share of the pod-level request that exceeds the containers' total.
 fn memory_share(pod: &Pod, own: &ResourceRequirements) -> Option<Quantity> {
     let own = amount(&own.requests, "memory");
     let Some(whole) = amount(&whole(pod).requests, "memory") else { return own };
@@ -222,29 +223,25 @@ fn oom_score(class: &str, request: Option<Quantity>, memory_capacity: u64) -> i3
     }
 }
 
-/// The parts of a container that come from elsewhere than its specification.
+/// Inputs to a container's configuration that do not come directly from its spec.
 pub struct Parts {
-    /// Image, as the runtime named it.
+    /// The image reference that the runtime returned.
     pub image: String,
-    /// Environment.
     pub environment: Vec<(String, String)>,
-    /// Files and folders.
     pub mounts: Vec<Mount>,
-    /// Devices.
     pub devices: Vec<Device>,
-    /// Devices that vendors describe, by their names.
+    /// CDI device names.
     pub cdi_devices: Vec<String>,
-    /// Restarts before it.
+    /// The restart count.
     pub attempt: u32,
-    /// Memory of the node, bytes.
+    /// The node's memory, in bytes.
     pub memory_capacity: u64,
-    /// Whose processes it sees.
+    /// The PID namespace mode.
     pub processes: Processes,
-    /// Which system calls it is refused.
     pub seccomp: Seccomp,
 }
 
-/// Which system calls a container is refused: its own choice, else the pod's, else the node's.
+/// The effective seccomp profile: the container's, else the pod's, else the node's default.
 pub fn seccomp(options: &Options, pod: &Pod, spec: &ContainerSpec) -> Seccomp {
     let of_pod = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref());
     let own = spec.security_context.as_ref().and_then(|own| own.seccomp_profile.as_ref());
@@ -261,7 +258,7 @@ fn seccomp_of(profile: Option<&SeccompProfile>, by_default: bool, folder: &Path)
     }
 }
 
-/// The AppArmor profile that is to hold a container back: its own choice, else the pod's.
+/// The AppArmor profile to enforce: the container's, else the pod's. `None` if unset or `Unconfined`.
 pub fn apparmor<'a>(pod: &'a Pod, spec: &'a ContainerSpec) -> Option<&'a AppArmorProfile> {
     requested_apparmor(pod, spec).filter(|profile| profile.type_ != "Unconfined")
 }
@@ -272,7 +269,7 @@ fn requested_apparmor<'a>(pod: &'a Pod, spec: &'a ContainerSpec) -> Option<&'a A
     own.or_else(of_pod)
 }
 
-/// Why a container may not run although its image is there: it would be root and says that it must not.
+/// Returns an error message if the container would violate `runAsNonRoot`.
 pub fn root_refusal(pod: &Pod, spec: &ContainerSpec, image_user: &str) -> Option<String> {
     let security = spec.security_context.as_ref();
     let of_pod = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref());
@@ -302,7 +299,7 @@ pub fn root_refusal(pod: &Pod, spec: &ContainerSpec, image_user: &str) -> Option
     }
 }
 
-/// The container to make.
+/// Builds the container configuration.
 pub fn container(pod: &Pod, spec: &ContainerSpec, parts: Parts) -> ContainerConfig {
     let security = spec.security_context.clone().unwrap_or_default();
     let pod_security = pod.spec.as_ref().and_then(|spec| spec.security_context.clone()).unwrap_or_default();
@@ -372,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_in_the_kernels_terms() {
+    fn requests_and_limits_convert_to_cgroup_settings() {
         let pod = pod(json!({"requests": {"cpu": "250m", "memory": "64Mi"}, "limits": {"cpu": "500m", "memory": "128Mi"}}));
         let own = model::containers(&pod)[0].resources.as_ref();
         let found = resources(&pod, own, 1 << 30);
@@ -383,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn who_may_not_be_root_is_not() {
+    fn run_as_non_root_is_enforced() {
         let pod = |security: serde_json::Value| -> Pod {
             let spec = json!({"containers": [{"name": "a", "securityContext": security}]});
             serde_json::from_value(json!({"metadata": {"name": "p", "namespace": "n", "uid": "u"}, "spec": spec})).unwrap()
@@ -404,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn profiles_lie_in_a_folder_of_the_kubelets() {
+    fn seccomp_profile_resolves_under_the_kubelet_directory_or_defaults() {
         let of = |profile: Option<(&str, &str)>, by_default| {
             let profile = profile.map(|(kind, name)| SeccompProfile {
                 type_: kind.to_owned(),
@@ -419,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn huge_pages_are_for_those_who_ask_for_them() {
+    fn huge_page_limits_are_set_only_when_specified() {
         let limits = json!({"cpu": "1", "hugepages-2Mi": "8Mi", "hugepages-1Gi": "1Gi"});
         let asking = pod(json!({"limits": limits}));
         let own = model::containers(&asking)[0].resources.as_ref();
@@ -429,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_weighs_what_its_pod_may_use_and_a_sidecar_outlives_whom_it_serves() {
+    fn sidecar_oom_score_is_capped_and_cpu_shares_default_to_the_pod_limit() {
         let requests = |memory: &str| json!({"requests": {"memory": memory}});
         let spec = json!({
             "resources": {"limits": {"cpu": "100m"}},
@@ -451,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_without_requests_goes_first() {
+    fn best_effort_pod_gets_minimum_shares_and_maximum_oom_score() {
         let pod = pod(json!({}));
         let found = resources(&pod, None, 1 << 30);
         assert_eq!((found.cpu_shares, found.cpu_quota, found.oom_score_adj), (Some(2), None, Some(1000)));

@@ -8,18 +8,18 @@ use parking_lot::Mutex;
 
 use super::model;
 
-/// What is counted together.
+/// Identifies a counter by its metric name and labels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Key {
     /// Name of the metric without its prefix.
     pub metric: &'static str,
     /// Type of container; empty for pods.
     pub kind: &'static str,
-    /// Of what has ended.
+    /// Set only for terminated containers.
     pub exit_code: Option<i32>,
 }
 
-/// The counters. Each is there once it counted something.
+/// The start and termination counters. Each is created on its first increment.
 pub struct Started {
     counts: Mutex<BTreeMap<Key, u64>>,
     since: Timestamp,
@@ -36,7 +36,7 @@ impl Started {
         *self.counts.lock().entry(Key { metric, kind, exit_code: None }).or_default() += 1;
     }
 
-    /// A pod's sandbox was asked for, and could be had or not.
+    /// Counts an attempt to create a pod's sandbox.
     pub fn count_pod(&self, pod: &Pod, failed: bool) {
         self.add("started_pods_total", "");
         if has_own_users(pod) {
@@ -47,7 +47,7 @@ impl Started {
         }
     }
 
-    /// A container was to start, and did or did not.
+    /// Counts an attempt to start a container.
     pub fn count_container(&self, pod: &Pod, name: &str, failed: bool) {
         let kind = kind(pod, name);
         self.add("started_containers_total", kind);
@@ -60,7 +60,7 @@ impl Started {
         }
     }
 
-    /// A container has ended, so many nanoseconds after the epoch; not counted where that was before the kubelet's start.
+    /// Counts a container termination, unless `finished_at` (nanoseconds since the epoch) precedes the kubelet's start.
     pub fn count_end(&self, pod: &Pod, name: &str, exit_code: i32, finished_at: i64) {
         if !self.is_older(finished_at) {
             let key = Key { metric: "terminated_containers_total", kind: kind(pod, name), exit_code: Some(exit_code) };
@@ -68,12 +68,12 @@ impl Started {
         }
     }
 
-    /// Whether something was before the kubelet's start, so many nanoseconds after the epoch.
+    /// Whether `at` (nanoseconds since the epoch) precedes the kubelet's start.
     pub fn is_older(&self, at: i64) -> bool {
         i128::from(at) < self.since.as_nanosecond()
     }
 
-    /// What was counted.
+    /// A snapshot of all counters.
     pub fn list(&self) -> Vec<(Key, u64)> {
         self.counts.lock().iter().map(|(key, count)| (*key, *count)).collect()
     }

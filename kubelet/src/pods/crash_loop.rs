@@ -14,27 +14,28 @@ use super::{
 };
 use crate::runtime::Container;
 
-/// Between two moments in nanoseconds since the epoch.
+/// The duration between two timestamps in nanoseconds since the epoch.
 fn between(from: i64, to: i64) -> Duration {
     Duration::from_nanos(u64::try_from(to.saturating_sub(from)).unwrap_or(0))
 }
 
-/// Whether a container ran so long that what had been before no longer counts. One that could not be started did not run.
+/// Whether a container ran long enough to reset its backoff. False if it failed to start.
 fn ran_long(container: &Container) -> bool {
     container.started_at > 0 && between(container.started_at, container.finished_at) > LONG_RUN
 }
 
-/// Whether a container is to have another image or other resources than it had: that is a new try.
+/// Whether the container's image or resources have changed, which resets the backoff.
 fn is_changed(pod: &Pod, spec: &ContainerSpec, newest: &Container, memory: &WorkerState) -> bool {
     let wanted = resize::effective(pod, &spec.resources.clone().unwrap_or_default());
     is_outdated(spec, newest) || memory.actuated.get(&newest.id).is_some_and(|has| !resize::alike(has, &wanted))
 }
 
-/// How long a container waits from its end on.
+/// The restart delay, measured from the container's exit.
 pub fn wait(pod: &Pod, spec: &ContainerSpec, newest: &Container, observed: &Observed, memory: &WorkerState) -> Duration {
     let longest = memory.restart_wait_max.unwrap_or(back_off::LONGEST);
     let wait = back_off::after(memory.restarts.get(&spec.name).copied().unwrap_or(0), longest);
-    // Who was ended to be started anew does not wait for that end, but for that of the run before.
+    // If the kubelet stopped the container to restart it, skip the delay if it has already elapsed since the previous instance
+    // exited.
     let has_waited = |before: &Container| between(before.finished_at, newest.finished_at) >= wait;
     let is_free = if memory.replaced.contains(&newest.id) {
         observed.before_newest(&spec.name).is_none_or(has_waited)
@@ -45,7 +46,7 @@ pub fn wait(pod: &Pod, spec: &ContainerSpec, newest: &Container, observed: &Obse
 }
 
 impl WorkerState {
-    /// Takes note that a container was started again, for its next wait.
+    /// Records a restart, which determines the next backoff.
     pub fn count_restart(&mut self, pod: &Pod, spec: &ContainerSpec, observed: &Observed) {
         let Some(newest) = observed.newest(&spec.name) else { return };
         let is_replaced = self.replaced.contains(&newest.id);
@@ -71,7 +72,7 @@ mod tests {
         serde_json::from_value(json!({"spec": {"containers": [container]}})).unwrap()
     }
 
-    /// Lets a container run from start to end, in seconds, again and again; returns how long it waits each time.
+    /// Simulates container runs, given as start and end times in seconds. Returns the backoff after each.
     fn waits(runs: &[(i64, i64)], is_replaced: bool) -> Vec<u64> {
         let (pod, mut memory, mut observed) = (pod("1"), WorkerState::default(), Observed::default());
         let spec = &model::containers(&pod)[0];
@@ -87,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn who_ran_for_long_begins_anew() {
+    fn backoff_resets_after_a_long_run() {
         let soon = [(1, 2), (3, 4), (15, 16), (40, 41)];
         assert_eq!(waits(&soon, false), [0, 10, 20, 40]);
         let late = [(1, 2), (3, 4), (15, 616), (617, 618), (700, 701)];
@@ -100,13 +101,13 @@ mod tests {
     }
 
     #[test]
-    fn who_is_ended_to_start_anew_waits_only_if_that_happens_all_the_time() {
+    fn kubelet_initiated_restarts_back_off_only_when_frequent() {
         assert_eq!(waits(&[(1, 31), (31, 61), (61, 91), (91, 121), (121, 151)], true), [0, 0, 0, 0, 40]);
         assert_eq!(waits(&[(1, 4), (4, 7), (7, 10)], true), [0, 0, 10]);
     }
 
     #[test]
-    fn other_resources_are_a_new_try() {
+    fn resource_change_resets_the_backoff() {
         let (before, after) = (pod("1"), pod("2"));
         let mut memory = WorkerState { restarts: [("a".to_owned(), 5)].into(), ..WorkerState::default() };
         let run = ended("a", 5, SECOND, 2 * SECOND);

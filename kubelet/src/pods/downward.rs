@@ -10,7 +10,7 @@ use kontiki_api::quantity::Quantity;
 use super::{config, model};
 use crate::cgroups::Capacity;
 
-/// What a container may use that has no limit, by resource and in thousandths.
+/// The default limits for containers that set none, by resource, in milli-units.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Amounts(BTreeMap<&'static str, i128>);
 
@@ -31,7 +31,7 @@ impl Amounts {
         i64::try_from(self.0.get("memory")? / 1000).ok()
     }
 
-    /// The same within a pod that may have limits of its own.
+    /// Overrides the defaults with the pod-level limits, where set.
     pub fn of(&self, pod: &Pod) -> Self {
         let own = |(name, node): (&&'static str, &i128)| {
             let limit = config::whole_limit(pod, name).map(|limit| i128::from(limit.milli())).filter(|limit| *limit > 0);
@@ -41,7 +41,7 @@ impl Amounts {
     }
 }
 
-/// A field of the pod by its path, as the downward API names it.
+/// The value of a downward API `fieldPath`.
 pub fn field_value(pod: &Pod, path: &str) -> Result<String, String> {
     let metadata = &pod.metadata;
     let spec = pod.spec.as_ref();
@@ -68,7 +68,7 @@ pub fn field_value(pod: &Pod, path: &str) -> Result<String, String> {
     })
 }
 
-/// A text in quotes, as programs read it that take labels and annotations from a file: with the escapes of Go.
+/// Quotes a string with Go escapes, which readers of label and annotation files expect.
 fn quoted(text: &str) -> String {
     let mut whole = String::from('"');
     for character in text.chars() {
@@ -95,13 +95,13 @@ fn quoted(text: &str) -> String {
     whole + "\""
 }
 
-/// Whether one sees a character, alone or on the one before it.
+/// Whether a character is printable, including combining marks.
 fn is_shown(character: char) -> bool {
-    // Behind another character, what is drawn upon it is not escaped.
+    // `escape_debug` leaves a combining mark unescaped only after another character.
     matches!(character, ' '..='~') || format!("a{character}").escape_debug().count() == 2
 }
 
-/// A request or limit in units of the divisor, rounded up; without a limit it is what the container may use.
+/// A request or limit in units of the divisor, rounded up. A missing limit defaults to the value in `most`.
 pub fn amount(container: &ContainerSpec, resource: &str, divisor: Option<&str>, most: &Amounts) -> Result<String, String> {
     let (list, name) = resource.split_once('.').ok_or_else(|| format!("unsupported container resource : {resource}"))?;
     let is_limit = list == "limits";
@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn amounts_in_units_of_the_divisor() {
+    fn resource_values_are_scaled_by_the_divisor() {
         let node = Capacity { cpu_millis: 4000, memory_bytes: 1 << 30, pods: 110, ephemeral_storage_bytes: 5 << 30 };
         let resources = json!({"limits": {"cpu": "1500m"}, "requests": {"memory": "64Mi"}});
         let spec = json!({"containers": [{"name": "a", "resources": resources}], "resources": {"limits": {"memory": "256Mi"}}});
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn annotations_come_in_quotes_that_programs_can_take_off() {
+    fn annotations_are_quoted_with_go_escapes() {
         let text = "{\"a\": 'b'}\n\t\u{1b}\u{200d}\u{e0001}";
         let annotations = json!({"json": text, "name": "Zo\u{65}\u{308} \u{2764}\u{fe0f}"});
         let pod: Pod = serde_json::from_value(json!({"metadata": {"annotations": annotations}})).unwrap();

@@ -15,41 +15,37 @@ use crate::{
     topology_manager::{AdmissionError, Hints, Nodes, Policy, TopologyManager, memory::MemoryManager},
 };
 
-/// Annotations by which older plugins name devices that files on the node describe.
+/// The prefix of annotations in which older plugins list CDI devices.
 const CDI_ANNOTATIONS: &str = "cdi.k8s.io/";
 
-/// The node's drivers. Cheap to clone.
+/// The node's resource managers. Cheap to clone.
 #[derive(Clone)]
 pub struct Drivers {
-    /// Storage drivers.
     pub csi: Arc<Csi>,
-    /// Device plugins.
     pub devices: Arc<DevicePlugins>,
-    /// Drivers of claimed devices.
+    /// DRA drivers and prepared claims.
     pub claims: Arc<Claims>,
-    /// Processors that containers have for themselves.
+    /// Assigns exclusive CPUs.
     pub cpu_manager: Arc<CpuManager>,
-    /// Memory that containers have from certain nodes of the machine.
+    /// Assigns memory from specific NUMA nodes.
     pub memory: Arc<MemoryManager>,
-    /// How near to each other all this must lie.
+    /// Aligns devices, CPUs and memory on NUMA nodes.
     pub placement: Arc<TopologyManager>,
 }
 
-/// What a container gets beside what its pod says.
+/// Additions to a container's configuration from device plugins and DRA drivers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Given {
-    /// Variables; the pod's own win.
+    /// Variables in the pod spec take precedence.
     pub environment: Vec<(String, String)>,
-    /// Files and folders.
     pub mounts: Vec<Mount>,
-    /// Devices.
     pub devices: Vec<Device>,
-    /// Devices that vendors describe, by their names.
+    /// CDI device names.
     pub cdi_devices: Vec<String>,
 }
 
 impl Drivers {
-    /// Gives a new pod what it must have before it starts, or says why it cannot have it.
+    /// Allocates a new pod's devices, CPUs and memory. Rolls back on failure.
     pub async fn admit(&self, pod: &Pod) -> Result<(), AdmissionError> {
         let _turn = self.placement.turn().await;
         let given = Box::pin(self.place(pod)).await;
@@ -76,7 +72,7 @@ impl Drivers {
         Ok(())
     }
 
-    /// The nodes of the machine that suit all that containers ask for.
+    /// Merges the containers' topology hints into one NUMA affinity.
     fn agree(&self, pod: &Pod, containers: &[&ContainerSpec]) -> Result<Option<Nodes>, AdmissionError> {
         if self.placement.rules.policy == Policy::None {
             return Ok(None);
@@ -89,23 +85,23 @@ impl Drivers {
         self.placement.agree(&wishes)
     }
 
-    /// What a container gets, made ready for it.
+    /// Prepares a container's devices and claims, and returns the additions to its configuration.
     pub async fn give(&self, pod: &Pod, spec: &ContainerSpec) -> Result<Given, String> {
         let mut given = Given::default();
-        // Calls of plugins have much state, and pods' workers are many.
+        // Box these large futures to keep each pod's worker small.
         Box::pin(self.devices.start(pod, spec)).await?.into_iter().for_each(|needs| given.add(needs));
         Box::pin(self.claims.prepare(pod)).await?;
         given.cdi_devices.extend(self.claims.needs(pod, spec)?);
         Ok(given)
     }
 
-    /// Whether a pod has something that it must give back.
+    /// Whether a pod holds resources that must be released.
     pub fn hold(&self, pod: &Pod) -> bool {
         let uid = model::uid(pod);
         self.devices.has(uid) || self.claims.has(uid) || self.cpu_manager.has(uid) || self.memory.has(uid)
     }
 
-    /// Takes back what a pod has whose containers have ended.
+    /// Releases the resources of a pod whose containers have terminated.
     pub async fn release(&self, pod: &Pod) {
         self.devices.release(model::uid(pod));
         self.memory.release(model::uid(pod));
@@ -143,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_plugins_answer_in_the_runtimes_terms() {
+    fn allocate_response_is_converted_to_runtime_settings() {
         let pair = |one: &str, other: &str| (one.to_owned(), other.to_owned());
         let mut given = Given::default();
         given.add(ContainerAllocateResponse {

@@ -8,12 +8,12 @@ use std::path::Path;
 
 use crate::disk;
 
-/// The file's text, if there is one: within the volume, and no pipe that nobody ever writes to.
+/// Reads the file as UTF-8. It must be inside the volume and be a regular file, because a FIFO could block forever.
 pub fn read(volume: &Path, path: &str) -> Option<String> {
     String::from_utf8(disk::read_inside(volume, path)?).ok()
 }
 
-/// The value of a key: lines `NAME='value'`, where a value may go on for several lines; and comments.
+/// Looks up `key` in `NAME='value'` lines. Values may span lines, and `#` starts a comment.
 pub fn value(text: &str, key: &str) -> Result<Option<String>, String> {
     let mut rest = text;
     while !rest.is_empty() {
@@ -32,7 +32,7 @@ pub fn value(text: &str, key: &str) -> Result<Option<String>, String> {
             return Err(mistake("the name must be immediately followed by '='"));
         }
         if value.starts_with([' ', '\t']) {
-            // As a shell has it: the variable is empty.
+            // As in a shell, whitespace after `=` leaves the variable empty.
             if name == key {
                 return Ok(None);
             }
@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_are_quoted_and_may_be_long() {
+    fn values_are_single_quoted_and_may_span_lines() {
         let text = "# colours\n\n A='blue' # sea\nB='one\ntwo'\nC= 'x'\nD=''\n";
         for (key, wanted) in [("A", Some("blue")), ("B", Some("one\ntwo")), ("C", None), ("D", Some("")), ("E", None)] {
             assert_eq!(value(text, key).unwrap().as_deref(), wanted, "{key}");
@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_read_within_its_volume_alone() {
+    fn only_regular_files_inside_the_volume_are_read() {
         let place = tempfile::tempdir().unwrap();
         let volume = place.path().join("volume");
         fs::create_dir(&volume).unwrap();

@@ -12,30 +12,26 @@ use super::{
     env_file, model,
 };
 
-/// ConfigMaps and Secrets by name, as text; what is missing is not in here.
+/// The data that environment variables can reference. Missing objects and files have no entry.
 #[derive(Clone, Debug, Default)]
 pub struct Sources {
-    /// ConfigMaps.
+    /// ConfigMap data, by name.
     pub config_maps: BTreeMap<String, BTreeMap<String, String>>,
-    /// Secrets.
+    /// Decoded Secret data, by name.
     pub secrets: BTreeMap<String, BTreeMap<String, String>>,
     /// Files of the pod's volumes, by volume and path.
     pub files: BTreeMap<(String, String), String>,
-    /// Addresses of the pod.
     pub pod_ips: Vec<IpAddr>,
-    /// Addresses of the node.
     pub host_ips: Vec<IpAddr>,
-    /// What the node has for pods.
+    /// The node's allocatable resources.
     pub allocatable: Amounts,
 }
 
-/// What matters of a Service.
+/// The fields of a Service that its environment variables need.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Service {
-    /// Name and namespace.
     pub metadata: ServiceMetadata,
-    /// Address and ports.
     pub spec: ServiceSpec,
 }
 
@@ -43,9 +39,7 @@ pub struct Service {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct ServiceMetadata {
-    /// Name.
     pub name: String,
-    /// Namespace.
     pub namespace: String,
 }
 
@@ -53,10 +47,9 @@ pub struct ServiceMetadata {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ServiceSpec {
-    /// Address, `None` or empty.
+    /// An IP address, `None` for a headless Service, or empty.
     #[serde(rename = "clusterIP")]
     pub cluster_ip: String,
-    /// Ports.
     pub ports: Vec<ServicePort>,
 }
 
@@ -64,15 +57,14 @@ pub struct ServiceSpec {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct ServicePort {
-    /// Name; empty where there is one port alone.
+    /// May be empty if the Service has only one port.
     pub name: String,
-    /// Number.
     pub port: u16,
     /// `TCP`, `UDP` or `SCTP`.
     pub protocol: String,
 }
 
-/// Variables that tell of Services, as Kubernetes names them.
+/// The Service discovery environment variables, named as in Kubernetes.
 /// <https://kubernetes.io/docs/tutorials/services/connect-applications-service/#environment-variables>
 pub fn services<'a>(all: impl Iterator<Item = &'a Service>, namespace: &str, links: bool) -> Vec<(String, String)> {
     let mut chosen: BTreeMap<&str, &Service> = BTreeMap::new();
@@ -110,7 +102,7 @@ pub fn services<'a>(all: impl Iterator<Item = &'a Service>, namespace: &str, lin
     variables
 }
 
-/// What variables can have of a ConfigMap: its `binaryData` is for files alone.
+/// A ConfigMap's `data`. Its `binaryData` is available only to volumes.
 pub fn texts_of(config_map: &Value) -> BTreeMap<String, String> {
     let entries = config_map["data"].as_object().into_iter().flatten();
     entries.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned()))).collect()
@@ -136,7 +128,7 @@ pub fn files(spec: &ContainerSpec) -> impl Iterator<Item = (&str, &str)> {
     sources.map(|file| (file.volume_name.as_str(), file.path.as_str()))
 }
 
-/// The whole environment, or why it cannot be made (`CreateContainerConfigError`).
+/// Builds a container's environment. An error is reported as `CreateContainerConfigError`.
 pub fn build(
     pod: &Pod,
     spec: &ContainerSpec,
@@ -185,7 +177,7 @@ fn set(list: &mut Vec<(String, String)>, name: String, value: String) {
     }
 }
 
-/// Addresses as a variable has them, separated by commas.
+/// Formats addresses as a comma-separated list.
 fn texts(addresses: Option<&[IpAddr]>) -> String {
     addresses.unwrap_or_default().iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
 }
@@ -232,17 +224,17 @@ fn from_source(pod: &Pod, spec: &ContainerSpec, source: &EnvVarSource, sources: 
     }
 }
 
-/// Value of a variable.
+/// Looks up a variable. The last definition wins.
 pub fn value_of<'a>(name: &str, variables: &'a [(String, String)]) -> Option<&'a str> {
     variables.iter().rev().find(|(known, _)| known == name).map(|(_, value)| value.as_str())
 }
 
-/// Replaces `$(NAME)` by the variable's value; `$$` stands for a dollar sign, unknown names stay.
+/// Replaces `$(NAME)` with the variable's value. `$$` is a literal dollar sign, and unknown references are left unchanged.
 pub fn expand(text: &str, variables: &[(String, String)]) -> String {
     expand_by(text, |name| value_of(name, variables))
 }
 
-/// As [`expand`], with the values that somebody else finds.
+/// Like [`expand`], with a custom lookup function.
 pub fn expand_by<'a>(text: &str, mut value: impl FnMut(&str) -> Option<&'a str>) -> String {
     let mut expanded = String::with_capacity(text.len());
     let mut rest = text;
@@ -287,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn sources_and_their_absence() {
+    fn value_sources_are_resolved_and_missing_ones_are_errors() {
         let pod = pod(json!({"name": "a", "env": [
             {"name": "X", "value": "$(Y)"}, {"name": "Y", "valueFrom": {"configMapKeyRef": {"name": "c", "key": "k"}}},
             {"name": "Z", "value": "<$(Y)>"}, {"name": "L", "valueFrom": {"fieldRef": {"fieldPath": "metadata.labels['app']"}}},
@@ -306,14 +298,14 @@ mod tests {
     }
 
     #[test]
-    fn a_variable_has_no_binary_data() {
+    fn config_map_binary_data_is_not_exposed_as_variables() {
         let config_map = json!({"data": {"mode": "fast"}, "binaryData": {"store": "AAEC"}});
         assert_eq!(texts_of(&config_map), BTreeMap::from([("mode".to_owned(), "fast".to_owned())]));
         assert!(texts_of(&json!({})).is_empty());
     }
 
     #[test]
-    fn services_by_their_variables() {
+    fn service_variables_cover_the_namespace_and_the_api_server() {
         let service = |namespace: &str, name: &str| Service {
             metadata: ServiceMetadata { name: name.into(), namespace: namespace.into() },
             spec: ServiceSpec {

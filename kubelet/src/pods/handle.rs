@@ -14,11 +14,11 @@ use super::{
     model::{self, Ended},
 };
 
-/// Cheap to clone.
+/// Lists and terminates the node's pods. Cheap to clone.
 #[derive(Clone)]
 pub struct Handle {
     pods: Pods,
-    /// Pods that must end, by UID.
+    /// Termination requests, by pod UID.
     ended: Arc<Mutex<HashMap<String, Ended>>>,
     /// The UIDs of the pods that report not being ready, because the machine is shutting down.
     withdrawn: Arc<Mutex<HashSet<String>>>,
@@ -26,27 +26,27 @@ pub struct Handle {
 }
 
 impl Handle {
-    /// Rings `changed` when a pod must end.
+    /// `changed` is notified when a pod is terminated or withdrawn.
     pub(super) fn new(pods: Pods, changed: Arc<Notify>) -> Self {
         Self { pods, ended: Arc::default(), withdrawn: Arc::default(), changed }
     }
 
-    /// Waits until it is known which pods there are.
+    /// Waits for the initial list of pods.
     pub async fn synced(&self) {
         self.pods.synced().await;
     }
 
-    /// Pods that have not ended.
+    /// Pods that are not in a terminal phase.
     pub fn active(&self) -> Vec<Arc<Pod>> {
         self.pods.list().into_iter().filter(|pod| !model::is_over(pod)).collect()
     }
 
-    /// Pods that have ended, and that the API still has.
+    /// Pods in a terminal phase that still exist in the API.
     pub fn over(&self) -> Vec<Arc<Pod>> {
         self.pods.list().into_iter().filter(|pod| model::is_over(pod)).collect()
     }
 
-    /// Ends a pod of the node's own accord. What was said first of a pod counts.
+    /// Requests a node-initiated termination of a pod. The first request for a pod wins.
     pub fn end(&self, uid: &str, ended: Ended) {
         self.ended.lock().entry(uid.to_owned()).or_insert(ended);
         self.changed.notify_one();
@@ -62,22 +62,22 @@ impl Handle {
         self.withdrawn.lock().contains(uid)
     }
 
-    /// Whether the API knows that a pod has ended, or no longer knows it.
+    /// Whether the pod is terminal in the API or has been removed from it.
     pub fn is_over(&self, pod: &Pod) -> bool {
         let (_, api) = self.pods.both();
         let named =
             |known: &&Arc<Pod>| model::namespace(known) == model::namespace(pod) && model::name(known) == model::name(pod);
-        // The API has a static pod under the UID of its mirror.
+        // A static pod appears in the API under its mirror pod's UID.
         let same = |known: &Pod| model::is_static(pod) || model::uid(known) == model::uid(pod);
         api.iter().find(named).is_none_or(|known| !same(known) || model::is_over(known))
     }
 
-    /// Whether and why a pod must end.
+    /// The pod's termination request, if any.
     pub(super) fn ended(&self, uid: &str) -> Option<Ended> {
         self.ended.lock().get(uid).cloned()
     }
 
-    /// Forgets pods that are gone.
+    /// Drops the termination requests of pods for which `is_there` is false.
     pub(super) fn keep(&self, mut is_there: impl FnMut(&str) -> bool) {
         self.ended.lock().retain(|uid, _| is_there(uid));
     }

@@ -9,10 +9,10 @@ use k8s_openapi::api::core::v1::{Container as ContainerSpec, LifecycleHandler, P
 use super::{model, worker::Worker};
 use crate::probes::{ProbeRunner, http_get};
 
-/// Longest time for a hook that the pod's grace period does not bound.
+/// Timeout for a hook that is not bounded by the pod's grace period.
 const HOOK_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Why a container waits for its next start whose hook failed.
+/// The waiting message for a container whose hook failed.
 pub(super) fn failure(pod: &Pod, spec: &ContainerSpec, handler: &LifecycleHandler, error: &str) -> String {
     let hook = match (&handler.exec, &handler.http_get) {
         (Some(exec), _) => format!("Exec lifecycle hook ([{}])", exec.command.as_deref().unwrap_or_default().join(" ")),

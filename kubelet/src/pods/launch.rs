@@ -35,20 +35,20 @@ use crate::{
     volumes::{self, Access, Folders},
 };
 
-/// What a container finds around it.
+/// The pod-level state that a container needs in order to start.
 struct Dependencies {
-    /// Addresses of its pod.
+    /// The pod's IP addresses.
     addresses: Vec<IpAddr>,
-    /// What its environment refers to.
+    /// The data that its environment references.
     sources: Sources,
-    /// Volumes of its pod.
+    /// Host directories of the pod's volumes.
     folders: Folders,
     /// IDs of the images that the runtime mounts itself, by volume name.
     image_volumes: BTreeMap<String, String>,
 }
 
 impl Worker {
-    /// Makes a container and lets it run.
+    /// Creates and starts a container.
     pub(super) async fn try_start(
         &self,
         pod: &Pod,
@@ -70,7 +70,7 @@ impl Worker {
         })?;
         let (log, cpus) = (config::log_directory(&self.options, pod).join(&config.log_path), config.resources.cpus.clone());
         if let Err(error) = self.raise_pod_limits(pod, sandbox).await {
-            // It is tried again once what still runs there has less.
+            // Retried after the running containers' limits have been lowered.
             tracing::debug!(pod = model::describe(pod), %error, "cannot update the pod's limits");
         }
         let id = self.create(pod, spec, sandbox, config).await?;
@@ -85,7 +85,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Waits for the rules of the pod's network, and brings its volumes and what the environment refers to.
+    /// Waits for the pod's NetworkPolicies, mounts its volumes and fetches the environment's sources.
     async fn surroundings(&self, pod: &Pod, spec: &ContainerSpec, addresses: Vec<IpAddr>) -> Result<Dependencies, NotStarted> {
         if !model::host_network(pod) && !addresses.is_empty() && !(self.options.isolate)(pod, &addresses).await {
             let message = "network is not ready: the node has not applied the pod's network policies yet";
@@ -115,7 +115,7 @@ impl Worker {
         Ok(Dependencies { addresses, sources, folders, image_volumes })
     }
 
-    /// How a container is to run; or why it cannot, in Kubernetes' words. A plain process has no `image`.
+    /// Builds the container's configuration, or fails with the Kubernetes error message. A plain process has no `image`.
     async fn settle(
         &self,
         pod: &Pod,
@@ -162,7 +162,7 @@ impl Worker {
         Ok(config)
     }
 
-    /// Adds what the node's own settings, and not the pod, say of a container's resources.
+    /// Adds the resource settings that come from the node: cpuset, NUMA nodes, OOM kill mode and swap.
     fn add_limits(&self, pod: &Pod, spec: &ContainerSpec, resources: &mut Resources) {
         resources.cpus = self.drivers.cpu_manager.of(model::uid(pod), &spec.name);
         resources.memory_nodes = self.drivers.memory.of(model::uid(pod), &spec.name);
@@ -172,7 +172,7 @@ impl Worker {
         }
     }
 
-    /// Lets the runtime make a container; says which one it is.
+    /// Creates a container and returns its ID.
     async fn create(
         &self,
         pod: &Pod,
@@ -181,7 +181,7 @@ impl Worker {
         config: ContainerConfig,
     ) -> Result<String, NotStarted> {
         let (runtime, place) = (Arc::clone(&self.options.runtime), sandbox.to_owned());
-        // The runtime has the sandbox's attempt and handler.
+        // The attempt and handler are placeholders: the runtime already stores the sandbox's.
         let sandbox = config::sandbox(&self.options, pod, 0, String::new());
         let sandbox = sandbox.map_err(|message| NotStarted::new("CreateContainerConfigError", message))?;
         let made = self.make(async move { runtime.create_container(&place, config, sandbox).await }).await;
@@ -194,7 +194,7 @@ impl Worker {
         Ok(id)
     }
 
-    /// Lets a container run that was made. One that does not is there, ended with `StartError`: the restart policy takes it from here.
+    /// Starts a created container. On failure it remains as terminated with `StartError`, and the restart policy applies.
     async fn launch(&self, pod: &Pod, spec: &ContainerSpec, id: &str) -> bool {
         let (runtime, starting) = (Arc::clone(&self.options.runtime), id.to_owned());
         let started = self.make(async move { runtime.start_container(&starting).await.map(|()| starting) }).await;
@@ -204,7 +204,7 @@ impl Worker {
         false
     }
 
-    /// Shows collectors the log of a container that runs, and removes those that it has outlived.
+    /// Links a running container's log for log collectors, and removes the logs of old attempts.
     async fn keep_logs(&self, pod: &Pod, spec: &ContainerSpec, id: &str, log: PathBuf, attempt: u32) {
         let links = log_links::folder(&self.options.logs);
         if let Err(error) = log_links::make(&links, pod, &spec.name, id, &log) {
@@ -270,13 +270,14 @@ impl Worker {
         environment::build(pod, spec, services, sources)
     }
 
-    /// What nobody needs to be asked for.
+    /// The environment sources that need no API request.
     fn known(&self, pod_ips: Vec<IpAddr>) -> Sources {
         let allocatable = self.options.allocatable().into();
         Sources { pod_ips, host_ips: self.options.node_ips.clone(), allocatable, ..Sources::default() }
     }
 
-    /// Fetches what the environment refers to; what is missing is told later, unless the API does not answer.
+    /// Fetches the ConfigMaps and Secrets that the environment references. Missing ones are reported later; other API errors fail
+    /// here.
     async fn sources(&self, pod: &Pod, spec: &ContainerSpec, pod_ips: Vec<IpAddr>) -> Result<Sources, NotStarted> {
         let mut sources = self.known(pod_ips);
         let (config_maps, secrets) = environment::references(spec);
@@ -315,7 +316,7 @@ impl Worker {
     }
 }
 
-/// What the runtime says of its failure, without what it was about to do.
+/// The runtime's error message, without the operation name.
 fn words(error: RuntimeError) -> String {
     match error {
         RuntimeError::Failed { message, .. } => message,
@@ -323,7 +324,7 @@ fn words(error: RuntimeError) -> String {
     }
 }
 
-/// Whose processes a container sees: one that looks into another sees that one's.
+/// A container's PID namespace mode. An ephemeral container joins its target's namespace.
 fn processes(pod: &Pod, name: &str, observed: &Observed) -> Processes {
     let own = config::processes(pod);
     let ephemeral = model::ephemeral_containers(pod).iter().find(|container| container.name == name);

@@ -17,8 +17,8 @@ use super::{
 };
 use crate::{eviction::rank::is_critical, runtime::RuntimeError};
 
-/// Bytes of the machine's swap space that a container may use, where pods may: as large a part as that which it asks for of the
-/// machine's memory. Who has all that it may use needs none.
+/// A container's swap limit in bytes under `LimitedSwap`, proportional to its requested share of the node's memory. Zero if its
+/// request equals its limit.
 /// <https://kubernetes.io/docs/concepts/cluster-administration/swap-memory-management/>
 pub fn swap(pod: &Pod, spec: &ContainerSpec, memory: u64, swap: u64) -> u64 {
     let amount = |list: Option<&BTreeMap<String, QuantityText>>| {
@@ -36,13 +36,14 @@ pub fn swap(pod: &Pod, spec: &ContainerSpec, memory: u64, swap: u64) -> u64 {
 }
 
 impl Worker {
-    /// Takes note of what a container's group has now.
+    /// Records a container's actuated resources.
     pub(super) fn note_limits(&self, pod: &Pod, spec: &ContainerSpec, id: &str) {
         let own = spec.resources.clone().unwrap_or_default();
         self.memory.lock().actuated.insert(id.to_owned(), resize::effective(pod, &own));
     }
 
-    /// Gives the pod's group what the pod was given, where it has something else. It cannot have less than what runs there.
+    /// Updates the pod's cgroup to the allocated limits if they differ. They cannot be lower than those of its running
+    /// containers.
     pub(super) async fn raise_pod_limits(&self, pod: &Pod, sandbox: &str) -> Result<(), RuntimeError> {
         let limits = config::pod_resources(pod);
         if self.memory.lock().group_limits.as_ref() != Some(&limits) {
@@ -52,7 +53,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Writes limits to the groups of a pod that runs.
+    /// Writes new limits to the cgroups of a running pod.
     pub(super) async fn resize(&self, pod: &Pod, containers: &[(String, String)], observed: &Observed) {
         let sandbox = observed.sandboxes.last().map(|sandbox| sandbox.id.clone()).unwrap_or_default();
         let done = match self.too_little(pod, containers, &sandbox).await {
@@ -81,7 +82,7 @@ impl Worker {
     }
 
     async fn write_limits(&self, pod: &Pod, containers: &[(String, String)], sandbox: &str) -> Result<(), RuntimeError> {
-        // The pod's group may not have less than a container's: it grows before them and shrinks after them.
+        // The pod's cgroup limit must not be below a container's, so it grows before the containers and shrinks after them.
         let grown = self.raise_pod_limits(pod, sandbox).await;
         let mut done = Ok(());
         for (id, name) in containers {
@@ -99,7 +100,8 @@ impl Worker {
         done
     }
 
-    /// Why memory cannot be taken away: it is in use, and the kernel would end processes for it. Caches can be dropped.
+    /// Returns an error message if a new memory limit is at or below the working set, which would cause OOM kills. Reclaimable
+    /// cache does not count.
     async fn too_little(&self, pod: &Pod, containers: &[(String, String)], sandbox: &str) -> Option<String> {
         let cgroups = &self.options.cgroups;
         let mut refused = Vec::new();
@@ -132,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_may_swap_has_his_part_of_the_space() {
+    fn swap_limit_is_proportional_to_the_memory_request() {
         let allowed = |resources: serde_json::Value, priority: i32| {
             let spec = json!({"priority": priority, "containers": [{"name": "a", "resources": resources}]});
             let pod: Pod = serde_json::from_value(json!({"spec": spec})).unwrap();

@@ -15,11 +15,11 @@ use k8s_openapi::api::core::v1::Pod;
 
 use super::model;
 
-/// Longest name of a file.
+/// Maximum length of a file name.
 const NAME_BYTES_MAX: usize = 255;
 const END: &str = ".log";
 
-/// The folder with the links, beside that with the pods' logs.
+/// The directory of the links, next to the pod log directory.
 pub fn folder(pod_logs: &Path) -> PathBuf {
     crate::server::log_folder(pod_logs).join("containers")
 }
@@ -30,7 +30,7 @@ fn link(folder: &Path, pod: &Pod, container: &str, id: &str) -> PathBuf {
     folder.join(kept + END)
 }
 
-/// Links to the log of a container. May be repeated.
+/// Creates the link to a container's log. Idempotent.
 pub fn make(folder: &Path, pod: &Pod, container: &str, id: &str, log: &Path) -> io::Result<()> {
     fs::create_dir_all(folder)?;
     match symlink(log, link(folder, pod, container, id)) {
@@ -65,7 +65,7 @@ fn with_path(path: &Path, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
-/// Removes the links to these logs, whatever their containers were called.
+/// Removes all links that point to `logs`, regardless of their names.
 pub fn remove_to(folder: &Path, logs: &BTreeSet<PathBuf>) -> io::Result<()> {
     if logs.is_empty() {
         return Ok(());
@@ -78,7 +78,7 @@ pub fn remove_to(folder: &Path, logs: &BTreeSet<PathBuf>) -> io::Result<()> {
     Ok(())
 }
 
-/// Removes all links whose log's folder is gone. A log alone may be missing for a moment, while it is rotated.
+/// Removes links whose target directory is gone. The log file itself may be briefly missing during rotation.
 pub fn sweep(folder: &Path) -> io::Result<()> {
     for path in list(folder)? {
         let is_lost = fs::read_link(&path).is_ok_and(|log| log.parent().is_some_and(|folder| !folder.exists()));
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_leads_to_a_log_as_long_as_there_is_one() {
+    fn link_survives_rotation_and_is_removed_with_its_log() {
         let place = tempfile::tempdir().unwrap();
         let folder = folder(&place.path().join("pods"));
         let pod: Pod = serde_json::from_value(json!({"metadata": {"name": "web", "namespace": "shop"}})).unwrap();

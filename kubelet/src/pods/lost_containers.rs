@@ -15,9 +15,9 @@ pub fn runtime_id(api_id: &str) -> Option<&str> {
 }
 
 impl Observed {
-    /// Adds lost containers as they were last seen: what has run does not run again where its policy forbids it.
+    /// Adds lost containers from the pod's status, so that they do not run again if the restart policy forbids it.
     ///
-    /// What is over loses its containers in order, and gets none back.
+    /// Terminal pods are skipped, because their containers are removed deliberately.
     #[must_use]
     pub fn recall(mut self, pod: &Pod) -> Self {
         let Some(status) = &pod.status else { return self };
@@ -46,7 +46,7 @@ impl WorkerState {
                 || statuses.iter().any(|status| has_id(&status.container_id, id))
         });
         for lost in observed.containers.iter().filter(|container| container.state == ContainerState::Unknown) {
-            // A time that was reported before the kubelet restarted stays.
+            // Keep a time that was reported before the kubelet restarted.
             let states = statuses.iter().flat_map(|status| [&status.state, &status.last_state]).flatten();
             let end = states.filter_map(|state| state.terminated.as_ref()).find(|end| has_id(&end.container_id, &lost.id));
             let reported = end.and_then(|end| end.finished_at.clone());
@@ -55,7 +55,7 @@ impl WorkerState {
     }
 }
 
-/// The container that a status tells of; none if it has not run.
+/// Reconstructs a container from its status. Returns `None` if it has never run.
 pub fn last_seen(status: &ContainerStatus) -> Option<Container> {
     let id = runtime_id(status.container_id.as_deref()?)?;
     let states = [&status.state, &status.last_state].into_iter().flatten();
@@ -67,7 +67,7 @@ pub fn last_seen(status: &ContainerStatus) -> Option<Container> {
     let told = end.unwrap_or(&lost);
     Some(Container {
         id: id.to_owned(),
-        // It is none that is there.
+        // Matches no existing sandbox.
         sandbox_id: String::new(),
         name: status.name.clone(),
         attempt: u32::try_from(status.restart_count).unwrap_or(0),

@@ -38,7 +38,7 @@ use crate::{
     volumes::{self, Tokens, objects::Objects},
 };
 
-/// How long what no pod claims may take to end.
+/// The termination grace period for orphaned containers.
 const ORPHAN_GRACE: Duration = Duration::from_secs(2);
 /// Interval between checks for sandboxes that belong to no pod.
 const ORPHAN_PERIOD: Duration = Duration::from_secs(5);
@@ -51,7 +51,7 @@ pub struct Manager {
     pods: Pods,
     services: Reflector<Service>,
     changed: Arc<Notify>,
-    /// Rung for the groups of pods.
+    /// Notified on pod changes, to update the QoS cgroups.
     sizes: Arc<Notify>,
     recorder: Recorder,
     tokens: Arc<Tokens>,
@@ -67,17 +67,17 @@ struct Running {
     desired: watch::Sender<Desired>,
     wake: Arc<Notify>,
     task: tokio::task::JoinHandle<()>,
-    /// Set once nothing of the pod is left here and the API has heard of that.
+    /// Set once the pod is fully cleaned up on the node and that has been reported to the API.
     is_gone: Arc<AtomicBool>,
 }
 
 impl Running {
-    /// Whether there is nothing more to do for a deleted pod that the API still has: somebody else keeps it there by a finalizer.
+    /// Whether cleanup is complete for a deleted pod that a finalizer keeps in the API.
     fn is_done_with(&self, pod: &Arc<Pod>) -> bool {
         model::is_deleted(pod) && self.is_gone.load(Ordering::Acquire) && Arc::ptr_eq(&self.desired.borrow().pod, pod)
     }
 
-    /// Whether it works for a pod of the same name.
+    /// Whether the worker is still running for a pod with the same namespace and name.
     fn has_name_of(&self, pod: &Pod) -> bool {
         let own = &self.desired.borrow().pod;
         !self.task.is_finished() && model::namespace(own) == model::namespace(pod) && model::name(own) == model::name(pod)
@@ -85,7 +85,7 @@ impl Running {
 }
 
 impl Manager {
-    /// Begins to follow the node's pods.
+    /// Starts watching the node's pods.
     pub fn start(
         options: Options,
         health: NodeHealth,
@@ -128,7 +128,7 @@ impl Manager {
         }
     }
 
-    /// The way to the pods for other parts of the kubelet.
+    /// A handle to the pods for other kubelet components.
     pub fn handle(&self) -> Handle {
         self.handle.clone()
     }
@@ -138,7 +138,7 @@ impl Manager {
         self.pods.clone()
     }
 
-    /// Works until `cancel`.
+    /// Runs until cancelled.
     pub async fn run(self, cancel: CancellationToken) {
         let mut workers: HashMap<String, Running> = HashMap::new();
         let mut events = self.options.runtime.events();
@@ -191,7 +191,7 @@ impl Manager {
         }
     }
 
-    /// Gives each worker its pod as it is now, and new pods a worker. Until `is_synced`, only static pods run.
+    /// Sends each worker its current pod, and starts workers for new pods. Until `is_synced`, only static pods run.
     fn assign(&self, workers: &mut HashMap<String, Running>, is_synced: bool, cancel: &CancellationToken) {
         let mut pods = self.pods.list();
         pods.retain(|pod| is_synced || model::is_static(pod));
@@ -206,7 +206,7 @@ impl Manager {
                     }
                 }
                 Some(worker) if worker.is_done_with(pod) => {}
-                // A file that has changed is another pod of the same name, which waits for the end of the one before.
+                // A changed manifest yields a new pod with the same name, which waits for the old one to terminate.
                 _ if model::is_static(pod) && workers.values().any(|worker| worker.has_name_of(pod)) => {}
                 _ => {
                     workers.insert(uid.to_owned(), self.start_worker(Arc::clone(pod), ended, cancel));
@@ -246,10 +246,10 @@ impl Manager {
     }
 }
 
-/// Tells a worker how its pod is now; whether that is news.
+/// Updates a worker's desired state. Returns whether it changed.
 fn update(desired: &mut Desired, pod: &Arc<Pod>, ended: Option<Ended>) -> bool {
     let since = |pod: &Pod| annotation(pod, SEEN).map(str::to_owned);
-    // A file that was away means that its pod had to end; it begins again after that.
+    // If the manifest was removed and restored, the pod must terminate before it starts again.
     desired.removed |= model::is_static(pod) && since(&desired.pod) != since(pod);
     let changed = !Arc::ptr_eq(&desired.pod, pod) || desired.ended != ended;
     desired.pod = Arc::clone(pod);
@@ -257,9 +257,9 @@ fn update(desired: &mut Desired, pod: &Arc<Pod>, ended: Option<Ended>) -> bool {
     changed
 }
 
-/// Removes what is left of pods that went while no kubelet ran: first what runs, then their volumes.
+/// Cleans up pods that were deleted while the kubelet was down: first their sandboxes, then their volumes.
 async fn remove_orphans(options: Options, drivers: Drivers, pods: Pods) {
-    // What is there is looked at before who is known: a pod that comes meanwhile is nobody's remains.
+    // List resources before pods, so that a pod that arrives in between is not mistaken for an orphan.
     let folders: Vec<_> = std::fs::read_dir(options.root.join("pods")).into_iter().flatten().flatten().collect();
     let sandboxes = retry_runtime(|| options.runtime.list_sandboxes()).await;
     let known = pods.list();
@@ -279,7 +279,7 @@ async fn release_orphaned_resources(options: Options, drivers: Drivers, folders:
     let left = folders.into_iter().filter(is_left).map(|folder| {
         let (drivers, logs, folder) = (&drivers, options.logs.clone(), folder.path());
         async move {
-            // What of it stays now goes, or is told of, with the rest.
+            // The directory removal below deletes or reports any leftovers.
             let _ = volumes::give_back(&drivers.csi, &folder).await;
             let remove = move || {
                 remove_logs(&logs, &folder)?;
@@ -294,7 +294,7 @@ async fn release_orphaned_resources(options: Options, drivers: Drivers, folders:
     futures::future::join_all(left).await;
 }
 
-/// Removes the logs of the pod whose folder that was. Others may keep theirs in the same place.
+/// Removes the logs of the pod with the directory `folder`. Other logs may share the `logs` directory.
 fn remove_logs(logs: &Path, folder: &Path) -> std::io::Result<()> {
     let uid = folder.file_name().unwrap_or_default().to_string_lossy();
     let is_its = |entry: &std::fs::DirEntry| entry.file_name().to_string_lossy().rsplit('_').next() == Some(&*uid);
@@ -326,7 +326,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_pod_that_somebody_keeps_is_given_back_once() {
+    async fn deleted_pod_held_by_a_finalizer_is_cleaned_up_once() {
         let deleted = serde_json::json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}});
         let [pod, other] = [(); 2].map(|()| Arc::new(serde_json::from_value::<Pod>(deleted.clone()).unwrap()));
         let desired = watch::channel(Desired { pod: Arc::clone(&pod), removed: false, ended: None }).0;
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn a_static_pod_ends_when_its_file_was_away() {
+    fn static_pod_terminates_if_its_manifest_was_removed_and_restored() {
         let pod = |seen: &str, version: Option<&str>| {
             let annotations = serde_json::json!({static_pods::HASH: "1", SEEN: seen});
             let metadata = serde_json::json!({"annotations": annotations, "resourceVersion": version});
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_logs_of_that_pod_go() {
+    fn remove_logs_deletes_only_the_given_pods_logs() {
         let logs = tempfile::tempdir().unwrap();
         for name in ["n_a_u1", "n_b_u2", "other"] {
             std::fs::create_dir_all(logs.path().join(name).join("c")).unwrap();

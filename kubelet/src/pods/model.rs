@@ -19,17 +19,16 @@ use crate::{
     static_pods::{HASH, MIRROR, annotation},
 };
 
-/// What the runtime has of a pod.
+/// A pod's state in the container runtime.
 #[derive(Clone, Debug, Default)]
 pub struct Observed {
-    /// Its sandboxes, oldest first.
+    /// Oldest first.
     pub sandboxes: Vec<Sandbox>,
-    /// Its containers.
     pub containers: Vec<Container>,
 }
 
 impl WorkerState {
-    /// Takes note of the runs that are there.
+    /// Advances `next_attempts` past the observed containers.
     pub fn count_runs(&mut self, observed: &Observed) {
         for container in observed.containers.iter().filter(|container| container.state != ContainerState::Created) {
             let next = self.next_attempts.entry(container.name.clone()).or_insert(0);
@@ -37,7 +36,7 @@ impl WorkerState {
         }
     }
 
-    /// Takes over the runs that the API knows of.
+    /// Initializes `next_attempts` from the restart counts in the pod's status.
     pub fn count_known(&mut self, pod: &Pod) {
         for spec in containers(pod).iter().chain(init_containers(pod)) {
             if let Some(restarts) = known_restarts(pod, &spec.name) {
@@ -48,7 +47,7 @@ impl WorkerState {
 }
 
 impl WorkerState {
-    /// Forgets what was remembered of containers that are gone.
+    /// Drops the state of containers and sandboxes that have been removed.
     pub fn forget_gone(&mut self, observed: &Observed) {
         let is_there = |id: &str| observed.containers.iter().any(|container| container.id == id);
         self.verdicts.retain(|id, _| is_there(id));
@@ -60,12 +59,12 @@ impl WorkerState {
 }
 
 impl Observed {
-    /// The newest container of that name.
+    /// The latest instance of the named container.
     pub fn newest(&self, name: &str) -> Option<&Container> {
         self.containers.iter().filter(|container| container.name == name).max_by_key(|container| container.attempt)
     }
 
-    /// The one before the newest.
+    /// The previous instance of the named container.
     pub fn before_newest(&self, name: &str) -> Option<&Container> {
         let newest = self.newest(name)?.attempt;
         let older = self.containers.iter().filter(|container| container.name == name && container.attempt < newest);
@@ -73,97 +72,94 @@ impl Observed {
     }
 }
 
-/// A start that failed.
+/// A failed attempt to start a container or sandbox.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
-    /// Image that the container was to have, as its specification named it; empty for a sandbox.
+    /// The image in the container's spec at the time. Empty for a sandbox.
     pub image: String,
-    /// Kubernetes' word, such as `ErrImagePull`.
+    /// The Kubernetes reason, such as `ErrImagePull`.
     pub reason: String,
-    /// For the user.
     pub message: String,
-    /// Not again before.
+    /// The earliest time of the next attempt.
     pub retry_at: Timestamp,
-    /// How often it failed in a row.
+    /// The number of consecutive failures.
     pub times: u32,
-    /// What the status says while the next attempt waits.
+    /// The reason and message to report during the backoff.
     pub waiting: (String, String),
 }
 
-/// Why a pod is over although its containers may not be.
+/// The cause of a kubelet-initiated termination or rejection. The pod's containers may still be running.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ended {
-    /// Kubernetes' word, such as `DeadlineExceeded`.
+    /// The Kubernetes reason, such as `DeadlineExceeded`.
     pub reason: String,
-    /// For the user.
     pub message: String,
-    /// Whether the node never took it.
+    /// Whether the pod was rejected at admission.
     pub refused: bool,
-    /// How long its containers may take, where that is not the pod's own choice.
+    /// An upper bound on the pod's termination grace period.
     pub grace: Option<Duration>,
-    /// Whether the node ended it for the node's sake: controllers may count such an end otherwise than a failure.
+    /// Whether this is a disruption caused by the node, which controllers may count differently from a failure.
     pub is_disruption: bool,
 }
 
 impl Ended {
-    /// Whether the pod was only asked to end: how it does so is its own business. Who is refused, or has used up its own time, has
-    /// failed.
+    /// Whether the containers' exit codes determine the final phase. A pod that was rejected or exceeded its deadline always
+    /// fails.
     pub fn may_succeed(&self) -> bool {
         !self.refused && self.grace.is_some()
     }
 }
 
-/// What a worker remembers from look to look.
+/// The state that a worker keeps between syncs.
 #[derive(Clone, Debug, Default)]
 pub struct WorkerState {
     /// See [`super::Handle::withdraw`].
     pub is_withdrawn: bool,
-    /// Starts that failed, by container; the sandbox's under the empty name.
+    /// Start failures by container name. The sandbox uses the empty name.
     pub failures: BTreeMap<String, Failure>,
     /// Which sandboxes have released their addresses.
     pub teardown: Teardown,
     /// Restarts since the last long run, by container.
     pub restarts: BTreeMap<String, u32>,
-    /// The longest wait before a restart, where it is set.
+    /// The maximum restart backoff, if configured.
     pub restart_wait_max: Option<Duration>,
-    /// Number of each container's next run: what the API knew when the worker began, and what was seen since. A
-    /// node that was switched off has lost its containers, not their count.
+    /// Each container's next attempt number, initialized from the API and updated from the runtime, so that restart counts
+    /// survive the loss of containers in a power-off.
     pub next_attempts: BTreeMap<String, u32>,
-    /// When ends of containers were noticed that let all of the pod begin anew, by container identifier; in nanoseconds since
-    /// the epoch.
+    /// When each exit that triggered `RestartAllContainers` was observed, by container ID; in nanoseconds since the epoch.
     pub begun_anew: BTreeMap<String, i64>,
     /// When containers were found to be lost, by container ID; in nanoseconds since the epoch.
     pub lost_at: BTreeMap<String, i64>,
-    /// What probes found, by container identifier.
+    /// Probe results, by container ID.
     pub verdicts: BTreeMap<String, Verdicts>,
-    /// Set when the kubelet itself ended the pod.
+    /// Set when the kubelet itself terminated or rejected the pod.
     pub ended: Option<Ended>,
-    /// Messages that containers left, by identifier.
+    /// Termination messages, by container ID.
     pub messages: BTreeMap<String, String>,
-    /// How the hook after their start failed, by identifier of the containers that were ended for it.
+    /// `postStart` hook errors, by the ID of the container that was stopped as a result.
     pub failed_hooks: BTreeMap<String, String>,
-    /// Identifiers of containers that were ended to be started anew: how they ended says nothing of their work.
+    /// IDs of containers that the kubelet stopped in order to restart them. Their exit codes do not indicate success or failure.
     pub replaced: BTreeSet<String>,
-    /// When the pod was first seen here.
+    /// When the kubelet first observed the pod.
     pub start_time: Option<Timestamp>,
-    /// Whether the pod came to the node under this kubelet and has not run yet.
+    /// Whether the pod arrived after the kubelet started and has not run yet.
     pub is_new: bool,
-    /// What the pod was given.
+    /// The resources allocated to the pod.
     pub allocation: Allocation,
-    /// What each running container's group has, limits of the whole pod included, by container identifier.
+    /// The resources applied to each running container's cgroup, including pod-level limits, by container ID.
     pub actuated: BTreeMap<String, ResourceRequirements>,
-    /// What the pod's group has; none where it is not known.
+    /// The limits applied to the pod's cgroup, if known.
     pub group_limits: Option<Resources>,
-    /// Why the groups do not have what was given.
+    /// The error from the last attempt to actuate a resize.
     pub resize_error: Option<String>,
 }
 
-/// `name_namespace(uid)`, as events and messages name a pod.
+/// Formats a pod as `name_namespace(uid)` for events and messages.
 pub fn describe(pod: &Pod) -> String {
     format!("{}_{}({})", name(pod), namespace(pod), uid(pod))
 }
 
-/// The pod, or one of its containers, as events refer to it.
+/// The object reference for events about the pod or one of its containers.
 pub fn reference(pod: &Pod, spec: Option<&ContainerSpec>) -> ObjectReference {
     let part = spec.map(|spec| format!("spec.{}{{{}}}", list_of(pod, &spec.name), spec.name));
     ObjectReference {
@@ -176,68 +172,64 @@ pub fn reference(pod: &Pod, spec: Option<&ContainerSpec>) -> ObjectReference {
     }
 }
 
-/// Name of the pod.
 pub fn name(pod: &Pod) -> &str {
     pod.metadata.name.as_deref().unwrap_or_default()
 }
 
-/// Namespace of the pod.
 pub fn namespace(pod: &Pod) -> &str {
     pod.metadata.namespace.as_deref().unwrap_or_default()
 }
 
-/// UID of the pod.
 pub fn uid(pod: &Pod) -> &str {
     pod.metadata.uid.as_deref().unwrap_or_default()
 }
 
-/// Containers that run until the pod ends.
+/// The pod's regular containers.
 pub fn containers(pod: &Pod) -> &[ContainerSpec] {
     pod.spec.as_ref().map_or(&[], |spec| &spec.containers)
 }
 
-/// Containers that come before them.
+/// The pod's init containers, including sidecars.
 pub fn init_containers(pod: &Pod) -> &[ContainerSpec] {
     pod.spec.as_ref().and_then(|spec| spec.init_containers.as_deref()).unwrap_or_default()
 }
 
-/// Whether an init container goes on beside the others.
+/// Whether an init container is a sidecar, which keeps running alongside the regular containers.
 pub fn is_sidecar(container: &ContainerSpec) -> bool {
     container.restart_policy.as_deref() == Some("Always")
 }
 
-/// Ports of the containers that last: those of other init containers are not the pod's.
+/// The ports of regular containers and sidecars. Other init containers are excluded.
 pub fn ports(pod: &Pod) -> impl Iterator<Item = &ContainerPort> {
     let lasting = containers(pod).iter().chain(init_containers(pod).iter().filter(|init| is_sidecar(init)));
     lasting.flat_map(|container| container.ports.iter().flatten())
 }
 
-/// What a container uses of the claim that was made for its pod's extended resources.
+/// A container's requests in the pod's extended resource claim.
 pub fn extended_requests<'a>(pod: &'a Pod, container: &str) -> impl Iterator<Item = &'a ContainerExtendedResourceRequest> {
     let claim = pod.status.as_ref().and_then(|status| status.extended_resource_claim_status.as_ref());
     let mappings = claim.into_iter().flat_map(|claim| &claim.request_mappings);
     mappings.filter(move |mapping| mapping.container_name == container)
 }
 
-/// Containers that were added to look into the pod.
 pub fn ephemeral_containers(pod: &Pod) -> &[EphemeralContainer] {
     pod.spec.as_ref().and_then(|spec| spec.ephemeral_containers.as_deref()).unwrap_or_default()
 }
 
-/// One of them as a container like any other: it has the same fields but for the target.
+/// Converts an ephemeral container to a regular container spec, dropping `targetContainerName`.
 pub fn as_container(ephemeral: &EphemeralContainer) -> ContainerSpec {
     let fields = serde_json::to_value(ephemeral).unwrap_or_default();
     serde_json::from_value(fields).unwrap_or_default()
 }
 
-/// Any container by name.
+/// Finds a regular, init or ephemeral container by name.
 pub fn container<'a>(pod: &'a Pod, name: &str) -> Option<Cow<'a, ContainerSpec>> {
     let lasting = containers(pod).iter().chain(init_containers(pod)).find(|container| container.name == name);
     let ephemeral = || ephemeral_containers(pod).iter().find(|container| container.name == name);
     lasting.map(Cow::Borrowed).or_else(|| ephemeral().map(|container| Cow::Owned(as_container(container))))
 }
 
-/// The list of the specification that a container is in.
+/// The name of the pod spec field that lists the container.
 pub fn list_of(pod: &Pod, name: &str) -> &'static str {
     if init_containers(pod).iter().any(|container| container.name == name) {
         "initContainers"
@@ -258,39 +250,38 @@ pub fn host_network(pod: &Pod) -> bool {
     pod.spec.as_ref().and_then(|spec| spec.host_network).unwrap_or(false)
 }
 
-/// Whether the pod comes from a file on the node. Of the API's pods none does, whatever their annotations say: only they have a
-/// version.
+/// Whether this is a static pod. A pod from the API has a resource version and never qualifies, regardless of its annotations.
 pub fn is_static(pod: &Pod) -> bool {
     pod.metadata.resource_version.is_none() && annotation(pod, HASH).is_some() && annotation(pod, MIRROR).is_none()
 }
 
-/// Whether somebody deleted the pod.
+/// Whether the pod has a deletion timestamp.
 pub fn is_deleted(pod: &Pod) -> bool {
     pod.metadata.deletion_timestamp.is_some()
 }
 
-/// Seconds that the containers get to end.
+/// The effective termination grace period, in seconds.
 pub fn grace_seconds(pod: &Pod) -> i64 {
     let own = pod.spec.as_ref().and_then(|spec| spec.termination_grace_period_seconds);
     pod.metadata.deletion_grace_period_seconds.or(own).unwrap_or(30)
 }
 
-/// When the node first saw the pod, once the API has been told.
+/// `status.startTime`, once it has been reported to the API.
 pub fn start_time(pod: &Pod) -> Option<Timestamp> {
     pod.status.as_ref().and_then(|status| status.start_time.as_ref()).map(|time| time.0)
 }
 
-/// Phase in the API.
+/// `status.phase`, defaulting to `Pending`.
 pub fn phase(pod: &Pod) -> &str {
     pod.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or("Pending")
 }
 
-/// Whether the API has been told that the pod is over: its containers have ended, and none starts again.
+/// Whether the pod's phase in the API is terminal: its containers have exited and will not restart.
 pub fn is_over(pod: &Pod) -> bool {
     is_terminal(phase(pod))
 }
 
-/// Restarts that the API knows of a container that has run.
+/// The container's restart count in the pod's status, or `None` if it has never run.
 pub fn known_restarts(pod: &Pod, container: &str) -> Option<u32> {
     let status = pod.status.as_ref()?;
     let all = status.container_statuses.iter().chain(&status.init_container_statuses).flatten();

@@ -20,15 +20,16 @@ use crate::{
     volumes::{self, Folders, sub_path},
 };
 
-/// Where a container leaves words on its end, unless it says otherwise.
+/// The default `terminationMessagePath`.
 const TERMINATION_LOG: &str = "/dev/termination-log";
 
-/// The file behind a container's termination message.
+/// The host file that holds a container's termination message.
 pub fn message_file(options: &Options, pod: &Pod, container: &str, attempt: u32) -> PathBuf {
     volumes::pod_folder(&options.root, pod).join("containers").join(container).join(attempt.to_string())
 }
 
-/// The part of a volume that a container sees, its variables replaced. One without a value would show more than was meant.
+/// The mount's `subPath` or expanded `subPathExpr`. An unset or empty variable is an error, because it would expose more of the
+/// volume than intended.
 fn part(mount: &VolumeMount, environment: &[(String, String)]) -> Result<Option<String>, String> {
     let expression = mount.sub_path_expr.as_deref().filter(|expression| !expression.is_empty());
     let Some(expression) = expression else { return Ok(mount.sub_path.clone().filter(|path| !path.is_empty())) };
@@ -46,13 +47,13 @@ fn part(mount: &VolumeMount, environment: &[(String, String)]) -> Result<Option<
     Err(format!("missing value for {}", missing.into_iter().collect::<Vec<_>>().join(", ")))
 }
 
-/// Whether a pod's volume is only read, whoever mounts it.
+/// Whether a volume is read-only regardless of the mount's settings.
 fn is_only_read(pod: &Pod, name: &str) -> bool {
     let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
     volumes.iter().any(|volume| volume.name == name && volumes::is_only_read(volume))
 }
 
-/// `is_supported` decides for `IfPossible`.
+/// Whether the mount is recursively read-only. `IfPossible` resolves to `is_supported`.
 pub fn is_recursive_read_only(mount: &VolumeMount, is_supported: bool) -> bool {
     match mount.recursive_read_only.as_deref() {
         Some("Enabled") => true,
@@ -82,7 +83,7 @@ pub fn split(
     Ok((ContainerSpec { volume_mounts: Some(own), ..spec.clone() }, images))
 }
 
-/// What a container sees of a volume that is seen at `host_path`.
+/// Builds the runtime mount for a volume at `host_path`.
 fn volume(pod: &Pod, mount: &VolumeMount, host_path: PathBuf) -> Mount {
     let propagation = match mount.mount_propagation.as_deref() {
         Some("HostToContainer") => Propagation::HostToContainer,
@@ -99,8 +100,8 @@ fn volume(pod: &Pod, mount: &VolumeMount, host_path: PathBuf) -> Mount {
     }
 }
 
-/// Volumes that a container sees as devices: where they lie on the node, and where the container sees them. What lies there and is no
-/// device may have some among its files, made by whoever liked to have them.
+/// The host and container paths of a container's raw block volumes. Anything but a block device is rejected, because a directory
+/// could contain arbitrary user-created device nodes.
 pub fn devices(pod: &Pod, spec: &ContainerSpec, folders: &Folders) -> Result<Vec<Mount>, String> {
     let device = |device: &VolumeDevice| {
         let host_path = folders.get(&device.name).ok_or_else(|| format!("volume {} is not available", device.name))?.clone();
@@ -113,7 +114,7 @@ pub fn devices(pod: &Pod, spec: &ContainerSpec, folders: &Folders) -> Result<Vec
     spec.volume_devices.iter().flatten().map(device).collect()
 }
 
-/// Everything that a container sees of the node.
+/// Prepares a container's mounts: its volumes and the kubelet-managed files.
 pub fn mounts(
     options: &Options,
     pod: &Pod,
@@ -141,7 +142,7 @@ pub fn mounts(
         Ok(path)
     };
     let node_hosts = fs::read_to_string("/etc/hosts").unwrap_or_default();
-    // Whoever may not write to its root may write to /etc/hosts still, as it may in Kubernetes.
+    // As in Kubernetes, /etc/hosts stays writable even with a read-only root file system.
     let is_root_read = spec.security_context.as_ref().and_then(|context| context.read_only_root_filesystem) == Some(true);
     let mut managed = vec![
         ("/etc/resolv.conf", file("resolv.conf", names::resolv_conf(options, pod).to_string())?, is_root_read),
@@ -172,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_are_no_device_whatever_is_among_them() {
+    fn directory_is_rejected_as_a_block_volume() {
         let spec = ContainerSpec {
             volume_devices: Some(vec![VolumeDevice { name: "v".into(), device_path: "/dev/x".into() }]),
             ..ContainerSpec::default()
@@ -182,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn the_part_of_a_volume_may_have_variables() {
+    fn sub_path_expr_expands_variables_and_rejects_missing_ones() {
         let environment = [("POD", "web"), ("NONE", "")].map(|(name, value)| (name.to_owned(), value.to_owned()));
         let mount = |expression: &str| VolumeMount { sub_path_expr: Some(expression.to_owned()), ..VolumeMount::default() };
         assert_eq!(part(&mount("$(POD)/logs"), &environment).unwrap().as_deref(), Some("web/logs"));
@@ -191,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn who_mounts_a_volume_reads_what_is_only_to_be_read() {
+    fn read_only_volumes_are_always_mounted_read_only() {
         let volumes = json!([
             {"name": "config", "configMap": {"name": "c"}}, {"name": "secret", "secret": {"secretName": "s"}},
             {"name": "api", "projected": {}}, {"name": "labels", "downwardAPI": {}},

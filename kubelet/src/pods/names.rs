@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::Pod;
 use super::model;
 use crate::{Options, network::resolv_conf::ResolvConf};
 
-/// Characters of a host name that the kernel takes.
+/// The kernel's maximum hostname length.
 const KERNEL_NAME_MAX: usize = 64;
 
 /// Host name inside the pod.
@@ -19,12 +19,12 @@ pub fn hostname(options: &Options, pod: &Pod) -> String {
     let own = [spec.and_then(|spec| spec.hostname_override.as_ref()), spec.and_then(|spec| spec.hostname.as_ref())];
     let own = own.into_iter().flatten().find(|name| !name.is_empty());
     let mut name = own.map_or_else(|| model::name(pod), String::as_str).to_owned();
-    // Longer ones the kernel refuses.
+    // The maximum length of a DNS label, which also fits the kernel's limit.
     name.truncate(63);
     name.trim_end_matches(['-', '.']).to_owned()
 }
 
-/// Name within the cluster's domain, of a pod that has one.
+/// The pod's FQDN in the cluster domain, if it has one.
 fn full_name(options: &Options, pod: &Pod) -> Option<String> {
     let spec = pod.spec.as_ref()?;
     if spec.hostname_override.as_ref().is_some_and(|name| !name.is_empty()) {
@@ -35,15 +35,15 @@ fn full_name(options: &Options, pod: &Pod) -> Option<String> {
     Some(format!("{}.{subdomain}.{namespace}.svc.{}", hostname(options, pod), options.cluster_domain))
 }
 
-/// What the kernel calls the pod: the full name where the pod wants it so, or why it cannot. One on the node's network is
-/// called as the node is.
+/// The hostname to set in the kernel. With `setHostnameAsFQDN` it is the FQDN, which fails if too long. A `hostNetwork` pod uses
+/// the node's name.
 pub fn kernel_hostname(options: &Options, pod: &Pod) -> Result<String, String> {
     let is_wanted = pod.spec.as_ref().and_then(|spec| spec.set_hostname_as_fqdn).unwrap_or(false);
     let full = is_wanted && !model::host_network(pod);
     full_name(options, pod).filter(|_| full).map_or_else(|| Ok(hostname(options, pod)), short_enough)
 }
 
-/// A full name that the kernel takes.
+/// Checks that an FQDN fits the kernel's hostname limit.
 fn short_enough(name: String) -> Result<String, String> {
     let (length, most) = (name.len(), KERNEL_NAME_MAX);
     if length <= most {
@@ -85,7 +85,7 @@ pub fn resolv_conf(options: &Options, pod: &Pod) -> ResolvConf {
     file
 }
 
-/// `/etc/hosts` of a pod; one on the node's network begins with the node's own.
+/// The pod's `/etc/hosts`. For a `hostNetwork` pod it is based on the node's file.
 pub fn hosts(options: &Options, pod: &Pod, addresses: &[IpAddr], node_hosts: &str) -> String {
     let mut text = if model::host_network(pod) {
         format!("# Kubernetes-managed hosts file (host network).\n{node_hosts}")
@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kernel_takes_names_of_64_characters() {
+    fn fqdn_longer_than_64_characters_is_rejected() {
         assert_eq!(short_enough("a".repeat(64)), Ok("a".repeat(64)));
         let refused = short_enough("a".repeat(65)).unwrap_err();
         assert!(refused.ends_with("is too long (64 characters is the max, 65 characters requested)"), "{refused}");

@@ -18,64 +18,55 @@ use super::{
 };
 use crate::runtime::{Container, ContainerState, Sandbox, SandboxState};
 
-/// What is told of a container that ends because of another one's end.
+/// The event message for a container that `RestartAllContainers` stops.
 const ANEW: &str = "Restarting all containers of the pod";
 
-/// One thing to do.
+/// A step in a plan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Make a sandbox.
+    /// Create a sandbox.
     RunSandbox {
-        /// Which one it is.
+        /// The number of previous sandboxes.
         attempt: u32,
     },
-    /// Kill what runs in a sandbox.
-    StopSandbox {
-        /// Sandbox.
-        id: String,
-    },
+    /// Stop a sandbox, killing its processes.
+    StopSandbox { id: String },
     /// Remove a stopped sandbox with its containers.
-    RemoveSandbox {
-        /// Sandbox.
-        id: String,
-    },
-    /// Make and start a container.
+    RemoveSandbox { id: String },
+    /// Create and start a container.
     Start {
-        /// Sandbox.
+        /// The sandbox's ID.
         sandbox: String,
-        /// Name.
+        /// The container's name.
         container: String,
-        /// Restarts before it.
+        /// The restart count.
         attempt: u32,
     },
-    /// End a container.
+    /// Stop a container.
     Stop(Stop),
-    /// Remove a container that has ended.
-    Remove {
-        /// Container.
-        id: String,
-    },
-    /// Let vendors' programs take the pod's devices back.
+    /// Remove a container that is not running.
+    Remove { id: String },
+    /// Release the pod's devices, claims, and CPU and memory assignments.
     GiveBack,
-    /// Give the pod's group and those of running containers the limits that they were promised.
+    /// Apply the allocated limits to the cgroups of the pod and its running containers.
     Resize {
-        /// Containers: identifier and name.
+        /// The ID and name of each container.
         containers: Vec<(String, String)>,
     },
 }
 
-/// What to do, and when to look again at the latest.
+/// The actions to execute, and the deadline for the next sync.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// In this order; stops may go together.
+    /// Executed in order. Stops may run concurrently.
     pub actions: Vec<Action>,
-    /// When something that waits is due.
+    /// When the next backoff or deadline expires.
     pub wake: Option<Timestamp>,
-    /// Why containers wait: reason and message by name.
+    /// The waiting reason and message, by container name.
     pub waiting: BTreeMap<String, (String, String)>,
     /// Nothing of the pod is left on the node.
     pub gone: bool,
-    /// Containers whose groups want other limits.
+    /// Containers whose cgroup limits must be updated.
     resized: Vec<(String, String)>,
 }
 
@@ -85,7 +76,7 @@ impl Plan {
     }
 }
 
-/// Decides. `removed` says that the API no longer has the pod.
+/// Plans the next actions. `removed` means that the pod has been removed from the API.
 pub fn plan(pod: &Pod, removed: bool, observed: &Observed, memory: &WorkerState, now: Timestamp) -> Plan {
     let mut plan = Plan::default();
     if removed || model::is_deleted(pod) {
@@ -102,14 +93,14 @@ pub fn plan(pod: &Pod, removed: bool, observed: &Observed, memory: &WorkerState,
     plan
 }
 
-/// Whether the containers have done all that they will do.
+/// Whether the pod has finished, with no container left to start or restart.
 pub fn is_over(pod: &Pod, observed: &Observed, memory: &WorkerState, now: Timestamp) -> bool {
     if model::is_over(pod) {
         return true;
     }
     let has_begun = observed.containers.iter().any(|container| container.state != ContainerState::Created);
     if has_begun && !may_restart(pod) && !observed.sandboxes.iter().any(|sandbox| sandbox.state == SandboxState::Ready) {
-        // What it ran in is gone, and it gets nothing else to run in.
+        // The sandbox is gone, and the restart policy does not allow a new one.
         return true;
     }
     let round = Round::of(pod, observed, memory, now);
@@ -130,7 +121,7 @@ fn has_ended(container: &Container) -> bool {
     matches!(container.state, ContainerState::Exited | ContainerState::Unknown)
 }
 
-/// Ends a container, to start it anew or not.
+/// Builds an action that stops a container, optionally marking it for restart.
 fn stop(container: &Container, grace: Duration, message: String, starts_anew: bool) -> Action {
     Action::Stop(Stop { message, starts_anew, ..Stop::of(container, grace) })
 }
@@ -139,15 +130,16 @@ fn grace(pod: &Pod) -> Duration {
     Duration::from_secs(u64::try_from(model::grace_seconds(pod)).unwrap_or(0))
 }
 
-/// The time that the pod asks for, or less where the node has less.
+/// The pod's grace period, capped by that of a node-initiated termination.
 fn last_grace(pod: &Pod, memory: &WorkerState) -> Duration {
     let given = memory.ended.as_ref().and_then(|ended| ended.grace);
     given.map_or_else(|| grace(pod), |given| given.min(grace(pod)))
 }
 
-/// The pod is deleted: everything goes.
+/// Plans the teardown of a deleted pod, removing all its containers and sandboxes.
 fn take_down(pod: &Pod, removed: bool, observed: &Observed, memory: &WorkerState, plan: &mut Plan) {
-    // A pod that vanished from the API without ceremony was deleted by force. One whose file went ends in order.
+    // A pod that left the API without a deletion timestamp was force-deleted. A static pod whose manifest was removed terminates
+    // gracefully.
     let grace = if removed && !model::is_deleted(pod) && !model::is_static(pod) {
         Duration::from_secs(1)
     } else {
@@ -167,7 +159,7 @@ fn take_down(pod: &Pod, removed: bool, observed: &Observed, memory: &WorkerState
     plan.gone = observed.sandboxes.is_empty();
 }
 
-/// The pod is over: nothing runs any more, logs stay.
+/// Stops the containers and sandboxes of a finished pod. Its logs are kept.
 fn end(pod: &Pod, observed: &Observed, memory: &WorkerState, plan: &mut Plan) {
     plan.actions.extend(stops::all(pod, observed, last_grace(pod, memory)).into_iter().map(Action::Stop));
     if !plan.actions.is_empty() {
@@ -176,7 +168,7 @@ fn end(pod: &Pod, observed: &Observed, memory: &WorkerState, plan: &mut Plan) {
     stop_sandboxes(observed.sandboxes.iter(), memory, plan);
 }
 
-/// Stops those of the sandboxes that may still have processes or addresses.
+/// Stops the sandboxes that may still have processes or addresses.
 fn stop_sandboxes<'a>(sandboxes: impl Iterator<Item = &'a Sandbox>, memory: &WorkerState, plan: &mut Plan) {
     let pending = sandboxes.filter(|sandbox| memory.teardown.needs_stop(sandbox));
     plan.actions.extend(pending.map(|sandbox| Action::StopSandbox { id: sandbox.id.clone() }));
@@ -204,7 +196,7 @@ fn run(pod: &Pod, observed: &Observed, memory: &WorkerState, now: Timestamp, pla
         return;
     }
     for ephemeral in model::ephemeral_containers(pod) {
-        // Started once, whatever becomes of it.
+        // Ephemeral containers are never restarted.
         if observed.newest(&ephemeral.name).is_none_or(|newest| newest.state == ContainerState::Created) {
             begin(pod, &model::as_container(ephemeral), sandbox, observed, memory, now, plan);
         }
@@ -215,7 +207,7 @@ fn run(pod: &Pod, observed: &Observed, memory: &WorkerState, now: Timestamp, pla
         }
     }
     let containers = std::mem::take(&mut plan.resized);
-    // Where something else is to be done to a container, the pod's group follows that.
+    // A change to the pod's cgroup alone waits until no other action is pending.
     let is_other = memory.group_limits.as_ref().is_some_and(|has| *has != config::pod_resources(pod));
     if !containers.is_empty() || is_other && plan.actions.is_empty() {
         plan.actions.push(Action::Resize { containers });
@@ -226,14 +218,14 @@ fn is_ephemeral(pod: &Pod, container: &Container) -> bool {
     model::ephemeral_containers(pod).iter().any(|ephemeral| ephemeral.name == container.name)
 }
 
-/// When `activeDeadlineSeconds` are over; never for a pod that has ended before.
+/// When `activeDeadlineSeconds` expires. `None` for a pod that is already terminal.
 pub fn deadline(pod: &Pod, memory: &WorkerState) -> Option<Timestamp> {
     let seconds = pod.spec.as_ref()?.active_deadline_seconds.filter(|_| !model::is_over(pod))?;
     memory.start_time?.checked_add(jiff::SignedDuration::from_secs(seconds)).ok()
 }
 
 fn replace_sandbox(newest: Option<&Sandbox>, observed: &Observed, memory: &WorkerState, now: Timestamp, plan: &mut Plan) {
-    // Nothing is planned meanwhile: a worker that has acted looks again at once.
+    // Plan nothing during the backoff, because a worker syncs again immediately after any action.
     if let Some(failure) = memory.failures.get("").filter(|failure| failure.retry_at > now) {
         plan.wake_at(failure.retry_at);
         return;
@@ -244,12 +236,12 @@ fn replace_sandbox(newest: Option<&Sandbox>, observed: &Observed, memory: &Worke
         return;
     }
     plan.actions.push(Action::RunSandbox { attempt: newest.map_or(0, |sandbox| sandbox.attempt + 1) });
-    // The last one is kept for its containers' states and logs.
+    // Keep the latest sandbox for its containers' states and logs.
     let old = observed.sandboxes.iter().filter(|sandbox| newest.is_some_and(|newest| sandbox.id != newest.id));
     plan.actions.extend(old.map(|sandbox| Action::RemoveSandbox { id: sandbox.id.clone() }));
 }
 
-/// Containers before the last two of a name are of no use.
+/// Removes all but the last two instances of each container.
 fn remove_old(pod: &Pod, observed: &Observed, plan: &mut Plan) {
     for spec in model::containers(pod).iter().chain(model::init_containers(pod)) {
         let mut same: Vec<_> = observed.containers.iter().filter(|container| container.name == spec.name).collect();
@@ -259,11 +251,12 @@ fn remove_old(pod: &Pod, observed: &Observed, plan: &mut Plan) {
     }
 }
 
-/// Brings the init containers on; says whether the others may start.
+/// Advances the init containers. Returns whether the regular containers may start.
 fn start_init(pod: &Pod, sandbox: &Sandbox, observed: &Observed, memory: &WorkerState, now: Timestamp, plan: &mut Plan) -> bool {
     let round = Round::of(pod, observed, memory, now);
     let here = |name: &str| observed.newest(name).filter(|newest| newest.sandbox_id == sandbox.id && round.has(newest));
-    // Their containers may be gone, and sidecars wait for their next start; later ones that started prove that they were done.
+    // Init containers may have been removed, and sidecars may be in backoff. If a later container has started, they have already
+    // completed or started.
     let is_initialized = model::containers(pod).iter().any(|container| here(&container.name).is_some());
     let specs = model::init_containers(pod);
     let latest = specs.iter().rposition(|spec| here(&spec.name).is_some());
@@ -303,7 +296,7 @@ fn verdicts(memory: &WorkerState, container: &Container) -> crate::probes::Verdi
     memory.verdicts.get(&container.id).copied().unwrap_or_default()
 }
 
-/// Keeps a container running as its policy has it.
+/// Keeps a container running according to its restart policy.
 fn keep(
     pod: &Pod,
     spec: &ContainerSpec,
@@ -315,7 +308,7 @@ fn keep(
 ) {
     let round = Round::of(pod, observed, memory, now);
     let words = |why: &str, starts_anew: bool| match (is_sidecar(spec), starts_anew) {
-        // It always does.
+        // A sidecar is always restarted.
         (true, _) => format!("Init container {} {why}", spec.name),
         (false, true) => format!("Container {} {why}, will be restarted", spec.name),
         (false, false) => format!("Container {} {why}", spec.name),
@@ -349,12 +342,12 @@ fn keep(
     }
 }
 
-/// Whether a container was made from another image than it is to have now; not known of those that earlier kubelets made.
+/// Whether the spec's image has changed since the container was created. False for a container without the image label.
 pub fn is_outdated(spec: &ContainerSpec, container: &Container) -> bool {
     container.labels.get(config::IMAGE).is_some_and(|image| *image != spec.image.as_deref().unwrap_or_default())
 }
 
-/// Makes a running container's limits those that it was given.
+/// Plans a resize or restart if a running container's actuated resources differ from its allocation.
 fn fit(pod: &Pod, spec: &ContainerSpec, newest: &Container, memory: &WorkerState, plan: &mut Plan) {
     let wanted = resize::effective(pod, &spec.resources.clone().unwrap_or_default());
     let Some(has) = memory.actuated.get(&newest.id).filter(|has| !resize::alike(has, &wanted)) else { return };
@@ -366,7 +359,7 @@ fn fit(pod: &Pod, spec: &ContainerSpec, newest: &Container, memory: &WorkerState
     }
 }
 
-/// Starts a container, now or when its wait is over.
+/// Starts a container, or schedules a sync for when its backoff expires.
 fn begin(
     pod: &Pod,
     spec: &ContainerSpec,
@@ -384,7 +377,7 @@ fn begin(
         return;
     }
     let newest = observed.newest(name);
-    // Who ended for another's sake does not wait, but whoever lets all begin anew again and again does.
+    // With `RestartAllContainers`, only the container that triggered the restart backs off.
     let round = Round::of(pod, observed, memory, now);
     let waits = |newest: &&Container| has_ended(newest) && (round.has(newest) || begins_anew(spec, newest));
     if let Some(newest) = newest.filter(|newest| newest.sandbox_id == sandbox.id).filter(waits) {
@@ -400,8 +393,8 @@ fn begin(
         }
     }
     if let Some(unstarted) = newest.filter(|newest| newest.state == ContainerState::Created) {
-        // A kubelet before this one ended between making and starting it. It may have started after all: the next one is made only
-        // once this one is gone.
+        // The kubelet exited between creating and starting this container. It may have started anyway, so remove it before
+        // creating the next one.
         plan.actions.push(Action::Remove { id: unstarted.id.clone() });
         return;
     }

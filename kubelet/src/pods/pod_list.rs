@@ -15,20 +15,20 @@ use crate::{
     volumes::ClaimFolder,
 };
 
-/// Cheap to clone.
+/// The merged view of API pods and static pods. Cheap to clone.
 #[derive(Clone)]
 pub struct Pods {
     api: Reflector<Pod>,
     statics: StaticPods,
-    /// Static pods with their status, by UID: one that has not changed is the same one.
+    /// Static pods merged with their status, by UID. Cached so that an unchanged pod keeps the same `Arc`.
     shown: Arc<Mutex<HashMap<String, Shown>>>,
-    /// Rung for mirrors.
+    /// Notified on pod changes, to sync the mirror pods.
     changed: Arc<Notify>,
-    /// Where the claims of the pods that run are seen, by UID.
+    /// The PVC mount directories of running pods, by UID.
     claims: Arc<Mutex<HashMap<String, Vec<ClaimFolder>>>>,
-    /// Who has asked to be taken.
+    /// Pods that have entered admission.
     entered: Arc<Mutex<Entered>>,
-    /// What was started.
+    /// Counters of started pods and containers.
     pub started: Arc<Started>,
 }
 
@@ -39,7 +39,7 @@ struct Shown {
 }
 
 impl Pods {
-    /// Both sources; `changed` is rung when one of them has news.
+    /// Combines both sources. `changed` must be notified when either changes.
     pub(super) fn new(api: Reflector<Pod>, statics: StaticPods, changed: Arc<Notify>) -> Self {
         Self {
             api,
@@ -52,10 +52,10 @@ impl Pods {
         }
     }
 
-    /// Waits until it is known which pods there are.
+    /// Waits for the initial list from both sources.
     pub async fn synced(&self) {
         let mut statics = self.statics.clone();
-        // Its sender goes only when the kubelet ends.
+        // The sender is dropped only on kubelet shutdown.
         let _ = statics.wait_for(Option::is_some).await;
         self.api.synced().await;
     }
@@ -65,18 +65,18 @@ impl Pods {
         self.statics.borrow().is_some() && self.api.is_synced()
     }
 
-    /// Waits for news.
+    /// Waits until either source changes.
     pub async fn changed(&self) {
         self.changed.notified().await;
     }
 
-    /// Static pods as their files have them, and the API's pods, mirrors included.
+    /// The static pods as defined in their manifests, and the API's pods, including mirror pods.
     pub fn both(&self) -> (Vec<Arc<Pod>>, Vec<Arc<Pod>>) {
         let statics = self.statics.borrow().as_ref().map(|pods| pods.to_vec());
         (statics.unwrap_or_default(), self.api.list())
     }
 
-    /// All of them.
+    /// All pods except mirror pods.
     pub fn list(&self) -> Vec<Arc<Pod>> {
         let (statics, api) = self.both();
         let mut shown = self.shown.lock();
@@ -86,7 +86,7 @@ impl Pods {
         own.chain(others).collect()
     }
 
-    /// The one of that name.
+    /// Finds a pod by namespace and name.
     pub fn get(&self, namespace: &str, name: &str) -> Option<Arc<Pod>> {
         let named = |pod: &Arc<Pod>| model::namespace(pod) == namespace && model::name(pod) == name;
         if self.statics.borrow().as_ref().is_some_and(|statics| statics.iter().any(named)) {
@@ -95,35 +95,35 @@ impl Pods {
         self.api.get(namespace, name).filter(|pod| annotation(pod, MIRROR).is_none())
     }
 
-    /// Notes that a pod asks to be taken; says beside whom it must fit.
+    /// Records that a pod has entered admission. Returns the other pods that count against the node's capacity.
     pub(super) fn enter(&self, pod: &Pod) -> Vec<Arc<Pod>> {
-        // The list is made under the lock: an older one would lack who has entered since.
+        // List under the lock, because an older list could miss pods that have entered since.
         let mut entered = self.entered.lock();
         entered.enter(pod, self.list())
     }
 
-    /// Notes that a pod was refused.
+    /// Records that a pod was rejected.
     pub(super) fn leave(&self, pod: &Pod) {
         self.entered.lock().leave(pod);
     }
 
-    /// Notes where a pod's claims are seen.
+    /// Records the mount directories of a pod's PVCs.
     pub(super) fn sees_claims(&self, uid: &str, folders: Vec<ClaimFolder>) {
-        // Those that are known know whether somebody asks them.
+        // Keep an existing entry, which holds the state of its volumes' stats collection.
         self.claims.lock().entry(uid.to_owned()).or_insert(folders);
     }
 
-    /// The pod is gone, and its claims are no longer seen.
+    /// Drops a pod's PVC directories when its volumes are released.
     pub(super) fn forget_claims(&self, uid: &str) {
         self.claims.lock().remove(uid);
     }
 
-    /// Where a pod's claims are seen.
+    /// The mount directories of a pod's PVCs.
     pub fn claims_of(&self, uid: &str) -> Vec<ClaimFolder> {
         self.claims.lock().get(uid).cloned().unwrap_or_default()
     }
 
-    /// UID under which the API knows a pod; none where it does not.
+    /// The pod's UID in the API. For a static pod it is the mirror pod's UID, or `None` if there is no mirror pod.
     pub fn api_uid(&self, namespace: &str, name: &str, uid: &str) -> Option<String> {
         let own = self.statics.borrow().as_ref().and_then(|all| all.iter().find(|own| model::uid(own) == uid).cloned());
         let Some(own) = own else { return Some(uid.to_owned()) };
@@ -150,7 +150,8 @@ fn show(shown: &mut HashMap<String, Shown>, own: &Arc<Pod>, mirror: Option<Arc<P
     if let Some(status) = &mut status
         && matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"))
     {
-        // A static pod is over when its containers say so, not for ever: it runs again on a machine that was down.
+        // Ignore the mirror pod's terminal phase: a static pod's phase comes from its containers, so that it runs again after a
+        // reboot.
         status.phase = own.status.as_ref().and_then(|status| status.phase.clone());
     }
     let both = Arc::new(Pod { status, ..Pod::clone(own) });

@@ -18,26 +18,26 @@ use super::{
 };
 use crate::eviction::rank::is_critical;
 
-/// Why a pod had to go, as its status and its event have it.
+/// The reason in a preempted pod's status and event.
 pub const REASON: &str = "Preempting";
 const MESSAGE: &str = "Preempted in order to admit critical pod";
-/// Least time that those who go are waited for.
+/// The minimum timeout for victims to terminate.
 const GONE_DEADLINE: Duration = Duration::from_secs(10);
-/// Between two looks whether they have gone.
+/// The polling interval while waiting for victims.
 const LOOK_PERIOD: Duration = Duration::from_millis(200);
 
-/// What is missing: thousandths of a CPU, bytes of memory, places for pods. Nothing is below 0.
+/// The missing resources: millicores, bytes of memory and pod slots. Never negative.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Shortfall([i64; 3]);
 
-/// What a pod leaves when it goes.
+/// The resources freed by preempting a pod.
 fn left_by(pod: &Pod) -> [i64; 3] {
     let resize::Amount { cpu, memory } = resize::requested(pod);
     [cpu, memory, 1]
 }
 
 impl Shortfall {
-    /// Of a pod beside the others.
+    /// The shortfall for admitting `pod` alongside the other pods.
     fn of(pod: &Pod, room: &NodeResources, others: usize, pods_max: u64) -> Self {
         let whole = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
         let [cpu, memory, one] = left_by(pod);
@@ -49,7 +49,7 @@ impl Shortfall {
         ])
     }
 
-    /// What is still missing once those pods have gone.
+    /// The shortfall that remains after preempting `pods`.
     fn without<'a>(self, pods: impl IntoIterator<Item = &'a Arc<Pod>>) -> Self {
         pods.into_iter().fold(self, |lack, pod| {
             let left = left_by(pod);
@@ -61,7 +61,7 @@ impl Shortfall {
         self.0 == [0; 3]
     }
 
-    /// How much of it would still be missing without that pod: the sum of the squares of the missing parts, in millionths.
+    /// Scores the shortfall that remains after preempting `pod`: the sum of the squared remaining fractions, each in millionths.
     fn distance(self, pod: &Arc<Pod>) -> i128 {
         let still = self.without([pod]);
         let part = |(still, all): (i64, i64)| i128::from(still) * 1_000_000 / i128::from(all.max(1));
@@ -75,8 +75,8 @@ impl Shortfall {
     }
 }
 
-/// Takes pods out of a list until nothing is missing, or nobody is left; each time the one that leaves most of what is, of several
-/// the smallest.
+/// Selects victims greedily until the shortfall is covered or no pods remain. Prefers the pod that covers the most, then the
+/// smallest.
 fn take(mut pods: Vec<Arc<Pod>>, mut lack: Shortfall) -> Vec<Arc<Pod>> {
     let mut taken = Vec::new();
     while !lack.is_none() {
@@ -93,14 +93,14 @@ fn take(mut pods: Vec<Arc<Pod>>, mut lack: Shortfall) -> Vec<Arc<Pod>> {
     taken
 }
 
-/// Whether one may take another's place.
+/// Whether `pod` may preempt `other`.
 fn goes_before(pod: &Pod, other: &Pod) -> bool {
     let priority = |pod: &Pod| pod.spec.as_ref().and_then(|spec| spec.priority);
     let matters_more = priority(pod).zip(priority(other)).is_some_and(|(own, other)| own > other);
     is_critical(pod) && !is_critical(other) || matters_more
 }
 
-/// The pods that go; what would still be missing if all went that may is an error.
+/// Selects the victims. If all eligible pods are not enough, returns the remaining shortfall as the error.
 fn victims(pod: &Pod, others: &[Arc<Pod>], lack: Shortfall) -> Result<Vec<Arc<Pod>>, Shortfall> {
     let of = |class: &str| -> Vec<Arc<Pod>> {
         let less = others.iter().filter(|other| goes_before(pod, other));
@@ -118,7 +118,7 @@ fn victims(pod: &Pod, others: &[Arc<Pod>], lack: Shortfall) -> Result<Vec<Arc<Po
 }
 
 impl Worker {
-    /// Lets others go for a critical pod, and waits for that; says why it cannot be taken all the same.
+    /// Preempts pods for a critical pod and waits for them to terminate. Returns a rejection if preemption cannot admit the pod.
     pub(super) async fn preempt(
         &self,
         pod: &Pod,
@@ -148,17 +148,17 @@ impl Worker {
                 tokio::time::sleep(LOOK_PERIOD).await;
             }
         };
-        // One that does not end in time is no reason to go without the critical pod.
+        // A victim that is slow to terminate must not block the critical pod.
         unless_it_goes(desired, tokio::time::timeout((longest + longest / 2).max(GONE_DEADLINE), gone)).await;
         None
     }
 }
 
-/// Waits for something that a pod needs, unless the pod itself must go meanwhile.
+/// Awaits `work`, returning early if the pod starts terminating.
 async fn unless_it_goes(desired: &mut watch::Receiver<Desired>, work: impl Future) {
     tokio::select! {
         _ = work => {}
-        // Without a sender the kubelet ends.
+        // A dropped sender means that the kubelet is shutting down.
         _ = desired.wait_for(Desired::is_going) => {}
     }
 }
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn as_few_as_will_do_go_for_a_critical_pod() {
+    fn preemption_selects_a_minimal_set_of_victims() {
         let whole = json!({"cpu": "500m", "memory": "1Mi"});
         let others = [
             pod("idle", 0, json!({}), json!({})),
@@ -207,14 +207,14 @@ mod tests {
     }
 
     #[test]
-    fn what_a_pod_lacks() {
+    fn shortfall_counts_only_requested_resources() {
         let amount = |cpu, memory| resize::Amount { cpu, memory };
         let room = NodeResources { allocatable: amount(1000, 100), used: amount(900, 200), ..NodeResources::default() };
         assert_eq!(Shortfall::of(&cpu("a", 0, "300m"), &room, 110, 110), Shortfall([200, 0, 1]), "it asks for no memory");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_is_deleted_waits_for_nobody_to_make_room() {
+    async fn deleted_pod_stops_waiting_for_its_victims() {
         let (sender, mut desired) = watch::channel(Desired { pod: cpu("new", CRITICAL, "1"), removed: false, ended: None });
         let hour = Duration::from_secs(3600);
         let began = tokio::time::Instant::now();

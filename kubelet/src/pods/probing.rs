@@ -22,7 +22,7 @@ use crate::{
 /// The probes of one running container.
 pub(super) struct Prober {
     cancel: CancellationToken,
-    /// Ends those that would have the container started anew.
+    /// Cancels only the liveness and startup probes, which can trigger a restart.
     is_ending: CancellationToken,
     started: watch::Sender<bool>,
     labels: Probed,
@@ -36,13 +36,14 @@ impl Drop for Prober {
 }
 
 impl Worker {
-    /// Starts and ends probers so that each running container has its own.
+    /// Starts and stops probers so that each running container has one.
     pub(super) fn keep_probing(&self, pod: &Pod, observed: &Observed) {
         let running: Vec<_> = observed.containers.iter().filter(|container| container.state == ContainerState::Running).collect();
         let mut probers = self.probers.lock();
         probers.retain(|id, _| running.iter().any(|container| container.id == *id));
         if model::is_deleted(pod) || self.memory.lock().ended.is_some() {
-            // What begins now would only disturb a pod that ends. It still says by its readiness that it wants no more requests.
+            // A restart would only disrupt a terminating pod. Readiness probes continue, so that it can still signal that traffic
+            // should stop.
             probers.values().for_each(|prober| prober.is_ending.cancel());
             return;
         }
@@ -93,7 +94,7 @@ impl Worker {
         prober
     }
 
-    /// What a prober calls; it must not keep the worker alive.
+    /// Builds the callback for probe events. It must not keep the worker alive.
     fn probe_callback(&self, pod: &Pod, spec: &ContainerSpec, id: &str, labels: Probed) -> probes::Callback {
         let (recorder, object) = (self.recorder.clone(), model::reference(pod, Some(spec)));
         let (wake, id) = (Arc::clone(&self.wake), id.to_owned());
@@ -120,7 +121,7 @@ impl Worker {
         })
     }
 
-    /// Takes over what the probers have found.
+    /// Moves pending probe results into the worker's state.
     pub(super) fn collect_probe_results(&self) {
         let news = std::mem::take(&mut *self.news.lock());
         let mut memory = self.memory.lock();
@@ -140,7 +141,8 @@ impl Worker {
     }
 }
 
-/// What an earlier kubelet has told of a container that still runs: it holds until a probe says otherwise.
+/// A running container's probe results from before a kubelet restart, taken from the pod's status. They apply until a probe
+/// overrides them.
 fn known(pod: &Pod, id: &str) -> Verdicts {
     let Some(status) = &pod.status else { return Verdicts::default() };
     let all = [&status.container_statuses, &status.init_container_statuses].into_iter().flatten().flatten();
@@ -157,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_ready_stays_ready_when_the_kubelet_starts_again() {
+    fn container_stays_ready_across_a_kubelet_restart() {
         let status = json!({"containerStatuses": [{
             "name": "a", "containerID": "kontiki://x", "ready": true, "started": true, "restartCount": 0, "image": "", "imageID": "",
         }]});

@@ -28,22 +28,21 @@ use crate::{
     runtime::{RegistryAuth, RuntimeError, SandboxConfig},
 };
 
-/// Why an image is not there.
+/// A failure to obtain an image.
 pub struct NoImage {
-    /// Kubernetes' word.
+    /// The Kubernetes reason, such as `ErrImagePull`.
     pub reason: &'static str,
-    /// For the user.
     pub message: String,
-    /// What the status says while the next attempt waits.
+    /// The reason and message to report during the backoff.
     pub waiting: (String, String),
 }
 
-/// Which image a container waits for, of what its status says: its own, or a volume's.
+/// Strips the pull error from a waiting message, leaving the part that names the container's or volume's image.
 pub fn awaited(message: &str) -> &str {
     message.split_once(": ErrImagePull").map_or(message, |(awaited, _)| awaited)
 }
 
-/// As Go writes a duration: three digits behind the point, seconds or milliseconds.
+/// Formats a duration in Go's style: milliseconds, or seconds with up to three decimals.
 pub fn in_words(duration: Duration) -> String {
     if duration < Duration::from_secs(1) {
         return format!("{}ms", duration.as_millis());
@@ -58,13 +57,13 @@ fn policy<'a>(image: &str, own: Option<&'a str>) -> &'a str {
 }
 
 impl Worker {
-    /// The identifier of a container's image, pulled if need be.
+    /// Returns the ID of a container's image, pulling it if necessary.
     pub(super) async fn image(&self, pod: &Pod, spec: &ContainerSpec) -> Result<String, NoImage> {
         let image = spec.image.as_deref().unwrap_or_default();
         self.image_named(pod, Some(spec), image, spec.image_pull_policy.as_deref()).await
     }
 
-    /// The identifier of an image, pulled if need be; events are the container's, or the pod's where there is none.
+    /// Returns an image's ID, pulling it if necessary. Events refer to the container `spec`, or to the pod if it is `None`.
     pub(super) async fn image_named(
         &self,
         pod: &Pod,
@@ -129,7 +128,7 @@ impl Worker {
         }
     }
 
-    /// Whether a pod may use an image that is there. Who may not is told nothing of it.
+    /// Whether a pod may use an image that is already on the node. If not, the image is treated as absent.
     async fn may_use(&self, pod: &Pod, image: &str, name: &str, id: &str) -> bool {
         let name = if image == id { "" } else { name };
         if self.images.is_for_all(name, id) {
@@ -162,7 +161,7 @@ impl Worker {
         Ok(id)
     }
 
-    /// Pulls with the node's own credentials, else as anybody may: such an image is for all pods of the node.
+    /// Pulls with the node's credentials, then anonymously. Such an image is available to all pods on the node.
     async fn pull_for_all(&self, pod: &Pod, image: &str, name: &str, sandbox: &SandboxConfig) -> Result<String, RuntimeError> {
         for auth in self.options.image_credentials.credentials(name, account(pod).is_some()).await {
             if let Ok(id) = self.options.images.pull_image(image, Some(&auth), sandbox, &|_| Ok(())).await {
@@ -172,9 +171,9 @@ impl Worker {
         self.options.images.pull_image(image, None, sandbox, &|_| Ok(())).await
     }
 
-    /// Lets go of what is known of images that are gone.
+    /// Prunes the access records of removed images.
     async fn forget_images(&self) {
-        // In this order: an image that comes meanwhile is none that was known and is gone.
+        // Read the records first, so that an image pulled in between is not mistaken for a removed one.
         let known = self.images.private();
         let Ok(images) = self.options.images.list_images().await else { return };
         if let Err(error) = self.images.forget(&known, |id| images.iter().any(|image| image.id == id)) {
@@ -182,7 +181,7 @@ impl Worker {
         }
     }
 
-    /// The pod's credentials for an image's registry: of its `imagePullSecrets`, and what providers give to its service account.
+    /// The pod's credentials for an image, from its `imagePullSecrets` and from credential providers that use its ServiceAccount.
     async fn credentials(&self, pod: &Pod, image: &str) -> Vec<(RegistryAuth, Credential)> {
         let secrets = pod.spec.as_ref().and_then(|spec| spec.image_pull_secrets.as_deref()).unwrap_or_default();
         let (mut found, mut missing) = (Vec::new(), Vec::new());
@@ -212,12 +211,12 @@ impl Worker {
     }
 }
 
-/// The pod's service account. Pods from files have none.
+/// The name of the pod's ServiceAccount. Static pods have none.
 fn account(pod: &Pod) -> Option<&str> {
     pod.spec.as_ref()?.service_account_name.as_deref().filter(|name| !name.is_empty())
 }
 
-/// What a provider of credentials may ask of a pod's account.
+/// Gives credential providers access to a pod's ServiceAccount.
 struct Owner<'a> {
     worker: &'a Worker,
     pod: &'a Pod,
@@ -240,7 +239,7 @@ impl providers::Owner for Owner<'_> {
     }
 }
 
-/// Credentials for an image's registry in an entry of a Secret: Docker's configuration file, or the older one that has nothing else.
+/// The credentials that match an image in a Secret's `.dockerconfigjson` or legacy `.dockercfg` entry.
 fn credentials_in(key: &str, config: &[u8], image: &str) -> Vec<RegistryAuth> {
     let repository = name::parse(image).map(|reference| name::repository(&reference)).unwrap_or_default();
     let config: Value = serde_json::from_slice(config).unwrap_or_default();
@@ -249,7 +248,7 @@ fn credentials_in(key: &str, config: &[u8], image: &str) -> Vec<RegistryAuth> {
         ".dockercfg" => &config,
         _ => return Vec::new(),
     };
-    // Of two places the narrower one comes later in the alphabet, and counts first.
+    // Reverse lexical order puts more specific patterns first.
     let entries = all.as_object().into_iter().flatten().collect::<BTreeMap<_, _>>().into_iter().rev();
     let parse = |entry: &Value| {
         let field = |key: &str| entry[key].as_str().unwrap_or_default().to_owned();
@@ -269,7 +268,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_default_policy_goes_by_the_tag() {
+    fn default_pull_policy_depends_on_the_tag() {
         for (image, wanted) in
             [("nginx", "Always"), ("nginx:latest", "Always"), ("nginx:1.21", "IfNotPresent"), ("r:5000/nginx", "Always")]
         {
@@ -278,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn credentials_by_registry() {
+    fn pull_secret_credentials_are_matched_by_registry() {
         const JSON: &str = ".dockerconfigjson";
         let config =
             br#"{"auths": {"https://index.docker.io/v1/": {"auth": "bWU6cHc="}, "quay.io": {"username": "u", "password": "p"}}}"#;
@@ -306,13 +305,13 @@ mod tests {
     }
 
     #[test]
-    fn a_container_may_wait_for_a_volumes_image() {
+    fn awaited_image_is_extracted_from_the_waiting_message() {
         let message = "Back-off pulling image \"r/volume:1\": ErrImagePull: it is not there";
         assert_eq!(awaited(message), "Back-off pulling image \"r/volume:1\"");
     }
 
     #[test]
-    fn durations_as_go_writes_them() {
+    fn durations_are_formatted_as_in_go() {
         assert_eq!(in_words(Duration::from_millis(250)), "250ms");
         assert_eq!(in_words(Duration::from_millis(1500)), "1.5s");
     }

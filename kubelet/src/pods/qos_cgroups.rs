@@ -19,12 +19,12 @@ use super::{
 };
 use crate::{Options, cgroups::Capacity, node, runtime::Resources};
 
-/// Pods come and change many at a time; between two looks is so much time.
+/// The minimum interval between syncs, to batch bursts of pod changes.
 const REST: Duration = Duration::from_secs(1);
-/// Limits that a group does not take yet, because more is in use, are tried again after this time.
+/// Retry delay for limits that a cgroup rejects because its usage exceeds them.
 const RETRY: Duration = Duration::from_secs(60);
 
-/// What each of [`GROUPS`] gets; `room` is what the node has for its pods.
+/// The settings for each of [`GROUPS`]. `room` is the node's capacity for pods.
 fn resources<'a>(room: &Capacity, pods: impl Iterator<Item = &'a Arc<Pod>>) -> [Resources; 3] {
     let burstable = pods.filter(|pod| config::qos_class(pod) == "Burstable");
     let asked = burstable.map(|pod| resize::requested(pod).cpu).fold(0, i64::saturating_add);
@@ -34,9 +34,9 @@ fn resources<'a>(room: &Capacity, pods: impl Iterator<Item = &'a Arc<Pod>>) -> [
     [all, weight(asked), weight(0)]
 }
 
-/// Keeps the groups as the pods want them, who ring `changed`, for ever.
+/// Updates the QoS cgroups whenever `changed` is notified. Never returns.
 pub async fn keep(options: Options, pods: Pods, changed: Arc<Notify>, recorder: Recorder) {
-    // What must always be left is for pods as well, who go before they take it.
+    // Do not subtract the eviction thresholds, so that pods are evicted before they reach the cgroup limit.
     let room = crate::allocatable::allocatable(&options.capacity, &options.configuration.reserved, &Default::default());
     let (mut given, mut is_told) = (None, false);
     loop {
@@ -58,7 +58,7 @@ pub async fn keep(options: Options, pods: Pods, changed: Arc<Notify>, recorder: 
         }
         tokio::time::sleep(REST).await;
         let wait = if given.is_some() { Duration::MAX } else { RETRY };
-        // Whatever woke it, it looks again.
+        // Sync again on either a notification or the timeout.
         let _ = tokio::time::timeout(wait, changed.notified()).await;
     }
 }
@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_asks_for_nothing_gets_what_the_others_leave() {
+    fn qos_cgroup_shares_match_requests_and_best_effort_gets_the_minimum() {
         let pod = |requests: serde_json::Value, limits: serde_json::Value| {
             let container = json!({"name": "a", "resources": {"requests": requests, "limits": limits}});
             Arc::new(serde_json::from_value::<Pod>(json!({"spec": {"containers": [container]}})).unwrap())

@@ -16,27 +16,24 @@ use tokio::sync::watch;
 
 use super::{Pods, status::owned};
 
-/// First and longest pause after an error.
+/// Initial and maximum backoff after an error.
 const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(10));
 
-/// Where a status goes.
+/// The pod whose status is reported.
 #[derive(Clone)]
 pub struct Target {
-    /// The API.
     pub client: Client,
-    /// Namespace of the pod.
     pub namespace: String,
-    /// Name of the pod.
     pub name: String,
-    /// UID of the pod: another one of the same name gets nothing.
+    /// Prevents updates to a different pod with the same name.
     pub uid: String,
-    /// Knows under which UID the API has it.
+    /// Maps a static pod's UID to its mirror pod's.
     pub pods: Pods,
-    /// Set when the API has something else than what was sent last.
+    /// Set when the status in the API differs from the one last sent.
     pub again: Arc<AtomicBool>,
 }
 
-/// Whether an object has all that a status says. What it has beside that is somebody else's.
+/// Whether `object` contains everything in `status`. Additional fields belong to other writers and are ignored.
 pub fn covers(object: &Value, status: &Value) -> bool {
     match (object, status) {
         (_, Value::Null) => true,
@@ -52,7 +49,7 @@ pub fn covers(object: &Value, status: &Value) -> bool {
     }
 }
 
-/// Whether the kubelet's conditions are as they were told, wherever they stand among those of others.
+/// Whether the kubelet's conditions in `all` match those in `told`, ignoring order and other writers' conditions.
 fn has_conditions(all: &[Value], told: &Value) -> bool {
     let told = told.as_array().map(Vec::as_slice).unwrap_or_default();
     let of = |list: &[Value], kind: &Value| list.iter().find(|condition| condition["type"] == *kind).cloned();
@@ -63,12 +60,12 @@ fn has_conditions(all: &[Value], told: &Value) -> bool {
     told.iter().all(is_there) && !all.iter().any(is_stale)
 }
 
-/// What makes a pod's status so. Others may write conditions at the same time: theirs are not touched.
+/// Builds the strategic merge patch for a status. It preserves conditions that other clients write concurrently.
 fn patch(uid: &str, is_static: bool, mut status: Value) -> Value {
     if let Some(conditions) = status.get_mut("conditions").and_then(Value::as_array_mut) {
         let order: Vec<Value> = conditions.iter().map(|condition| json!({ "type": condition["type"] })).collect();
         for condition in conditions.iter_mut().filter_map(Value::as_object_mut) {
-            // What was true before had perhaps a reason, which would stay.
+            // Clear these explicitly, or the merge would keep stale values.
             for words in ["reason", "message"] {
                 condition.entry(words).or_insert(Value::Null);
             }
@@ -77,7 +74,7 @@ fn patch(uid: &str, is_static: bool, mut status: Value) -> Value {
         conditions.extend(gone.map(|kind| json!({ "type": kind, "$patch": "delete" })));
         status["$setElementOrder/conditions"] = Value::Array(order);
     }
-    // Their key is the address itself: old ones would stay.
+    // The merge key is the address, so a merge would keep old addresses.
     for addresses in ["hostIPs", "podIPs"] {
         if let Some(list) = status.get_mut(addresses).and_then(Value::as_array_mut) {
             list.push(json!({ "$patch": "replace" }));
@@ -86,7 +83,7 @@ fn patch(uid: &str, is_static: bool, mut status: Value) -> Value {
     json!({ "metadata": { "uid": uid }, "status": status })
 }
 
-/// Sends each new status until the sender is gone; `sent` follows what has arrived.
+/// Sends each new status until the sender is dropped. `sent` tracks the last status handled.
 pub async fn run(target: Target, mut statuses: watch::Receiver<Value>, sent: watch::Sender<Value>) {
     let mut pause = RETRY.0;
     loop {
@@ -94,7 +91,7 @@ pub async fn run(target: Target, mut statuses: watch::Receiver<Value>, sent: wat
         let again = target.again.swap(false, Ordering::AcqRel);
         if !status.is_null() && (again || *sent.borrow() != status) {
             let Some(uid) = target.pods.api_uid(&target.namespace, &target.name, &target.uid) else {
-                // A static pod that has no mirror yet: its coming is news, and then this is told.
+                // A static pod without a mirror pod. Creating the mirror pod triggers another report.
                 sent.send_replace(status);
                 if statuses.changed().await.is_err() {
                     return;
@@ -107,7 +104,7 @@ pub async fn run(target: Target, mut statuses: watch::Receiver<Value>, sent: wat
                     sent.send_replace(status);
                     pause = RETRY.0;
                 }
-                // It is gone or replaced: nobody is left to tell.
+                // The pod was deleted or replaced, so there is nothing to update.
                 Err(error) if error.is_not_found() || error.is_conflict() || error.is_replaced() => {
                     sent.send_replace(status);
                 }
@@ -132,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_somebody_changed_is_seen() {
+    fn external_status_changes_are_detected() {
         let sent = json!({"phase": "Running", "conditions": [{"type": "Ready", "lastProbeTime": null}], "lastState": {}});
         let shown = json!({"phase": "Running", "conditions": [{"type": "Ready"}], "qosClass": "Burstable"});
         assert!(covers(&shown, &sent));
@@ -144,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn conditions_that_others_write_meanwhile_stay() {
+    fn status_patch_preserves_other_writers_conditions() {
         let type_ = kontiki_api::registry::of(&PODS).unwrap().type_().unwrap();
         let condition = |kind: &str, status: &str| json!({"type": kind, "status": status});
         let conditions =

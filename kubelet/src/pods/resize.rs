@@ -20,49 +20,47 @@ use serde_json::{Value, json};
 
 use super::model;
 
-/// What a pod was given.
+/// The resources allocated to a pod.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Allocation {
-    /// By container; one that is not in here has what its specification says. Under [`WHOLE`] what the pod names for all of them.
+    /// By container name. A container without an entry uses its spec. Pod-level resources are under [`WHOLE`].
     pub containers: BTreeMap<String, ResourceRequirements>,
-    /// Why a wish is not granted.
+    /// Set while a requested resize cannot be allocated.
     pub pending: Option<Pending>,
 }
 
-/// No container's name: what the pod names as a whole, for its containers to share.
+/// The key for pod-level resources. It is not a valid container name.
 const WHOLE: &str = "";
 
-/// A wish that is not granted: Kubernetes' word and a message.
+/// The reason and message of a pending resize.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pending {
     /// `Infeasible` or `Deferred`.
     pub reason: &'static str,
-    /// For the user.
     pub message: String,
 }
 
-/// CPU in thousandths and bytes of memory.
+/// An amount of CPU and memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Amount {
-    /// Thousandths of a CPU.
+    /// Millicores.
     pub cpu: i64,
     /// Bytes.
     pub memory: i64,
 }
 
-/// The node's room.
+/// The node's resources, for checking whether a pod fits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NodeResources {
-    /// All that pods may have.
     pub allocatable: Amount,
-    /// What other pods have.
+    /// The total requests of the other pods.
     pub used: Amount,
-    /// Whether the pod has processors of its own, which stay as many as they are.
+    /// Whether the pod has exclusive CPUs, whose number cannot change.
     pub cpu_is_fixed: bool,
 }
 
-/// The part of a pod's specification that its size follows from, for the arithmetic of [`resources`]: a status asks for it
-/// several times, and the rest may be long.
+/// The fields of the pod spec that [`resources`] needs, as JSON. The rest is omitted because it can be large, and each status
+/// computation calls this several times.
 pub fn sized(pod: &Pod) -> Value {
     let Some(spec) = &pod.spec else { return Value::Null };
     let container =
@@ -76,7 +74,7 @@ pub fn sized(pod: &Pod) -> Value {
     })
 }
 
-/// Everything that one pod requests.
+/// The pod's total CPU and memory requests.
 pub fn requested(pod: &Pod) -> Amount {
     let spec = sized(pod);
     let requests = resources::pod_requests(&spec);
@@ -84,7 +82,7 @@ pub fn requested(pod: &Pod) -> Amount {
     Amount { cpu: amount("cpu").milli(), memory: amount("memory").whole() }
 }
 
-/// What a pod's containers are to have, as events tell it.
+/// A summary of the containers' resources, for resize events.
 pub fn summary(pod: &Pod, error: Option<&str>) -> Value {
     let container = |container: &ContainerSpec| json!({"name": container.name, "resources": own(container)});
     let mut summary = json!({
@@ -110,7 +108,7 @@ fn own(spec: &ContainerSpec) -> ResourceRequirements {
 }
 
 impl Allocation {
-    /// What a pod was given before this kubelet came: its status tells.
+    /// Restores the allocation from the pod's status after a kubelet restart.
     pub fn known(pod: &Pod) -> Self {
         let status = pod.status.as_ref();
         let statuses = status
@@ -126,7 +124,7 @@ impl Allocation {
         Self { containers: statuses.filter_map(given).chain(whole).collect(), pending: None }
     }
 
-    /// Whether another one gives some container something else.
+    /// Whether `other` changes the CPU or memory of any existing entry.
     pub fn differs(&self, other: &Self) -> bool {
         let is_other = |(name, given): (&String, &ResourceRequirements)| {
             self.containers.get(name).is_some_and(|before| !alike(before, given))
@@ -134,7 +132,7 @@ impl Allocation {
         other.containers.iter().any(is_other)
     }
 
-    /// Grants the wish of a specification, if the node has room for it; that is looked at only for a new wish.
+    /// Allocates the spec's resources if they fit on the node. `room` is called only if they differ from the current allocation.
     pub fn grant(&self, pod: &Pod, room: impl FnOnce() -> NodeResources) -> Self {
         let wish = specs(pod).map(|spec| (spec.name.clone(), own(spec)));
         let wish: BTreeMap<_, _> = wish.chain([(WHOLE.to_owned(), whole(pod))]).collect();
@@ -158,7 +156,7 @@ impl Allocation {
             let message = format!("Node didn't have enough capacity: {name}, requested: {wanted}, capacity: {all}");
             return refused("Infeasible", message);
         }
-        // What grows must fit beside the others; what shrinks always does.
+        // An increase must fit alongside the other pods. A decrease always fits.
         let short = list.iter().find(|(_, wanted, before, used, all)| wanted > before && used + wanted > *all);
         if let Some((name, wanted, _, used, all)) = short {
             let message = format!("Node didn't have enough resource: {name}, requested: {wanted}, used: {used}, capacity: {all}");
@@ -167,7 +165,7 @@ impl Allocation {
         Self { containers: wish, pending: None }
     }
 
-    /// The pod as it was given.
+    /// A copy of the pod with the allocated resources in its spec.
     pub fn apply(&self, pod: &Pod) -> Pod {
         let mut pod = pod.clone();
         let Some(spec) = pod.spec.as_mut() else { return pod };
@@ -184,12 +182,13 @@ impl Allocation {
     }
 }
 
-/// What a pod names as a whole.
+/// The pod-level resources (`spec.resources`).
 pub fn whole(pod: &Pod) -> ResourceRequirements {
     pod.spec.as_ref().and_then(|spec| spec.resources.clone()).unwrap_or_default()
 }
 
-/// What the pod names as a whole, in the amounts that its status tells: that also has what follows from its containers.
+/// The spec's pod-level resources, with their amounts taken from the status. The status also has totals derived from the
+/// containers, which are ignored.
 fn known_whole(pod: &Pod, told: &ResourceRequirements) -> ResourceRequirements {
     let own = whole(pod);
     let known = |own: Option<BTreeMap<String, QuantityText>>, told: &Option<BTreeMap<String, QuantityText>>| {
@@ -204,7 +203,7 @@ fn known_whole(pod: &Pod, told: &ResourceRequirements) -> ResourceRequirements {
     ResourceRequirements { requests: known(own.requests, &told.requests), limits: known(own.limits, &told.limits), claims: None }
 }
 
-/// What a pod has as a whole, for its status: what it names, and what follows from its containers.
+/// The pod's `status.resources`: its pod-level resources, and the totals derived from its containers.
 pub fn told(pod: &Pod) -> ResourceRequirements {
     let spec = sized(pod);
     let text = |amounts: Amounts| {
@@ -223,19 +222,20 @@ pub fn told(pod: &Pod) -> ResourceRequirements {
     }
 }
 
-/// Whether somebody wrote an amount of this name with a binary suffix, which its sums then have too.
+/// Whether any quantity of this resource has a binary suffix, in which case totals use one too.
 fn is_binary(pod: &Pod, name: &str) -> bool {
     let mut written = specs(pod).map(own).chain([whole(pod)]).flat_map(|resources| [resources.requests, resources.limits]);
     written.any(|list| list.is_some_and(|list| list.get(name).is_some_and(|amount| amount.0.ends_with('i'))))
 }
 
-/// Whether the pod's group has a limit of CPU or memory: one that the pod names, or the sum of its containers' if each has one.
+/// Whether the pod's cgroup has a CPU or memory limit: a pod-level limit, or the sum of the container limits if every container
+/// has one.
 pub fn is_limited(pod: &Pod, name: &str) -> bool {
     matches!(name, "cpu" | "memory")
         && (amount(&whole(pod).limits, name).is_some() || specs(pod).all(|spec| amount(&own(spec).limits, name).is_some()))
 }
 
-/// What a container's group has to have: where the container has no limit of its own, the pod's holds.
+/// The resources for a container's cgroup. A missing limit defaults to the pod-level limit.
 pub fn effective(pod: &Pod, own: &ResourceRequirements) -> ResourceRequirements {
     let mut limits = own.limits.clone().unwrap_or_default();
     for (name, limit) in whole(pod).limits.unwrap_or_default() {
@@ -246,7 +246,7 @@ pub fn effective(pod: &Pod, own: &ResourceRequirements) -> ResourceRequirements 
     ResourceRequirements { limits: Some(limits), ..own.clone() }
 }
 
-/// What a group has, as far as the container itself names it: the pod's part is told of the pod.
+/// The actuated resources without inherited pod-level limits, which are reported on the pod instead.
 pub fn own_part(has: &ResourceRequirements, given: &ResourceRequirements) -> ResourceRequirements {
     let named = |name: &String| given.limits.as_ref().is_some_and(|given| given.contains_key(name));
     let limits = has.limits.clone().map(|limits| limits.into_iter().filter(|(name, _)| named(name)).collect::<BTreeMap<_, _>>());
@@ -261,18 +261,18 @@ fn differs(left: &ResourceRequirements, right: &ResourceRequirements, name: &str
     amount(&left.requests, name) != amount(&right.requests, name) || amount(&left.limits, name) != amount(&right.limits, name)
 }
 
-/// Why `whose` limit of memory cannot be so low: as much is in use.
+/// Returns an error message if `usage` is at or above the new memory limit. `whose` names the pod or container.
 pub fn is_in_use(whose: &str, limit: i64, usage: u64) -> Option<String> {
     let is_low = u64::try_from(limit).is_ok_and(|limit| usage >= limit);
     is_low.then(|| format!("attempting to set {whose} memory limit ({limit}) below current usage ({usage})"))
 }
 
-/// Whether two containers have the same CPU and memory, however it is written.
+/// Whether the CPU and memory quantities are equal, regardless of notation.
 pub fn alike(left: &ResourceRequirements, right: &ResourceRequirements) -> bool {
     !differs(left, right, "cpu") && !differs(left, right, "memory")
 }
 
-/// Whether going from one to the other takes a restart, as the container's policies have it.
+/// Whether the container's resize policy requires a restart for the change.
 pub fn needs_restart(spec: &ContainerSpec, from: &ResourceRequirements, to: &ResourceRequirements) -> bool {
     let restarts = |name: &str| {
         let policies = spec.resize_policy.as_deref().unwrap_or_default();
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wish_is_granted_where_there_is_room() {
+    fn resize_is_allocated_only_if_it_fits() {
         let first = Allocation::default().grant(&pod("500m", "NotRequired"), || room(1000, 0));
         assert!(first.containers.contains_key("a"));
         let cases = [("800m", 1000, 100, None), ("1200m", 1000, 0, Some("Infeasible")), ("900m", 1000, 200, Some("Deferred"))];
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_status_tells_was_given() {
+    fn allocation_is_restored_from_status() {
         let mut running = pod("2", "NotRequired");
         running.status = serde_json::from_value(json!({"containerStatuses": [
             {"name": "a", "allocatedResources": {"cpu": "1"}, "resources": {"requests": {"cpu": "1"}}, "image": "", "imageID": "",
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_pod_names_as_a_whole_is_granted_and_shared() {
+    fn pod_level_resources_are_allocated_and_inherited_by_containers() {
         let with = |cpu: &str| {
             let mut pod = pod("100m", "NotRequired");
             let whole = json!({"requests": {"cpu": cpu}, "limits": {"cpu": cpu}});
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn sums_are_told_in_the_form_of_their_parts() {
+    fn totals_keep_the_suffix_style_of_their_parts() {
         for (parts, sum) in [(["1536Mi", "512Mi"], "2Gi"), (["1G", "500M"], "1500M")] {
             let container = |amount: &str| json!({"name": amount, "resources": {"requests": {"memory": amount}}});
             let pod = serde_json::from_value(json!({"spec": {"containers": parts.map(container)}})).unwrap();
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn policies_decide_on_restarts() {
+    fn resize_policy_determines_whether_a_restart_is_needed() {
         let resources = |cpu: &str| own(&model::containers(&pod(cpu, "NotRequired"))[0]);
         for (policy, to, wanted) in
             [("NotRequired", "2", false), ("RestartContainer", "2", true), ("RestartContainer", "1000m", false)]

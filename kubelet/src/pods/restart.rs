@@ -11,10 +11,10 @@ use super::{
 };
 use crate::runtime::{Container, ContainerState};
 
-/// The action that lets all containers of a pod begin anew.
+/// The restart rule action that restarts all containers of a pod.
 const ALL: &str = "RestartAllContainers";
 
-/// What the first rule that speaks of a container's end wants.
+/// The action of the first restart rule that matches an exited container's exit code.
 fn action<'a>(spec: &'a ContainerSpec, container: &Container) -> Option<&'a str> {
     let rules = spec.restart_policy_rules.as_deref().unwrap_or_default();
     let speaks = |codes: &k8s_openapi::api::core::v1::ContainerRestartRuleOnExitCodes| {
@@ -34,8 +34,8 @@ pub fn survives_probes(pod: &Pod, spec: &ContainerSpec) -> bool {
     policy(pod, spec) != "Never"
 }
 
-/// Whether a container that ended so is started again: because it was ended for that, by its own rules, its own policy, the pod's
-/// policy.
+/// Whether an exited container restarts. Checks, in order: whether it was stopped for a restart, its restart rules, its restart
+/// policy, and the pod's policy.
 pub fn restarts(pod: &Pod, spec: &ContainerSpec, container: &Container, memory: &WorkerState) -> bool {
     if memory.replaced.contains(&container.id) || action(spec, container).is_some() {
         return true;
@@ -47,7 +47,8 @@ pub fn restarts(pod: &Pod, spec: &ContainerSpec, container: &Container, memory: 
     }
 }
 
-/// Whether anything of a pod may ever be started a second time. Sidecars do not count: they are only there for the others.
+/// Whether any container of the pod can ever restart. A sidecar's policy is ignored, since sidecars only support the other
+/// containers.
 pub fn may_restart(pod: &Pod) -> bool {
     let own = |spec: &ContainerSpec| spec.restart_policy.as_deref().is_some_and(|policy| policy != "Never");
     let mut working = model::init_containers(pod).iter().filter(|spec| !model::is_sidecar(spec)).chain(model::containers(pod));
@@ -58,17 +59,17 @@ fn all(pod: &Pod) -> impl Iterator<Item = &ContainerSpec> {
     model::init_containers(pod).iter().chain(model::containers(pod))
 }
 
-/// Whether a pod has a rule that lets all of it begin anew.
+/// Whether the pod has a `RestartAllContainers` rule.
 pub fn may_begin_anew(pod: &Pod) -> bool {
     all(pod).flat_map(|spec| spec.restart_policy_rules.iter().flatten()).any(|rule| rule.action == ALL)
 }
 
-/// Whether a container ended so that all of its pod begins anew.
+/// Whether the container's exit triggers `RestartAllContainers`.
 pub fn begins_anew(spec: &ContainerSpec, container: &Container) -> bool {
     action(spec, container) == Some(ALL)
 }
 
-/// Ends that let all of a pod begin anew.
+/// The exited containers that trigger `RestartAllContainers`.
 fn ends<'a>(pod: &'a Pod, observed: &'a Observed) -> impl Iterator<Item = &'a Container> {
     all(pod).flat_map(|spec| {
         let own = observed.containers.iter().filter(move |container| container.name == spec.name);
@@ -77,8 +78,9 @@ fn ends<'a>(pod: &'a Pod, observed: &'a Observed) -> impl Iterator<Item = &'a Co
 }
 
 impl WorkerState {
-    /// Takes note of ends that let all of the pod begin anew. What was started by then belongs to the past, also what was
-    /// started after that end; that a container runs again says that its end was noticed before.
+    /// Records when each exit that triggers `RestartAllContainers` was observed. All containers started by then belong to the
+    /// previous round, even those started after the exit. A newer instance of the container means that its exit was already
+    /// handled.
     pub fn note_ends(&mut self, pod: &Pod, observed: &Observed, now: Timestamp) {
         self.begun_anew.retain(|id, _| observed.containers.iter().any(|container| container.id == *id));
         for end in ends(pod, observed) {
@@ -90,7 +92,7 @@ impl WorkerState {
 }
 
 impl WorkerState {
-    /// Takes over whom the kubelet before this one was to start anew: the status says that they wait for that.
+    /// Recovers pending restarts after a kubelet restart: the containers whose status is `CrashLoopBackOff`.
     pub fn note_known(&mut self, pod: &Pod) {
         let Some(status) = &pod.status else { return };
         let is_waiting = |status: &&ContainerStatus| {
@@ -104,8 +106,8 @@ impl WorkerState {
     }
 }
 
-/// The current round of a pod's containers. All of them begin anew, in place and in their order, once one has ended as a rule
-/// says.
+/// The current round of a pod's containers. A `RestartAllContainers` rule starts a new round, restarting all of them in place and
+/// in order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Round {
     /// Nanoseconds since the epoch; 0 is the first round.
@@ -113,21 +115,21 @@ pub struct Round {
 }
 
 impl Round {
-    /// Of what the runtime has and the worker remembers.
+    /// Derives the round from the runtime's and the worker's state.
     pub fn of(pod: &Pod, observed: &Observed, memory: &WorkerState, now: Timestamp) -> Self {
         let noticed = ends(pod, observed).filter_map(|end| memory.begun_anew.get(&end.id).copied());
-        // After a clock was put back, what is started now would be older than that, and never young enough.
+        // Ignore future times: after the clock steps back, newly started containers would never count as part of the round.
         let since = noticed.filter(|noticed| i128::from(*noticed) <= now.as_nanosecond()).max();
         Self { since: since.unwrap_or(0) }
     }
 
-    /// Whether a container was started in it, or was to be and could not.
+    /// Whether the container was started, or failed to start, in this round.
     pub fn has(self, container: &Container) -> bool {
         let began = if container.started_at > 0 { container.started_at } else { container.created_at };
         began >= self.since || container.state == ContainerState::Created
     }
 
-    /// Whether some containers of the round before are still to follow.
+    /// Whether any container of the previous round has yet to restart.
     pub fn is_beginning(self, pod: &Pod, observed: &Observed) -> bool {
         self.since > 0 && all(pod).any(|spec| observed.newest(&spec.name).is_some_and(|newest| !self.has(newest)))
     }

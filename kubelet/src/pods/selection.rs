@@ -13,7 +13,7 @@ use kontiki_api::{
 use super::model::{self, Ended};
 use crate::node::own::Node;
 
-/// Why the node does not take a pod, as far as either says so.
+/// Returns a rejection if the node does not match the pod's selector or affinity, or has an untolerated `NoExecute` taint.
 pub fn refuse(pod: &Pod, node: &Node) -> Option<Ended> {
     let is_selected = required(pod).matches(&node.metadata.name, &node.metadata.labels);
     let (predicate, why) = if !is_selected {
@@ -27,14 +27,13 @@ pub fn refuse(pod: &Pod, node: &Node) -> Option<Ended> {
     Some(Ended { reason: predicate.to_owned(), message, refused: true, ..Ended::default() })
 }
 
-/// What the pod requires of its node.
+/// The pod's node selector and required node affinity.
 fn required(pod: &Pod) -> RequiredNodeAffinity {
     let says = |spec: &&PodSpec| spec.node_selector.is_some() || spec.affinity.is_some();
     let spec = pod.spec.as_ref().filter(says).and_then(|spec| serde_json::to_value(spec).ok());
     RequiredNodeAffinity::of(&spec.unwrap_or_default())
 }
 
-/// What the pod tolerates.
 pub fn tolerations(pod: &Pod) -> Vec<Toleration> {
     let told = pod.spec.as_ref().and_then(|spec| spec.tolerations.as_deref()).unwrap_or_default();
     let text = |field: &Option<String>| field.clone().unwrap_or_default();
@@ -63,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_is_taken_by_such_a_node_as_it_asks_for() {
+    fn pod_is_admitted_only_if_node_matches_selector_and_affinity() {
         let named = |name: &str| {
             let terms = json!([{"matchFields": [{"key": "metadata.name", "operator": "In", "values": [name]}]}]);
             let required = json!({"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}});
@@ -82,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_is_refused_that_a_taint_would_end() {
+    fn pod_is_rejected_for_untolerated_no_execute_taint() {
         let taint = |effect: &str| json!([{"key": "k", "value": "v", "effect": effect}]);
         let tolerating = |toleration: Value| json!({"containers": [], "tolerations": [toleration]});
         let refused = Some("TaintToleration".to_owned());

@@ -18,32 +18,27 @@ use super::{
 };
 use crate::runtime::{Container, ContainerState};
 
-/// What a status is made from.
+/// The inputs for computing a pod's status.
 pub struct Input<'a> {
-    /// The pod.
     pub pod: &'a Pod,
-    /// What the runtime has.
+    /// The pod's sandboxes and containers in the runtime.
     pub observed: &'a Observed,
-    /// What the worker remembers.
     pub memory: &'a WorkerState,
-    /// Why containers wait: reason and message by name.
+    /// Waiting reason and message, by container name.
     pub waiting: &'a BTreeMap<String, (String, String)>,
-    /// Addresses of the node.
     pub node_ips: &'a [IpAddr],
-    /// The runtime's name, with which container IDs begin.
+    /// The scheme of container IDs, such as `containerd`.
     pub runtime_name: &'a str,
     /// Whether the runtime supports `recursiveReadOnly`.
     pub has_recursive_read_only_mounts: bool,
-    /// Now.
     pub now: Timestamp,
 }
 
-/// How a container ended of whose end nobody knows.
+/// Termination reason of a container whose exit status is unknown.
 const LOST: &str = "ContainerStatusUnknown";
 const LOST_MESSAGE: &str = "The container could not be located when the pod was terminated";
 const LOST_CODE: i32 = 137;
 
-/// Whether a phase is a pod's last one.
 pub fn is_terminal(phase: &str) -> bool {
     matches!(phase, "Succeeded" | "Failed")
 }
@@ -79,7 +74,7 @@ impl Input<'_> {
         self.newest(&spec.name).is_some_and(|newest| succeeded(newest) && !self.memory.replaced.contains(&newest.id))
     }
 
-    /// Whether an init container lets those after it begin.
+    /// Whether the containers after this init container may start.
     fn has_done_its_part(&self, spec: &ContainerSpec) -> bool {
         if is_sidecar(spec) { self.is_started(spec) } else { self.has_succeeded(spec) }
     }
@@ -93,7 +88,7 @@ impl Input<'_> {
         self.observed.containers.iter().any(|container| container.state == ContainerState::Running)
     }
 
-    /// Whether nothing runs in a pod that somebody ends: none of its containers starts again, whatever its policy says.
+    /// Whether the pod is terminating and has no running containers. None restarts then, regardless of the restart policy.
     fn is_last(&self) -> bool {
         let is_ended = model::is_deleted(self.pod) || self.memory.ended.is_some();
         is_ended && !model::is_static(self.pod) && !self.is_running()
@@ -109,7 +104,7 @@ impl Input<'_> {
         let is_over = || self.is_last() || plan::is_over(self.pod, self.observed, self.memory, self.now);
         match &self.memory.ended {
             _ if self.is_running() => self.progress(),
-            // Who is asked to end, and does so well, has done what it was there for.
+            // A pod that exits cleanly on graceful termination has succeeded.
             Some(ended) if ended.may_succeed() && !model::is_static(self.pod) => self.outcome(),
             Some(_) => "Failed",
             None if is_over() => self.outcome(),
@@ -117,7 +112,7 @@ impl Input<'_> {
         }
     }
 
-    /// The phase of a pod that is not over. While its initialization runs again, as after the node's restart, it is as it was before.
+    /// The phase of a non-terminal pod. It returns to `Pending` while init containers rerun, for example after a node reboot.
     fn progress(&self) -> &'static str {
         let begun = |spec: &ContainerSpec| self.newest(&spec.name).is_some_and(|newest| newest.state != ContainerState::Created);
         let runs = |spec: &ContainerSpec| self.newest(&spec.name).is_some_and(|newest| newest.state == ContainerState::Running);
@@ -125,7 +120,7 @@ impl Input<'_> {
         if model::containers(self.pod).iter().all(begun) && !initializes { "Running" } else { "Pending" }
     }
 
-    /// The phase of a pod that is over.
+    /// The phase of a terminated pod.
     fn outcome(&self) -> &'static str {
         let has_not_failed = |spec: &ContainerSpec| self.newest(&spec.name).is_none_or(|newest| newest.exit_code == 0);
         let init_ok = model::init_containers(self.pod).iter().all(|spec| is_sidecar(spec) || has_not_failed(spec));
@@ -133,7 +128,7 @@ impl Input<'_> {
         if all && init_ok { "Succeeded" } else { "Failed" }
     }
 
-    /// The state of a container that has never begun. Once its pod goes it counts as lost, if its turn had come.
+    /// The state of a container that never started. Once the pod terminates, it is reported as lost if it was due to start.
     fn absent(&self, spec: &ContainerSpec, initial: &str) -> Value {
         let init = model::init_containers(self.pod);
         let has_turn = match init.iter().position(|init| init.name == spec.name) {
@@ -195,18 +190,18 @@ impl Input<'_> {
         status
     }
 
-    /// How the run before ended, as the API knows it: the runtime has lost it, as it does when a node is switched off.
+    /// The previous instance's termination state from the API status, for when the runtime has lost it, as after a power loss.
     fn told_before(&self, newest: &Container) -> Option<Value> {
         let status = self.pod.status.as_ref()?;
         let all = [&status.container_statuses, &status.init_container_statuses].into_iter().flatten().flatten();
         let known = all.into_iter().find(|known| known.name == newest.name)?;
-        // While it waited for its next start, its own end was told of as the last.
+        // During restart backoff, `lastState` held this instance's own termination.
         let own = self.container_id(newest);
         let is_another = |end: &ContainerStateTerminated| end.container_id.as_ref() != Some(&own);
         match lost_containers::last_seen(known) {
             Some(mut before) if before.id != newest.id => {
                 if before.state == ContainerState::Unknown {
-                    // It ended no later than this, in case the time of its loss went with a restart of the kubelet.
+                    // An upper bound for the finish time, in case a kubelet restart discarded the time of the loss.
                     before.finished_at = before.finished_at.max(newest.created_at);
                 }
                 Some(self.terminated(&before))
@@ -218,7 +213,7 @@ impl Input<'_> {
         }
     }
 
-    /// What a container was given, and what its group has.
+    /// Sets a container's `allocatedResources` and the `resources` applied to its cgroup.
     fn resources(&self, spec: &ContainerSpec, newest: Option<&Container>, status: &mut Value) {
         let given = self.memory.allocation.containers.get(&spec.name).or(spec.resources.as_ref());
         let running = newest.filter(|newest| newest.state == ContainerState::Running);
@@ -230,12 +225,12 @@ impl Input<'_> {
         status["resources"] = has.map_or_else(|| json!({}), |has| json!(has));
     }
 
-    /// Whether the pod's group has what the pod was given.
+    /// Whether the limits of the pod's cgroup match its allocation.
     fn has_whole(&self) -> bool {
         self.memory.group_limits.as_ref().is_none_or(|has| *has == config::pod_resources(self.pod))
     }
 
-    /// What the pod was given as a whole, and what its group has.
+    /// Sets the pod-level `allocatedResources` and the `resources` applied to the pod's cgroup.
     fn whole_resources(&self, status: &mut Value) {
         let told = resize::told(self.pod);
         if let Some(requests) = &told.requests {
@@ -270,7 +265,7 @@ impl Input<'_> {
         json!({ "terminated": terminated })
     }
 
-    /// The whole status.
+    /// Builds the PodStatus as JSON.
     pub fn build(&self) -> Value {
         if let Some(refused) = self.memory.ended.as_ref().filter(|ended| ended.refused) {
             return json!({
@@ -300,7 +295,7 @@ impl Input<'_> {
         });
         if has_init {
             let specs = model::init_containers(self.pod);
-            // In their own order: it means something.
+            // Not sorted: the order of init containers is significant.
             status["initContainerStatuses"] = specs.iter().map(|spec| self.container_status(spec, initial)).collect();
         }
         let ephemeral = model::ephemeral_containers(self.pod);
@@ -315,12 +310,12 @@ impl Input<'_> {
         if let Some(generation) = self.pod.metadata.generation {
             status["observedGeneration"] = json!(generation);
         }
-        // Until nothing of it runs, the pod is as it was.
+        // Report the reason only after all containers have stopped.
         if let Some(ended) = self.memory.ended.as_ref().filter(|_| phase == "Failed") {
             status["reason"] = json!(ended.reason);
             status["message"] = json!(ended.message);
         } else if model::is_static(self.pod) {
-            // It runs again after an end, which is then no longer true of it.
+            // A static pod restarts after termination, so clear the stale reason.
             status["reason"] = Value::Null;
             status["message"] = Value::Null;
         }
@@ -344,7 +339,7 @@ impl Input<'_> {
         if !ips.is_empty() {
             return ips;
         }
-        // A CRI runtime forgets the addresses of a stopped sandbox.
+        // A CRI runtime does not report the addresses of a stopped sandbox.
         let reported = self.pod.status.iter().flat_map(|status| status.pod_ips.iter().flatten());
         reported.map(|address| address.ip.clone()).collect()
     }
@@ -360,8 +355,8 @@ fn volume_mount(mount: &VolumeMount, has_recursive_read_only: bool) -> Value {
     status
 }
 
-/// The name of the image that a container has, as other runtimes report it: completed, with its tag. That of a plain
-/// process is only a label and stays as it is.
+/// The container's image name as other runtimes report it: fully qualified, with a tag. For a plain process the image is only a
+/// label and is returned unchanged.
 fn image_name(spec: &ContainerSpec, container: &Container) -> String {
     let named = container.labels.get(config::IMAGE).or(spec.image.as_ref());
     let wanted = named.unwrap_or(&container.image);

@@ -16,7 +16,7 @@ use super::{
 use crate::runtime::ContainerState;
 
 impl Worker {
-    /// An event for each container that begins to wait for its next attempt.
+    /// Records events for each container that enters restart or image pull backoff.
     pub(super) fn record_waiting_events(&self, pod: &Pod, plan: &Plan) {
         let mut told = self.told.lock();
         told.retain(|name, _| plan.waiting.contains_key(name));
@@ -37,7 +37,7 @@ impl Worker {
         }
     }
 
-    /// Hands a new status to whoever sends it.
+    /// Builds the status and passes it to the reporter if it changed.
     pub(super) fn report(
         &self,
         pod: &Pod,
@@ -46,7 +46,7 @@ impl Worker {
         plan: &Plan,
         status: &watch::Sender<Value>,
     ) {
-        // Once an end was told, it stays: containers that are gone say nothing more of it.
+        // Keep a reported terminal status: it cannot be recomputed once the containers are removed.
         let was_told = model::is_deleted(pod) && status.borrow()["phase"].as_str().is_some_and(is_terminal);
         if observed.sandboxes.is_empty() && (was_told || model::is_over(pod)) {
             return;
@@ -54,14 +54,14 @@ impl Worker {
         let mut waits = plan.waiting.clone();
         for action in &plan.actions {
             let Action::Start { container, .. } = action else { continue };
-            // Until the next attempt has come to something, a container waits for the reason that was told.
+            // Keep the reported waiting reason until the next start attempt completes.
             let told = told_reason(&status.borrow(), container);
             waits.extend(told.or_else(|| unstarted(observed, memory, container)).map(|reason| (container.clone(), reason)));
         }
         for (name, failure) in memory.failures.iter().filter(|(name, _)| !name.is_empty() && !model::is_deleted(pod)) {
             let fresh = failure.retry_at > Timestamp::now();
             if fresh && failure.times <= 1 {
-                // The first look after a failure shows the failure itself.
+                // After a first failure, report the failure itself instead of the backoff.
                 waits.insert(name.clone(), (failure.reason.clone(), failure.message.clone()));
             }
         }
@@ -89,7 +89,7 @@ impl Worker {
     }
 }
 
-/// Why a container is started again that never came to its work.
+/// The waiting reason and message of a container whose start or `postStart` hook failed.
 fn unstarted(observed: &Observed, memory: &WorkerState, container: &str) -> Option<(String, String)> {
     let newest = observed.newest(container).filter(|newest| newest.state == ContainerState::Exited)?;
     if let Some(message) = memory.failed_hooks.get(&newest.id) {
@@ -98,7 +98,7 @@ fn unstarted(observed: &Observed, memory: &WorkerState, container: &str) -> Opti
     (newest.reason == "StartError").then(|| ("RunContainerError".to_owned(), newest.message.clone()))
 }
 
-/// Why a container waits by a status, if that says more than that it has yet to begin.
+/// A container's waiting reason and message in `status`. `None` for the initial reasons, which have no message.
 fn told_reason(status: &Value, container: &str) -> Option<(String, String)> {
     let lists = ["containerStatuses", "initContainerStatuses", "ephemeralContainerStatuses"].into_iter();
     let mut all = lists.filter_map(|list| status[list].as_array()).flatten();
@@ -106,7 +106,7 @@ fn told_reason(status: &Value, container: &str) -> Option<(String, String)> {
     Some((waiting["reason"].as_str()?.to_owned(), waiting["message"].as_str()?.to_owned()))
 }
 
-/// A status without what differs by the moment it was made at alone.
+/// The status without `lastTransitionTime` fields, for comparison.
 fn without_times(status: &Value) -> Value {
     let mut bare = status.clone();
     for condition in bare["conditions"].as_array_mut().into_iter().flatten() {
@@ -125,7 +125,7 @@ mod tests {
     use crate::testing::ended;
 
     #[test]
-    fn a_container_that_never_came_to_its_work_waits_for_the_reason() {
+    fn start_and_hook_failures_set_waiting_reason() {
         let mut newest = ended("a", 0, 1, 2);
         let mut memory = WorkerState::default();
         let reason = |newest: &crate::runtime::Container, memory: &WorkerState| {
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_that_is_tried_again_waits_for_what_was_told() {
+    fn retried_container_keeps_reported_waiting_reason() {
         let told = |waiting: Value| {
             let status = json!({"containerStatuses": [{"name": "a", "state": {"waiting": waiting}}]});
             told_reason(&status, "a")

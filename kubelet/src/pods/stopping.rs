@@ -15,15 +15,15 @@ use super::{
     worker::Worker,
 };
 
-/// A container has so much time after its signal, whatever came before that.
+/// Minimum time a container gets after its stop signal, even if the grace period is used up.
 const LEAST: Duration = Duration::from_secs(2);
-/// A hook ends with its container; what hangs nevertheless is given up so long after the container's time.
+/// A hook normally exits with its container. One still hanging this long after the grace period is abandoned.
 const HOOK_END: Duration = Duration::from_secs(60);
 
-/// Pause after a stop that failed.
+/// Delay after a failed stop.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Who has ended of containers that are ended together.
+/// IDs of the containers that have exited, among those being stopped together.
 #[derive(Default)]
 pub(super) struct Ended(watch::Sender<BTreeSet<String>>);
 
@@ -34,17 +34,17 @@ impl Ended {
         });
     }
 
-    /// Waits for others, at most `longest`.
+    /// Waits up to `longest` for the containers in `others` to exit.
     async fn wait(&self, others: &[String], longest: Duration) {
         let mut ended = self.0.subscribe();
         let all = ended.wait_for(|ended| others.iter().all(|other| ended.contains(other)));
-        // Whose time is over ends, whoever still needs it.
+        // When its grace period expires, a container is stopped even if others still depend on it.
         let _ = tokio::time::timeout(longest, all).await;
     }
 }
 
 impl Worker {
-    /// Ends a container and returns once it has ended; `ended` tells of those that are ended with it.
+    /// Stops a container and waits for it to exit. `ended` tracks the containers being stopped with it.
     pub(super) async fn stop(&self, pod: &Pod, stop: &Stop, observed: &Observed, ended: &Ended) {
         let Stop { id, container: name, grace, message, after, starts_anew } = stop;
         if *starts_anew {
@@ -68,7 +68,7 @@ impl Worker {
         ended.note(id);
     }
 
-    /// Runs the hook of a container that is about to be ended.
+    /// Runs the container's `preStop` hook.
     async fn before_stop(&self, pod: &Pod, stop: &Stop, observed: &Observed) {
         let Some(spec) = model::container(pod, &stop.container).filter(|_| !stop.grace.is_zero()) else { return };
         let handler = spec.lifecycle.as_ref().and_then(|lifecycle| lifecycle.pre_stop.as_ref());
@@ -80,7 +80,7 @@ impl Worker {
     }
 }
 
-/// Ends something once its hook is done, or its time is over. A hook that needs longer goes on until then.
+/// Runs `end` once `hook` completes or `longest` elapses. An unfinished hook keeps running until `end` completes.
 async fn end_after(hook: impl Future<Output = ()>, longest: Duration, end: impl Future<Output = ()>) {
     tokio::pin!(hook);
     let is_done = tokio::time::timeout(longest, &mut hook).await.is_ok();
@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_sidecar_waits_for_the_others_but_no_longer_than_it_may() {
+    async fn sidecar_waits_for_other_containers_up_to_grace_period() {
         let ended = Ended::default();
         let others = ["a".to_owned(), "b".to_owned()];
         let longest = Duration::from_secs(30);
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_hook_that_needs_longer_goes_on_until_its_container_has_ended() {
+    async fn slow_hook_keeps_running_until_container_exits() {
         let (second, ticks) = (Duration::from_secs(1), std::cell::Cell::new(0));
         let hook = async |most| {
             while ticks.get() < most {

@@ -27,31 +27,32 @@ use super::{
 };
 use crate::metrics;
 
-/// Without news a worker looks again after this time: volumes are refreshed, losses noticed.
+/// Sync interval in the absence of events, to refresh volumes and detect lost containers.
 const RESYNC: Duration = Duration::from_secs(60);
 
-/// What a worker keeps from round to round.
+/// State that a worker keeps between syncs.
 struct SyncState {
-    /// The pod as the last round had it.
+    /// The pod as of the last sync.
     seen: Arc<Pod>,
-    /// The pod's status as it is, for the reporter.
+    /// The current status, read by the reporter.
     status: watch::Sender<Value>,
-    /// The one that the API has got.
+    /// The last status written to the API server.
     sent: watch::Receiver<Value>,
-    /// Set to have it sent once more.
+    /// Forces the reporter to resend the status.
     again: Arc<AtomicBool>,
-    /// As what the next round is counted.
+    /// The operation label of the next sync in metrics.
     operation: &'static str,
     volumes: Volumes,
 }
 
-/// Volumes that are brought up to date now and then. Their drivers may take minutes, and the pod's owner is heard meanwhile.
+/// State of the periodic volume refresh. It runs in the background, since drivers may take minutes and must not block pod
+/// updates.
 struct Volumes {
     refresh: JoinSet<()>,
     refreshed: Instant,
-    /// Whether something has changed since that was begun.
+    /// Whether another refresh has become necessary since the last one started.
     is_due: bool,
-    /// Whether they were given back, for the pod is over.
+    /// Whether the volumes were released because the pod terminated.
     are_back: bool,
 }
 
@@ -61,7 +62,7 @@ impl SyncState {
         Self { seen, status, sent, again, operation: "create", volumes }
     }
 
-    /// Has what is true said again where somebody else wrote to the status.
+    /// Resends the status if another client overwrote it.
     fn resend_if_overwritten(&self, pod: &Arc<Pod>) {
         let is_sent = *self.sent.borrow() == *self.status.borrow();
         if !Arc::ptr_eq(&self.seen, pod) && is_sent && !shows(pod, &self.sent.borrow()) {
@@ -70,7 +71,8 @@ impl SyncState {
         }
     }
 
-    /// Waits until the API has the last status. It keeps it until everybody has seen it; once it has no such pod nobody can be told.
+    /// Waits until the final status is written, so that watchers see it before the deletion, or until the pod is removed from the
+    /// API.
     async fn told(&mut self, desired: &mut watch::Receiver<Desired>) {
         let last = self.status.borrow().clone();
         let told = async { drop(self.sent.wait_for(|sent| *sent == last || last.is_null()).await) };
@@ -82,7 +84,7 @@ impl SyncState {
 }
 
 impl Worker {
-    /// Works until nothing of the pod is left, or `cancel`: then containers go on without it.
+    /// Runs until the pod is fully cleaned up or `cancel` fires. Cancellation leaves the containers running.
     pub(super) async fn run(self: Arc<Self>, mut desired: watch::Receiver<Desired>, cancel: CancellationToken) {
         let first = desired.borrow().pod.clone();
         self.remember(&first);
@@ -110,7 +112,7 @@ impl Worker {
         reporter.abort();
     }
 
-    /// Takes over what the API knows of a pod that perhaps ran before.
+    /// Restores the worker's state from the API object, in case the pod ran before a kubelet restart.
     fn remember(&self, pod: &Pod) {
         let mut memory = self.memory.lock();
         memory.is_new = model::start_time(pod).is_none();
@@ -121,7 +123,7 @@ impl Worker {
         memory.allocation = Allocation::known(pod);
     }
 
-    /// Round after round, until nothing of the pod is left.
+    /// Syncs repeatedly until the pod is fully cleaned up.
     async fn work(self: &Arc<Self>, mut desired: watch::Receiver<Desired>, mut state: SyncState) {
         loop {
             let now = desired.borrow_and_update().clone();
@@ -163,12 +165,12 @@ impl Worker {
         }
     }
 
-    /// Begins to bring the pod's volumes up to date where that is due; gives them back once the pod is over.
+    /// Starts a volume refresh if one is due, and releases the volumes once the pod has terminated.
     async fn keep_volumes(self: &Arc<Self>, now: &Desired, volumes: &mut Volumes) {
         let is_over = model::is_over(&now.pod);
         if is_over && !std::mem::replace(&mut volumes.are_back, true) {
             volumes.refresh.shutdown().await;
-            // A driver may take its time, and whoever deletes the pod meanwhile is heard.
+            // In the background, so that a slow driver does not block the handling of a deletion.
             let (worker, pod) = (Arc::clone(self), Arc::clone(&now.pod));
             tokio::spawn(async move { worker.give_back_volumes(&pod).await });
         }
@@ -182,7 +184,7 @@ impl Worker {
         }
     }
 
-    /// One round. The plan is what was carried out; none if the pod's owner wants something else before that is done.
+    /// Runs one sync and returns the executed plan, or `None` if an urgent update interrupted it.
     async fn sync_once(
         &self,
         now: &Desired,
@@ -200,12 +202,12 @@ impl Worker {
             tokio::select! {
                 plan = &mut step => break plan,
                 changed = desired.changed() => match changed {
-                    // Whoever deletes a pod does not wait for an image; a shorter grace period counts at once.
+                    // A deletion does not wait for an image pull, and a shorter grace period applies immediately.
                     Ok(()) if is_urgent(now, &desired.borrow()) => return None,
                     Ok(()) => has_news = true,
                     Err(_) => break step.await,
                 },
-                // Containers may take minutes to end, and say by their probes that they want no more requests.
+                // Containers may take minutes to stop, and their readiness must still be reported so that traffic drains.
                 () = self.wake.notified(), if model::is_deleted(&now.pod) || now.ended.is_some() => {
                     has_news = true;
                     self.observe_and_plan(now, status).await;
@@ -213,20 +215,20 @@ impl Worker {
             }
         };
         if has_news {
-            // No plan has heard of it yet.
+            // The executed plan predates the update, so sync again.
             desired.mark_changed();
         }
         Some(plan)
     }
 }
 
-/// Whether somebody changed the pod, its status apart.
+/// Whether the pod's labels, annotations or spec changed.
 fn is_edited(before: &Pod, after: &Pod) -> bool {
     let parts = |pod: &Pod| (pod.metadata.labels.clone(), pod.metadata.annotations.clone(), pod.metadata.generation);
     parts(before) != parts(after)
 }
 
-/// Whether the API has what was last reported of a pod.
+/// Whether the pod's status in the API matches the last reported one.
 fn shows(pod: &Pod, sent: &Value) -> bool {
     let shown = serde_json::to_value(&pod.status).unwrap_or_default();
     reporter::covers(&shown, sent)

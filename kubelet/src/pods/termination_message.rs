@@ -17,13 +17,13 @@ use super::{
 };
 use crate::runtime::{Container, ContainerState};
 
-/// Bytes of a message that are kept.
+/// Longer messages are truncated.
 const BYTES_MAX: u64 = 4096;
-/// Lines and bytes of a log that stand in for one.
+/// Maximum lines and bytes of the log used for `FallbackToLogsOnError`.
 const OF_LOGS: (usize, usize) = (80, 2048);
 
 impl Worker {
-    /// Reads the messages of containers that have ended since the last look.
+    /// Reads the messages of containers that have exited since the last sync.
     pub(super) fn read_messages(&self, pod: &Pod, observed: &Observed) {
         let has_files = |container: &&Container| container.state == ContainerState::Exited && !container.sandbox_id.is_empty();
         for container in observed.containers.iter().filter(has_files) {
@@ -39,7 +39,7 @@ impl Worker {
 }
 
 fn message(file: &Path, spec: &ContainerSpec, container: &Container) -> String {
-    // Nothing of it is an answer as well: the container never got as far as to have a file.
+    // A missing file means no message: the container failed before the file was created.
     let left = beginning(file).unwrap_or_default();
     let from_logs = spec.termination_message_policy.as_deref() == Some("FallbackToLogsOnError");
     if left.is_empty() && from_logs && container.exit_code != 0 {
@@ -48,7 +48,7 @@ fn message(file: &Path, spec: &ContainerSpec, container: &Container) -> String {
     String::from_utf8_lossy(&left).into_owned()
 }
 
-/// The container may have made the file as long as it liked.
+/// Reads at most `BYTES_MAX`, since the container controls the file's size.
 fn beginning(file: &Path) -> io::Result<Vec<u8>> {
     let mut left = Vec::new();
     File::open(file)?.take(BYTES_MAX).read_to_end(&mut left)?;
@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_of_any_length_costs_little() {
+    fn huge_message_file_is_read_only_up_to_limit() {
         let file = tempfile::NamedTempFile::new().unwrap();
         file.as_file().set_len(1 << 40).unwrap();
         assert_eq!(beginning(file.path()).unwrap(), [0; 4096]);

@@ -58,57 +58,52 @@ pub(super) async fn retry_runtime<T, F: Future<Output = Result<T, RuntimeError>>
     }
 }
 
-/// What the API says of a pod.
+/// The desired state of a pod.
 #[derive(Clone)]
 pub struct Desired {
-    /// The pod.
     pub pod: Arc<Pod>,
-    /// Whether the API no longer has it.
+    /// Whether the pod was removed from the API.
     pub removed: bool,
-    /// Whether and why the node ends it.
+    /// Set if the kubelet terminates the pod.
     pub ended: Option<Ended>,
 }
 
 impl Desired {
-    /// Whether the pod must go, whoever wants that.
+    /// Whether the pod is terminating, for any reason.
     pub fn is_going(&self) -> bool {
         self.removed || model::is_deleted(&self.pod) || self.ended.is_some()
     }
 }
 
-/// What all workers of a node have in common. Cheap to clone.
+/// State shared by all pod workers of a node. Cheap to clone.
 #[derive(Clone)]
 pub struct Shared {
-    /// The kubelet's options.
     pub options: Options,
-    /// All Services.
     pub services: Reflector<Service>,
-    /// Tokens that were fetched before.
+    /// Cache of ServiceAccount tokens.
     pub tokens: Arc<Tokens>,
-    /// The node's pods.
     pub pods: Pods,
-    /// ConfigMaps and Secrets that are followed.
+    /// Watched ConfigMaps and Secrets.
     pub objects: Arc<Objects>,
-    /// How the node is.
     pub health: NodeHealth,
-    /// The node as the API has it.
+    /// This kubelet's Node object.
     pub own: OwnNode,
-    /// What vendors bring.
+    /// CSI and DRA drivers, device plugins, and the CPU, memory and topology managers.
     pub drivers: Drivers,
-    /// Who may use which image.
+    /// Tracks which credentials may use each image.
     pub images: Arc<ImageAccess>,
-    /// The way to end others.
+    /// Used to terminate other pods.
     pub handle: Handle,
 }
 
-/// The worker's lasting parts.
+/// The long-lived state of a pod's worker.
 pub struct Worker {
     pub(super) options: Options,
     pub(super) services: Reflector<Service>,
     pub(super) tokens: Arc<Tokens>,
-    /// The node's pods: what the others have is not there for this one.
+    /// All pods on the node, for computing the resources left for this one.
     pub(super) pods: Pods,
-    /// Tells of changes of the objects that the pod refers to.
+    /// Watches the objects that the pod references.
     pub(super) objects: Arc<Objects>,
     pub(super) user: User,
     pub(super) health: NodeHealth,
@@ -118,16 +113,16 @@ pub struct Worker {
     pub(super) handle: Handle,
     pub(super) memory: Mutex<WorkerState>,
     pub(super) recorder: Recorder,
-    /// Rung when the runtime or a probe has news.
+    /// Notified on runtime events and probe results.
     pub(super) wake: Arc<Notify>,
     pub(super) probers: Mutex<HashMap<String, Prober>>,
-    /// What probers have found and no step has seen yet.
+    /// Probe results that no sync has consumed yet.
     pub(super) news: Arc<Mutex<Vec<(String, Kind, bool)>>>,
-    /// What the runtime is making: it is finished also when nobody waits for it any more, and seen then.
+    /// In-flight creations in the runtime. They complete even if their sync is cancelled, and `observe` waits for them.
     pub(super) making: TaskTracker,
-    /// Waits that an event has told of, by container.
+    /// The last waiting message handled for events, by container name.
     pub(super) told: Mutex<HashMap<String, String>>,
-    /// Set once nothing of the pod is left here and the API has heard of that.
+    /// Set once the pod is fully cleaned up and that is reported to the API server.
     pub(super) is_gone: Arc<AtomicBool>,
 }
 
@@ -136,7 +131,7 @@ impl Worker {
         let Shared { options, services, tokens, pods, objects, health, own, drivers, images, handle } = shared;
         let user = User { wake: Arc::clone(&wake), ..User::default() };
         let making = TaskTracker::new();
-        // Closed trackers take tasks too, and can be waited for.
+        // A closed tracker still accepts tasks, and `wait` requires it to be closed.
         making.close();
         Self {
             options,
@@ -161,7 +156,7 @@ impl Worker {
         }
     }
 
-    /// Sees how the pod is, reports it, and plans what to do.
+    /// Observes the pod, reports its status and plans the next actions.
     pub(super) async fn observe_and_plan(&self, desired: &Desired, status: &watch::Sender<Value>) -> (Pod, Observed, Plan) {
         let observed = self.observe(model::uid(&desired.pod)).await.recall(&desired.pod);
         let pod = self.allocate(&desired.pod, &observed);
@@ -194,7 +189,7 @@ impl Worker {
             now,
         };
         if is_terminal(input.phase()) && self.drivers.hold(&pod) {
-            // Whoever reads that it is over may give its devices to others.
+            // Release devices first: once the terminal phase is visible, they may be allocated to other pods.
             let mut plan = Plan::default();
             plan.actions.push(Action::GiveBack);
             return (pod, observed, plan);
@@ -205,7 +200,7 @@ impl Worker {
             metrics::pod_started(since(memory.start_time), since(created));
         }
         self.record_waiting_events(&pod, &plan);
-        // What is ended to start anew does so in one step, as in Kubernetes: nobody is told of the moment between.
+        // As in Kubernetes, a stop and restart appear as one step: the intermediate state is not reported.
         let is_replaced = |name: &str| observed.newest(name).is_some_and(|ended| memory.replaced.contains(&ended.id));
         let is_between =
             plan.actions.iter().any(|action| matches!(action, Action::Start { container, .. } if is_replaced(container)));
@@ -241,12 +236,12 @@ impl Worker {
         }
     }
 
-    /// Address at which the pod is reached.
+    /// The pod's primary IP.
     pub(super) fn address(&self, pod: &Pod, observed: &Observed) -> Option<IpAddr> {
         self.addresses(pod, observed).first().copied()
     }
 
-    /// Addresses of the pod, that at which it is reached first.
+    /// The pod's IPs, primary first.
     pub(super) fn addresses(&self, pod: &Pod, observed: &Observed) -> Vec<IpAddr> {
         if model::host_network(pod) {
             return self.options.node_ips.clone();
@@ -255,12 +250,10 @@ impl Worker {
         ips.iter().filter_map(|ip| ip.parse().ok()).collect()
     }
 
-    /// Records an event of the pod.
     pub(super) fn event(&self, pod: &Pod, kind: EventType, reason: &str, message: &str) {
         self.recorder.event(&model::reference(pod, None), kind, reason, message);
     }
 
-    /// Records an event of a container.
     pub(super) fn container_event(&self, pod: &Pod, spec: &ContainerSpec, kind: EventType, reason: &str, message: &str) {
         self.recorder.event(&model::reference(pod, Some(spec)), kind, reason, message);
     }

@@ -11,17 +11,17 @@ use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::net::TcpStream;
 
-/// Bytes of an answer that are read.
+/// Size limit of a response body.
 const ANSWER_BYTES_MAX: usize = 4 * 1024;
-/// Key of the first field where it is text, and where it is a number.
+/// Protobuf tags of field 1 as a string and as a varint.
 const TEXT: u8 = 0x0a;
 const NUMBER: u8 = 0x08;
 const SERVING: u64 = 1;
 
-/// Statuses of the service, by number.
+/// `ServingStatus` names, indexed by value.
 const STATUSES: [&str; 4] = ["UNKNOWN", "SERVING", "NOT_SERVING", "SERVICE_UNKNOWN"];
 
-/// A frame with one request that names the service.
+/// Encodes a `HealthCheckRequest` as a gRPC frame.
 fn request(service: &str) -> Bytes {
     let mut message = BytesMut::new();
     if !service.is_empty() {
@@ -44,7 +44,7 @@ fn put_number(mut number: u64, to: &mut BytesMut) {
     to.put_u8(number as u8);
 }
 
-/// The status in a frame; 0 where it is left out.
+/// Decodes the status from a response frame; 0 if the field is omitted.
 fn status(mut frame: Bytes) -> Option<u64> {
     let compressed = frame.try_get_u8().ok()?;
     let length = frame.try_get_u32().ok()? as usize;
@@ -57,7 +57,7 @@ fn status(mut frame: Bytes) -> Option<u64> {
     (frame.try_get_u8().ok()? == NUMBER).then(|| frame.try_get_u8().ok().map(u64::from)).flatten()
 }
 
-/// Asks once; the words of a failure go into an event.
+/// Performs one health check. The error is the message for the event.
 pub async fn check(address: SocketAddr, service: &str, timeout: Duration) -> Result<(), String> {
     let unreachable = |error: &dyn std::fmt::Display| {
         format!("timeout: failed to connect service {:?} within {}s: {error}", address.to_string(), timeout.as_secs())
@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_question_and_the_answer() {
+    fn request_is_encoded_and_response_is_decoded() {
         assert_eq!(request(""), &b"\0\0\0\0\0"[..]);
         assert_eq!(request("ab"), &b"\0\0\0\0\x04\x0a\x02ab"[..]);
         assert_eq!(status(Bytes::from_static(b"\0\0\0\0\x02\x08\x01")), Some(1));
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn verdicts_by_status() {
+    fn result_depends_on_grpc_status_and_serving_status() {
         let headers = |code: &str| HeaderMap::from_iter([("grpc-status".parse().unwrap(), code.parse().unwrap())]);
         let none = HeaderMap::new();
         let body = |status: &'static [u8]| Bytes::from_static(status);

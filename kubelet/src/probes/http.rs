@@ -20,24 +20,21 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use url::Url;
 
-/// Bytes of an answer that are read.
+/// Size limit of a response body.
 const BODY_BYTES_MAX: usize = 10 * 1024;
-/// Redirects that are followed.
 const REDIRECTS_MAX: usize = 10;
 
-/// The end of an error that says that the server answered in plain HTTP.
+/// Suffix of the error returned when an HTTPS request gets a plain HTTP response.
 pub const NO_TLS: &str = "http: server gave HTTP response to HTTPS client";
 
-/// What a server answered.
 pub struct Response {
-    /// Status code.
     pub status: u16,
-    /// The beginning of the body.
+    /// Empty if it could not be read or exceeds `BODY_BYTES_MAX`.
     pub body: Bytes,
     location: Option<String>,
 }
 
-/// Asks, and follows redirects; errors are in the words of Kubernetes' client.
+/// Sends a GET and follows redirects. Error messages match those of Kubernetes' client.
 pub async fn get(url: &str, headers: &[HTTPHeader]) -> Result<Response, String> {
     let mut at = Url::parse(url).map_err(|error| format!("Get \"{url}\": {error}"))?;
     for _ in 0..=REDIRECTS_MAX {
@@ -50,7 +47,7 @@ pub async fn get(url: &str, headers: &[HTTPHeader]) -> Result<Response, String> 
     Err(format!("Get \"{at}\": stopped after {REDIRECTS_MAX} redirects"))
 }
 
-/// Where an answer leads on the same host.
+/// The redirect target, if it is on the same host.
 fn next(at: &Url, answer: &Response) -> Option<Url> {
     let leads = matches!(answer.status, 301 | 302 | 303 | 307 | 308);
     let next = at.join(answer.location.as_deref().filter(|_| leads)?).ok()?;
@@ -97,7 +94,7 @@ where
     let response = sender.send_request(request).await.map_err(|error| error.to_string())?;
     let status = response.status().as_u16();
     let location = response.headers().get(LOCATION).and_then(|value| value.to_str().ok()).map(str::to_owned);
-    // The rest does not matter, but some servers log an error where nobody reads.
+    // The body does not affect the result, but some servers log an error if it is not read.
     let body = Limited::new(response.into_body(), BODY_BYTES_MAX).collect().await.map(|body| body.to_bytes()).unwrap_or_default();
     connection.abort();
     Ok(Response { status, body, location })
@@ -109,7 +106,7 @@ fn connector() -> TlsConnector {
         let verifier = Arc::new(AnyCertificate);
         builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth()
     });
-    // The provider supports the default versions, so this is never the fallback.
+    // The provider supports the default versions, so the fallback is never used.
     let config = config.unwrap_or_else(|_| {
         rustls::ClientConfig::builder().with_root_certificates(rustls::RootCertStore::empty()).with_no_client_auth()
     });
@@ -161,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn redirects_are_followed_on_the_same_host_alone() {
+    fn only_same_host_redirects_are_followed() {
         let at = Url::parse("http://10.0.0.1:8080/redirect?loc=x").unwrap();
         let lead = |status, location: &str| {
             let answer = Response { status, body: Bytes::new(), location: Some(location.to_owned()) };

@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::runner::{Outcome, ProbeRunner, get as http_get};
 
-/// What the probes of one container found; `None` is not known yet.
+/// The probe results of one container; `None` until a threshold is reached.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Verdicts {
     /// Startup probe.
@@ -30,19 +30,15 @@ pub struct Verdicts {
     pub live: Option<bool>,
 }
 
-/// One of the three.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Liveness.
     Liveness,
-    /// Readiness.
     Readiness,
-    /// Startup.
     Startup,
 }
 
 impl Kind {
-    /// As events name it.
+    /// The name used in events.
     pub fn title(self) -> &'static str {
         match self {
             Self::Liveness => "Liveness",
@@ -51,7 +47,7 @@ impl Kind {
         }
     }
 
-    /// The probe of that kind.
+    /// The container's probe of this kind.
     pub fn of(self, container: &ContainerSpec) -> Option<&Probe> {
         match self {
             Self::Liveness => container.liveness_probe.as_ref(),
@@ -61,7 +57,7 @@ impl Kind {
     }
 }
 
-/// Answers in a row, and what they amount to.
+/// Counts consecutive successes or failures.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Count {
     last: bool,
@@ -69,7 +65,7 @@ struct Count {
 }
 
 impl Count {
-    /// Takes one answer; a verdict when a threshold is reached.
+    /// Records one attempt, and returns the result if its threshold is reached.
     fn take(&mut self, success: bool, probe: &Probe) -> Option<bool> {
         self.times = if self.times > 0 && self.last == success { self.times.saturating_add(1) } else { 1 };
         self.last = success;
@@ -78,21 +74,20 @@ impl Count {
     }
 }
 
-/// What a prober tells its worker.
+/// Delivers a prober's events to its worker.
 pub type Callback = Arc<dyn Fn(Kind, ProbeEvent) + Send + Sync>;
 
-/// News of a probe.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ProbeEvent {
-    /// An answer, whether it was good, and how long it took.
+    /// An attempt completed: whether it succeeded, and its duration.
     Answer(bool, Duration),
-    /// A verdict that is new.
+    /// The probe's result changed.
     Verdict(bool),
-    /// A failure, for an event.
+    /// An attempt failed; holds the event message.
     Failure(String),
-    /// Something that is well enough but odd, for an event.
+    /// An attempt succeeded with a warning; holds the event message.
     Warning(String),
-    /// Why nobody could be asked, for an event.
+    /// The probe could not be run; holds the event message.
     Unasked(String),
 }
 
@@ -104,18 +99,18 @@ fn period(probe: &Probe) -> Duration {
     seconds(probe.period_seconds.filter(|period| *period > 0), 10)
 }
 
-/// How long to wait before the first question to a container that runs since `age`. Those that ran before the kubelet did are
-/// not all asked at once.
+/// The delay before the first probe of a container that has run for `age`. It is jittered for containers that predate the
+/// kubelet's start, so that they are not all probed at once.
 pub fn first_wait(probe: &Probe, age: Duration, is_older: bool) -> Duration {
     let part = if is_older { rand::rng().random_range(0.0..1.0) } else { 0.0 };
     seconds(probe.initial_delay_seconds, 0).saturating_sub(age).max(period(probe).mul_f64(part))
 }
 
-/// Pauses after the first questions to a container that has just begun.
+/// Delays after the initial readiness attempts on a newly started container.
 const EARLY: [Duration; 2] = [Duration::from_millis(250), Duration::from_millis(750)];
 
-/// Asks whether a container is ready that has just begun. Its server may need a moment until it listens: nobody hears of a bad answer so
-/// early, for the next question comes a whole period later.
+/// Probes the readiness of a newly started container, whose server may not be listening yet. Failures are retried quickly and not
+/// reported, since the next regular attempt is a full period away.
 async fn early<F: Future<Output = (Outcome, Duration)>>(ask: impl Fn() -> F) -> Option<(Outcome, Duration)> {
     for pause in EARLY {
         let answer = ask().await;
@@ -127,7 +122,7 @@ async fn early<F: Future<Output = (Outcome, Duration)>>(ask: impl Fn() -> F) -> 
     None
 }
 
-/// Asks again and again until `cancel`, for the first time after `wait`; the other kinds wait until `started`.
+/// Probes periodically, starting after `wait`, until `cancel`. Liveness and readiness probes also wait for `started`.
 pub async fn run(
     kind: Kind,
     probe: Probe,
@@ -178,7 +173,7 @@ pub async fn run(
                 told = verdict;
                 tell(kind, ProbeEvent::Verdict(verdict == Some(true)));
             }
-            // A container that has started is not asked again; one that failed is about to be killed.
+            // Stop probing once startup has succeeded, or once the container is about to be killed.
             let over = match kind {
                 Kind::Startup => verdict.is_some(),
                 Kind::Liveness => verdict == Some(false),
@@ -200,7 +195,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn thresholds_count_answers_in_a_row() {
+    fn thresholds_count_consecutive_results() {
         let probe = Probe { failure_threshold: Some(3), success_threshold: Some(2), ..Probe::default() };
         let mut count = Count::default();
         let answers = [false, false, true, false, false, false, true, true];
@@ -209,7 +204,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_server_has_a_moment_until_it_listens() {
+    async fn early_readiness_attempts_wait_briefly_for_server_to_listen() {
         let began = tokio::time::Instant::now();
         let listens_after = |millis: u64| {
             move || async move {

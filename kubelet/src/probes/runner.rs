@@ -14,39 +14,37 @@ use crate::{
     runtime::{ExecResult, RuntimeError, RuntimeService},
 };
 
-/// What a question brought.
+/// The result of one probe attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// All is well.
     Success,
-    /// It counts as well; the words go into an event.
+    /// Counts as a success; holds the event message.
     Warning(String),
-    /// It is not; the words go into an event.
+    /// Holds the event message.
     Failure(String),
-    /// The container could not be asked, which says nothing of it; the words go into an event.
+    /// The probe could not be run, which counts as neither success nor failure; holds the event message.
     Unasked(String),
 }
 
-/// How often somebody is asked who cannot be.
+/// Maximum attempts for a probe that cannot be run.
 const TRIES: usize = 3;
-/// Bytes of a command's output that its event has.
+/// Limit on the command output included in an event.
 const OUTPUT_BYTES_MAX: usize = 10 * 1024;
 
-/// Asks the probes of one container.
+/// Runs the probes of one container.
 #[derive(Clone)]
 pub struct ProbeRunner {
-    /// Runs commands.
+    /// Runs exec probes.
     pub runtime: Arc<dyn RuntimeService>,
-    /// The container.
     pub container_id: String,
-    /// Address of the pod, or of the node where it shares the network.
+    /// The pod's IP, or the node's with `hostNetwork`.
     pub address: IpAddr,
-    /// Its specification, for the names of ports.
+    /// Used to resolve named ports and environment variables.
     pub spec: Arc<ContainerSpec>,
 }
 
 impl ProbeRunner {
-    /// Asks, at most `timeout`; again where that is not possible.
+    /// Runs the probe with `timeout`, retrying if it cannot be run.
     pub async fn run(&self, probe: &Probe, timeout: Duration) -> Outcome {
         let mut outcome = self.once(probe, timeout).await;
         for _ in 1..TRIES {
@@ -116,7 +114,7 @@ impl ProbeRunner {
         Ok(format!("{scheme}://{}{slash}{path}", self.address(action.host.as_ref(), &action.port)?))
     }
 
-    /// A warning where the answer is good enough, but not what a probe is for.
+    /// Returns a warning for a 3xx response, which still counts as a success.
     async fn http(&self, action: &HTTPGetAction) -> Result<Option<String>, String> {
         let answer = http::get(&self.url(action)?, action.http_headers.as_deref().unwrap_or_default()).await?;
         match answer.status {
@@ -139,14 +137,14 @@ impl ProbeRunner {
         })
     }
 
-    /// Asks the health service.
+    /// Calls the gRPC health service.
     async fn grpc(&self, action: &GRPCAction, timeout: Duration) -> Result<(), String> {
         let address = (self.address, u16::try_from(action.port).map_err(|error| error.to_string())?);
         super::grpc::check(address.into(), action.service.as_deref().unwrap_or_default(), timeout).await
     }
 }
 
-/// The command of a probe. Of variables it knows what the specification itself says.
+/// The probe's command, with `$(VAR)` references expanded from the spec's literal `env` values only.
 fn command(spec: &ContainerSpec, action: &ExecAction) -> Vec<String> {
     let variables = spec.env.iter().flatten();
     let variables: Vec<_> =
@@ -154,7 +152,7 @@ fn command(spec: &ContainerSpec, action: &ExecAction) -> Vec<String> {
     action.command.iter().flatten().map(|word| expand(word, &variables)).collect()
 }
 
-/// What a command has told by its end.
+/// Converts an exec result to a probe outcome.
 fn told(command: &str, result: Result<ExecResult, RuntimeError>) -> Outcome {
     match result {
         Ok(result) if result.exit_code == 0 => Outcome::Success,
@@ -170,7 +168,7 @@ fn told(command: &str, result: Result<ExecResult, RuntimeError>) -> Outcome {
     }
 }
 
-/// Number of a port, which may be named.
+/// Resolves a numeric or named port.
 fn number(spec: &ContainerSpec, port: &IntOrString) -> Result<u16, String> {
     let number = match port {
         IntOrString::Int(number) => *number,
@@ -185,18 +183,18 @@ fn number(spec: &ContainerSpec, port: &IntOrString) -> Result<u16, String> {
     known.ok_or_else(|| format!("invalid port number: {number}"))
 }
 
-/// Where to ask: at the host that is named, or at the pod itself.
+/// Formats `host:port`. The host defaults to the pod's IP.
 fn address(host: Option<&String>, pod: IpAddr, port: u16) -> String {
     let host = host.filter(|host| !host.is_empty()).cloned().unwrap_or_else(|| pod.to_string());
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
-/// Sends a GET for a lifecycle hook; any answer will do.
+/// Sends a GET for a lifecycle hook; any response counts as a success.
 pub async fn get(asker: &ProbeRunner, action: &HTTPGetAction) -> Result<(), String> {
     tell(&asker.url(action)?, action.http_headers.as_deref().unwrap_or_default()).await
 }
 
-/// Asks, whatever the answer. A server without TLS is asked without it, and told no secrets.
+/// Sends a GET and ignores the status. If the server lacks TLS, retries over plain HTTP without the `Authorization` header.
 async fn tell(url: &str, headers: &[HTTPHeader]) -> Result<(), String> {
     let asked = http::get(url, headers).await.map(drop);
     let has_no_tls = asked.as_ref().is_err_and(|error| error.ends_with(http::NO_TLS));
@@ -217,7 +215,7 @@ mod tests {
 
     use super::*;
 
-    /// A server that refuses everything, in plain HTTP; returns its port.
+    /// Starts a plain HTTP server that always responds with 500, and returns its port.
     async fn refusing() -> u16 {
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
         let port = listener.local_addr().unwrap().port();
@@ -233,14 +231,14 @@ mod tests {
     }
 
     #[test]
-    fn a_command_knows_the_variables_that_are_written_down() {
+    fn exec_command_expands_literal_env_variables() {
         let spec = json!({"name": "a", "env": [{"name": "FILE", "value": "/ready"}]});
         let action = ExecAction { command: Some(["cat", "$(FILE)", "$(OTHER)"].map(str::to_owned).into()) };
         assert_eq!(command(&serde_json::from_value(spec).unwrap(), &action), ["cat", "/ready", "$(OTHER)"]);
     }
 
     #[test]
-    fn who_could_not_be_asked_has_not_failed() {
+    fn runtime_error_is_not_a_probe_failure() {
         let ended = |exit_code| Ok(ExecResult { exit_code, stderr: b"no".to_vec(), ..ExecResult::default() });
         assert_eq!((told("x", ended(0)), told("x", ended(1))), (Outcome::Success, Outcome::Failure("no".to_owned())));
         let late = "command timed out: \"cat /x\" timed out after 1s".to_owned();
@@ -250,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_and_hosts_as_addresses_have_them() {
+    fn ports_are_resolved_and_addresses_are_formatted() {
         let spec = serde_json::from_value(json!({"name": "a", "ports": [{"name": "web", "containerPort": 80}]})).unwrap();
         let port = |name: &str| number(&spec, &IntOrString::String(name.to_owned()));
         assert_eq!((port("web"), port("81")), (Ok(80), Ok(81)));
@@ -262,7 +260,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_hook_takes_any_answer() {
+    async fn http_hook_succeeds_on_any_response() {
         let port = refusing().await;
         for scheme in ["http", "https"] {
             assert_eq!(tell(&format!("{scheme}://127.0.0.1:{port}/"), &[]).await, Ok(()), "{scheme}");

@@ -15,7 +15,7 @@ use crate::{cgroups::CgroupDriver, images::Found, metrics};
 /// Forwards each call to a service, and records its duration and result.
 pub struct Instrumented<S: ?Sized>(pub Arc<S>);
 
-/// Under the name that Kubernetes' kubelet has for the operation.
+/// Records metrics for `work`. `name` is the operation's label in Kubernetes' kubelet.
 async fn timed<T>(name: &'static str, work: impl Future<Output = Result<T, RuntimeError>>) -> Result<T, RuntimeError> {
     let began = Instant::now();
     let result = work.await;

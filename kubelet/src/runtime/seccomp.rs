@@ -2,14 +2,14 @@
 
 use std::path::PathBuf;
 
-/// Which system calls a container is refused.
+/// The seccomp profile type of a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Seccomp {
-    /// None.
+    /// No syscall filtering.
     #[default]
     Unconfined,
-    /// Those that the runtime holds to be dangerous.
+    /// The runtime's default profile.
     RuntimeDefault,
-    /// Those that a file on the node says.
+    /// A profile loaded from this file on the node.
     Localhost(PathBuf),
 }

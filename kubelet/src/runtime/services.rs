@@ -37,7 +37,6 @@ pub struct ImageMount {
     pub image: String,
     /// A directory of the image; empty for its root.
     pub sub_path: String,
-    /// Path in the container.
     pub container_path: PathBuf,
 }
 
@@ -50,7 +49,7 @@ pub trait RuntimeService: Send + Sync + 'static {
     async fn status(&self) -> RuntimeStatus;
     /// Creates and starts a sandbox, and returns its ID.
     async fn run_sandbox(&self, config: SandboxConfig) -> Result<String, RuntimeError>;
-    /// Kills what runs in a sandbox and tears down its network.
+    /// Kills a sandbox's processes and tears down its network.
     async fn stop_sandbox(&self, id: &str) -> Result<(), RuntimeError>;
     /// Removes a stopped sandbox and its containers.
     async fn remove_sandbox(&self, id: &str) -> Result<(), RuntimeError>;
@@ -62,14 +61,13 @@ pub trait RuntimeService: Send + Sync + 'static {
     fn runs_processes(&self, _sandbox_id: &str) -> bool {
         false
     }
-    /// Creates a container and returns its ID. `sandbox` is derived from the pod anew, as CRI requires.
+    /// Creates a container and returns its ID. `sandbox` is regenerated from the pod, as CRI requires.
     async fn create_container(
         &self,
         sandbox_id: &str,
         config: ContainerConfig,
         sandbox: SandboxConfig,
     ) -> Result<String, RuntimeError>;
-    /// Starts a container.
     async fn start_container(&self, id: &str) -> Result<(), RuntimeError>;
     /// Sends the image's stop signal (SIGTERM by default), and SIGKILL after `grace`. Returns once the container has exited.
     async fn stop_container(&self, id: &str, grace: Duration) -> Result<(), RuntimeError>;
@@ -109,9 +107,7 @@ pub trait ImageService: Send + Sync + 'static {
     ) -> Result<String, RuntimeError>;
     /// The image of that name, if it is on the node.
     async fn image_status(&self, image: &str) -> Result<Option<Image>, RuntimeError>;
-    /// All images.
     async fn list_images(&self) -> Result<Vec<Image>, RuntimeError>;
-    /// Removes an image.
     async fn remove_image(&self, image: &str) -> Result<(), RuntimeError>;
     /// Mounts an image's files read-only at a directory of the node, unless the runtime does that itself. Idempotent.
     async fn mount_image(&self, image: &str, at: &Path) -> Result<ImageVolume, RuntimeError>;

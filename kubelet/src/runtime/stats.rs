@@ -1,133 +1,124 @@
 //! Resource usage of containers, pods and the node, as reported by a runtime.
 
-/// What a group of processes uses.
+/// Resource usage of a cgroup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// Nanoseconds of CPU time used since the start.
+    /// Cumulative CPU time.
     pub cpu_nanoseconds: u64,
-    /// Those that it spent in its own code, and in the kernel.
+    /// User and system CPU time, in nanoseconds.
     pub cpu_parts: (u64, u64),
-    /// Nanoseconds of CPU time that it uses in a second, once it was looked at twice.
+    /// CPU usage in nanocores; `None` until there are two samples.
     pub cpu_rate: Option<u64>,
-    /// Bytes of memory that cannot simply be dropped.
+    /// Bytes of memory that cannot easily be reclaimed.
     pub memory_working_set: u64,
     /// Bytes of memory, caches included.
     pub memory_usage: u64,
-    /// The most that these have been, where the kernel knows.
+    /// Peak of `memory_usage`, if the kernel reports it.
     pub memory_peak: Option<u64>,
-    /// Bytes of memory that it may use, if there is an end.
+    /// In bytes; `None` if unlimited.
     pub memory_limit: Option<u64>,
-    /// Bytes of swap space that it may use, if there is an end.
+    /// In bytes; `None` if unlimited.
     pub swap_limit: Option<u64>,
-    /// How often it came up to its limit of memory.
+    /// Number of times that the memory limit was reached.
     pub limit_hits: u64,
-    /// Bytes of memory that no file stands for.
+    /// Bytes of anonymous memory.
     pub memory_rss: u64,
-    /// Bytes of memory that stand for files.
+    /// Bytes of page cache.
     pub memory_cache: u64,
-    /// Bytes of files that are mapped.
+    /// Bytes of memory-mapped files.
     pub memory_mapped: u64,
-    /// Bytes of memory that lie in the swap space.
+    /// Bytes of swap in use.
     pub memory_swap: u64,
-    /// Processes that the kernel has killed for want of memory.
+    /// Number of processes killed by the OOM killer.
     pub oom_kills: u64,
-    /// How its limit of processors held it back.
     pub throttling: Throttling,
-    /// What it has read from disks.
+    /// Block device reads.
     pub read: Transfer,
-    /// What it has written to them.
+    /// Block device writes.
     pub written: Transfer,
-    /// Page faults, all of them and those that waited for a disk.
+    /// Total and major page faults.
     pub page_faults: (u64, u64),
-    /// Processes and threads.
+    /// Number of processes and threads.
     pub processes: u64,
-    /// How many it may have, if there is an end.
+    /// The PID limit; `None` if unlimited.
     pub processes_max: Option<u64>,
-    /// How long its tasks waited.
     pub pressures: Pressures,
 }
 
-/// Times that a limit of processors was looked at, and held its group back.
+/// CFS throttling counters of a cgroup's CPU limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Throttling {
-    /// Periods in which the group wanted to run.
+    /// Enforcement periods in which the cgroup was runnable.
     pub periods: u64,
-    /// Those in which it used up its share.
+    /// Periods in which it exhausted its quota.
     pub throttled: u64,
-    /// Nanoseconds that it had to wait then.
+    /// Total throttled time.
     pub nanoseconds: u64,
 }
 
-/// What went between a group and the disks.
+/// Block I/O counters in one direction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Transfer {
-    /// Bytes.
     pub bytes: u64,
-    /// Operations.
     pub operations: u64,
 }
 
-/// How long tasks waited for each resource; `None` where the kernel does not say.
+/// Pressure stall information (PSI) per resource; `None` if the kernel does not report it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Pressures {
-    /// Processors.
     pub cpu: Option<Pressure>,
-    /// Memory.
     pub memory: Option<Pressure>,
-    /// Disks.
     pub io: Option<Pressure>,
 }
 
-/// How long tasks waited for a resource.
+/// PSI of one resource.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Pressure {
-    /// At least one did.
+    /// Time in which at least one task was stalled.
     pub some: Stall,
-    /// All did.
+    /// Time in which all non-idle tasks were stalled.
     pub full: Stall,
 }
 
-/// Time in which tasks waited.
+/// One line of a PSI file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stall {
-    /// Since the start.
+    /// Cumulative stall time.
     pub microseconds: u64,
-    /// Part of the last 10, 60 and 300 seconds, in hundredths of a percent.
+    /// Stalled share of the last 10, 60 and 300 seconds, in hundredths of a percent.
     pub averages: [u32; 3],
 }
 
-/// Figures of one container.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ContainerStats {
     /// CPU time and memory.
     pub usage: Usage,
-    /// Bytes that it has written over its image.
+    /// Size of the writable layer.
     pub written_bytes: u64,
-    /// Files and folders that it has written.
+    /// Inodes used by the writable layer.
     pub written_inodes: u64,
 }
 
-/// What is told of a running container beside its sums: finding it out costs a look at each of its processes.
+/// Additional stats of a running container, which require a scan of its processes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ContainerDetails {
-    /// Processes, without further threads.
+    /// Number of processes, excluding threads.
     pub processes: u64,
-    /// Files that they have open, sockets included.
+    /// Open file descriptors, including sockets.
     pub open_files: u64,
-    /// Sockets among these.
+    /// Open sockets.
     pub sockets: u64,
-    /// Files that its first process may have open, if there is an end.
+    /// The main process's open file limit; `None` if unlimited.
     pub open_files_max: Option<u64>,
-    /// What went between it and each disk.
     pub disks: Vec<DiskUsage>,
 }
 
-/// What a container has read from a disk and written to it.
+/// A container's I/O on one block device.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DiskUsage {
-    /// Path of its device, where it is known.
+    /// The device's path, if known.
     pub device: String,
-    /// Numbers of its device.
+    /// Major and minor device numbers.
     pub number: (u32, u32),
     /// Bytes read.
     pub read: u64,
@@ -135,30 +126,25 @@ pub struct DiskUsage {
     pub written: u64,
 }
 
-/// Figures of one pod.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SandboxStats {
     /// CPU time and memory of all its containers.
     pub usage: Usage,
-    /// Bytes that the pod has received and sent.
+    /// Counters of the pod's network interface.
     pub network: Option<Network>,
 }
 
-/// What went through an interface.
+/// Counters of a network interface.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Network {
-    /// Received.
     pub received: Traffic,
-    /// Sent.
     pub sent: Traffic,
 }
 
-/// What went one way.
+/// Network counters in one direction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Traffic {
-    /// Bytes.
     pub bytes: u64,
-    /// Packets.
     pub packets: u64,
     /// Packets with errors.
     pub errors: u64,
@@ -166,27 +152,24 @@ pub struct Traffic {
     pub dropped: u64,
 }
 
-/// A file system's room.
+/// Capacity and free space of a file system.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FileSystem {
-    /// Bytes that it holds and bytes that are free to use.
+    /// Total size, used and free.
     pub capacity_bytes: u64,
-    /// Bytes that are free to use.
     pub available_bytes: u64,
-    /// Inodes that it has.
+    /// Total number of inodes.
     pub inodes: u64,
-    /// Inodes that are free.
     pub inodes_free: u64,
 }
 
-/// Figures of a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NodeStats {
     /// CPU time and memory of all pods.
     pub pods: Usage,
-    /// Since when pods have a group; nanoseconds since the epoch.
+    /// Creation time of the pods' parent cgroup, in nanoseconds since the epoch.
     pub pods_since: i64,
-    /// The same of the group that kubelet and runtime run in, where they have one.
+    /// Usage and creation time of the cgroup that the kubelet and the runtime run in, if they have one.
     pub system: Option<(Usage, i64)>,
     /// CPU time and memory of everything on the node.
     pub node: Usage,
@@ -194,6 +177,6 @@ pub struct NodeStats {
     pub file_system: FileSystem,
     /// Bytes of all images.
     pub image_bytes: u64,
-    /// Bytes of memory that are left, where it can be known.
+    /// In bytes, if known.
     pub memory_available: Option<u64>,
 }

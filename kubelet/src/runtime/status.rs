@@ -19,7 +19,7 @@ const STARTUP: Duration = Duration::from_secs(20);
 pub struct NotReady {
     /// In CamelCase, such as `NetworkPluginNotReady`.
     pub reason: String,
-    /// For the user.
+    /// Human-readable details.
     pub message: String,
 }
 

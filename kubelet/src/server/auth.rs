@@ -12,24 +12,23 @@ use kontiki_client::{Client, Error};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-/// How long an answer of the API server counts.
+/// TTL of a cached authorization decision.
 const CACHE: Duration = Duration::from_secs(30);
-/// Answers that are kept.
+/// Maximum number of cached decisions.
 const CACHE_MAX: usize = 256;
 
-/// The API servers' name.
+/// Common name of the API servers' client certificate.
 const API_SERVER: &str = "kube-apiserver-kubelet-client";
-/// Users whom every API server lets do everything: it need not be asked, and need not be there.
+/// The superuser group. Its members are allowed without a review, even while the API server is unavailable.
 const MASTERS: &str = "system:masters";
-/// Group of all who are known.
 const AUTHENTICATED: &str = "system:authenticated";
 
-/// Whom a certificate of the clients' authority names.
+/// The subject of a certificate signed by the client CA.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct Subject {
-    /// Its common name.
+    /// The common name.
     pub name: String,
-    /// Its organizations.
+    /// The organizations.
     pub groups: Vec<String>,
 }
 
@@ -38,36 +37,35 @@ impl Subject {
         self.groups.iter().any(|group| group == MASTERS)
     }
 
-    /// Whether there is room for it however many others are here. That gives it no rights.
+    /// Whether the client is exempt from the connection limit. This grants no permissions.
     pub fn has_room(&self) -> bool {
         self.name == API_SERVER || self.is_master()
     }
 }
 
-/// What a client has shown.
 #[derive(PartialEq, Eq, Hash)]
 enum Credential {
     Certificate(Subject),
     Token(String),
 }
 
-/// A refusal: code and words.
+/// The status code and message of a rejected request.
 pub type Refusal = (StatusCode, String);
 
-/// Who asks, a verb, subresources of the node of which one is enough.
+/// Credential, verb, and Node subresources. Access to any one subresource suffices.
 type AccessRequest = (Credential, &'static str, &'static [&'static str]);
 
-/// What was answered, and when.
+/// A decision and the time it was made.
 type CachedDecision = (Instant, Result<(), Refusal>);
 
-/// Asks the API server, and remembers for a little while.
+/// Delegates to the API server and caches its decisions briefly.
 pub struct Authorizer {
     client: Client,
     node: String,
     known: Mutex<HashMap<AccessRequest, CachedDecision>>,
 }
 
-/// Verb of a request.
+/// Maps an HTTP method to an authorization verb.
 fn verb(method: &Method) -> &'static str {
     match *method {
         Method::GET | Method::HEAD => "get",
@@ -79,7 +77,7 @@ fn verb(method: &Method) -> &'static str {
     }
 }
 
-/// Subresources of the node that a path stands for. Who may do everything (`proxy`) may also look.
+/// The Node subresources that authorize a path. `proxy` also covers some read-only paths.
 fn subresources(path: &str) -> &'static [&'static str] {
     match path.trim_matches('/').split('/').next().unwrap_or_default() {
         "stats" => &["stats"],
@@ -107,7 +105,7 @@ impl Authorizer {
         Self { client, node: node.to_owned(), known: Mutex::default() }
     }
 
-    /// Lets a request in, or says why not. A token counts where no certificate names anybody.
+    /// Authenticates and authorizes a request. The bearer token is used only without a client certificate.
     pub async fn admit(&self, shown: Option<&Subject>, method: &Method, path: &str, headers: &HeaderMap) -> Result<(), Refusal> {
         let credential = match shown {
             Some(subject) if subject.is_master() => return Ok(()),
@@ -136,7 +134,7 @@ impl Authorizer {
         answer
     }
 
-    /// The user, as a review tells of one; `None` for a token that is nobody's.
+    /// The credential's UserInfo; `None` for an invalid token.
     async fn user(&self, credential: &Credential) -> Result<Option<Value>, Error> {
         match credential {
             Credential::Certificate(Subject { name, groups }) => {
@@ -178,7 +176,7 @@ impl Authorizer {
     async fn post(&self, path: &str, body: &Value) -> Result<Value, Error> {
         let body = body.to_string().into();
         let answer = self.client.request(Method::POST, path.to_owned(), "application/json", body).await?;
-        // An answer that makes no sense lets nobody in.
+        // An unparsable response denies access.
         Ok(serde_json::from_slice(&answer).unwrap_or_default())
     }
 }
@@ -195,7 +193,7 @@ mod tests {
 
     use super::*;
 
-    /// An API that knows no token, and lets the group `monitors` see metrics.
+    /// A fake API server that rejects all tokens and allows the group `monitors` to read metrics.
     struct Monitors;
 
     #[async_trait]
@@ -211,7 +209,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_certificate_may_what_the_api_lets_its_user() {
+    async fn client_certificate_is_authorized_by_subject_access_review() {
         let authorizer = Authorizer::new(Client::new(Arc::new(Monitors), "test"), "a");
         let mut headers = HeaderMap::new();
         headers.insert(header::AUTHORIZATION, "Bearer nobody".parse().unwrap());
@@ -230,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_stand_for_subresources_of_the_node() {
+    fn paths_map_to_node_subresources() {
         let cases: [(&str, &[&str]); 6] = [
             ("/flagz", &["configz"]),
             ("/metrics/resource", &["metrics"]),

@@ -23,13 +23,12 @@ use tokio::{
 
 use super::Body;
 
-/// A connection without a request for this long is closed, as Kubernetes' kubelet does it.
+/// Connections without a request for this long are closed, as in Kubernetes' kubelet.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
-/// How long a silent connection is left in peace, and then how long and how often its other side is asked for a sign of life:
-/// one that lost its power never says that it is gone.
+/// TCP keepalive idle time, probe interval and probe count. A peer that loses power never closes its connection.
 const SIGNS_OF_LIFE: (Duration, Duration, u32) = (Duration::from_secs(15), Duration::from_secs(15), 9);
 
-/// Prepares a socket: small answers go out at once, and a dead client is noticed.
+/// Enables `TCP_NODELAY` for small responses, and keepalive to detect dead clients.
 pub fn prepare(stream: &TcpStream) -> std::io::Result<()> {
     let (after, every, times) = SIGNS_OF_LIFE;
     stream.set_nodelay(true)?;
@@ -39,7 +38,7 @@ pub fn prepare(stream: &TcpStream) -> std::io::Result<()> {
     Ok(sockopt::set_socket_keepalive(stream, true)?)
 }
 
-/// A request that is under way, until the last of its answer has gone out.
+/// Guard that counts a request as in flight until its response is fully sent.
 struct InFlight(watch::Sender<usize>);
 
 impl InFlight {
@@ -55,7 +54,7 @@ impl Drop for InFlight {
     }
 }
 
-/// The body of an answer, and what its request counts for.
+/// A response body that holds its request's in-flight guard.
 struct Counted {
     body: Body,
     _under_way: InFlight,
@@ -78,7 +77,7 @@ impl hyper::body::Body for Counted {
     }
 }
 
-/// Serves a connection.
+/// Serves a connection, with `answer` as the request handler.
 pub async fn serve<S, F>(stream: S, answer: impl Fn(Request<Incoming>) -> F) -> Result<(), String>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -96,11 +95,11 @@ where
     }
 }
 
-/// Returns once there has been no request for long enough.
+/// Returns once no request has been in flight for `IDLE_TIMEOUT`.
 async fn idle(mut count: watch::Receiver<usize>) {
     loop {
         let is_idle = *count.borrow_and_update() == 0;
-        // Its sender lives as long as the connection.
+        // The sender lives as long as the connection.
         let changed = count.changed();
         if !is_idle {
             let _ = changed.await;
@@ -119,7 +118,7 @@ mod tests {
     use super::*;
     use crate::server::text;
 
-    /// What a client hears until the connection is closed, if that takes less than an hour.
+    /// Sends `says` and returns everything received until the connection closes. Panics after an hour.
     async fn heard(says: &[u8]) -> String {
         let (near, mut far) = tokio::io::duplex(4096);
         let slow = |_| async {
@@ -137,7 +136,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_asks_nothing_is_sent_away_and_who_waits_is_not() {
+    async fn idle_connection_is_closed_but_slow_request_completes() {
         assert_eq!(heard(b"").await, "");
         assert_eq!(heard(b"GET / HTTP/1.1\r\nhost:").await, "");
         assert!(heard(b"GET / HTTP/1.1\r\nhost: a\r\n\r\n").await.ends_with("late"));

@@ -13,8 +13,8 @@ use crate::{
     runtime::{Container, ContainerState},
 };
 
-/// The newest container of that name; or the one that ended last, as the pod's status has it: while the next start is
-/// waited for, that is the newest one too.
+/// The newest started container with this name or, with `previous`, the one in the status's `lastState`. During restart backoff
+/// these are the same.
 pub fn choose(pod: &Pod, name: &str, previous: bool, containers: Vec<Container>) -> Option<Container> {
     let is_ours = |container: &Container| {
         container.name == name && container.labels.get("io.kubernetes.pod.uid").is_some_and(|own| own == model::uid(pod))
@@ -27,8 +27,8 @@ pub fn choose(pod: &Pod, name: &str, previous: bool, containers: Vec<Container>)
     ours.max_by_key(|container| container.attempt)
 }
 
-/// The same one as the status alone has it, with the log that it would have in the pod's folder: a node that was switched off has
-/// lost its containers, not what they wrote.
+/// Like `choose`, but reconstructs the container and its log path from the pod's status. A power loss removes containers from the
+/// runtime, but their logs remain.
 pub fn lost(pod: &Pod, name: &str, previous: bool, logs: &Path) -> Option<Container> {
     let newest = last_seen(status(pod, name)?)?;
     let is_newest = !previous || last_ended(pod, name)? == newest.id;
@@ -36,7 +36,7 @@ pub fn lost(pod: &Pod, name: &str, previous: bool, logs: &Path) -> Option<Contai
     Some(Container { attempt, log_path: logs.join(config::log_path(name, attempt)), ..newest })
 }
 
-/// Identifier of the container that ended before the one that is, or will be.
+/// The ID of the container in `lastState.terminated`.
 fn last_ended<'a>(pod: &'a Pod, name: &str) -> Option<&'a str> {
     let ended = status(pod, name)?.last_state.as_ref()?.terminated.as_ref()?;
     runtime_id(ended.container_id.as_deref()?)
@@ -48,7 +48,7 @@ fn status<'a>(pod: &'a Pod, name: &str) -> Option<&'a ContainerStatus> {
     lists.into_iter().flatten().flatten().find(|status| status.name == name)
 }
 
-/// Why there is no container, in Kubernetes' words.
+/// The error message for a missing container, matching Kubernetes.
 pub fn absence(pod: &Pod, name: &str) -> String {
     let container = format!("container \"{name}\" in pod \"{}\"", model::name(pod));
     let Some(status) = status(pod, name) else { return format!("{container} is not available") };
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_that_the_runtime_has_lost_left_its_log() {
+    fn log_path_of_lost_container_is_derived_from_status() {
         let log = |state: Value, last: Value, previous| {
             let status = json!({
                 "name": "c", "image": "", "imageID": "", "ready": false, "restartCount": 3, "containerID": "kontiki://b",
@@ -113,7 +113,7 @@ mod tests {
         assert_eq!(log(json!({"waiting": {}}), ended("b"), true), path(3), "it has not begun anew");
     }
 
-    /// The containers that are shown of a pod with that status, without and with `previous`.
+    /// Asserts which containers are chosen for a status, without and with `previous`.
     fn check(status: Value, containers: &[Container], newest: &str, previous: Option<&str>) {
         let pod = json!({"metadata": {"name": "p", "namespace": "n", "uid": "u"}, "status": {"containerStatuses": [status]}});
         let pod: Pod = serde_json::from_value(pod).unwrap();
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn who_asks_for_a_container_that_is_not_there_hears_why() {
+    fn missing_container_error_gives_the_reason() {
         let words = |status: Value| {
             let pod = json!({"metadata": {"name": "p"}, "status": {"containerStatuses": status}});
             absence(&serde_json::from_value(pod).unwrap(), "c")
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn the_previous_container_is_the_one_that_the_status_says_ended_last() {
+    fn previous_container_is_taken_from_last_state() {
         let status = |state: Value, last: Value| json!({"name": "c", "image": "", "imageID": "", "ready": false, "restartCount": 0, "state": state, "lastState": last});
         let ended = |id: &str| json!({"terminated": {"exitCode": 1, "containerID": format!("kontiki://{id}")}});
         let crashed = || json!({"waiting": {"reason": "CrashLoopBackOff"}});

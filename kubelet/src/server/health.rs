@@ -2,13 +2,12 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// What is checked.
 const CHECKS: [&str; 3] = ["ping", "log", "syncloop"];
 
-/// How often that was.
+/// Number of health check requests.
 static CHECKED: AtomicU64 = AtomicU64::new(0);
 
-/// The answer of `/healthz` and what is below it; none where nothing of that name is checked.
+/// The response body for `/healthz` or a subpath; `None` for an unknown check.
 pub fn answer(below: &[&str], is_verbose: bool) -> Option<String> {
     CHECKED.fetch_add(1, Ordering::Relaxed);
     match below {
@@ -21,7 +20,7 @@ pub fn answer(below: &[&str], is_verbose: bool) -> Option<String> {
     }
 }
 
-/// The checks as metrics, for objectives of a service's level.
+/// The health checks as service level indicator (SLI) metrics.
 /// <https://kubernetes.io/docs/reference/instrumentation/slis/>
 pub fn slis() -> String {
     let checked = CHECKED.load(Ordering::Relaxed);
@@ -43,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_kubelet_that_answers_is_well() {
+    fn healthz_reports_all_checks_as_passing() {
         let verbose = "[+]ping ok\n[+]log ok\n[+]syncloop ok\nhealthz check passed\n";
         assert_eq!((answer(&[], false).as_deref(), answer(&[], true).as_deref()), (Some("ok"), Some(verbose)));
         assert_eq!((answer(&["syncloop"], false).as_deref(), answer(&["other"], false)), (Some("ok"), None));

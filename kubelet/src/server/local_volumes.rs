@@ -9,7 +9,7 @@ use kontiki_api::names;
 use super::{Body, json, text};
 use crate::{Options, volumes::local};
 
-/// Answers for the folder of that volume.
+/// Handles a request for the named volume's directory.
 pub async fn answer(options: &Options, method: &Method, name: &str) -> Response<Body> {
     if let Some(reason) = names::dns_subdomain(name).first() {
         return text(StatusCode::BAD_REQUEST, format!("{name:?} is not a valid volume name: {reason}"));

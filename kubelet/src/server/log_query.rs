@@ -20,16 +20,15 @@ use super::{
     text,
 };
 
-/// Services that are asked for at once.
+/// Maximum number of services per query.
 const SERVICES_MAX: usize = 4;
-/// Letters of a service's name.
+/// Maximum length of a service name.
 const NAME_MAX: usize = 256;
-/// Lines from the end.
+/// Maximum `tailLines`.
 const LINES_MAX: i64 = 100_000;
-/// How long journald may take to tell which services it knows.
+/// Timeout for listing journald's units.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// What is asked for.
 #[derive(Debug, Default, PartialEq)]
 struct LogQuery {
     services: Vec<String>,
@@ -41,7 +40,7 @@ struct LogQuery {
     pattern: String,
 }
 
-/// A refusal, and whether the parameters could not even be read.
+/// Status and message of a rejection: 400 if parsing fails, 406 if validation fails.
 type Refusal = (StatusCode, String);
 
 fn refuse(code: StatusCode, errors: &[FieldError]) -> Result<(), Refusal> {
@@ -53,10 +52,10 @@ fn refuse(code: StatusCode, errors: &[FieldError]) -> Result<(), Refusal> {
 }
 
 impl LogQuery {
-    /// Reads parameters; all of them empty is no query.
+    /// Parses the parameters. Returns the default value if none is set.
     fn parse(query: &Query) -> Result<Self, Refusal> {
         let (mut errors, asked) = (Vec::new(), query.all("query"));
-        // Who writes a slash means a file.
+        // A name with a slash refers to a file.
         let is_file = |name: &String| name.contains(['/', '\\']);
         let (files, services): (Vec<String>, Vec<String>) =
             asked.iter().filter(|name| !name.trim().is_empty()).cloned().partition(is_file);
@@ -91,7 +90,7 @@ impl LogQuery {
         *self != bare
     }
 
-    /// Refuses what makes no sense together.
+    /// Validates the parameters and their combination.
     fn check(&self) -> Result<(), Refusal> {
         let mut errors = Vec::new();
         let mut invalid = |field: &str, value: serde_json::Value, detail: &str| {
@@ -131,7 +130,7 @@ impl LogQuery {
         refuse(StatusCode::NOT_ACCEPTABLE, &errors)
     }
 
-    /// What `journalctl` is called with.
+    /// The arguments for `journalctl`.
     fn arguments(&self) -> Vec<String> {
         let mut arguments = vec!["--utc".to_owned(), "--no-pager".to_owned(), "--output=short-precise".to_owned()];
         let time = |time: Timestamp| time.strftime("%Y-%m-%d %H:%M:%S").to_string();
@@ -147,7 +146,7 @@ impl LogQuery {
     }
 }
 
-/// Answers a query; `None` where there is none, but a path.
+/// Handles a log query; `None` if the request has only a path and no query.
 pub async fn answer(folder: &Path, path: &str, query: &Query) -> Option<Response<Body>> {
     let wanted = match LogQuery::parse(query) {
         Ok(wanted) if wanted == LogQuery::default() => return None,
@@ -191,7 +190,7 @@ async fn of_services(folder: &Path, wanted: &LogQuery) -> Response<Body> {
     stream(all)
 }
 
-/// A service's file, under the names that such files usually have.
+/// Opens a service's log file, trying the conventional names.
 async fn file_of(folder: &Path, name: &str) -> Option<File> {
     for place in [name.to_owned(), format!("{name}.log"), format!("{name}/{name}.log")] {
         if let Ok(found) = inside(folder, &place).await
@@ -203,7 +202,7 @@ async fn file_of(folder: &Path, name: &str) -> Option<File> {
     None
 }
 
-/// Units that journald has something of; empty where there is no journald.
+/// The units that have journal entries, one per line; empty without journald.
 async fn known_to_journald() -> String {
     let asked = Command::new("journalctl").args(["--field", "_SYSTEMD_UNIT"]).kill_on_drop(true).output();
     match timeout(PATIENCE, asked).await {
@@ -217,7 +216,7 @@ fn from_journald(wanted: &LogQuery) -> std::io::Result<Reader> {
     command.args(wanted.arguments()).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
     let mut child = command.spawn()?;
     let output = child.stdout.take().ok_or(std::io::ErrorKind::BrokenPipe)?;
-    // It ends with its output, or when nobody reads that any more.
+    // Reap the child, which exits when its output is complete or the pipe is closed.
     tokio::spawn(async move { child.wait().await });
     Ok(Box::new(output))
 }
@@ -236,7 +235,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn logs_are_found_by_the_names_of_services() {
+    async fn log_files_are_found_by_service_name() {
         let place = tempfile::tempdir().unwrap();
         std::fs::create_dir(place.path().join("kontiki-b")).unwrap();
         std::fs::write(place.path().join("kontiki-a.log"), "a said\n").unwrap();
@@ -251,7 +250,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn queries_that_make_no_sense_are_refused() {
+    async fn invalid_queries_are_rejected() {
         let place = tempfile::tempdir().unwrap();
         for (pairs, code, part) in [
             (&[("query", " ")][..], 400, "query cannot be empty"),
@@ -269,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn journald_is_asked_with_all_options() {
+    fn all_options_are_passed_to_journalctl() {
         let pairs = [("query", "a"), ("sinceTime", "2026-01-02T03:04:05Z"), ("tailLines", "5"), ("pattern", "x"), ("boot", "-1")];
         let wanted = LogQuery::parse(&query(&pairs)).unwrap();
         assert_eq!(

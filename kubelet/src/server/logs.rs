@@ -17,12 +17,11 @@ use self::reader::Reader;
 use super::{Body, Query, text};
 use crate::runtime::{Container, ContainerState, RuntimeService};
 
-/// How often a followed log is looked at.
+/// Poll interval for `follow=true`.
 const FOLLOW_PERIOD: Duration = Duration::from_millis(100);
-/// Pieces that wait for a slow reader.
+/// Chunks buffered for a slow client.
 const PIECES_MAX: usize = 8;
 
-/// What of a log is wanted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct LogOptions {
     follow: bool,
@@ -54,7 +53,7 @@ impl LogOptions {
     }
 }
 
-/// Turns entries into what is shown.
+/// Converts CRI log entries to the response's output.
 struct Printer {
     wanted: LogOptions,
     /// Whether the next entry begins a line.
@@ -68,7 +67,7 @@ impl Printer {
         Self { wanted, line_start: true, left }
     }
 
-    /// Appends one entry; one that is damaged is skipped.
+    /// Appends one entry, skipping it if malformed.
     fn entry(&mut self, entry: &[u8], out: &mut Vec<u8>) {
         let mut fields = entry.splitn(4, |byte| *byte == b' ');
         let (Some(time), Some(_), Some(tag), Some(contents)) = (fields.next(), fields.next(), fields.next(), fields.next())
@@ -99,7 +98,7 @@ impl Printer {
     }
 }
 
-/// Answers with the log of a container.
+/// Streams a container's log as the response.
 pub fn answer(runtime: &Arc<dyn RuntimeService>, container: Container, query: &Query) -> Response<Body> {
     let wanted = match LogOptions::parse(query, Timestamp::now()) {
         Ok(wanted) => wanted,
@@ -123,7 +122,7 @@ async fn send(
     let mut log = match Reader::open(container.log_path.clone(), wanted.tail, wanted.follow).await {
         Ok(log) => log,
         Err(error) => {
-            // Whoever asked may have gone.
+            // The client may have disconnected.
             let _ = sender.send(Err(error)).await;
             return;
         }
@@ -132,7 +131,7 @@ async fn send(
     let mut printer = Printer::new(wanted);
     let mut rest = Vec::new();
     loop {
-        // Asked before reading, so that what was written before the end is read after it.
+        // Check before reading, so that output written just before the exit is not missed.
         let over = !follow || has_ended(&runtime, &container.id).await;
         loop {
             let Ok(chunk) = log.next().await else { return };
@@ -165,7 +164,7 @@ async fn has_ended(runtime: &Arc<dyn RuntimeService>, id: &str) -> bool {
     containers.iter().find(|container| container.id == id).is_none_or(|container| container.state != ContainerState::Running)
 }
 
-/// The end of a log as text, for a termination message: at most so many lines, and bytes.
+/// The tail of a log for a termination message, limited to `lines` and `bytes`.
 pub fn last_lines(path: &Path, lines: usize, bytes: usize) -> String {
     let read = || -> io::Result<Vec<u8>> {
         let end = tail::end_of(&mut std::fs::File::open(path)?)?;
@@ -203,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn what_of_a_log_is_shown() {
+    fn log_options_filter_and_format_output() {
         let query = super::super::query;
         assert_eq!(show(&query(&[])), "one\ntwo\nthree\n");
         assert_eq!(show(&query(&[("tailLines", "2")])), "two\nthree\n");

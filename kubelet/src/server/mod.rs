@@ -44,21 +44,20 @@ use crate::{
     runtime::{Container, ContainerState, ExecRequest, RuntimeService, SandboxState},
 };
 
-/// Handshakes at the same time.
+/// Limit on concurrent TLS handshakes.
 const HANDSHAKES_MAX: usize = 512;
-/// Connections at the same time of those who show no certificate of an API server; these never find the door shut.
+/// Limit on concurrent connections. Clients with an API server or `system:masters` certificate are exempt.
 const STRANGERS_MAX: usize = 256;
-/// A handshake that takes longer is given up.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// A command without a session that takes longer is given up.
+/// Timeout of a `/run` command.
 const RUN_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// What there is to see without a session.
+/// The paths listed by `/statusz`.
 const PATHS: [&str; 9] = ["/configz", "/flagz", "/healthz", "/logs", "/metrics", "/pods", "/runningpods", "/stats", "/statusz"];
 
 type Body = UnsyncBoxBody<Bytes, std::io::Error>;
 
-/// The server, listening.
+/// The kubelet's HTTPS server, bound to its port.
 pub struct Server {
     listener: std::net::TcpListener,
     acceptor: TlsAcceptor,
@@ -70,19 +69,19 @@ struct Shared {
     pods: Pods,
     options: Options,
     auth: auth::Authorizer,
-    /// Room for those who show no certificate of an API server.
+    /// Enforces `STRANGERS_MAX`.
     strangers: Semaphore,
-    /// How fast CPU time is used.
+    /// CPU usage rates for the Summary API.
     rates: Mutex<stats::Rates>,
-    /// What is counted and timed.
+    /// The registry for `/metrics`.
     counted: Registry,
-    /// What is counted of probes.
+    /// The registry for `/metrics/probes`.
     probes: Registry,
     /// When the kubelet was started.
     started: jiff::Timestamp,
 }
 
-/// Plain text with a status.
+/// Builds a plain text response.
 fn text(status: StatusCode, message: impl Into<String>) -> Response<Body> {
     let body = Full::new(Bytes::from(message.into())).map_err(|never| match never {}).boxed_unsync();
     let mut response = Response::new(body);
@@ -91,7 +90,7 @@ fn text(status: StatusCode, message: impl Into<String>) -> Response<Body> {
     response
 }
 
-/// The answer to whoever wants a command in a container that does not run.
+/// The response to an exec or run request for a container that is not running.
 fn no_container(name: &str) -> Response<Body> {
     text(StatusCode::INTERNAL_SERVER_ERROR, format!("container not found ({name:?})"))
 }
@@ -103,7 +102,7 @@ fn json(value: &serde_json::Value) -> Response<Body> {
 }
 
 impl Server {
-    /// Takes the port.
+    /// Binds the listening socket.
     pub fn bind(options: &Options, pods: Pods) -> Result<Self, Error> {
         let acceptor = tls::acceptor(options)?;
         let listen = |source| Error::Listen { address: options.listen, source };
@@ -168,7 +167,7 @@ async fn connect(
         async move {
             let is_head = request.method() == Method::HEAD;
             let mut answer = shared.answer(request, subject.as_ref()).await;
-            // Which hyper does for HTTP/1 only.
+            // hyper strips the body of a HEAD response only for HTTP/1.
             if is_head {
                 *answer.body_mut() = Empty::new().map_err(|never| match never {}).boxed_unsync();
             }
@@ -178,7 +177,7 @@ async fn connect(
     connection::serve(stream, answer).await
 }
 
-/// Query parameters; the last of a name counts, `command` keeps all.
+/// Query parameters. `get` returns the last value of a name, `all` every value.
 struct Query(Vec<(String, String)>);
 
 impl Query {
@@ -264,7 +263,7 @@ impl Shared {
         }
     }
 
-    /// Logs of the node itself, by their place or by the service that wrote them.
+    /// Serves the node's logs, by path or by service name.
     async fn system_logs(&self, path: &str, query: &Query) -> Response<Body> {
         let (folder, configuration) = (system_logs::folder(&self.options.logs), &self.options.configuration);
         if !configuration.system_logs {
@@ -277,7 +276,7 @@ impl Shared {
         }
     }
 
-    /// What this kubelet is, or the flags that it runs with.
+    /// Serves `/statusz` and `/flagz`.
     fn about(&self, request: &Request<Incoming>) -> Response<Body> {
         let accept = request.headers().get(http::header::ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
         let version = GIT_VERSION.trim_start_matches('v');
@@ -318,7 +317,7 @@ impl Shared {
         streams::answer(wanted, request, Box::new(|| Box::pin(begin)))
     }
 
-    /// A command that is waited for; its output alone.
+    /// Runs a command synchronously and returns only its output.
     async fn run(&self, container: &Container, query: &Query) -> Response<Body> {
         let command = query.all("cmd").iter().flat_map(|cmd| cmd.split(' ').map(str::to_owned).collect::<Vec<_>>()).collect();
         match self.runtime.exec_sync(&container.id, command, RUN_TIMEOUT).await {
@@ -330,7 +329,7 @@ impl Shared {
         }
     }
 
-    /// The pod's sandbox, for connections into it.
+    /// The pod's ready sandbox, as a port forwarding target.
     async fn sandbox(&self, namespace: &str, pod: &str) -> Result<streams::port_forward::Target, Response<Body>> {
         let absent = || text(StatusCode::INTERNAL_SERVER_ERROR, format!("pod not found (\"{pod}_{namespace}\")"));
         let known = self.pods.get(namespace, pod).ok_or_else(absent)?;
@@ -342,14 +341,14 @@ impl Shared {
         Ok(streams::port_forward::Target { runtime, sandbox: sandbox.id, pod: pod.to_owned(), uid })
     }
 
-    /// The container of that name, if it runs: nothing goes on in others.
+    /// The named container, if it is running.
     async fn running(&self, namespace: &str, pod: &str, name: &str) -> Option<Container> {
         let found = self.pods.get(namespace, pod)?;
         let containers = self.runtime.list_containers().await.unwrap_or_default();
         containers::choose(&found, name, false, containers).filter(|container| container.state == ContainerState::Running)
     }
 
-    /// The newest container of that name, or the one that ended last; a refusal in Kubernetes' words.
+    /// The newest or previous container with this name. Error messages match Kubernetes.
     async fn container(&self, namespace: &str, pod: &str, name: &str, previous: bool) -> Result<Container, Response<Body>> {
         let Some(found) = self.pods.get(namespace, pod) else {
             return Err(text(StatusCode::NOT_FOUND, format!("pods \"{pod}\" not found")));
@@ -375,7 +374,6 @@ impl Shared {
     }
 }
 
-/// A query, for tests.
 #[cfg(test)]
 fn query(pairs: &[(&str, &str)]) -> Query {
     Query(pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect())

@@ -21,18 +21,18 @@ use tokio::{
 
 use super::{Body, text};
 
-/// Bytes of a file that are read at a time.
+/// Size of each read.
 const PIECE: usize = 64 << 10;
-/// What a name may not have in a link.
+/// Characters that are percent-encoded in links.
 const RESERVED: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'#').add(b'%').add(b'&').add(b':').add(b'<').add(b'>').add(b'?');
 
-/// The folder that is shown: the one that the pods' logs lie in beside the node's own.
+/// The directory to serve: the parent of `pod_logs` if that is named `pods`, otherwise `pod_logs` itself.
 pub fn folder(pod_logs: &Path) -> &Path {
     let is_usual = pod_logs.file_name().is_some_and(|name| name == "pods");
     pod_logs.parent().filter(|_| is_usual).unwrap_or(pod_logs)
 }
 
-/// Answers for a path such as `/logs/pods/`.
+/// Serves a path such as `/logs/pods/`.
 pub async fn answer(folder: &Path, path: &str) -> Response<Body> {
     let found = match find(folder, path).await {
         Ok(found) => found,
@@ -41,7 +41,7 @@ pub async fn answer(folder: &Path, path: &str) -> Response<Body> {
     };
     let is_folder = found.is_dir();
     if is_folder != path.ends_with('/') {
-        // Links of a page count from its last slash.
+        // Redirect, because relative links resolve against the URL's last slash.
         let name = path.trim_end_matches('/').rsplit('/').next().unwrap_or_default();
         let place = if is_folder { format!("{name}/") } else { format!("../{name}") };
         let mut response = text(StatusCode::MOVED_PERMANENTLY, "");
@@ -59,7 +59,7 @@ async fn find(folder: &Path, path: &str) -> io::Result<PathBuf> {
     inside(folder, place.trim_matches('/')).await
 }
 
-/// The file or folder itself, if it lies within.
+/// Canonicalizes `place` relative to `folder`. Fails with `NotFound` if it resolves outside.
 pub(super) async fn inside(folder: &Path, place: &str) -> io::Result<PathBuf> {
     let folder = fs::canonicalize(folder).await?;
     let found = fs::canonicalize(folder.join(place)).await?;
@@ -84,15 +84,15 @@ async fn list(folder: &Path) -> io::Result<Response<Body>> {
     Ok(response)
 }
 
-/// A file to its end: a log may be larger than memory.
+/// Streams a file, since a log may not fit in memory.
 async fn file(path: &Path) -> io::Result<Response<Body>> {
     Ok(stream(Box::new(fs::File::open(path).await?)))
 }
 
-/// Something that is read while it is sent.
+/// The source of a streamed response.
 pub(super) type Reader = Box<dyn AsyncRead + Send + Unpin>;
 
-/// All that there is to read, piece by piece.
+/// Builds a response that streams `reader` until EOF.
 pub(super) fn stream(reader: Reader) -> Response<Body> {
     let pieces = try_unfold(reader, async |mut reader: Reader| {
         let mut piece = BytesMut::with_capacity(PIECE);
@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn logs_are_found_by_links_and_nothing_else_is() {
+    async fn serves_listings_and_files_only_within_log_directory() {
         let place = tempfile::tempdir().unwrap();
         let logs = place.path().join("log");
         std::fs::create_dir_all(logs.join("pods/a b")).unwrap();

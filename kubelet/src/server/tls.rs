@@ -14,7 +14,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 use super::auth::Subject;
 use crate::{Error, Options, options::Certificate};
 
-/// Shows the node's certificate as it is at each handshake.
+/// Resolves the node's current certificate on each handshake.
 struct Shown(Certificate);
 
 impl fmt::Debug for Shown {
@@ -29,7 +29,7 @@ impl ResolvesServerCert for Shown {
     }
 }
 
-/// Sets TLS up. A client without a certificate may show a token later.
+/// Builds the TLS acceptor. Client certificates are optional, since clients may use a token.
 pub fn acceptor(options: &Options) -> Result<TlsAcceptor, Error> {
     let wrong = |error: &dyn std::fmt::Display| Error::Tls(error.to_string());
     let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -50,7 +50,7 @@ pub fn acceptor(options: &Options) -> Result<TlsAcceptor, Error> {
     Ok(TlsAcceptor::from(Arc::new(config)))
 }
 
-/// Whom the other side's certificate names, if it has shown one. The handshake takes none but those of the clients' authority.
+/// The subject of the client's certificate, if any. The handshake has verified it against the client CA.
 pub fn subject(connection: &ServerConnection) -> Option<Subject> {
     let leaf = connection.peer_certificates()?.first()?;
     let (_, certificate) = X509Certificate::from_der(leaf).ok()?;

@@ -27,14 +27,14 @@ use crate::{
     runtime::ContainerState,
 };
 
-/// What is left to tell when a group's time is over may take so long.
+/// Time allowed for an exchange with the API server, such as status updates after a group's grace period.
 const TELL_DEADLINE: Duration = Duration::from_secs(2);
-/// Without news pods are looked at after this time.
+/// Poll interval while waiting for pods or EndpointSlices.
 const LOOK_PERIOD: Duration = Duration::from_millis(200);
-/// Of a pod that ended because of it.
+/// Status message of the terminated pods.
 const MESSAGE: &str = "Pod was terminated in response to imminent node shutdown.";
 
-/// Ends all pods; returns once they have ended or their time is over.
+/// Terminates all pods, and returns once they have exited or their grace periods have expired.
 pub async fn run(options: &Options, health: &NodeHealth, pods: &Handle, recorder: &Recorder) {
     let periods = &options.configuration.shutdown;
     health.shut_down();
@@ -71,7 +71,7 @@ pub async fn run(options: &Options, health: &NodeHealth, pods: &Handle, recorder
     health.until_told(TELL_DEADLINE).await;
 }
 
-/// Waits until nothing of a pod runs and the API has heard of it.
+/// Waits until a pod has no running containers and the API reflects its termination.
 async fn until_over(options: &Options, pods: &Handle, pod: &Pod) {
     while is_running(options, pod).await || !pods.is_over(pod) {
         tokio::time::sleep(LOOK_PERIOD).await;

@@ -6,19 +6,18 @@ use k8s_openapi::api::core::v1::Pod;
 
 use crate::pods::model;
 
-/// Priority from which on a pod is critical: that of the lower of the system's own classes.
+/// The lowest priority of a critical pod: that of `system-cluster-critical`.
 const CRITICAL_PRIORITY: i32 = 2_000_000_000;
 
-/// Time for pods of a priority and above, up to the next period's.
+/// The grace period for pods from `priority` up to the next period's priority.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Period {
-    /// Lowest priority.
+    /// Inclusive lower bound.
     pub priority: i32,
-    /// Time.
     pub grace: Duration,
 }
 
-/// The periods that `shutdownGracePeriod` and `shutdownGracePeriodCriticalPods` mean: the second is part of the first.
+/// Converts `shutdownGracePeriod` and `shutdownGracePeriodCriticalPods` to periods. The former includes the latter.
 pub fn periods(all: Duration, critical: Duration) -> Vec<Period> {
     match all.checked_sub(critical) {
         Some(others) if !all.is_zero() => {
@@ -28,22 +27,21 @@ pub fn periods(all: Duration, critical: Duration) -> Vec<Period> {
     }
 }
 
-/// Time for all pods together.
+/// The sum of all grace periods.
 pub fn total(periods: &[Period]) -> Duration {
     periods.iter().map(|period| period.grace).sum()
 }
 
-/// Pods that end at the same time, and how long the others wait for them.
+/// Pods that are terminated concurrently.
 #[derive(Clone, Debug)]
 pub struct Group {
-    /// Time for all of them.
+    /// How long later groups wait for this one.
     pub grace: Duration,
-    /// Each with its own time.
+    /// Each pod with its grace period, capped at the group's.
     pub pods: Vec<(Arc<Pod>, Duration)>,
 }
 
-/// Groups in the order in which they end; one without pods takes no time, so it is left out. Pods below the lowest
-/// priority go with the lowest.
+/// The groups in termination order, omitting empty ones. Pods below the lowest priority join the first group.
 pub fn groups(periods: &[Period], pods: &[Arc<Pod>]) -> Vec<Group> {
     let mut groups: Vec<Group> = periods.iter().map(|period| Group { grace: period.grace, pods: Vec::new() }).collect();
     for pod in pods {
@@ -75,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn critical_pods_end_last_and_nobody_longer_than_its_group() {
+    fn critical_pods_terminate_last_and_grace_is_capped_by_group() {
         let periods = periods(Duration::from_secs(30), Duration::from_secs(10));
         assert_eq!(total(&periods), Duration::from_secs(30));
         let pods = [pod("critical", CRITICAL_PRIORITY + 1000, 30), pod("slow", 0, 3600), pod("quick", 5, 1), pod("low", -7, 2)];
@@ -85,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_belongs_to_the_period_below_its_priority() {
+    fn pod_gets_highest_period_not_above_its_priority() {
         let period = |priority, seconds| Period { priority, grace: Duration::from_secs(seconds) };
         let periods = [period(0, 60), period(1000, 50), period(10_000, 40)];
         let pods = [pod("a", 999, 100), pod("b", 1000, 100), pod("c", 9999, 100), pod("d", 10_000, 100), pod("e", 20_000, 100)];
@@ -93,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_period_pods_end_with_the_machine() {
+    fn zero_or_inconsistent_grace_period_yields_no_periods() {
         assert!(periods(Duration::ZERO, Duration::ZERO).is_empty());
         assert!(periods(Duration::from_secs(1), Duration::from_secs(2)).is_empty());
     }

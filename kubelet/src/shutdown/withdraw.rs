@@ -1,4 +1,4 @@
-//! Takes pods out of their Services while they still serve, so that stopping them fails no request.
+//! Removes pods from their Services before they stop serving, so that no request fails.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 

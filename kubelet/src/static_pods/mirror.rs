@@ -17,24 +17,24 @@ use crate::{
     pods::{Pods, model},
 };
 
-/// How often mirrors are looked at when nothing has changed.
+/// Resync interval in the absence of pod changes.
 const PERIOD: Duration = Duration::from_secs(2);
 
-/// One thing to do.
 #[derive(Clone, Debug, PartialEq)]
 enum Step {
-    /// Show a static pod.
+    /// Creates the mirror of this static pod.
     Create(Arc<Pod>),
-    /// Delete a mirror that is of no static pod, or not of this one any more, or that somebody deleted.
+    /// Deletes a mirror pod that is orphaned, outdated or marked for deletion.
     Delete(Arc<Pod>),
 }
 
-/// Whether a pod of the API is the mirror of a static pod as it is now.
+/// Whether `pod` mirrors the current version of the static pod `of`.
 pub fn is_mirror_of(pod: &Pod, of: &Pod) -> bool {
     annotation(pod, MIRROR).is_some_and(|hash| annotation(of, HASH) == Some(hash))
 }
 
-/// Decides. `is_there` says whether the node still has something of the pod with that UID: until it has ended, it is shown.
+/// Plans the creations and deletions. `is_there` reports whether the pod with a UID still has a sandbox; its mirror is kept while
+/// it does.
 fn plan(statics: &[Arc<Pod>], api: &[Arc<Pod>], is_there: impl Fn(&str) -> bool) -> Vec<Step> {
     let name = |pod: &Pod| (model::namespace(pod).to_owned(), model::name(pod).to_owned());
     let stale = |pod: &&Arc<Pod>| {
@@ -43,13 +43,13 @@ fn plan(statics: &[Arc<Pod>], api: &[Arc<Pod>], is_there: impl Fn(&str) -> bool)
         annotation(pod, MIRROR).is_some_and(|uid| model::is_deleted(pod) || is_old(uid))
     };
     let stale: Vec<&Arc<Pod>> = api.iter().filter(stale).collect();
-    // A name that somebody else's pod has is taken.
+    // A mirror cannot be created while any pod has its name.
     let is_free = |of: &&Arc<Pod>| !api.iter().any(|pod| name(pod) == name(of));
     let gone = stale.into_iter().map(|pod| Step::Delete(Arc::clone(pod)));
     gone.chain(statics.iter().filter(is_free).map(|of| Step::Create(Arc::clone(of)))).collect()
 }
 
-/// Keeps the mirrors until `cancel`.
+/// Reconciles mirror pods until `cancel`.
 pub async fn run(options: &Options, pods: &Pods, cancel: CancellationToken) {
     let work = async {
         pods.synced().await;
@@ -88,7 +88,7 @@ async fn act(options: &Options, step: &Step) -> Result<(), Error> {
         Step::Create(pod) => {
             let node: Value = client.get(NODES, "", &options.node_name).await?;
             match client.create::<Value>(PODS, model::namespace(pod), &mirror(pod, &node)).await {
-                // The one that is there is looked at next.
+                // The next sync handles the existing pod.
                 Err(error) if error.is_already_exists() => Ok(()),
                 other => other.map(drop),
             }
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn each_static_pod_has_its_mirror() {
+    fn plan_creates_missing_and_deletes_stale_mirror_pods() {
         check(&[("a", "1")], &[], &["create a"]);
         check(&[("a", "1")], &[("a", Some("1"), false)], &[]);
         check(&[("a", "2")], &[("a", Some("1"), false)], &["delete a"]);
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mirror_is_the_nodes() {
+    fn mirror_pod_is_owned_by_node() {
         let node = json!({"metadata": {"name": "n", "uid": "node-uid"}});
         let mirror = mirror(&pod("a", json!({HASH: "1"}), false), &node);
         assert_eq!(mirror["metadata"]["annotations"][MIRROR], "1");

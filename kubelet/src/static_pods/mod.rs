@@ -26,31 +26,30 @@ use tokio_util::sync::CancellationToken;
 
 use self::removals::Removals;
 
-/// Annotation with the hash of what a static pod's file says.
+/// Annotation with the hash of a static pod's manifest.
 pub const HASH: &str = "kubernetes.io/config.hash";
-/// Annotation that says where a pod comes from.
+/// Annotation with a pod's configuration source.
 pub const SOURCE: &str = "kubernetes.io/config.source";
-/// Annotation that says since when the file of a static pod is there.
+/// Annotation with the time that a static pod's manifest was first seen.
 pub const SEEN: &str = "kubernetes.io/config.seen";
 /// Annotation of a mirror pod: the hash of its static pod.
 pub const MIRROR: &str = "kubernetes.io/config.mirror";
 
-/// How often the folder is looked at; files are read only where something has changed.
+/// Poll interval of the directory. Files are read only after a change.
 const PERIOD: Duration = Duration::from_secs(1);
-/// A file that changed less long ago is read again: within one tick of the clock it changes unseen.
+/// Files changed more recently than this are reread, because a second write within one clock tick leaves the ctime unchanged.
 const SETTLED: Duration = Duration::from_secs(2);
-/// Longest file that is read.
+/// Larger files are ignored.
 const BYTES_MAX: u64 = 10 << 20;
 
-/// The static pods; `None` until the folder was read.
+/// The static pods; `None` until the directory has been read.
 pub type StaticPods = watch::Receiver<Option<Arc<Vec<Arc<Pod>>>>>;
 
-/// Value of an annotation.
 pub fn annotation<'a>(pod: &'a Pod, name: &str) -> Option<&'a str> {
     pod.metadata.annotations.as_ref()?.get(name).map(String::as_str)
 }
 
-/// Begins to follow a folder, or a file that is the only one; without either there are no static pods.
+/// Starts polling a manifest directory or a single manifest file. With `None` there are no static pods.
 pub fn start(
     folder: Option<PathBuf>,
     node_name: String,
@@ -62,7 +61,7 @@ pub fn start(
         let Some(folder) = folder else {
             sender.send_replace(Some(Arc::default()));
             changed();
-            // Whoever follows must not take an end for news.
+            // Keep the sender alive, so that receivers do not mistake the closed channel for a change.
             return cancel.cancelled().await;
         };
         let removals = Arc::new(Removals::new());
@@ -82,7 +81,7 @@ pub fn start(
                 Ok(found) => found,
                 Err(error) if error.kind() == io::ErrorKind::NotFound => (Files::new(), BTreeSet::new()),
                 Err(error) => {
-                    // What runs goes on.
+                    // Keep the current pods running.
                     tracing::warn!(directory = %folder.display(), %error, "cannot read the static pod directory");
                     continue;
                 }
@@ -109,13 +108,12 @@ pub fn start(
     receiver
 }
 
-/// Files by path.
 type Files = BTreeMap<PathBuf, Seen>;
-/// Since when they are there.
+/// When each file was first seen.
 type Since = BTreeMap<PathBuf, Timestamp>;
 
-/// Takes note of files that have come and gone. One that was removed is a new one when it is back, whatever it says: its pod
-/// ends and begins again.
+/// Updates the first-seen times. A file that was removed and recreated counts as new even if its contents are unchanged, so its
+/// pod restarts.
 fn note(since: &mut Since, files: &Files, removed: &BTreeSet<OsString>, now: Timestamp) {
     let is_removed = |path: &Path| path.file_name().is_some_and(|name| removed.contains(name));
     since.retain(|path, _| files.contains_key(path) && !is_removed(path));
@@ -124,23 +122,24 @@ fn note(since: &mut Since, files: &Files, removed: &BTreeSet<OsString>, now: Tim
     }
 }
 
-/// What changes when a file does, or another one takes its place, whatever its own times are said to be.
+/// Metadata that changes when a file is modified or replaced, even if its mtime is preserved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Seen {
     inode: u64,
-    /// Seconds and nanoseconds since 1970.
+    /// The ctime, as seconds and nanoseconds since the epoch.
     changed: (i64, i64),
     length: u64,
 }
 
-/// Whether a look at the files later than `now` would tell every change after it.
+/// Whether all ctimes are old enough that any change after `now` is detectable.
 fn is_settled(files: &Files, now: SystemTime) -> bool {
     let since_1970 = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let limit = i64::try_from(since_1970.saturating_sub(SETTLED).as_secs()).unwrap_or(i64::MAX);
     files.values().all(|seen| seen.changed.0 < limit)
 }
 
-/// Files that may be static pods: that one, or those of a folder. Hidden ones are somebody's in the middle of writing.
+/// Lists the manifests: `place` itself, or the files in that directory. Hidden files are skipped, since they may be partially
+/// written.
 fn files(place: &Path) -> io::Result<Files> {
     let paths = if fs::metadata(place)?.is_file() {
         vec![place.to_owned()]
@@ -160,7 +159,7 @@ fn files(place: &Path) -> io::Result<Files> {
     Ok(found)
 }
 
-/// The pods of files; one that cannot be read costs only its own. Of two with one name the first counts.
+/// Parses the manifests, skipping invalid ones. If two pods have the same name, the first wins.
 fn pods(paths: &Since, node_name: &str) -> Vec<Arc<Pod>> {
     let mut pods: Vec<Arc<Pod>> = Vec::new();
     for (path, since) in paths {
@@ -188,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn every_file_of_the_folder_but_hidden_ones() {
+    fn hidden_invalid_and_duplicate_manifests_are_skipped() {
         let folder = tempfile::tempdir().unwrap();
         let write = |name: &str, text: &str| fs::write(folder.path().join(name), text).unwrap();
         write("a.yaml", &text("a"));
@@ -205,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn one_file_alone_may_be_all() {
+    fn static_pod_path_may_be_a_single_file() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("a.yaml");
         fs::write(&path, text("a")).unwrap();
@@ -213,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_was_taken_away_and_put_back_is_a_new_one() {
+    fn removed_and_restored_file_counts_as_new() {
         let folder = tempfile::tempdir().unwrap();
         let (path, other) = (folder.path().join("a.yaml"), folder.path().join("b.yaml"));
         [&path, &other].iter().for_each(|path| fs::write(path, text("a")).unwrap());
@@ -234,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_of_the_same_time_and_length_is_another_one() {
+    fn replacement_with_same_mtime_and_length_is_detected() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("a.yaml");
         fs::write(&path, text("a")).unwrap();
@@ -248,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_just_been_written_is_read_once_more() {
+    fn recently_changed_file_is_not_settled() {
         let seen = Seen { inode: 1, changed: (1000, 0), length: 1 };
         let files = Files::from([(PathBuf::from("a"), seen)]);
         let at = |seconds| is_settled(&files, SystemTime::UNIX_EPOCH + Duration::from_secs(seconds));

@@ -12,7 +12,7 @@ use sha2::{Digest, Sha256};
 
 use super::{HASH, SEEN, SOURCE};
 
-/// The pod that a file describes on a node, or why it describes none. `seen` says since when the file is there.
+/// Parses a manifest into a pod of this node. `seen` is when the file was first seen.
 pub fn read(text: &[u8], path: &Path, node_name: &str, seen: Timestamp) -> Result<Pod, String> {
     let complete = |pod| complete(pod, path, node_name, seen);
     let pod = kontiki_yaml::from_slice(text).map_err(|error| format!("couldn't parse as pod({error})")).and_then(complete);
@@ -25,7 +25,7 @@ fn complete(mut pod: Value, path: &Path, node_name: &str, seen: Timestamp) -> Re
     if pod["kind"] != "Pod" || pod["apiVersion"] != "v1" {
         return Err(format!("couldn't parse as pod(it is a {} of {})", pod["kind"], pod["apiVersion"]));
     }
-    // From here on every field has its type.
+    // Type-check the fields, which the code below relies on.
     let resource = registry::of(&PODS).ok_or("the Pod resource is not registered")?;
     resource.clean(&mut pod).map_err(|status| format!("couldn't parse as pod({})", status.message))?;
     let name = pod["metadata"]["name"].as_str().unwrap_or_default().to_owned();
@@ -42,7 +42,7 @@ fn complete(mut pod: Value, path: &Path, node_name: &str, seen: Timestamp) -> Re
     metadata["annotations"][HASH] = json!(uid);
     metadata["annotations"][SOURCE] = json!("file");
     metadata["annotations"][SEEN] = json!(seen.to_string());
-    // Who has the text from the API has one, and the pod would pass for the API's.
+    // A manifest copied from the API has a `resourceVersion`, which would mark the pod as non-static.
     metadata.as_object_mut().and_then(|fields| fields.remove("resourceVersion"));
     pod["spec"]["nodeName"] = json!(node_name);
     tolerate_all(&mut pod["spec"]);
@@ -54,7 +54,7 @@ fn complete(mut pod: Value, path: &Path, node_name: &str, seen: Timestamp) -> Re
     serde_json::from_value(pod).map_err(|error| format!("couldn't parse as pod({error})"))
 }
 
-/// The same file on the same node is the same pod; another text is another one.
+/// Derives a stable UID from the manifest, its path and the node's name.
 fn hash(pod: &Value, path: &Path, node_name: &str) -> String {
     let mut hasher = Sha256::new();
     hasher.update(pod.to_string());
@@ -62,7 +62,7 @@ fn hash(pod: &Value, path: &Path, node_name: &str) -> String {
     hex::encode(hasher.finalize())[..32].to_owned()
 }
 
-/// Trouble with the node does not drive static pods away.
+/// Tolerates all `NoExecute` taints, so that node problems do not evict static pods.
 fn tolerate_all(spec: &mut Value) {
     let tolerated = json!({"operator": "Exists", "effect": "NoExecute"});
     let mut list = spec["tolerations"].as_array().cloned().unwrap_or_default();
@@ -72,7 +72,7 @@ fn tolerate_all(spec: &mut Value) {
     spec["tolerations"] = json!(list);
 }
 
-/// What the pod wants of the API, which does not know it.
+/// The first kind of API resource that the pod references. Static pods may not reference any.
 fn reference(pod: &Value) -> Option<&'static str> {
     let spec = &pod["spec"];
     let volumes: Vec<&Value> = items(&spec["volumes"]).flat_map(sources).collect();
@@ -104,17 +104,17 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
-/// A volume, and what is projected into it.
+/// A volume and its projected sources.
 fn sources(volume: &Value) -> impl Iterator<Item = &Value> {
     iter::once(volume).chain(items(&volume["projected"]["sources"]))
 }
 
-/// Where a container's variables come from.
+/// A container's `valueFrom` and `envFrom` sources.
 fn variables(container: &Value) -> impl Iterator<Item = &Value> {
     items(&container["env"]).map(|variable| &variable["valueFrom"]).chain(items(&container["envFrom"]))
 }
 
-/// Fills in what the file leaves out, and looks whether the API would take it: it is to show it.
+/// Applies the API server's defaults and validation, so that it will accept the mirror pod.
 fn check(pod: &mut Value) -> Result<(), String> {
     let strategy = kinds::strategy(&PODS);
     strategy.set_defaults(pod);
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_of_this_node_with_kubernetes_defaults() {
+    fn manifest_is_bound_to_node_and_defaulted() {
         let pod = of(TEXT).unwrap();
         let metadata = &pod.metadata;
         assert_eq!((metadata.name.as_deref(), metadata.namespace.as_deref()), (Some("web-node-1"), Some("default")));
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn another_text_is_another_pod_and_the_same_is_the_same() {
+    fn uid_is_stable_and_changes_with_manifest() {
         let uid = |text: &str| of(text).unwrap().metadata.uid.unwrap();
         assert_eq!(uid(TEXT), uid(TEXT));
         assert_eq!(uid(TEXT), uid(&format!("# a word\n{TEXT}")));
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_static_pod_is_refused() {
+    fn invalid_manifests_and_api_references_are_rejected() {
         let cases = [
             ("kind: Service", "couldn't parse"),
             ("[", "couldn't parse"),

@@ -10,20 +10,20 @@ use std::{
 
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 
-/// What happened to a folder since somebody asked last.
+/// An inotify watch for removals from a directory.
 pub struct Removals(Option<OwnedFd>);
 
 impl Removals {
-    /// Where the kernel has no more room for notes there are none: files that are still gone at the next look are missed then.
+    /// If the inotify limit is reached, no removals are reported. Polling then detects only files that are still missing.
     pub fn new() -> Self {
         Self(inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).ok())
     }
 
-    /// Names of files that were deleted or moved away since the last call; the first one begins to watch.
+    /// Names of the files deleted or moved away since the last call. The first call starts the watch.
     pub fn take(&self, folder: &Path) -> BTreeSet<OsString> {
         let mut names = BTreeSet::new();
         let Some(notes) = &self.0 else { return names };
-        // Another folder may have taken its place; one that is watched already stays so.
+        // The directory may have been replaced. Adding an existing watch again is harmless.
         let wanted = WatchFlags::DELETE | WatchFlags::MOVED_FROM | WatchFlags::ONLYDIR;
         if inotify::add_watch(notes, folder, wanted).is_err() {
             return names;

@@ -31,26 +31,26 @@ use crate::{
 const FILE: &str = "memory.json";
 const MEMORY: &str = "memory";
 
-/// What a container has, and from which nodes.
+/// A container's memory assignment and its NUMA nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Block {
     nodes: Nodes,
     amounts: Amounts,
 }
 
-/// By the pod's UID and the container's name.
+/// Assignments by pod UID and container name.
 type Held = BTreeMap<String, BTreeMap<String, Block>>;
 
-/// The memory of all nodes.
+/// Tracks memory assignments on all NUMA nodes.
 pub struct MemoryManager {
     file: PathBuf,
-    /// What each node has for pods; none where memory comes from anywhere.
+    /// Allocatable memory per NUMA node; empty under the `None` policy.
     nodes: BTreeMap<u32, Amounts>,
     held: Mutex<Held>,
 }
 
 impl MemoryManager {
-    /// For a machine with these nodes, of which so much is kept for the system; with what an earlier kubelet wrote down.
+    /// Creates the manager and loads its checkpoint. `reserved` is the system's memory per NUMA node; `None` disables pinning.
     pub fn new(root: &Path, machine: &[Node], reserved: Option<&BTreeMap<u32, Amounts>>) -> Self {
         let file = root.join(FILE);
         let Some(reserved) = reserved else { return Self { file, nodes: BTreeMap::new(), held: Mutex::default() } };
@@ -65,13 +65,13 @@ impl MemoryManager {
         Self { file, nodes: machine.iter().map(left).collect(), held: Mutex::new(held.unwrap_or_default()) }
     }
 
-    /// What containers ask for that certain nodes are to give; nothing where it may come from anywhere.
+    /// The containers' total memory and huge page requests that must be pinned; empty if pinning does not apply.
     pub fn wanted<'a>(&self, pod: &Pod, containers: impl Iterator<Item = &'a ContainerSpec>) -> Amounts {
         let mut wanted = Amounts::new();
         if self.nodes.is_empty() || qos_class(pod) != "Guaranteed" {
             return wanted;
         }
-        // Others end before these begin.
+        // Regular init containers exit before these start, so they are not counted.
         for spec in containers.filter(|spec| model::list_of(pod, &spec.name) == "containers" || model::is_sidecar(spec)) {
             let resources = spec.resources.as_ref();
             let all = [resources.and_then(|own| own.limits.as_ref()), resources.and_then(|own| own.requests.as_ref())];
@@ -85,7 +85,7 @@ impl MemoryManager {
         wanted
     }
 
-    /// Where so much may come from.
+    /// The sets of NUMA nodes that can satisfy `wanted`.
     pub fn hints(&self, wanted: &Amounts) -> Hints {
         let held = self.held.lock();
         let blocks = || held.values().flat_map(BTreeMap::values);
@@ -103,14 +103,14 @@ impl MemoryManager {
         hints(self.nodes.keys().copied().map(bit).fold(0, |all, node| all | node), 1, has, has_left)
     }
 
-    /// Gives a container its memory, from these nodes if they have it.
+    /// Assigns memory to a container, preferring the NUMA nodes in `near`.
     pub fn give(&self, pod: &Pod, spec: &ContainerSpec, near: Option<Nodes>) -> Result<(), AdmissionError> {
         let amounts = self.wanted(pod, std::iter::once(spec));
         if amounts.is_empty() || self.of(model::uid(pod), &spec.name).is_some() {
             return Ok(());
         }
         let near = near.unwrap_or(0);
-        // Those that were agreed upon, then those that have them all, then the fewest.
+        // Prefer the topology manager's set, then its supersets, then the smallest set.
         let nodes = self.hints(&amounts).into_iter().map(|(nodes, _)| nodes);
         let nodes = nodes.min_by_key(|nodes| (*nodes != near, nodes & near != near, nodes.count_ones(), *nodes));
         let nodes = nodes.ok_or_else(|| "[memorymanager] failed to find the default preferred hint".to_owned())?;
@@ -120,30 +120,30 @@ impl MemoryManager {
         Ok(())
     }
 
-    /// The nodes that a container takes its memory from, as the kernel lists them; none where any will do.
+    /// The container's NUMA nodes in `cpuset.mems` format; `None` if it is not pinned.
     pub fn of(&self, pod: &str, container: &str) -> Option<String> {
         let held = self.held.lock();
         let nodes = held.get(pod)?.get(container)?.nodes;
         Some(topology::list(&numbers(nodes).collect()))
     }
 
-    /// What a container has, for exporters of figures.
+    /// A container's assignment, for the PodResources API.
     pub fn held_by(&self, pod: &str, container: &str) -> Vec<ContainerMemory> {
         let held = self.held.lock();
         held.get(pod).and_then(|own| own.get(container)).map(|block| told(block.nodes, &block.amounts)).unwrap_or_default()
     }
 
-    /// What there is to have, for exporters of figures.
+    /// The allocatable memory, for the PodResources API.
     pub fn allocatable(&self) -> Vec<ContainerMemory> {
         self.nodes.iter().flat_map(|(node, amounts)| told(bit(*node), amounts)).collect()
     }
 
-    /// Takes back what a pod had whose containers have ended.
+    /// Releases the assignments of a terminated pod.
     pub fn release(&self, pod: &str) {
         self.keep(|other| other != pod);
     }
 
-    /// Takes back what other pods had than those that are there.
+    /// Releases the assignments of all pods for which `is_there` returns false.
     pub fn keep(&self, is_there: impl Fn(&str) -> bool) {
         let mut held = self.held.lock();
         let before = held.len();
@@ -153,7 +153,7 @@ impl MemoryManager {
         }
     }
 
-    /// Whether a pod has memory of certain nodes.
+    /// Whether a pod has pinned memory.
     pub fn has(&self, pod: &str) -> bool {
         self.held.lock().contains_key(pod)
     }
@@ -183,7 +183,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_container_has_its_memory_from_few_nodes_that_nobody_else_spans() {
+    fn memory_is_assigned_from_minimal_non_overlapping_numa_sets() {
         let root = tempfile::tempdir().unwrap();
         let node = |id| Node { id, amounts: [(MEMORY.to_owned(), 10 << 20)].into(), ..Node::default() };
         let machine: Vec<Node> = (0..3).map(node).collect();

@@ -16,23 +16,23 @@ use tokio::sync::{Mutex, MutexGuard};
 
 use self::numa::Node;
 
-/// Nodes of the machine, a bit for each.
+/// A bitmask of NUMA nodes.
 pub type Nodes = u64;
 
-/// Combinations of nodes that have enough of something; whether each is as small as can be. None of them where nobody has.
+/// The sets of NUMA nodes that have enough of a resource, each with whether it is of minimal size (preferred). Empty if none has.
 pub type Hints = Vec<(Nodes, bool)>;
 
-/// The bit of a node.
+/// The bitmask of a single NUMA node.
 pub fn bit(node: u32) -> Nodes {
     1_u64.checked_shl(node).unwrap_or(0)
 }
 
-/// The numbers of nodes.
+/// The IDs of the NUMA nodes in a bitmask.
 pub fn numbers(nodes: Nodes) -> impl Iterator<Item = u32> {
     (0..Nodes::BITS).filter(move |node| nodes & bit(*node) != 0)
 }
 
-/// Where an amount may come from; `all` and `free` say how much a combination of nodes has, and has for the taking.
+/// Computes the hints for `amount`. `all` and `free` return the total and the available amount of a set of NUMA nodes.
 pub fn hints(nodes: Nodes, amount: u64, all: impl Fn(Nodes) -> u64, free: impl Fn(Nodes) -> u64) -> Hints {
     let first = Some(nodes).filter(|nodes| *nodes != 0);
     let combinations = || successors(first, move |last| Some((last - 1) & nodes).filter(|next| *next != 0));
@@ -41,12 +41,12 @@ pub fn hints(nodes: Nodes, amount: u64, all: impl Fn(Nodes) -> u64, free: impl F
     combinations().filter(|nodes| free(*nodes) >= amount).map(|nodes| (nodes, nodes.count_ones() == least)).collect()
 }
 
-/// Why a pod cannot have what it asks for.
+/// A failure to allocate a pod's resources at admission.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AdmissionError {
-    /// One word, as Kubernetes has it.
+    /// CamelCase reason, as in Kubernetes.
     pub reason: &'static str,
-    /// In its words.
+    /// Matches Kubernetes' message.
     pub message: String,
 }
 
@@ -56,30 +56,29 @@ impl From<String> for AdmissionError {
     }
 }
 
-/// How near to each other things must lie.
+/// `topologyManagerPolicy`: how strictly resources must be aligned.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Policy {
-    /// Nobody asks.
+    /// No alignment.
     #[default]
     None,
-    /// As near as they can.
+    /// Aligns as well as possible, and always admits the pod.
     BestEffort,
-    /// On as few nodes as would do on an empty machine.
+    /// Requires as few NUMA nodes as would suffice on an idle machine.
     Restricted,
-    /// On one node.
+    /// Requires a single NUMA node.
     SingleNode,
 }
 
-/// What the kubelet is set to see to.
+/// The topology manager's configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rules {
-    /// How near.
     pub policy: Policy,
-    /// Whether all containers of a pod lie together, not each for itself.
+    /// Whether the scope of alignment is the pod instead of each container.
     pub is_per_pod: bool,
-    /// Whether of combinations of as many nodes that counts whose nodes are nearest to each other.
+    /// `prefer-closest-numa-nodes`: among sets of equal size, prefer the one with the smallest distances.
     pub prefers_near: bool,
-    /// Nodes that the machine may have: there are many combinations of many.
+    /// Maximum number of NUMA nodes, since the number of sets grows exponentially.
     pub nodes_max: usize,
 }
 
@@ -89,16 +88,15 @@ impl Default for Rules {
     }
 }
 
-/// Chooses places.
+/// Chooses NUMA nodes for containers.
 pub struct TopologyManager {
-    /// What to see to.
     pub rules: Rules,
     machine: Vec<Node>,
     turn: Mutex<()>,
 }
 
 impl TopologyManager {
-    /// For a machine with these nodes.
+    /// Fails if a policy is set and the machine has more than `rules.nodes_max` NUMA nodes.
     pub fn new(rules: Rules, machine: Vec<Node>) -> Result<Self, String> {
         if rules.policy != Policy::None && machine.len() > rules.nodes_max {
             return Err(format!("unsupported on machines with more than {} NUMA Nodes", rules.nodes_max));
@@ -106,12 +104,12 @@ impl TopologyManager {
         Ok(Self { rules, machine, turn: Mutex::default() })
     }
 
-    /// Waits until nobody else is placed. Where nothing has to lie together, nobody waits.
+    /// Acquires the lock that serializes admission. Under the `None` policy, no lock is taken.
     pub async fn turn(&self) -> Option<MutexGuard<'_, ()>> {
         if self.rules.policy == Policy::None { None } else { Some(self.turn.lock().await) }
     }
 
-    /// The nodes that suit all wishes of a container; none where they do not matter.
+    /// Merges the hints of all resources into one set of NUMA nodes; `None` if there is no affinity.
     pub fn agree(&self, wishes: &[Hints]) -> Result<Option<Nodes>, AdmissionError> {
         let is_single = self.rules.policy == Policy::SingleNode;
         if self.rules.policy == Policy::None || wishes.is_empty() {
@@ -132,7 +130,8 @@ impl TopologyManager {
         }
     }
 
-    /// The nodes for what cannot all lie together: as many as the one needs that needs most, or nearly so.
+    /// The best-effort fallback when no preferred set is common to all hints. Picks a set close in size to the minimum of the
+    /// most demanding resource.
     fn compromise(&self, wishes: &[Hints]) -> Option<Nodes> {
         let wishes = || wishes.iter().filter(|hints| !hints.is_empty());
         let least = |hints: &Hints| hints.iter().map(|(nodes, _)| nodes.count_ones()).min();
@@ -147,7 +146,7 @@ impl TopologyManager {
         })
     }
 
-    /// Orders combinations: few nodes first, then those near each other, then those with low numbers.
+    /// Sort key of a set: fewest NUMA nodes, then smallest distances, then lowest IDs.
     fn width(&self, nodes: Nodes) -> (u32, u64, Nodes) {
         let is_asked = self.rules.prefers_near && self.rules.policy != Policy::SingleNode;
         let meant = || self.machine.iter().filter(|node| is_asked && nodes & bit(node.id) != 0);
@@ -162,7 +161,7 @@ mod tests {
     use super::*;
 
     fn placement(policy: Policy, prefers_near: bool) -> TopologyManager {
-        // 0 and 3 lie side by side, as do 1 and 2.
+        // Nodes 0 and 3 are adjacent, as are 1 and 2.
         let distances = |id: u32| {
             (0..4)
                 .map(|to| {
@@ -183,7 +182,7 @@ mod tests {
         TopologyManager::new(Rules { policy, prefers_near, ..Rules::default() }, (0..4).map(node).collect()).unwrap()
     }
 
-    /// A wish for so much, where each node has `all` and these are free.
+    /// Hints for `amount`, where each NUMA node has the capacity `all` and its entry of `free` available.
     fn of(amount: u64, all: u64, free: [u64; 4]) -> Hints {
         let count = |nodes: Nodes, has: [u64; 4]| -> u64 {
             (0..).zip(has).filter(|(node, _)| nodes & bit(*node) != 0).map(|(_, amount)| amount).sum()
@@ -192,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn what_can_lie_on_one_node_does() {
+    fn resources_that_fit_one_numa_node_are_aligned_on_it() {
         let (processors, devices) = (of(2, 4, [1, 2, 4, 4]), of(1, 1, [1, 0, 1, 1]));
         for policy in [Policy::BestEffort, Policy::Restricted, Policy::SingleNode] {
             assert_eq!(placement(policy, false).agree(&[processors.clone(), devices.clone()]), Ok(Some(0b100)), "{policy:?}");
@@ -202,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn who_cannot_lie_together_is_refused_if_that_is_asked_for() {
+    fn unalignable_resources_are_rejected_by_strict_policies() {
         let apart = [of(2, 4, [4, 0, 0, 0]), of(1, 1, [0, 1, 0, 0])];
         for policy in [Policy::Restricted, Policy::SingleNode] {
             assert_eq!(placement(policy, false).agree(&apart).unwrap_err().reason, "TopologyAffinityError", "{policy:?}");
@@ -216,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_may_have_too_many_nodes() {
+    fn too_many_numa_nodes_are_rejected_unless_policy_is_none() {
         let machine = || (0..9).map(|id| Node { id, ..Node::default() }).collect();
         assert!(TopologyManager::new(Rules::default(), machine()).is_ok());
         let rules = Rules { policy: Policy::BestEffort, ..Rules::default() };

@@ -10,26 +10,24 @@ use kontiki_api::quantity::Quantity;
 
 use crate::cpu_manager::topology;
 
-/// Where the kernel tells of them.
+/// The sysfs directory of NUMA nodes.
 pub const FOLDER: &str = "/sys/devices/system/node";
 
-/// Bytes by kind: `memory`, and huge pages of each size under the name of their resource.
+/// Bytes by resource name: `memory` or `hugepages-<size>`.
 pub type Amounts = BTreeMap<String, u64>;
 
-/// A node: processors, and memory that is nearer to them than other.
+/// A NUMA node: CPUs and their local memory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Node {
-    /// Its number.
     pub id: u32,
-    /// Its processors.
     pub cpus: BTreeSet<u32>,
-    /// How far other nodes are, and itself.
+    /// Distance to each NUMA node, including itself.
     pub distances: BTreeMap<u32, u64>,
-    /// Its memory; ordinary memory without what is set aside in huge pages.
+    /// Capacity. `memory` excludes the huge pages.
     pub amounts: Amounts,
 }
 
-/// Reads all nodes; none where the kernel knows of none.
+/// Reads the online NUMA nodes; empty if the kernel reports none.
 pub fn read(folder: &Path) -> Vec<Node> {
     let numbers = topology::parse(&fs::read_to_string(folder.join("online")).unwrap_or_default());
     numbers.iter().map(|id| one(&folder.join(format!("node{id}")), *id, &numbers)).collect()
@@ -66,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_has_processors_and_memory() {
+    fn cpus_memory_and_distances_are_read_from_sysfs() {
         let folder = tempfile::tempdir().unwrap();
         let write = |file: &str, text: &str| {
             let path = folder.path().join(file);

@@ -10,33 +10,32 @@ use std::{
 use super::ownership;
 use crate::walk;
 
-/// Name of the link that is turned.
+/// The symlink that is swapped on each update.
 const DATA: &str = "..data";
 
 /// One file of a volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// What is in it.
     pub contents: Vec<u8>,
-    /// Permissions.
+    /// Permission bits.
     pub mode: u32,
-    /// User that it belongs to; root, if none is given.
+    /// The owner's UID; defaults to root.
     pub owner: Option<u32>,
 }
 
 /// Files by their path within the volume.
 pub type Entries = BTreeMap<String, Entry>;
 
-/// Makes a folder hold exactly these files; nothing is done if it does. Files belong to `group`, if given.
+/// Replaces the directory's files with `entries`, unless they already match. Files are owned by `group`, if given.
 pub fn write(folder: &Path, entries: &Entries, group: Option<u32>) -> io::Result<()> {
     let entries = entries.iter().map(|(path, entry)| plain(path).map(|path| (path, entry.clone())));
     let entries = &entries.collect::<io::Result<Entries>>()?;
     fs::create_dir_all(folder)?;
     fs::set_permissions(folder, fs::Permissions::from_mode(0o755))?;
-    // Only what was written here counts, and goes: somebody may have turned the link.
+    // The link may have been tampered with, so trust and later delete its target only if this writer could have created it.
     let old = fs::read_link(folder.join(DATA)).ok().filter(|old| is_own(old));
     if old.is_some() && is_current(folder, entries, group) {
-        // A kubelet may have ended between turning the link and making these.
+        // The kubelet may have crashed between swapping `..data` and creating the user-visible links.
         return link_names(folder, entries);
     }
     let name = format!("..{}", uuid::Uuid::new_v4());
@@ -62,19 +61,19 @@ pub fn write(folder: &Path, entries: &Entries, group: Option<u32>) -> io::Result
     old.map_or(Ok(()), |old| walk::remove(&folder.join(old)))
 }
 
-/// Whether the files of a volume have been there once.
+/// Whether the volume has been populated at least once.
 pub fn is_filled(folder: &Path) -> bool {
     folder.join(DATA).exists()
 }
 
-/// Whether a link leads to what [`write`] makes: a folder beside it whose name no file of a volume has.
+/// Whether a link target has the form that [`write`] creates: a sibling with the reserved `..` prefix.
 fn is_own(target: &Path) -> bool {
     let mut parts = target.components();
     let is_hidden = matches!(parts.next(), Some(Component::Normal(name)) if name.as_encoded_bytes().starts_with(b".."));
     is_hidden && parts.next().is_none()
 }
 
-/// A path without the steps that lead nowhere, as in `./a`; refused unless it names a file of the volume.
+/// Removes `.` and empty components. Rejects a path that is empty, absolute, contains `..` or has the reserved `..` prefix.
 fn plain(path: &str) -> io::Result<String> {
     let names: Vec<&str> = path.split('/').filter(|name| !matches!(*name, "" | ".")).collect();
     let is_below = !path.starts_with('/') && !names.contains(&"..");
@@ -104,13 +103,13 @@ fn count(folder: &Path) -> usize {
     entries.map(|entry| if is_folder(&entry) { count(&entry.path()) } else { 1 }).sum()
 }
 
-/// The names that users see lead through the link.
+/// Syncs the user-visible symlinks, which point into `..data`.
 fn link_names(folder: &Path, entries: &Entries) -> io::Result<()> {
     let first = |path: &String| path.split('/').next().unwrap_or_default().to_owned();
     let wanted: std::collections::BTreeSet<String> = entries.keys().map(first).collect();
     for entry in fs::read_dir(folder)?.flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
-        // Folders are places of other volumes.
+        // Keep directories: they are mount points of other volumes.
         if !name.starts_with("..") && !wanted.contains(&name) && entry.file_type()?.is_symlink() {
             fs::remove_file(entry.path())?;
         }
@@ -135,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn files_change_together() {
+    fn files_are_replaced_atomically() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path();
         write(path, &entries(&[("a", "1"), ("d/b", "2")]), None).unwrap();
@@ -149,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_goes_that_was_not_written_here() {
+    fn target_of_tampered_data_link_is_not_deleted() {
         let place = tempfile::tempdir().unwrap();
         let (folder, other) = (place.path().join("v"), place.path().join("other"));
         fs::create_dir_all(other.join("a")).unwrap();
@@ -164,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_written_outside() {
+    fn paths_outside_volume_are_rejected() {
         let folder = tempfile::tempdir().unwrap();
         for path in ["../x", "/x", "", "..x", ".", "./..data", "a/../../x"] {
             assert!(write(folder.path(), &entries(&[(path, "")]), None).is_err(), "{path}");
@@ -172,14 +171,14 @@ mod tests {
     }
 
     #[test]
-    fn a_path_may_have_steps_that_lead_nowhere() {
+    fn redundant_path_components_are_normalized() {
         let folder = tempfile::tempdir().unwrap();
         write(folder.path(), &entries(&[("./a", "1"), ("d//./b/", "2")]), None).unwrap();
         assert_eq!(["a", "d/b"].map(|path| fs::read_to_string(folder.path().join(path)).unwrap()), ["1", "2"]);
     }
 
     #[test]
-    fn names_are_made_that_an_earlier_kubelet_did_not_get_to() {
+    fn missing_links_are_recreated_after_interrupted_write() {
         let folder = tempfile::tempdir().unwrap();
         write(folder.path(), &entries(&[("a", "1")]), None).unwrap();
         fs::remove_file(folder.path().join("a")).unwrap();

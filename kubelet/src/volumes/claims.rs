@@ -10,38 +10,36 @@ use crate::{
     pods::model,
 };
 
-/// Type of a path that is a device.
+/// The `hostPath` type of a block device.
 pub const BLOCK_DEVICE: &str = "BlockDevice";
 
-/// Where a volume comes from.
+/// The source of a PersistentVolume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Place {
-    /// It lies on the node itself.
+    /// A path on the node.
     Node(NodeVolume),
-    /// A driver brings it.
+    /// A CSI driver.
     Driver(Box<VolumeSpec>),
-    /// A server shares it.
+    /// An NFS export.
     Server(Export),
 }
 
-/// A volume that lies on the node itself: `hostPath` and `local`.
+/// A `hostPath` or `local` PersistentVolume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeVolume {
     /// Name of the PersistentVolume.
     pub name: String,
-    /// The path.
     pub path: String,
-    /// Type of a host path; empty for none.
+    /// The `hostPath` type; empty if unset.
     pub kind: String,
-    /// Whether nobody may write.
     pub read_only: bool,
-    /// Only `local` volumes with files have it: the file system that the path is to get if it is a device without one.
+    /// The `fsType` for formatting an empty device. Set only for `local` volumes in Filesystem mode.
     pub file_system: Option<String>,
-    /// What the claim of a `local` volume waits for.
+    /// The pending expansion of a `local` volume's PVC.
     pub growth: Option<Growth>,
 }
 
-/// Name of the claim that a volume stands for: its own, or that of an ephemeral volume, which is the pod's.
+/// The name of a volume's PVC. For an ephemeral volume it is `<pod>-<volume>`.
 pub fn claim_name(pod: &Pod, volume: &Volume) -> Option<String> {
     if let Some(source) = &volume.persistent_volume_claim {
         return Some(source.claim_name.clone());
@@ -49,10 +47,10 @@ pub fn claim_name(pod: &Pod, volume: &Volume) -> Option<String> {
     volume.ephemeral.as_ref().map(|_| format!("{}-{}", model::name(pod), volume.name))
 }
 
-/// Keeps a claim that is gone by now, or is about to go.
+/// The finalizer that keeps a deleted PVC while pods use it.
 const PROTECTION: &str = "kubernetes.io/pvc-protection";
 
-/// Why a pod may not use a claim.
+/// Returns an error message if the pod may not use the PVC.
 fn refusal(pod: &Pod, volume: &Volume, claim: &PersistentVolumeClaim) -> Option<String> {
     let (metadata, namespace) = (&claim.metadata, model::namespace(pod));
     let name = metadata.name.as_deref().unwrap_or_default();
@@ -63,12 +61,13 @@ fn refusal(pod: &Pod, volume: &Volume, claim: &PersistentVolumeClaim) -> Option<
     let mut owners = metadata.owner_references.iter().flatten();
     let is_own = owners.any(|owner| owner.controller == Some(true) && owner.uid == model::uid(pod));
     let owner = format!("{namespace}/{}", model::name(pod));
-    // Names of pods and volumes may make the same together.
+    // Different pairs of pod and volume names can yield the same PVC name.
     (volume.ephemeral.is_some() && !is_own)
         .then(|| format!("PVC {namespace}/{name} was not created for pod {owner} (pod is not owner)"))
 }
 
-/// Why containers cannot use a volume of that mode as they say: whoever got files as a device would get all devices among them.
+/// Returns an error message if a container's use of the volume contradicts its `volumeMode`. Passing a directory as a device
+/// would expose every device node in it.
 fn misuse(pod: &Pod, name: &str, mode: &str) -> Option<String> {
     let later: Vec<_> = model::ephemeral_containers(pod).iter().map(model::as_container).collect();
     let all = || model::containers(pod).iter().chain(model::init_containers(pod)).chain(&later);
@@ -82,7 +81,7 @@ fn misuse(pod: &Pod, name: &str, mode: &str) -> Option<String> {
     Some(format!("volume {name} has volumeMode {mode}, but is specified in {place}"))
 }
 
-/// Follows a pod's volume by its claim to its place; `is_read` where the pod only reads.
+/// Resolves a pod's volume through its PVC to the PV's source. `is_read` is set if the pod uses it read-only.
 pub async fn find(client: &Client, pod: &Pod, of_pod: &Volume, claim: &str, is_read: bool) -> Result<Place, String> {
     let namespace = model::namespace(pod);
     let failed = |why: String| format!("error processing PVC {namespace}/{claim}: {why}");
@@ -143,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_are_no_device_and_a_device_has_no_files() {
+    fn volume_use_must_match_volume_mode() {
         let container = json!({
             "name": "a", "volumeMounts": [{"name": "files", "mountPath": "/a"}],
             "volumeDevices": [{"name": "disk", "devicePath": "/b"}],
@@ -156,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_is_for_the_pod_that_it_was_made_for() {
+    fn foreign_ephemeral_or_unprotected_deleted_pvc_is_rejected() {
         let pod = serde_json::from_value(json!({"metadata": {"name": "p", "namespace": "n", "uid": "1"}})).unwrap();
         let refused = |own: bool, metadata: serde_json::Value| {
             let volume = Volume { ephemeral: own.then(Default::default), ..Volume::default() };
@@ -172,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn volumes_of_the_node_have_a_place() {
+    fn host_path_local_and_nfs_volumes_resolve_to_their_source() {
         let volume = |source: serde_json::Value| -> PersistentVolume {
             let mut spec = json!({"accessModes": ["ReadOnlyMany"]});
             spec.as_object_mut().unwrap().extend(source.as_object().unwrap().clone());

@@ -25,7 +25,7 @@ fn mode(own: Option<i32>, default: Option<i32>) -> u32 {
     u32::try_from(own.or(default).unwrap_or(DEFAULT_MODE)).unwrap_or(0o644)
 }
 
-/// The kind of a volume that the kubelet fills, as its folder is named; none of others.
+/// The plugin name in the directory path of a volume that the kubelet populates; `None` for other volumes.
 pub fn kind(volume: &Volume) -> Option<&'static str> {
     match volume {
         Volume { config_map: Some(_), .. } => Some("configmap"),
@@ -36,7 +36,7 @@ pub fn kind(volume: &Volume) -> Option<&'static str> {
     }
 }
 
-/// The files of such a volume.
+/// Computes the files of a ConfigMap, Secret, downward API or projected volume.
 pub async fn files(access: &Access<'_>, pod: &Pod, volume: &Volume, sources: &Sources) -> Result<Entries, String> {
     if let Some(source) = &volume.config_map {
         let keys = Keys { items: source.items.as_deref(), mode: source.default_mode, optional: source.optional == Some(true) };
@@ -52,7 +52,7 @@ pub async fn files(access: &Access<'_>, pod: &Pod, volume: &Volume, sources: &So
     }
     let mut entries = Entries::new();
     if let Some(source) = &volume.projected {
-        // The API leaves nothing of a source whose feature gate is closed.
+        // The API server empties a source whose feature gate is disabled.
         for part in source.sources.iter().flatten().filter(|part| **part != VolumeProjection::default()) {
             entries.extend(projection(access, pod, part, source.default_mode, sources).await?);
         }
@@ -158,14 +158,14 @@ async fn projection(
     Err("this kind of projection is not supported on this node".to_owned())
 }
 
-/// The file with a token: nobody but the pod's own user and group reads it, where the pod names them.
+/// A token file, readable only by the pod's `runAsUser` and `fsGroup` if either is set.
 fn token_file(pod: &Pod, contents: Vec<u8>, default: Option<i32>) -> Entry {
     let owner = only_user(pod);
     let is_for_somebody = owner.is_some() || ownership::group(pod).is_some();
     Entry { contents, mode: if is_for_somebody { 0o600 } else { mode(None, default) }, owner }
 }
 
-/// The user that all containers run as, if the pod names one.
+/// The `runAsUser` shared by all containers, if any.
 fn only_user(pod: &Pod) -> Option<u32> {
     let spec = pod.spec.as_ref()?;
     let of_pod = spec.security_context.as_ref().and_then(|security| security.run_as_user);
@@ -184,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_for_the_pods_own_user_and_group() {
+    fn token_file_is_restricted_to_run_as_user_and_fs_group() {
         for (of_pod, containers, mode, owner) in [
             (json!({}), json!([{"name": "a"}]), 0o644, None),
             (json!({"runAsUser": 1000}), json!([{"name": "a"}, {"name": "b"}]), 0o600, Some(1000)),

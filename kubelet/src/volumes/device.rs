@@ -13,9 +13,9 @@ use nix::mount::{MsFlags, mount};
 
 use super::memory;
 
-/// File system of a device that has none, unless the volume names another.
+/// The default `fsType` for formatting.
 const USUAL: &str = "ext4";
-/// Code of blkid for a device on which it finds nothing.
+/// blkid's exit code for a device without a known signature.
 const NOTHING_FOUND: i32 = 2;
 
 /// Whether a path is a block device.
@@ -23,7 +23,7 @@ pub fn is_one(path: &Path) -> bool {
     fs::metadata(path).is_ok_and(|metadata| metadata.file_type().is_block_device())
 }
 
-/// Mounts a device in a pod's folder, where it stays until the folder goes.
+/// Mounts a device in a pod's directory, formatting it if empty. It stays mounted until the directory is removed.
 pub async fn show(device: PathBuf, at: PathBuf, file_system: String, read_only: bool) -> Result<(), String> {
     let shown = tokio::task::spawn_blocking(move || show_now(&device, &at, &file_system, read_only));
     shown.await.map_err(|error| error.to_string())?
@@ -40,7 +40,7 @@ fn show_now(device: &Path, at: &Path, wanted: &str, read_only: bool) -> Result<(
         None if read_only => return Err(format!("cannot mount unformatted disk {shown} as it is read only")),
         None => {
             let kind = if wanted.is_empty() { USUAL } else { wanted };
-            // Who has looked need not be asked again.
+            // `-F` skips the confirmation prompt, since blkid found the device empty.
             let options: &[&str] = if kind.starts_with("ext") { &["-F", "-m0"] } else { &[] };
             let made = run(&format!("mkfs.{kind}"), options, device)?;
             if !made.status.success() {
@@ -53,7 +53,7 @@ fn show_now(device: &Path, at: &Path, wanted: &str, read_only: bool) -> Result<(
     mount(Some(device), at, Some(kind.as_str()), flags, None::<&str>).map_err(|error| format!("cannot mount {shown}: {error}"))
 }
 
-/// Lets the file system of a device, which is mounted there, fill it.
+/// Expands the mounted file system to the size of its device.
 pub async fn grow(device: PathBuf, mounted_at: PathBuf) -> Result<(), String> {
     let grown = tokio::task::spawn_blocking(move || grow_now(&device, &mounted_at));
     grown.await.map_err(|error| error.to_string())?
@@ -72,7 +72,7 @@ fn grow_now(device: &Path, mounted_at: &Path) -> Result<(), String> {
     if grown.status.success() { Ok(()) } else { Err(words()) }
 }
 
-/// The file system that a device has.
+/// The device's file system type; `None` if unformatted.
 fn kind(device: &Path) -> Result<Option<String>, String> {
     found(&run("blkid", &["-p", "-s", "TYPE", "-s", "PTTYPE", "-o", "export"], device)?)
 }
@@ -82,7 +82,7 @@ fn run(program: &str, options: &[&str], device: &Path) -> Result<Output, String>
     output.map_err(|error| format!("cannot run {program}, which this volume needs on the node: {error}"))
 }
 
-/// The file system that blkid tells of; none where the device is empty.
+/// Parses the file system type from blkid's output; `None` if the device is empty.
 fn found(output: &Output) -> Result<Option<String>, String> {
     if output.status.code() == Some(NOTHING_FOUND) {
         return Ok(None);
@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_empty_is_formatted() {
+    fn only_empty_device_counts_as_unformatted() {
         let output = |code: i32, text: &str| Output {
             status: ExitStatus::from_raw(code << 8),
             stdout: text.as_bytes().to_vec(),

@@ -1,34 +1,34 @@
 //! Volume errors, with the reasons and messages of Kubernetes' events. Pure.
 
-/// What was about to be done.
+/// The stage of volume setup that failed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Step {
-    /// To find out which volume is meant.
+    /// Resolving the PVC and PV.
     Find,
-    /// To wait until it is attached to the node.
+    /// Waiting for the volume to be attached to the node.
     Attach,
-    /// To hear from its driver how that went.
+    /// Waiting for the driver's attach result (`WaitForAttach`).
     Confirm,
-    /// To look at what is there.
+    /// Inspecting the source path.
     Open,
-    /// To make it usable for the node.
+    /// Staging the volume on the node.
     Stage,
-    /// To show it to the pod.
+    /// Publishing the volume to the pod.
     #[default]
     Show,
-    /// To let its file system fill it.
+    /// Expanding the file system.
     Expand,
 }
 
-/// Why a volume is not as it should be.
+/// A volume setup error.
 #[derive(Debug, Default, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct Fault {
     step: Step,
     message: String,
-    /// Name of the PersistentVolume, where that is known.
+    /// Name of the PersistentVolume, if known.
     volume: Option<String>,
-    /// Whether containers were to see a device.
+    /// Whether it is a raw block volume.
     is_block: bool,
 }
 
@@ -39,20 +39,20 @@ impl From<String> for Fault {
 }
 
 impl Step {
-    /// That it failed.
+    /// Creates an error for this step.
     pub fn failed(self, message: String) -> Fault {
         Fault { step: self, message, ..Fault::default() }
     }
 }
 
 impl Fault {
-    /// Of a PersistentVolume.
+    /// Attributes the error to a PersistentVolume.
     #[must_use]
     pub fn of(self, volume: &str, is_block: bool) -> Self {
         Self { volume: Some(volume.to_owned()), is_block, ..self }
     }
 
-    /// Reason and message of the event; `own` is the pod's name for the volume.
+    /// The event's reason and message. `own` is the volume's name in the pod spec.
     pub fn event(&self, own: &str) -> (&'static str, String) {
         let Self { message, .. } = self;
         let unmounted = format!("Unable to attach or mount volumes: unmounted volumes=[{own}], unattached volumes=");
@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_fault_is_told_by_the_name_that_is_known_and_by_what_was_being_done() {
+    fn event_names_failed_step_and_volume() {
         let check = |fault: Fault, reason: &str, message: &str| {
             assert_eq!(fault.event("data"), (reason, message.to_owned()));
         };

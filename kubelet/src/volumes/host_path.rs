@@ -4,7 +4,7 @@
 
 use std::{fs, os::unix::fs::FileTypeExt, path::PathBuf};
 
-/// Looks at a path of the node, and makes it where its type says so; refused if it is of another type.
+/// Checks a host path against its type, creating it if the type allows.
 pub fn host_path(path: &str, kind: &str) -> Result<PathBuf, String> {
     let path_buf = PathBuf::from(path);
     let found = fs::metadata(&path_buf).ok();
@@ -12,7 +12,7 @@ pub fn host_path(path: &str, kind: &str) -> Result<PathBuf, String> {
     let (fits, words) = match kind {
         "" => {
             if found.is_none() {
-                // As other runtimes do for a source that is not there.
+                // Other runtimes also create a missing source.
                 fs::create_dir_all(&path_buf).map_err(|error| error.to_string())?;
             }
             (true, "")
@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn host_paths_are_what_they_should_be() {
+    fn host_path_is_checked_or_created_according_to_type() {
         let folder = tempfile::tempdir().unwrap();
         let path = |name: &str| folder.path().join(name).to_string_lossy().into_owned();
         assert!(host_path(&path("none"), "Directory").unwrap_err().ends_with("is not a directory"));

@@ -10,13 +10,12 @@ use std::{
 
 use crate::walk;
 
-/// Their parent, relative to the kubelet's root directory.
+/// Parent of the volume directories, relative to the kubelet's root directory.
 pub const DIRECTORY: &str = "local-volumes";
-/// What the name of a folder begins with while its files are deleted. No object's name does.
+/// Name prefix of a directory that is being deleted. No valid object name has it.
 const DELETED: &str = ".deleted-";
 
-/// Makes a volume's folder, in which any user may write, as in those of other provisioners of local folders. One that is
-/// there stays as it is.
+/// Creates a world-writable volume directory, as other local path provisioners do. An existing one is left unchanged.
 pub fn make(root: &Path, name: &str) -> io::Result<PathBuf> {
     let path = std::path::absolute(root)?.join(DIRECTORY).join(name);
     if !path.is_dir() {
@@ -26,7 +25,7 @@ pub fn make(root: &Path, name: &str) -> io::Result<PathBuf> {
     Ok(path)
 }
 
-/// Takes a volume's folder away; its files go with [`sweep`].
+/// Renames a volume's directory so that [`sweep`] deletes it.
 pub fn forget(root: &Path, name: &str) -> io::Result<()> {
     let folder = root.join(DIRECTORY);
     match fs::rename(folder.join(name), folder.join(format!("{DELETED}{name}"))) {
@@ -35,7 +34,7 @@ pub fn forget(root: &Path, name: &str) -> io::Result<()> {
     }
 }
 
-/// Deletes the files of folders that were taken away, on a thread of its own: there may be many.
+/// Deletes the renamed directories on a blocking thread, since they may be large.
 pub fn sweep_aside(root: PathBuf) {
     tokio::task::spawn_blocking(move || {
         if let Err(error) = sweep(&root) {
@@ -52,7 +51,7 @@ fn sweep(root: &Path) -> io::Result<()> {
     for entry in entries {
         let entry = entry?;
         if entry.file_name().to_string_lossy().starts_with(DELETED) {
-            // Somebody else may sweep too.
+            // Another sweep may be running concurrently.
             walk::remove(&entry.path())?;
         }
     }
@@ -65,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_stays_until_it_is_taken_away() {
+    fn directory_is_preserved_until_deleted() {
         let root = tempfile::tempdir().unwrap();
         let path = make(root.path(), "pvc-1").unwrap();
         assert!(path.is_absolute() && path.metadata().unwrap().permissions().mode() & 0o7777 == 0o777);

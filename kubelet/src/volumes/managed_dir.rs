@@ -17,27 +17,26 @@ use super::{
 };
 use crate::pods::model;
 
-/// A folder that is to be filled.
+/// A volume directory to populate.
 pub struct Folder {
-    /// Where it is.
     pub path: PathBuf,
-    /// Whether nothing of it may get to a disk.
+    /// Whether the contents must never be written to disk.
     pub is_secret: bool,
-    /// The group that its files belong to.
+    /// The `fsGroup` that owns the files.
     pub group: Option<u32>,
-    /// Places within it where containers see other volumes: none can be made there later.
+    /// Mount points of nested volumes, which cannot be created once the volume is mounted read-only.
     pub inner: BTreeSet<PathBuf>,
 }
 
-/// Makes a folder hold exactly these files. Blocks.
+/// Replaces the directory's files with `entries`. Blocks.
 pub fn fill(folder: &Folder, entries: &Entries) -> io::Result<()> {
     let path = &folder.path;
     let outer = path.parent().unwrap_or(path);
     fs::create_dir_all(outer)?;
-    // A container may start while the pod's volumes are brought up to date. The turn ends with the descriptor.
+    // A container start can race with a volume refresh. Closing the descriptor releases the lock.
     let turn = File::open(outer)?;
     rustix::fs::flock(&turn, rustix::fs::FlockOperation::LockExclusive)?;
-    // Running containers see a folder that an earlier kubelet filled on the disk.
+    // Do not shadow a directory that a previous kubelet populated on disk: running containers use it.
     if folder.is_secret && !atomic::is_filled(path) {
         memory::make(path, 0o755, 0)?;
     }
@@ -47,7 +46,7 @@ pub fn fill(folder: &Folder, entries: &Entries) -> io::Result<()> {
     atomic::write(path, entries, folder.group)
 }
 
-/// Where containers of a pod see other volumes within this one, as paths in it.
+/// The mount points of other volumes nested in this one, relative to it.
 pub fn inner(pod: &Pod, volume: &str) -> BTreeSet<PathBuf> {
     let mut found = BTreeSet::new();
     let containers = model::containers(pod).iter().chain(model::init_containers(pod));
@@ -59,7 +58,7 @@ pub fn inner(pod: &Pod, volume: &str) -> BTreeSet<PathBuf> {
         for own in mounts.iter().filter(|mount| mount.name == volume).map(place) {
             let mut last: Option<&PathBuf> = None;
             for place in places.iter().filter(|place| **place != own && place.starts_with(&own)) {
-                // What lies in yet another volume is that one's.
+                // A mount point inside a nested volume belongs to that volume.
                 if last.is_some_and(|last| place.starts_with(last)) {
                     continue;
                 }
@@ -82,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn volumes_within_a_volume_have_their_place() {
+    fn nested_mount_points_are_found() {
         let mounts = |list: &[(&str, &str)]| -> Vec<_> {
             list.iter().map(|(name, path)| json!({"name": name, "mountPath": path})).collect()
         };
@@ -97,7 +96,7 @@ mod tests {
 
     #[test]
     #[ignore = "needs root"]
-    fn what_is_secret_lies_in_memory() {
+    fn secret_volumes_are_stored_in_tmpfs() {
         let place = tempfile::tempdir().unwrap();
         let folder = |name: &str, is_secret| Folder {
             path: place.path().join("kind").join(name),
@@ -116,7 +115,7 @@ mod tests {
             assert_eq!(fs::read_to_string(folder.path.join("key")).unwrap(), "2");
             assert!(memory::is_mounted(&folder.path) == is_secret && folder.path.join("inner").is_dir());
         }
-        // Another kubelet wrote this one to the disk, and containers see it.
+        // A previous kubelet wrote this volume to disk, and containers use it.
         let before = folder("before", true);
         atomic::write(&before.path, &files("1"), None).unwrap();
         fill(&before, &files("2")).unwrap();

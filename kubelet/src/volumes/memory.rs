@@ -15,22 +15,22 @@ use nix::{
 
 use crate::pods::{config, environment::Sources};
 
-/// Whether something is mounted there.
+/// Whether `at` is a mount point, detected by a device different from its parent's.
 pub fn is_mounted(at: &Path) -> bool {
     let device = |path: &Path| fs::metadata(path).map(|metadata| metadata.dev()).ok();
     at.parent().is_some_and(|outer| device(at).is_some_and(|own| device(outer) != Some(own)))
 }
 
-/// Most bytes of a folder in memory; 0 for what the kernel allows. More than the pod may have would end its containers in place of
-/// a write.
+/// The size of a memory-backed emptyDir in bytes; 0 for the kernel's default. It is capped at the pod's memory limit, so that a
+/// write fails instead of causing an OOM kill.
 pub fn most(pod: &Pod, source: &EmptyDirVolumeSource, sources: &Sources) -> u64 {
     let own = source.size_limit.as_ref().and_then(|limit| limit.0.parse::<Quantity>().ok()).map(|limit| limit.whole());
     let limits = [own, config::pod_resources(pod).memory_limit, sources.allocatable.memory()].into_iter().flatten();
     limits.filter_map(|limit| u64::try_from(limit).ok()).filter(|limit| *limit > 0).min().unwrap_or_default()
 }
 
-/// Makes a folder in memory, unless it is one; `limit` in bytes, 0 for that of the kernel. One that is on the disk, as after the
-/// node's restart, is hidden by it.
+/// Mounts a tmpfs at `at` unless it is a mount point. `limit` is in bytes; 0 uses the kernel's default. Shadows any files left on
+/// disk, as after a reboot.
 pub fn make(at: &Path, mode: u32, limit: u64) -> io::Result<()> {
     fs::create_dir_all(at)?;
     if is_mounted(at) {
@@ -41,16 +41,16 @@ pub fn make(at: &Path, mode: u32, limit: u64) -> io::Result<()> {
         let options = format!("mode={mode:o}{size}{more}");
         mount(Some("tmpfs"), at, Some("tmpfs"), MsFlags::MS_NOSUID | MsFlags::MS_NODEV, Some(options.as_str()))
     };
-    // Kernels before 6.4 do not know the option.
+    // Kernels before 6.4 do not support `noswap`.
     match with(",noswap") {
         Err(Errno::EINVAL | Errno::EPERM) => with("")?,
         done => done?,
     }
-    // Memory has the mode that the kernel gives it.
+    // Set the mode explicitly instead of relying on the one that the kernel assigns.
     fs::set_permissions(at, fs::Permissions::from_mode(mode))
 }
 
-/// Makes a folder in huge pages of that size in bytes, unless it is one.
+/// Mounts a hugetlbfs at `at` unless it is a mount point. `page` is the page size in bytes.
 pub fn make_huge(at: &Path, page: u64) -> io::Result<()> {
     fs::create_dir_all(at)?;
     if is_mounted(at) {
@@ -69,7 +69,7 @@ mod tests {
     use crate::cgroups::Capacity;
 
     #[test]
-    fn a_folder_in_memory_takes_no_more_than_its_pod_may_have() {
+    fn tmpfs_size_is_capped_by_pod_memory_limit() {
         let most = |own: Option<&str>, limit: Option<&str>| {
             let containers = json!([{"name": "a", "resources": {"limits": limit.map(|limit| json!({"memory": limit}))}}]);
             let source = serde_json::from_value(json!({"medium": "Memory", "sizeLimit": own})).unwrap();
@@ -83,7 +83,7 @@ mod tests {
 
     #[test]
     #[ignore = "needs root"]
-    fn a_folder_that_outlived_its_memory_gets_it_again() {
+    fn tmpfs_is_mounted_once_over_leftover_directory() {
         let place = tempfile::tempdir().unwrap();
         let at = place.path().join("memory");
         fs::create_dir(&at).unwrap();

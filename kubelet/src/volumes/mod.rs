@@ -53,40 +53,37 @@ use crate::{
     walk,
 };
 
-/// Folder of the volumes that begin empty, among a pod's.
+/// The emptyDir subdirectory of a pod's volumes directory.
 const EMPTY_DIR: &str = "kubernetes.io~empty-dir";
 
-/// The way to what volumes are filled with.
+/// The clients and caches needed to set up volumes.
 pub struct Access<'a> {
-    /// The API.
     pub client: &'a Client,
-    /// Tokens that were fetched before.
+    /// Cache of ServiceAccount tokens.
     pub tokens: &'a Tokens,
-    /// Storage drivers.
     pub csi: &'a Csi,
-    /// Whether the pod runs and its volumes are only brought up to date.
+    /// Whether this is a refresh for a running pod instead of the initial setup.
     pub is_refresh: bool,
 }
 
-/// Folder of a volume by its name.
+/// Host paths by volume name.
 pub type Folders = BTreeMap<String, PathBuf>;
 
-/// Where a pod's claim is seen.
+/// A mounted PVC volume of a pod, for collecting stats.
 #[derive(Clone)]
 pub struct ClaimFolder {
     /// Name of the pod's volume.
     pub volume: String,
-    /// Name of the claim.
+    /// Name of the PVC.
     pub claim: String,
-    /// The folder.
     pub path: PathBuf,
-    /// Whether somebody asks its file system how full it is: one that does not answer is asked no second time.
+    /// Set while a stats query is in flight, so that a hung file system is not queried again.
     pub is_asked: Arc<AtomicBool>,
-    /// Its driver may know more of it.
+    /// Fetches stats from the volume's CSI driver.
     pub driver: Arc<Gauge>,
 }
 
-/// The claims among a pod's volumes.
+/// The pod's mounted PVC volumes.
 pub fn claim_folders(pod: &Pod, folders: &Folders, csi: &Arc<Csi>) -> Vec<ClaimFolder> {
     let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
     let folder = |volume: &Volume| {
@@ -97,11 +94,11 @@ pub fn claim_folders(pod: &Pod, folders: &Folders, csi: &Arc<Csi>) -> Vec<ClaimF
     volumes.iter().filter_map(folder).collect()
 }
 
-/// Reason and message of an event that tells why a volume is not as it should be.
+/// Reason and message of the event for a volume failure.
 pub type VolumeEvent = (&'static str, String);
 
-/// Makes or refreshes all volumes of a pod below `folder`, and says why some are not as they should be. None keeps the others
-/// from it.
+/// Sets up or refreshes a pod's volumes under `folder`, and returns their paths and failures. One failure does not block the
+/// other volumes.
 pub async fn prepare(access: &Access<'_>, pod: &Pod, folder: &Path, sources: &Sources) -> (Folders, Vec<VolumeEvent>) {
     let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
     let make = async |volume: &Volume| {
@@ -112,7 +109,7 @@ pub async fn prepare(access: &Access<'_>, pod: &Pod, folder: &Path, sources: &So
         }
         made.map(|path| (volume.name.clone(), path)).map_err(|fault| fault.event(&volume.name))
     };
-    // An image's files are the runtime's to show, and what no container uses nobody has to bring.
+    // Skip image volumes, which the runtime mounts, and volumes that no container uses.
     let used = used(pod);
     let wanted = volumes.iter().filter(|volume| volume.image.is_none() && used.contains(volume.name.as_str()));
     let made = futures::future::join_all(wanted.map(make)).await;
@@ -126,11 +123,11 @@ pub async fn prepare(access: &Access<'_>, pod: &Pod, folder: &Path, sources: &So
     (folders, errors)
 }
 
-/// Names of the volumes that containers wait for.
+/// Names of the volumes that containers use but that are not set up yet.
 pub fn missing<'a>(pod: &'a Pod, folders: &Folders) -> Vec<&'a str> {
     let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
     let used = used(pod);
-    // An image's files come later.
+    // Image volumes are mounted later.
     let names = volumes.iter().filter(|volume| volume.image.is_none()).map(|volume| volume.name.as_str());
     names.filter(|name| used.contains(name) && !folders.contains_key(*name)).collect()
 }
@@ -149,14 +146,14 @@ fn used(pod: &Pod) -> BTreeSet<&str> {
     used
 }
 
-/// Whether containers only read a volume, whatever they say of it themselves.
+/// Whether a volume is read-only regardless of the mount's `readOnly` field.
 pub fn is_only_read(volume: &Volume) -> bool {
     let is_filled = contents::kind(volume).is_some();
     let claim = volume.persistent_volume_claim.as_ref().and_then(|claim| claim.read_only);
     is_filled || claim.or(volume.csi.as_ref().and_then(|csi| csi.read_only)) == Some(true)
 }
 
-/// Who brings a volume, as metrics name it.
+/// The volume's `plugin_name` label in metrics.
 pub fn plugin_name(volume: &Volume) -> Cow<'static, str> {
     let kind = match volume {
         Volume { csi: Some(csi), .. } => return format!("kubernetes.io/csi:{}", csi.driver).into(),
@@ -168,7 +165,7 @@ pub fn plugin_name(volume: &Volume) -> Cow<'static, str> {
         Volume { projected: Some(_), .. } => "kubernetes.io/projected",
         Volume { downward_api: Some(_), .. } => "kubernetes.io/downward-api",
         Volume { image: Some(_), .. } => "kubernetes.io/image",
-        // Of a claim only the volume behind it knows more.
+        // A PVC's plugin depends on its PV, so assume CSI.
         _ => "kubernetes.io/csi",
     };
     kind.into()
@@ -214,7 +211,7 @@ async fn one(access: &Access<'_>, pod: &Pod, volume: &Volume, folder: &Path, sou
     let path = folder.join(format!("kubernetes.io~{kind}")).join(&volume.name);
     let files = match contents::files(access, pod, volume, sources).await {
         Err(error) if !access.is_refresh && atomic::is_filled(&path) => {
-            // What a container saw before is good enough for the next one.
+            // Start the next container with the existing contents.
             tracing::debug!(
                 pod = model::describe(pod),
                 volume = volume.name,
@@ -233,19 +230,20 @@ async fn one(access: &Access<'_>, pod: &Pod, volume: &Volume, folder: &Path, sou
     Ok(path)
 }
 
-/// The pod's group, if it has one.
+/// The pod's `fsGroup`.
 pub fn group(pod: &Pod) -> Option<u32> {
     ownership::group(pod)
 }
 
-/// Gives the files of a volume to the pod's group, as the pod wants it.
+/// Applies `fsGroup` ownership to a volume according to the pod's `fsGroupChangePolicy`.
 pub async fn give(path: &Path, group: u32, pod: &Pod) -> Result<(), String> {
     let (target, only_on_mismatch) = (path.to_owned(), ownership::only_on_mismatch(pod));
     let given = tokio::task::spawn_blocking(move || ownership::give(&target, group, only_on_mismatch)).await;
     given.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
 }
 
-/// The size of the huge pages that a volume of that medium lies in, if it does: its own, or that which the pod asks for.
+/// The page size of a `HugePages` medium: the one in its name, or else the only one that the pod requests. `None` for other
+/// media.
 fn huge_page(pod: &Pod, medium: &str) -> Result<Option<u64>, String> {
     let Some(size) = medium.strip_prefix("HugePages") else { return Ok(None) };
     let pages = config::pod_resources(pod).pages;
@@ -280,7 +278,7 @@ fn empty_dir(
     group.map_or(Ok(()), |group| ownership::give(path, group, false))
 }
 
-/// Takes back what a pod has in its folder in which nothing runs any more, for as long as its storage drivers take.
+/// Tears down the volumes of a terminated pod, waiting as long as its CSI drivers take.
 pub async fn give_back(csi: &Csi, pod: &Path) -> std::io::Result<()> {
     let own = pod.join("volumes");
     let removed = |folders: Vec<PathBuf>| async {
@@ -289,13 +287,14 @@ pub async fn give_back(csi: &Csi, pod: &Path) -> std::io::Result<()> {
     };
     let entries = fs::read_dir(&own).into_iter().flatten().flatten();
     let others = entries.filter(|entry| entry.file_name() != csi::FOLDER).map(|entry| entry.path());
-    // Parts hold on to drivers' volumes. The others do not wait for a driver that may never come back.
+    // Remove subPath mounts first, since they keep CSI volumes busy. Other volumes must not wait for a driver that may never
+    // return.
     let first = removed(std::iter::once(pod.join(sub_path::FOLDER)).chain(others).collect()).await;
     csi.give_back(&own).await;
     first.and(removed(vec![own]).await)
 }
 
-/// Takes a folder away with all that is mounted and written there. Blocks.
+/// Unmounts everything under a directory and deletes it. Blocks.
 pub fn remove(folder: &Path) -> std::io::Result<()> {
     let folder = match folder.canonicalize() {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
@@ -303,17 +302,17 @@ pub fn remove(folder: &Path) -> std::io::Result<()> {
     };
     let mounts = fs::read_to_string("/proc/self/mounts")?;
     let places = mounts.lines().filter_map(|line| line.split(' ').nth(1));
-    // Outer ones come first: those within them go as well.
+    // Outer mounts sort first, and detaching one also detaches its submounts.
     let places: BTreeSet<&Path> = places.map(Path::new).filter(|at| at.starts_with(&folder)).collect();
     for at in places {
         let is_part = at.components().any(|name| name.as_os_str() == sub_path::FOLDER);
-        // It may have gone with another one.
+        // It may have been detached with its parent.
         let _ = if is_part { sub_path::unmount(at) } else { umount2(at, MntFlags::MNT_DETACH) };
     }
     walk::remove(&folder)
 }
 
-/// Whether a pod has volumes that change with objects, or that a driver may want to see again.
+/// Whether the pod has volumes that need refreshing: those backed by API objects, or that a driver may need to republish.
 pub fn changes(pod: &Pod) -> bool {
     let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
     volumes.iter().any(|volume| {
@@ -322,19 +321,19 @@ pub fn changes(pod: &Pod) -> bool {
     })
 }
 
-/// Folder of a volume that begins empty or that the kubelet fills; none of others.
+/// The directory of an emptyDir or kubelet-populated volume; `None` for other volumes.
 pub fn own_folder(root: &Path, pod: &Pod, volume: &Volume) -> Option<PathBuf> {
     let kind = contents::kind(volume).map(|kind| format!("kubernetes.io~{kind}"));
     let kind = kind.or_else(|| volume.empty_dir.is_some().then(|| EMPTY_DIR.to_owned()))?;
     Some(folder(root, pod).join(kind).join(&volume.name))
 }
 
-/// Folder of a pod's volumes.
+/// `<root>/pods/<uid>/volumes`.
 pub fn folder(root: &Path, pod: &Pod) -> PathBuf {
     pod_folder(root, pod).join("volumes")
 }
 
-/// Folder of all that a pod has on the node.
+/// `<root>/pods/<uid>`.
 pub fn pod_folder(root: &Path, pod: &Pod) -> PathBuf {
     root.join("pods").join(model::uid(pod))
 }
@@ -356,7 +355,7 @@ mod tests {
     use crate::testing;
 
     #[test]
-    fn an_empty_folder_is_everybodys() {
+    fn empty_dir_is_world_writable() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("e");
         empty_dir(&path, &EmptyDirVolumeSource::default(), None, 0, None).unwrap();
@@ -367,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_lies_in_the_huge_pages_that_its_pod_asks_for() {
+    fn huge_page_size_must_match_pod_request() {
         let page = |medium: &str, limits: serde_json::Value| {
             let containers = json!([{"name": "a", "resources": {"limits": limits}}]);
             huge_page(&serde_json::from_value(json!({"spec": {"containers": containers}})).unwrap(), medium)
@@ -383,7 +382,7 @@ mod tests {
 
     #[tokio::test]
     #[ignore = "needs root"]
-    async fn a_source_of_which_the_api_leaves_nothing_holds_no_pod_up() {
+    async fn empty_projected_source_is_ignored() {
         let (root, client, tokens) = (tempfile::tempdir().unwrap(), testing::client(&[]), Tokens::default());
         let csi = Csi::without_drivers(&client, root.path());
         let access = Access { client: &client, tokens: &tokens, csi: &csi, is_refresh: false };
@@ -394,7 +393,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_volume_that_cannot_be_made_keeps_no_other_from_it() {
+    async fn failing_volume_does_not_block_other_volumes() {
         let root = tempfile::tempdir().unwrap();
         let volumes = json!([
             {"name": "gone", "configMap": {"name": "c"}},

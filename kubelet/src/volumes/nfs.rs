@@ -16,30 +16,30 @@ use std::{
 use k8s_openapi::api::core::v1::{NFSVolumeSource, PersistentVolume, Volume};
 use tokio::{process::Command, time::timeout};
 
-/// Folder of such volumes among a pod's.
+/// The NFS subdirectory of a pod's volumes directory.
 const FOLDER: &str = "kubernetes.io~nfs";
-/// How long a server may take; Kubernetes waits as long for volumes.
+/// Mount timeout, equal to Kubernetes' timeout for volumes.
 const DEADLINE: Duration = Duration::from_secs(123);
 
-/// A folder that a server shares.
+/// An NFS export to mount.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Export {
-    /// Name of the PersistentVolume, or of the pod's own volume.
+    /// Name of the PersistentVolume or inline volume.
     pub name: String,
-    /// Server and path in one, as `mount` wants them.
+    /// `server:path`, as passed to `mount`.
     source: String,
-    /// Options of the mount, with commas between.
+    /// Comma-separated mount options.
     options: String,
 }
 
 impl Export {
-    /// A volume that the pod itself describes; `None` where it is no server's.
+    /// The export of an inline volume; `None` if it is not NFS.
     pub fn inline(volume: &Volume) -> Option<Self> {
         let source = volume.nfs.as_ref()?;
         Some(Self::new(&volume.name, source, &[], source.read_only == Some(true)))
     }
 
-    /// A PersistentVolume; `None` where it is no server's.
+    /// The export of a PersistentVolume; `None` if it is not NFS.
     pub fn persistent(volume: &PersistentVolume, read_only: bool) -> Option<Self> {
         let spec = volume.spec.as_ref()?;
         let (name, options) = (volume.metadata.name.as_deref(), spec.mount_options.as_deref());
@@ -55,7 +55,7 @@ impl Export {
         Self { name: name.to_owned(), source: format!("{server}:{path}"), options }
     }
 
-    /// Mounts it below a pod's `volumes` folder, where it stays until that goes.
+    /// Mounts the export under a pod's `volumes` directory. It stays mounted until that is removed.
     pub async fn show(&self, volumes: &Path) -> Result<PathBuf, String> {
         let words = |error: io::Error| error.to_string();
         let folder = volumes.join(FOLDER);
@@ -67,7 +67,7 @@ impl Export {
         fs::create_dir_all(&at).map_err(words)?;
         let mounted = self.mount(&at).await;
         if mounted.is_err() {
-            // It may be there all the same, and then stays.
+            // If the mount succeeded despite the error, the removal fails and the mount stays.
             let _ = fs::remove_dir(&at);
         }
         mounted.map(|()| at)
@@ -75,7 +75,7 @@ impl Export {
 
     async fn mount(&self, at: &Path) -> Result<(), String> {
         let mut program = Command::new("mount");
-        // Nobody's server is taken for an option.
+        // `--` prevents a server name from being parsed as an option.
         program.args(self.kind()).arg("--").arg(&self.source).arg(at).kill_on_drop(true);
         let late = |_| format!("mount of {} timed out", self.source);
         let ended = timeout(DEADLINE, program.output()).await.map_err(late)?;
@@ -83,7 +83,7 @@ impl Export {
         if ended.status.success() { Ok(()) } else { Err(self.failure(at, &ended)) }
     }
 
-    /// How it is to be mounted.
+    /// The `-t` and `-o` arguments of `mount`.
     fn kind(&self) -> Vec<&str> {
         let options = (!self.options.is_empty()).then_some(["-o", self.options.as_str()]);
         ["-t", "nfs"].into_iter().chain(options.into_iter().flatten()).collect()
@@ -101,7 +101,7 @@ impl Export {
     }
 }
 
-/// Whether something is mounted there, as the kernel lists it.
+/// Whether `/proc/self/mounts` lists `at` as a mount point.
 fn is_mounted(at: &Path) -> io::Result<bool> {
     let mounts = fs::read_to_string("/proc/self/mounts")?;
     Ok(mounts.lines().filter_map(|line| line.split(' ').nth(1)).any(|place| Path::new(place) == at))
@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_share_is_mounted_as_its_volume_says() {
+    fn mount_arguments_match_volume_spec() {
         let inline = |nfs: serde_json::Value| {
             let export = Export::inline(&serde_json::from_value(json!({"name": "v", "nfs": nfs})).unwrap()).unwrap();
             format!("{} {}", export.kind().join(" "), export.source)
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_says_what_was_tried() {
+    fn mount_error_includes_command_and_output() {
         let export = Export { name: "v".to_owned(), source: "s:/a".to_owned(), options: "ro".to_owned() };
         let ended = Output { status: ExitStatus::from_raw(32 << 8), stdout: Vec::new(), stderr: b"no route".to_vec() };
         let words = "mount failed: exit status 32\nMounting command: mount\n\
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_mounted_is_known_without_looking_at_it() {
+    fn mount_points_are_detected_from_mount_table() {
         assert!(is_mounted(Path::new("/proc")).unwrap());
         assert!(!is_mounted(Path::new("/proc/self")).unwrap());
     }

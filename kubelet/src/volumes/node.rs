@@ -21,13 +21,13 @@ use super::{
     ownership,
 };
 
-/// Folder of local volumes among a pod's.
+/// The local volume subdirectory of a pod's volumes directory.
 const FOLDER: &str = "kubernetes.io~local-volume";
-/// How the names of links end: while files are given away, and later. No volume has a dot in its name.
+/// Suffixes of the marker link during and after the `fsGroup` change. Volume names cannot contain dots.
 const BEGUN: &str = ".begun";
 const USED: &str = ".used";
 
-/// Shows a claim's volume to a pod as its volume `name`, unless that was done (`is_refresh`), and lets it fill its device.
+/// Sets up a PV as the pod's volume `name`, unless `is_refresh` is set, and performs any pending expansion.
 pub async fn show(
     pod: &Pod,
     name: &str,
@@ -66,7 +66,7 @@ async fn place(pod: &Pod, name: &str, volume: &NodeVolume, volumes: &Path, is_re
     Ok(path)
 }
 
-/// Whether a local volume that is no device can be shown.
+/// Checks that the path of a non-device local volume is a directory.
 fn look(path: &Path) -> Result<(), String> {
     match fs::metadata(path) {
         Ok(found) if found.is_dir() => Ok(()),
@@ -76,7 +76,7 @@ fn look(path: &Path) -> Result<(), String> {
     }
 }
 
-/// Lets the file system of a device fill it, where the volume's claim waits for that. A folder is as large as it is.
+/// Completes a pending PVC expansion, resizing the file system of a device. Directories need no resizing.
 async fn grow(client: &Client, volume: &NodeVolume, shown: &Path) -> Result<(), String> {
     let Some(growth) = volume.growth.as_ref().filter(|_| !volume.read_only) else { return Ok(()) };
     let source = PathBuf::from(&volume.path);
@@ -90,7 +90,7 @@ async fn grow(client: &Client, volume: &NodeVolume, shown: &Path) -> Result<(), 
     growth.finish(client).await
 }
 
-/// Notes that a pod begins to use a volume, and says whether no other pod does; nothing if it has been used by this one.
+/// Records that a pod starts using a volume, and returns whether no other pod uses it. `None` if this pod has already set it up.
 fn begin(volumes: &Path, name: &str, source: &Path) -> io::Result<Option<bool>> {
     let own = volumes.join(FOLDER);
     if own.join(format!("{name}{USED}")).symlink_metadata().is_ok() {
@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_first_pods_group_gets_the_files_once() {
+    async fn fs_group_is_applied_once_by_first_pod() {
         let root = tempfile::tempdir().unwrap();
         let (disk, file) = (root.path().join("disk"), root.path().join("disk/key"));
         fs::create_dir(&disk).unwrap();

@@ -23,22 +23,22 @@ use tokio_util::sync::CancellationToken;
 
 use crate::pods::{environment, model};
 
-/// Objects that one node follows; those beyond it are looked at once a minute.
+/// Maximum number of watched objects per node. Further ones are polled once a minute.
 const FOLLOWED_MAX: usize = 400;
 
-/// An object by kind, namespace and name.
+/// Identifies an object by resource, namespace and name.
 pub type Reference = (ResourceKey, String, String);
 
-/// Nothing of an object is kept: that it changed is all.
+/// Discards the object's contents, since only change events matter.
 #[derive(Deserialize)]
 struct Changed {}
 
-/// Who uses an object.
+/// A pod worker's subscription to changes.
 #[derive(Clone, Default)]
 pub struct User {
-    /// Rung when something changes.
+    /// Notified when a referenced object changes.
     pub wake: Arc<Notify>,
-    /// Set when something has changed.
+    /// Set when a referenced object changes.
     pub stale: Arc<AtomicBool>,
 }
 
@@ -53,19 +53,18 @@ impl Drop for Followed {
     }
 }
 
-/// All objects that are followed.
+/// The node's ConfigMap and Secret watches.
 pub struct Objects {
     client: Client,
     followed: Mutex<BTreeMap<Reference, Followed>>,
 }
 
 impl Objects {
-    /// Follows nothing yet.
     pub fn new(client: Client) -> Self {
         Self { client, followed: Mutex::default() }
     }
 
-    /// Wakes a pod's worker when one of these changes, and no longer for others.
+    /// Replaces a pod's subscriptions with `wanted`, starting and stopping watches as needed.
     pub fn follow(&self, pod_uid: &str, wanted: &BTreeSet<Reference>, user: &User) {
         let mut followed = self.followed.lock();
         followed.retain(|reference, one| {
@@ -98,7 +97,7 @@ impl Objects {
                 user.wake.notify_one();
             }
         };
-        // The picture is not asked: the calls are what counts, and they end with the token.
+        // The reflector's cache is unused. Its callbacks continue until the token is cancelled.
         drop(Reflector::start(self.client.clone(), *key, options, on_change, cancel.clone()));
         Followed { users, cancel }
     }
@@ -144,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_pod_refers_to() {
+    fn references_cover_volumes_projections_and_env() {
         let pod: Pod = serde_json::from_value(json!({"metadata": {"namespace": "n"}, "spec": {
             "volumes": [
                 {"name": "a", "configMap": {"name": "c"}}, {"name": "b", "secret": {"secretName": "s"}},

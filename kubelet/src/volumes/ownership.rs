@@ -20,30 +20,30 @@ use rustix::{
 
 use crate::walk;
 
-/// What the group may do with files: of a volume that is written to, and of one that is only read.
+/// Permission bits added in writable and in read-only volumes.
 const WRITABLE: u32 = 0o660;
 const READABLE: u32 = 0o440;
-/// What folders have beside it: to be entered, and new files belong to the group as well.
+/// Additional bits for directories: execute, and setgid so that new files inherit the group.
 const FOLDER: u32 = 0o2110;
 
-/// The pod's group, if it has one.
+/// The pod's `fsGroup`.
 pub fn group(pod: &Pod) -> Option<u32> {
     let security = pod.spec.as_ref()?.security_context.as_ref()?;
     u32::try_from(security.fs_group?).ok()
 }
 
-/// Whether a volume that has the right owner already is left as it is.
+/// Whether `fsGroupChangePolicy` is `OnRootMismatch`.
 pub fn only_on_mismatch(pod: &Pod) -> bool {
     let security = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref());
     security.and_then(|security| security.fs_group_change_policy.as_deref()) == Some("OnRootMismatch")
 }
 
-/// Mode of a file or folder that the group is to use.
+/// Adds the `fsGroup` permission bits to a mode.
 pub fn mode(mode: u32, is_folder: bool, read_only: bool) -> u32 {
     mode | if read_only { READABLE } else { WRITABLE } | if is_folder { FOLDER } else { 0 }
 }
 
-/// Gives a volume to the group, with all that is in it.
+/// Recursively applies the group and its permissions to a volume.
 pub fn give(path: &Path, group: u32, only_on_mismatch: bool) -> io::Result<()> {
     let path = &path.canonicalize()?;
     let metadata = path.metadata()?;
@@ -54,17 +54,17 @@ pub fn give(path: &Path, group: u32, only_on_mismatch: bool) -> io::Result<()> {
     if metadata.is_dir() {
         walk::below(path, &mut |folder, name, _| one(folder, name, OFlags::NOFOLLOW, group))?;
     }
-    // Comes last: by this one it is seen that all is done.
+    // Change the root last, since `OnRootMismatch` treats it as the completion marker.
     one(CWD, path, OFlags::empty(), group)
 }
 
-/// Gives away a file. It is held while it is looked at and changed: other pods may use the volume, and put links in its place.
+/// Changes one file through a descriptor, because another pod using the volume could replace it with a symlink.
 fn one(folder: BorrowedFd<'_>, name: impl Arg, follow: OFlags, group: u32) -> io::Result<()> {
     let held = match openat(folder, name, OFlags::PATH | OFlags::CLOEXEC | follow, Mode::empty()) {
         Err(Errno::NOENT) => return Ok(()),
         held => held?,
     };
-    // Servers that do not trust root refuse it, and so do snapshots within a volume: the pod may be able to use it all the same.
+    // Fails on servers with root squashing and on snapshots within a volume, but the pod may still be able to use the file.
     if let Err(error) = change(&held, group) {
         tracing::debug!(group, %error, "cannot apply fsGroup to a file of a volume");
     }
@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn modes_for_a_group() {
+    fn fs_group_adds_permission_bits() {
         assert_eq!(mode(0o777, true, false), 0o2777);
         assert_eq!(mode(0o755, true, false), 0o2775);
         assert_eq!(mode(0o644, false, false), 0o664);
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn all_that_is_in_a_volume_is_given() {
+    fn fs_group_is_applied_recursively_without_following_symlinks() {
         let folder = tempfile::tempdir().unwrap();
         fs::create_dir(folder.path().join("a")).unwrap();
         fs::write(folder.path().join("a/b"), "").unwrap();
@@ -111,8 +111,8 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_cannot_be_given_away_holds_no_pod_up() {
-        // Not even root may change whose it is.
+    fn chown_failure_is_ignored() {
+        // Not even root can change this file's owner.
         give(Path::new("/proc/sys/kernel/ostype"), nix::unistd::getgid().as_raw(), false).unwrap();
     }
 }

@@ -20,10 +20,11 @@ use rustix::{
     mount::{MoveMountFlags, OpenTreeFlags, move_mount, open_tree},
 };
 
-/// Folder of these places, among a pod's. Kubernetes calls it so, too.
+/// The pod's subdirectory for subPath bind mounts, named as in Kubernetes.
 pub const FOLDER: &str = "volume-subpaths";
 
-/// Shows a part of a volume at `at`, in the place of what was there. Folders that are missing are made as the volume's own is.
+/// Bind-mounts a subPath of a volume at `at`, replacing any previous mount. Missing directories are created with the volume's
+/// mode.
 pub fn show(volume: &Path, part: &str, at: &Path) -> Result<(), String> {
     let wanted = Path::new(part);
     if wanted.is_absolute() {
@@ -33,7 +34,7 @@ pub fn show(volume: &Path, part: &str, at: &Path) -> Result<(), String> {
         return Err(format!("subPath {part:?} must not contain '..'"));
     }
     open(volume, wanted).and_then(|found| bind(&found, at)).map_err(|error| {
-        // The pod's owner is not to learn from it what the node has.
+        // Keep the cause out of the message, since it could reveal host paths to the pod's owner.
         tracing::debug!(volume = %volume.display(), sub_path = part, %error, "cannot mount a subPath");
         format!("failed to prepare subPath {part:?}: it cannot be created, or resolves outside the volume")
     })
@@ -56,7 +57,8 @@ fn open(volume: &Path, part: &Path) -> io::Result<OwnedFd> {
                 fchmod(openat2(&folder, name.as_os_str(), flags, Mode::empty(), ResolveFlags::empty())?, mode)?;
             }
         }
-        // Where links lead to, also those that name the node's paths. If it is true no more, it is still within the volume.
+        // Resolve symlinks, including absolute ones. If they change afterwards, `RESOLVE_BENEATH` still confines the path to the
+        // volume.
         let real = whole.join(&at).join(name).canonicalize()?;
         at = Path::new(".").join(real.strip_prefix(&whole).map_err(io::Error::other)?);
     }
@@ -79,7 +81,7 @@ fn bind(found: &OwnedFd, at: &Path) -> io::Result<()> {
     Ok(move_mount(tree, "", CWD, at, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?)
 }
 
-/// Takes away what an earlier container saw there; one that still runs goes on to see it.
+/// Removes a previous container's mount at `at`. A container that is still running keeps its own mount.
 fn hide(at: &Path) -> io::Result<()> {
     loop {
         match unmount(at) {
@@ -95,9 +97,9 @@ fn hide(at: &Path) -> io::Result<()> {
     }
 }
 
-/// Unmounts a part.
+/// Lazily unmounts a subPath mount.
 pub fn unmount(at: &Path) -> nix::Result<()> {
-    // What is mounted within the part is so in the volume, too, and would vanish there as well.
+    // Make it private first, or unmounting its submounts would propagate to the volume.
     let _ = mount(None::<&str>, at, None::<&str>, MsFlags::MS_PRIVATE | MsFlags::MS_REC, None::<&str>);
     umount2(at, MntFlags::MNT_DETACH)
 }
@@ -109,14 +111,14 @@ mod tests {
 
     use super::*;
 
-    /// What a descriptor leads to.
+    /// The path of an open descriptor.
     fn place(found: &OwnedFd) -> PathBuf {
         use std::os::fd::AsRawFd;
         fs::read_link(format!("/proc/self/fd/{}", found.as_raw_fd())).unwrap()
     }
 
     #[test]
-    fn a_part_stays_in_its_volume() {
+    fn sub_path_cannot_escape_volume() {
         let folder = tempfile::tempdir().unwrap();
         let volume = folder.path().join("v");
         fs::create_dir(&volume).unwrap();
@@ -144,7 +146,7 @@ mod tests {
 
     #[test]
     #[ignore = "needs root"]
-    fn what_was_found_is_seen_whatever_becomes_of_its_name() {
+    fn sub_path_mount_is_unaffected_by_symlink_swap() {
         let folder = tempfile::tempdir().unwrap();
         let (volume, at) = (folder.path().join("v"), folder.path().join(FOLDER).join("v/c/0"));
         fs::create_dir_all(volume.join("part")).unwrap();
@@ -154,7 +156,7 @@ mod tests {
         fs::rename(volume.join("part"), volume.join("before")).unwrap();
         symlink("/", volume.join("part")).unwrap();
         assert_eq!(fs::read_to_string(at.join("own")).unwrap(), "own");
-        // The container's next start: the place is another's now, and what the first saw is still there.
+        // On a container restart the mount is replaced, and the previously mounted files stay intact.
         show(&volume, "file", &at).unwrap();
         assert_eq!(fs::read_to_string(&at).unwrap(), "a file");
         super::super::remove(&folder.path().join(FOLDER)).unwrap();

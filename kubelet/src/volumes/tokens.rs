@@ -13,17 +13,17 @@ use serde_json::{Value, json};
 use super::Access;
 use crate::pods::model;
 
-/// The longest time that a token is used for, as Kubernetes has it.
+/// Maximum age of a token before renewal, as in Kubernetes.
 const USED_MAX: Duration = Duration::from_secs(24 * 3600);
-/// Seconds that a token is good for where nobody says it.
+/// The default `expirationSeconds`.
 const USUAL_SECONDS: i64 = 3600;
 
-/// A token of a service account.
+/// A ServiceAccount token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Token {
-    /// What is sent with requests.
+    /// The bearer token.
     pub text: String,
-    /// When it ends, as the API writes times.
+    /// The `expirationTimestamp`, in RFC 3339 format.
     pub expires: String,
 }
 
@@ -33,32 +33,31 @@ struct CachedToken {
     ends_at: Instant,
 }
 
-/// Tokens of the pods here, by what they are for, until they end.
+/// Caches tokens until they expire, keyed by pod, audience and requested lifetime.
 #[derive(Default)]
 pub struct Tokens(Mutex<HashMap<String, CachedToken>>);
 
 impl Tokens {
-    /// One that need not be renewed yet.
+    /// The cached token, if it is not due for renewal.
     fn fresh(&self, key: &str, now: Instant) -> Option<Token> {
         self.0.lock().get(key).filter(|kept| kept.renewed_at > now).map(|kept| kept.token.clone())
     }
 
-    /// One that is still good.
+    /// The cached token, if it has not expired.
     fn valid(&self, key: &str, now: Instant) -> Option<Token> {
         self.0.lock().get(key).filter(|kept| kept.ends_at > now).map(|kept| kept.token.clone())
     }
 
-    /// Keeps one that is good for `life` from `now` on.
+    /// Caches a token that is valid for `life` from `now`, and evicts expired ones.
     fn keep(&self, key: String, token: Token, life: Duration, now: Instant) {
         let mut tokens = self.0.lock();
         tokens.retain(|_, kept| kept.ends_at > now);
-        // As Kubernetes renews: after four fifths of the time.
+        // Renew at 80% of the lifetime, as Kubernetes does.
         tokens.insert(key, CachedToken { token, renewed_at: now + (life * 4 / 5).min(USED_MAX), ends_at: now + life });
     }
 }
 
-/// A token of the pod's service account, bound to the pod; a new one when most of its time is over. It is for the API server
-/// where the audience is empty.
+/// Returns a ServiceAccount token bound to the pod, renewing it when due. An empty audience means the API server.
 pub async fn token(access: &Access<'_>, pod: &Pod, audience: &str, seconds: Option<i64>) -> Result<Token, String> {
     let audiences: Vec<&str> = Some(audience).into_iter().filter(|audience| !audience.is_empty()).collect();
     let seconds = seconds.unwrap_or(USUAL_SECONDS);
@@ -95,7 +94,7 @@ async fn request(access: &Access<'_>, pod: &Pod, audiences: &[&str], seconds: i6
     read(&made.map_err(|error| error.to_string())?, seconds).ok_or_else(|| "the response contains no token".to_owned())
 }
 
-/// The token in an answer, and how long it is good: the cluster may give less time than was asked for.
+/// Extracts the token and its lifetime from a response. The API server may grant less than was requested.
 fn read(answer: &Value, asked_seconds: i64) -> Option<(Token, Duration)> {
     let text = answer["status"]["token"].as_str()?.to_owned();
     let expires = answer["status"]["expirationTimestamp"].as_str().unwrap_or_default().to_owned();
@@ -109,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_renewed_by_the_time_that_it_got() {
+    fn token_renewal_is_based_on_granted_lifetime() {
         let answer = json!({"spec": {"expirationSeconds": 3600}, "status": {"token": "t", "expirationTimestamp": "then"}});
         let (token, life) = read(&answer, 86_400).unwrap();
         assert_eq!(read(&json!({}), 600), None);

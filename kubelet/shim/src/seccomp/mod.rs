@@ -23,14 +23,14 @@ use serde_json::Value;
 
 use self::program::{Comparison, Condition, Profile, Rule};
 
-/// What a process installs.
+/// A compiled seccomp filter.
 #[derive(Clone)]
 pub struct Filter {
     program: Vec<sock_filter>,
     flags: c_ulong,
 }
 
-/// The filter of a bundle, if it has one; the error is for the user.
+/// Compiles a bundle's seccomp profile, if it has one. The error message is shown to the user.
 pub fn of_bundle(config: &Value) -> Result<Option<Filter>, String> {
     let Some(seccomp) = config.pointer("/linux/seccomp") else { return Ok(None) };
     let seccomp: LinuxSeccomp =
@@ -40,14 +40,14 @@ pub fn of_bundle(config: &Value) -> Result<Option<Filter>, String> {
     let flag = |flag: &LinuxSeccompFilterFlag| match flag {
         LinuxSeccompFilterFlag::SeccompFilterFlagLog => libc::SECCOMP_FILTER_FLAG_LOG,
         LinuxSeccompFilterFlag::SeccompFilterFlagSpecAllow => libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW,
-        // The process has one thread, and no filter here asks anybody.
+        // Not needed: the process is single-threaded, and user-space notification is not supported.
         LinuxSeccompFilterFlag::SeccompFilterFlagTsync | LinuxSeccompFilterFlag::SeccompFilterFlagWaitKillableRecv => 0,
     };
     let flags = seccomp.flags().iter().flatten().map(flag).fold(0, |all, flag| all | flag);
     Ok(Some(Filter { program, flags }))
 }
 
-/// The rules by number. A call that the architecture does not have is none of its processes' business.
+/// Indexes the rules by system call number, skipping calls that this architecture lacks.
 fn profile(seccomp: &LinuxSeccomp, numbers: &BTreeMap<&str, u32>) -> Result<Profile, String> {
     let action = seccomp.default_action();
     let mut profile =
@@ -61,8 +61,8 @@ fn profile(seccomp: &LinuxSeccomp, numbers: &BTreeMap<&str, u32>) -> Result<Prof
     Ok(profile)
 }
 
-/// Calls that came after the profile was written do not exist for the container, as runc has it: a C library that hears
-/// that a call is forbidden gives up, one that hears that there is none tries the older one.
+/// The action for system calls newer than the profile. As in runc, a denying profile returns ENOSYS for them: a C library falls
+/// back to an older call on ENOSYS, but fails on EPERM.
 fn beyond(seccomp: &LinuxSeccomp) -> Result<u32, String> {
     match seccomp.default_action() {
         action @ (LinuxSeccompAction::ScmpActAllow | LinuxSeccompAction::ScmpActLog | LinuxSeccompAction::ScmpActTrace) => {
@@ -90,7 +90,7 @@ fn rules(syscall: &LinuxSyscall) -> Result<Vec<Rule>, String> {
         .ok_or("a system call has at most six arguments")?;
     let twice = (0..6).any(|argument| conditions.iter().filter(|condition| condition.argument == argument).count() > 1);
     if twice {
-        // Two conditions on one argument mean either, as runc has it.
+        // As in runc, the conditions are ORed if several apply to the same argument.
         return Ok(conditions.into_iter().map(|condition| Rule { conditions: vec![condition], verdict }).collect());
     }
     Ok(vec![Rule { conditions, verdict }])
@@ -114,15 +114,15 @@ fn condition(argument: &LinuxSeccompArg) -> Option<Condition> {
 }
 
 impl Filter {
-    /// Binds this process and what becomes of it.
+    /// Installs the filter for this process and its descendants.
     #[allow(unsafe_code)]
     pub fn install(&self) -> Result<(), Errno> {
         let program = sock_fprog {
             len: u16::try_from(self.program.len()).map_err(|_| Errno::E2BIG)?,
             filter: self.program.as_ptr().cast_mut(),
         };
-        // SAFETY: the call reads `len` instructions through a pointer that is good until it returns, and keeps none; the
-        // kernel checks the program. Neither the standard library nor nix has a safe call for it.
+        // SAFETY: the call reads `len` instructions through a pointer that is valid until it returns, and does not retain it; the
+        // kernel verifies the program. Neither the standard library nor nix has a safe wrapper.
         let result = unsafe { libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, self.flags, &raw const program) };
         Errno::result(result).map(drop)
     }
@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_profile_in_the_words_of_the_oci() {
+    fn oci_profile_is_converted_to_rules() {
         let config = json!({"linux": {"seccomp": {
             "defaultAction": "SCMP_ACT_ERRNO", "defaultErrnoRet": 13,
             "syscalls": [
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_done_is_said() {
+    fn unsupported_or_invalid_profile_is_rejected() {
         let refused = |seccomp: Value| of_bundle(&json!({"linux": {"seccomp": seccomp}})).err().unwrap_or_default();
         assert!(refused(json!({"defaultAction": "SCMP_ACT_NOTIFY"})).contains("NOTIFY"));
         assert!(refused(json!({"defaultAction": "SCMP_ACT_MAYBE"})).contains("cannot parse"));

@@ -9,7 +9,8 @@ macro_rules! named {
     ($($constant:ident)*) => { [$((stringify!($constant), libc::$constant)),*] };
 }
 
-/// Calls that the C library's constants do not have everywhere. From 424 on all architectures number calls alike.
+/// System calls for which the `libc` crate lacks constants on some targets. Numbers from 424 on are the same on all
+/// architectures.
 const RECENT: [(&str, i64); 19] = [
     ("cachestat", 451),
     ("fchmodat2", 452),
@@ -39,7 +40,6 @@ const WITHOUT_CONSTANT: [(&str, i64); 1] = [("io_pgetevents", 333)];
 const WITHOUT_CONSTANT: [(&str, i64); 5] =
     [("renameat", 38), ("sync_file_range", 84), ("getrlimit", 163), ("setrlimit", 164), ("io_pgetevents", 292)];
 
-/// The table.
 pub fn by_name() -> BTreeMap<&'static str, u32> {
     let common = named![
         SYS_accept SYS_accept4 SYS_acct SYS_add_key SYS_adjtimex SYS_bind SYS_bpf SYS_brk SYS_capget SYS_capset SYS_chdir

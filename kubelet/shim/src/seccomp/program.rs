@@ -10,57 +10,47 @@ use nix::libc::{self, sock_filter};
 /// How an argument is compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Comparison {
-    /// It is another value.
     NotEqual(u64),
-    /// It is less.
     Less(u64),
-    /// It is at most that.
     LessOrEqual(u64),
-    /// It is that value.
     Equal(u64),
-    /// It is at least that.
     GreaterOrEqual(u64),
-    /// It is more.
     Greater(u64),
-    /// Its bits under a mask are that value.
+    /// `argument & mask == value`.
     Masked {
-        /// The mask.
         mask: u64,
-        /// The value.
         value: u64,
     },
 }
 
-/// One argument of a call, and what must be true of it.
+/// A condition on one system call argument.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Condition {
-    /// Which argument, from 0 to 5.
+    /// Argument index, from 0 to 5.
     pub argument: u32,
-    /// How it is compared.
     pub comparison: Comparison,
 }
 
-/// A verdict under conditions, all of which must be true.
+/// An action that applies if all conditions match.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rule {
-    /// The conditions.
     pub conditions: Vec<Condition>,
-    /// What seccomp returns, in the kernel's terms.
+    /// A `SECCOMP_RET_*` value.
     pub verdict: u32,
 }
 
-/// What is done with calls.
+/// A seccomp profile with system call names resolved to numbers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Profile {
-    /// By number; the first rule that is true counts.
+    /// Rules by system call number; the first match wins.
     pub rules: BTreeMap<u32, Vec<Rule>>,
-    /// Where no rule is true.
+    /// The default action, if no rule matches.
     pub otherwise: u32,
-    /// For calls that are newer than all that the profile names.
+    /// The action for system call numbers above the highest in the profile.
     pub beyond: u32,
 }
 
-/// Calls of the x32 interface have this bit in their number; they are another architecture in all but name.
+/// `__X32_SYSCALL_BIT`. The x32 ABI shares x86-64's architecture value, but is treated as a foreign architecture.
 #[cfg(target_arch = "x86_64")]
 const FOREIGN_FROM: u32 = 0x4000_0000;
 #[cfg(not(target_arch = "x86_64"))]
@@ -72,7 +62,7 @@ pub const ARCHITECTURE: u32 = 0xc000_003e;
 #[cfg(target_arch = "aarch64")]
 pub const ARCHITECTURE: u32 = 0xc000_00b7;
 
-/// Where the kernel puts what it tells of a call: number, architecture, first argument.
+/// Offsets in `struct seccomp_data`: system call number, architecture, first argument.
 const NUMBER: u32 = 0;
 const ARCHITECTURE_OFFSET: u32 = 4;
 const ARGUMENTS: u32 = 16;
@@ -89,14 +79,14 @@ fn instruction(code: u16, k: u32) -> sock_filter {
     sock_filter { code, jt: 0, jf: 0, k }
 }
 
-/// Numbers from one on that share rules.
+/// Consecutive system call numbers with the same rules, starting at `from`.
 struct Range {
     from: u32,
     rules: Vec<Rule>,
     otherwise: u32,
 }
 
-/// The program; none if it is longer than the kernel takes.
+/// Compiles a profile; `None` if the program exceeds the kernel's size limits.
 pub fn program(profile: &Profile) -> Option<Vec<sock_filter>> {
     let mut program = vec![
         instruction(LOAD, ARCHITECTURE_OFFSET),
@@ -108,7 +98,7 @@ pub fn program(profile: &Profile) -> Option<Vec<sock_filter>> {
     (program.len() <= libc::BPF_MAXINSNS as usize).then_some(program)
 }
 
-/// All numbers, cut where the rules change.
+/// Partitions all system call numbers into ranges with the same rules.
 fn ranges(profile: &Profile) -> Vec<Range> {
     let mut ranges: Vec<Range> = Vec::new();
     let mut push = |from, rules: &[Rule], otherwise| {
@@ -120,16 +110,16 @@ fn ranges(profile: &Profile) -> Vec<Range> {
     push(0, &[], profile.otherwise);
     for (number, rules) in profile.rules.range(..FOREIGN_FROM) {
         push(*number, rules, profile.otherwise);
-        // The next one takes this back if it has rules too.
+        // End the range here, unless the next number has rules too.
         if !profile.rules.contains_key(&(number + 1)) {
             let is_last = profile.rules.range(number + 1..FOREIGN_FROM).next().is_none();
             push(number + 1, &[], if is_last { profile.beyond } else { profile.otherwise });
         }
     }
     push(FOREIGN_FROM, &[], libc::SECCOMP_RET_KILL_PROCESS);
-    // What a tracer sets to skip a call is no number of any architecture.
+    // A tracer sets -1 to skip a call; that is not a foreign system call.
     push(u32::MAX, &[], profile.otherwise);
-    // A range that begins with number 0 hides the empty one before it.
+    // A range that starts at 0 replaces the empty initial range.
     ranges.dedup_by(|next, before| {
         let hidden = next.from == before.from;
         if hidden {
@@ -140,12 +130,12 @@ fn ranges(profile: &Profile) -> Vec<Range> {
     ranges
 }
 
-/// Finds the range of the number that is loaded by halving.
+/// Emits a binary search for the range that contains the loaded system call number.
 fn search(ranges: &[Range]) -> Option<Vec<sock_filter>> {
     let [range] = ranges else {
         let (low, high) = ranges.split_at(ranges.len() / 2);
         let (from, low, high) = (high.first()?.from, search(low)?, search(high)?);
-        // Conditional jumps reach 255 instructions only.
+        // A conditional jump can skip at most 255 instructions.
         let mut code = vec![
             sock_filter { code: JUMP_GREATER_OR_EQUAL, jt: 0, jf: 1, k: from },
             instruction(JUMP, u32::try_from(low.len()).ok()?),
@@ -165,18 +155,18 @@ fn search(ranges: &[Range]) -> Option<Vec<sock_filter>> {
     Some(code)
 }
 
-/// Where a comparison leads.
+/// A symbolic jump target.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum To {
-    /// The instruction that follows.
+    /// The next instruction.
     Next,
-    /// The condition is true.
+    /// Past this condition, which matched.
     True,
-    /// It is not, so the rule is not.
+    /// Past this rule, which did not match.
     False,
 }
 
-/// Returns the verdict where all conditions are true; else goes on behind.
+/// Emits code that returns the rule's action if all conditions match, and otherwise falls through.
 fn compile_rule(rule: &Rule) -> Option<Vec<sock_filter>> {
     let parts: Vec<_> = rule.conditions.iter().map(|condition| compare(*condition)).collect();
     let length = parts.iter().map(Vec::len).sum::<usize>() + 1;
@@ -198,7 +188,7 @@ fn compile_rule(rule: &Rule) -> Option<Vec<sock_filter>> {
     Some(code)
 }
 
-/// Compares an argument of 64 bits half by half, for the machine has 32: the high half decides unless it is equal.
+/// Compares a 64-bit argument in two halves, because classic BPF is 32-bit. The high half decides unless it is equal.
 fn compare(condition: Condition) -> Vec<(sock_filter, To, To)> {
     let halves = |value: u64| ((value >> 32) as u32, value as u32);
     let low = ARGUMENTS + 8 * condition.argument;

@@ -83,7 +83,7 @@ fn named(descriptor: &Value, name: &str) -> Value {
 
 #[test]
 #[ignore = "needs root"]
-fn a_docker_archive_becomes_an_image() {
+fn docker_archive_is_imported() {
     let node = Node::new();
     let Imported { images, warnings } = node.import(&docker_archive()).unwrap();
     assert_eq!(images[0].config.cmd, ["/hello"]);
@@ -123,7 +123,7 @@ fn compressed_archives_are_read_from_files_and_streams() {
 }
 
 #[test]
-fn bzip2_is_refused_with_a_remedy() {
+fn bzip2_is_rejected_with_a_hint() {
     let error = Node::new().import(b"BZh91AY&SY").unwrap_err().to_string();
     assert!(error.contains("bunzip2"), "{error}");
 }
@@ -197,7 +197,7 @@ fn foreign_and_unnamed_images_are_imported_with_a_warning() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_file_in_a_folder_that_is_a_link_lies_where_the_link_leads() {
+fn file_under_a_symlinked_directory_is_stored_at_the_link_target() {
     let base = Tar::new().file("usr/bin/sh", b"shell").symlink("bin", "usr/bin").finish();
     let (layer, node) = (archive(&[("bin/tool", b"tool")]), Node::new());
     let manifest = br#"[{"Config":"c.json","RepoTags":["tool:1"],"Layers":["base.tar","layer.tar"]}]"#;
@@ -213,7 +213,7 @@ fn a_file_in_a_folder_that_is_a_link_lies_where_the_link_leads() {
 
 #[test]
 #[ignore = "needs root"]
-fn every_node_gets_what_is_read_once_and_none_a_false_layer() {
+fn stream_is_imported_into_all_stores_and_digest_mismatch_is_rejected() {
     let (layer, false_layer) = (archive(&[("hello", b"world")]), archive(&[("hello", b"other")]));
     let nodes = [(); 4].map(|()| Node::new());
     let stores = nodes.each_ref().map(|node| Arc::clone(&node.store));
@@ -227,7 +227,7 @@ fn every_node_gets_what_is_read_once_and_none_a_false_layer() {
 }
 
 #[test]
-fn anything_else_is_refused() {
+fn invalid_archives_are_rejected() {
     let mut layout = Layout::default();
     let (image, absent) = (layout.image("amd64"), Layout::default().image("arm64"));
     let cases = [

@@ -81,7 +81,7 @@ fn concurrent_pulls_unpack_a_layer_once() {
 fn a_killed_or_paused_node_blocks_nothing() {
     let cluster = Cluster::new();
     let (node, layer) = (cluster.node("a"), archive(&[("file", b"whole")]));
-    // What a killed process leaves: an unlocked staging directory with a lease, and a layer that was never synced.
+    // Simulate a killed process: an unlocked staging directory with a lease, and a layer that was never synced.
     let (staging, unsynced) = (cluster.path("shared/downloads/killed"), node.layer(&digest(&layer)));
     fs::create_dir_all(staging.join("half")).unwrap();
     fs::write(staging.join("1.lease"), digest(&layer)).unwrap();

@@ -6,20 +6,20 @@ use serde::Deserialize;
 
 use crate::configuration::span;
 
-/// Versions of the question and the answer, the newest first.
+/// Supported API versions of the request and response, newest first.
 const VERSIONS: [&str; 3] = [
     "credentialprovider.kubelet.k8s.io/v1",
     "credentialprovider.kubelet.k8s.io/v1beta1",
     "credentialprovider.kubelet.k8s.io/v1alpha1",
 ];
 
-/// Why a configuration is refused.
+/// An invalid provider configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// It is no such file at all.
+    /// The file cannot be parsed.
     #[error("cannot parse the CredentialProviderConfig")]
     Format(#[from] kontiki_yaml::Error),
-    /// Values make no sense.
+    /// Validation errors.
     #[error("{}", .0.join("; "))]
     Values(Vec<String>),
 }
@@ -34,65 +34,60 @@ struct File {
     providers: Vec<Provider>,
 }
 
-/// One program.
+/// The configuration of one credential provider.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Provider {
-    /// Its file.
+    /// The executable's file name.
     pub name: String,
-    /// Version in which it is asked.
+    /// The API version of its requests and responses.
     pub api_version: String,
-    /// Images that it knows credentials for.
+    /// Patterns of the images that it provides credentials for.
     pub match_images: Vec<String>,
-    /// How long its answers are good where it does not say so.
+    /// The cache duration for responses that do not specify one.
     pub default_cache_duration: String,
-    /// Its arguments.
     #[serde(default)]
     pub args: Vec<String>,
-    /// What stands in its environment beside the kubelet's own.
+    /// Added to the environment inherited from the kubelet.
     #[serde(default)]
     pub env: Vec<Variable>,
-    /// How it is told whose pod wants the image; without them it is not.
+    /// If set, the provider receives the pulling pod's ServiceAccount token.
     pub token_attributes: Option<TokenAttributes>,
 }
 
-/// A variable of a program's environment.
+/// An environment variable for a provider.
 #[derive(Debug, Deserialize)]
 pub struct Variable {
-    /// Name.
     pub name: String,
-    /// Value.
     pub value: String,
 }
 
-/// What a program is told of the service account of the pod that wants the image.
+/// Selects the ServiceAccount data that is passed to a provider.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct TokenAttributes {
-    /// Whom the account's token is for.
     pub service_account_token_audience: String,
-    /// For whom its answers are good.
     pub cache_type: CacheType,
-    /// Whether it is asked only for pods that have an account.
+    /// Whether the provider runs only for pods that have a ServiceAccount.
     pub require_service_account: bool,
-    /// Annotations of the account that it is told; it is not asked where one is missing.
+    /// Annotations to pass to the provider. It is skipped if any is missing.
     #[serde(default)]
     pub required_service_account_annotation_keys: Vec<String>,
-    /// Annotations that it is told where they are there.
+    /// Annotations to pass if present.
     #[serde(default)]
     pub optional_service_account_annotation_keys: Vec<String>,
 }
 
-/// For whom a program's answer is good.
+/// The scope of a cached provider response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 pub enum CacheType {
-    /// Whoever has the same token.
+    /// Requests with the same token.
     Token,
-    /// All pods of the account.
+    /// All pods of the same ServiceAccount.
     ServiceAccount,
 }
 
-/// Reads the programs, or tells all mistakes together.
+/// Parses the providers. Reports all validation errors together.
 pub(super) fn read(text: &str) -> Result<Vec<Provider>, Error> {
     let file: File = kontiki_yaml::from_slice_strict(text.as_bytes())?;
     let mut mistakes: Vec<String> = file.providers.iter().flat_map(mistakes).collect();
@@ -158,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_program_is_told_of_accounts_makes_sense() {
+    fn token_attributes_are_validated() {
         assert_eq!(told(|_| {}), Vec::<String>::new());
         for (field, value, expected) in [
             ("serviceAccountTokenAudience", json!(""), "serviceAccountTokenAudience is required"),

@@ -7,40 +7,36 @@ use sha2::{Digest, Sha256};
 
 use super::configuration::{CacheType, TokenAttributes};
 
-/// A service account.
+/// The metadata of a ServiceAccount.
 #[derive(Clone, Debug, Default)]
 pub struct Account {
     /// Namespace and name.
     pub name: String,
-    /// UID.
     pub uid: String,
-    /// All of its annotations.
     pub annotations: BTreeMap<String, String>,
 }
 
-/// Whoever can ask the API for a pod's account.
+/// Fetches the pulling pod's ServiceAccount and tokens from the API.
 #[async_trait]
 pub trait Owner: Send + Sync {
-    /// The pod's account.
+    /// Fetches the pod's ServiceAccount.
     async fn account(&self) -> Result<Account, String>;
-    /// A token of it for somebody.
+    /// Requests a ServiceAccount token for `audience`.
     async fn token(&self, audience: &str) -> Result<String, String>;
 }
 
-/// What a program is told of an account.
+/// The ServiceAccount data that is passed to a provider.
 pub(super) struct AccountInfo {
-    /// The account's UID.
     pub uid: String,
-    /// Annotations that the program has asked for.
+    /// Only the annotations that the provider is configured to receive.
     pub annotations: BTreeMap<String, String>,
-    /// A token of it.
     pub token: String,
-    /// Answers to whom it is told the same are good for this one too.
+    /// The cache key: requests with the same key share a response.
     pub key: String,
 }
 
 impl AccountInfo {
-    /// Nothing where the account lacks an annotation that the program needs: who does not want it asked leaves that out.
+    /// Returns `None` if the ServiceAccount lacks a required annotation, which is how it opts out of the provider.
     pub async fn of(owner: &dyn Owner, attributes: &TokenAttributes) -> Result<Option<Self>, String> {
         let Account { name, uid, mut annotations } = owner.account().await?;
         let required = &attributes.required_service_account_annotation_keys;

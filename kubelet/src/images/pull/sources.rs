@@ -16,7 +16,7 @@ use crate::{
     runtime::RegistryAuth,
 };
 
-/// Most URLs of a foreign layer that are tried.
+/// Maximum number of URLs tried for a foreign layer.
 const EXTERNAL_URLS_MAX: usize = 3;
 
 /// The endpoints of one pull, in the order in which they are tried.

@@ -55,7 +55,7 @@ async fn an_image_is_invisible_until_its_access_is_recorded() {
 }
 
 #[tokio::test]
-async fn a_pull_that_fails_leaves_nothing() {
+async fn failed_pull_leaves_no_files() {
     let mut incomplete = Image::new(&["a", "b"]);
     incomplete.files.remove(&incomplete.layers[1]);
     let oversized = Image::edited(&["a", "b"], |manifest| manifest["layers"][1]["size"] = 10.into());
@@ -69,7 +69,7 @@ async fn a_pull_that_fails_leaves_nothing() {
 }
 
 #[tokio::test]
-async fn a_missing_image_is_reported_in_containerds_words() {
+async fn missing_image_error_matches_containerd() {
     let (server, (_socket, closed)) = (Server::start(|_| Reply::status(404)).await, closed_port());
     let name = format!("{}/team/app:1", server.host);
     let expected =

@@ -137,7 +137,7 @@ override_path = true
     }
 
     #[test]
-    fn what_containerd_lacks_is_rejected() {
+    fn settings_unsupported_by_containerd_are_rejected() {
         let error = translate("mirrors: {quay.io: {endpoint: [m.example], rewrite: {a: b}}}").unwrap_err().to_string();
         assert!(error.starts_with("mirrors[\"quay.io\"].rewrite: containerd has no such setting"), "{error}");
         assert!(translate("configs: {'*': {auth: {username: a, password: b}}}").is_err());

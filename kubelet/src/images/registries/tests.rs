@@ -88,7 +88,7 @@ fn configs_apply_to_the_host_of_the_endpoint() {
 }
 
 #[test]
-fn saved_forms_of_a_file_are_equivalent() {
+fn encodings_and_yaml_styles_parse_to_the_same_configuration() {
     let clean = "mirrors:\n  a.test:\n    endpoint:\n      - https://m.test\nconfigs:\n  m.test:\n    auth:\n      username: u\n";
     let directory = tempfile::tempdir().unwrap();
     let read = |bytes: &[u8]| {

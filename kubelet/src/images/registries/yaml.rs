@@ -142,7 +142,7 @@ impl<'a> Field<'a> {
         }
     }
 
-    /// The items of a list that have a value. Any other value is a list of one.
+    /// The non-null items of a list. A value that is not a list is treated as a single item.
     pub fn items(&self) -> Vec<Self> {
         let mut items = match self.node {
             Node::List(items) => {

@@ -18,7 +18,7 @@ use super::{
 };
 use crate::runtime::RegistryAuth;
 
-/// Longest response of a token service.
+/// Maximum size of a token service response.
 const TOKEN_BYTES_MAX: usize = 1 << 20;
 
 /// The authorization for one origin. Concurrent requests share one token request.
@@ -35,7 +35,7 @@ struct Grant {
     renew_at: Option<Instant>,
 }
 
-/// The answer to a challenge.
+/// The authorization to send in response to a challenge.
 pub struct Answer {
     /// Value of `Authorization`.
     pub header: HeaderValue,

@@ -9,7 +9,7 @@ use url::Url;
 
 use super::transport::{REDIRECTS_MAX, read_body};
 
-/// Longest error body that is read.
+/// Maximum size of an error body that is read.
 const ERROR_BYTES_MAX: usize = 4 << 10;
 /// Error codes of the distribution API that mean "not found" with any status.
 const NOT_FOUND_CODES: [&str; 4] = ["BLOB_UNKNOWN", "MANIFEST_UNKNOWN", "NAME_UNKNOWN", "NOT_FOUND"];

@@ -13,9 +13,9 @@ use crate::images::digest::Hasher;
 
 /// Twice the size that registries are required to accept.
 const MANIFEST_BYTES_MAX: usize = 8 << 20;
-/// Most indexes above a manifest.
+/// Maximum nesting depth of indexes.
 const NESTING_MAX: usize = 4;
-/// Most platforms that an error message lists.
+/// Maximum number of platforms listed in an error message.
 const LISTED_MAX: usize = 16;
 const MEDIA_TYPES: &str = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \
                            application/vnd.docker.distribution.manifest.list.v2+json, \
@@ -27,7 +27,7 @@ pub struct Descriptor {
     pub digest: String,
     /// In bytes.
     pub size: u64,
-    /// Locations outside the registry, of a foreign layer.
+    /// The URLs of a foreign layer, outside the registry.
     pub urls: Option<Vec<String>>,
     platform: Option<Platform>,
 }
@@ -42,7 +42,7 @@ pub struct Manifest {
     pub digests: Vec<String>,
 }
 
-/// An index or a manifest. The fields tell which, because `mediaType` is optional.
+/// An index or a manifest, distinguished by the fields present because `mediaType` is optional.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Document {
@@ -87,7 +87,7 @@ impl Registry<'_> {
         Err(RegistryError::Invalid(format!("more than {NESTING_MAX} nested indexes")))
     }
 
-    /// Requests a manifest a second time if its body breaks off.
+    /// Fetches a manifest, retrying once if reading the body is interrupted.
     async fn manifest_body(&self, reference: &str) -> Result<Vec<u8>, RegistryError> {
         let request = || self.request(Method::GET, "manifests", reference, accept());
         match read_body(request().await?, MANIFEST_BYTES_MAX).await {

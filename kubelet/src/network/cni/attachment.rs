@@ -27,9 +27,9 @@ pub struct Attachment {
     pub result: Option<Value>,
     /// Positions of the plugins whose DEL has succeeded.
     pub deleted: BTreeSet<usize>,
-    /// How often DEL has failed.
+    /// The number of failed DEL attempts.
     pub failures: u32,
-    /// When it first did, in seconds since the epoch.
+    /// The time of the first failure, in seconds since the epoch.
     pub first_failure: Option<i64>,
 }
 

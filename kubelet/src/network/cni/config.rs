@@ -31,7 +31,7 @@ impl fmt::Display for Version {
     }
 }
 
-/// One plugin's configuration, with the fields that only the plugin knows.
+/// One plugin's configuration, including plugin-specific fields.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plugin(Map<String, Value>);
 
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_file_is_used_with_the_plugins_of_its_directory() {
+    fn first_config_file_is_loaded_with_plugins_from_its_subdirectory() {
         let list = r#"{"name": "net", "cniVersion": "0.3.1", "cniVersions": ["1.0.0", "2.0.0"], "disableCheck": "true",
             "plugins": [{"type": "ptp"}]}"#;
         let single = "\u{feff}{\"name\": \"net\", \"cniVersion\": \"0.3.1\", \"type\": \"bridge\"}\r\n";
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn an_invalid_file_is_named_with_the_cause() {
+    fn invalid_config_error_names_the_file_and_the_cause() {
         for (text, cause) in [
             ("", "invalid JSON"),
             ("[]", "expected a JSON object"),

@@ -154,7 +154,7 @@ impl Manager {
             return;
         }
         let (manager, id) = (Arc::clone(self), id.to_owned());
-        // A task of its own completes if the caller is cancelled. `delete` reports its errors.
+        // A separate task completes even if the caller is cancelled. `delete` reports its own errors.
         let _ = tokio::spawn(async move { manager.delete(&id, |entry| entry.delete_at.is_none()).await }).await;
     }
 
@@ -273,7 +273,7 @@ fn reference(pod: &SandboxConfig) -> ObjectReference {
     }
 }
 
-/// The wait after DEL has failed so often.
+/// The delay before retrying DEL after `failures` failed attempts.
 fn backoff(failures: u32) -> Duration {
     BACKOFF_MIN.saturating_mul(2_u32.saturating_pow(failures.saturating_sub(1))).min(BACKOFF_MAX)
 }

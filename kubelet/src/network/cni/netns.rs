@@ -14,7 +14,7 @@ use nix::{
 };
 use parking_lot::Mutex;
 
-/// The conventional place, which the DaemonSets of networks mount.
+/// The conventional directory, which CNI DaemonSets mount.
 const DIRECTORY: &str = "/run/netns";
 
 /// `CNI_NETNS` of a sandbox.

@@ -20,10 +20,10 @@ use tokio::{
 };
 
 const OUTPUT_BYTES_MAX: u64 = 1 << 20;
-/// Length of a plugin's error text in an event or a condition.
+/// Maximum length of a plugin's error text in an event or a condition.
 const MESSAGE_CHARACTERS_MAX: usize = 600;
 
-/// What the invocations of a chain have in common.
+/// Parameters shared by all plugin invocations in a chain.
 pub struct Invocation<'a> {
     /// `CNI_COMMAND`.
     pub command: &'static str,
@@ -94,7 +94,7 @@ impl Drop for ProcessGroup {
     }
 }
 
-/// Reads a stream to its end, and returns its beginning.
+/// Drains a stream and returns its first `OUTPUT_BYTES_MAX` bytes.
 async fn read(stream: Option<impl AsyncRead + Unpin>) -> std::io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     if let Some(mut stream) = stream {

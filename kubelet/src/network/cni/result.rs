@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::network::pod::INTERFACE;
 
-/// The entries of `ips` that do not belong to another interface than the pod's default one.
+/// The entries of `ips` that belong to the pod's default interface or name no interface.
 fn ips(result: &Value) -> impl Iterator<Item = &Value> {
     let interface = |ip: &Value| result["interfaces"].get(usize::try_from(ip["interface"].as_u64()?).ok()?);
     let all = result["ips"].as_array().into_iter().flatten();

@@ -20,7 +20,7 @@ const BANDWIDTH: &str = "bandwidth";
 /// containerd's extension.
 const ANNOTATIONS: &str = "io.kubernetes.cri.pod-annotations";
 
-/// Bits per second that a bandwidth annotation may have, as in Kubernetes.
+/// The valid range of a bandwidth annotation, in bits per second, as in Kubernetes.
 const RATES: std::ops::RangeInclusive<i64> = 1000..=1_000_000_000_000_000;
 /// A burst is one second of traffic, within these bounds in bits. The lower one is the largest IP packet.
 const BURSTS: (i64, i64) = (8 << 16, i32::MAX as i64);

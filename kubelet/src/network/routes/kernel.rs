@@ -25,7 +25,7 @@ use crate::network::{
     wireguard,
 };
 
-/// How often everything is set again, because a network manager may remove what it does not know.
+/// Interval for reapplying everything, because a network manager may remove configuration that it does not own.
 const RESYNC: Duration = Duration::from_secs(30);
 /// The metric of unreachable routes, which any other route overrides.
 const LAST: u32 = 1 << 20;
@@ -40,7 +40,7 @@ pub type Routes = BTreeMap<Range, Option<(Mode, IpAddr)>>;
 /// A route that the kernel has accepted.
 struct Installed {
     requested: Option<(Mode, IpAddr)>,
-    /// The tunnel that it leads through.
+    /// The tunnel that the route uses.
     tunnel: Option<Mode>,
     message: RouteMessage,
     is_verified: bool,
@@ -82,7 +82,7 @@ impl Kernel {
         self.routes.get(&range)?.tunnel
     }
 
-    /// The tunnels that routes lead through.
+    /// The tunnels that installed routes use.
     pub fn tunnels_in_use(&self) -> BTreeSet<Mode> {
         self.routes.values().filter_map(|route| route.tunnel).collect()
     }
@@ -104,7 +104,7 @@ impl Kernel {
         Ok(())
     }
 
-    /// Notices a flush of the tunnels' firewall rules.
+    /// Detects a flush of the tunnels' firewall rules.
     pub async fn check_guard(&mut self) {
         let nodes = self.end.nodes.clone();
         let check = move || host_ports::is_current(GUARD, &tunnel::guard(&nodes));
@@ -171,7 +171,7 @@ impl Kernel {
             wanted.get(range).is_none_or(|path| path.is_some() != route.requested.is_some())
         };
         for (_, route) in self.routes.extract_if(.., is_obsolete).collect::<Vec<_>>() {
-            // It may have gone with its interface.
+            // The route may have been deleted along with its interface.
             drop(self.handle.route().del(route.message).execute().await);
         }
         let (mut result, mut tunneled) = (Ok(()), Vec::new());
@@ -234,7 +234,7 @@ impl Kernel {
         Ok(())
     }
 
-    /// With the scope of the host, the kernel never chooses the address as the source of other traffic.
+    /// Adds the probed address to `lo`. Host scope keeps the kernel from choosing it as the source of other traffic.
     async fn set_probe_address(&self) -> Result<()> {
         let (loopback, label) = (index_of(&self.handle, "lo").await?, AddressAttribute::Label(PROBE_LABEL.to_owned()));
         if let Some(source) = self.end.sources.iter().find(|source| source.is_ipv4()) {
@@ -246,7 +246,7 @@ impl Kernel {
         self.remove_former_addresses(loopback, |address| address.attributes.contains(&label)).await
     }
 
-    /// A former pod CIDR of this node may belong to another one.
+    /// Removes the addresses of former pod CIDRs, which may have been reassigned to another node.
     async fn remove_former_addresses(&self, interface: u32, is_own: impl Fn(&AddressMessage) -> bool) -> Result<()> {
         let addresses: Vec<_> = self.handle.address().get().set_link_index_filter(interface).execute().try_collect().await?;
         for address in addresses.into_iter().filter(is_own) {
@@ -275,13 +275,13 @@ mod tests {
 
     #[test]
     #[ignore = "needs root"]
-    fn routes_come_back_and_do_without_each_other() {
+    fn flushed_routes_are_restored_despite_an_unreachable_peer() {
         let ip = |arguments: &str| -> String {
             let output = Command::new("ip").args(arguments.split(' ')).output().unwrap();
             assert!(output.status.success(), "ip {arguments}: {}", String::from_utf8_lossy(&output.stderr));
             String::from_utf8(output.stdout).unwrap()
         };
-        // The thread's namespace, which ends with it.
+        // The network namespace is destroyed when the thread exits.
         on_thread(move || {
             unshare(CloneFlags::CLONE_NEWNET)?;
             for step in ["link add near type veth peer name far", "address add 10.0.0.1/24 dev near", "link set near up"] {
@@ -311,7 +311,7 @@ mod tests {
         .unwrap();
     }
 
-    /// Two links with a node on each, whose processes are the arguments, and a router between them.
+    /// Sets up two links, each with one node, and a router between them. The arguments are the nodes' PIDs.
     const LINKS: &str = r#"
         ip link set lo up; echo 1 > /proc/sys/net/ipv4/ip_forward; link=1
         for node; do
@@ -321,7 +321,7 @@ mod tests {
                 ip address add 10.$link.0.5/24 dev eth0; ip route add default via 10.$link.0.1"
             link=$((link + 1))
         done"#;
-    /// The router speaks to the second node in the name of a pod; then the first node does in its own.
+    /// The router sends the second node a VXLAN packet with a spoofed pod address, then the first node sends a legitimate one.
     const TALK: &str = r#"
 import ctypes, os, socket, struct, sys
 here = os.open("/proc/self/ns/net", os.O_RDONLY)
@@ -342,8 +342,8 @@ data, (address, _) = heard.recvfrom(99); print(data.decode(), address)"#;
 
     #[test]
     #[ignore = "needs root"]
-    fn nodes_on_other_links_are_reached_and_nobody_speaks_in_their_name() {
-        // The thread's namespace, which ends with it.
+    fn tunnel_reaches_nodes_on_other_links_and_drops_spoofed_packets() {
+        // The network namespace is destroyed when the thread exits.
         on_thread(|| {
             unshare(CloneFlags::CLONE_NEWNET)?;
             let node =

@@ -53,7 +53,7 @@ impl PodRoutes {
     }
 }
 
-/// What [`run`] publishes for the other parts of the agent. Clones share the channels.
+/// The state that [`run`] publishes for the rest of the agent. Clones share the channels.
 #[derive(Clone, Default)]
 pub struct State {
     /// The node's pod CIDRs, one of each family. Empty until pods can be connected.
@@ -64,7 +64,7 @@ pub struct State {
     pub node_addresses: watch::Sender<Arc<BTreeSet<IpAddr>>>,
     /// Why pod traffic to some node does not work as configured.
     pub failure: watch::Sender<Option<String>>,
-    /// What the failure detector probes.
+    /// The failure detector's probe targets.
     pub targets: watch::Sender<Option<probe::Targets>>,
     /// The failure detector sends its results here.
     pub outcome: watch::Sender<probe::Outcome>,
@@ -74,9 +74,8 @@ pub struct State {
 pub struct Options {
     /// A client with the node's credentials.
     pub client: Client,
-    /// The node's name.
     pub name: String,
-    /// Its addresses. Other families are left alone.
+    /// The node's addresses. Only their IP families are configured.
     pub addresses: Vec<IpAddr>,
     /// If false, no route or interface is added or removed.
     pub programs_routes: bool,
@@ -102,7 +101,7 @@ fn notify_on_change<T: PartialEq>(changed: &Arc<Notify>) -> impl Fn(&Change<T>) 
     }
 }
 
-/// Enables forwarding, and maintains the routes and the [`State`] until `cancel`. The routes stay afterwards.
+/// Enables forwarding, and maintains the routes and the [`State`] until cancelled. The routes remain afterwards.
 pub async fn run(options: Options, cancel: CancellationToken) -> Result<()> {
     let (connection, handle, _) = rtnetlink::new_connection().context("open netlink")?;
     let _connection = AbortOnDropHandle::new(tokio::spawn(connection));
@@ -161,7 +160,7 @@ impl Router {
             notify_on_change(&changed),
             cancel.clone(),
         );
-        // Running pods need it even while no server responds. The loop reports a failure.
+        // Running pods need forwarding even while no server responds. The loop reports a failure.
         drop(self.enable_forwarding());
         tokio::join!(nodes.synced(), wait_for_setting(client, &setting));
         loop {
@@ -191,7 +190,7 @@ impl Router {
         self.options.state.targets.borrow().as_ref()?.describe_failure(&self.options.name, &self.outcome.borrow())
     }
 
-    /// A reload of the host's sysctl files may disable it again.
+    /// Called on every sync, because a reload of the host's sysctl files may disable forwarding.
     fn enable_forwarding(&self) -> Result<()> {
         forwarding::allow(forwarding::SETTINGS.as_ref(), &self.options.addresses).context("enable IP forwarding")
     }

@@ -12,17 +12,17 @@ use crate::{network::addresses::PodRange, node::own::Condition};
 pub const ANNOTATION: &str = "kontiki.io/pod-network";
 /// The kernel disables IPv6 on an interface with a smaller MTU.
 const IPV6_MTU_MIN: u32 = 1280;
-/// Bounds the harm of a wrong announcement.
+/// A lower bound that limits the effect of a wrongly announced MTU.
 const IPV4_MTU_MIN: u32 = 576;
 
-/// What a node publishes for its peers, once it can receive traffic in that mode.
+/// The settings that a node publishes for its peers, once it can receive traffic in that mode.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Announcement {
     pub mode: Mode,
-    /// Of the interface that has the node's address.
+    /// The MTU of the interface that has the node's address.
     pub mtu: u32,
-    /// WireGuard's, in base64.
+    /// The WireGuard public key, in base64.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub public_key: Option<String>,
     /// Whether the first address of its pod CIDR responds to ICMP echo requests.
@@ -130,7 +130,8 @@ pub struct Peer<'a> {
     pub routes: Vec<(PodRange, IpAddr)>,
 }
 
-/// The same at both ends. A path keeps the mode of a node that has not switched, because that node's agent may be down.
+/// The mode of a path, which is the same at both ends. A path keeps the mode of a node that has not switched, because that node's
+/// agent may be down.
 fn path_mode(setting: Mode, ends: [Mode; 2]) -> Mode {
     ends.into_iter().filter(|mode| *mode != setting).min().unwrap_or(setting)
 }

@@ -1,4 +1,4 @@
-//! What the agent's failure detector probes, and the description of a path that it finds broken. Pure.
+//! The probe targets of the agent's failure detector, and the error message for a broken path. Pure.
 
 use std::{
     collections::BTreeMap,
@@ -14,16 +14,15 @@ pub struct Targets {
     pub own: Ipv4Addr,
     /// The other nodes, by probed address.
     pub peers: BTreeMap<Ipv4Addr, Target>,
-    /// The size that packets to them must be able to have; `None` if another program connects the nodes' pods.
+    /// The packet size that each path must support; `None` if another program connects the nodes' pods.
     pub mtu: Option<u32>,
 }
 
 /// Another node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Target {
-    /// Its name.
     pub name: String,
-    /// Its internal addresses.
+    /// The node's `InternalIP` addresses.
     pub addresses: Vec<IpAddr>,
     is_ready: bool,
     tunnel: Option<Mode>,

@@ -9,34 +9,35 @@ use crate::{
     runtime::{Container, ContainerState},
 };
 
-/// A pod that ends has so much time for its hooks and its order, however little it asks for.
+/// The minimum grace period, which leaves time for hooks and ordered termination.
 const GRACE_MIN: Duration = Duration::from_secs(1);
 
-/// A container to end.
+/// A request to stop a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Stop {
-    /// Container.
+    /// The container's ID.
     pub id: String,
-    /// Name.
+    /// The container's name.
     pub container: String,
-    /// How long it may take, with all that comes before it.
+    /// The total grace period, including the `preStop` hook and the wait for `after`.
     pub grace: Duration,
-    /// For the event; empty for the usual words.
+    /// The event message. Empty selects the default.
     pub message: String,
-    /// Containers that are ended at the same time, and that it is there for until they have ended.
+    /// IDs of containers that are stopping concurrently and must exit before this one is stopped.
     pub after: Vec<String>,
-    /// Whether it is started anew then, whatever it says at its end.
+    /// Whether the container is restarted afterwards, regardless of its exit code.
     pub starts_anew: bool,
 }
 
 impl Stop {
-    /// Of one container, in the usual words.
+    /// Stops one container with the default message.
     pub fn of(container: &Container, grace: Duration) -> Self {
         Self { id: container.id.clone(), container: container.name.clone(), grace, ..Self::default() }
     }
 }
 
-/// Ends all that runs. All of them hear of it at once; sidecars end after the others, the last one first.
+/// Stops all running containers. Termination begins for all at once, but sidecars stop after the regular containers, in reverse
+/// order.
 /// <https://kubernetes.io/docs/concepts/workloads/pods/pod-lifecycle/#termination-with-sidecars>
 pub fn all(pod: &Pod, observed: &Observed, grace: Duration) -> Vec<Stop> {
     let running: Vec<_> = observed.containers.iter().filter(|container| container.state == ContainerState::Running).collect();

@@ -86,7 +86,7 @@ fn decide(pod: &Pod, observed: &Observed, memory: &WorkerState) -> Plan {
 }
 
 #[test]
-fn first_a_sandbox_then_containers() {
+fn sandbox_is_created_before_containers() {
     let memory = WorkerState::default();
     let pod = pod(json!({}));
     assert_eq!(decide(&pod, &Observed::default(), &memory).actions, [Action::RunSandbox { attempt: 0 }]);
@@ -123,7 +123,7 @@ fn a_failed_teardown_is_retried_with_backoff_in_every_phase() {
 }
 
 #[test]
-fn nothing_is_done_until_a_sandbox_that_failed_is_tried_again() {
+fn no_actions_are_planned_during_sandbox_backoff() {
     let observed = Observed { sandboxes: vec![sandbox(SandboxState::NotReady)], containers: vec![] };
     let failure = Failure {
         image: String::new(),
@@ -142,7 +142,7 @@ fn nothing_is_done_until_a_sandbox_that_failed_is_tried_again() {
 }
 
 #[test]
-fn a_pod_that_has_ended_misses_no_deadline() {
+fn terminal_pod_has_no_active_deadline() {
     let memory = WorkerState { start_time: Some(at(1)), ..WorkerState::default() };
     for (phase, wanted) in [("Pending", Some(at(4))), ("Running", Some(at(4))), ("Succeeded", None), ("Failed", None)] {
         let pod = pod(json!({"spec": {"activeDeadlineSeconds": 3}, "status": {"phase": phase}}));
@@ -151,7 +151,7 @@ fn a_pod_that_has_ended_misses_no_deadline() {
 }
 
 #[test]
-fn restart_policies() {
+fn exited_container_restarts_according_to_the_restart_policy() {
     for (policy, exit_code, again) in
         [("Always", 0, true), ("Always", 1, true), ("OnFailure", 0, false), ("OnFailure", 1, true), ("Never", 1, false)]
     {
@@ -164,7 +164,7 @@ fn restart_policies() {
 }
 
 #[test]
-fn a_container_that_fails_again_waits_longer() {
+fn repeated_failures_cause_crash_loop_backoff() {
     let pod = pod(json!({}));
     let observed = with(vec![container("a", 2, ContainerState::Exited, 1)]);
     let memory = WorkerState { restarts: BTreeMap::from([("a".into(), 2)]), ..WorkerState::default() };
@@ -191,7 +191,7 @@ fn init_containers_run_one_after_the_other() {
 }
 
 #[test]
-fn a_sidecar_goes_first_and_does_not_hold_up_the_others() {
+fn sidecar_starts_first_and_does_not_block_regular_containers() {
     let pod = pod(json!({"spec": {"initContainers": [{"name": "i", "restartPolicy": "Always"}]}}));
     let memory = WorkerState::default();
     assert_eq!(decide(&pod, &with(vec![]), &memory).actions, [start("i", 0)]);
@@ -200,7 +200,7 @@ fn a_sidecar_goes_first_and_does_not_hold_up_the_others() {
 }
 
 #[test]
-fn who_comes_after_a_sidecar_does_not_wait_for_its_restarts() {
+fn sidecar_backoff_does_not_block_init_once_a_later_container_has_started() {
     let pod = pod(json!({"spec": {"initContainers": [{"name": "s", "restartPolicy": "Always"}, {"name": "i"}]}}));
     let memory = WorkerState { restarts: BTreeMap::from([("s".into(), 3)]), ..WorkerState::default() };
     let tired = container("s", 3, ContainerState::Exited, 1);
@@ -226,7 +226,7 @@ fn a_failed_liveness_probe_stops_the_container() {
 }
 
 #[test]
-fn what_was_ended_to_start_anew_does_so_however_it_ended() {
+fn container_stopped_for_restart_is_restarted_regardless_of_exit_code() {
     let verdicts = Verdicts { live: Some(false), ..Verdicts::default() };
     let mut memory = WorkerState { verdicts: BTreeMap::from([("a0".into(), verdicts)]), ..WorkerState::default() };
     for (policy, starts_anew) in [("OnFailure", true), ("Never", false)] {
@@ -241,7 +241,7 @@ fn what_was_ended_to_start_anew_does_so_however_it_ended() {
     assert_eq!(decide(&pod, &ended, &memory).actions, [start("a", 1)]);
     memory.forget_gone(&with(vec![]));
     assert!(memory.replaced.is_empty() && memory.verdicts.is_empty());
-    // The next kubelet knows it by what was told.
+    // After a kubelet restart, this is recovered from the pod's status.
     let told = json!({
         "name": "a", "restartCount": 0, "containerID": "kontiki://a0", "image": "", "imageID": "", "ready": false,
         "state": {"waiting": {"reason": "CrashLoopBackOff"}}, "lastState": {"terminated": {"exitCode": 0, "containerID": "kontiki://a0"}},
@@ -253,7 +253,7 @@ fn what_was_ended_to_start_anew_does_so_however_it_ended() {
 }
 
 #[test]
-fn another_image_is_another_container() {
+fn image_change_restarts_the_container_without_backoff() {
     let pod = pod(json!({"spec": {"restartPolicy": "Never", "containers": [{"name": "a", "image": "b:2"}]}}));
     let made_of = |image: &str, state| {
         let labels = BTreeMap::from([(config::IMAGE.to_owned(), image.to_owned())]);
@@ -283,13 +283,13 @@ fn another_image_is_another_container() {
 }
 
 #[test]
-fn one_that_may_have_started_is_gone_before_the_next_is_made() {
+fn created_container_is_removed_before_the_next_attempt() {
     let made = with(vec![container("a", 0, ContainerState::Created, 0)]);
     assert_eq!(decide(&pod(json!({})), &made, &WorkerState::default()).actions, [Action::Remove { id: "a0".into() }]);
 }
 
 #[test]
-fn a_deleted_pod_goes_step_by_step() {
+fn deletion_stops_containers_then_stops_and_removes_the_sandbox() {
     let pod = pod(json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z", "deletionGracePeriodSeconds": 3}}));
     let memory = WorkerState::default();
     let mut observed = with(vec![container("a", 0, ContainerState::Running, 0)]);
@@ -302,14 +302,14 @@ fn a_deleted_pod_goes_step_by_step() {
 }
 
 #[test]
-fn a_pod_that_is_deleted_at_once_has_a_second_for_its_hooks() {
+fn zero_grace_period_is_raised_to_one_second() {
     let pod = pod(json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z", "deletionGracePeriodSeconds": 0}}));
     let observed = with(vec![container("a", 0, ContainerState::Running, 0)]);
     assert_eq!(decide(&pod, &observed, &WorkerState::default()).actions, [Action::Stop(stop("a", 1))]);
 }
 
 #[test]
-fn sidecars_hear_of_the_end_with_the_others_and_go_last() {
+fn sidecars_stop_after_regular_containers_in_reverse_order() {
     let sidecar = |name: &str| json!({"name": name, "restartPolicy": "Always"});
     let pod = pod(json!({
         "metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z", "deletionGracePeriodSeconds": 3},
@@ -325,7 +325,7 @@ fn sidecars_hear_of_the_end_with_the_others_and_go_last() {
 }
 
 #[test]
-fn restarts_are_counted_on_after_a_power_cut() {
+fn restart_count_continues_after_power_loss() {
     let status = json!({"containerStatuses": [{
         "name": "a", "restartCount": 4, "containerID": "kontiki://x", "image": "", "imageID": "", "ready": true,
     }]});
@@ -347,7 +347,7 @@ fn after_a_power_cut(policy: &str, statuses: serde_json::Value) -> (Pod, Observe
 }
 
 #[test]
-fn what_had_run_before_a_power_cut_runs_again_where_it_may() {
+fn containers_restart_after_power_loss_according_to_the_restart_policy() {
     let status = |name: &str, state: serde_json::Value| {
         json!({
             "name": name, "restartCount": 0, "containerID": format!("kontiki://{name}"), "image": "", "imageID": "", "ready": true,
@@ -371,14 +371,14 @@ fn what_had_run_before_a_power_cut_runs_again_where_it_may() {
         let (pod, observed) = after_a_power_cut(policy, statuses.clone());
         assert_eq!(decide(&pod, &observed, &memory).actions, wanted, "{policy} {statuses}");
     }
-    // In the new sandbox only what had not done its work begins again.
+    // Only containers that had not completed start in the new sandbox.
     let (pod, mut observed) = after_a_power_cut("OnFailure", json!([done("a"), running("b")]));
     observed.sandboxes = with(vec![]).sandboxes;
     assert_eq!(decide(&pod, &observed, &memory).actions, [start("b", 1)]);
 }
 
 #[test]
-fn a_sidecar_gives_no_second_run_to_a_pod_that_is_to_run_once() {
+fn sidecar_does_not_cause_a_rerun_under_restart_policy_never() {
     let running = |name: &str| {
         json!({
             "name": name, "restartCount": 0, "containerID": format!("kontiki://{name}"), "image": "", "imageID": "",
@@ -396,14 +396,14 @@ fn a_sidecar_gives_no_second_run_to_a_pod_that_is_to_run_once() {
 }
 
 #[test]
-fn only_the_last_two_of_a_name_are_kept() {
+fn only_the_last_two_container_instances_are_kept() {
     let old = |attempt| container("a", attempt, ContainerState::Exited, 1);
     let observed = with(vec![old(0), old(1), container("a", 2, ContainerState::Running, 0)]);
     assert_eq!(decide(&pod(json!({})), &observed, &WorkerState::default()).actions, [Action::Remove { id: "a0".into() }]);
 }
 
 #[test]
-fn one_end_lets_all_containers_begin_anew() {
+fn matching_exit_code_restarts_all_containers() {
     let all = json!([{"action": "RestartAllContainers", "exitCodes": {"operator": "In", "values": [42]}}]);
     let pod = pod(json!({"spec": {"restartPolicy": "Never", "initContainers": [{"name": "i"}],
         "containers": [{"name": "a", "restartPolicy": "Never", "restartPolicyRules": all}, {"name": "b"}]}}));
@@ -416,11 +416,11 @@ fn one_end_lets_all_containers_begin_anew() {
         memory.note_ends(&pod, &observed, at(second));
         plan(&pod, false, &observed, &memory, at(second)).actions
     };
-    // Whatever still runs ends at once, also what was started when the first had ended already.
+    // All running containers are killed immediately, including those started after the triggering exit.
     let (init, end, late) = (exited("i", 0, 0), exited("a", 0, 42), since(2, running("b", 0)));
     let stopped = decide(3, &[init.clone(), end.clone(), late]);
     assert!(matches!(&stopped[..], [Action::Stop(stop)] if stop.container == "b" && stop.grace.is_zero()), "{stopped:?}");
-    // Then all follow in their order, also those that had done their work and those that would never start again.
+    // Then all containers start again in order, including completed ones and those with the policy `Never`.
     let mut found = vec![init, end, since(2, exited("b", 0, 137))];
     assert_eq!(decide(4, &found), [start("i", 1)]);
     found.push(since(5, exited("i", 1, 0)));
@@ -428,7 +428,7 @@ fn one_end_lets_all_containers_begin_anew() {
     let unstartable = Container { created_at: 7_000_000_000, started_at: 0, ..exited("b", 1, 128) };
     let also = [&found[..], &[since(7, running("a", 1)), unstartable]].concat();
     assert_eq!(decide(8, &also), [], "who could not be started had its turn");
-    // Whoever does that again and again waits longer each time, and the others do not wait for it.
+    // A container that triggers this repeatedly backs off without delaying the others.
     let tired = WorkerState {
         restarts: BTreeMap::from([("a".into(), 3)]),
         begun_anew: [("a0".into(), 3_000_000_000)].into(),
@@ -437,14 +437,14 @@ fn one_end_lets_all_containers_begin_anew() {
     assert_eq!(plan(&pod, false, &with(found.clone()), &tired, at(6)).actions, [start("b", 1)]);
     found.extend([since(7, running("a", 1)), since(7, running("b", 1))]);
     assert_eq!(decide(8, &found), [], "once");
-    // A kubelet that begins then has noticed nothing yet.
+    // A restarted kubelet has no record of the exit, and must not trigger the restart again.
     memory = WorkerState::default();
     memory.note_ends(&pod, &with(found.clone()), at(9));
     assert_eq!(plan(&pod, false, &with(found), &memory, at(9)).actions, []);
 }
 
 #[test]
-fn another_exit_code_restarts_nobody_else() {
+fn non_matching_exit_code_restarts_no_containers() {
     let all = json!([{"action": "RestartAllContainers", "exitCodes": {"operator": "In", "values": [42]}}]);
     let pod = pod(json!({"spec": {"restartPolicy": "Never",
         "containers": [{"name": "a", "restartPolicy": "Never", "restartPolicyRules": all}, {"name": "b"}]}}));

@@ -14,7 +14,7 @@ use crate::{
     runtime::{Container, ContainerState, SandboxState},
 };
 
-/// Conditions that the kubelet owns; others are somebody else's.
+/// Condition types that the kubelet owns.
 const CONDITIONS: [&str; 8] = [
     "PodReadyToStartContainers",
     "Initialized",
@@ -26,14 +26,14 @@ const CONDITIONS: [&str; 8] = [
     BEGINNING_ANEW,
 ];
 
-/// Condition of pods with a rule by which all of their containers begin anew.
+/// Set on pods that have a `RestartAllContainers` rule.
 const BEGINNING_ANEW: &str = "AllContainersRestarting";
 
-/// Condition of a pod that somebody ended for another's sake; it is the kubelet's only where that is the kubelet.
+/// Set on disrupted pods. The kubelet owns it only if the kubelet caused the disruption.
 const DISRUPTION: &str = "DisruptionTarget";
 
-/// Types of the conditions that are as the kubelet tells them, and are not there where it does not. Nobody but the kubelet ends the run of
-/// a static pod.
+/// Condition types that the kubelet overwrites, and removes when it does not report them. Includes `DisruptionTarget` for static
+/// pods, which only the kubelet terminates.
 pub fn owned(is_static: bool) -> impl Iterator<Item = &'static str> {
     CONDITIONS.into_iter().chain(is_static.then_some(DISRUPTION))
 }
@@ -62,7 +62,7 @@ impl Input<'_> {
         condition
     }
 
-    /// Those that the kubelet has something to say of. What is known here of the others may be old: they are not told again.
+    /// The kubelet's own conditions. Others are omitted because the cached copies may be stale.
     pub(super) fn conditions(&self, phase: &str) -> Vec<Value> {
         let names = |list: Vec<&ContainerSpec>| {
             let names: Vec<_> = list.iter().map(|spec| spec.name.as_str()).collect();
@@ -95,7 +95,7 @@ impl Input<'_> {
         if restart::may_begin_anew(self.pod) {
             conditions.push(self.beginning_anew(phase));
         }
-        // A completed pod's initialization did happen.
+        // A completed pod is always initialized.
         if phase == "Succeeded" {
             conditions[1]["status"] = json!("True");
         }
@@ -110,19 +110,19 @@ impl Input<'_> {
         if !is_terminal {
             conditions.extend(self.resize_conditions());
         }
-        // While something of the pod runs it is not over, whoever ends it.
+        // `DisruptionTarget` is reported only after all containers have stopped.
         conditions.extend(self.disruption().filter(|_| is_terminal));
         conditions
     }
 
-    /// Whether containers can start: there is a sandbox, and volumes are where they will look for them.
+    /// Whether containers can start: a sandbox is ready and the volumes are mounted.
     fn has_place(&self) -> bool {
         let lacks_volumes = self.memory.failures.values().any(|failure| failure.reason == "ContainerCreating");
         let has_sandbox = self.observed.sandboxes.iter().any(|sandbox| sandbox.state == SandboxState::Ready);
         has_sandbox && !(lacks_volumes && self.observed.containers.is_empty())
     }
 
-    /// Whether all containers are on their way to a new round.
+    /// The `AllContainersRestarting` condition.
     fn beginning_anew(&self, phase: &str) -> Value {
         let is_beginning =
             restart::Round::of(self.pod, self.observed, self.memory, self.now).is_beginning(self.pod, self.observed);
@@ -139,7 +139,7 @@ impl Input<'_> {
         condition
     }
 
-    /// That the node ended the pod for its own sake.
+    /// The `DisruptionTarget` condition, if the kubelet disrupted the pod.
     /// <https://kubernetes.io/docs/concepts/workloads/pods/disruptions/#pod-disruption-conditions>
     fn disruption(&self) -> Option<Value> {
         let ended = self.memory.ended.as_ref().filter(|ended| ended.is_disruption)?;
@@ -151,7 +151,7 @@ impl Input<'_> {
         Some(condition)
     }
 
-    /// Readiness gates: conditions that somebody else sets.
+    /// Combines `ready` with the readiness gates, whose conditions are set by other controllers.
     fn gates<'b>(&self, ready: Result<(), (&'b str, String)>) -> Result<(), (&'b str, String)> {
         ready?;
         let gates = self.pod.spec.as_ref().and_then(|spec| spec.readiness_gates.as_deref()).unwrap_or_default();
@@ -172,7 +172,7 @@ impl Input<'_> {
         if missing.is_empty() { Ok(()) } else { Err(("ReadinessGatesNotReady", missing.join(", "))) }
     }
 
-    /// What came of a wish for other resources.
+    /// The conditions of a pending or ongoing in-place resize.
     fn resize_conditions(&self) -> Vec<Value> {
         let mut conditions = Vec::new();
         if let Some(pending) = &self.memory.allocation.pending {

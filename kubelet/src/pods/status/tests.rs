@@ -48,7 +48,7 @@ fn build(pod: &Pod, observed: &Observed, memory: &WorkerState, waiting: &BTreeMa
 }
 
 #[test]
-fn a_running_container_is_ready_when_its_probe_says_so() {
+fn running_container_is_ready_once_readiness_probe_succeeds() {
     let (pod, observed) = (pod("Always"), observed(ContainerState::Running, 0));
     let mut memory = WorkerState::default();
     let status = build(&pod, &observed, &memory, &BTreeMap::new());
@@ -62,7 +62,7 @@ fn a_running_container_is_ready_when_its_probe_says_so() {
 }
 
 #[test]
-fn a_pod_is_ready_with_its_sidecars() {
+fn pod_readiness_requires_ready_sidecars() {
     let mut pod = pod("Always");
     let sidecar = json!({"name": "s", "restartPolicy": "Always", "readinessProbe": {}});
     pod.spec.as_mut().unwrap().init_containers = serde_json::from_value(json!([sidecar])).unwrap();
@@ -77,7 +77,7 @@ fn a_pod_is_ready_with_its_sidecars() {
 }
 
 #[test]
-fn the_phase_of_what_has_ended() {
+fn phase_after_exit_depends_on_restart_policy_and_exit_code() {
     for (policy, exit_code, phase) in [
         ("Never", 0, "Succeeded"),
         ("Never", 1, "Failed"),
@@ -97,7 +97,7 @@ fn the_phase_of_what_has_ended() {
 }
 
 #[test]
-fn a_container_that_waits_shows_why_and_how_the_last_one_ended() {
+fn waiting_container_reports_reason_and_last_state() {
     let waiting = BTreeMap::from([("a".to_owned(), ("CrashLoopBackOff".to_owned(), "back-off".to_owned()))]);
     let status = build(&pod("Always"), &observed(ContainerState::Exited, 1), &WorkerState::default(), &waiting);
     let container = &status["containerStatuses"][0];
@@ -106,7 +106,7 @@ fn a_container_that_waits_shows_why_and_how_the_last_one_ended() {
 }
 
 #[test]
-fn a_pod_that_was_refused_says_nothing_of_containers() {
+fn rejected_pod_has_no_container_statuses() {
     let ended = model::Ended {
         reason: "OutOfcpu".into(),
         message: "Pod was rejected: no".into(),
@@ -119,7 +119,7 @@ fn a_pod_that_was_refused_says_nothing_of_containers() {
     assert!(status.get("containerStatuses").is_none());
 }
 
-/// What is told of a pod that the node ends: phase, reason and message, type and reason of its last condition.
+/// The status of a pod terminated by the kubelet: phase, reason, message, and the type and reason of its last condition.
 fn told(ended: &model::Ended, state: ContainerState, exit_code: i32) -> [String; 5] {
     let memory = WorkerState { ended: Some(ended.clone()), ..WorkerState::default() };
     let status = build(&pod("Always"), &observed(state, exit_code), &memory, &BTreeMap::new());
@@ -134,14 +134,14 @@ fn shut_down() -> model::Ended {
 }
 
 #[test]
-fn a_pod_that_the_node_ends_fails_once_nothing_of_it_runs() {
+fn pod_terminated_by_kubelet_fails_once_its_containers_exit() {
     assert_eq!(told(&shut_down(), ContainerState::Running, 0), ["Running", "", "", "PodScheduled", ""], "not yet");
     let over = ["Failed", "Terminated", "down", "DisruptionTarget", "TerminationByKubelet"];
     assert_eq!(told(&shut_down(), ContainerState::Exited, 143), over);
 }
 
 #[test]
-fn a_pod_that_ends_well_when_it_is_asked_to_has_succeeded() {
+fn pod_that_exits_cleanly_on_graceful_termination_succeeds() {
     let over = ["Succeeded", "", "", "DisruptionTarget", "TerminationByKubelet"];
     assert_eq!(told(&shut_down(), ContainerState::Exited, 0), over);
     let too_long = model::Ended { reason: "DeadlineExceeded".into(), ..model::Ended::default() };
@@ -149,7 +149,7 @@ fn a_pod_that_ends_well_when_it_is_asked_to_has_succeeded() {
 }
 
 #[test]
-fn a_pod_that_goes_before_it_ran_has_failed() {
+fn pod_deleted_before_starting_fails() {
     let mut deleted = pod("Always");
     deleted.metadata.deletion_timestamp = serde_json::from_value(json!("2026-01-01T00:00:00Z")).unwrap();
     let mut observed = observed(ContainerState::Running, 0);
@@ -171,7 +171,7 @@ fn a_pod_that_goes_before_it_ran_has_failed() {
 }
 
 #[test]
-fn a_pod_that_initializes_again_is_pending() {
+fn pod_is_pending_while_init_containers_rerun() {
     let mut pod = pod("Always");
     pod.spec.as_mut().unwrap().init_containers = serde_json::from_value(json!([{"name": "i"}])).unwrap();
     let mut observed = observed(ContainerState::Exited, 255);
@@ -185,7 +185,7 @@ fn a_pod_that_initializes_again_is_pending() {
 }
 
 #[test]
-fn containers_can_start_once_their_volumes_are_there() {
+fn ready_to_start_containers_requires_mounted_volumes() {
     let mut observed = observed(ContainerState::Running, 0);
     let containers = std::mem::take(&mut observed.containers);
     let mut memory = WorkerState::default();
@@ -208,7 +208,7 @@ fn containers_can_start_once_their_volumes_are_there() {
 }
 
 #[test]
-fn before_the_sandbox_there_is_no_address() {
+fn pod_without_sandbox_has_no_ip() {
     let status = build(&pod("Always"), &Observed::default(), &WorkerState::default(), &BTreeMap::new());
     assert_eq!(status["phase"], "Pending");
     assert!(status.get("podIP").is_none());
@@ -216,7 +216,7 @@ fn before_the_sandbox_there_is_no_address() {
 }
 
 #[test]
-fn the_image_is_that_which_runs() {
+fn status_reports_image_of_running_container() {
     let pod = pod("Always");
     let mut observed = observed(ContainerState::Running, 0);
     observed.containers[0].labels = BTreeMap::from([(config::IMAGE.to_owned(), "nginx:1.25".to_owned())]);
@@ -225,7 +225,7 @@ fn the_image_is_that_which_runs() {
 }
 
 #[test]
-fn the_run_before_a_power_cut_is_told_of() {
+fn last_state_reports_container_lost_to_power_failure() {
     let last = |known: Value| {
         let mut pod = pod("Always");
         let mut status = json!({"name": "a", "image": "", "imageID": "", "ready": true, "restartCount": 1});

@@ -65,7 +65,7 @@ impl Cri {
         done.await.map_err(|error| failed(operation, error))?.map_err(|error| failed(operation, error))
     }
 
-    /// The pod's cgroup as CRI names it.
+    /// The pod's cgroup in the format of CRI's `cgroup_parent`.
     pub(super) fn cgroup_parent(&self, config: &SandboxConfig) -> Result<PathBuf, RuntimeError> {
         Ok(self.shared.options.hierarchies.absolute(&self.info()?.cgroup_driver.path(&config.cgroup_parent)))
     }

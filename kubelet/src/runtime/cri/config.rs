@@ -26,7 +26,7 @@ const SIGNALS: [&str; 34] = [
 /// `SIGRTMIN` and `SIGRTMAX` in CRI's enum.
 const REAL_TIME_SIGNALS: (i32, i32) = (35, 65);
 
-/// What the node's cgroups support.
+/// Optional cgroup features available on the node.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct CgroupFeatures {
     pub is_v2: bool,
@@ -60,7 +60,7 @@ pub(super) fn sandbox(config: &SandboxConfig, cgroup_parent: &Path, first_user: 
             namespace: config.pod_namespace.clone(),
             attempt: config.attempt,
         }),
-        // Such a pod shares the node's UTS namespace, in which the runtime refuses to set a name.
+        // A `hostNetwork` pod shares the node's UTS namespace, in which the runtime refuses to set a hostname.
         hostname: if config.host_network { String::new() } else { config.hostname.clone() },
         log_directory: text(&config.log_directory),
         dns_config: Some(api::DnsConfig { servers, searches, options }),
@@ -273,7 +273,7 @@ pub(super) fn updated_resources(resources: &Resources, cgroups: CgroupFeatures) 
     }
 }
 
-/// The number in CRI's enum of a signal as the Pod API names it.
+/// Converts a signal name from the Pod API to its value in CRI's enum.
 fn signal(name: &str) -> Option<i32> {
     let name = name.strip_prefix("SIG")?;
     let offset = |rest: &str| if rest.is_empty() { Some(0) } else { rest.parse::<i32>().ok() };
@@ -298,13 +298,13 @@ mod tests {
     }
 
     #[test]
-    fn signals_have_the_numbers_of_the_enum() {
+    fn signal_names_map_to_cri_enum_values() {
         let names = ["", "SIGABRT", "SIGTERM", "SIGXFSZ", "SIGRTMIN", "SIGRTMIN+15", "SIGRTMAX-14", "SIGRTMAX"];
         assert_eq!(names.map(|name| signal(name).unwrap_or(0)), [0, 1, 23, 34, 35, 50, 51, 65]);
     }
 
     #[test]
-    fn the_user_is_the_pods_or_else_the_images() {
+    fn run_as_user_overrides_image_user() {
         let user = |run_as_user, image_user: &str| {
             let config = translate(ContainerConfig { run_as_user, ..ContainerConfig::default() }, image_user);
             let security = config.linux.unwrap().security_context.unwrap();
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_volume_is_a_device_and_no_mount() {
+    fn block_volume_becomes_a_device_instead_of_a_mount() {
         let mount = |from: &str, to: &str| Mount { host_path: from.into(), container_path: to.into(), ..Mount::default() };
         let devices = vec![Device { host_path: "/block".into(), ..Device::default() }];
         let mounts = vec![mount("/block", "/dev/xvda"), mount("/volume", "/data")];

@@ -1,7 +1,7 @@
 //! Rejects pods that need a feature which the runtime lacks. Pure.
 //!
-//! A runtime ignores the fields that its version does not know, so such a pod would otherwise run with less isolation than its
-//! spec requires.
+//! A runtime ignores fields that are newer than its version, so such a pod would otherwise run with less isolation than its spec
+//! requires.
 
 use super::monitor::RuntimeInfo;
 use crate::runtime::{ContainerConfig, RuntimeHandler, RuntimeStatus, SandboxConfig};
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn features_belong_to_a_handler() {
+    fn features_are_checked_per_runtime_handler() {
         let default = RuntimeHandler { user_namespaces: true, ..RuntimeHandler::default() };
         let status = RuntimeStatus { handlers: vec![default], ..RuntimeStatus::default() };
         let check = |handler: &str| {

@@ -24,12 +24,12 @@ const PULL_TIMEOUT: Duration = Duration::from_secs(2 * 3600);
 struct PrivatePull {
     /// The image's name without its tag.
     repository: String,
-    /// IDs of the images that are not the unrecorded result of this pull.
+    /// IDs of the images that are not hidden: those present before the pull, or whose access is already recorded.
     visible: Mutex<BTreeSet<String>>,
 }
 
-/// CRI reveals an image's ID only after the image is on the node. Until the kubelet has recorded who may use the image, it is
-/// hidden, so that a pod without credentials has to pull it itself.
+/// CRI returns an image's ID only after the image is on the node. The image is hidden until the kubelet has recorded which
+/// credentials may use it, so that a pod without credentials has to pull it itself.
 #[derive(Default)]
 pub(super) struct PrivatePulls(Mutex<Vec<Weak<PrivatePull>>>);
 
@@ -62,7 +62,7 @@ impl PrivatePulls {
     }
 }
 
-/// Completes a name as Kubernetes does. CRI-O would otherwise resolve a short name through its own search registries.
+/// Fully qualifies a name as Kubernetes does. CRI-O would otherwise resolve a short name through its own search registries.
 fn spec(image: &str) -> Option<api::ImageSpec> {
     let is_id = image.starts_with("sha256:") || (image.len() == 64 && image.bytes().all(|byte| byte.is_ascii_hexdigit()));
     let completed = name::parse(image).ok().filter(|_| !is_id).map(|reference| match reference.digest() {
@@ -76,7 +76,7 @@ fn spec(image: &str) -> Option<api::ImageSpec> {
     })
 }
 
-/// A pull for the pod's newest sandbox, by which a runtime may select a snapshotter or a signature policy.
+/// Builds a pull request with the pod's newest sandbox, from which a runtime may select a snapshotter or a signature policy.
 fn pull_request(
     image: &str,
     auth: Option<api::AuthConfig>,
@@ -187,7 +187,7 @@ mod tests {
     use crate::runtime::{Sandbox, SandboxState, cri::pod_cache::CachedSandbox};
 
     #[test]
-    fn names_are_completed_and_ids_are_not() {
+    fn names_are_fully_qualified_and_ids_are_unchanged() {
         let id = format!("sha256:{}", "a".repeat(64));
         let cases = [
             ("nginx", "docker.io/library/nginx:latest".to_owned()),

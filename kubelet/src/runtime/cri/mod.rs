@@ -15,7 +15,7 @@ mod service;
 mod streaming;
 
 /// Generated from `proto/cri.proto`.
-#[allow(clippy::all, clippy::large_futures, missing_docs)]
+#[allow(clippy::all, clippy::large_futures)]
 mod api {
     include!(concat!(env!("OUT_DIR"), "/runtime.v1.rs"));
 }
@@ -47,7 +47,6 @@ const RESPONSE_BYTES_MAX: usize = 16 << 20;
 /// How long the start waits for the runtime, so that a restart of the kubelet does not make a healthy node NotReady.
 const STARTUP_WAIT: Duration = Duration::from_secs(10);
 
-/// What the client needs.
 pub struct Options {
     /// The runtime's socket.
     pub endpoint: Endpoint,
@@ -55,11 +54,11 @@ pub struct Options {
     pub hierarchies: Hierarchies,
     /// The KubeletConfiguration's `cgroupDriver`; used if the runtime does not report its own.
     pub cgroup_driver: Option<CgroupDriver>,
-    /// Its file system stands in for the runtime's until the runtime has reported that.
+    /// A directory whose file system is used as the image file system until the runtime reports its own.
     pub data: PathBuf,
     /// The node's pod CIDRs, which are passed on to the runtime.
     pub pod_ranges: watch::Receiver<Vec<PodRange>>,
-    /// LoadBalancer addresses in 127.0.0.0/8, which pods send to the node.
+    /// LoadBalancer addresses in 127.0.0.0/8, which are routed from pods to the node.
     pub load_balancers: Option<LoopbackRange>,
     /// Limit on concurrent image pulls.
     pub pulls_max: usize,
@@ -128,7 +127,7 @@ impl Cri {
         failed("connect", format!("the container runtime at {} is not ready", self.shared.options.endpoint))
     }
 
-    /// The response to a call that has the default deadline.
+    /// Awaits a call with the default deadline.
     async fn call<T>(
         &self,
         operation: &'static str,

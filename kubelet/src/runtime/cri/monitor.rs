@@ -21,7 +21,7 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval between calls of `ImageFsInfo`, for which CRI-O walks its storage.
 const IMAGE_FS_PERIOD: Duration = Duration::from_secs(10);
 
-/// What is read once per connection.
+/// Runtime properties that are read once per connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct RuntimeInfo {
     /// Such as `containerd` or `cri-o`.
@@ -46,7 +46,7 @@ pub(super) struct ImageFs {
     pub used_bytes: u64,
 }
 
-/// What was exchanged with the runtime since it was last unreachable.
+/// State exchanged with the runtime; reset when it becomes unreachable.
 pub(super) struct Session {
     version: api::VersionResponse,
     pod_cidrs: String,
@@ -203,7 +203,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_cgroup_driver_is_that_of_the_default_handler() {
+    fn cgroup_driver_is_read_from_default_handler() {
         let driver = |handler: Value| {
             driver_in_config(&json!({ "containerd": { "defaultRuntimeName": "a", "runtimes": { "a": handler } } }))
         };

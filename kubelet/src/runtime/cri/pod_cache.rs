@@ -27,16 +27,16 @@ use crate::{
 pub(super) const POD_UID: &str = "io.kubernetes.pod.uid";
 /// Interval between listings.
 const RELIST_PERIOD: Duration = Duration::from_secs(1);
-/// The same while the runtime sends events.
+/// Interval between listings while the runtime sends events.
 const EVENTED_RELIST_PERIOD: Duration = Duration::from_secs(5);
 /// Interval between attempts to open the event stream of a runtime that lacks it; it may have been upgraded.
 const EVENTS_RETRY: Duration = Duration::from_secs(300);
-/// Pods that are refreshed concurrently.
+/// Limit on concurrent pod refreshes.
 const REFRESHES_MAX: usize = 8;
-/// Events that a receiver may lag behind.
+/// Capacity of the event channel.
 const EVENTS_MAX: usize = 1024;
 
-/// A sandbox, and what its containers inherit from it.
+/// A sandbox and the settings that its containers inherit.
 #[derive(Clone)]
 pub(super) struct CachedSandbox {
     pub sandbox: Sandbox,
@@ -52,7 +52,7 @@ pub(super) struct CachedPod {
     pub containers: Vec<Container>,
 }
 
-/// IDs of sandboxes and containers with their states, as CRI numbers them.
+/// CRI state enum values by sandbox or container ID.
 type States = BTreeMap<String, i32>;
 
 impl CachedPod {

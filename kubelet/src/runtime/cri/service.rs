@@ -27,7 +27,7 @@ impl Cri {
         let mut reserved = self.shared.reserved_users.lock();
         let pods = self.shared.pods.all().ok_or_else(|| self.not_connected())?;
         let used: BTreeSet<u32> = pods.iter().flat_map(|pod| &pod.sandboxes).filter_map(|cached| cached.first_user).collect();
-        // From here on the cache accounts for them.
+        // Drop the reservations that the cache already accounts for.
         reserved.retain(|first| !used.contains(first));
         let first = users::free(&(&used | &reserved), rand::random());
         let first = first.ok_or_else(|| failed("create sandbox", "the node has no free user ID range for the pod"))?;
@@ -88,7 +88,7 @@ impl RuntimeService for Cri {
     async fn run_sandbox(&self, config: SandboxConfig) -> Result<String, RuntimeError> {
         let (info, status) = (self.info()?, self.status().await);
         features::check_sandbox(&info, &status, &config).map_err(|error| failed("run sandbox", error))?;
-        // Containers outlive their sandbox's process, and must not run beside their successors.
+        // Containers outlive their sandbox's process, and must not run alongside their replacements.
         let pod = self.refresh(&config.pod_uid).await?;
         for container in pod.containers.iter().filter(|container| container.state == ContainerState::Running) {
             self.stop_sandbox(&container.sandbox_id).await?;
@@ -125,7 +125,7 @@ impl RuntimeService for Cri {
         let mut pod = self.refresh(uid).await?;
         let unknown = pod.containers.iter().filter(|container| container.state == ContainerState::Unknown);
         let unknown: Vec<String> = unknown.map(|container| container.id.clone()).collect();
-        // Such a container may still run, and the kubelet is about to replace it.
+        // A container in the unknown state may still be running, and the kubelet is about to replace it.
         for id in unknown {
             self.stop_container(&id, Duration::ZERO).await?;
             pod = self.refresh(uid).await?;

@@ -23,13 +23,12 @@ use crate::{
     runtime::{ExecSession, RuntimeError},
 };
 
-/// How long a connection inside a pod may take.
+/// Timeout for connecting to a port inside a pod.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
 /// Loopback addresses, in the order in which they are tried.
 const LOOPBACK: [IpAddr; 2] = [IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), IpAddr::V6(std::net::Ipv6Addr::LOCALHOST)];
 
 impl Embedded {
-    /// Attaches to a container.
     pub(super) async fn open_attached(&self, id: &str, stdin: bool) -> Result<ExecSession, RuntimeError> {
         let record = self.shared.state.container(id).ok_or_else(|| RuntimeError::NotFound(format!("container {id}")))?;
         let opened = async {
@@ -47,7 +46,7 @@ impl Embedded {
                 Some(input) if stdin => (Some(self.input(input, &record)?), None),
                 _ => (None, None),
             };
-            // As containerd has it.
+            // Matches containerd.
             let ends_with_input = record.tty || !record.stdin_once;
             let exit = self.end_of(id);
             anyhow::Ok(ExecSession { stdin, stdout: drain(out), stderr: drain(err), resize, exit, ends_with_input })
@@ -55,7 +54,7 @@ impl Embedded {
         opened.await.map_err(|error| failed("attach", error))
     }
 
-    /// The way to a container's input; closed for good after its first client where the container says so.
+    /// A channel to the container's stdin. With `stdinOnce`, stdin is closed permanently when the first client detaches.
     fn input(&self, input: OwnedFd, record: &ContainerRecord) -> anyhow::Result<mpsc::Sender<Bytes>> {
         set_nonblocking(&input)?;
         let mut pipe = pipe::Sender::from_owned_fd(input)?;
@@ -68,21 +67,21 @@ impl Embedded {
                 }
             }
             if once {
-                // It may have ended meanwhile.
+                // The container may have exited already.
                 let _ = shim.call(Request::CloseInput { id }, Vec::new()).await;
             }
         });
         Ok(sender)
     }
 
-    /// Told once a container has ended: an attached client is not told its exit code.
+    /// Resolves when the container exits, always with 0: attach does not report the exit code.
     fn end_of(&self, id: &str) -> oneshot::Receiver<Result<i32, RuntimeError>> {
         let (mut sender, exit) = oneshot::channel();
         let (runtime, id) = (self.clone(), id.to_owned());
         tokio::spawn(async move {
             tokio::select! {
                 () = runtime.wait_for_end(&id) => {
-                    // The receiver may have gone at the same moment.
+                    // The receiver may have been dropped concurrently.
                     let _ = sender.send(Ok(0));
                 }
                 () = sender.closed() => {}

@@ -5,7 +5,7 @@
 use super::seccomp;
 use crate::runtime::ContainerConfig;
 
-/// Capabilities of a container that asks for none, as containerd has them.
+/// The default capabilities, matching containerd.
 const CAPABILITIES: [&str; 14] = [
     "CAP_CHOWN",
     "CAP_DAC_OVERRIDE",
@@ -22,7 +22,7 @@ const CAPABILITIES: [&str; 14] = [
     "CAP_KILL",
     "CAP_AUDIT_WRITE",
 ];
-/// All capabilities that the kernel has, by their numbers (`linux/capability.h`).
+/// All kernel capabilities, indexed by number (`linux/capability.h`).
 const ALL_CAPABILITIES: [&str; 41] = [
     "CAP_CHOWN",
     "CAP_DAC_OVERRIDE",
@@ -67,8 +67,7 @@ const ALL_CAPABILITIES: [&str; 41] = [
     "CAP_CHECKPOINT_RESTORE",
 ];
 
-/// The capabilities of a container; `known` has a bit for each that the node itself may give. Names that no kernel knows do
-/// nothing.
+/// The capabilities of a container. `known` is the bitmask of those that the node can grant. Unknown names are ignored.
 pub fn capabilities(config: &ContainerConfig, known: u64) -> Vec<String> {
     let all = || ALL_CAPABILITIES.iter().enumerate().filter(move |(number, _)| known & (1 << number) != 0).map(|(_, name)| *name);
     if config.privileged {
@@ -79,7 +78,7 @@ pub fn capabilities(config: &ContainerConfig, known: u64) -> Vec<String> {
         let is = |known: &str, name: &str| known.eq_ignore_ascii_case(name) || known[4..].eq_ignore_ascii_case(name);
         names.iter().filter_map(|name| ALL_CAPABILITIES.into_iter().find(|known| is(known, name))).collect()
     };
-    // Who drops all has what he names beside that, whatever else he adds.
+    // Dropping `ALL` overrides adding `ALL`: only explicitly added capabilities remain.
     let mut held: Vec<&str> = if config.capabilities_drop.iter().any(is_all) {
         Vec::new()
     } else if config.capabilities_add.iter().any(is_all) {
@@ -96,8 +95,8 @@ pub fn capabilities(config: &ContainerConfig, known: u64) -> Vec<String> {
     held.into_iter().filter(|name| !dropped.contains(name)).map(str::to_owned).collect()
 }
 
-/// Capabilities of the process before it becomes the container's: those that the container's own has, and the one that
-/// installs a filter where a process that may gain privileges gets one. Becoming the program takes that back.
+/// Capabilities of the container's process before `execve`: `own`, plus `CAP_SYS_ADMIN` if a seccomp filter must be installed
+/// without `no_new_privs`. `execve` drops the extra capability.
 pub fn first_capabilities(config: &ContainerConfig, own: &[String], filtered: bool, known: u64) -> Vec<String> {
     let mut first = own.to_vec();
     let is_known =
@@ -108,7 +107,7 @@ pub fn first_capabilities(config: &ContainerConfig, own: &[String], filtered: bo
     first
 }
 
-/// Whether a process may gain privileges by running a program.
+/// Whether the process may gain privileges through `execve`.
 pub fn may_gain(config: &ContainerConfig) -> bool {
     config.privileged || config.allow_privilege_escalation
 }

@@ -15,10 +15,10 @@ use serde_json::{Value, json};
 
 use crate::runtime::Device;
 
-/// Where files lie; what a later folder says of a device counts.
+/// CDI spec directories. A device definition in a later directory takes precedence.
 const FOLDERS: [&str; 2] = ["/etc/cdi", "/var/run/cdi"];
 
-/// A vendor's devices of one class.
+/// A CDI spec file: one vendor's devices of one class.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Description {
@@ -38,7 +38,7 @@ struct Described {
     container_edits: Edits,
 }
 
-/// What changes in a container.
+/// CDI `containerEdits`: changes to a container's OCI configuration.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Edits {
@@ -78,19 +78,19 @@ struct Hook {
     timeout: Option<i64>,
 }
 
-/// What a container needs for these devices.
+/// Resolves CDI device names to their combined edits.
 pub fn edits(names: &[String]) -> Result<Edits> {
     if names.is_empty() { Ok(Edits::default()) } else { find(&FOLDERS.map(Path::new), names) }
 }
 
 fn find(folders: &[&Path], names: &[String]) -> Result<Edits> {
-    // By the device's whole name: what it needs, and what all devices of its file need.
+    // By qualified device name: the spec file, the device's edits, and the file's common edits.
     let mut known: BTreeMap<String, (PathBuf, Edits, Edits)> = BTreeMap::new();
     for folder in folders {
         let mut files: Vec<_> = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
         files.sort();
         for file in files.into_iter().filter(|file| is_description(file)) {
-            // A file that another vendor got wrong is in nobody's way.
+            // One vendor's invalid spec must not affect other devices.
             match read(&file) {
                 Ok(found) => {
                     for device in found.devices {
@@ -137,7 +137,7 @@ impl Edits {
         self.additional_gids.append(&mut other.additional_gids);
     }
 
-    /// The node's devices that the container gets.
+    /// The host devices to expose in the container.
     pub fn devices(&self) -> impl Iterator<Item = Device> {
         self.device_nodes.iter().map(|node| Device {
             host_path: node.host_path.clone().unwrap_or_else(|| node.path.clone()),
@@ -146,13 +146,13 @@ impl Edits {
         })
     }
 
-    /// Changes the configuration; devices are in it already.
+    /// Applies the edits to an OCI spec, except for the devices, which it already contains.
     pub fn apply(&self, spec: &mut Value) {
         for entry in &self.env {
             let name = entry.split('=').next().unwrap_or_default();
             let environment = list(&mut spec["process"]["env"]);
             environment.retain(|known| known.as_str().and_then(|known| known.split('=').next()) != Some(name));
-            // HOME is last, as other runtimes have it.
+            // Keep HOME last, as other runtimes do.
             let is_home = |entry: &Value| entry.as_str().is_some_and(|entry| entry.starts_with("HOME="));
             let place = environment.len() - usize::from(environment.last().is_some_and(is_home));
             environment.insert(place, json!(entry));
@@ -180,7 +180,7 @@ impl Edits {
     }
 }
 
-/// A list, which is made where there is none.
+/// Returns `value` as an array, replacing a non-array with an empty one.
 fn list(value: &mut Value) -> &mut Vec<Value> {
     if !value.is_array() {
         *value = Value::Array(Vec::new());
@@ -211,7 +211,7 @@ devices:
 "#;
 
     #[test]
-    fn a_container_gets_what_its_devices_need_and_common_things_once() {
+    fn device_edits_are_applied_and_common_edits_only_once() {
         let [early, late] = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
         fs::write(early.path().join("gpu.yaml"), GPUS).unwrap();
         fs::write(early.path().join("broken.json"), "{").unwrap();

@@ -30,11 +30,11 @@ use crate::{
     runtime::{ContainerConfig, ContainerState, Processes, Resources, RuntimeError},
 };
 
-/// How long a killed container may take to vanish.
+/// How long to wait for a container to exit after SIGKILL.
 const KILL_DEADLINE: Duration = Duration::from_secs(30);
 
 impl Embedded {
-    /// Makes a container: record, group, root, configuration.
+    /// Creates a container's record, cgroup, rootfs and OCI configuration.
     pub(super) async fn make_container(&self, sandbox_id: &str, config: ContainerConfig) -> Result<String, RuntimeError> {
         let sandbox =
             self.shared.state.sandbox(sandbox_id).ok_or_else(|| RuntimeError::NotFound(format!("sandbox {sandbox_id}")))?;
@@ -134,7 +134,7 @@ impl Embedded {
         if users.is_some() {
             volumes::expose(&mut anonymous, &folder.join("volumes"))?;
         }
-        // First, so that a mount of the pod covers a volume that a symbolic link puts at the same place.
+        // Mount these first, so that a pod's mount shadows an image volume that a symlink resolves to the same path.
         config.mounts.splice(..0, anonymous);
         let config = &config;
         let wanted = match (config.run_as_user, config.run_as_group) {
@@ -184,13 +184,13 @@ impl Embedded {
         })
     }
 
-    /// Gives a running container other limits.
+    /// Updates a running container's resource limits.
     pub(super) async fn limit_container(&self, id: &str, resources: Resources) -> Result<(), RuntimeError> {
         let record = self.shared.state.container(id).ok_or_else(|| RuntimeError::NotFound(format!("container {id}")))?;
         self.limit(record.cgroup, resources).await
     }
 
-    /// Moves a container's processes to these processors.
+    /// Sets a container's cpuset.
     pub(super) async fn move_container(&self, id: &str, cpus: String) -> Result<(), RuntimeError> {
         let record = self.shared.state.container(id).ok_or_else(|| RuntimeError::NotFound(format!("container {id}")))?;
         let runtime = self.clone();
@@ -198,7 +198,7 @@ impl Embedded {
             .await
     }
 
-    /// Writes limits to a group. None are said as such: the group may have had some.
+    /// Writes limits to a cgroup. Absent limits are written as unlimited, to clear previous values.
     pub(super) async fn limit(&self, cgroup: String, resources: Resources) -> Result<(), RuntimeError> {
         let runtime = self.clone();
         blocking("update resources", move || {
@@ -208,8 +208,8 @@ impl Embedded {
         .await
     }
 
-    /// Removes the groups of a pod's containers that have ended. Under the first version of control groups the pod's may else
-    /// not have less than they have, although nothing runs there.
+    /// Removes the cgroups of a pod's exited containers. In cgroup v1, the pod's limits cannot be lowered below those of its
+    /// children, even empty ones.
     pub(super) async fn remove_ended_groups(&self, pod_uid: &str) -> Result<(), RuntimeError> {
         let (_, containers) = self.shared.state.of_pod(pod_uid);
         let ended = containers.iter().filter(|container| container.state == ContainerState::Exited);
@@ -222,7 +222,7 @@ impl Embedded {
         .await
     }
 
-    /// Starts a container that was made.
+    /// Starts a created container.
     pub(super) async fn launch_container(&self, id: &str) -> Result<(), RuntimeError> {
         let record = self.shared.state.container(id).ok_or_else(|| RuntimeError::NotFound(format!("container {id}")))?;
         let options = &self.shared.options;
@@ -245,14 +245,14 @@ impl Embedded {
                 Ok(())
             }
             Err(error) => {
-                // It may run after all, if only the answer did not come: nothing may whose end nobody would wait for.
+                // If only the response was lost, the container may be running. Kill it so that it is not left untracked.
                 self.signal(&record, nix::libc::SIGKILL).await;
                 let message = format!("{error:#}");
                 self.shared.state.heard(ContainerStatus {
                     id: id.to_owned(),
                     started_at: 0,
                     finished_at: now(),
-                    // What containerd and Docker report for a program that cannot be run.
+                    // The code that containerd and Docker report for a program that cannot be run.
                     exit_code: 128,
                     reason: "StartError".to_owned(),
                     message: message.clone(),
@@ -263,7 +263,7 @@ impl Embedded {
         }
     }
 
-    /// Asks a container to end, and kills it after `grace`.
+    /// Sends the stop signal, then SIGKILL after `grace`.
     pub(super) async fn end_container(&self, id: &str, grace: Duration) -> Result<(), RuntimeError> {
         let Some(record) = self.shared.state.container(id) else { return Ok(()) };
         if self.shared.state.is_over(id) {
@@ -284,7 +284,7 @@ impl Embedded {
     async fn signal(&self, record: &ContainerRecord, signal: i32) {
         let request = Request::Kill { id: record.id.clone(), signal };
         if let Err(error) = self.shim(&record.sandbox_id).call(request, Vec::new()).await {
-            // It has ended meanwhile, or its shim has; the wait that follows finds out.
+            // The container or its shim has exited, which the subsequent wait detects.
             tracing::debug!(container = record.id, error = format!("{error:#}"), "cannot signal a container");
         }
     }
@@ -298,7 +298,7 @@ impl Embedded {
         }
     }
 
-    /// Removes a container that does not run.
+    /// Removes a container. Fails if it is running.
     pub(super) async fn delete_container(&self, id: &str) -> Result<(), RuntimeError> {
         let Some(record) = self.shared.state.container(id) else { return Ok(()) };
         if !self.shared.state.is_over(id) {
@@ -327,15 +327,15 @@ impl Embedded {
     }
 }
 
-/// Capabilities that this process may hand on: on a node that is itself a container, not all that there are.
+/// This process's capability bounding set. It is incomplete on a node that is itself a container.
 fn own_capabilities() -> u64 {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let bounding = status.lines().find_map(|line| line.strip_prefix("CapBnd:"));
     bounding.and_then(|bits| u64::from_str_radix(bits.trim(), 16).ok()).unwrap_or(u64::MAX)
 }
 
-/// The lowest out-of-memory score that this process may give: lowering one takes a capability that a nested
-/// machine may lack, and then its own is the limit.
+/// The lowest `oom_score_adj` that this process can set. Lowering it requires a capability that a nested node may lack, in which
+/// case the process's own value is the minimum.
 fn lowest_oom_score() -> i32 {
     static LOWEST: std::sync::OnceLock<i32> = std::sync::OnceLock::new();
     *LOWEST.get_or_init(|| {

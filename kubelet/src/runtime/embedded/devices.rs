@@ -14,13 +14,13 @@ use serde::Serialize;
 
 use crate::runtime;
 
-/// Files and folders of /dev that every container has of its own.
+/// Entries of /dev that every container has its own instance of.
 const OWN: [&str; 15] = [
     "pts", "shm", "fd", "mqueue", "console", "ptmx", "null", "zero", "full", "random", "urandom", "tty", "stdin", "stdout",
     "stderr",
 ];
 
-/// A device, as the OCI configuration has it.
+/// A device entry of the OCI configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Device {
@@ -35,7 +35,7 @@ pub struct Device {
 }
 
 impl Device {
-    /// `None` where a file is no device.
+    /// `None` if the file is not a device.
     fn new(path: &Path, metadata: &Metadata) -> Option<Self> {
         let kind = metadata.file_type();
         let r#type = if kind.is_block_device() { "b" } else { "c" };
@@ -51,7 +51,7 @@ impl Device {
     }
 }
 
-/// All devices of the node that no container has of its own, and those that it was given, maybe in their places.
+/// `given` plus all host devices except `OWN`. A device in `given` replaces a host device with the same path.
 pub fn of_node(folder: &Path, mut given: Vec<Device>) -> Vec<Device> {
     let mut others = below(folder, |path| OWN.iter().any(|own| path == folder.join(own)));
     others.retain(|device| given.iter().all(|given| given.path != device.path));
@@ -59,7 +59,7 @@ pub fn of_node(folder: &Path, mut given: Vec<Device>) -> Vec<Device> {
     given
 }
 
-/// All devices in a folder and below it. One that goes meanwhile is not there.
+/// Lists the devices under a directory recursively, skipping entries that are removed concurrently.
 fn below(folder: &Path, is_left_out: impl Fn(&Path) -> bool) -> Vec<Device> {
     let mut found = Vec::new();
     let mut left: Vec<PathBuf> = vec![folder.to_owned()];
@@ -76,7 +76,7 @@ fn below(folder: &Path, is_left_out: impl Fn(&Path) -> bool) -> Vec<Device> {
     found
 }
 
-/// Devices as a container sees them, and by kind, numbers and permissions, such as `b 8:0 rwm`, as control groups name them.
+/// Returns the container's device nodes and its device cgroup rules, such as `b 8:0 rwm`.
 pub fn of_container(wanted: &[runtime::Device]) -> Result<(Vec<Device>, Vec<String>)> {
     let (mut seen, mut rules) = (Vec::new(), Vec::new());
     for one in wanted {
@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn devices_have_numbers_and_files_have_none() {
+    fn devices_yield_cgroup_rules_and_regular_files_are_rejected() {
         let with = |host: &str, container: Option<&str>, permissions: &str| {
             let container_path = container.map(PathBuf::from);
             of_container(&[runtime::Device { host_path: host.into(), container_path, permissions: permissions.into() }])
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_of_devices_keeps_its_order() {
+    fn device_directory_keeps_its_layout() {
         let (seen, _) = of_container(&[runtime::Device {
             host_path: "/dev".into(),
             container_path: Some("/dev/of-node".into()),

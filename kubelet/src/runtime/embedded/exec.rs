@@ -20,11 +20,11 @@ use tokio::{
 use super::{Embedded, failed, shim::Replies};
 use crate::runtime::{ExecRequest, ExecResult, ExecSession, RuntimeError};
 
-/// Output of a command that is waited for is cut here.
+/// Limit on each captured output of a synchronous command.
 const OUTPUT_BYTES_MAX: usize = 16 * 1024;
-/// Pieces of a stream that wait for a slow reader.
+/// Chunks buffered per stream for a slow reader.
 pub(super) const PIECES_MAX: usize = 16;
-/// Bytes of one piece.
+/// Size of one chunk.
 const PIECE_BYTES: usize = 32 * 1024;
 
 pub(super) fn pipe_pair() -> io::Result<(OwnedFd, OwnedFd)> {
@@ -42,7 +42,7 @@ pub(super) fn set_nonblocking(descriptor: &OwnedFd) -> io::Result<()> {
     Ok(())
 }
 
-/// The exit code that the shim tells at the end.
+/// Waits for the shim to report the command's exit code.
 async fn exit_code(replies: &mut Replies) -> anyhow::Result<i32> {
     match replies.next().await? {
         Some(Reply::ExecExited { code }) => Ok(code),
@@ -51,7 +51,7 @@ async fn exit_code(replies: &mut Replies) -> anyhow::Result<i32> {
     }
 }
 
-/// Reads a stream to its end and keeps its beginning.
+/// Reads a stream to EOF and returns its first `OUTPUT_BYTES_MAX` bytes.
 async fn keep(mut from: pipe::Receiver) -> Vec<u8> {
     let mut kept = Vec::new();
     let mut piece = vec![0; PIECE_BYTES];
@@ -82,7 +82,7 @@ impl Embedded {
             let (out, err) = (reader(out)?, reader(err)?);
             let answer = self.shim(&sandbox).call(request, vec![out_far, err_far]).await?;
             let mut replies = Replies::new(answer)?;
-            // A process that the command left behind may hold the streams open: only its own end counts.
+            // A background child may hold the streams open, so wait for the command's exit instead of EOF.
             let (stdout, stderr) = (tokio::spawn(keep(out)), tokio::spawn(keep(err)));
             let exit_code = exit_code(&mut replies).await?;
             let drained = async { (stdout.await.unwrap_or_default(), stderr.await.unwrap_or_default()) };
@@ -129,10 +129,10 @@ fn wait(mut replies: Replies) -> oneshot::Receiver<Result<i32, RuntimeError>> {
     tokio::spawn(async move {
         let code = tokio::select! {
             code = exit_code(&mut replies) => code,
-            // Nobody waits any more: hanging up kills the command.
+            // The session was dropped. Closing the connection kills the command.
             () = sender.closed() => return,
         };
-        // The receiver may have gone at the same moment.
+        // The receiver may have been dropped concurrently.
         let _ = sender.send(code.map_err(|error| failed("exec", error)));
     });
     exit
@@ -165,7 +165,7 @@ fn feed(mut to: pipe::Sender) -> mpsc::Sender<Bytes> {
     sender
 }
 
-/// A session whose streams are one terminal.
+/// A session whose streams share one TTY.
 fn terminal_session(mut answer: super::shim::Response, stdin: bool) -> anyhow::Result<ExecSession> {
     let descriptor = answer.descriptors.pop().context("the shim's response contains no terminal")?;
     set_nonblocking(&descriptor)?;
@@ -192,7 +192,7 @@ fn terminal_session(mut answer: super::shim::Response, stdin: bool) -> anyhow::R
     })
 }
 
-/// The way to a terminal's input, if it is wanted, and to its size.
+/// Returns channels for a terminal's input (if `stdin` is set) and for resizing it.
 pub(super) fn control(terminal: Arc<AsyncFd<OwnedFd>>, stdin: bool) -> (Option<mpsc::Sender<Bytes>>, mpsc::Sender<(u16, u16)>) {
     let (resize, mut sizes) = mpsc::channel::<(u16, u16)>(PIECES_MAX);
     let screen = Arc::clone(&terminal);
@@ -217,7 +217,7 @@ pub(super) fn control(terminal: Arc<AsyncFd<OwnedFd>>, stdin: bool) -> (Option<m
 
 #[allow(unsafe_code)]
 pub(super) fn watched(descriptor: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
-    // SAFETY: the descriptor stays open as long as it is watched, because what watches it owns it.
+    // SAFETY: the `AsyncFd` owns the descriptor, so it stays open while it is registered.
     unsafe { AsyncFd::register(descriptor) }.map_err(Into::into)
 }
 
@@ -244,7 +244,7 @@ async fn write_terminal(terminal: &AsyncFd<OwnedFd>, mut bytes: &[u8]) -> io::Re
 #[allow(unsafe_code)]
 fn set_size(terminal: &OwnedFd, columns: u16, rows: u16) {
     let size = nix::libc::winsize { ws_row: rows, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
-    // SAFETY: TIOCSWINSZ reads one winsize from the pointer, which lives through the call; the descriptor is
-    // open because it is borrowed. A terminal that refuses keeps its size, which harms nobody.
+    // SAFETY: TIOCSWINSZ reads one winsize from the pointer, which outlives the call; the descriptor is open because it is
+    // borrowed. On failure the terminal keeps its size, which is harmless.
     let _ = unsafe { nix::libc::ioctl(terminal.as_raw_fd(), nix::libc::TIOCSWINSZ, &size) };
 }

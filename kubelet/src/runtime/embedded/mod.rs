@@ -59,47 +59,44 @@ use crate::{
     },
 };
 
-/// Told which ports of the node lead to which pods, once the kernel knows it: who goes on sending datagrams would else go on
-/// to reach the pod that had the port before. Blocks.
+/// Called with the hostPort mappings after their rules are applied, to flush stale conntrack entries. Otherwise an ongoing UDP
+/// flow would keep reaching the pod that previously had the port. Blocks.
 pub type Forget = Arc<dyn Fn(&[(IpAddr, HostPort)]) + Send + Sync>;
 
-/// How often the kernel is asked whether it has the node's ports still: whoever flushes its rules takes them too.
+/// Interval between resyncs of pod routes and of hostPort rules, which an external nftables flush removes.
 const LOOK_PERIOD: Duration = Duration::from_secs(30);
 
-/// What the runtime needs.
 pub struct Options {
-    /// Folder for containers' changes.
+    /// Directory for containers' writable layers.
     pub data: PathBuf,
-    /// Folder for what lives as long as the machine runs, such as `/run/kontiki`; a short path, because
-    /// sockets lie in it.
+    /// Directory for state that a reboot clears, such as `/run/kontiki`. The path must be short, because it contains Unix
+    /// sockets.
     pub run: PathBuf,
-    /// The shim's program.
+    /// Path of the shim executable.
     pub shim: PathBuf,
-    /// Images.
     pub images: Arc<ImageStore>,
-    /// The way to get more.
     pub puller: Puller,
-    /// Paths of the node that plain processes do not see; `None` disables the `process` handler.
+    /// Host paths hidden from plain processes; `None` disables the `process` handler.
     pub process_hidden_paths: Option<Vec<PathBuf>>,
-    /// Control groups.
+    /// The node's cgroup hierarchies.
     pub hierarchies: Hierarchies,
-    /// Addresses of the node: one, or one of each family.
+    /// The node's IPs, at most one per family.
     pub node_addresses: Vec<IpAddr>,
-    /// Addresses for pods, once the node has some: a pod gets one of each range.
+    /// The node's pod CIDRs; empty until assigned. A pod gets one address from each.
     pub pod_ranges: watch::Receiver<Vec<PodRange>>,
-    /// The MTU of new pods; `None` for that of the node's interface.
+    /// The MTU of new pods; `None` uses the MTU of the node's interface.
     pub pod_mtu: watch::Receiver<Option<u32>>,
     /// Changes when nftables rules may have been flushed.
     pub flushes: watch::Receiver<()>,
     /// CNI plugins that connect new pods instead of the built-in pod network.
     pub cni: Option<cni::Options>,
-    /// Records the failures of CNI plugins that no call returns.
+    /// Records events for CNI plugin failures that are not returned to a caller.
     pub recorder: Recorder,
-    /// Address of the cluster's DNS server, which every node has.
+    /// The cluster DNS address, which is served on every node.
     pub cluster_dns: Ipv4Addr,
-    /// LoadBalancer addresses in 127.0.0.0/8, which pods send to the node.
+    /// LoadBalancer addresses in 127.0.0.0/8, which are routed from pods to the node.
     pub load_balancers: Option<crate::network::load_balancers::LoopbackRange>,
-    /// Makes the kernel forget the ways of datagrams.
+    /// Flushes stale UDP conntrack entries.
     pub forget: Forget,
 }
 
@@ -116,9 +113,9 @@ struct Shared {
     cni: Arc<cni::Manager>,
     /// `None` with the built-in pod network.
     cni_network: Option<Arc<cni::Watcher>>,
-    /// Users of the node that pods have for themselves, the first of each.
+    /// The first host ID of each range allocated to a pod's user namespace.
     users: Mutex<BTreeSet<u32>>,
-    /// Held while the table of the node's ports is replaced.
+    /// Held while the hostPort nftables table is replaced.
     host_ports: Mutex<()>,
 }
 
@@ -126,7 +123,7 @@ fn failed(operation: &'static str, error: impl std::fmt::Display) -> RuntimeErro
     RuntimeError::Failed { operation, message: format!("{error:#}") }
 }
 
-/// Runs blocking work off the runtime's threads.
+/// Runs `work` on Tokio's blocking thread pool.
 async fn blocking<T: Send + 'static>(
     operation: &'static str,
     work: impl FnOnce() -> anyhow::Result<T> + Send + 'static,
@@ -136,7 +133,7 @@ async fn blocking<T: Send + 'static>(
 }
 
 impl Embedded {
-    /// Starts, finds the sandboxes of the kubelet before, and removes what no record names.
+    /// Starts the runtime, restores the sandboxes of the previous kubelet process, and removes orphaned files.
     pub async fn start(mut options: Options) -> Result<Self, RuntimeError> {
         let folders = [options.run.join("sandboxes"), options.data.join("containers")];
         let made = folders.iter().try_for_each(fs::create_dir_all);

@@ -6,10 +6,10 @@ use rand::RngCore;
 
 use super::Options;
 
-/// Digits of an identifier that name a sandbox's folder: a socket's path must be short.
+/// Length of the ID prefix that names a sandbox's directory. Unix socket paths must be short.
 const FOLDER_DIGITS: usize = 24;
 
-/// A new identifier: 64 hexadecimal digits, as other runtimes have them.
+/// A random ID of 64 hexadecimal digits, as in other runtimes.
 pub fn identifier() -> String {
     let mut bytes = [0_u8; 32];
     rand::rng().fill_bytes(&mut bytes);
@@ -17,26 +17,26 @@ pub fn identifier() -> String {
 }
 
 impl Options {
-    /// Folder of a sandbox; gone after a reboot.
+    /// A sandbox's directory. It does not survive a reboot.
     pub(super) fn sandbox(&self, id: &str) -> PathBuf {
         self.run.join("sandboxes").join(&id[..id.len().min(FOLDER_DIGITS)])
     }
 
-    /// Folder of a container within its sandbox's.
+    /// A container's bundle directory, inside its sandbox's directory.
     pub(super) fn container(&self, sandbox: &str, id: &str) -> PathBuf {
         self.sandbox(sandbox).join("containers").join(id)
     }
 
-    /// Folder of what a container writes, on disk.
+    /// The on-disk directory of a container's writable layer.
     pub(super) fn writable(&self, id: &str) -> PathBuf {
         self.data.join("containers").join(id)
     }
 }
 
-/// The first and the last real-time signal: C libraries keep those before to themselves.
+/// `SIGRTMIN` and `SIGRTMAX`. C libraries reserve the lower real-time signals.
 const REAL_TIME: (i32, i32) = (34, 64);
 
-/// Number of a signal by the name or number that an image gives it; SIGTERM where it says nothing sensible.
+/// Parses an image's stop signal, given by name or number. Defaults to SIGTERM if it is empty or invalid.
 pub fn stop_signal(name: &str) -> i32 {
     let terminate = nix::libc::SIGTERM;
     if let Ok(number) = name.parse::<i32>() {
@@ -55,7 +55,7 @@ pub fn stop_signal(name: &str) -> i32 {
     whole.parse::<nix::sys::signal::Signal>().map_or(terminate, |signal| signal as i32)
 }
 
-/// `SIGRTMIN`, `SIGRTMIN+3`, `SIGRTMAX`, `SIGRTMAX-3`: nix knows none of them.
+/// Parses `SIGRTMIN`, `SIGRTMIN+3`, `SIGRTMAX` or `SIGRTMAX-3`, which nix does not support.
 fn real_time_signal(name: &str) -> Option<i32> {
     let (first, last) = REAL_TIME;
     let offset = |rest: &str, sign| if rest.is_empty() { Some(0) } else { rest.strip_prefix(sign)?.parse::<u8>().ok() };
@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn signals_by_name_and_number() {
+    fn stop_signal_is_parsed_by_name_or_number() {
         let cases = [("SIGQUIT", 3), ("QUIT", 3), ("sigint", 2), ("iot", 6), ("15", 15), ("", 15), ("nonsense", 15), ("900", 15)];
         let real_time =
             [("SIGRTMIN+3", 37), ("RTMIN", 34), ("SIGRTMAX", 64), ("RTMAX-14", 50), ("SIGRTMIN+31", 15), ("SIGRTMAX+1", 15)];

@@ -9,10 +9,10 @@ use std::{
 use super::{Embedded, LOOK_PERIOD, blocking};
 use crate::network::{pod, route_table};
 
-/// How long a pod may be out of reach. That is only a look; all are set again now and then.
+/// Interval between checks for missing routes. All routes are also reapplied every `LOOK_PERIOD`.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// What ways to these sandboxes lead to.
+/// The route destinations of these sandboxes.
 fn ranges(pods: &[(String, Vec<IpAddr>)]) -> impl Iterator<Item = route_table::Range> {
     pods.iter().flat_map(|(_, addresses)| addresses).map(|address| (*address, 32))
 }
@@ -29,7 +29,7 @@ impl Embedded {
         }
     }
 
-    /// Sets the ways that are missing, at the start and whenever they are.
+    /// Restores missing routes, at startup and periodically.
     pub(super) async fn maintain_routes(self) {
         let (mut set, mut told): (Option<Instant>, _) = (None, String::new());
         loop {

@@ -19,12 +19,12 @@ use nix::{
 
 use crate::{disk, walk};
 
-/// Bytes of options that mount(2) accepts on every architecture.
+/// Maximum length of the options that mount(2) accepts on every architecture.
 const MOUNT_OPTIONS_MAX: usize = 4095;
 /// Directory of this process's file descriptors.
 const DESCRIPTORS: &str = "/proc/self/fd/";
 
-/// Mounts layers (lowest first) and the writable folder at `root`, which belongs to `owner`.
+/// Mounts an overlay of `layers` (lowest first) and the `writable` directory at `root`, owned by `owner`.
 pub fn mount_overlay(layers: &[PathBuf], writable: &Path, root: &Path, owner: u32) -> Result<()> {
     let (upper, work) = (writable.join("upper"), writable.join("work"));
     for folder in [&upper, &work] {
@@ -44,22 +44,23 @@ pub fn mount_overlay(layers: &[PathBuf], writable: &Path, root: &Path, owner: u3
     stack(empty.iter().chain(layers), &[("upperdir", &upper), ("workdir", &work)], root, MsFlags::empty())
 }
 
-/// Mounts layers (lowest first) at `at`, to be read only. May be repeated.
+/// Mounts `layers` (lowest first) read-only at `at`. Idempotent.
 pub fn mount_read_only(layers: &[PathBuf], at: &Path) -> Result<()> {
     fs::create_dir_all(at).with_context(|| format!("create {}", at.display()))?;
     let mounts = fs::read_to_string("/proc/self/mounts").context("read the mounts")?;
     if mounts.lines().filter_map(|line| line.split(' ').nth(1)).any(|point| Path::new(point) == at) {
         return Ok(());
     }
-    // The kernel wants two folders where none is writable; the empty one below the others shows nothing.
+    // Without an upper directory, overlayfs requires two lower ones, so add an empty bottom layer.
     let empty = at.with_extension("empty");
     fs::create_dir_all(&empty).with_context(|| format!("create {}", empty.display()))?;
     stack(std::iter::once(&empty).chain(layers), &[], at, MsFlags::MS_RDONLY)
 }
 
-/// Mounts folders on one another, lowest first, with further ones by the option that they are for.
+/// Mounts an overlay of `layers`, lowest first. `others` maps further mount options, such as `upperdir`, to directories.
 ///
-/// The kernel takes a page of text about them, which paths of some thirty layers fill: it is told numbers of open descriptors.
+/// Mount options are limited to one page, which about thirty layer paths would fill, so directories are passed as `/proc/self/fd`
+/// paths.
 pub fn stack<'a>(
     layers: impl DoubleEndedIterator<Item = &'a PathBuf>,
     others: &[(&str, &PathBuf)],
@@ -84,7 +85,7 @@ pub fn stack<'a>(
     let mounted = if options.len() <= MOUNT_OPTIONS_MAX {
         mount(&options)
     } else {
-        // Relative names fit the kernel's 500 layers. They need a thread with its own working directory.
+        // With relative paths, the kernel's maximum of 500 layers fits. They need a thread with its own working directory.
         let relative = || {
             unshare(CloneFlags::CLONE_FS)?;
             nix::unistd::chdir(DESCRIPTORS)?;
@@ -95,14 +96,14 @@ pub fn stack<'a>(
     mounted.with_context(|| format!("mount {} layers at {}", lower.len(), at.display()))
 }
 
-/// Mounts memory that all containers of a pod share at /dev/shm.
+/// Mounts the tmpfs that a pod's containers share as /dev/shm.
 pub fn mount_shared_memory(at: &Path) -> Result<()> {
     fs::create_dir_all(at)?;
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
     mount(Some("shm"), at, Some("tmpfs"), flags, Some("mode=1777,size=65536k")).context("mount shared memory")
 }
 
-/// Takes every mount at and below `folder` away.
+/// Lazily unmounts everything at or below `folder`.
 pub fn unmount_below(folder: &Path) -> Result<()> {
     let mounts = fs::read_to_string("/proc/self/mounts").context("read the mounts")?;
     let mut points: Vec<PathBuf> =
@@ -117,21 +118,18 @@ pub fn unmount_below(folder: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Removes a folder; one that is gone is fine.
+/// Removes a directory recursively. Succeeds if it does not exist.
 pub fn remove_folder(folder: &Path) -> io::Result<()> {
     walk::remove(folder)
 }
 
-/// Who a container's process runs as.
+/// The user that a container's process runs as.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct User {
-    /// Number of the user.
     pub uid: u32,
-    /// Number of the group.
     pub gid: u32,
-    /// Further groups, from the image's /etc/group.
+    /// Supplementary groups from the image's /etc/group.
     pub groups: Vec<u32>,
-    /// Home folder.
     pub home: String,
 }
 
@@ -155,7 +153,7 @@ pub fn user(wanted: &str, passwd: &str, group: &str) -> Result<User> {
         },
         (None, None) => entry.ok().and_then(|entry| entry.field(3).parse().ok()).unwrap_or(0),
     };
-    // containerd takes the group with the user's own name for the primary group, and skips it here.
+    // containerd treats the group named after the user as the primary group, and skips it here.
     let is_member = |group: &&Entry<'_>| {
         entry.is_ok_and(|user| group.name != user.name && group.field(3).split(',').any(|member| member == user.name))
     };
@@ -164,7 +162,8 @@ pub fn user(wanted: &str, passwd: &str, group: &str) -> Result<User> {
     Ok(User { uid, gid, groups, home: home.unwrap_or("/").to_owned() })
 }
 
-/// Parses a user or group ID; none for a name. A number is never a name: an image could call its root `1000`.
+/// Parses a user or group ID; `None` for a name. A number is never treated as a name, since an image could name its root user
+/// `1000`.
 fn id(text: &str) -> Result<Option<u32>> {
     match text.parse::<i128>() {
         Ok(number) if (0..=i128::from(i32::MAX)).contains(&number) => Ok(Some(u32::try_from(number)?)),
@@ -192,7 +191,7 @@ fn entries(text: &str) -> Vec<Entry<'_>> {
     lines.filter_map(|fields| Some(Entry { name: fields.first()?, id: fields.get(2)?.parse().ok()?, fields })).collect()
 }
 
-/// Reads a file of the container as its own programs would find it; nothing where there is none.
+/// Reads a file, resolving symlinks within the container's root. Returns an empty string on failure.
 pub fn read_inside(root: &Path, name: &str) -> String {
     String::from_utf8_lossy(&disk::read_inside(root, name).unwrap_or_default()).into_owned()
 }
@@ -206,7 +205,7 @@ mod tests {
     const GROUP: &str = "root:x:0:\nwww:x:33:nginx,5000\nnginx:x:102:nginx\n#old:x:9:nginx\n";
 
     #[test]
-    fn users_by_name_and_number() {
+    fn user_and_group_are_resolved_by_name_or_id() {
         let cases = [
             ("", (0, 0, "/root", vec![])),
             ("nginx", (101, 102, "/var/cache/nginx", vec![33])),
@@ -230,7 +229,7 @@ mod tests {
 
     #[test]
     #[ignore = "needs root"]
-    fn a_hundred_layers_lie_on_one_another() {
+    fn overlay_mounts_hundreds_of_layers() {
         let folder = tempfile::tempdir().unwrap();
         let long = folder.path().join("a,b:c").join("d".repeat(100));
         let layers: Vec<PathBuf> = (0..300).map(|number| long.join(number.to_string())).collect();
@@ -251,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn links_of_an_image_lead_within_it() {
+    fn symlinks_resolve_within_container_root() {
         let folder = tempfile::tempdir().unwrap();
         let root = folder.path().join("root");
         fs::create_dir_all(root.join("store")).unwrap();
@@ -267,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn a_number_is_not_the_name_of_root() {
+    fn numeric_user_is_never_looked_up_as_a_name() {
         let found = user("1000:2000", "1000:x:0:0::/root:/bin/sh\n", "2000:x:0:\n").unwrap();
         assert_eq!((found.uid, found.gid), (1000, 2000));
     }

@@ -26,10 +26,10 @@ use crate::{
     runtime::{RuntimeError, SandboxConfig},
 };
 
-/// How long a shim may take to end after it was told to.
+/// How long a shim may take to exit after a shutdown request.
 const STOP_DEADLINE: Duration = Duration::from_secs(15);
 
-/// Names under which this runtime is asked for: manifests made for other ones call plain containers `runc`.
+/// Accepted RuntimeClass handlers. Manifests written for other runtimes use `runc` for ordinary containers.
 const HANDLERS: [&str; 3] = ["", "kontiki", "runc"];
 
 pub(super) fn now() -> i64 {
@@ -41,7 +41,7 @@ impl Embedded {
         Shim::new(self.shared.options.sandbox(sandbox))
     }
 
-    /// Makes a sandbox; what was made is taken back if a part of it fails.
+    /// Creates a sandbox, rolling back on failure.
     pub(super) async fn make_sandbox(&self, config: SandboxConfig) -> Result<String, RuntimeError> {
         let runs_processes = config.runtime_handler == crate::runtime::PROCESS_HANDLER;
         if runs_processes {
@@ -129,11 +129,11 @@ impl Embedded {
         Ok(())
     }
 
-    /// Makes the node's ports lead where the sandboxes that are there want them; `added` is one that is new.
+    /// Syncs the hostPort rules with the ready sandboxes. `added` is the newly created sandbox, if any.
     async fn sync_host_ports(&self, added: Option<SandboxRecord>) -> Result<(), RuntimeError> {
         let runtime = self.clone();
         blocking("set up host ports", move || {
-            // One at a time: the last word counts.
+            // Serialize updates, so that the newest state is applied last.
             let _turn = runtime.shared.host_ports.lock();
             let (ports, options) = (runtime.shared.state.host_ports(), &runtime.shared.options);
             let ruleset = runtime.host_port_rules(&ports);
@@ -142,7 +142,7 @@ impl Embedded {
             } else {
                 host_ports::apply_with_digest(host_ports::IPV4_TABLE, &ruleset)
             }?;
-            // Not before the rules are there that keep the pod from the node's loopback.
+            // Only after the rules that block the pod's access to the node's loopback are in place.
             if let Some(added) = added {
                 if added.has_veth() {
                     host_ports::allow_loopback(&pod::host_interface(&added.id))?;
@@ -174,7 +174,7 @@ impl Embedded {
         }
     }
 
-    /// Makes the table of the node's ports anew at the start, and whenever somebody has taken it from the kernel.
+    /// Restores the hostPort table if it is missing or outdated, at startup and after an external flush.
     pub(super) async fn keep_ports(self) {
         let (mut flushes, mut may_be_stale) = (self.shared.options.flushes.clone(), true);
         loop {
@@ -194,7 +194,7 @@ impl Embedded {
         }
     }
 
-    /// Hears from the shim until it ends.
+    /// Spawns a task that receives the shim's events until it exits.
     fn listen(&self, id: String) {
         let (shim, state, cni) = (self.shim(&id), self.shared.state.clone(), self.shared.cni.clone());
         tokio::spawn(async move {
@@ -221,7 +221,7 @@ impl Embedded {
         }
     }
 
-    /// One address of each of the node's ranges.
+    /// Allocates one address from each of the node's pod CIDRs.
     fn take_addresses(&self, sandbox: &str) -> Result<Vec<IpAddr>, RuntimeError> {
         let ranges = self.shared.options.pod_ranges.borrow().clone();
         if ranges.is_empty() {
@@ -231,11 +231,11 @@ impl Embedded {
         given.ok_or_else(|| failed("set up the pod network", "the node has no free pod address"))
     }
 
-    /// Kills what runs in a sandbox and takes its network down.
+    /// Kills a sandbox's processes and tears down its network.
     pub(super) async fn end_sandbox(&self, id: &str) -> Result<(), RuntimeError> {
         let Some(record) = self.shared.state.sandbox(id) else { return Ok(()) };
         if self.shared.state.is_ready(id) {
-            // A shim that does not answer any more is killed with its group below.
+            // An unresponsive shim and its containers are killed below.
             if let Err(error) = self.shim(id).call(Request::Shutdown, Vec::new()).await {
                 tracing::debug!(sandbox = id, %error, "the shim does not respond");
             }
@@ -254,19 +254,19 @@ impl Embedded {
     async fn wait_for_shim(&self, id: &str) {
         let mut events = self.shared.state.events();
         while self.shared.state.is_ready(id) {
-            // Lagging is news too.
+            // A lag error also triggers a recheck.
             let _ = events.recv().await;
         }
     }
 
-    /// Takes network, group and processes away; records stay.
+    /// Tears down the network and kills the processes in the containers' cgroups. Keeps the records.
     async fn clear_sandbox(&self, record: &SandboxRecord) -> Result<(), RuntimeError> {
         let (runtime, id, record) = (self.clone(), &record.id, record.clone());
         blocking("stop sandbox", move || {
             if record.has_veth() {
                 pod::disconnect(pod::host_interface(&record.id))?;
             }
-            // Whatever the shim did not end, or could not any more.
+            // Kill any processes that the shim left behind.
             for container in runtime.shared.state.containers_of(&record.id) {
                 runtime.shared.options.hierarchies.kill(&container.cgroup);
             }
@@ -289,13 +289,13 @@ impl Embedded {
         Ok(())
     }
 
-    /// Removes all that a record stands for, however much of it there is.
+    /// Removes all resources of a sandbox, even a partially created one.
     async fn clean_sandbox(&self, record: &SandboxRecord) -> Result<(), RuntimeError> {
         let folder = self.shared.options.sandbox(&record.id);
         kill_shim(record, &folder);
         self.clear_sandbox(record).await?;
         let (runtime, record) = (self.clone(), record.clone());
-        // The pod's group may be a later sandbox's by now.
+        // Another sandbox of the pod may be using the pod's cgroup.
         let shared = self.shared.state.sandboxes().iter().any(|other| other.pod_uid == record.pod_uid && other.id != record.id);
         blocking("remove sandbox", move || {
             rootfs::unmount_below(&folder)?;
@@ -309,13 +309,13 @@ impl Embedded {
         .await
     }
 
-    /// Finds what an earlier kubelet left.
+    /// Restores the sandboxes and containers of the previous kubelet process.
     pub(super) async fn restore(&self) -> Result<(), RuntimeError> {
         let sandboxes = self.shared.options.run.join("sandboxes");
         let folders = fs::read_dir(&sandboxes).map_err(|error| failed("find sandboxes", error))?;
         for folder in folders.flatten().map(|entry| entry.path()) {
             let Ok(record) = records::read::<SandboxRecord>(&folder) else {
-                // Begun and not recorded: nothing but a folder.
+                // Creation was interrupted before the record was written, so only the directory exists.
                 if let Err(error) = rootfs::remove_folder(&folder) {
                     tracing::warn!(directory = %folder.display(), %error, "cannot clean up a sandbox yet");
                 }
@@ -324,7 +324,7 @@ impl Embedded {
             if record.shim_pid == 0 {
                 match self.clean_sandbox(&record).await {
                     Ok(()) => continue,
-                    // It is removed with its pod, or tried again.
+                    // Cleanup is retried later, at the latest when the pod is removed.
                     Err(error) => tracing::warn!(sandbox = record.id, %error, "cannot clean up a sandbox yet"),
                 }
             }
@@ -354,13 +354,13 @@ impl Embedded {
         }
     }
 
-    /// After a reboot nothing in the run folder names these any more.
+    /// Removes writable layers that have no container record, as after a reboot.
     fn remove_unknown_writable(&self) -> Result<(), RuntimeError> {
         let folders = fs::read_dir(self.shared.options.data.join("containers"));
         let folders = folders.map_err(|error| failed("remove old containers", error))?.flatten();
         let is_left = |folder: &fs::DirEntry| self.shared.state.container(&folder.file_name().to_string_lossy()).is_none();
         let left: Vec<_> = folders.filter(is_left).map(|folder| folder.path()).collect();
-        // The node does not wait for that: it may be much, and no name is given twice.
+        // In the background: deletion may be slow, and IDs are never reused.
         tokio::task::spawn_blocking(move || {
             for folder in left {
                 if let Err(error) = rootfs::remove_folder(&folder) {
@@ -372,13 +372,14 @@ impl Embedded {
     }
 }
 
-/// Keeps other users of the node from what a pod has, such as its variables. Users of the pod's own have to pass through.
+/// Denies other host users access to a pod's files, such as its environment. The root of the pod's user namespace can still
+/// traverse the directory.
 fn protect(folder: &Path, first_user: Option<u32>) -> io::Result<()> {
     chown(folder, None, first_user)?;
     fs::set_permissions(folder, Permissions::from_mode(if first_user.is_some() { 0o710 } else { 0o700 }))
 }
 
-/// Whether a process is that sandbox's shim: numbers are used again.
+/// Whether a process is the sandbox's shim. Guards against PID reuse.
 fn is_shim(pid: u32, folder: &Path) -> bool {
     let arguments = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     let folder = folder.as_os_str().as_encoded_bytes();
@@ -386,15 +387,15 @@ fn is_shim(pid: u32, folder: &Path) -> bool {
 }
 
 fn kill_shim(record: &SandboxRecord, folder: &Path) {
-    // A kubelet that ended while it started a shim has not noted whom.
+    // The PID is not recorded if the kubelet crashed while starting the shim.
     let pid = if record.shim_pid == 0 { find_shim(folder) } else { Some(record.shim_pid).filter(|pid| is_shim(*pid, folder)) };
     if let Some(pid) = pid.and_then(|pid| i32::try_from(pid).ok()) {
-        // It may end by itself meanwhile.
+        // The shim may have exited already.
         let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::Signal::SIGKILL);
     }
 }
 
-/// The process of a sandbox's shim, if there is one.
+/// Scans /proc for the PID of a sandbox's shim.
 fn find_shim(folder: &Path) -> Option<u32> {
     let processes = fs::read_dir("/proc").ok()?.flatten();
     processes.filter_map(|process| process.file_name().to_str()?.parse().ok()).find(|pid| is_shim(*pid, folder))
@@ -408,7 +409,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pods_folder_is_for_its_own_users() {
+    fn sandbox_directory_is_inaccessible_to_other_users() {
         let folder = tempfile::tempdir().unwrap();
         let own = nix::unistd::getgid().as_raw();
         for (first_user, mode) in [(None, 0o700), (Some(own), 0o710)] {

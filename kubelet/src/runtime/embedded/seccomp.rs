@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::runtime::{ContainerConfig, Seccomp};
 
-/// Calls that concern a process itself, its files, its peers, or ask for a capability anyway.
+/// Syscalls that affect only the process, its files or its peers, or that require a capability anyway.
 const ALLOWED: &str = "\
     accept accept4 access adjtimex alarm arch_prctl bind brk cachestat capget capset chdir chmod chown clock_adjtime \
     clock_getres clock_gettime clock_nanosleep close close_range connect copy_file_range creat dup dup2 dup3 epoll_create \
@@ -41,7 +41,7 @@ const ALLOWED: &str = "\
     syncfs sysinfo tee tgkill time timer_create timer_delete timer_getoverrun timer_gettime timer_settime timerfd_create \
     timerfd_gettime timerfd_settime times tkill truncate umask uname unlink unlinkat ustat utime utimensat utimes vfork \
     vmsplice wait4 waitid write writev";
-/// Calls that a capability brings with it.
+/// Additional syscalls allowed by each capability.
 const BY_CAPABILITY: [(&str, &str); 13] = [
     ("CAP_DAC_READ_SEARCH", "open_by_handle_at"),
     (
@@ -62,18 +62,18 @@ const BY_CAPABILITY: [(&str, &str); 13] = [
     ("CAP_SYSLOG", "syslog"),
     ("CAP_BPF", "bpf"),
 ];
-/// The capability that installs a filter, and with which namespaces are no danger.
+/// Permits installing a filter without `no_new_privs`, and lifts the profile's restriction on creating namespaces.
 pub const SYS_ADMIN: &str = "CAP_SYS_ADMIN";
-/// Bits of clone's flags that make namespaces: they open much of the kernel to whoever is root in one.
+/// The `clone` flags that create namespaces. Root in a namespace can reach a large kernel attack surface.
 const NAMESPACE_FLAGS: u64 = 0x7e02_0000;
-/// Address family that leads out of a virtual machine past every network namespace.
+/// Denied because it reaches outside a virtual machine, bypassing network namespaces.
 const AF_VSOCK: u64 = 40;
-/// Domains of execution that are harmless: Linux' own, with and without short inodes, and the question for it.
+/// Harmless `personality` values: `PER_LINUX` and `PER_LINUX32`, each with and without `UNAME26`, and the query value.
 const PERSONALITIES: [u64; 5] = [0, 8, 0x2_0000, 0x2_0008, 0xffff_ffff];
 const EPERM: u32 = 1;
 const ENOSYS: u32 = 38;
 
-/// What runtimes let containers do that ask for nothing else: the calls that common programs make.
+/// The `RuntimeDefault` profile: an allowlist of the syscalls that common programs use.
 fn default_profile(capabilities: &[String]) -> Value {
     let has = |name: &str| capabilities.iter().any(|held| held == name);
     let own = BY_CAPABILITY.iter().filter(|(capability, _)| has(capability)).map(|(_, calls)| *calls);
@@ -87,13 +87,13 @@ fn default_profile(capabilities: &[String]) -> Value {
     if !has(SYS_ADMIN) {
         let no_namespaces = json!([{"index": 0, "value": NAMESPACE_FLAGS, "valueTwo": 0, "op": "SCMP_CMP_MASKED_EQ"}]);
         syscalls.push(allow("clone", no_namespaces));
-        // Its flags lie in memory that no filter sees; a C library that hears that there is none takes clone.
+        // A filter cannot inspect the flags of `clone3`, which are in memory. ENOSYS makes C libraries fall back to `clone`.
         syscalls.push(json!({"names": ["clone3"], "action": "SCMP_ACT_ERRNO", "errnoRet": ENOSYS}));
     }
     json!({"defaultAction": "SCMP_ACT_ERRNO", "defaultErrnoRet": EPERM, "syscalls": syscalls})
 }
 
-/// The profile of a container, if it has one; `local` is what a file on the node says.
+/// The container's profile, if any. `local` is the loaded Localhost profile.
 pub fn profile(config: &ContainerConfig, capabilities: &[String], local: Option<&Value>) -> Option<Value> {
     match &config.seccomp {
         _ if config.privileged => None,
@@ -103,7 +103,7 @@ pub fn profile(config: &ContainerConfig, capabilities: &[String], local: Option<
     }
 }
 
-/// Reads the profile that a container names, if it names one.
+/// Loads the container's Localhost profile, if it has one.
 pub fn local(seccomp: &Seccomp) -> anyhow::Result<Option<Value>> {
     let Seccomp::Localhost(path) = seccomp else { return Ok(None) };
     let read = |path: &Path| -> anyhow::Result<Value> { Ok(serde_json::from_slice(&fs::read(path)?)?) };
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn capabilities_bring_their_calls() {
+    fn capabilities_allow_additional_syscalls() {
         let plain = default_profile(&["CAP_SYS_CHROOT".to_owned()]);
         for (name, count) in [("read", 1), ("chroot", 1), ("mount", 0), ("keyctl", 0), ("unshare", 0), ("personality", 5)] {
             assert_eq!(rules(&plain, name).len(), count, "{name}");
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_profile_on_the_node_is_read_or_missed_by_name() {
+    fn localhost_profile_is_loaded_or_error_names_the_file() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("own.json");
         let wanted = Seccomp::Localhost(file.clone());

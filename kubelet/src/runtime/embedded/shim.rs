@@ -23,26 +23,25 @@ use tokio::{
 
 use crate::open_files;
 
-/// A shim that says nothing for this long after its start is given up.
+/// Timeout for a new shim to report that it is ready.
 const START_DEADLINE: Duration = Duration::from_secs(10);
-/// A shim that does not answer for this long is given up; making a container takes some time on a slow disk.
+/// Timeout for a shim's response. Creating a container can take a while on a slow disk.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(60);
 
-/// A shim, by the folder of its sandbox.
+/// A client for the shim of one sandbox directory.
 #[derive(Clone, Debug)]
 pub struct Shim {
     folder: PathBuf,
 }
 
-/// An answer, and what came with it.
+/// The shim's first reply to a request.
 pub struct Response {
-    /// The words.
     pub reply: Reply,
-    /// Descriptors beside them.
+    /// File descriptors received with the reply.
     pub descriptors: Vec<OwnedFd>,
-    /// The connection, for what follows.
+    /// The connection, for reading subsequent replies.
     pub stream: UnixStream,
-    /// What has been read of it and not been used.
+    /// Bytes read from `stream` but not yet decoded.
     pub rest: Vec<u8>,
 }
 
@@ -51,10 +50,10 @@ impl Shim {
         Self { folder }
     }
 
-    /// Starts the program and waits until it listens; returns its process. `ended` is called once it ends.
+    /// Starts the shim, waits until it listens, and returns its PID. `ended` is called when it exits.
     pub async fn start(&self, program: &Path, settings: &Settings, ended: impl FnOnce() + Send + 'static) -> Result<u32> {
         fs::write(self.folder.join(SETTINGS), serde_json::to_vec(settings)?).context("write the shim's settings")?;
-        // The shim cuts it when it is long; whoever writes goes on at its end.
+        // Append mode, because the shim truncates the log when it grows too large.
         let log = fs::File::options().append(true).create(true).open(self.folder.join("shim.log"));
         let log = log.context("create the shim's log")?;
         let mut child = Command::new(program)
@@ -65,14 +64,14 @@ impl Shim {
             .spawn()
             .with_context(|| format!("start {}", program.display()))?;
         let pid = child.id().context("the shim has exited")?;
-        // Containers have what the shim has, and none is started before it is asked to.
+        // Containers inherit the shim's limit. This is not racy, since none starts before a request.
         open_files::give_back(pid).context("set the shim's limit of open files")?;
         let output = child.stdout.take().context("the shim has no output")?;
         let mut line = String::new();
         let mut output = BufReader::new(output);
         let read = tokio::time::timeout(START_DEADLINE, output.read_line(&mut line)).await;
         if !matches!(read, Ok(Ok(_))) || line.trim() != READY {
-            // It may have ended by itself.
+            // It may have exited already.
             let _ = child.start_kill();
             let log = fs::read_to_string(self.folder.join("shim.log")).unwrap_or_default();
             bail!("the shim did not start: {}", log.lines().last().unwrap_or("no message"));
@@ -85,7 +84,7 @@ impl Shim {
         Ok(pid)
     }
 
-    /// Asks and waits for the first answer. A refusal is an error with the shim's words.
+    /// Sends a request and waits for the first reply. `Reply::Failed` becomes an error with the shim's message.
     pub async fn call(&self, request: Request, descriptors: Vec<OwnedFd>) -> Result<Response> {
         let path = self.folder.join(SOCKET);
         let answer = tokio::task::spawn_blocking(move || call(&path, &request, &descriptors)).await??;
@@ -95,7 +94,7 @@ impl Shim {
         }
     }
 
-    /// All containers as the shim knows them, then their ends as they come, until it is gone.
+    /// Calls `heard` with the current status of every container, then with each exit, until the shim disconnects.
     pub async fn listen(&self, heard: impl Fn(ContainerStatus)) -> Result<()> {
         let answer = self.call(Request::Watch, Vec::new()).await?;
         if let Reply::State { containers } = self.call(Request::State, Vec::new()).await?.reply {
@@ -123,7 +122,7 @@ fn call(path: &Path, request: &Request, descriptors: &[OwnedFd]) -> Result<Respo
     Ok(Response { reply, descriptors: received, stream, rest })
 }
 
-/// Replies that follow on a connection.
+/// The subsequent replies on a connection.
 pub struct Replies {
     stream: tokio::net::UnixStream,
     rest: Vec<u8>,
@@ -135,7 +134,7 @@ impl Replies {
         Ok(Self { stream: tokio::net::UnixStream::from_std(answer.stream)?, rest: answer.rest })
     }
 
-    /// The next one, or none when the shim hangs up. Safe to cancel.
+    /// The next reply, or `None` when the shim closes the connection. Cancel safe.
     pub async fn next(&mut self) -> io::Result<Option<Reply>> {
         loop {
             if let Some(reply) = frame::decode(&mut self.rest)? {

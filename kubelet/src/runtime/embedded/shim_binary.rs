@@ -15,16 +15,16 @@ use nix::{
     sys::statvfs::{FsFlags, statvfs},
 };
 
-/// Shows a program in a folder, and returns where. One that an earlier kubelet has shown there stays.
+/// Bind-mounts `program` read-only in `folder` and returns its path there. Keeps a mount left by a previous kubelet process.
 pub fn show(program: &Path, folder: &Path) -> anyhow::Result<PathBuf> {
     let at = folder.join(program.file_name().context("the shim's path has no file name")?);
     if is_shown(&at) {
         return Ok(at);
     }
     fs::create_dir_all(folder)?;
-    // The root of a pod with users of its own runs it as well.
+    // The root user of a pod's user namespace must also be able to execute it.
     fs::set_permissions(folder, fs::Permissions::from_mode(0o755))?;
-    // What is there may be the program itself, shown by a kubelet that ended before it was protected: it must not be cut.
+    // Do not truncate an existing file: if the kubelet crashed before the read-only remount, it is the executable itself.
     if !at.try_exists()? {
         File::create(&at)?;
     }
@@ -48,7 +48,7 @@ mod tests {
 
     #[test]
     #[ignore = "needs root"]
-    fn nobody_changes_the_program_by_the_name_that_containers_have_for_it() {
+    fn shim_executable_cannot_be_modified_through_its_mount() {
         let place = tempfile::tempdir().unwrap();
         let program = place.path().join("shim");
         fs::copy("/bin/true", &program).unwrap();
@@ -62,7 +62,7 @@ mod tests {
 
     #[test]
     #[ignore = "needs root"]
-    fn a_kubelet_that_ended_halfway_does_not_cost_the_program() {
+    fn interrupted_mount_does_not_truncate_shim_executable() {
         let place = tempfile::tempdir().unwrap();
         let (program, folder) = (place.path().join("shim"), place.path().join("shown"));
         let at = folder.join("shim");

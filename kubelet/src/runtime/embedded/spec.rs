@@ -19,52 +19,50 @@ use crate::{
     },
 };
 
-/// Where the parts of a container lie.
+/// The host paths, namespaces and devices that a container's configuration refers to.
 pub struct Place<'a> {
-    /// The mounted root.
+    /// The mounted root file system.
     pub root: &'a Path,
-    /// The pod's shared memory.
+    /// The source of the pod's /dev/shm.
     pub shared_memory: &'a Path,
-    /// Path of the group from the roots of the hierarchies.
+    /// The cgroup's path, relative to the hierarchies' roots.
     pub cgroup: &'a Path,
     /// Host name inside the pod.
     pub hostname: &'a str,
-    /// The pod's user namespace; none where it has the node's users.
+    /// The pod's user namespace; `None` if it uses the host's.
     pub users: Option<&'a Path>,
-    /// Its PID namespace.
     pub processes: PidNamespace,
-    /// Whether the group is the root of all groups that it sees.
+    /// Whether the container gets its own cgroup namespace.
     pub own_cgroups: bool,
-    /// Its group in each hierarchy of version 1, by the hierarchy's name; empty under version 2.
+    /// The container's cgroup in each v1 hierarchy, by hierarchy name; empty with cgroup v2.
     pub groups: Vec<(String, PathBuf)>,
-    /// Capabilities that the node may give, a bit for each.
+    /// Bitmask of the capabilities that the node can grant.
     pub capabilities: u64,
-    /// The seccomp profile that the container names, where it lies on the node.
+    /// The loaded Localhost seccomp profile, if any.
     pub seccomp: Option<Value>,
-    /// Devices of the node that the container sees.
+    /// Host devices exposed in the container.
     pub devices: Vec<Device>,
-    /// The shim's program, which does what libcontainer does not.
+    /// The shim executable, run as an OCI hook for steps that libcontainer lacks.
     pub shim: &'a Path,
-    /// What each processor tells of its heat: by it one sees what others compute.
+    /// The CPUs' `thermal_throttle` directories, masked because they are a side channel.
     pub thermal_paths: &'a [String],
 }
 
 /// The PID namespace of a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum PidNamespace {
-    /// A new one.
     #[default]
     New,
-    /// One that exists.
+    /// Joins the existing namespace at this path.
     Joined(PathBuf),
-    /// The node's.
+    /// Uses the host's namespace.
     Node,
 }
 
 const PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// The command of a container: the kubelet's words win over the image's, and a command without arguments does
-/// not get the image's arguments.
+/// The container's command line. The pod's `command` and `args` override the image's, and setting only `command` also discards
+/// the image's arguments.
 pub fn command(image: &ImageConfig, config: &ContainerConfig) -> Vec<String> {
     // `ENTRYPOINT [""]` resets the entrypoint of a base image.
     let entrypoint = if image.entrypoint == [""] { &[] } else { &image.entrypoint[..] };
@@ -117,14 +115,14 @@ fn mounts(config: &ContainerConfig, place: &Place<'_>) -> Vec<Value> {
     if place.groups.is_empty() {
         mounts.push(mount("/sys/fs/cgroup", "cgroup", "cgroup", &["nosuid", "noexec", "nodev", "relatime", read]));
     } else {
-        // Named here, because libcontainer takes those of whatever process has its parent's number.
+        // Mounted explicitly, because libcontainer would use the cgroups of whichever process has its parent's PID.
         mounts.push(mount("/sys/fs/cgroup", "tmpfs", "tmpfs", &["nosuid", "noexec", "nodev", "mode=755"]));
     }
     for (name, folder) in &place.groups {
         let options = ["rbind", "nosuid", "noexec", "nodev", read];
         mounts.push(mount(&format!("/sys/fs/cgroup/{name}"), "bind", &folder.to_string_lossy(), &options));
     }
-    // A mount within another mount comes after it.
+    // Nested mounts must follow their parents.
     let mut own: Vec<_> = config.mounts.iter().filter(|mount| !is_devices(mount)).collect();
     own.sort_by_key(|mount| mount.container_path.components().count());
     for volume in own {
@@ -144,7 +142,7 @@ fn mounts(config: &ContainerConfig, place: &Place<'_>) -> Vec<Value> {
     mounts
 }
 
-/// What becomes of mounts that are made later, in the words of mount(8).
+/// The propagation mode as a mount(8) option.
 fn propagation(mount: &Mount) -> &'static str {
     match mount.propagation {
         Propagation::Private => "rprivate",
@@ -153,20 +151,20 @@ fn propagation(mount: &Mount) -> &'static str {
     }
 }
 
-/// Whether a mount replaces /dev: libcontainer would make its own files in there.
+/// Whether a mount replaces /dev, in which libcontainer would create its own files.
 fn is_devices(mount: &Mount) -> bool {
     mount.container_path == Path::new("/dev")
 }
 
-/// What is done once everything else is mounted: the node's devices, what is to get no later mounts beside what gets them, the
-/// folder that the process begins in, which may be missing.
+/// Hooks that run after all other mounts: they bind the host's /dev, make mounts private when the root propagates, and create the
+/// working directory if it is missing.
 fn hooks(config: &ContainerConfig, working_dir: &str, place: &Place<'_>) -> Option<Value> {
     let hook = |args: &[&str]| {
         let args: Vec<&str> = std::iter::once("kontiki-shim").chain(args.iter().copied()).collect();
         json!({"path": place.shim, "args": args})
     };
     let mut hooks = Vec::new();
-    // What lies below /dev is out of sight once the node's own is there.
+    // Mounting the host's /dev shadows the mounts below /dev.
     let is_hidden = |mount: &Mount| config.mounts.iter().any(is_devices) && mount.container_path.starts_with("/dev");
     for mount in &config.mounts {
         let (path, propagation) = (mount.container_path.to_string_lossy(), propagation(mount));
@@ -184,8 +182,8 @@ fn hooks(config: &ContainerConfig, working_dir: &str, place: &Place<'_>) -> Opti
     (!hooks.is_empty()).then(|| json!({"createContainer": hooks}))
 }
 
-/// What the root's own mount must pass on for the mounts below it to do so, as libcontainer calls it: it knows only the words
-/// for one mount, and means all below it. Of what is said of a single mount it heeds nothing.
+/// The `rootfsPropagation` that the mounts require. libcontainer accepts only the non-recursive names, applies them recursively,
+/// and ignores per-mount propagation options.
 fn root_propagation(mounts: &[Mount]) -> &'static str {
     let any = |wanted| mounts.iter().any(|mount| mount.propagation == wanted);
     match (any(Propagation::Bidirectional), any(Propagation::HostToContainer)) {
@@ -195,7 +193,7 @@ fn root_propagation(mounts: &[Mount]) -> &'static str {
     }
 }
 
-/// The others are the shim's, which all containers of the pod share.
+/// Unlisted namespaces are inherited from the shim and shared by the pod's containers.
 fn namespaces(place: &Place<'_>) -> Vec<Value> {
     let mut namespaces = vec![json!({"type": "mount"})];
     namespaces.extend(place.users.map(|path| json!({"type": "user", "path": path})));
@@ -210,11 +208,11 @@ fn namespaces(place: &Place<'_>) -> Vec<Value> {
     namespaces
 }
 
-/// The whole configuration.
+/// Builds the OCI runtime spec.
 pub fn spec(image: &ImageConfig, config: &ContainerConfig, user: &User, place: &Place<'_>) -> Value {
     let held = capabilities(config, place.capabilities);
     let root = user.uid == 0;
-    // A process that is not root holds only what it may gain; as other runtimes do without ambient ones.
+    // A non-root process gets only a bounding set. As in other runtimes, there are no ambient capabilities.
     let effective: &[String] = if root { &held } else { &[] };
     let filter = seccomp::profile(config, &held, place.seccomp.as_ref());
     let effective = first_capabilities(config, effective, filter.is_some(), place.capabilities);
@@ -223,7 +221,7 @@ pub fn spec(image: &ImageConfig, config: &ContainerConfig, user: &User, place: &
     let working_dir = &*Path::new("/").join(working_dir).to_string_lossy().into_owned();
     let mut groups = if config.merge_image_groups { user.groups.clone() } else { Vec::new() };
     groups.extend(config.supplemental_groups.iter().filter_map(|group| u32::try_from(*group).ok()));
-    // A program that takes on another group would lose the first one, and with it what files keep from that.
+    // Also add the primary group, or a setgid program could drop it and bypass file permissions that deny that group.
     groups.push(user.gid);
     groups.sort_unstable();
     groups.dedup();
@@ -266,7 +264,7 @@ pub fn spec(image: &ImageConfig, config: &ContainerConfig, user: &User, place: &
     spec
 }
 
-/// Who the process of a configuration runs as.
+/// Extracts the process's user from an OCI spec.
 pub fn user(spec: &Value) -> ContainerUser {
     let id = |value: &Value| value.as_u64().and_then(|id| u32::try_from(id).ok()).unwrap_or_default();
     let user = &spec["process"]["user"];
@@ -285,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn command_and_arguments_as_kubernetes_combines_them() {
+    fn command_and_args_override_image_as_in_kubernetes() {
         // https://kubernetes.io/docs/tasks/inject-data-application/define-command-argument-container/
         let image = ImageConfig { entrypoint: words(&["/ep"]), cmd: words(&["foo", "bar"]), ..ImageConfig::default() };
         let cases: [(&[&str], &[&str], &[&str]); 4] = [
@@ -303,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn the_kubelets_environment_wins() {
+    fn pod_environment_overrides_image_environment() {
         let image = ImageConfig { env: words(&["A=image", "PATH=/own"]), ..ImageConfig::default() };
         let config = ContainerConfig { env: vec![("A".into(), "pod".into())], ..ContainerConfig::default() };
         let found = environment(&image, &config, "web-0", "/root");
@@ -333,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn later_mounts_are_seen_where_they_should_be() {
+    fn mount_propagation_sets_options_root_propagation_and_hooks() {
         let with = |propagation| {
             let mount = Mount { host_path: "/h".into(), container_path: "/a".into(), propagation, ..Mount::default() };
             let config = ContainerConfig { mounts: vec![mount], ..ContainerConfig::default() };
@@ -357,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn the_nodes_devices_are_bound_last() {
+    fn host_dev_is_bind_mounted_by_a_hook() {
         let mount = Mount { host_path: "/dev".into(), container_path: "/dev".into(), ..Mount::default() };
         let config = ContainerConfig { mounts: vec![mount], ..ContainerConfig::default() };
         let spec = spec(&ImageConfig::default(), &config, &User::default(), &place(PidNamespace::New));
@@ -368,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_finds_the_folder_that_it_begins_in() {
+    fn working_directory_is_created_by_a_hook() {
         let image = ImageConfig { working_dir: "/app".to_owned(), ..ImageConfig::default() };
         let hooks = |working_dir: &str, image: &ImageConfig| {
             let config = ContainerConfig { working_dir: working_dir.to_owned(), ..ContainerConfig::default() };
@@ -380,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn others_work_is_not_read_off_the_processors() {
+    fn cpu_side_channel_paths_are_masked_unless_privileged() {
         let thermal_paths = ["/sys/devices/system/cpu/cpu0/thermal_throttle".to_owned()];
         let masked = |privileged| {
             let config = ContainerConfig { privileged, ..ContainerConfig::default() };
@@ -393,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn who_installs_a_filter_may_do_so_and_keeps_nothing_of_it() {
+    fn sys_admin_is_granted_only_to_install_seccomp_filter() {
         let with = |seccomp, allow_privilege_escalation, privileged, uid| {
             let config = ContainerConfig { seccomp, allow_privilege_escalation, privileged, ..ContainerConfig::default() };
             let user = User { uid, ..User::default() };
@@ -412,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn groups_are_those_of_the_image_unless_the_pod_is_strict() {
+    fn image_groups_are_merged_unless_policy_is_strict() {
         let with = |merge_image_groups| {
             let config = ContainerConfig { supplemental_groups: vec![60_000], merge_image_groups, ..ContainerConfig::default() };
             let own = User { uid: 1000, gid: 1000, groups: vec![50_000], ..User::default() };
@@ -424,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn the_namespace_of_processes() {
+    fn pid_namespace_is_created_joined_or_inherited() {
         let kinds = |processes| {
             let namespaces = namespaces(&place(processes));
             namespaces.iter().map(|one| one["type"].as_str().unwrap_or_default().to_owned()).collect::<Vec<_>>()

@@ -11,7 +11,7 @@ use tokio::sync::{broadcast, watch};
 use super::records::{ContainerRecord, SandboxRecord};
 use crate::runtime::{Container, ContainerState, Sandbox, SandboxState};
 
-/// News that a slow listener may miss before it has to look at all.
+/// Capacity of the event channel. A receiver that lags further must resync all pods.
 const EVENTS_MAX: usize = 1024;
 
 struct SandboxEntry {
@@ -23,9 +23,9 @@ struct SandboxEntry {
 
 struct ContainerEntry {
     record: ContainerRecord,
-    /// `None` before the start.
+    /// `None` until the container starts.
     status: watch::Sender<Option<ContainerStatus>>,
-    /// The shim died while it ran.
+    /// Whether the shim died while the container was running.
     lost: bool,
 }
 
@@ -35,7 +35,6 @@ struct Tables {
     containers: HashMap<String, ContainerEntry>,
 }
 
-/// The state.
 pub struct State {
     tables: Mutex<Tables>,
     events: broadcast::Sender<String>,
@@ -51,7 +50,7 @@ impl State {
     }
 
     fn notify(&self, pod_uid: &str) {
-        // Nobody listens before the kubelet has started.
+        // There is no receiver until the kubelet has started.
         let _ = self.events.send(pod_uid.to_owned());
     }
 
@@ -70,7 +69,7 @@ impl State {
         self.tables.lock().sandboxes.get(id).map(|entry| entry.record.clone())
     }
 
-    /// Ports of the node, each with the address of the sandbox that it leads to.
+    /// The hostPorts of the ready sandboxes, each with its target pod IP.
     pub fn host_ports(&self) -> Vec<(std::net::IpAddr, crate::network::host_ports::HostPort)> {
         let tables = self.tables.lock();
         let ready = tables.sandboxes.values().filter(|entry| entry.ready);
@@ -106,18 +105,17 @@ impl State {
         self.tables.lock().containers.get(id).map(|entry| entry.record.clone())
     }
 
-    /// Containers of a sandbox.
     pub fn containers_of(&self, sandbox: &str) -> Vec<ContainerRecord> {
         let tables = self.tables.lock();
         tables.containers.values().filter(|entry| entry.record.sandbox_id == sandbox).map(|entry| entry.record.clone()).collect()
     }
 
-    /// Follows a container's status.
+    /// Subscribes to a container's status.
     pub fn follow(&self, id: &str) -> Option<watch::Receiver<Option<ContainerStatus>>> {
         self.tables.lock().containers.get(id).map(|entry| entry.status.subscribe())
     }
 
-    /// News of a container.
+    /// Records a container's status. Updates after its exit are ignored.
     pub fn heard(&self, status: ContainerStatus) {
         let pod_uid = {
             let tables = self.tables.lock();
@@ -137,7 +135,7 @@ impl State {
         }
     }
 
-    /// The shim of a sandbox has ended. What ran in it is lost, unless it was stopped on purpose and told so.
+    /// Handles the exit of a sandbox's shim. Started containers without a reported exit are marked as lost.
     pub fn shim_ended(&self, id: &str) {
         let pod_uid = {
             let mut tables = self.tables.lock();
@@ -146,7 +144,7 @@ impl State {
             let pod_uid = sandbox.record.pod_uid.clone();
             for entry in tables.containers.values_mut().filter(|entry| entry.record.sandbox_id == id) {
                 entry.lost |= entry.status.borrow().as_ref().is_some_and(|status| status.finished_at == 0);
-                // Whoever waits for the end looks again.
+                // Wake the tasks waiting for the container to exit.
                 entry.status.send_modify(|_| {});
             }
             pod_uid
@@ -154,7 +152,7 @@ impl State {
         self.notify(&pod_uid);
     }
 
-    /// Whether a container has ended, or its end can no longer be heard of.
+    /// Whether a container is not running: exited, lost, never started or removed.
     pub fn is_over(&self, id: &str) -> bool {
         let tables = self.tables.lock();
         tables
@@ -175,7 +173,7 @@ impl State {
         self.tables.lock().sandboxes.values().map(describe_sandbox).collect()
     }
 
-    /// Sandboxes and containers of one pod: others cost nothing but a look.
+    /// The sandboxes and containers of one pod. Other pods' entries are scanned but not cloned.
     pub fn of_pod(&self, uid: &str) -> (Vec<Sandbox>, Vec<Container>) {
         let tables = self.tables.lock();
         let own = tables.sandboxes.values().filter(|entry| entry.record.pod_uid == uid);
@@ -208,7 +206,7 @@ fn describe(entry: &ContainerEntry) -> Container {
     let known = entry.status.borrow();
     let status = known.clone().unwrap_or_default();
     let state = match (&*known, entry.lost) {
-        // Its last words may be heard after the shim has gone.
+        // The exit event may arrive after the shim has exited.
         (Some(status), _) if status.finished_at != 0 => ContainerState::Exited,
         (_, true) => ContainerState::Unknown,
         (None, _) => ContainerState::Created,
@@ -253,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn an_end_that_is_heard_of_before_the_start_stays() {
+    fn late_start_event_does_not_override_exit() {
         let state = state();
         assert_eq!(state.containers()[0].state, ContainerState::Created);
         state.heard(status(5));
@@ -263,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_has_what_is_in_its_own_sandboxes() {
+    fn pod_state_includes_only_its_own_sandboxes_and_containers() {
         let state = state();
         state.add_sandbox(SandboxRecord { id: "t".into(), pod_uid: "other".into(), ..SandboxRecord::default() }, true);
         let count = |uid: &str| {

@@ -24,45 +24,45 @@ use rustix::{
 use super::rootfs;
 use crate::runtime::Mount;
 
-/// How many pods could have users of their own: the node itself has those before, and some programs take higher ones for negative.
+/// Number of allocatable ID ranges. The first range is the host's, and some programs treat IDs from 2^31 as negative.
 const PLACES: u32 = (1 << 31) / USERS_OF_A_POD - 1;
 
-/// The first of the node's users that no pod has. The search begins anywhere, so that a pod hardly ever gets those of one that
-/// ended or is on another node: what that one left on a shared volume would be its own.
+/// Returns the first host ID of a free range. The search starts at the random offset `anywhere`, so that a pod rarely gets the
+/// range of a terminated or remote pod, whose files on a shared volume it would then own.
 pub fn free(taken: &BTreeSet<u32>, anywhere: u32) -> Option<u32> {
     let places = (0..PLACES).map(|step| (anywhere % PLACES + step) % PLACES + 1);
     places.map(|place| place * USERS_OF_A_POD).find(|first| !taken.contains(first))
 }
 
-/// The users of one pod.
+/// The user namespace of one pod.
 pub struct Users {
-    /// The node's user that is the pod's root.
+    /// The host UID that the pod's root maps to.
     pub first: u32,
-    /// Where the namespace is.
+    /// Path of the namespace file.
     pub path: PathBuf,
     namespace: File,
 }
 
 impl Users {
-    /// Those of the pod whose sandbox has this folder.
+    /// Opens the user namespace in a sandbox's directory.
     pub fn of(sandbox: &Path, first: u32) -> Result<Self> {
         let path = sandbox.join(USERS);
         let namespace = File::open(&path).context("open the pod's user namespace")?;
         Ok(Self { first, path, namespace })
     }
 
-    /// Mounts the layers of an image as [`rootfs::mount_overlay`] does, for these users.
+    /// Like [`rootfs::mount_overlay`], but with idmapped layers.
     pub fn mount_overlay(&self, layers: &[PathBuf], writable: &Path, root: &Path) -> Result<()> {
         let folder = root.with_extension("layers");
         let shown: Vec<PathBuf> = (0..layers.len()).map(|number| folder.join(number.to_string())).collect();
         layers.iter().zip(&shown).try_for_each(|(layer, at)| self.show(layer, at))?;
         rootfs::mount_overlay(&shown, writable, root, self.first)?;
-        // The root holds on to them.
+        // The overlay keeps its own references to the layers.
         rootfs::unmount_below(&folder)?;
         Ok(rootfs::remove_folder(&folder)?)
     }
 
-    /// Replaces what a container is to see of the node by what its users may see.
+    /// Replaces the source of each mount with an idmapped mount of it under `folder`.
     pub fn show_all(&self, mounts: &mut [Mount], folder: &Path) -> Result<()> {
         for (number, mount) in mounts.iter_mut().enumerate() {
             let at = folder.join(number.to_string());
@@ -89,13 +89,13 @@ impl Users {
     }
 }
 
-/// Makes files of a mount that nobody sees yet belong to the users of a namespace (`man 2 mount_setattr`).
+/// Applies a user namespace's ID mapping to a detached mount (`man 2 mount_setattr`).
 #[allow(unsafe_code)]
 fn map(mount: BorrowedFd<'_>, users: BorrowedFd<'_>) -> io::Result<()> {
     let descriptor = u64::try_from(users.as_raw_fd()).map_err(io::Error::other)?;
     let attributes = libc::mount_attr { attr_set: libc::MOUNT_ATTR_IDMAP, attr_clr: 0, propagation: 0, userns_fd: descriptor };
-    // SAFETY: both descriptors are open while they are borrowed; the path is a constant that ends with a zero; the kernel only
-    // reads the attributes, and is told how long they are. Neither nix nor rustix has this call.
+    // SAFETY: both descriptors are open while they are borrowed; the path is a NUL-terminated constant; the kernel only reads the
+    // attributes, whose size is passed. Neither nix nor rustix wraps this call.
     let result = unsafe {
         libc::syscall(
             libc::SYS_mount_setattr,
@@ -114,12 +114,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_two_pods_have_the_same_users() {
+    fn allocated_id_ranges_do_not_overlap() {
         let check = |taken: &[u32], anywhere, wanted| assert_eq!(free(&taken.iter().copied().collect(), anywhere), wanted);
         check(&[], 0, Some(65_536));
         check(&[], 2, Some(196_608));
         check(&[65_536, 196_608], 0, Some(131_072));
-        // After the last place comes the first.
+        // The search wraps around.
         check(&[32_767 * 65_536], 32_766, Some(65_536));
         check(&[], u32::MAX, Some(262_144));
         let all: Vec<u32> = (1..32_768).map(|number| number * 65_536).collect();

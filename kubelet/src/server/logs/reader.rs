@@ -14,21 +14,20 @@ use std::{
 
 use super::tail;
 
-/// Bytes read at once.
+/// Size of each read.
 const CHUNK_BYTES: u64 = 64 * 1024;
-/// How often and how long apart a log is looked for that is not there: in the middle of a rotation it has no name.
+/// Attempts and delay for opening a missing log. Its path briefly does not exist during a rotation.
 const TRIES: (u32, Duration) = (5, Duration::from_millis(50));
 
-/// A log that is being read.
 pub struct Reader {
     path: PathBuf,
     file: Arc<File>,
-    /// Bytes that are still to be read of what was there at the opening; `None` for a log that is followed.
+    /// Bytes remaining up to the file's length when it was opened; `None` in follow mode.
     left: Option<u64>,
 }
 
 impl Reader {
-    /// Opens the log, at its last `tail` lines where there are so many. Unless it is followed, it ends where it does now.
+    /// Opens the log, positioned at its last `tail` lines if set. Without `follow`, reading stops at the current end.
     pub async fn open(path: PathBuf, tail: Option<usize>, follow: bool) -> io::Result<Self> {
         let mut tries = 1;
         loop {
@@ -50,7 +49,7 @@ impl Reader {
         }
     }
 
-    /// What comes next; nothing where nothing more is written yet.
+    /// The next chunk; empty if no more data is available yet.
     pub async fn next(&mut self) -> io::Result<Vec<u8>> {
         let mut chunk = self.read().await?;
         if let Some(left) = &mut self.left {
@@ -62,7 +61,7 @@ impl Reader {
             return Ok(chunk);
         }
         let Some(following) = self.following().await? else { return Ok(chunk) };
-        // Between the look before and the new file's making more may have been written.
+        // More may have been written between the previous read and the creation of the new file.
         let rest = self.read().await?;
         if !rest.is_empty() {
             return Ok(rest);
@@ -81,12 +80,12 @@ impl Reader {
         .await
     }
 
-    /// The file that has the log's name now, if it is another one.
+    /// Opens the file at the log's path if a rotation has replaced the current one.
     async fn following(&self) -> io::Result<Option<File>> {
         let (path, file) = (self.path.clone(), Arc::clone(&self.file));
         blocking(move || {
             let named = match File::open(path) {
-                // In the middle of a rotation, or removed for good.
+                // The log is being rotated or was deleted.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
                 named => named?,
             };
@@ -120,9 +119,9 @@ mod tests {
         }
     }
 
-    /// Aim: nothing is lost or told twice. Method: each moment of a rotation, with a write after it.
+    /// Writes after each step of a rotation, and checks that nothing is lost or duplicated.
     #[tokio::test]
-    async fn a_log_is_read_on_where_it_goes_on() {
+    async fn reader_follows_log_across_rotation() {
         let folder = tempfile::tempdir().unwrap();
         let (log, old) = (folder.path().join("0.log"), folder.path().join("0.log.1"));
         let mut writer = fs::File::create(&log).unwrap();
@@ -143,7 +142,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_does_not_follow_gets_no_more_lines_than_were_asked_for() {
+    async fn reader_without_follow_ignores_later_writes() {
         let mut log = tempfile::NamedTempFile::new().unwrap();
         log.write_all(b"1\n2\n").unwrap();
         let mut reader = Reader::open(log.path().to_owned(), Some(1), false).await.unwrap();

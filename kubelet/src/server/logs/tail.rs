@@ -2,12 +2,12 @@
 
 use std::io::{self, Read, Seek, SeekFrom};
 
-/// Bytes read at once.
+/// Size of each read.
 const BLOCK_BYTES: u64 = 64 * 1024;
-/// Bytes in which an entry says whether it ends its line: a time, a stream, a tag.
+/// Upper bound on an entry's header: timestamp, stream and partial/full tag.
 const HEAD_BYTES: u64 = 64;
 
-/// Whether the line of an entry goes on in the next one.
+/// Whether the entry's line continues in the next entry.
 fn is_partial(entry: &[u8]) -> bool {
     entry.splitn(4, |byte| *byte == b' ').nth(2) == Some(b"P")
 }
@@ -18,7 +18,7 @@ pub fn offset(log: &mut (impl Read + Seek), end: u64, lines: usize) -> io::Resul
     if left == 0 {
         return Ok(end);
     }
-    // Where the entry begins that follows the one that is looked at.
+    // Offset of the entry after the current one.
     let mut next = None;
     let mut block_end = end;
     while block_end > 0 {
@@ -46,7 +46,7 @@ pub fn offset(log: &mut (impl Read + Seek), end: u64, lines: usize) -> io::Resul
     Ok(0)
 }
 
-/// Whole entries from the end of a log, in a block.
+/// The complete entries in the last block of a log.
 pub fn end_of(log: &mut (impl Read + Seek)) -> io::Result<Vec<u8>> {
     let start = log.seek(SeekFrom::End(0))?.saturating_sub(BLOCK_BYTES);
     log.seek(SeekFrom::Start(start))?;
@@ -64,7 +64,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    /// A log that counts what is read of it.
+    /// A reader that counts the bytes read.
     struct Counted(io::Cursor<Vec<u8>>, usize);
 
     impl Read for Counted {
@@ -81,10 +81,9 @@ mod tests {
         }
     }
 
-    /// Aim: the right lines, and no more read than they need. Method: a log of many blocks whose entries begin at all places of a
-    /// block, every third of them one that does not end its line.
+    /// The log spans many blocks, with entries at varying offsets in a block. Every third entry is partial.
     #[test]
-    fn lines_are_found_without_reading_what_is_before_them() {
+    fn tail_finds_last_lines_without_reading_whole_log() {
         let entry = |number: usize| {
             let tag = if number % 3 == 1 { 'P' } else { 'F' };
             format!("2026-01-01T00:00:01.000000000Z stdout {tag} {}\n", "x".repeat(number % 97))

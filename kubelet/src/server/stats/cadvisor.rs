@@ -17,7 +17,7 @@ use crate::{
     runtime::{Container, Pressure, Traffic, Usage},
 };
 
-/// The page.
+/// Renders `/metrics/cadvisor`.
 pub async fn cadvisor(options: &Options, pods: &Pods) -> String {
     let figures = gather(options, pods).await;
     let mut metrics = used(&figures);
@@ -33,7 +33,7 @@ pub async fn cadvisor(options: &Options, pods: &Pods) -> String {
     write(&metrics, None)
 }
 
-/// A group's labels.
+/// The metric labels of a cgroup.
 pub(super) type Labels = Vec<(&'static str, String)>;
 
 pub(super) fn labels(pod: Option<&Pod>, container: Option<&Container>) -> Labels {
@@ -59,17 +59,17 @@ pub(super) fn add(metric: &mut Metric, labels: &Labels, more: &[(&str, &str)], v
     metric.add(&labels, value);
 }
 
-/// Microseconds in which a container's share of the processors is counted, where nothing else is said.
+/// The default CFS period, in microseconds.
 const CPU_PERIOD: u64 = 100_000;
 
-/// One figure of a group, where it is known.
+/// Extracts one metric value from a cgroup's usage, if available.
 type Part = fn(&Usage) -> Option<f64>;
 
 fn waited(pressure: Option<Pressure>, all: bool) -> Option<f64> {
     pressure.map(|pressure| seconds((if all { pressure.full } else { pressure.some }).microseconds * 1000))
 }
 
-/// Name, type, explanation and value.
+/// Name, type, help text and value of each metric.
 const PARTS: [(&str, &str, &str, Part); 27] = [
     ("cpu_usage_seconds_total", "counter", "Cumulative cpu time consumed in seconds.", |usage| {
         Some(seconds(usage.cpu_nanoseconds))
@@ -138,7 +138,7 @@ fn used(figures: &Stats) -> Vec<Metric> {
     }
     let metric = |(name, kind, help, part): (&str, &'static str, &'static str, Part)| {
         let mut metric = Metric::new(format!("container_{name}"), kind, help);
-        // Processors are not told apart.
+        // There is no per-CPU breakdown.
         let more: &[(&str, &str)] = if name == "cpu_usage_seconds_total" { &[("cpu", "total")] } else { &[] };
         for (labels, usage) in &groups {
             if let Some(value) = part(usage) {
@@ -158,7 +158,7 @@ fn used(figures: &Stats) -> Vec<Metric> {
     PARTS.into_iter().map(metric).chain([failures]).collect()
 }
 
-/// What containers may use, since when they run, and what they have written.
+/// Metrics for containers' limits, start times and writable layer usage.
 fn limits(figures: &Stats) -> [Metric; 9] {
     let mut memory = Metric::new("container_spec_memory_limit_bytes", "gauge", "Memory limit for the container.");
     let mut swap = Metric::new("container_spec_memory_swap_limit_bytes", "gauge", "Memory swap limit for the container.");
@@ -181,7 +181,7 @@ fn limits(figures: &Stats) -> [Metric; 9] {
             add(&mut start, &labels, &[], seconds(u64::try_from(container.started_at).unwrap_or(0)));
             add(&mut written, &labels, &[], number(stats.written_bytes));
             add(&mut seen, &labels, &[], number(u64::try_from(figures.at.as_second()).unwrap_or(0)));
-            // As the kernel has it: whole pages.
+            // The kernel's value, rounded to whole pages.
             add(&mut memory, &labels, &[], number(stats.usage.memory_limit.unwrap_or(0)));
             add(&mut swap, &labels, &[], number(stats.usage.swap_limit.unwrap_or(0)));
             add(&mut reserved, &labels, &[], 0.0);
@@ -198,7 +198,7 @@ fn limits(figures: &Stats) -> [Metric; 9] {
     [memory, swap, reserved, quota, period, shares, start, seen, written]
 }
 
-/// What pods have sent and received.
+/// Network metrics of pods.
 fn traffic(figures: &Stats) -> Vec<Metric> {
     type Part = fn(&Traffic) -> u64;
     let parts: [(&str, Part); 4] = [
@@ -235,7 +235,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_group_is_told_by_the_name_that_it_has() {
+    fn id_label_is_the_cgroup_path() {
         let id = |resources: serde_json::Value| {
             let spec = json!({"containers": [{"name": "a", "resources": resources}]});
             let pod = serde_json::from_value(json!({"metadata": {"uid": "u"}, "spec": spec})).unwrap();

@@ -11,26 +11,26 @@ use std::{
 
 use crate::{disk, runtime::FileSystem, volumes::ClaimFolder};
 
-/// How long a file system may take to answer: that of a server that is gone never does.
+/// Timeout for reading a volume's stats. A network file system hangs if its server is down.
 const DEADLINE: Duration = Duration::from_secs(1);
 
-/// One claim of a pod.
+/// Stats of one PVC volume of a pod.
 pub struct ClaimStats {
     /// Name of the pod's volume.
     pub volume: String,
-    /// Name of the claim.
+    /// Name of the PVC.
     pub claim: String,
-    /// What its file system has.
+    /// Capacity and free space.
     pub room: FileSystem,
-    /// Whether something is wrong with it, where its driver knows.
+    /// Whether the volume is unhealthy, if its CSI driver reports that.
     pub is_abnormal: Option<bool>,
 }
 
-/// Asks the file systems of claims. What does not answer, and what is a device, is left out.
+/// Measures PVC volumes, omitting unresponsive file systems and block volumes.
 pub async fn measure(folders: Vec<ClaimFolder>) -> Vec<ClaimStats> {
     let asked = folders.into_iter().map(async |ClaimFolder { volume, claim, path, is_asked, driver }| {
         let told = tokio::time::timeout(DEADLINE, driver.measure(&path)).await.unwrap_or_default();
-        // Of a device nobody knows how full it is.
+        // The usage of a block volume is unknown.
         let room = tokio::time::timeout(DEADLINE, ask(path, is_asked)).await.ok().flatten()?;
         Some(ClaimStats { volume, claim, room: told.room.unwrap_or(room), is_abnormal: told.is_abnormal })
     });
@@ -58,7 +58,7 @@ mod tests {
     };
 
     #[tokio::test]
-    async fn a_file_system_that_does_not_answer_is_not_asked_again() {
+    async fn hung_file_system_is_not_queried_again() {
         let csi = Arc::new(Csi::without_drivers(&testing::client(&[]), "/none".as_ref()));
         let folder = |path: &str, is_asked| ClaimFolder {
             volume: path.to_owned(),

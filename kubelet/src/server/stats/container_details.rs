@@ -7,7 +7,7 @@ use super::{
 };
 use crate::Options;
 
-/// Of all containers that run.
+/// Collects the metrics for all running containers.
 pub(super) async fn inside(options: &Options, figures: &Stats) -> [Metric; 5] {
     let gauge = |name: &'static str, help| Metric::new(name, "gauge", help);
     let mut processes = gauge("container_processes", "Number of processes running inside the container.");

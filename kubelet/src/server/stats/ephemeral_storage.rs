@@ -11,28 +11,26 @@ use k8s_openapi::api::core::v1::{Pod, Volume};
 use super::{AT_ONCE, PodStats};
 use crate::{Options, dir_size, disk, runtime::FileSystem, volumes};
 
-/// Of one pod.
+/// Log and volume usage of one pod.
 #[derive(Default)]
 pub struct EphemeralUsage {
-    /// Bytes and files of its containers' logs, in the order of its containers.
+    /// Bytes and inodes of each container's logs, in container order.
     pub logs: Vec<(u64, u64)>,
-    /// Its volumes.
     pub volumes: Vec<VolumeUsage>,
 }
 
-/// One volume.
 pub struct VolumeUsage {
-    /// Its name in the pod.
+    /// The volume's name in the pod spec.
     pub name: String,
-    /// Bytes and files.
+    /// Bytes and inodes.
     pub size: (u64, u64),
-    /// What its file system has.
+    /// Capacity and free space of its file system.
     pub room: FileSystem,
-    /// Whether it lies on the node's own disk, where it takes the room of others.
+    /// Whether it is stored on the node's disk and counts as ephemeral storage.
     pub takes_room: bool,
 }
 
-/// Measures all pods anew.
+/// Measures each pod and stores the result in its `kept` field.
 pub async fn measure(options: &Options, pods: &mut [PodStats]) {
     let one = |one: &PodStats| {
         let logs = one.containers.iter().map(|(container, _)| container.log_path.parent().map(PathBuf::from).unwrap_or_default());

@@ -19,7 +19,7 @@ pub(super) struct Metric {
     name: Cow<'static, str>,
     kind: &'static str,
     help: &'static str,
-    /// Labels as they are written, value.
+    /// Formatted label set and value.
     samples: Vec<(String, f64)>,
 }
 
@@ -28,7 +28,6 @@ impl Metric {
         Self { name: name.into(), kind, help, samples: Vec::new() }
     }
 
-    /// Whether there is nothing to tell.
     pub(super) fn is_empty(&self) -> bool {
         self.samples.is_empty()
     }
@@ -61,7 +60,7 @@ pub(super) fn seconds(nanoseconds: u64) -> f64 {
     number(nanoseconds) / 1e9
 }
 
-/// What a metrics server reads.
+/// Renders `/metrics/resource` for metrics-server.
 pub async fn resource(options: &Options, pods: &Pods) -> String {
     let figures = gather(options, pods).await;
     write(&resources(&figures), Some(figures.at.as_millisecond()))
@@ -107,7 +106,7 @@ fn resources(figures: &Stats) -> Vec<Metric> {
     containers.into_iter().chain([node_cpu, node_memory, node_swap, pod_cpu, pod_memory, pod_swap, failed]).collect()
 }
 
-/// The kubelet's own.
+/// Renders the kubelet's own metrics for `/metrics`.
 pub async fn kubelet(options: &Options, pods: &Pods) -> String {
     let figures = gather(options, pods).await;
     let mut name = Metric::new("kubelet_node_name", "gauge", "[ALPHA] The node's name. The count is always 1.");
@@ -128,7 +127,7 @@ pub async fn kubelet(options: &Options, pods: &Pods) -> String {
     write(&metrics, None)
 }
 
-/// Volumes that pods want, and those of pods that are there, by who brings them.
+/// Volume counts by plugin: desired (all pods) and actual (pods with a ready sandbox).
 fn total_volumes(pods: &[Arc<Pod>], figures: &Stats) -> Metric {
     let help = "[ALPHA] Number of volumes in Volume Manager";
     let mut metric = Metric::new("volume_manager_total_volumes", "gauge", help);
@@ -145,7 +144,7 @@ fn total_volumes(pods: &[Arc<Pod>], figures: &Stats) -> Metric {
     metric
 }
 
-/// How long the node's certificate holds: whoever renews it too late loses the node.
+/// The TTL of the node's certificate. The node loses access if it expires before renewal.
 fn certificate(own: &CertifiedKey, now: jiff::Timestamp) -> Option<Metric> {
     let ends = x509_parser::parse_x509_certificate(own.end_entity_cert().ok()?).ok()?.1.validity().not_after.timestamp();
     let help = "[ALPHA] Gauge of the TTL (time-to-live) of the Kubelet's client certificate, in seconds";
@@ -155,7 +154,7 @@ fn certificate(own: &CertifiedKey, now: jiff::Timestamp) -> Option<Metric> {
     Some(metric)
 }
 
-/// Counters of what was started and has ended.
+/// Counters of started and terminated pods and containers.
 fn started(list: &[(Key, u64)]) -> Vec<Metric> {
     let mut metrics: Vec<Metric> = Vec::new();
     for (Key { metric, kind, exit_code }, count) in list {
@@ -173,7 +172,7 @@ fn started(list: &[(Key, u64)]) -> Vec<Metric> {
     metrics
 }
 
-/// How full the volumes of claims are, as dashboards and alerts ask for it.
+/// The `kubelet_volume_stats_*` metrics of PVCs, used by dashboards and alerts.
 fn volumes(figures: &Stats) -> Vec<Metric> {
     let all = || figures.pods.iter().flat_map(|one| one.claims.iter().map(|claim| (model::namespace(&one.pod), claim)));
     let metric = |name, help, value: fn(&FileSystem) -> u64| {
@@ -217,7 +216,7 @@ mod tests {
     };
 
     #[test]
-    fn what_a_metrics_server_reads() {
+    fn stats_are_rendered_in_prometheus_text_format() {
         let mut pod = Pod::default();
         pod.metadata.name = Some("web".into());
         pod.metadata.namespace = Some("n".into());

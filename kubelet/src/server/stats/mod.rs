@@ -37,40 +37,35 @@ use crate::{
     runtime::{Container, ContainerState, ContainerStats, NodeStats, SandboxState, SandboxStats},
 };
 
-/// One pod's.
 pub struct PodStats {
-    /// The pod.
     pub pod: Arc<Pod>,
-    /// Of all its containers together.
+    /// Totals across the pod's containers.
     pub sandbox: SandboxStats,
-    /// Of each that runs.
+    /// Running containers only.
     pub containers: Vec<(Container, ContainerStats)>,
     /// Nanoseconds since the epoch.
     pub started_at: i64,
-    /// How full the volumes of its claims are.
+    /// Usage of its PVC volumes.
     pub claims: Vec<ClaimStats>,
-    /// What else it keeps on the node, where somebody asked.
+    /// Log and volume usage; measured only for the Summary API.
     pub kept: EphemeralUsage,
 }
 
-/// Everything's.
+/// A snapshot of the stats of the node and its pods.
 pub struct Stats {
-    /// The node's.
     pub node: NodeStats,
-    /// The pods'.
     pub pods: Vec<PodStats>,
-    /// Memory of the node, bytes.
+    /// The node's memory capacity.
     pub memory_bytes: u64,
-    /// Name of the node.
     pub node_name: String,
-    /// When they were gathered.
+    /// Collection time.
     pub at: jiff::Timestamp,
 }
 
-/// Pods that are looked at at the same time: some may be slow to answer.
+/// Number of pods measured concurrently, since some may be slow.
 const AT_ONCE: usize = 8;
 
-/// Looks at everything that runs. What ends meanwhile is left out.
+/// Collects the stats of all running pods, omitting those that exit during collection.
 async fn gather(options: &Options, pods: &Pods) -> Stats {
     let runtime = &options.runtime;
     let sandboxes = runtime.list_sandboxes().await.unwrap_or_default();
@@ -95,7 +90,7 @@ async fn gather(options: &Options, pods: &Pods) -> Stats {
             Some(PodStats { pod, sandbox: stats, containers, started_at, claims, kept: EphemeralUsage::default() })
         })
     });
-    // Made before any of them begins: a stream of closures would borrow too much for a task of its own.
+    // Collect the futures first: a stream holding the borrowing closure cannot be used in a spawned task.
     let looks: Vec<_> = looks.collect();
     let mut figures: Vec<_> = stream::iter(looks).buffer_unordered(AT_ONCE).filter_map(future::ready).collect().await;
     figures.sort_by_key(|one| (model::namespace(&one.pod).to_owned(), model::name(&one.pod).to_owned()));
@@ -108,7 +103,7 @@ async fn gather(options: &Options, pods: &Pods) -> Stats {
     }
 }
 
-/// Metrics, as scrapers take them.
+/// Builds a response in the Prometheus text format.
 pub fn text(metrics: &str) -> Response<Body> {
     let mut response = super::text(http::StatusCode::OK, metrics);
     let kind = http::HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
@@ -116,7 +111,7 @@ pub fn text(metrics: &str) -> Response<Body> {
     response
 }
 
-/// What the kubelet was started with, in the words of its configuration.
+/// The effective KubeletConfiguration, for `/configz`.
 pub fn configuration(options: &Options) -> Value {
     let configuration = &options.configuration;
     let in_words = |span: std::time::Duration| format!("{}s", span.as_secs());
@@ -126,7 +121,7 @@ pub fn configuration(options: &Options) -> Value {
     };
     let mut hard = thresholds(&eviction.hard);
     for (name, _) in DEFAULTS {
-        // Left out, it would be the default again to whoever takes this for a file.
+        // An omitted signal would revert to its default if this output were used as a config file.
         hard.entry(name).or_insert_with(|| "0%".to_owned());
     }
     let soft = eviction.soft.iter().map(|(signal, (least, _))| (*signal, *least)).collect();

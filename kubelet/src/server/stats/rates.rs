@@ -6,10 +6,10 @@ use jiff::Timestamp;
 
 use crate::runtime::Usage;
 
-/// Looks that are closer say nothing: the one before stays good.
+/// Minimum interval between samples. Within it, the previous rate is reused.
 const LEAST: Duration = Duration::from_secs(1);
 
-/// What the last look found, by the name of what was looked at.
+/// The last sample of each cgroup, by a stable key.
 #[derive(Default)]
 pub struct Rates(BTreeMap<String, Seen>);
 
@@ -21,7 +21,7 @@ struct Seen {
 }
 
 impl Rates {
-    /// Notes what all use at one look, and adds to each how fast it uses it. What is not among them is forgotten.
+    /// Records a sample for each entry and sets its `cpu_rate`. Drops the samples of absent keys.
     pub fn update<'a>(&mut self, now: Timestamp, all: impl Iterator<Item = (String, &'a mut Usage)>) {
         let mut seen = BTreeMap::new();
         for (name, usage) in all {
@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rate_is_what_was_used_between_two_looks() {
+    fn cpu_rate_is_computed_from_two_samples() {
         let mut rates = Rates::default();
         let mut look = |milliseconds: i64, cpu_nanoseconds: u64| {
             let mut usage = Usage { cpu_nanoseconds, ..Usage::default() };

@@ -14,7 +14,7 @@ use crate::{
     runtime::{Container, ContainerStats, FileSystem, Network, Pressure, Stall, Usage},
 };
 
-/// The figures, as `kubectl get --raw /api/v1/nodes/NAME/proxy/stats/summary` shows them.
+/// The response to `kubectl get --raw /api/v1/nodes/NAME/proxy/stats/summary`.
 pub async fn summary(options: &Options, pods: &Pods, rates: &Mutex<Rates>) -> Value {
     let mut figures = gather(options, pods).await;
     ephemeral_storage::measure(options, &mut figures.pods).await;
@@ -25,13 +25,13 @@ pub async fn summary(options: &Options, pods: &Pods, rates: &Mutex<Rates>) -> Va
     summary
 }
 
-/// Adds what the kernel tells of the node beside its groups: when it began, its interfaces, its processes.
+/// Adds the node stats that do not come from cgroups: boot time, network interfaces and processes.
 fn add_own(node: &mut Value, at: &str) {
     let read = |file: &str| fs::read_to_string(file).unwrap_or_default();
     let began = read("/proc/stat").lines().find_map(|line| line.strip_prefix("btime ")?.trim().parse().ok());
     node["startTime"] = json!(began.and_then(|began| Timestamp::from_second(began).ok()).map(time));
     let carried = read("/proc/net/dev");
-    // Those of pods are counted with them.
+    // Pod interfaces are reported with their pods.
     let is_own = |name: &str| name != "lo" && !name.starts_with("veth");
     let own = traffic::carried(&carried).into_iter().filter(|(name, _)| is_own(name));
     node["network"] = network(at, &own.collect::<Vec<_>>());
@@ -41,7 +41,7 @@ fn add_own(node: &mut Value, at: &str) {
     }
 }
 
-/// What interfaces have carried; the first of all is `eth0`, if there is one.
+/// Interface stats. The top-level fields describe `eth0`, if it exists.
 fn network(at: &str, interfaces: &[(&str, Network)]) -> Value {
     let one = |(name, network): &(&str, Network)| {
         json!({
@@ -56,7 +56,7 @@ fn network(at: &str, interfaces: &[(&str, Network)]) -> Value {
     summary
 }
 
-/// Everything whose CPU time is shown, by a name that stays its own.
+/// Every usage that needs a CPU rate, with a stable, unique key.
 fn usages(figures: &mut Stats) -> impl Iterator<Item = (String, &mut Usage)> {
     let pods = figures.pods.iter_mut().flat_map(|one| {
         let pod = (model::uid(&one.pod).to_owned(), &mut one.sandbox.usage);
@@ -85,7 +85,7 @@ fn cpu(at: &str, usage: &Usage) -> Value {
     cpu
 }
 
-/// Where the kernel measures it. Totals are its own microseconds, as Kubernetes' kubelet tells them.
+/// Adds PSI if the kernel reports it. Totals are in microseconds, as in Kubernetes' kubelet.
 fn add_pressure(figures: &mut Value, pressure: Option<Pressure>) {
     let stall = |stall: Stall| {
         let [avg10, avg60, avg300] = stall.averages.map(|average| f64::from(average) / 100.0);
@@ -96,7 +96,7 @@ fn add_pressure(figures: &mut Value, pressure: Option<Pressure>) {
     }
 }
 
-/// Adds what is known of the swap space, and of waiting for disks.
+/// Adds swap usage and I/O pressure.
 fn with_disks(mut summary: Value, at: &str, usage: &Usage) -> Value {
     summary["swap"] = json!({ "time": at, "swapUsageBytes": usage.memory_swap });
     if usage.pressures.io.is_some() {
@@ -106,7 +106,7 @@ fn with_disks(mut summary: Value, at: &str, usage: &Usage) -> Value {
     summary
 }
 
-/// What is `available` is what the group has left of its own limit, unless somebody knows better.
+/// `available` defaults to the cgroup's limit minus its working set.
 fn memory(at: &str, usage: &Usage, available: Option<u64>) -> Value {
     let left = usage.memory_limit.map(|limit| limit.saturating_sub(usage.memory_working_set));
     let mut memory = json!({
@@ -196,7 +196,7 @@ fn render(figures: &Stats) -> Value {
     let used = room.capacity_bytes.saturating_sub(room.available_bytes);
     let inodes_used = room.inodes.saturating_sub(room.inodes_free);
     let available = figures.memory_bytes.saturating_sub(figures.node.node.memory_working_set);
-    // Kubelet and runtime are one process: what it uses is told of both, as elsewhere of those that share a group.
+    // The kubelet and the runtime are one process, so both report its usage, as Kubernetes does for a shared cgroup.
     let system = figures.node.system.iter().flat_map(|system| ["kubelet", "runtime"].map(|name| (name, system)));
     let pods_of_node = (figures.node.pods, figures.node.pods_since);
     let groups = system.chain([("pods", &pods_of_node)]).map(|(name, (usage, since))| {
@@ -233,7 +233,7 @@ mod tests {
     };
 
     #[test]
-    fn a_pods_figures_stand_beside_its_name() {
+    fn summary_reports_node_and_pod_stats() {
         let waited = Stall { microseconds: 9, averages: [125, 0, 0] };
         let pressures = Pressures { io: Some(Pressure { some: waited, ..Pressure::default() }), ..Pressures::default() };
         let usage = Usage { cpu_nanoseconds: 5, cpu_rate: Some(3), memory_working_set: 7, pressures, ..Usage::default() };

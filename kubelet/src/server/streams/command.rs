@@ -7,21 +7,21 @@ use tokio::sync::mpsc;
 
 use super::{Connection, Incoming, MESSAGES_MAX, Outgoing, Remote, STREAM_PROTOCOL, StreamOptions, spdy, websocket};
 
-/// Of SPDY, the best one first. The version before sends plain words for a result, the first one cannot resize.
+/// SPDY subprotocols in order of preference. Before v4 the result is plain text, and v2 cannot resize.
 const PROTOCOLS: [&str; 3] = ["v4.channel.k8s.io", "v3.channel.k8s.io", "v2.channel.k8s.io"];
 /// How long a client may take to open its streams.
 const STREAMS_DEADLINE: Duration = Duration::from_secs(30);
 
-/// A transport that both sides know.
+/// The negotiated transport.
 pub enum Transport {
-    /// WebSocket, with its channels.
+    /// WebSocket with its subprotocol.
     WebSocket(websocket::Protocol),
-    /// SPDY, with its version of the streams.
+    /// SPDY with its subprotocol.
     Spdy(&'static str),
 }
 
 impl Transport {
-    /// What the client asks for; a refusal in words.
+    /// Negotiates the transport from the request headers. The error is a message for the client.
     pub fn choose(headers: &HeaderMap) -> Result<Self, String> {
         if websocket::key(headers).is_some() {
             return websocket::Protocol::choose(headers).map(Self::WebSocket);
@@ -36,7 +36,7 @@ impl Transport {
         })
     }
 
-    /// As the handshake names it.
+    /// The subprotocol name for the handshake response.
     pub fn name(&self) -> &'static str {
         match self {
             Self::WebSocket(protocol) => protocol.name,
@@ -44,7 +44,7 @@ impl Transport {
         }
     }
 
-    /// The client, once it has opened what it needs.
+    /// Sets up the transport and waits for the client to open its streams.
     pub async fn connect(self, connection: Connection, wanted: StreamOptions) -> Option<Remote> {
         match self {
             Self::WebSocket(protocol) => Some(websocket::connect(connection, protocol, wanted).await),
@@ -69,7 +69,7 @@ struct Streams {
 }
 
 impl Streams {
-    /// Waits for the streams that were asked for.
+    /// Waits until the client has opened all requested streams.
     async fn collect(mut opened: mpsc::Receiver<spdy::Stream>, protocol: &str, wanted: StreamOptions) -> Option<Self> {
         let mut streams = Self::default();
         let resizes = wanted.tty && protocol != "v2.channel.k8s.io";
@@ -86,7 +86,7 @@ impl Streams {
             };
             *slot = Some(stream);
         }
-        // The connection lives as long as somebody could hear of a further stream.
+        // The connection stays open only while this receiver exists.
         streams.more = Some(opened);
         Some(streams)
     }
@@ -98,14 +98,14 @@ impl Streams {
         if let Some(spdy::Stream { mut contents, sender: back, .. }) = stdin {
             let sender = sender.clone();
             tokio::spawn(async move {
-                // A client whose input stream ends on this side stops sending at once.
+                // Keep the server's side of stdin open, or the client stops sending.
                 let _back = back;
                 while let Some(piece) = contents.recv().await {
                     if sender.send(Incoming::Input(piece)).await.is_err() {
                         return;
                     }
                 }
-                // Nobody needs to be told that a session which has ended has no input.
+                // The session may have ended.
                 let _ = sender.send(Incoming::EndOfInput).await;
             });
         }
@@ -123,7 +123,7 @@ impl Streams {
             });
         }
         if let Some(mut more) = more {
-            // A client that hangs up ends the session.
+            // End the session when the client disconnects.
             tokio::spawn(async move {
                 tokio::select! {
                     () = sender.closed() => {}
@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_transport_goes_by_the_headers() {
+    fn transport_is_negotiated_from_headers() {
         let mut headers = HeaderMap::new();
         assert!(Transport::choose(&headers).is_err());
         headers.insert("upgrade", "SPDY/3.1".parse().unwrap());
@@ -170,7 +170,7 @@ mod tests {
         assert!(Transport::choose(&headers).is_err());
     }
 
-    /// kubectl stops sending once the server has ended its side of the input.
+    /// kubectl stops sending once the server closes its side of stdin.
     #[tokio::test]
     async fn the_input_stays_open_while_the_client_sends() {
         let (frames, mut written) = mpsc::channel(MESSAGES_MAX);

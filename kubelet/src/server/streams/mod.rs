@@ -23,56 +23,53 @@ use tokio::sync::mpsc;
 use super::{Body, Query, text};
 use crate::runtime::{ExecSession, RuntimeError};
 
-/// Messages that wait for a slow side.
+/// Capacity of the message queues.
 const MESSAGES_MAX: usize = 16;
-/// Bytes in each of them.
+/// Maximum size of a queued message.
 const PIECE_BYTES: usize = 32 * 1024;
-/// How long a client may go on talking after the last word to it. All of that is read and thrown away: a connection that is
-/// closed with something unread in it is torn, and the last words may be lost.
+/// How long client data is read and discarded after the final message. Closing a socket with unread data resets the connection,
+/// which can lose that message.
 const LINGER: Duration = Duration::from_secs(10);
-/// Protocol that a SPDY client and this server agree on.
+/// The header that negotiates the SPDY subprotocol.
 const STREAM_PROTOCOL: &str = "x-stream-protocol-version";
 
-/// What a client says.
+/// A message from the client.
 #[derive(Debug, PartialEq, Eq)]
 enum Incoming {
-    /// For standard input.
+    /// Data for stdin.
     Input(Bytes),
-    /// No more of it.
+    /// The client closed stdin.
     EndOfInput,
-    /// The terminal has this size now: columns, rows.
+    /// Terminal resize: columns, rows.
     Size(u16, u16),
 }
 
-/// What a client is told.
+/// A message to the client.
 #[derive(Debug)]
 enum Outgoing {
-    /// The session has come about.
+    /// The session has started.
     Begun,
     /// Standard output, or the terminal.
     Output(Bytes),
     /// Standard error.
     Errors(Bytes),
-    /// How it ended, as a Status.
+    /// The final Status.
     Result(Value),
 }
 
-/// The client of a session. Dropping both ends the connection in an orderly way.
+/// The channels to a session's client. Dropping both closes the connection gracefully.
 struct Remote {
     incoming: mpsc::Receiver<Incoming>,
     outgoing: mpsc::Sender<Outgoing>,
 }
 
-/// The streams that a client wants.
+/// The streams requested by the client.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StreamOptions {
-    /// Standard input.
     pub stdin: bool,
-    /// Standard output.
     pub stdout: bool,
-    /// Standard error; never with a terminal.
+    /// Always false with a TTY.
     pub stderr: bool,
-    /// A terminal.
     pub tty: bool,
 }
 
@@ -88,10 +85,10 @@ impl StreamOptions {
     }
 }
 
-/// What begins when the connection has been taken over.
+/// Starts the session after the connection is upgraded.
 pub type Begin = Box<dyn FnOnce() -> BoxFuture<'static, Result<ExecSession, RuntimeError>> + Send>;
 
-/// Takes a connection over for a session.
+/// Upgrades the connection and runs a session on it.
 pub fn answer(wanted: StreamOptions, mut request: Request<RequestBody>, begin: Begin) -> Response<Body> {
     let transport = match command::Transport::choose(request.headers()) {
         Ok(transport) => transport,
@@ -106,7 +103,8 @@ pub fn answer(wanted: StreamOptions, mut request: Request<RequestBody>, begin: B
         };
         let Some(remote) = transport.connect(upgraded, wanted).await else { return };
         let begun = begin().await;
-        // Whoever asked may have gone. Not earlier: kubectl complains of what comes before it has made its streams.
+        // Not sent earlier, because kubectl logs errors for data that arrives before it has created its streams. The client may
+        // have disconnected.
         let _ = remote.outgoing.send(Outgoing::Begun).await;
         match begun {
             Ok(session) => run(remote, session).await,
@@ -118,11 +116,11 @@ pub fn answer(wanted: StreamOptions, mut request: Request<RequestBody>, begin: B
     response
 }
 
-/// A connection that was taken over.
+/// An upgraded connection.
 type Connection = TokioIo<Upgraded>;
 
-/// Queues what a client has sent; false once nobody listens. Queues count messages, and a client's may be of many megabytes
-/// or lie in a buffer that is: what waits are small copies.
+/// Queues received data; returns false if the receiver was dropped. Copies it into small chunks, because queues are bounded by
+/// message count and a message or its backing buffer may be many megabytes.
 async fn queue<T>(contents: &[u8], to: &mpsc::Sender<T>, message: fn(Bytes) -> T) -> bool {
     for piece in contents.chunks(PIECE_BYTES) {
         if to.send(message(Bytes::copy_from_slice(piece))).await.is_err() {
@@ -142,7 +140,7 @@ fn upgrades_to(headers: &HeaderMap, protocol: &str) -> bool {
     headers.get(header::UPGRADE).and_then(|value| value.to_str().ok()).is_some_and(|value| value.eq_ignore_ascii_case(protocol))
 }
 
-/// The answer that lets a connection go to another protocol.
+/// Builds the 101 Switching Protocols response.
 fn switch(headers: &HeaderMap, protocol: &str) -> Response<Body> {
     let mut response = Response::new(Empty::new().map_err(|never| match never {}).boxed_unsync());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
@@ -195,7 +193,7 @@ fn failure(error: &RuntimeError) -> Value {
     })
 }
 
-/// Joins a client and a session until the session ends or the client has gone.
+/// Relays between a client and a session until the session ends or the client disconnects.
 async fn run(remote: Remote, session: ExecSession) {
     let Remote { mut incoming, outgoing } = remote;
     let ExecSession { mut stdin, mut stdout, mut stderr, resize, exit, ends_with_input } = session;
@@ -212,14 +210,14 @@ async fn run(remote: Remote, session: ExecSession) {
                 Incoming::EndOfInput => {
                     stdin = None;
                     if ends_with_input {
-                        // Whoever asked may have gone.
+                        // The client may have disconnected.
                         let _ = outgoing.send(Outgoing::Result(result(Ok(0)))).await;
                         return;
                     }
                 }
                 Incoming::Size(columns, rows) => {
                     if let Some(resize) = &resize {
-                        // A session that has ended has no size.
+                        // The session may have ended.
                         let _ = resize.send((columns, rows)).await;
                     }
                 }
@@ -243,10 +241,10 @@ async fn run(remote: Remote, session: ExecSession) {
             }
         }
         let exit = exit.await.unwrap_or_else(|_| Err(RuntimeError::NotFound("the command's exit status".to_owned())));
-        // Whoever asked may have gone.
+        // The client may have disconnected.
         let _ = outgoing.send(Outgoing::Result(result(exit))).await;
     };
-    // The client's end of sending is not its end of listening; only a closed connection ends the session.
+    // A client that closes stdin still reads output: `input` completes only on disconnect, or with `ends_with_input`.
     tokio::select! {
         () = output => {}
         () = input => {}
@@ -259,7 +257,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_exit_code_travels_as_a_cause() {
+    fn exit_code_is_reported_as_status_cause() {
         assert_eq!(result(Ok(0))["status"], "Success");
         let failed = result(Ok(3));
         assert_eq!(failed["details"]["causes"][0]["message"], "3");
@@ -267,7 +265,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn input_goes_in_output_comes_out_and_the_result_last() {
+    async fn session_relays_input_and_output_then_sends_result() {
         let (client, incoming) = mpsc::channel(4);
         let (outgoing, mut told) = mpsc::channel(4);
         let (stdin, mut typed) = mpsc::channel(4);
@@ -289,7 +287,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_client_that_has_said_everything_leaves_a_container_that_goes_on() {
+    async fn closing_stdin_detaches_from_running_container() {
         let (client, incoming) = mpsc::channel(4);
         let (outgoing, mut told) = mpsc::channel(4);
         let ((stdin, mut typed), (_output, stdout), (_errors, stderr)) = (mpsc::channel(4), mpsc::channel(1), mpsc::channel(1));

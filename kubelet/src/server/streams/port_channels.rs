@@ -13,10 +13,10 @@ use super::{
     websocket::{Protocol, closing, socket_of},
 };
 
-/// Ports of one connection: a channel's number is one byte.
+/// Maximum ports per connection, since a channel number is one byte.
 const PORTS_MAX: usize = 127;
 
-/// The ports that a request names, each parameter one or several; a refusal in words.
+/// Parses the `port` parameters, each a comma-separated list. The error is a message for the client.
 pub fn ports(parameters: &[String]) -> Result<Vec<u16>, String> {
     if parameters.is_empty() {
         return Err("query parameter \"port\" is required".to_owned());
@@ -30,7 +30,7 @@ pub fn ports(parameters: &[String]) -> Result<Vec<u16>, String> {
     if ports.len() > PORTS_MAX { Err(format!("at most {PORTS_MAX} ports can be forwarded at once")) } else { Ok(ports) }
 }
 
-/// Forwards ports until the pod has closed them all, or the client has gone.
+/// Forwards ports until the pod has closed them all or the client disconnects.
 pub async fn forward(target: Target, connection: Connection, protocol: Protocol, ports: Vec<u16>) {
     let (mut sink, mut source) = socket_of(connection).await.split();
     let (said, mut to_say) = mpsc::channel::<(u8, Bytes)>(MESSAGES_MAX);
@@ -53,7 +53,7 @@ pub async fn forward(target: Target, connection: Connection, protocol: Protocol,
                 return;
             }
         }
-        // The client may be gone.
+        // The client may have disconnected.
         let _ = sink.send(closing()).await;
     };
     let mut joined = JoinSet::new();
@@ -61,7 +61,7 @@ pub async fn forward(target: Target, connection: Connection, protocol: Protocol,
         joined.spawn(join(target.clone(), channel, port, contents, said.clone()));
     }
     drop(said);
-    // Ports that are joined when the client goes are left with this function.
+    // Returning drops `joined`, which aborts the remaining forwards.
     tokio::select! {
         () = incoming => {}
         () = outgoing => {}
@@ -70,7 +70,7 @@ pub async fn forward(target: Target, connection: Connection, protocol: Protocol,
 
 async fn join(target: Target, channel: u8, port: u16, contents: mpsc::Receiver<Bytes>, said: mpsc::Sender<(u8, Bytes)>) {
     for channel in [channel, channel + 1] {
-        // Whoever asked may have gone, here and below.
+        // The client may have disconnected, so send errors are ignored here and below.
         let _ = said.send((channel, Bytes::copy_from_slice(&port.to_le_bytes()))).await;
     }
     if let Err(words) = target.join(&port.to_string(), contents, Output::Channel(channel, said.clone())).await {

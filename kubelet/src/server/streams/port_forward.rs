@@ -22,20 +22,19 @@ use crate::{
 
 const PROTOCOL: &str = "portforward.k8s.io";
 const TUNNELED: &str = "SPDY/3.1+portforward.k8s.io";
-/// Pairs of which one stream has come.
+/// Limit on streams waiting for the other stream of their pair.
 const PENDING_MAX: usize = 256;
-/// How long a pod may answer a client that has said everything. kubectl cannot tell any more then that nobody reads the answer;
-/// containerd waits for a second.
+/// How long a pod may keep sending after the client's half-close. From then on, kubectl cannot signal that the response is
+/// unread. containerd waits one second.
 const ANSWER_MAX: Duration = Duration::from_secs(60);
 
 /// A pod whose ports are forwarded.
 #[derive(Clone)]
 pub struct Target {
-    /// What runs it.
     pub runtime: Arc<dyn RuntimeService>,
-    /// Its sandbox.
+    /// The sandbox's ID.
     pub sandbox: String,
-    /// Name of the pod.
+    /// The pod's name.
     pub pod: String,
     /// UID of the pod.
     pub uid: String,
@@ -44,16 +43,15 @@ pub struct Target {
 /// How a client forwards ports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Transport {
-    /// SPDY.
     Spdy,
-    /// SPDY in messages of a WebSocket.
+    /// SPDY tunneled in WebSocket messages.
     Tunnel,
-    /// Channels of a WebSocket, for these ports.
+    /// WebSocket channels for the listed ports.
     Channels(websocket::Protocol, Vec<u16>),
 }
 
 impl Transport {
-    /// What the client asks for; a refusal in words.
+    /// Negotiates the transport from the request. The error is a message for the client.
     fn choose(headers: &HeaderMap, query: &Query) -> Result<Self, String> {
         if websocket::key(headers).is_some() {
             let offered = super::offered(headers, header::SEC_WEBSOCKET_PROTOCOL);
@@ -81,7 +79,7 @@ impl Transport {
     }
 }
 
-/// Takes a connection over for forwarded ports.
+/// Upgrades the connection and forwards ports over it.
 pub fn answer(target: Target, query: &Query, mut request: Request<RequestBody>) -> Response<Body> {
     let transport = match Transport::choose(request.headers(), query) {
         Ok(transport) => transport,
@@ -121,14 +119,14 @@ async fn forward(target: Target, mut streams: mpsc::Receiver<spdy::Stream>) {
             let spdy::Stream { contents, sender, reset, .. } = data;
             let joined = target.join(&port, contents, Output::Stream(sender));
             if let Some(Err(words)) = unless_reset(joined, reset).await {
-                // Whoever asked may have gone.
+                // The client may have disconnected.
                 error.sender.send(Bytes::from(words)).await;
             }
         });
     }
 }
 
-/// What comes of `work`; nothing once the client has reset the stream that it is for.
+/// Awaits `work`, or returns `None` if the client resets the stream first.
 async fn unless_reset<T>(work: impl Future<Output = T>, reset: oneshot::Receiver<()>) -> Option<T> {
     tokio::select! {
         done = work => Some(done),
@@ -136,16 +134,16 @@ async fn unless_reset<T>(work: impl Future<Output = T>, reset: oneshot::Receiver
     }
 }
 
-/// Where what a pod says goes.
+/// The destination for data from the pod.
 pub(super) enum Output {
-    /// A stream of SPDY.
+    /// An SPDY stream.
     Stream(spdy::Sender),
-    /// A channel of a WebSocket.
+    /// A WebSocket channel.
     Channel(u8, mpsc::Sender<(u8, Bytes)>),
 }
 
 impl Output {
-    /// Sends contents; false once the client is gone.
+    /// Returns false if the client has disconnected.
     async fn send(&self, piece: Bytes) -> bool {
         match self {
             Self::Stream(sender) => sender.send(piece).await,
@@ -155,7 +153,7 @@ impl Output {
 }
 
 impl Target {
-    /// Joins one port with what a client says and is told; why not, in words for it.
+    /// Connects to a port of the pod and relays data in both directions. The error is a message for the client.
     pub(super) async fn join(&self, port: &str, contents: mpsc::Receiver<Bytes>, output: Output) -> Result<(), String> {
         let refused = |reason: String| format!("error forwarding port {port} to pod {}, uid {}: {reason}", self.pod, self.uid);
         let number: u16 = port.parse().map_err(|_| refused(format!("{port:?} is not a valid port")))?;
@@ -164,8 +162,8 @@ impl Target {
     }
 }
 
-/// Copies both ways until the pod has said everything. A client that ends its side still gets the answer, if it does not take for
-/// ever; one that keeps its side open, as kubectl does, waits for the end of both streams.
+/// Copies in both directions until EOF from the pod. A client that half-closes still receives data for up to `ANSWER_MAX`. A
+/// client that keeps its side open, as kubectl does, waits for both streams to close.
 async fn copy(connection: impl PortStream, mut contents: mpsc::Receiver<Bytes>, output: Output) -> Result<(), String> {
     let (mut from, mut to) = tokio::io::split(connection);
     let inward = async {
@@ -203,9 +201,9 @@ mod tests {
     use super::*;
     use crate::server::query;
 
-    /// kubectl resets the stream of a connection that its user has given up, and waits for the end of the other one.
+    /// When its local connection is aborted, kubectl resets the data stream and waits for the error stream to close.
     #[tokio::test]
-    async fn a_download_that_is_given_up_ends_at_the_pod() {
+    async fn stream_reset_closes_connection_to_pod() {
         let pod = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let connection = TcpStream::connect(pod.local_addr().unwrap()).await.unwrap();
         let (mut pod, _) = pod.accept().await.unwrap();
@@ -217,14 +215,14 @@ mod tests {
             until_reset.send(()).unwrap();
             while written.recv().await.is_some() {}
         };
-        // It would go on for ever.
+        // An endless download.
         let download = async { while pod.write_all(&[0; 1024]).await.is_ok() {} };
         let all = async { tokio::join!(unless_reset(copied, reset), client, download) };
         assert!(tokio::time::timeout(Duration::from_secs(20), all).await.is_ok(), "the pod still sends");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_that_has_said_everything_is_answered_for_a_while() {
+    async fn half_closed_client_receives_data_until_timeout() {
         let pod = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let connection = TcpStream::connect(pod.local_addr().unwrap()).await.unwrap();
         let (mut pod, _) = pod.accept().await.unwrap();
@@ -245,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn all_ways_to_ask() {
+    fn negotiation_supports_spdy_tunnel_and_websocket_channels() {
         let ports = query(&[("port", "80,81"), ("port", "8080")]);
         let mut headers = HeaderMap::new();
         headers.insert("upgrade", "SPDY/3.1".parse().unwrap());

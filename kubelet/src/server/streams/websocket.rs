@@ -29,19 +29,20 @@ const ERRORS: u8 = 2;
 const RESULT: u8 = 3;
 const SIZE: u8 = 4;
 const CLOSE: u8 = 255;
-/// Bytes in flight between a tunnel and what speaks through it.
+/// Buffer size of a tunnel's duplex stream.
 const TUNNEL_BYTES: usize = 64 * 1024;
-/// Longest message, and the most that waits for a client who pings and never reads. Python sends a file as one message.
+/// Maximum message size, which also bounds the write buffer for a client that pings but never reads. The Python client sends a
+/// whole file as one message.
 const MESSAGE_BYTES_MAX: usize = 16 << 20;
 
-/// How channels and results are written.
+/// A WebSocket subprotocol, which defines the encoding of channels and results.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Protocol {
-    /// As in the handshake.
+    /// The `Sec-WebSocket-Protocol` value.
     pub name: &'static str,
-    /// Text messages with base64 in place of binary ones.
+    /// Uses base64 text messages instead of binary ones.
     base64: bool,
-    /// The result as a Status, not as words.
+    /// Sends the result as a Status instead of plain text.
     status: bool,
 }
 
@@ -49,7 +50,7 @@ const fn protocol(name: &'static str, base64: bool, status: bool) -> Protocol {
     Protocol { name, base64, status }
 }
 
-/// The best one first.
+/// In order of preference.
 const PROTOCOLS: [Protocol; 5] = [
     protocol("v5.channel.k8s.io", false, true),
     protocol("v4.channel.k8s.io", false, true),
@@ -57,11 +58,11 @@ const PROTOCOLS: [Protocol; 5] = [
     protocol("channel.k8s.io", false, false),
     protocol("base64.channel.k8s.io", true, false),
 ];
-/// Of a client that offers nothing.
+/// Used when the client offers no subprotocol.
 const NONE: Protocol = protocol("", false, false);
 
 impl Protocol {
-    /// The best protocol that both sides know.
+    /// Selects the most preferred subprotocol that the client offers.
     pub fn choose(headers: &HeaderMap) -> Result<Self, String> {
         let offered = super::offered(headers, header::SEC_WEBSOCKET_PROTOCOL);
         if offered.is_empty() {
@@ -71,7 +72,7 @@ impl Protocol {
         known.ok_or_else(|| format!("unable to upgrade: no common protocol of {offered:?}"))
     }
 
-    /// The protocol of forwarded ports that both sides know: of these there are but two.
+    /// Selects a subprotocol for port forwarding, which supports only the two v4 variants.
     pub fn of_ports(offered: &[String]) -> Result<Self, String> {
         let [_, binary, base64, ..] = PROTOCOLS;
         let known = [binary, base64].into_iter().find(|known| offered.iter().any(|one| one == known.name));
@@ -79,7 +80,7 @@ impl Protocol {
         if offered.is_empty() { Ok(NONE) } else { known.ok_or_else(none) }
     }
 
-    /// What is said on a channel.
+    /// Encodes a message for a channel.
     pub fn message(self, channel: u8, contents: &[u8]) -> Message {
         if self.base64 {
             return Message::text(format!("{}{}", char::from(b'0'.saturating_add(channel)), STANDARD.encode(contents)));
@@ -101,7 +102,7 @@ impl Protocol {
         }
     }
 
-    /// A channel, and what is said on it.
+    /// Decodes a message into its channel and payload.
     pub fn read(self, message: Message) -> Option<(u8, Bytes)> {
         match message {
             Message::Binary(bytes) if !self.base64 => Some((*bytes.first()?, bytes.slice(1..))),
@@ -128,37 +129,37 @@ fn take(channel: u8, contents: Bytes) -> Option<Incoming> {
     }
 }
 
-/// The size of a terminal, as clients write it.
+/// Parses a terminal resize message.
 pub fn size(contents: &[u8]) -> Option<Incoming> {
     let size: Value = serde_json::from_slice(contents).ok()?;
     let number = |name: &str| size[name].as_u64().and_then(|value| u16::try_from(value).ok());
     Some(Incoming::Size(number("Width")?, number("Height")?))
 }
 
-/// The key of a handshake, if the request is one.
+/// The `Sec-WebSocket-Key`, if the request is a WebSocket upgrade.
 pub fn key(headers: &HeaderMap) -> Option<String> {
     let key = headers.get(header::SEC_WEBSOCKET_KEY)?.to_str().ok()?;
     super::upgrades_to(headers, "websocket").then(|| key.to_owned())
 }
 
-/// What the server answers to a key.
+/// The `Sec-WebSocket-Accept` value for a key.
 pub fn accept(key: &str) -> String {
     derive_accept_key(key.as_bytes())
 }
 
-/// The regular end, said as such: clients take any other end for a failure.
+/// A close frame with the normal status code. Clients treat any other close as a failure.
 pub fn closing() -> Message {
     Message::Close(Some(CloseFrame { code: CloseCode::Normal, reason: Default::default() }))
 }
 
-/// The server's end of a connection that has become a WebSocket.
+/// Wraps an upgraded connection as a server-side WebSocket.
 pub async fn socket_of<S: AsyncRead + AsyncWrite + Unpin>(connection: S) -> WebSocketStream<S> {
     let most = Some(MESSAGE_BYTES_MAX);
     let config = WebSocketConfig::default().max_frame_size(most).max_message_size(most).max_write_buffer_size(MESSAGE_BYTES_MAX);
     WebSocketStream::from_raw_socket(connection, Role::Server, Some(config)).await
 }
 
-/// The client of a command.
+/// Starts the reader and writer tasks for an exec or attach client.
 pub async fn connect<S>(connection: S, protocol: Protocol, wanted: StreamOptions) -> Remote
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -183,7 +184,7 @@ where
             }
         };
         let linger = async {
-            // Its sender says nothing, and goes.
+            // Completes when the writer task drops the sender.
             let _ = all_said.await;
             tokio::time::sleep(LINGER).await;
         };
@@ -197,7 +198,7 @@ where
         let mut open = true;
         while let (true, Some(said)) = (open, said.recv().await) {
             let message = match said {
-                // An empty message.
+                // An empty message signals that the session has started.
                 Outgoing::Begun => Some(protocol.message(if wanted.stdout { OUTPUT } else { RESULT }, b"")),
                 said => protocol.outgoing(&said),
             };
@@ -205,14 +206,14 @@ where
                 open = sink.send(message).await.is_ok();
             }
         }
-        // The client may be gone.
+        // The client may have disconnected.
         let _ = sink.send(closing()).await;
         let _ = sink.close().await;
     });
     Remote { incoming, outgoing }
 }
 
-/// A connection of bytes that travel in binary messages.
+/// Exposes a WebSocket's binary messages as a byte stream.
 pub async fn tunnel(connection: Connection) -> tokio::io::DuplexStream {
     let socket = socket_of(connection).await;
     let (mut sink, mut source) = socket.split();
@@ -226,7 +227,7 @@ pub async fn tunnel(connection: Connection) -> tokio::io::DuplexStream {
                 _ => {}
             }
         }
-        // Whoever read may have gone.
+        // The reader may have been dropped.
         let _ = to.shutdown().await;
     });
     tokio::spawn(async move {
@@ -238,7 +239,7 @@ pub async fn tunnel(connection: Connection) -> tokio::io::DuplexStream {
                 _ => break,
             }
         }
-        // The client may be gone.
+        // The client may have disconnected.
         let _ = sink.send(closing()).await;
         let _ = sink.close().await;
     });
@@ -253,13 +254,13 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_client_that_goes_on_talking_hears_the_end() {
+    async fn client_that_keeps_sending_receives_result_and_close() {
         let (near, far) = tokio::io::duplex(1024);
         let mut client = WebSocketStream::from_raw_socket(far, Role::Client, None).await;
         let remote = connect(near, PROTOCOLS[0], StreamOptions::default()).await;
         remote.outgoing.send(Outgoing::Result(json!({"status": "Success"}))).await.unwrap();
         drop(remote);
-        // More than there is room for between the two.
+        // More than the pipe's buffer holds.
         for _ in 0..64 {
             client.send(Message::binary(vec![INPUT; 256])).await.unwrap();
         }
@@ -268,7 +269,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_whose_input_nobody_reads_has_to_wait() {
+    async fn unread_stdin_applies_backpressure() {
         let (near, far) = tokio::io::duplex(64 * 1024);
         let mut client = WebSocketStream::from_raw_socket(far, Role::Client, None).await;
         let mut remote = connect(near, PROTOCOLS[0], StreamOptions::default()).await;
@@ -293,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn the_best_common_protocol_is_taken() {
+    fn most_preferred_common_subprotocol_is_chosen() {
         assert_eq!(chosen("v4.channel.k8s.io, v5.channel.k8s.io").unwrap(), "v5.channel.k8s.io");
         assert_eq!(chosen("channel.k8s.io").unwrap(), "channel.k8s.io");
         assert!(chosen("v9.channel.k8s.io").is_err());
@@ -301,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_of_each_protocol() {
+    fn messages_are_encoded_and_decoded_per_subprotocol() {
         let success = Outgoing::Result(json!({"status": "Success"}));
         let failed = Outgoing::Result(json!({"status": "Failure", "message": "no"}));
         let [v5, _, _, old, old_base64] = PROTOCOLS;
@@ -317,9 +318,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_message_may_be_a_file_and_not_endless() {
+    async fn message_is_accepted_up_to_size_limit() {
         for (more, taken) in [(0_u8, Some(MESSAGE_BYTES_MAX)), (1, None)] {
-            // Two frames of one message, with masks that change nothing.
+            // One message in two frames, with all-zero masks.
             let head = [vec![0x02, 0xff], u64::try_from(MESSAGE_BYTES_MAX).unwrap().to_be_bytes().to_vec(), vec![0; 4]].concat();
             let last = vec![0x80, 0x80 | more, 0, 0, 0, 0];
             let said: Vec<u8> = [head, vec![0; MESSAGE_BYTES_MAX], last, vec![0; usize::from(more)]].concat();

@@ -8,7 +8,7 @@ const ALLOW: u32 = libc::SECCOMP_RET_ALLOW;
 const DENY: u32 = libc::SECCOMP_RET_ERRNO | 1;
 const ABSENT: u32 = libc::SECCOMP_RET_ERRNO | 38;
 
-/// What the kernel tells of a call, in words of 32 bits.
+/// Builds a `struct seccomp_data` as 32-bit words.
 fn told(architecture: u32, number: u32, arguments: [u64; 6]) -> Vec<u32> {
     let mut words = vec![number, architecture, 0, 0];
     words.extend(arguments.iter().flat_map(|argument| [*argument as u32, (*argument >> 32) as u32]));
@@ -75,7 +75,7 @@ fn allow(conditions: Vec<Condition>) -> Rule {
 }
 
 #[test]
-fn every_comparison_of_64_bits() {
+fn all_64_bit_comparisons_match_direct_evaluation() {
     let value = (7 << 32) | 40;
     let comparisons = [
         Comparison::NotEqual(value),
@@ -97,7 +97,7 @@ fn every_comparison_of_64_bits() {
 }
 
 #[test]
-fn every_number_is_found() {
+fn binary_search_finds_the_rules_of_every_syscall() {
     let condition = Condition { argument: 1, comparison: Comparison::Equal(40) };
     let some = (0..460).filter(|number| number % 7 != 3 && number % 11 != 5);
     let rules = some.map(|number| (number, if number % 5 == 0 { vec![allow(vec![condition])] } else { vec![allow(Vec::new())] }));
@@ -107,7 +107,7 @@ fn every_number_is_found() {
 }
 
 #[test]
-fn other_architectures_are_no_way_around() {
+fn foreign_architecture_syscalls_kill_the_process() {
     let profile = Profile { rules: BTreeMap::from([(1, vec![allow(Vec::new())])]), otherwise: ALLOW, beyond: ALLOW };
     let program = program(&profile).unwrap();
     let i386 = 0x4000_0003;
@@ -120,7 +120,7 @@ fn other_architectures_are_no_way_around() {
 }
 
 #[test]
-fn what_the_kernel_does_not_take_is_refused() {
+fn oversized_program_is_rejected() {
     let condition = Condition { argument: 0, comparison: Comparison::Equal(1) };
     let rules = (0..2000).map(|number| (number, vec![allow(vec![Condition { argument: number % 6, ..condition }])]));
     assert!(program(&Profile { rules: rules.collect(), otherwise: DENY, beyond: DENY }).is_none());

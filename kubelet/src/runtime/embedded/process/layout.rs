@@ -69,11 +69,11 @@ fn unescape(field: &[u8]) -> PathBuf {
     OsString::from_vec(bytes).into()
 }
 
-/// The mount that a lookup of `path` ends in. Mounts that a later one covers are never returned.
+/// The mount that `path` resolves to. Shadowed mounts are never returned.
 fn mount_of<'a>(mounts: &'a [MountInfo], path: &Path) -> Option<&'a MountInfo> {
     let at_root = || mounts.iter().filter(|mount| mount.point == Path::new("/"));
     let mut current = at_root().find(|mount| !at_root().any(|other| other.id == mount.parent && other.id != mount.id))?;
-    // The bound ends a cycle in a table that changed while it was read.
+    // Bounded, because a table that changed while it was read may contain a cycle.
     for _ in mounts {
         let children = mounts.iter().filter(|mount| mount.parent == current.id && mount.id != current.id);
         let crossed = children.filter(|mount| path.starts_with(&mount.point));
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_shows_its_disks_and_no_kernel_or_covered_mounts() {
+    fn plan_includes_disks_and_skips_kernel_and_shadowed_mounts() {
         let table = "\
 24 30 0:23 / /run rw,nosuid shared:5 - tmpfs tmpfs rw
 30 1 8:1 / / rw shared:1 - ext4 /dev/sda1 rw
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hidden_directory_is_hidden_under_every_name() {
+    fn hidden_directory_is_also_hidden_in_its_bind_mounts() {
         let table = "\
 1 1 8:1 / / rw - ext4 /dev/sda1 rw
 2 1 8:2 / /data rw - ext4 /dev/sda2 rw
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_root_inside_a_hidden_directory_stays() {
+    fn root_stored_inside_hidden_directory_stays_visible() {
         let table = "\
 2 1 8:1 /state/node/fs/root / rw - ext4 /dev/sda1 rw
 3 2 8:1 /state/node /state/node rw - ext4 /dev/sda1 rw

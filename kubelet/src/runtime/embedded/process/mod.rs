@@ -22,7 +22,7 @@ pub fn hidden_paths(options: &Options) -> Result<&[PathBuf]> {
     options.process_hidden_paths.as_deref().ok_or_else(disabled)
 }
 
-/// Stands in for the image of a plain process: it has no layers, environment or user.
+/// The placeholder image of a plain process: it has no layers, environment or user.
 pub fn image() -> ImageRecord {
     ImageRecord { id: PROCESS_HANDLER.to_owned(), ..ImageRecord::default() }
 }

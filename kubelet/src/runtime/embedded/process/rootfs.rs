@@ -31,17 +31,17 @@ use crate::{
 const KERNEL: [&str; 3] = ["/dev", "/proc", "/sys"];
 /// Holds the node's sockets. The container gets an empty one.
 const RUN: &str = "/run";
-/// The container gets empty ones that every user may write to.
+/// Replaced by empty, world-writable directories in the container.
 const TEMPORARY: [&str; 2] = ["/tmp", "/var/tmp"];
 const NONE: Option<&str> = None;
 
-/// The root of one container.
+/// The root file system of one container.
 pub struct Root<'a> {
-    /// Where it is mounted.
+    /// The mount point.
     pub path: &'a Path,
     /// The container's writable layer.
     pub writable: &'a Path,
-    /// The node's user ID of the container's root user.
+    /// The host UID of the container's root user.
     pub owner: u32,
 }
 
@@ -59,7 +59,8 @@ impl Kind {
 }
 
 impl Root<'_> {
-    /// Mounts the node's file system without the `hidden` paths. After an error the caller unmounts what is below the root.
+    /// Mounts the node's file system without the `hidden` paths. After an error the caller must unmount everything below the
+    /// root.
     pub fn mount(&self, hidden: &[PathBuf], config: &ContainerConfig) -> Result<()> {
         let layers = plan(hidden)?;
         let (top, below) = layers.split_first().filter(|(top, _)| top.point.parent().is_none()).context(
@@ -131,7 +132,8 @@ impl Root<'_> {
         mount(NONE, &descriptor(&mounted), NONE, flags, NONE).with_context(|| format!("make {} read-only", layer.point.display()))
     }
 
-    /// libcontainer cannot create them in a read-only layer or, for a pod with a user namespace, in the node's directories.
+    /// libcontainer cannot create mount points in a read-only layer or, for a pod with a user namespace, in the node's
+    /// directories.
     fn create_mount_points(&self, config: &ContainerConfig) -> Result<()> {
         let directories = KERNEL.into_iter().chain([RUN]).map(|path| (path, 0o755));
         for (path, mode) in directories.chain(TEMPORARY.map(|path| (path, 0o1777))) {
@@ -214,7 +216,7 @@ fn descriptor(file: &File) -> PathBuf {
     format!("/proc/self/fd/{}", file.as_raw_fd()).into()
 }
 
-/// The flags of the node's mount that also hold in the container.
+/// The flags of the node's mount that also apply in the container.
 fn restrictions(layer: &Layer) -> MsFlags {
     let flag = |option: &str| match option {
         "nodev" => MsFlags::MS_NODEV,
@@ -225,7 +227,7 @@ fn restrictions(layer: &Layer) -> MsFlags {
     layer.options.split(',').map(flag).collect()
 }
 
-/// A directory of the upper layer takes the place of the lower one's owner and mode.
+/// Copies owner and mode, because an upper directory's attributes override those of the lower one.
 fn copy_attributes(lower: &fs::Metadata, upper: &Path) -> io::Result<()> {
     chown(upper, Some(lower.uid()), Some(lower.gid()))?;
     fs::set_permissions(upper, Permissions::from_mode(lower.mode() & 0o7777))

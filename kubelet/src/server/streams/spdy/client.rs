@@ -26,9 +26,9 @@ pub struct Client {
 
 /// A stream that the server has accepted.
 pub struct ClientStream {
-    /// What the server sends; ends with the server's side of the stream, or with the connection.
+    /// Data from the server. Closes when the server ends the stream or the connection closes.
     pub contents: mpsc::Receiver<Bytes>,
-    /// The client's side.
+    /// The sending half.
     pub sender: Sender,
 }
 
@@ -80,7 +80,7 @@ async fn read(
         match frame {
             Frame::SynReply { id, .. } => {
                 pending.remove(&id);
-                // The caller may have given up.
+                // The caller may have been cancelled.
                 let _ = on_accepted.take_if(|_| pending.is_empty()).map(|sender| sender.send(()));
             }
             Frame::Data { id, fin, contents } => {

@@ -14,43 +14,43 @@ use super::{
     headers::{Headers, Reader, Writer},
 };
 
-/// Pieces that wait for a slow reader of one stream.
+/// Chunks buffered per stream for a slow reader.
 const PIECES_MAX: usize = 16;
-/// Streams that one connection may have open.
+/// Limit on open streams per connection.
 const STREAMS_MAX: usize = 1024;
-/// The other side asked for more than is allowed.
+/// The `RST_STREAM` status sent when `STREAMS_MAX` is exceeded.
 const REFUSED_STREAM: u32 = 3;
 
 /// A stream that the client has opened.
 pub struct Stream {
-    /// What it said of it.
+    /// From the `SYN_STREAM` frame.
     pub headers: Headers,
-    /// What comes in; ends with the client's end of the stream.
+    /// Data from the client. Closes when the client ends its side of the stream.
     pub contents: mpsc::Receiver<Bytes>,
-    /// The way back.
+    /// The sending half.
     pub sender: Sender,
-    /// Says when the client wants nothing more of the stream, in either direction.
+    /// Resolves when the client resets the stream, which aborts both directions.
     pub reset: oneshot::Receiver<()>,
 }
 
 impl Stream {
-    /// A header's value.
+    /// Looks up a header case-insensitively; empty if absent.
     pub fn header(&self, name: &str) -> &str {
         let found = self.headers.iter().find(|(known, _)| known.eq_ignore_ascii_case(name));
         found.map_or("", |(_, value)| value.as_str())
     }
 }
 
-/// The way back on one stream. Dropping it ends the stream.
+/// The sending half of a stream. Dropping it sends FIN.
 pub struct Sender {
-    /// The stream's number.
+    /// The stream ID.
     pub(in crate::server::streams) id: u32,
-    /// What goes out on the connection.
+    /// The connection's queue of outgoing frames.
     pub(in crate::server::streams) frames: mpsc::Sender<Frame>,
 }
 
 impl Sender {
-    /// Sends contents; false once the connection is gone.
+    /// Returns false if the connection is closed.
     pub async fn send(&self, contents: Bytes) -> bool {
         self.frames.send(Frame::Data { id: self.id, fin: false, contents }).await.is_ok()
     }
@@ -63,14 +63,14 @@ impl Drop for Sender {
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
             let frames = self.frames.clone();
-            // A connection that is gone needs no end of its streams.
+            // A failure means that the connection is closed, so no FIN is needed.
             runtime.spawn(async move { frames.send(end).await });
         }
     }
 }
 
-/// Serves a connection: each stream that the client opens comes out, accepted. It ends when the client hangs up or
-/// when the receiver and all streams are gone.
+/// Serves a connection, accepting and yielding each stream that the client opens. Ends when the client disconnects, or when the
+/// receiver and all streams are dropped.
 pub fn serve<S>(io: S) -> mpsc::Receiver<Stream>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -85,13 +85,13 @@ where
             read = read(&mut reader, frames, opened) => if let Err(error) = read {
                 tracing::debug!(%error, "an SPDY connection ended");
             },
-            // Nobody listens any more; what is under way goes on by its senders until they are dropped.
+            // The receiver was dropped. Open streams can keep sending until their senders are dropped.
             () = closed.closed() => {}
         }
-        // Sessions end when no further stream can come, and the writer only after them.
+        // Sessions end when this channel closes, and the writer ends only after them.
         drop(closed);
         let linger = async {
-            // It does not fail, and nobody ends it.
+            // The writer neither panics nor is aborted.
             let _ = writing.await;
             tokio::time::sleep(LINGER).await;
         };
@@ -112,7 +112,7 @@ pub(super) async fn write(mut writer: impl AsyncWrite + Unpin, mut frames: mpsc:
             return;
         }
     }
-    // The other side may be gone already.
+    // The peer may have disconnected already.
     let _ = writer.shutdown().await;
 }
 
@@ -121,7 +121,7 @@ async fn read(mut reader: impl AsyncRead + Unpin, frames: mpsc::Sender<Frame>, o
     let mut buffer = BytesMut::new();
     let (mut headers, mut replies) = (Reader::new(), Writer::default());
     let mut streams: HashMap<u32, mpsc::Sender<Bytes>> = HashMap::new();
-    // Of streams that somebody serves still, also where the client has said everything.
+    // Reset notifiers of the streams still in use, including those that the client has half-closed.
     let mut resets: HashMap<u32, oneshot::Sender<()>> = HashMap::new();
     loop {
         let Some(frame) = frame::decode(&mut buffer)? else {
@@ -132,7 +132,7 @@ async fn read(mut reader: impl AsyncRead + Unpin, frames: mpsc::Sender<Frame>, o
         };
         match frame {
             Frame::SynStream { id, fin, block } => {
-                // Read in any case: the compressed stream goes on.
+                // Decompress even for a refused stream: the zlib context spans the connection.
                 let headers = headers.read(&block)?;
                 if streams.len() >= STREAMS_MAX {
                     frames.send(Frame::Reset { id, status: REFUSED_STREAM }).await.map_err(|_| gone())?;
@@ -162,7 +162,7 @@ async fn read(mut reader: impl AsyncRead + Unpin, frames: mpsc::Sender<Frame>, o
             }
             Frame::Reset { id, .. } => {
                 streams.remove(&id);
-                // Who served it may be done.
+                // The stream's handler may have finished.
                 let _ = resets.remove(&id).map(|served| served.send(()));
             }
             Frame::Ping(id) => frames.send(Frame::Ping(id)).await.map_err(|_| gone())?,
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_reset_is_told_also_after_the_clients_end() {
+    async fn reset_is_delivered_after_client_half_close() {
         let (near, mut far) = tokio::io::duplex(4096);
         let (mut streams, mut out) = (serve(near), BytesMut::new());
         let block = Writer::default().write(&vec![("StreamType".into(), "data".into())]);
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_frame_that_makes_no_sense_ends_the_session() {
+    async fn invalid_frame_ends_session() {
         let (near, mut far) = tokio::io::duplex(4096);
         let (mut streams, mut out) = (serve(near), BytesMut::new());
         let block = Writer::default().write(&vec![("StreamType".into(), "stdout".into())]);
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_client_that_goes_on_talking_hears_the_end() {
+    async fn client_that_keeps_sending_receives_final_data() {
         let (near, mut far) = tokio::io::duplex(1024);
         let mut streams = serve(near);
         let mut out = BytesMut::new();
@@ -221,7 +221,7 @@ mod tests {
         let stream = streams.recv().await.unwrap();
         assert!(stream.sender.send(Bytes::from_static(b"last words")).await);
         drop((stream, streams));
-        // More than there is room for between the two.
+        // More than the pipe's buffer holds.
         for _ in 0..64 {
             far.write_all(&[0; 256]).await.unwrap();
         }
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stream_is_accepted_read_answered_and_ended() {
+    async fn stream_is_accepted_read_written_and_closed() {
         let (near, mut far) = tokio::io::duplex(4096);
         let mut streams = serve(near);
         let (mut out, mut buffer) = (BytesMut::new(), BytesMut::new());

@@ -6,7 +6,7 @@ use std::io;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-/// Longest frame that is taken: clients write pieces of 32 KiB.
+/// Maximum accepted frame size. Clients write chunks of 32 KiB.
 pub const FRAME_BYTES_MAX: usize = 1 << 20;
 /// Flag of the last frame that a side sends on a stream.
 pub const FIN: u8 = 1;
@@ -22,43 +22,38 @@ const GO_AWAY: u16 = 7;
 /// One frame; headers are still compressed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Frame {
-    /// The other side opens a stream.
+    /// Opens a stream.
     SynStream {
-        /// Number.
         id: u32,
-        /// Whether it sends nothing on it.
+        /// Whether the sender half-closes the stream immediately.
         fin: bool,
-        /// Headers.
+        /// The compressed header block.
         block: Bytes,
     },
-    /// An opened stream is accepted.
+    /// Accepts a stream.
     SynReply {
-        /// Number.
         id: u32,
-        /// Headers.
+        /// The compressed header block.
         block: Bytes,
     },
-    /// A stream ends at once.
+    /// Aborts a stream (`RST_STREAM`).
     Reset {
-        /// Number.
         id: u32,
-        /// Why.
+        /// The SPDY status code.
         status: u32,
     },
-    /// Is anybody there?
+    /// A liveness check, which the peer echoes.
     Ping(u32),
-    /// The connection is about to end.
+    /// Announces that the connection is closing.
     GoAway,
-    /// Contents of a stream.
+    /// A stream's payload.
     Data {
-        /// Number.
         id: u32,
-        /// Whether nothing follows.
+        /// Whether this is the sender's last frame on the stream.
         fin: bool,
-        /// The contents.
         contents: Bytes,
     },
-    /// Something that does not matter here: settings, windows, further headers.
+    /// An ignored frame, such as `SETTINGS`, `WINDOW_UPDATE` or `HEADERS`.
     Other,
 }
 
@@ -88,7 +83,7 @@ pub fn decode(buffer: &mut BytesMut) -> io::Result<Option<Frame>> {
     Ok(Some(match u16::from_be_bytes([c, d]) {
         SYN_STREAM => {
             let id = number(&mut body)? & 0x7fff_ffff;
-            // The stream it belongs to, priority and slot.
+            // Skip the associated stream ID, priority and slot.
             number(&mut body)?;
             body.try_get_u16().map_err(|_| short())?;
             Frame::SynStream { id, fin: flags & FIN != 0, block: body }
@@ -146,7 +141,7 @@ fn control(kind: u16, flags: u8, length: usize, buffer: &mut BytesMut) {
 
 fn flags_and_length(flags: u8, length: usize, buffer: &mut BytesMut) {
     buffer.put_u8(flags);
-    // Pieces are far shorter than three bytes can say.
+    // Chunk lengths are far below the 24-bit limit.
     buffer.put_uint(length as u64, 3);
 }
 
@@ -156,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_are_read_as_they_were_written_and_only_when_whole() {
+    fn frames_round_trip_and_decode_only_when_complete() {
         let block = Bytes::from_static(b"headers");
         let frames = [
             Frame::SynStream { id: 1, fin: false, block: block.clone() },
@@ -178,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_refused() {
+    fn malformed_frames_are_rejected() {
         assert!(decode(&mut BytesMut::from(&[0_u8, 0, 0, 1, 0, 0xff, 0xff, 0xff][..])).is_err());
         assert!(decode(&mut BytesMut::from(&[0x80_u8, 2, 0, 1, 0, 0, 0, 0][..])).is_err());
         assert!(decode(&mut BytesMut::from(&[0x80_u8, 3, 0, 1, 0, 0, 0, 2, 0, 0][..])).is_err());

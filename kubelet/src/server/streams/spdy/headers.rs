@@ -8,19 +8,19 @@ use std::{io, sync::LazyLock};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use flate2::{Decompress, FlushDecompress};
 
-/// Bytes of headers in one block, inflated.
+/// Maximum inflated size of a header block.
 const BLOCK_BYTES_MAX: usize = 64 * 1024;
-/// Longest piece that deflate stores at once.
+/// Maximum length of a stored deflate block.
 const STORED_MAX: usize = 0xffff;
 
-/// Words of the dictionary, each of which is led by its length in four bytes.
+/// The dictionary's entries, each of which gets a four-byte length prefix.
 const WORDS: &str = "options head post put delete trace accept accept-charset accept-encoding accept-language accept-ranges age \
     allow authorization cache-control connection content-base content-encoding content-language content-length \
     content-location content-md5 content-range content-type date etag expect expires from host if-match if-modified-since \
     if-none-match if-range if-unmodified-since last-modified location max-forwards pragma proxy-authenticate \
     proxy-authorization range referer retry-after server te trailer transfer-encoding upgrade user-agent vary via warning \
     www-authenticate method get status 200+OK version HTTP/1.1 url public set-cookie keep-alive origin";
-/// What follows the words.
+/// The rest of the dictionary, without length prefixes.
 const TAIL: &str = "100101201202205206300302303304305306307402405406407408409410411412413414415416417502504505203 \
     Non-Authoritative Information204 No Content301 Moved Permanently400 Bad Request401 Unauthorized403 Forbidden404 Not \
     Found500 Internal Server Error501 Not Implemented503 Service UnavailableJan Feb Mar Apr May Jun Jul Aug Sept Oct Nov Dec \
@@ -39,7 +39,7 @@ static DICTIONARY: LazyLock<Vec<u8>> = LazyLock::new(|| {
     dictionary
 });
 
-/// Names and values, in their order.
+/// Ordered name-value pairs.
 pub type Headers = Vec<(String, String)>;
 
 fn damaged(what: impl std::fmt::Display) -> io::Error {
@@ -54,7 +54,7 @@ impl Reader {
         Self(Decompress::new(true))
     }
 
-    /// The headers of the next block.
+    /// Decodes the next block.
     pub fn read(&mut self, block: &[u8]) -> io::Result<Headers> {
         let mut plain = Vec::with_capacity(BLOCK_BYTES_MAX);
         let begin = self.0.total_in();
@@ -100,7 +100,7 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// The next block.
+    /// Encodes the next block.
     pub fn write(&mut self, headers: &Headers) -> Bytes {
         let mut plain = BytesMut::new();
         let length = |text: &str| u32::try_from(text.len()).unwrap_or(0);
@@ -111,7 +111,7 @@ impl Writer {
         }
         let mut block = BytesMut::new();
         if !std::mem::replace(&mut self.begun, true) {
-            // Deflate with a window of 32 KiB, no dictionary, least effort; a check of these two bytes is in them.
+            // zlib header: deflate, 32 KiB window, no dictionary, fastest level, and the check bits.
             block.put_u16(0x7801);
         }
         for piece in plain.chunks(STORED_MAX) {
@@ -121,7 +121,7 @@ impl Writer {
             block.put_u16_le(!length);
             block.put_slice(piece);
         }
-        // An empty piece is the mark of a flush: readers hold back what no mark follows.
+        // An empty stored block marks a sync flush, without which readers keep the data buffered.
         block.put_slice(&[0, 0, 0, 0xff, 0xff]);
         block.freeze()
     }
@@ -139,27 +139,27 @@ mod tests {
     }
 
     #[test]
-    fn the_dictionary_is_the_protocols() {
+    fn dictionary_matches_spdy_specification() {
         assert_eq!(DICTIONARY.len(), 1423);
         assert_eq!(DICTIONARY[..11], *b"\0\0\0\x07options");
     }
 
     #[test]
-    fn stored_blocks_are_read_back() {
+    fn stored_blocks_round_trip() {
         let (mut reader, mut writer) = (Reader::new(), Writer::default());
         for sent in [headers(&[("a", "1")]), headers(&[]), headers(&[("streamtype", "stdout"), ("b", &"x".repeat(9000))])] {
             assert_eq!(reader.read(&writer.write(&sent)).unwrap(), sent);
         }
     }
 
-    /// Go's reader shows nothing of a stored piece before the next piece begins.
+    /// Go's reader does not return a stored block's data until the next block begins.
     #[test]
     fn every_block_ends_with_a_flush() {
         let block = Writer::default().write(&headers(&[("a", "1")]));
         assert!(block.ends_with(&[0, 0, 0, 0xff, 0xff]));
     }
 
-    /// As clients write them: deflated with the dictionary, one stream through all blocks.
+    /// Clients deflate with the dictionary, using one zlib stream for all blocks.
     #[test]
     fn blocks_deflated_with_the_dictionary_are_read() {
         let mut compress = Compress::new(Compression::best(), true);
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_is_told() {
+    fn malformed_blocks_are_rejected() {
         assert!(Reader::new().read(b"nonsense").is_err());
         assert!(parse(Bytes::from_static(b"\0\0\0\x01\0\0\0\x09a")).is_err());
     }
