@@ -7,7 +7,7 @@ use std::fmt::Write;
 
 use serde::{Deserialize, de::IgnoredAny};
 
-/// What the names of these sets begin with.
+/// Name prefix of session affinity sets.
 pub const PREFIX: &str = "clients-";
 
 #[derive(Deserialize)]
@@ -35,18 +35,19 @@ enum Member {
     Client {
         elem: Client,
     },
-    /// Of sets that are not about clients.
+    /// An element of a set that is not used for affinity.
     Other(IgnoredAny),
 }
 
 #[derive(Deserialize)]
 struct Client {
     val: String,
-    /// Seconds.
+    /// Remaining timeout in seconds.
     expires: u32,
 }
 
-/// The commands for a table, such as `ip kontiki`, that has these sets now; empty where nobody is remembered.
+/// Returns the commands that restore the affinity entries of `table` (such as `ip kontiki`) in the sets for which `is_there` is
+/// true. Empty if there are no entries.
 #[must_use]
 pub fn restore(table: &str, listing: &str, is_there: impl Fn(&str) -> bool) -> String {
     let sets = serde_json::from_str(listing).map(|Listing { nftables }| nftables).unwrap_or_default();
@@ -70,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clients_get_what_time_they_had_left() {
+    fn affinity_entries_are_restored_with_their_remaining_timeout() {
         let listing = r#"{"nftables": [{"metainfo": {"version": "1.0.6"}},
             {"set": {"family": "ip", "name": "clients-a", "table": "kontiki", "type": "ipv4_addr", "flags": ["timeout"], "elem": [
                 {"elem": {"val": "10.0.0.8", "timeout": 60, "expires": 42}}, {"elem": {"val": "10.0.0.9", "expires": 0}}]}},

@@ -6,33 +6,34 @@ use kontiki_api::cidr::Cidr;
 
 use crate::endpoints::Family;
 
-/// Mark of packets whose source must become the node's. It is cleared then, or a tunnel's outer packet would inherit it.
+/// Packet mark that requests SNAT to the node's address. It is cleared on use, or a tunnel's outer packet would inherit it.
 const MASQUERADE: &str = "0x4000";
-/// Gives a connection the node's address, and a port by chance: of two that begin at once and want the same port, one is lost.
+/// SNAT to the node's address with a random port. Otherwise two simultaneous connections can pick the same port, and one is
+/// dropped.
 const HIDE: &str = "masquerade fully-random";
-/// A chain of the base that always has a rule.
+/// A static chain that always contains a rule.
 pub const NEVER_EMPTY: &str = "output";
 /// Holds the index of the chosen endpoint, because `nft` before 1.0.3 rejects a random number in a concatenated key. Only a
 /// connection's first packet is affected, and no routing rule reads this field, unlike the mark.
 pub const INDEX: &str = "meta priority";
-/// Protocols of Services, as the kernel's language names them.
+/// Service protocols, by their nftables names.
 pub const PROTOCOLS: [&str; 3] = ["tcp", "udp", "sctp"];
-/// Maps of endpoints, one for each of [`PROTOCOLS`]: a rule that looks an endpoint up must say whose port it finds.
+/// Endpoint maps, one for each of [`PROTOCOLS`], because a lookup rule must specify the protocol of the resulting port.
 pub const ENDPOINTS: [&str; 3] = ["endpoints", "endpoints_udp", "endpoints_sctp"];
-/// The same for endpoints of this node.
+/// Per-protocol maps of this node's endpoints.
 pub const LOCAL_ENDPOINTS: [&str; 3] = ["local_endpoints", "local_endpoints_udp", "local_endpoints_sctp"];
-/// The same for node ports.
+/// Per-protocol endpoint maps for node ports.
 pub const PORT_ENDPOINTS: [&str; 3] = ["port_endpoints", "port_endpoints_udp", "port_endpoints_sctp"];
-/// The same for node ports and endpoints of this node.
+/// Per-protocol maps of this node's endpoints for node ports.
 pub const LOCAL_PORT_ENDPOINTS: [&str; 3] = ["local_port_endpoints", "local_port_endpoints_udp", "local_port_endpoints_sctp"];
 
-/// The table of a family: everything for Services lies in it.
+/// Returns the name of the table that holds all Service rules of an IP family.
 #[must_use]
 pub fn table(family: Family) -> String {
     format!("{} kontiki", word(family))
 }
 
-/// The family as the kernel's language has it.
+/// Returns the nftables keyword for an IP family.
 #[must_use]
 pub fn word(family: Family) -> &'static str {
     match family {
@@ -41,7 +42,7 @@ pub fn word(family: Family) -> &'static str {
     }
 }
 
-/// The type of the family's addresses in the kernel's language.
+/// Returns the nftables address type of an IP family.
 #[must_use]
 pub fn address_type(family: Family) -> &'static str {
     match family {
@@ -56,9 +57,8 @@ pub fn mark() -> String {
     format!("meta mark set meta mark or {MASQUERADE}")
 }
 
-/// The maps of endpoints. Their ports are declared as those of one protocol: `nft` 1.0 does not find its way back to
-/// `th dport` where it stands for the value of a map that it reads from the kernel, and a rule that uses such a map
-/// holds for that protocol alone.
+/// Declares the endpoint maps with protocol-specific port types. `nft` 1.0 cannot read `th dport` back from the kernel as a map's
+/// value type. A rule that uses such a map therefore applies to only one protocol.
 fn endpoint_maps(ip: &str) -> String {
     let service = format!("{ip} daddr . meta l4proto . th dport");
     let port = "meta l4proto . th dport".to_owned();
@@ -81,10 +81,10 @@ pub fn base(family: Family, pod_cidr: &str, routes_pods: bool) -> String {
     let address = address_type(family);
     let (loopback, unreachable, of_pod) = match family {
         Family::V4 => ("127.0.0.0/8", "icmp type port-unreachable", ""),
-        // Neighbours ask for each other from addresses of the link, and before they have one.
+        // Neighbor discovery uses link-local and unspecified source addresses.
         Family::V6 => ("::1", "icmpv6 type port-unreachable", "ip6 saddr != { ::, fe80::/10 }"),
     };
-    // Who sends in another pod's name gets around policies. There is a setting of the kernel's for that, but not for IPv6.
+    // A pod that spoofs another pod's address would bypass NetworkPolicies. `rp_filter` does not cover IPv6.
     let true_source =
         if routes_pods { format!("iifname \"veth*\" {of_pod} fib saddr . iif oif missing drop;") } else { String::new() };
     let (mut way_out, mut way_in) = (String::new(), String::new());
@@ -92,7 +92,7 @@ pub fn base(family: Family, pod_cidr: &str, routes_pods: bool) -> String {
         way_out = format!("{ip} saddr {pod_cidr} {ip} daddr != {pod_cidr} fib daddr type != local {HIDE}");
     }
     if !pod_cidr.is_empty() {
-        // Whoever routes Services' addresses to this node must get his answers from it.
+        // Masquerade outside clients that route ClusterIPs through this node, so that replies return the same way.
         way_in = format!("{ip} daddr @cluster_ips {ip} saddr != {pod_cidr} {}", mark());
     }
     let service = format!("{ip} daddr . meta l4proto . th dport");
@@ -164,7 +164,7 @@ mod tests {
     use super::*;
     use crate::{rules::tests::in_a_kernel, ruleset::State};
 
-    /// A pod speaks to its node from an address that is not its own, and then from its own.
+    /// A pod sends a datagram to its node from a spoofed address, and then from its own.
     const SPEAK: &str = r#"
 unshare --net sleep 60 & pod=$!
 until [ "$(readlink /proc/$pod/ns/net)" != "$(readlink /proc/$$/ns/net)" ]; do :; done
@@ -184,7 +184,7 @@ kill $pod"#;
 
     #[test]
     #[ignore = "needs root"]
-    fn a_pod_is_heard_in_its_own_name_alone() {
+    fn packets_with_a_spoofed_pod_address_are_dropped() {
         let script = State::new(&table(Family::V6)).whole(&base(Family::V6, "fd00:1::/64", true));
         assert_eq!(in_a_kernel(&script, SPEAK).trim(), "fd00:1::2");
     }

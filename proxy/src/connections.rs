@@ -14,15 +14,15 @@ use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-/// Pause after a connection that could not be accepted.
+/// Delay after a failed `accept`.
 const ACCEPT_RETRY: Duration = Duration::from_millis(50);
 
-/// How many connections there may be at the same time.
+/// Limits on concurrent connections.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Of all clients together.
+    /// Total across all clients.
     pub all: usize,
-    /// Of each client.
+    /// Per client IP address.
     pub each: usize,
 }
 
@@ -39,12 +39,11 @@ pub struct Permit {
 }
 
 impl ConnectionLimiter {
-    /// Nobody yet.
     pub fn new(limits: Limits) -> Arc<Self> {
         Arc::new(Self { limits, counts: Mutex::default() })
     }
 
-    /// A place for one more connection of a client, if there is one.
+    /// Returns a permit for a new connection, or `None` if a limit is reached.
     pub fn acquire(self: &Arc<Self>, client: IpAddr) -> Option<Permit> {
         let mut counts = self.counts.lock();
         let (all, own) = (counts.values().sum::<usize>(), counts.get(&client).copied().unwrap_or(0));
@@ -55,7 +54,7 @@ impl ConnectionLimiter {
         Some(Permit { guests: Arc::clone(self), client })
     }
 
-    /// Whether nobody is remembered any more.
+    /// Whether no client is tracked.
     #[cfg(test)]
     pub fn is_empty(&self) -> bool {
         self.counts.lock().is_empty()
@@ -72,8 +71,8 @@ impl Drop for Permit {
     }
 }
 
-/// Passes each connection to `converse` until `cancel`, and closes those that are still open `drain` later. A connection beyond the
-/// limits is closed at once.
+/// Passes each connection to `converse` until `cancel` fires, then waits up to `drain` before closing the remaining ones. A
+/// connection over the limits is closed immediately.
 pub async fn serve<Conversation: Future<Output = ()> + Send + 'static>(
     listener: TcpListener,
     limits: Limits,

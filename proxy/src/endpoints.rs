@@ -15,20 +15,17 @@ pub type Target = (IpAddr, u16);
 /// Address families.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Family {
-    /// IPv4.
     V4,
-    /// IPv6.
     V6,
 }
 
 impl Family {
-    /// Family of an address.
     #[must_use]
     pub fn of(address: &IpAddr) -> Self {
         if address.is_ipv4() { Self::V4 } else { Self::V6 }
     }
 
-    /// The network of this family among `10.244.0.0/16,fd00:10:244::/56`; empty where there is none.
+    /// Returns this family's CIDR from a list such as `10.244.0.0/16,fd00:10:244::/56`, or an empty string.
     #[must_use]
     pub fn network_in(self, cidrs: &str) -> &str {
         let is_ours = |cidr: &&str| cidr.contains(':') == (self == Self::V6);
@@ -46,18 +43,18 @@ impl Family {
 /// Endpoints of a port.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Endpoints {
-    /// Those that traffic goes to from everywhere.
+    /// Targets for traffic policy `Cluster`.
     pub cluster: Vec<Target>,
-    /// Those on this node.
+    /// Targets on this node, for traffic policy `Local`.
     pub local: Vec<Target>,
-    /// Those of `local` that are ready: a load balancer is told of no others.
+    /// The ready subset of `local`. Only these count for load balancer health checks.
     pub ready_here: Vec<Target>,
-    /// Those that traffic which has begun may stay with, near or far.
+    /// Endpoints that existing flows may keep using, regardless of topology.
     pub serving: Vec<Target>,
 }
 
-/// Endpoints of a port: ready ones, else those that end and still answer; of the ready ones, rather those that are
-/// meant for this node or zone. Those on `unreachable` nodes are left out, unless no other one can receive traffic.
+/// Selects a port's ready endpoints, preferring those with hints for this node or zone, or else its serving terminating
+/// endpoints. Endpoints on `unreachable` nodes are omitted, unless no other can receive traffic.
 pub fn of<'a>(
     slices: impl Iterator<Item = &'a Arc<Slice>>,
     port: &ServicePort,
@@ -91,7 +88,7 @@ fn sorted<'a>(list: impl Iterator<Item = &'a (&'a Endpoint, Target)>) -> Vec<Tar
     list.map(|(_, target)| *target).collect::<BTreeSet<_>>().into_iter().collect()
 }
 
-/// Endpoints whose hints name the node, else the zone; all where some have no hints, or none names either.
+/// Returns the endpoints with hints for this node, or else for its zone. Returns all if some lack hints or none matches.
 fn near<'a>(ready: &[(&'a Endpoint, Target)], node: &Node) -> Vec<(&'a Endpoint, Target)> {
     let zone = node.zone();
     let names = |endpoint: &Endpoint, nodes: bool| -> Option<bool> {
@@ -116,7 +113,7 @@ mod tests {
     use super::*;
     use crate::index::tests::slice;
 
-    /// The last numbers of the addresses that traffic goes to on node `a` in zone `z`, from everywhere and locally.
+    /// Checks the last octets of the `cluster` and `local` endpoints selected for node `a` in zone `z`.
     fn check(endpoints: Value, cluster: &[u8], local: &[u8]) {
         let port = ServicePort { name: "http".into(), protocol: "TCP".into(), port: 80, node_port: 0 };
         let node: Node = serde_json::from_value(json!({
@@ -135,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn traffic_goes_to_ready_endpoints_and_to_ending_ones_at_the_last() {
+    fn terminating_endpoints_are_used_only_if_none_is_ready() {
         let ending = json!({"ready": false, "serving": true, "terminating": true});
         let gone = json!({"ready": false, "serving": false, "terminating": true});
         check(json!([{"addresses": ["10.0.0.1"]}, {"addresses": ["10.0.0.2"], "conditions": ending}]), &[1], &[]);
@@ -154,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn hints_keep_traffic_near() {
+    fn topology_hints_prefer_the_same_node_or_zone() {
         let zone = |name: &str| json!({"forZones": [{"name": name}]});
         let node = |name: &str| json!({"forNodes": [{"name": name}], "forZones": [{"name": "z"}]});
         check(

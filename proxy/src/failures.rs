@@ -6,12 +6,12 @@ use parking_lot::Mutex;
 
 use crate::endpoints::Family;
 
-/// A part that fails and recovers on its own.
+/// A networking component whose failures are tracked independently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Part {
     /// The rules of one family that every Service needs.
     Base(Family),
-    /// Single Services that are left out, because the kernel rejects their rules.
+    /// Individual Services that are skipped because the kernel rejects their rules.
     Rejected(Family),
     /// The Service rules of one family.
     Services(Family),

@@ -1,4 +1,4 @@
-//! Watches the kernel's nftables events for the removal of Kontiki's rules, as a reload of the host's firewall causes it.
+//! Watches the kernel's nftables events for the removal of Kontiki's rules, for example by a reload of the host's firewall.
 
 use std::{io, os::fd::AsRawFd, time::Duration};
 

@@ -24,12 +24,12 @@ use crate::{
     status::Status,
 };
 
-/// A Service that is asked about, and how many endpoints the node has.
+/// A health-checked Service and its number of local endpoints.
 pub type Check = (Key, usize);
 /// Checks by port.
 pub type Checks = BTreeMap<u16, Check>;
 
-/// What a load balancer is told; traffic does not find its endpoints where the proxy does not keep up.
+/// Builds a health check response: 503 if there are no local endpoints, or if the proxy is behind and its rules may be stale.
 #[must_use]
 pub fn answer((key, endpoints): &Check, keeps_up: bool) -> Answer {
     let code = if *endpoints > 0 && keeps_up { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
@@ -45,7 +45,7 @@ pub fn answer((key, endpoints): &Check, keeps_up: bool) -> Answer {
     response
 }
 
-/// The open ports.
+/// The health check listeners.
 pub struct Ports {
     address: IpAddr,
     status: Arc<Status>,
@@ -53,13 +53,13 @@ pub struct Ports {
 }
 
 impl Ports {
-    /// None yet, of that address and with a proxy that is so.
+    /// Ports will be bound on `address`. `status` supplies the proxy's own health.
     #[must_use]
     pub fn new(address: IpAddr, status: Arc<Status>) -> Self {
         Self { address, status, open: HashMap::new() }
     }
 
-    /// Opens, changes and closes ports so that they are these; says whether all could be opened.
+    /// Opens, updates and closes ports to match `wanted`. Returns whether all of them are open.
     pub async fn set(&mut self, wanted: &Checks) -> bool {
         self.open.retain(|port, (_, cancel)| {
             let kept = wanted.contains_key(port);
@@ -117,12 +117,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_port_says_whether_the_node_has_endpoints() {
+    async fn health_check_port_reports_local_endpoints_and_proxy_health() {
         let key = ("n".to_owned(), "web".to_owned());
         let status = Arc::new(Status::default());
         let mut ports = Ports::new([127, 0, 0, 1].into(), Arc::clone(&status));
         let mut port = 0;
-        // Somebody else may take a port that was free a moment ago.
+        // Retry, because another process may take the free port first.
         while !ports.open.contains_key(&port) {
             port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
             ports.set(&BTreeMap::from([(port, (key.clone(), 2))])).await;

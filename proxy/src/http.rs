@@ -18,21 +18,21 @@ use tokio_util::sync::CancellationToken;
 
 use crate::connections::{self, Limits};
 
-/// How long a client may take to ask.
+/// Timeout for reading the request headers.
 const HEAD_DEADLINE: Duration = Duration::from_secs(5);
-/// Connections to one port at the same time.
+/// Limits on concurrent connections per port.
 const CONNECTIONS_MAX: Limits = Limits { all: 64, each: 16 };
 
-/// Where a node with these addresses listens to be reached at all of them.
+/// Returns the wildcard address that covers all of a node's IP families.
 #[must_use]
 pub fn everywhere(addresses: &[IpAddr]) -> IpAddr {
     if addresses.iter().any(IpAddr::is_ipv6) { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() }
 }
 
-/// Answer to a request for a path.
+/// An HTTP response.
 pub type Answer = Response<Full<Bytes>>;
 
-/// Answers until `cancel`.
+/// Serves requests until `cancel` fires. `answer` maps a path to its response.
 pub async fn serve(listener: TcpListener, answer: impl Fn(&str) -> Answer + Send + Sync + 'static, cancel: CancellationToken) {
     let answer = Arc::new(answer);
     let converse = move |stream: TcpStream, _| {
@@ -52,7 +52,7 @@ pub async fn serve(listener: TcpListener, answer: impl Fn(&str) -> Answer + Send
     connections::serve(listener, CONNECTIONS_MAX, converse, Duration::ZERO, cancel).await;
 }
 
-/// Counters as Prometheus reads them.
+/// Handles `/metrics` in the Prometheus text format. Other paths get 404.
 #[must_use]
 pub fn metrics(path: &str, registry: &Registry) -> Answer {
     let (code, text) = match path {

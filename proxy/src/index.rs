@@ -16,7 +16,6 @@ use crate::{
 /// Namespace and name of a Service.
 pub type Key = (String, String);
 
-/// The index.
 #[derive(Default)]
 pub struct Index {
     services: HashMap<Key, Arc<Service>>,
@@ -28,7 +27,7 @@ pub struct Index {
 }
 
 impl Index {
-    /// A Service as it is now; `None` if it is gone.
+    /// Inserts or updates a Service, or removes it if `service` is `None`.
     pub fn set_service(&mut self, key: &Key, service: Option<Arc<Service>>) {
         let before = match service {
             Some(service) => {
@@ -48,7 +47,7 @@ impl Index {
         before.iter().flat_map(|service| service.addresses()).for_each(|address| self.check_address(address, key));
     }
 
-    /// A slice as it was and is; says whose it is.
+    /// Applies a change to an EndpointSlice and returns the affected Services.
     pub fn set_slice(&mut self, name: &str, before: Option<&Slice>, after: Option<Arc<Slice>>) -> BTreeSet<Key> {
         let key_of = |slice: &Slice| (slice.metadata.namespace.clone(), slice.service().to_owned());
         let mut touched = BTreeSet::new();
@@ -83,7 +82,7 @@ impl Index {
         self.addresses.insert((address, key.clone()));
     }
 
-    /// Forgets an address if the Service has it no more.
+    /// Removes an address entry unless the Service or one of its endpoints still has the address.
     fn check_address(&mut self, address: IpAddr, key: &Key) {
         let own = self.services.get(key).is_some_and(|service| service.addresses().contains(&address));
         let of_endpoint = || {
@@ -108,34 +107,31 @@ impl Index {
         &self.unreachable
     }
 
-    /// Says that all Services and slices which there were at the start are in.
+    /// Marks the initial sync of Services and EndpointSlices as complete.
     pub fn set_complete(&mut self) {
         self.is_complete = true;
     }
 
-    /// Whether what is not here does not exist; at the start of the proxy it may just not have been heard of.
+    /// Whether the initial sync is complete. Until then, a missing Service may still exist.
     #[must_use]
     pub fn is_complete(&self) -> bool {
         self.is_complete
     }
 
-    /// A Service.
     #[must_use]
     pub fn service(&self, key: &Key) -> Option<&Arc<Service>> {
         self.services.get(key)
     }
 
-    /// All Services' keys.
     pub fn keys(&self) -> impl Iterator<Item = &Key> {
         self.services.keys()
     }
 
-    /// Slices of a Service.
     pub fn slices_of(&self, key: &Key) -> impl Iterator<Item = &Arc<Slice>> + Clone {
         self.slices.get(key).into_iter().flat_map(BTreeMap::values)
     }
 
-    /// Services that have an address themselves or among their endpoints.
+    /// Returns the Services with this ClusterIP or endpoint address.
     pub fn with_address(&self, address: IpAddr) -> impl Iterator<Item = &Arc<Service>> {
         let entries = self.addresses.range((address, Key::default())..).take_while(move |(other, _)| *other == address);
         entries.filter_map(|(_, key)| self.services.get(key))
@@ -159,7 +155,7 @@ pub(crate) mod tests {
         ("n".to_owned(), name.to_owned())
     }
 
-    /// An index of these Services and slices; a slice is its Service's name and its further fields.
+    /// Builds an index. Each slice is given as its Service's name and its other fields.
     pub(crate) fn index(services: &[Value], slices: &[(&str, Value)]) -> Index {
         let mut index = Index::default();
         for service in services {
@@ -184,7 +180,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn addresses_lead_to_services_while_these_have_them() {
+    fn address_index_tracks_service_and_slice_changes() {
         let service = json!({"metadata": {"name": "web", "namespace": "n"}, "spec": {"clusterIP": "10.96.0.7"}});
         let mut index = index(&[service], &[]);
         let of = |index: &Index, address: &str| index.with_address(address.parse().unwrap()).count();

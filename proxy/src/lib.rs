@@ -38,16 +38,13 @@ use kontiki_client::Client;
 use parking_lot::RwLock;
 use tokio_util::sync::CancellationToken;
 
-/// What the proxy needs.
+/// Configuration and dependencies of the proxy.
 #[derive(Clone)]
 pub struct Options {
-    /// The API.
     pub client: Client,
-    /// Name of the node.
     pub node_name: String,
-    /// Addresses of the node.
     pub node_addresses: Vec<IpAddr>,
-    /// Network of pods, such as `10.244.0.0/16`; where there is one of each family, both, separated by a comma.
+    /// Pod CIDR, such as `10.244.0.0/16`. A dual-stack cluster has two, separated by a comma.
     pub pod_cidr: String,
     /// Whether Services are implemented. `false` leaves them, and kube-proxy's ports, to another proxy.
     pub proxies_services: bool,
@@ -57,7 +54,7 @@ pub struct Options {
     pub dns_address: Ipv4Addr,
     /// Whether this node serves DNS at `dns_address`. Otherwise that is the address of an ordinary Service.
     pub serves_dns: bool,
-    /// Domain of the cluster's names.
+    /// DNS suffix, such as `cluster.local`.
     pub cluster_domain: String,
     /// The node's resolvers, which receive all other names unless the DNS ConfigMap names other servers.
     pub upstream: Vec<SocketAddr>,
@@ -81,23 +78,19 @@ pub struct Options {
     pub failures: failures::Failures,
 }
 
-/// What the proxy tries again.
+/// An error after which the proxy retries.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The kernel refuses the rules.
+    /// The nftables rules could not be applied.
     #[error("cannot set up the rules: {0}")]
     Rules(String),
     /// The DNS server cannot listen.
     #[error("cannot serve DNS on {address}: {message}")]
-    Dns {
-        /// The address.
-        address: Ipv4Addr,
-        /// The reason.
-        message: String,
-    },
+    Dns { address: Ipv4Addr, message: String },
 }
 
-/// Runs rules, policies and DNS until `cancel`. Rules stay when the proxy ends: connections go on.
+/// Runs the Service proxy, policy enforcement and DNS until `cancel` fires. The rules stay in the kernel afterwards, so
+/// connections are not interrupted.
 pub fn run(options: Options, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     Box::pin(all_parts(options, cancel))
 }

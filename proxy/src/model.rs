@@ -4,45 +4,33 @@ use std::{collections::BTreeMap, net::IpAddr};
 
 use serde::{Deserialize, Serialize};
 
-/// Name, namespace and labels.
+/// The subset of `ObjectMeta` that the proxy reads.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Meta {
-    /// Name.
     pub name: String,
-    /// When it was asked to go.
     pub deletion_timestamp: Option<String>,
-    /// Namespace.
     pub namespace: String,
-    /// Labels.
     pub labels: BTreeMap<String, String>,
 }
 
-/// A Service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Service {
-    /// Name and namespace.
     pub metadata: Meta,
-    /// What was asked for.
     pub spec: ServiceSpec,
-    /// What is.
     pub status: ServiceStatus,
 }
 
-/// What a Service is.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ServiceStatus {
-    /// The load balancer in front of it.
     pub load_balancer: LoadBalancer,
 }
 
-/// A load balancer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LoadBalancer {
-    /// Its addresses.
     #[serde(deserialize_with = "list")]
     pub ingress: Vec<Ingress>,
 }
@@ -51,109 +39,97 @@ pub struct LoadBalancer {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Ingress {
-    /// Address.
     pub ip: String,
-    /// `Proxy` where traffic must go through the load balancer.
+    /// `Proxy` if traffic must go through the load balancer.
     pub ip_mode: String,
 }
 
-/// What was asked for of a Service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ServiceSpec {
-    /// Type.
     pub r#type: String,
-    /// Address; `None` for a headless Service.
+    /// The primary ClusterIP, or the string `None` for a headless Service.
     #[serde(rename = "clusterIP")]
     pub cluster_ip: String,
-    /// All its addresses, one a family.
+    /// One ClusterIP per IP family.
     #[serde(rename = "clusterIPs", deserialize_with = "list")]
     pub cluster_ips: Vec<String>,
-    /// Name that an `ExternalName` Service stands for.
+    /// CNAME target of an `ExternalName` Service.
     pub external_name: String,
-    /// Further addresses that lead to it.
     #[serde(rename = "externalIPs", deserialize_with = "list")]
     pub external_ips: Vec<String>,
-    /// Ports.
     #[serde(deserialize_with = "list")]
     pub ports: Vec<ServicePort>,
-    /// `ClientIP` where a client stays with its endpoint.
+    /// `ClientIP` pins each client to one endpoint.
     pub session_affinity: String,
-    /// For how long.
     pub session_affinity_config: Option<AffinityConfig>,
-    /// `Local` where traffic from outside stays on the node that it came to.
+    /// `Local` restricts external traffic to endpoints on the receiving node.
     pub external_traffic_policy: String,
-    /// `Local` where traffic from inside stays on its node.
+    /// `Local` restricts in-cluster traffic to endpoints on the client's node.
     pub internal_traffic_policy: String,
-    /// Port at which a load balancer asks whether the node has endpoints; 0 for none.
+    /// Port for load balancer health checks; 0 for none.
     pub health_check_node_port: u16,
-    /// Networks that may use the load balancer; all where empty.
+    /// Client CIDRs that may use the load balancer. Empty allows all.
     #[serde(deserialize_with = "list")]
     pub load_balancer_source_ranges: Vec<String>,
     /// Whether endpoints that are not ready are in DNS too.
     pub publish_not_ready_addresses: bool,
 }
 
-/// How long a client stays with its endpoint.
+/// A Service's `sessionAffinityConfig`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AffinityConfig {
-    /// For clients told apart by address.
     #[serde(rename = "clientIP")]
     pub client_ip: Option<ClientIp>,
 }
 
-/// For clients told apart by address.
+/// Settings for `ClientIP` session affinity.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ClientIp {
-    /// Seconds.
     pub timeout_seconds: Option<u32>,
 }
 
-/// Seconds that a client stays with its endpoint where nothing is said.
+/// Default session affinity timeout.
 const AFFINITY_SECONDS: u32 = 10_800;
-/// Names another proxy than this one.
+/// Label that assigns a Service to another proxy.
 const PROXY_NAME: &str = "service.kubernetes.io/service-proxy-name";
-/// Takes a Service from every proxy.
+/// Label that makes all proxies ignore a Service.
 const HEADLESS: &str = "service.kubernetes.io/headless";
 
-/// A port of a Service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ServicePort {
-    /// Name; empty where there is one port alone.
+    /// May be empty if the Service has only one port.
     pub name: String,
-    /// Protocol.
     pub protocol: String,
-    /// Number.
     pub port: u16,
     /// Port on every node; 0 for none.
     pub node_port: u16,
 }
 
 impl Service {
-    /// Its addresses.
+    /// Returns the ClusterIPs. Empty for a headless Service.
     pub fn addresses(&self) -> Vec<IpAddr> {
         let list =
             if self.spec.cluster_ips.is_empty() { std::slice::from_ref(&self.spec.cluster_ip) } else { &self.spec.cluster_ips };
         list.iter().filter_map(|text| text.parse().ok()).collect()
     }
 
-    /// Seconds that a client stays with its endpoint; `None` where it does not.
+    /// Returns the session affinity timeout in seconds, or `None` if affinity is off.
     pub fn affinity(&self) -> Option<u32> {
         let config = self.spec.session_affinity_config.as_ref().and_then(|config| config.client_ip.as_ref());
         let seconds = config.and_then(|client| client.timeout_seconds).unwrap_or(AFFINITY_SECONDS);
         (self.spec.session_affinity == "ClientIP").then_some(seconds)
     }
 
-    /// Whether it is this proxy's to serve.
+    /// Whether this proxy handles the Service.
     pub fn is_ours(&self) -> bool {
         let labels = &self.metadata.labels;
         self.spec.r#type != "ExternalName" && !labels.contains_key(PROXY_NAME) && !labels.contains_key(HEADLESS)
     }
 
-    /// Whether DNS tells its endpoints instead of an address.
     pub fn is_headless(&self) -> bool {
         self.spec.cluster_ip == "None"
     }
@@ -167,130 +143,112 @@ pub struct Slice {
     pub metadata: Meta,
     /// `IPv4`, `IPv6` or `FQDN`.
     pub address_type: String,
-    /// Endpoints.
     #[serde(deserialize_with = "list")]
     pub endpoints: Vec<Endpoint>,
-    /// Ports that all of them have.
+    /// Shared by all endpoints of the slice.
     #[serde(deserialize_with = "list")]
     pub ports: Vec<EndpointPort>,
 }
 
-/// Null is an empty list.
+/// Deserializes null as an empty list.
 pub(crate) fn list<'de, D: serde::Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Vec<T>, D::Error> {
     Ok(Option::<Vec<T>>::deserialize(deserializer)?.unwrap_or_default())
 }
 
-/// One endpoint.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Endpoint {
-    /// Addresses; the first counts.
+    /// Only the first address is used.
     pub addresses: Vec<String>,
-    /// What state it is in.
     pub conditions: Conditions,
-    /// Name of its own within the Service.
+    /// DNS label of the endpoint under the Service's name.
     #[serde(deserialize_with = "text")]
     pub hostname: String,
-    /// Node.
     #[serde(deserialize_with = "text")]
     pub node_name: String,
-    /// Who should use it.
     pub hints: Option<Hints>,
 }
 
-/// Null is an empty text.
+/// Deserializes null as an empty string.
 fn text<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
     Ok(Option::<String>::deserialize(deserializer)?.unwrap_or_default())
 }
 
-/// Who should use an endpoint.
+/// Topology hints: the zones and nodes that should use an endpoint.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Hints {
-    /// Zones.
     #[serde(deserialize_with = "list")]
     pub for_zones: Vec<Named>,
-    /// Nodes.
     #[serde(deserialize_with = "list")]
     pub for_nodes: Vec<Named>,
 }
 
-/// A name.
+/// A zone or node in a topology hint.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Named {
-    /// The name.
     pub name: String,
 }
 
-/// What state an endpoint is in; absent means yes, but for terminating.
+/// Endpoint conditions. If unset, `ready` and `serving` are true and `terminating` is false.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Conditions {
-    /// Takes traffic.
     pub ready: Option<bool>,
-    /// Could take traffic.
+    /// Like `ready`, but can stay true during termination.
     pub serving: Option<bool>,
-    /// Is about to go.
     pub terminating: Option<bool>,
 }
 
 impl Endpoint {
-    /// Its address.
+    /// Returns the first address, if it is a valid IP address.
     pub fn address(&self) -> Option<IpAddr> {
         self.addresses.first()?.parse().ok()
     }
 
-    /// Whether it takes traffic.
     pub fn is_ready(&self) -> bool {
         self.conditions.ready.unwrap_or(true)
     }
 
-    /// Whether it answers.
     pub fn is_serving(&self) -> bool {
         self.conditions.serving.unwrap_or(true)
     }
 
-    /// Whether it is about to go and still answers.
+    /// Whether the endpoint is terminating but still serving.
     pub fn is_last_resort(&self) -> bool {
         self.is_serving() && self.conditions.terminating == Some(true)
     }
 }
 
-/// A port of endpoints.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct EndpointPort {
-    /// Name, as the Service's port has it.
+    /// Matches the name of the Service port.
     #[serde(deserialize_with = "text")]
     pub name: String,
-    /// Protocol.
     #[serde(deserialize_with = "text")]
     pub protocol: String,
-    /// Number; absent where it means all, or is none that a port can have.
+    /// `None` if unset (all ports) or out of range.
     #[serde(deserialize_with = "port")]
     pub port: Option<u16>,
 }
 
-/// The API takes any number here, and one that is no port must not keep the rest of the slice from being read.
+/// The API accepts any integer here. An invalid port must not fail decoding of the whole slice.
 fn port<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<u16>, D::Error> {
     let number = Option::<i64>::deserialize(deserializer)?;
     Ok(number.and_then(|number| u16::try_from(number).ok()).filter(|number| *number != 0))
 }
 
-/// The node itself, for its zone and whether load balancers may still count on it.
+/// This node, watched for its zone and its eligibility for load balancer traffic.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Node {
-    /// Name and labels.
     pub metadata: Meta,
-    /// Its taints.
     pub spec: NodeSpec,
-    /// Its addresses.
     pub status: NodeStatus,
 }
 
-/// The addresses of a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeStatus {
@@ -298,20 +256,16 @@ pub struct NodeStatus {
     addresses: Vec<serde_json::Value>,
 }
 
-/// What was asked for of a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeSpec {
-    /// Who should stay away.
     #[serde(deserialize_with = "list")]
     pub taints: Vec<Taint>,
 }
 
-/// A taint of a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Taint {
-    /// Its key.
     pub key: String,
 }
 
@@ -319,29 +273,29 @@ pub struct Taint {
 const TO_BE_DELETED: &str = "ToBeDeletedByClusterAutoscaler";
 
 impl Node {
-    /// Whether it has this `ExternalIP`.
+    /// Whether `address` is an `ExternalIP` of the node.
     pub fn has_external_address(&self, address: &str) -> bool {
         self.status.addresses.iter().any(|one| one["type"] == "ExternalIP" && one["address"] == address)
     }
 
-    /// Whether load balancers may send new traffic to it.
+    /// Whether load balancers may send new traffic to the node.
     pub fn is_eligible(&self) -> bool {
         self.metadata.deletion_timestamp.is_none() && self.spec.taints.iter().all(|taint| taint.key != TO_BE_DELETED)
     }
 
-    /// Its zone; empty where it has none.
+    /// Returns the zone label, or an empty string.
     pub fn zone(&self) -> &str {
         self.metadata.labels.get("topology.kubernetes.io/zone").map_or("", String::as_str)
     }
 }
 
 impl Slice {
-    /// Name of its Service.
+    /// Returns the name of the owning Service.
     pub fn service(&self) -> &str {
         self.metadata.labels.get("kubernetes.io/service-name").map_or("", String::as_str)
     }
 
-    /// Whether no proxy serves it: its Service says so, and its slices repeat that.
+    /// Whether the slice is labeled headless, like its Service. Proxies ignore such slices.
     pub fn is_headless(&self) -> bool {
         self.metadata.labels.contains_key(HEADLESS)
     }
@@ -355,7 +309,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slice_is_read_whatever_its_ports() {
+    fn slice_with_an_invalid_port_is_still_decoded() {
         for (number, wanted) in
             [(json!(80), Some(80)), (json!(null), None), (json!(0), None), (json!(-1), None), (json!(70_000), None)]
         {

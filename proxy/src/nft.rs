@@ -11,19 +11,19 @@ use tokio::{
 
 use crate::{Error, endpoints::Family};
 
-/// A transaction that takes longer has met a kernel that is stuck.
+/// Timeout of one `nft` call. Exceeding it means that the kernel is stuck.
 const DEADLINE: Duration = Duration::from_secs(20);
-/// How often the kernel is asked whether it has our tables.
+/// Interval for checking that the tables still exist in the kernel.
 pub const LOOK_PERIOD: Duration = Duration::from_secs(30);
-/// What `nft` says of a table or chain that the kernel does not have.
+/// The error that `nft` prints for a missing table or chain.
 const NOT_THERE: &str = "Error: No such file or directory";
 
-/// Applies a script; all of it or nothing.
+/// Applies a script atomically.
 pub async fn apply(script: &str) -> Result<(), Error> {
     run(&["-f", "-"], script).await.map(drop)
 }
 
-/// Deletes the tables of a component that is switched off, which it may have left while it was on.
+/// Deletes any leftover tables of a disabled component.
 pub async fn delete_tables(name: fn(Family) -> String) {
     for table in [Family::V4, Family::V6].map(name) {
         if let Err(error) = apply(&format!("add table {table}\ndelete table {table}\n")).await {
@@ -67,9 +67,9 @@ impl Checks {
     }
 }
 
-/// Waits for news, and sees at each of the `checks` which of these tables the kernel has lost meanwhile: whoever flushes its whole
-/// ruleset, as the distributions' own firewall does when it starts, takes ours too. Each has a `chain` that is never without
-/// rules, unless somebody has emptied the table.
+/// Waits until `news` is notified or a check finds lost tables, and returns the lost ones. A flush of the whole ruleset, as
+/// distribution firewalls do at startup, removes them. `chain` must normally contain a rule in each table, so that a flushed
+/// table is detected too.
 pub async fn wait(news: &Notify, tables: Vec<Expected>, chain: &str, checks: &mut Checks) -> Vec<String> {
     while !tables.is_empty() {
         tokio::select! {
@@ -105,7 +105,7 @@ async fn is_current(table: &str, chain: &str, generation: Option<Generation>) ->
     }
 }
 
-/// Whether a table is there, and that chain in it, and a rule in the chain.
+/// Whether the table and the chain exist and the chain contains a rule.
 async fn has_rules(table: &str, chain: &str) -> Result<bool, Error> {
     match run(&["list", "chain", table, chain], "").await {
         Ok(listing) => {
@@ -117,7 +117,7 @@ async fn has_rules(table: &str, chain: &str) -> Result<bool, Error> {
     }
 }
 
-/// What `nft` says, given that input.
+/// Runs `nft` with `script` on standard input and returns its output.
 pub async fn run(arguments: &[&str], script: &str) -> Result<String, Error> {
     let failed = |error: &dyn std::fmt::Display| Error::Rules(error.to_string());
     let mut child = Command::new("nft")
@@ -146,7 +146,7 @@ pub mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    /// Waits until the table has rules that look into its maps.
+    /// Waits until the table has rules that reference its verdict maps.
     async fn appears(table: &str) {
         let looked = async {
             while !run(&["list", "table", table], "").await.is_ok_and(|listing| listing.contains("vmap @")) {
@@ -156,9 +156,9 @@ pub mod tests {
         tokio::time::timeout(Duration::from_secs(20), looked).await.unwrap_or_else(|_| panic!("no rules in {table}"));
     }
 
-    /// Runs a future in a network namespace of its own. Only root may make one.
+    /// Runs a future in a new network namespace. Requires root.
     pub fn in_a_namespace<F: Future<Output = ()>>(run: impl FnOnce() -> F + Send + 'static) {
-        // The thread's namespace, which ends with it.
+        // Use a separate thread, so that the network namespace is destroyed when it exits.
         let tried = std::thread::spawn(move || {
             nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
             tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(run());
@@ -166,7 +166,7 @@ pub mod tests {
         tried.join().unwrap();
     }
 
-    /// Takes all tables from the kernel once `keep` has made that one, and then only its rules: each time they must come back.
+    /// Waits for `keep` to create `table`, then flushes the ruleset and later the table. The rules must be restored each time.
     pub async fn flush_once(table: &str, keep: impl Future<Output = ()>) {
         let flushed = async {
             appears(table).await;

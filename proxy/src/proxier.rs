@@ -34,15 +34,15 @@ use crate::{
     status::Status,
 };
 
-/// Changes that come within this time go into one transaction.
+/// Changes within this window are batched into one transaction.
 const GATHER: Duration = Duration::from_millis(5);
-/// Pause before rules that were refused are tried again.
+/// Delay before retrying rules that the kernel rejected.
 const RETRY: Duration = Duration::from_secs(1);
 
 /// Changes that the reflector callbacks have queued for the sync loop.
 #[derive(Default)]
 struct PendingChanges {
-    /// Services that have changed; bounded by how many there are.
+    /// Changed Services. Its size is bounded by the number of Services.
     dirty: Mutex<BTreeSet<Key>>,
     notify: Notify,
     status: Arc<Status>,
@@ -77,7 +77,7 @@ pub struct Proxier {
 }
 
 impl Proxier {
-    /// Begins to follow; fills the index.
+    /// Starts the reflectors, which populate `index`.
     pub fn follow(options: &Options, index: Arc<RwLock<Index>>, status: Arc<Status>, cancel: &CancellationToken) -> Self {
         let news = Arc::new(PendingChanges { status, ..PendingChanges::default() });
         let (all, file) = (ReflectorOptions::default(), |name| options.checkpoints.join(name));
@@ -174,7 +174,7 @@ impl Proxier {
         }
     }
 
-    /// Keeps the rules until `cancel`.
+    /// Syncs the rules until `cancel` fires.
     pub async fn run(&self, cancel: &CancellationToken) {
         let mut addresses = self.all_node_addresses.clone();
         let wake_on_new_nodes = async {
@@ -196,7 +196,7 @@ impl Proxier {
         }
     }
 
-    /// Looks once a `period` whether the kernel has the rules still.
+    /// The sync loop. `period` is the interval for checking that the rules are still in the kernel.
     async fn keep(&self, period: Duration) {
         tokio::join!(self.services.synced(), self.slices.synced());
         self.index.write().set_complete();
@@ -232,14 +232,14 @@ impl Proxier {
                     None => checks.remove(key),
                 };
             }
-            // One that somebody else has stays his for a while, however much else changes.
+            // Retry a port that is in use once per period, not on every unrelated change.
             if before != checks || (!are_open && tried.elapsed() >= period) {
                 let wanted: Checks = checks.iter().map(|(key, (port, count))| (*port, (key.clone(), *count))).collect();
                 (are_open, tried) = (ports.set(&wanted).await, Instant::now());
             }
             if failed {
-                // The table is made anew from what was remembered: at once, for what the kernel refuses is most often the change
-                // alone.
+                // Rebuild the table from the cached state. The first retry is immediate, because usually only the incremental
+                // update is at fault.
                 if std::mem::replace(&mut again, true) {
                     tokio::time::sleep(RETRY).await;
                 }
@@ -252,7 +252,7 @@ impl Proxier {
                 .map(|table| (base::table(table.family), Some(table.generation)))
                 .collect();
             let news = nft::wait(&self.news.notify, held, base::NEVER_EMPTY, &mut looks);
-            // Who had a port that could not be opened may be gone meanwhile: that is no news.
+            // No event signals that a busy port has been released, so wake up on a timeout to retry it.
             let lost = if are_open { news.await } else { tokio::time::timeout(2 * period, news).await.unwrap_or_default() };
             for table in tables.iter_mut().filter(|table| lost.contains(&base::table(table.family))) {
                 table.applied = false;
@@ -271,7 +271,7 @@ impl Proxier {
             .collect()
     }
 
-    /// What a Service needs now; nothing if there is none.
+    /// Returns a Service's desired fragment, which is empty if the Service does not exist.
     fn fragment(&self, key: &Key, around: &NodeContext, family: Family) -> Fragment {
         let index = self.index.read();
         let service = index.service(key);
@@ -286,14 +286,14 @@ impl Proxier {
         base::base(family, pod_cidr, self.routes_pods) + &refusal.unwrap_or_default()
     }
 
-    /// Brings one family's table up to date; says whether the kernel took it.
+    /// Syncs one family's table. Returns whether the kernel accepted the update.
     async fn update(&self, table: &mut Table, keys: &BTreeSet<Key>, around: &NodeContext) -> bool {
         let family = table.family;
         table.rejected.retain(|key, _| !keys.contains(key));
         drop(self.failures.record(Part::Rejected(family), table.rejected.values().next().cloned().map_or(Ok(()), Err)));
         let script = table.change(keys.iter().map(|key| (key.clone(), self.fragment(key, around, family))).collect());
         let pod_cidr = table.family.network_in(&self.pod_cidr);
-        // A family that nobody uses needs no table.
+        // An unused IP family needs no table.
         let needed = table.applied || !pod_cidr.is_empty() || table.family == Family::V4 || !table.state.is_empty();
         let anew = needed && !table.applied;
         let script = if anew { table.state.whole(&self.base(family, pod_cidr)) } else { script };
@@ -316,7 +316,7 @@ impl Proxier {
             if anew {
                 conntrack::settings::set();
             }
-            // On their own: rules matter more than that everybody finds his old endpoint.
+            // Use a separate transaction, so that a failure to restore session affinity does not block the rules.
             if !clients.is_empty()
                 && let Err(error) = nft::apply(&clients).await
             {
@@ -329,7 +329,7 @@ impl Proxier {
         true
     }
 
-    /// The port and count of a Service whose load balancer asks after endpoints.
+    /// Returns a Service's health check node port, if it has one, and its number of ready local endpoints.
     fn check(&self, key: &Key, around: &NodeContext) -> Option<(u16, usize)> {
         let index = self.index.read();
         let service = index.service(key).filter(|service| service.is_ours())?;
@@ -341,7 +341,7 @@ impl Proxier {
             };
             service.spec.ports.iter().flat_map(found).map(|(address, _)| address).collect::<BTreeSet<IpAddr>>().len()
         };
-        // One that has an address of each family counts once.
+        // A dual-stack endpoint counts once.
         wanted.then(|| (port, here(Family::V4).max(here(Family::V6))))
     }
 }
@@ -350,10 +350,10 @@ impl Proxier {
 struct Table {
     family: Family,
     state: State,
-    /// Whether the kernel holds what the state says. At first nothing is known of what an earlier proxy left.
+    /// Whether the kernel's table matches `state`. Initially false, since a previous process may have left anything.
     applied: bool,
     generation: nft::Generation,
-    /// What flows are to be looked for once the kernel has the rules.
+    /// Frontends whose conntrack entries must be cleaned up once the rules are applied.
     stale: conntrack::Frontends,
     /// The Services that are left out until they change, with the kernel's error.
     rejected: BTreeMap<Key, String>,
@@ -371,8 +371,8 @@ impl Table {
         }
     }
 
-    /// Takes changes in, and gives the script that makes them in the kernel. An address that several name has the flows of
-    /// whom the kernel leads there.
+    /// Applies changes to the state and returns the nftables script for them. If several Services claim an address, conntrack
+    /// cleanup uses the endpoints of the winning one.
     fn change(&mut self, changes: Vec<(Key, Fragment)>) -> String {
         let mut touched = BTreeSet::new();
         for (key, fragment) in &changes {
@@ -410,7 +410,7 @@ impl Table {
         Ok(())
     }
 
-    /// The commands that bring back the clients whom the kernel remembers now.
+    /// Returns the commands that restore the kernel's current session affinity entries.
     async fn clients(&self) -> String {
         if !self.state.has_sets() {
             return String::new();

@@ -2,13 +2,13 @@
 
 use kontiki_api::cidr::Cidr;
 
-/// The ranges that lie in no other one, each once.
+/// Removes duplicates and ranges that are contained in another.
 #[must_use]
 pub fn outermost(mut ranges: Vec<Cidr>) -> Vec<Cidr> {
     ranges.sort_by_key(|range| (range.network(), range.prefix()));
     let mut kept: Vec<Cidr> = Vec::with_capacity(ranges.len());
     for range in ranges {
-        // Sorted, a range follows the one that it lies in, with others that do at most between them.
+        // In sorted order, only the last kept range can contain this one.
         if kept.last().is_none_or(|last| last.place(range.network()).is_none()) {
             kept.push(range);
         }
@@ -22,7 +22,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_range_within_another_is_left_out() {
+    fn nested_and_duplicate_ranges_are_removed() {
         for (ranges, wanted) in [
             ("", ""),
             ("10.1.2.0/24 10.0.0.0/8 10.1.0.0/16 11.0.0.0/8", "10.0.0.0/8 11.0.0.0/8"),

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
-/// A protocol, as a Service names it, and a port.
+/// A Service protocol, such as `TCP`, and a port.
 pub type Port = (&'static str, u16);
 
 /// Ports, and the addresses at which they are reserved.
@@ -12,7 +12,6 @@ pub struct Reserved {
     pub nodes: Arc<BTreeSet<IpAddr>>,
     /// The addresses of the API servers, which need not be Nodes.
     pub servers: BTreeSet<IpAddr>,
-    /// The ports.
     pub ports: Vec<Port>,
 }
 

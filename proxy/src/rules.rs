@@ -24,17 +24,15 @@ use crate::{
 /// Properties of the node that apply to every Service.
 #[derive(Clone, Debug)]
 pub struct NodeContext {
-    /// The node.
     pub node: Arc<Node>,
-    /// Its addresses.
     pub node_addresses: Vec<IpAddr>,
-    /// Networks of pods, such as `10.244.0.0/16` or `10.244.0.0/16,fd00:10:244::/56`.
+    /// Pod CIDRs, such as `10.244.0.0/16` or `10.244.0.0/16,fd00:10:244::/56`.
     pub pod_cidr: String,
-    /// Address of the DNS server: every node answers there itself. `None` if the server is switched off.
+    /// Address of the node-local DNS server, or `None` if it is disabled.
     pub dns_address: Option<IpAddr>,
     /// LoadBalancer addresses in 127.0.0.0/8, which only the cluster's own pods and nodes can send to.
     pub loopback_load_balancers: Option<Cidr>,
-    /// What no Service may capture.
+    /// Ports that no Service may capture.
     pub reserved: Reserved,
     /// The nodes whose endpoints get no new connections.
     pub unreachable: Arc<Unreachable>,
@@ -46,7 +44,7 @@ impl NodeContext {
     }
 }
 
-/// What a Service needs of one family.
+/// Generates a Service's rules for one IP family.
 pub fn fragment<'a>(
     service: &Service,
     slices: impl Iterator<Item = &'a Arc<Slice>> + Clone,
@@ -57,7 +55,7 @@ pub fn fragment<'a>(
     if !service.is_ours() {
         return fragment;
     }
-    // The node itself answers at the DNS server's address, whoever names it.
+    // The DNS address is served locally, so no Service may capture it.
     let is_led = |address: &IpAddr| Family::of(address) == family && Some(*address) != around.dns_address;
     let addresses: Vec<IpAddr> = service.addresses().into_iter().filter(is_led).collect();
     if addresses.is_empty() {
@@ -111,7 +109,7 @@ impl Writer<'_> {
         self.port.protocol.to_lowercase()
     }
 
-    /// Traffic to an address, or to the node port: as the maps' keys have it.
+    /// Returns the map key for an address, or for the node port if `address` is `None`.
     fn key(&self, address: Option<IpAddr>) -> String {
         match address {
             Some(address) => format!("{address} . {} . {}", self.protocol(), self.port.port),
@@ -119,7 +117,7 @@ impl Writer<'_> {
         }
     }
 
-    /// Notes where traffic that has begun may go on, whatever the Service says of new traffic.
+    /// Records the endpoints that existing flows may keep using, regardless of the traffic policy.
     fn note(&mut self, address: Option<IpAddr>) {
         if let Some(protocol) = conntrack::number(&self.port.protocol) {
             let number = if address.is_some() { self.port.port } else { self.port.node_port };
@@ -148,16 +146,16 @@ impl Writer<'_> {
         name
     }
 
-    /// Traffic from inside to the Service's own address.
+    /// Adds the rules for a ClusterIP.
     fn inside(&mut self, address: IpAddr) {
         let local = self.service.spec.internal_traffic_policy == "Local";
         let found = self.found;
         let targets = if local { &found.local } else { &found.cluster };
         self.note(Some(address));
         if targets.is_empty() {
-            // Others could answer, and the policy forbids to ask them.
+            // Drop instead of rejecting if there are endpoints but the traffic policy excludes them.
             let verdict = if found.cluster.is_empty() { "goto reject_all" } else { "drop" };
-            // Nor does whoever else names the address get what is meant for this Service.
+            // Still claim the address, so that another Service cannot capture its traffic.
             self.fragment.element("services", self.key(Some(address)), Some("return".to_owned()));
             return self.refuse(Some(address), verdict);
         }
@@ -165,8 +163,8 @@ impl Writer<'_> {
         self.lead(Some(address), &chain);
     }
 
-    /// Traffic to a load balancer on the host's loopback, which pods cannot reach whatever its `ipMode`. Every client is in the
-    /// cluster, so it may use every endpoint and keeps its source address for NetworkPolicies.
+    /// Adds the rules for a load balancer on the host's loopback, which pods cannot reach whatever its `ipMode`. Every client is
+    /// in the cluster, so it may use every endpoint and keeps its source address for NetworkPolicies.
     fn loopback_load_balancer(&mut self, address: IpAddr) {
         let found = self.found;
         if !found.cluster.is_empty() {
@@ -177,7 +175,7 @@ impl Writer<'_> {
         }
     }
 
-    /// Traffic from outside to an address that may be somebody else's.
+    /// Adds the rules for an external or load balancer IP, which other Services may also claim.
     fn named(&mut self, address: IpAddr, right: Precedence) {
         if !self.service.addresses().contains(&address) {
             self.fragment.rights.insert(address.to_string(), right);
@@ -185,7 +183,7 @@ impl Writer<'_> {
         self.outside(Some(address));
     }
 
-    /// Traffic from outside to an address, or to the node port.
+    /// Adds the rules for external traffic to an address, or to the node port if `address` is `None`.
     fn outside(&mut self, address: Option<IpAddr>) {
         if self.is_reserved(address) {
             return;
@@ -193,13 +191,13 @@ impl Writer<'_> {
         let local = self.service.spec.external_traffic_policy == "Local";
         let found = self.found;
         if found.cluster.is_empty() && (!local || found.local.is_empty()) {
-            // Whoever else names the address has its traffic, and the flows with it.
+            // Leave the address and its conntrack entries to any other Service that claims it.
             return self.refuse(address, "goto reject_all");
         }
         self.note(address);
         let everywhere = self.pick(address, &found.cluster, false);
         if !local {
-            // Who comes from outside must get its answer from the node that it asked.
+            // Masquerade, so that replies to an external client return through this node.
             let name = format!("outside-{everywhere}");
             let chain = self.chain(name, vec![mark(), format!("goto {everywhere}")]);
             return self.lead(address, &chain);
@@ -225,7 +223,7 @@ impl Writer<'_> {
         self.lead(address, &chain);
     }
 
-    /// The chain that picks one of these endpoints.
+    /// Adds a chain that picks one of `targets`, and returns its name.
     fn pick(&mut self, address: Option<IpAddr>, targets: &[Target], local: bool) -> String {
         if let Some(seconds) = self.service.affinity() {
             return self.pick_with_affinity(targets, local, seconds);
@@ -249,8 +247,8 @@ impl Writer<'_> {
         self.chain(format!("{prefix}-{protocol}-{}", targets.len()), vec![rule])
     }
 
-    /// A client that came before goes where it went; each endpoint remembers its clients in a set of its own, which
-    /// goes with the endpoint.
+    /// Sends a returning client to its previous endpoint. Each endpoint records its clients in its own set, which is deleted with
+    /// the endpoint.
     fn pick_with_affinity(&mut self, targets: &[Target], local: bool, seconds: u32) -> String {
         let Meta { name, namespace, .. } = &self.service.metadata;
         let own = format!("{namespace}/{name}:{}/{}", self.port.name, self.port.protocol);
@@ -272,7 +270,7 @@ impl Writer<'_> {
         self.chain(format!("{prefix}-{}", digest(&own)), rules)
     }
 
-    /// Lets only some networks to a load balancer's address.
+    /// Enforces `loadBalancerSourceRanges` on an address.
     fn guard(&mut self, address: IpAddr) {
         let of_family = |range: &Cidr| range.is_v6() == (self.family == Family::V6);
         let ranges = self.service.spec.load_balancer_source_ranges.iter().filter_map(|range| Cidr::parse(range.trim()));
@@ -280,7 +278,7 @@ impl Writer<'_> {
         if self.is_reserved(Some(address)) || ranges.is_empty() || ranges.iter().any(|range| range.prefix() == 0) {
             return;
         }
-        // The node speaks to an address that is its own from that same address.
+        // If the address is assigned to the node, the node's own connections use it as their source.
         if self.around.node_addresses.iter().any(|own| ranges.iter().any(|range| range.place(*own).is_some())) {
             ranges.extend(Cidr::parse(&format!("{address}/{}", if address.is_ipv4() { 32 } else { 128 })));
         }

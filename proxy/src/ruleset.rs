@@ -27,42 +27,41 @@ pub type Element = (Cow<'static, str>, String);
 /// The strength of a claim on an address, strongest first. Claims can conflict because any user can name any address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Precedence {
-    /// It was given to him.
+    /// The address is allocated to the Service, as a ClusterIP is.
     Own,
-    /// A load balancer leads it to him.
+    /// The address is in the Service's load balancer status.
     Balancer,
-    /// He says so.
+    /// The address is listed in `externalIPs`.
     Named,
 }
 
-/// What one Service or pod needs.
+/// The nftables objects of one Service or pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Fragment {
-    /// Rules by chain. A chain's name says what it does: fragments that share the name share the rules.
+    /// Rules by chain name. The name determines the content, so fragments that use the same name share the chain.
     pub chains: BTreeMap<String, Vec<String>>,
-    /// Definitions by set.
+    /// Set declarations by name.
     pub sets: BTreeMap<String, String>,
-    /// Elements, with the value of a map's.
+    /// Map elements with their values, and set elements with `None`.
     pub elements: BTreeMap<Element, Option<String>>,
-    /// Rights to addresses that elements begin with; where nothing is said they are its own.
+    /// Precedence of the claim on each address that starts an element key. Defaults to `Own`.
     pub rights: BTreeMap<String, Precedence>,
-    /// Where traffic that has begun may go on; no rules, but what the kernel must forget when it changes.
+    /// The endpoints that existing flows may keep using. This generates no rules; a change triggers conntrack cleanup.
     pub targets: Frontends,
 }
 
 impl Fragment {
-    /// Wants an element; with a value, if it is a map's.
+    /// Adds a map element, or a set element if `value` is `None`.
     pub fn element(&mut self, set: impl Into<Cow<'static, str>>, key: String, value: Option<String>) {
         self.elements.insert((set.into(), key), value);
     }
 
-    /// Whether nothing is needed.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 
-    /// By what right it wants an element, and with which value.
+    /// Returns the precedence and value of this fragment's claim on an element.
     fn wish(&self, element: &Element) -> Option<(Precedence, &Option<String>)> {
         let value = self.elements.get(element)?;
         Some((self.right_to(element.1.split(' ').next().unwrap_or_default()), value))
@@ -72,15 +71,15 @@ impl Fragment {
         self.rights.get(address).copied().unwrap_or(Precedence::Own)
     }
 
-    /// By what right it wants each of its frontends.
+    /// Returns each frontend with the precedence of the claim on it.
     fn claims(&self) -> impl Iterator<Item = (&Frontend, Precedence)> {
         let right = |address: &IpAddr| self.right_to(&address.to_string());
         self.targets.keys().map(move |frontend| (frontend, frontend.1.as_ref().map_or(Precedence::Own, right)))
     }
 }
 
-/// A name that the kernel has room for, the same on every node and in every version. Users choose much of what is named, and
-/// nobody may find a text whose name is that of somebody else's.
+/// Hashes `text` to fit the kernel's name length limit. The result is stable across nodes and versions. It must be
+/// collision-resistant, because users control much of the input.
 #[must_use]
 pub fn digest(text: &str) -> String {
     hex::encode(&Sha256::digest(text)[..16])
@@ -91,9 +90,9 @@ struct Shared {
     users: usize,
 }
 
-/// What the kernel holds of one table.
+/// The tracked contents of one nftables table.
 pub struct State {
-    /// Family and name, as the kernel's language has them.
+    /// The nftables family and table name.
     table: String,
     fragments: HashMap<Key, Fragment>,
     chains: HashMap<String, Shared>,
@@ -105,7 +104,7 @@ pub struct State {
 }
 
 impl State {
-    /// Nothing yet, of the table with that family and name, such as `ip kontiki`.
+    /// Creates an empty state for a table, such as `ip kontiki`.
     #[must_use]
     pub fn new(table: &str) -> Self {
         Self {
@@ -118,36 +117,34 @@ impl State {
         }
     }
 
-    /// All whose needs are known.
+    /// Returns the keys of all non-empty fragments.
     pub fn keys(&self) -> impl Iterator<Item = &Key> {
         self.fragments.keys()
     }
 
-    /// What a Service needs now.
     #[must_use]
     pub fn fragment(&self, key: &Key) -> Option<&Fragment> {
         self.fragments.get(key)
     }
 
-    /// Whether nobody needs anything.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.fragments.is_empty()
     }
 
-    /// Whether somebody needs a set of his own with that name.
+    /// Whether any fragment declares a set with this name.
     #[must_use]
     pub fn has_set(&self, name: &str) -> bool {
         self.sets.contains_key(name)
     }
 
-    /// Whether somebody needs a set of his own.
+    /// Whether any fragment declares a set.
     #[must_use]
     pub fn has_sets(&self) -> bool {
         !self.sets.is_empty()
     }
 
-    /// Where traffic that has begun may go on, of those of these frontends that somebody has.
+    /// Returns the valid endpoints of each frontend according to its strongest claim. Unclaimed frontends are omitted.
     #[must_use]
     pub fn targets(&self, frontends: &BTreeSet<Frontend>) -> Frontends {
         let of = |frontend: &Frontend| {
@@ -158,8 +155,7 @@ impl State {
         frontends.iter().filter_map(of).collect()
     }
 
-    /// Takes changes in, and gives the script that makes them in the kernel; empty if there is nothing to do. Who is gone
-    /// needs an empty fragment.
+    /// Applies changes and returns the nftables script for them, which may be empty. An empty fragment removes its key.
     pub fn change(&mut self, changes: Vec<(Key, Fragment)>) -> String {
         let mut script = Script::new(&self.table);
         let (mut chains, mut sets) = (BTreeSet::new(), BTreeSet::new());
@@ -236,7 +232,7 @@ impl State {
         }
     }
 
-    /// Notes what the first owner of each element that changes wanted, and who wants it now.
+    /// Updates a fragment's claims, and records in `touched` the previous effective value of each changed element.
     fn claim(&mut self, key: &Key, before: &Fragment, after: &Fragment, touched: &mut BTreeMap<Element, Option<Option<String>>>) {
         let changed = before.elements.keys().chain(after.elements.keys()).collect::<BTreeSet<_>>().into_iter();
         for element in changed.filter(|element| before.wish(element) != after.wish(element)) {
@@ -257,7 +253,7 @@ impl State {
         self.frontends.extend(after.claims().map(|(frontend, right)| (*frontend, right, key.clone())));
     }
 
-    /// The script that makes the table anew, whatever was there: its maps and hooks, and everything that this holds.
+    /// Returns a script that recreates the table from scratch: `base` and all tracked contents.
     #[must_use]
     pub fn whole(&self, base: &str) -> String {
         let table = &self.table;
@@ -302,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_changed_is_touched() {
+    fn script_contains_only_the_changes() {
         let mut state = State::new("ip kontiki");
         state.change(vec![(key("a"), fragment("c", "accept"))]);
         assert_eq!(state.change(vec![(key("a"), fragment("c", "accept"))]), "");
@@ -310,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn a_chain_is_there_before_and_gone_after_what_leads_to_it() {
+    fn chain_is_added_before_and_deleted_after_its_references() {
         let mut state = State::new("ip kontiki");
         state.change(vec![(key("a"), fragment("c", "accept"))]);
         assert_eq!(
@@ -327,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn what_two_want_is_there_until_the_last_goes() {
+    fn shared_objects_are_removed_with_their_last_user() {
         let mut state = State::new("ip kontiki");
         state.change(vec![(key("a"), fragment("c", "accept"))]);
         assert_eq!(state.change(vec![(key("b"), fragment("c", "accept"))]), "");
@@ -340,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_is_whose_it_is_and_not_whoevers_name_comes_first() {
+    fn precedence_decides_a_contested_address_before_name_order() {
         let mut state = State::new("ip kontiki");
         let named = |right| Fragment { rights: BTreeMap::from([("10.0.0.1".to_owned(), right)]), ..fragment("a", "accept") };
         state.change(vec![(key("a"), named(Precedence::Named))]);
@@ -357,7 +353,7 @@ mod tests {
         assert!(state.is_empty() && state.elements.is_empty());
     }
 
-    /// A kernel that understands the commands of a script and refuses what the real one would.
+    /// A fake kernel that executes scripts and panics on commands that the real one would reject.
     #[derive(Default, PartialEq, Debug)]
     struct Kernel {
         chains: BTreeMap<String, Vec<String>>,
@@ -401,9 +397,9 @@ mod tests {
     }
 
     proptest! {
-        /// However changes come, the kernel takes each script and holds in the end what it would hold from the start.
+        /// The fake kernel must also accept every intermediate script.
         #[test]
-        fn any_way_leads_to_the_same_rules(
+        fn incremental_updates_match_a_full_rebuild(
             changes in proptest::collection::vec((0_u8..5, 0_u8..4, proptest::collection::vec(0_u8..6, 0..4)), 1..25),
         ) {
             let mut state = State::new("ip kontiki");

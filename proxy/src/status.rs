@@ -26,29 +26,29 @@ use crate::http::{self, Answer};
 
 /// Port of the health checks, on every address.
 const HEALTH_PORT: u16 = 10256;
-/// Port of the figures, for the node itself.
+/// Metrics port, bound on localhost only.
 const FIGURES_PORT: u16 = 10249;
-/// How long rules may be behind what was observed.
+/// How long a change may stay unsynced before the proxy is unhealthy.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, Default)]
 struct State {
-    /// Whether the node may have new traffic; not before it is known.
+    /// Whether the node is eligible for load balancer traffic. False until the Node is observed.
     is_eligible: bool,
-    /// Since when the rules are behind.
+    /// When the oldest unsynced change was queued.
     pending: Option<Timestamp>,
-    /// When they were last as they should be.
+    /// Time of the last successful sync.
     updated: Option<Timestamp>,
 }
 
 impl State {
-    /// Whether the rules are as they should be, or not behind for long.
+    /// Whether no change has been pending for `PATIENCE` or longer.
     fn keeps_up(&self, now: Timestamp) -> bool {
         self.pending.is_none_or(|since| now.duration_since(since).unsigned_abs() < PATIENCE)
     }
 }
 
-/// How the proxy is.
+/// The proxy's health state and sync metrics.
 pub struct Status {
     state: Mutex<State>,
     seconds: Histogram,
@@ -65,13 +65,13 @@ impl Default for Status {
 }
 
 impl Status {
-    /// Something changed that the rules do not have yet.
+    /// Records that a change is waiting to be synced.
     pub fn queued(&self, now: Timestamp) {
         self.state.lock().pending.get_or_insert(now);
         self.last_queued.set(now.as_second());
     }
 
-    /// The rules were written, or refused.
+    /// Records a sync attempt. `is_done` is true if it succeeded.
     pub fn synced(&self, is_done: bool, now: Timestamp, took: Duration) {
         if is_done {
             let mut state = self.state.lock();
@@ -83,13 +83,13 @@ impl Status {
         }
     }
 
-    /// Whether the rules are as they should be, or not behind for long.
+    /// Whether the rules are in sync, or less than a minute behind.
     #[must_use]
     pub fn keeps_up(&self, now: Timestamp) -> bool {
         self.state.lock().keeps_up(now)
     }
 
-    /// The node may have new traffic, or is about to go.
+    /// Sets whether the node is eligible for new load balancer traffic.
     pub fn set_eligible(&self, is_eligible: bool) {
         self.state.lock().is_eligible = is_eligible;
     }
@@ -106,13 +106,13 @@ impl Status {
     }
 }
 
-/// Whether new traffic should come to this node; `/livez` does not ask whether the node stays.
+/// Builds the `/healthz` or `/livez` response. `/livez` ignores the node's eligibility.
 fn health(state: State, path: &str, now: Timestamp) -> Answer {
     let is_live = state.keeps_up(now);
     let is_healthy = is_live && (path == "/livez" || state.is_eligible);
     let updated = state.updated.map_or(Value::Null, |at| json!(at.to_string()));
     let one = json!({ "lastUpdated": updated, "healthy": is_live });
-    // Who is well is as recent as can be.
+    // A healthy proxy reports the current time as its last update.
     let last = if is_healthy { json!(now.to_string()) } else { updated };
     let mut body = json!({ "lastUpdated": last, "currentTime": now.to_string(), "healthy": is_live, "status": { "IPv4": one } });
     if path != "/livez" {
@@ -130,8 +130,7 @@ fn page(code: StatusCode, media: &'static str, text: String) -> Answer {
     answer
 }
 
-/// Opens both ports until `cancel`, that of the health checks at an address. Where another proxy has them, that is told and
-/// nothing more.
+/// Serves health checks on `address` and metrics on localhost until `cancel` fires. If a port is in use, it only logs a warning.
 pub async fn serve(address: IpAddr, status: &Arc<Status>, cancel: &CancellationToken) {
     let (asked, registry) = (Arc::clone(status), status.registry());
     let on_health = move |path: &str| match path {
@@ -147,7 +146,7 @@ pub async fn serve(address: IpAddr, status: &Arc<Status>, cancel: &CancellationT
     open((Ipv4Addr::LOCALHOST, FIGURES_PORT).into(), on_figures, cancel).await;
 }
 
-/// Says on a port that only the node itself reaches that this process runs, as Kubernetes' kubelet does.
+/// Serves the kubelet's `/healthz` liveness endpoint on localhost, as in Kubernetes.
 pub async fn serve_health(port: u16, cancel: CancellationToken) {
     let answer = |path: &str| match path {
         "/healthz" | "/healthz/ping" | "/healthz/syncloop" => page(StatusCode::OK, "text/plain; charset=utf-8", "ok".to_owned()),
@@ -173,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_gets_traffic_while_it_stays_and_keeps_up() {
+    fn healthz_requires_an_eligible_node_and_recently_synced_rules() {
         let (status, begin) = (Status::default(), Timestamp::UNIX_EPOCH);
         let after = |seconds| begin + Duration::from_secs(seconds);
         assert_eq!(codes(&status, begin), [503, 200], "nobody knows the node yet");

@@ -7,17 +7,17 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use crate::endpoints::Family;
 
-/// Bytes of a message's header, and of the family after it.
+/// Sizes in bytes of the netlink header and of the family header (`nfgenmsg`) that follows it.
 const HEADER: usize = 16;
 const FAMILY: usize = 4;
-/// Kinds of messages of the kernel's own.
+/// Standard netlink message types.
 const ERROR: u16 = 2;
 const DONE: u16 = 3;
-/// The flow table's messages.
+/// ctnetlink message types.
 const SUBSYSTEM: u16 = 1 << 8;
 const GET: u16 = SUBSYSTEM | 1;
 const DELETE: u16 = SUBSYSTEM | 2;
-/// Flags of requests.
+/// Request flags.
 const REQUEST: u16 = 1;
 const ACKNOWLEDGE: u16 = 4;
 const DUMP: u16 = 0x300;
@@ -35,24 +35,24 @@ const V6_DESTINATION: u16 = 4;
 const NUMBER: u16 = 1;
 const SOURCE_PORT: u16 = 2;
 const DESTINATION_PORT: u16 = 3;
-/// Bit of a flow's status: somebody has answered.
+/// Status bit `IPS_SEEN_REPLY`: the flow has seen traffic in the reply direction.
 const SEEN_REPLY: u32 = 1 << 1;
-/// Says that a value holds attributes, and that its bytes are in the network's order; no part of the type.
+/// `NLA_F_NESTED`. The `TYPE` mask removes it and the byte order flag from an attribute's type.
 const NESTED: u16 = 0x8000;
 const TYPE: u16 = 0x3fff;
 
-/// A flow.
+/// A conntrack entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Flow {
-    /// Number of the protocol.
+    /// IP protocol number.
     pub protocol: u8,
-    /// Where it was sent.
+    /// Original destination, before DNAT.
     pub destination: (IpAddr, u16),
-    /// Who answers.
+    /// Source of the reply direction: the destination after DNAT.
     pub answered_by: (IpAddr, u16),
-    /// Whether that one has.
+    /// Whether a reply has been seen.
     pub is_answered: bool,
-    /// The original direction as the kernel told it.
+    /// Raw attributes of the original tuple, used to delete the entry.
     pub tuple: Vec<u8>,
 }
 
@@ -75,7 +75,7 @@ fn message(kind: u16, flags: u16, family: Family, attributes: &[u8]) -> Vec<u8> 
     bytes
 }
 
-/// Asks for all flows, or for those that nobody has answered; kernels before 5.17 tell of all.
+/// Builds a dump request for all flows, or only unreplied ones. Kernels before 5.17 ignore the filter.
 pub fn dump(family: Family, only_unanswered: bool) -> Vec<u8> {
     if !only_unanswered {
         return message(GET, DUMP, family, &[]);
@@ -84,7 +84,7 @@ pub fn dump(family: Family, only_unanswered: bool) -> Vec<u8> {
     message(GET, DUMP, family, &[number(STATUS, 0), number(STATUS_MASK, SEEN_REPLY)].concat())
 }
 
-/// Forgets a flow.
+/// Builds a request to delete a flow.
 pub fn delete(family: Family, flow: &Flow) -> Vec<u8> {
     let length = u16::try_from(4 + flow.tuple.len()).unwrap_or(u16::MAX);
     let mut attribute = Vec::with_capacity(4 + flow.tuple.len());
@@ -95,14 +95,13 @@ pub fn delete(family: Family, flow: &Flow) -> Vec<u8> {
     message(DELETE, ACKNOWLEDGE, family, &attribute)
 }
 
-/// What the kernel says.
+/// A netlink response message.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// A flow.
     Flow(Flow),
-    /// Nothing that is of interest here.
+    /// An irrelevant or unparsable message.
     Other,
-    /// All is said; with the number of an error, or 0.
+    /// End of the response, with a negative errno or 0.
     End(i32),
 }
 
@@ -114,7 +113,7 @@ fn four(bytes: &[u8]) -> Option<[u8; 4]> {
     bytes.get(..4)?.try_into().ok()
 }
 
-/// The messages in what was received.
+/// Parses the messages in a received buffer.
 pub fn parse(mut bytes: &[u8]) -> Vec<Answer> {
     let mut answers = Vec::new();
     while let Some(length) = four(bytes).map(|length| u32::from_ne_bytes(length) as usize) {
@@ -194,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flow_is_read_and_named_again() {
+    fn parsed_flow_is_deleted_by_its_original_tuple() {
         let original = tuple(([10, 244, 0, 9], 4000), ([10, 96, 0, 7], 53));
         let reply = tuple(([10, 244, 0, 2], 5353), ([10, 244, 0, 9], 4000));
         let body = [attribute(ORIGINAL | NESTED, &original), attribute(REPLY | NESTED, &reply)].concat();
@@ -210,7 +209,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_bytes_are_too_strange(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn parsing_arbitrary_bytes_does_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
             parse(&bytes);
         }
     }

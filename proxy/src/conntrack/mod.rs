@@ -16,15 +16,15 @@ use std::{
 pub use self::message::Flow;
 use crate::endpoints::Family;
 
-/// Number of a protocol, address and port of a Service; without an address, the port on every node.
+/// IP protocol number, address and port of a Service. A node port has no address.
 pub type Frontend = (u8, Option<IpAddr>, u16);
-/// Endpoints that traffic to each frontend may stay with, with their ports; none where the frontend is gone.
+/// The valid endpoints (address and port) of each frontend. The set is empty for a removed frontend.
 pub type Frontends = BTreeMap<Frontend, BTreeSet<(IpAddr, u16)>>;
 
 const TCP: u8 = 6;
 const UDP: u8 = 17;
 
-/// Number of a protocol whose flows are looked after, by its name in a Service.
+/// Maps a Service protocol to its IP protocol number. Returns `None` if its flows are not cleaned up.
 #[must_use]
 pub fn number(protocol: &str) -> Option<u8> {
     match protocol {
@@ -34,22 +34,22 @@ pub fn number(protocol: &str) -> Option<u8> {
     }
 }
 
-/// What of `after` may have made flows stale, with frontends of connections that are gone.
+/// Returns the frontends whose change may have left stale flows, including removed TCP frontends.
 #[must_use]
 pub fn changed(before: &Frontends, after: &Frontends) -> Frontends {
     let gone = before.keys().filter(|frontend| frontend.0 == TCP && !after.contains_key(*frontend));
     let gone = gone.map(|frontend| (*frontend, BTreeSet::new()));
     let other = after.iter().filter(|(frontend, endpoints)| match before.get(*frontend) {
-        // Who connects in vain to a frontend without endpoints is refused, and nothing is remembered.
+        // Only removed endpoints matter for TCP: a connection to a frontend without endpoints is rejected and leaves no entry.
         before if frontend.0 == TCP => before.is_some_and(|before| !before.is_subset(endpoints)),
         before => before != Some(*endpoints) && !endpoints.is_empty(),
     });
-    // A frontend that is new may have been asked in vain: its flows lead nowhere.
+    // A new UDP frontend is included, because earlier packets may have created flows without DNAT.
     other.map(|(frontend, endpoints)| (*frontend, endpoints.clone())).chain(gone).collect()
 }
 
-/// Whether a flow leads where nothing may lead any more. Datagrams stay with an endpoint that is not ready as long as there is
-/// no other: it may be the one that will be ready next.
+/// Whether a flow points to an invalid endpoint. A UDP flow stays with an unready endpoint while there is no other, since that
+/// endpoint may become ready next.
 #[must_use]
 pub fn is_stale(flow: &Flow, frontends: &Frontends) -> bool {
     let (address, port) = flow.destination;
@@ -57,14 +57,14 @@ pub fn is_stale(flow: &Flow, frontends: &Frontends) -> bool {
     let is_settled = flow.protocol == TCP && flow.is_answered;
     let Some(endpoints) = of(Some(address)).or_else(|| of(None)).filter(|_| !is_settled) else { return false };
     let is_lost = flow.protocol == TCP && flow.answered_by != flow.destination;
-    // What was never led to an endpoint is in the way as soon as there is one.
+    // A flow without DNAT becomes stale as soon as there is an endpoint.
     !endpoints.contains(&flow.answered_by) && (is_lost || !endpoints.is_empty())
 }
 
-/// A port of the node that leads to a pod: at which of its addresses, where not at all of them, its number, and to whom.
+/// A host port mapping: host IP (`None` for all addresses), host port, and the pod's address and port.
 pub type HostPort = (Option<IpAddr>, u16, (IpAddr, u16));
 
-/// Where datagrams to such ports may go on, of a node with these addresses.
+/// Converts UDP host ports to frontends. `own` holds the node's addresses.
 #[must_use]
 pub fn of_host_ports(own: &[IpAddr], ports: &[HostPort]) -> Frontends {
     let mut frontends = Frontends::new();
@@ -78,7 +78,7 @@ pub fn of_host_ports(own: &[IpAddr], ports: &[HostPort]) -> Frontends {
     frontends
 }
 
-/// Forgets stale flows; says how many. Blocks for as long as the kernel takes.
+/// Deletes stale flows and returns their number. Performs blocking netlink I/O.
 pub fn forget(family: Family, frontends: &Frontends) -> std::io::Result<usize> {
     let mut socket = socket::Socket::open()?;
     let only_unanswered = frontends.keys().all(|(protocol, ..)| *protocol == TCP);
@@ -95,7 +95,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    /// `ADDRESS`, or `ADDRESS:PORT` where the port is not that of DNS.
+    /// Parses `ADDRESS[:PORT]`. The port defaults to 53.
     fn place(text: &str) -> (IpAddr, u16) {
         let (address, port) = text.split_once(':').unwrap_or((text, "53"));
         (address.parse().unwrap(), port.parse().unwrap())
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn flows_to_endpoints_that_are_gone_are_stale() {
+    fn flows_to_removed_endpoints_are_stale() {
         let now =
             frontends(&[(Some("10.96.0.7"), 53, &["10.244.0.2"]), (Some("10.96.0.8"), 53, &[]), (None, 30053, &["10.244.0.2"])]);
         for (flow, stale) in [
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_changed_is_looked_for() {
+    fn only_changed_frontends_need_cleanup() {
         let before = frontends(&[(Some("10.96.0.7"), 53, &["10.244.0.2"]), (Some("10.96.0.8"), 53, &["10.244.0.2"])]);
         let after = frontends(&[(Some("10.96.0.7"), 53, &["10.244.0.2"]), (Some("10.96.0.9"), 53, &["10.244.0.2"])]);
         assert_eq!(changed(&before, &after), frontends(&[(Some("10.96.0.9"), 53, &["10.244.0.2"])]));
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn datagrams_to_a_port_of_the_node_follow_it_to_another_pod() {
+    fn udp_flows_are_stale_when_a_host_port_moves_to_another_pod() {
         let own = ["192.168.7.1", "fd00::1"].map(|address| address.parse().unwrap());
         let ports = [(None, 8125, place("10.244.0.3:8125")), (Some("0.0.0.0".parse().unwrap()), 514, place("10.244.0.4:514"))];
         let now = of_host_ports(&own, &ports);
@@ -157,14 +157,14 @@ mod tests {
             (flow("192.168.7.1:8125", "10.244.0.3:8125"), false),
             (flow("192.168.7.1:8125", "192.168.7.1:8125"), true),
             (flow("192.168.7.1:514", "10.244.0.3:514"), true),
-            // Somebody else's port of that number.
+            // The same port on another host.
             (flow("192.168.7.9:8125", "192.168.7.9:8125"), false),
         ] {
             assert_eq!(is_stale(&flow, &now), stale, "{flow:?}");
         }
     }
 
-    /// An endpoint that says nothing, another one that takes its place, and somebody who asks from a port.
+    /// Sets up an unresponsive endpoint and its replacement. `ASK` connects from a fixed source port.
     const PLACE: &str = "
         ip link set lo up; ip address add 10.244.0.2/32 dev lo; ip route add 10.96.0.0/16 dev lo
         ip link add near type veth peer name far; ip link set near up; ip link set far up
@@ -180,13 +180,13 @@ except TimeoutError: print('silence')";
 
     #[test]
     #[ignore = "needs root"]
-    fn a_port_that_asked_in_vain_is_good_again() {
+    fn source_port_is_reusable_after_its_unreplied_flow_is_deleted() {
         let run = |program: &str, arguments: &[&str]| {
             let output = std::process::Command::new(program).args(arguments).output().unwrap();
             assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
             String::from_utf8(output.stdout).unwrap().trim().to_owned()
         };
-        // The thread's namespace, which ends with it.
+        // Use a separate thread, so that the network namespace is destroyed when it exits.
         let tried = std::thread::spawn(move || {
             nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
             run("bash", &["-ec", PLACE]);

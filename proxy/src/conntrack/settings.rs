@@ -4,16 +4,16 @@
 
 use std::{fs, thread::available_parallelism};
 
-/// Settings of the kernel's, below `/proc/sys/net/netfilter/nf_conntrack_`.
+/// Sysctls with the prefix `/proc/sys/net/netfilter/nf_conntrack_`.
 const SETTINGS: [(&str, usize); 3] = [
-    // Seconds that connections may say nothing. A side that has closed its end may read on for longer than the kernel's minute.
+    // Idle timeouts in seconds. A half-closed connection may keep reading for longer than the kernel's default of one minute.
     ("tcp_timeout_established", 86_400),
     ("tcp_timeout_close_wait", 3_600),
-    // What lies outside of a connection's window is translated like the rest of it: a client that hears from an endpoint itself
-    // instead of its Service ends the connection.
+    // Apply NAT to out-of-window packets too. A client that receives a packet from the endpoint's address instead of the
+    // Service's resets the connection.
     ("tcp_be_liberal", 1),
 ];
-/// How many connections the kernel remembers at least, for each processor, in all, and where more are of no use.
+/// Conntrack table size: entries per CPU, minimum and maximum.
 const CONNECTIONS: (usize, usize, usize) = (32_768, 131_072, 1_048_576);
 const MOST: &str = "/proc/sys/net/netfilter/nf_conntrack_max";
 const BUCKETS: &str = "/sys/module/nf_conntrack/parameters/hashsize";
@@ -24,7 +24,7 @@ fn write(file: &str, value: usize) {
     }
 }
 
-/// Writes a number where there is a smaller one.
+/// Writes `value` only if the current value is smaller.
 fn raise(file: &str, value: usize) {
     let now = fs::read_to_string(file).ok().and_then(|text| text.trim().parse::<usize>().ok());
     if now.is_some_and(|now| now < value) {
@@ -37,7 +37,7 @@ fn table_size(cpus: usize) -> usize {
     (per_cpu * cpus).clamp(min, max)
 }
 
-/// Sets them. There are none before the kernel has rules that ask for connections.
+/// Applies the settings. The sysctls exist only after rules that use conntrack are loaded.
 pub fn set() {
     for (name, value) in SETTINGS {
         write(&format!("/proc/sys/net/netfilter/nf_conntrack_{name}"), value);
@@ -54,11 +54,11 @@ mod tests {
 
     use super::*;
 
-    /// A Service with an endpoint, all in one place.
+    /// Sets up a Service and its endpoint in one network namespace.
     const PLACE: &str = "
         ip link set lo up; ip address add 10.244.0.2/32 dev lo; ip address add 192.168.7.1/32 dev lo; ip route add 10.96.0.0/16 dev lo
         printf 'table ip t {\n chain o {\n type nat hook output priority -100\n ip daddr 10.96.0.7 dnat to 10.244.0.2\n }\n}\n' | nft -f -";
-    /// A client of the Service, to whom the endpoint sends a packet from far outside of the window; then both talk.
+    /// Connects to the Service, injects an out-of-window packet from the endpoint, and then sends data on the connection.
     const TALK: &str = r#"
 import socket, struct
 def total(data):
@@ -83,13 +83,13 @@ except OSError as error: print(error.strerror)"#;
 
     #[test]
     #[ignore = "needs root"]
-    fn a_connection_outlives_a_packet_outside_of_its_window() {
+    fn connection_survives_an_out_of_window_packet() {
         let run = |program: &str, arguments: &[&str]| {
             let output = Command::new(program).args(arguments).output().unwrap();
             assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
             String::from_utf8(output.stdout).unwrap().trim().to_owned()
         };
-        // The thread's namespace, which ends with it.
+        // Use a separate thread, so that the network namespace is destroyed when it exits.
         let tried = std::thread::spawn(move || {
             nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
             run("bash", &["-ec", PLACE]);

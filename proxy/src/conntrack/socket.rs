@@ -19,21 +19,19 @@ use nix::{
 use super::message::{self, Answer, Flow};
 use crate::endpoints::Family;
 
-/// The kernel answers at once or never.
+/// Receive timeout. The kernel normally responds immediately.
 const DEADLINE_SECONDS: i64 = 5;
-/// Bytes of one answer at most; the kernel sends 32 KiB.
+/// Receive buffer size. The kernel sends at most 32 KiB per datagram.
 const BUFFER_BYTES: usize = 64 << 10;
-/// The flow is gone already.
+/// `-ENOENT`: the flow has already been deleted.
 const NO_SUCH_ENTRY: i32 = -2;
 
-/// The socket.
 pub struct Socket {
     socket: OwnedFd,
     buffer: Vec<u8>,
 }
 
 impl Socket {
-    /// Opens one.
     pub fn open() -> io::Result<Self> {
         let protocol = SockProtocol::NetlinkNetFilter;
         let socket = socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol)?;
@@ -45,7 +43,7 @@ impl Socket {
     fn receive(&mut self) -> io::Result<Vec<Answer>> {
         loop {
             match recv(self.socket.as_raw_fd(), &mut self.buffer, MsgFlags::empty()) {
-                // A socket with a deadline is told of every signal, such as that a child has ended.
+                // With a receive timeout, any signal (such as `SIGCHLD`) interrupts the call.
                 Err(Errno::EINTR) => {}
                 length => return Ok(message::parse(&self.buffer[..length?])),
             }
@@ -65,7 +63,7 @@ impl Socket {
         }
     }
 
-    /// Flows of a family; all, or at least those that nobody has answered.
+    /// Lists the flows of an IP family. Older kernels ignore `only_unanswered` and return all flows.
     pub fn flows(&mut self, family: Family, only_unanswered: bool) -> io::Result<Vec<Flow>> {
         let mut flows = Vec::new();
         match self.ask(&message::dump(family, only_unanswered), |flow| flows.push(flow))? {
@@ -74,7 +72,7 @@ impl Socket {
         }
     }
 
-    /// Forgets a flow.
+    /// Deletes a flow. Succeeds if it does not exist.
     pub fn delete(&mut self, family: Family, flow: &Flow) -> io::Result<()> {
         match self.ask(&message::delete(family, flow), |_| {})? {
             0 | NO_SUCH_ENTRY => Ok(()),

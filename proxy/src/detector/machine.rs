@@ -19,11 +19,11 @@ use super::{Verdicts, ring::Ring};
 /// The interval of [`Detector::tick`]. Periods without a unit are in ticks.
 pub const TICK: Duration = Duration::from_millis(100);
 const MONITOR_PERIOD: u64 = 2;
-/// For peers that are unreachable or have never responded, and for the sweep over all peers.
+/// Probe period for peers that are unreachable or have never responded, and for the sweep over all peers.
 const SLOW_PERIOD: u64 = 5;
 const FULL_SIZE_PERIOD: u64 = 10;
 
-/// The number of responsive successors that a node monitors, and of all successors, with the silent ones between them.
+/// Number of responsive successors that a node monitors, and (below) the maximum including unresponsive ones.
 const MONITORED: usize = 4;
 const MONITORED_MAX: usize = 16;
 /// Ticks without a response after which a peer is reported, and after which it is unreachable.
@@ -32,7 +32,7 @@ const VERDICT_MISSES: u32 = 8;
 /// Consecutive lost full-size probes after which a path has failed.
 const PATH_MISSES: u32 = 8;
 
-/// The most unmonitored peers that one tick probes, and that it probes for a first response.
+/// Maximum number of unmonitored peers probed per tick, and (below) of unverified peers probed per sweep.
 const PROBES_MAX: usize = 64;
 const FIRST_PROBES_MAX: usize = 25;
 /// The number of nodes that receive a report or a request for an indirect probe.
@@ -53,14 +53,14 @@ const FLAP_TTL: Duration = Duration::from_secs(30);
 /// The reported silence doubles up to this, because each change is a write to the API.
 const SILENCE_SECONDS_MAX: u64 = 64;
 
-/// What nodes exchange. A probe is sent as an ICMP echo request, and received as the reply of the peer's kernel.
+/// A message between nodes. A probe is sent as an ICMP echo request, and received as the reply of the peer's kernel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Packet {
     Probe,
     FullSizeProbe,
-    /// This node is silent. The report may be forwarded that many times.
+    /// Reports the given node as unresponsive, with the remaining hop count.
     Report(Ipv4Addr, u8),
-    /// Requests a probe of this node. Sent to the node itself, it covers a firewall that has begun to drop ICMP.
+    /// Requests a probe of the given node. Sent to that node itself, it covers a firewall that has begun to drop ICMP.
     Check(Ipv4Addr),
     /// The response to a successful `Check`.
     Reached(Ipv4Addr),
@@ -68,7 +68,7 @@ pub enum Packet {
     Booting,
 }
 
-/// The state of a peer that is monitored, suspected or has recently been either. Deadlines and times are those of the ticks.
+/// The state of a peer that is or recently was monitored or suspected. All times use the clock passed to `tick`.
 #[derive(Default)]
 struct Peer {
     /// Whether it is probed until it responds.

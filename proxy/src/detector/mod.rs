@@ -26,9 +26,9 @@ use crate::model::Endpoint;
 /// The probed addresses of the cluster's nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Members {
-    /// This node's.
+    /// This node's address.
     pub own: Ipv4Addr,
-    /// The other nodes'.
+    /// The other nodes' addresses.
     pub peers: Vec<Ipv4Addr>,
     /// The size of a full-size probe.
     pub mtu: usize,
@@ -51,9 +51,8 @@ pub struct Verdicts {
 /// The nodes whose endpoints get no new connections.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Unreachable {
-    /// Their names.
     pub names: BTreeSet<String>,
-    /// Their own addresses, for endpoints that name no node, such as the API servers.
+    /// Node IPs, for endpoints without a `nodeName`, such as the API servers.
     pub addresses: BTreeSet<IpAddr>,
 }
 

@@ -1,4 +1,5 @@
-//! The nodes in an order that all of them compute alike. It is pseudorandom, so that a node's monitors do not share its rack.
+//! The ring of nodes, ordered identically on every node. The order is pseudorandom, so that a node's monitors do not share its
+//! rack.
 
 use std::{net::Ipv4Addr, sync::Arc};
 

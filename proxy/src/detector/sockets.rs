@@ -41,7 +41,7 @@ impl Sockets {
         let sockets = Self { icmp: raw.into(), udp: UdpSocket::bind((address, PORT))? };
         for socket in [&sockets.icmp, &sockets.udp] {
             socket.set_nonblocking(true)?;
-            // In a user namespace the default sizes stay.
+            // This fails in a user namespace, which leaves the default sizes.
             let _ = setsockopt(socket, sockopt::SndBufForce, &BUFFER_BYTES);
             let _ = setsockopt(socket, sockopt::RcvBufForce, &BUFFER_BYTES);
         }

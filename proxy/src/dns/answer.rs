@@ -10,65 +10,53 @@ use crate::{
     model::{Endpoint, Service, Slice},
 };
 
-/// What is asked for.
+/// The query type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Kind {
-    /// IPv4 addresses.
     A,
-    /// IPv6 addresses.
     Aaaa,
-    /// Ports and names.
     Srv,
-    /// Names of an address.
     Ptr,
-    /// Text.
     Txt,
-    /// Who answers for the zone.
     Soa,
-    /// Servers of the zone.
     Ns,
-    /// Anything else: nothing is known of it.
+    /// Any other type, for which the zone has no records.
     Other,
 }
 
-/// One record; names are whole, without a final dot.
+/// Record data. Names are fully qualified, without the trailing dot.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Record {
-    /// An address.
+    /// An A or AAAA record.
     Address(IpAddr),
-    /// Another name.
     Cname(String),
-    /// A port and the name of who has it.
+    /// Port and target name.
     Srv(u16, String),
-    /// A name.
     Ptr(String),
-    /// Text.
     Txt(String),
-    /// Who answers for the zone.
     Soa,
-    /// A server of the zone.
     Ns(String),
 }
 
-/// What there is to say.
+/// The result of a lookup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// The name is there; there may be no records of that kind.
+    /// The name exists. The list is empty if it has no records of the requested type (NODATA).
     Found(Vec<Record>),
-    /// There is no such name.
+    /// The name does not exist (NXDOMAIN).
     NoSuchName,
-    /// Nothing is known of such a name, and not everything is known yet.
+    /// The name was not found, but the index has not finished its initial sync.
     NotYetKnown,
-    /// The name is not of this cluster.
+    /// The name is outside the cluster's zone.
     Elsewhere,
 }
 
-/// Version of the specification, under `dns-version`.
+/// Version of the Kubernetes DNS specification, served as the `dns-version` TXT record.
 const VERSION: &str = "1.1.0";
 
-/// All that answers are made from.
+/// The cluster's DNS zone.
 pub struct Zone<'a> {
-    /// Domain of the cluster's names.
+    /// The cluster domain, such as `cluster.local`.
     pub domain: &'a str,
     /// Address of the server itself.
     pub server: IpAddr,
@@ -85,7 +73,7 @@ pub(super) fn addresses(kind: Kind, all: impl Iterator<Item = IpAddr>) -> BTreeS
 }
 
 impl Zone<'_> {
-    /// Answers. `name` is in lower case, without a final dot.
+    /// Looks up a name, which must be in lower case and without the trailing dot.
     #[must_use]
     pub fn answer(&self, name: &str, kind: Kind) -> Answer {
         match self.look_up(name, kind) {
@@ -102,7 +90,7 @@ impl Zone<'_> {
         let inner = match (inner.is_empty(), inner.strip_suffix('.')) {
             (true, _) => return self.apex(kind),
             (_, Some(inner)) => inner,
-            // Another domain that ends alike.
+            // A different domain with the same suffix, such as `notcluster.local`.
             _ => return Answer::Elsewhere,
         };
         let labels: Vec<&str> = inner.split('.').collect();
@@ -131,7 +119,7 @@ impl Zone<'_> {
             [] if self.index.has_namespace(namespace) => Answer::Found(Vec::new()),
             [] => Answer::NoSuchName,
             [name] => find(name).map_or(Answer::NoSuchName, |service| self.of_service(service, kind)),
-            // What lies between a port and its service is a name too, without records.
+            // `_protocol.service` is an empty non-terminal: it exists but has no records.
             [protocol, name] if protocol.starts_with('_') => {
                 find(name).map_or(Answer::NoSuchName, |service| of_protocol(service, &protocol[1..]))
             }
@@ -147,12 +135,12 @@ impl Zone<'_> {
         format!("{}.{}.svc.{}", service.metadata.name, service.metadata.namespace, self.domain)
     }
 
-    /// Addresses, host names and slices of a Service's endpoints that are published.
+    /// Returns the address, hostname and EndpointSlice of each published endpoint of a Service.
     fn endpoints(&self, service: &Service) -> Vec<(IpAddr, String, &Slice)> {
         self.endpoints_where(service, |_| true)
     }
 
-    /// Leaves out those on unreachable nodes, unless no other exists. A Service that publishes unready addresses lists members for
+    /// Omits endpoints on unreachable nodes, unless no other exists. A Service that publishes unready addresses lists members for
     /// peer discovery, so it keeps them all.
     fn reachable_endpoints(&self, service: &Service) -> Vec<(IpAddr, String, &Slice)> {
         let keeps_all = service.spec.publish_not_ready_addresses;
@@ -257,7 +245,7 @@ impl Zone<'_> {
         Answer::Found(if kind == Kind::Ptr { names.into_iter().map(Record::Ptr).collect() } else { Vec::new() })
     }
 
-    /// The Service that a name is of, whole as in a record.
+    /// Returns the Service that a fully qualified name belongs to.
     fn service_of(&self, name: &str) -> Option<&Service> {
         let inner = name.strip_suffix(self.domain)?.strip_suffix(".svc.")?;
         let mut labels = inner.rsplit('.');
@@ -265,7 +253,7 @@ impl Zone<'_> {
         self.index.service(&(namespace, name)).map(AsRef::as_ref)
     }
 
-    /// Addresses of the names that records lead to, for whoever will ask next; all are of one Service.
+    /// Returns the addresses of SRV targets, for the additional section. All records must belong to one Service.
     #[must_use]
     pub fn beside(&self, records: &[Record]) -> BTreeSet<(String, IpAddr)> {
         let mut names = BTreeSet::new();
@@ -351,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn services_have_one_address_and_headless_ones_their_endpoints() {
+    fn services_resolve_to_cluster_ip_and_headless_services_to_endpoints() {
         assert_eq!(
             ask("web.n.svc.cluster.local", Kind::A),
             Answer::Found(vec![Record::Address(Ipv4Addr::new(10, 96, 0, 7).into())])
@@ -363,20 +351,20 @@ mod tests {
     }
 
     #[test]
-    fn ports_by_name() {
+    fn named_ports_have_srv_records() {
         let web = Record::Srv(80, "web.n.svc.cluster.local".into());
         assert_eq!(ask("_http._tcp.web.n.svc.cluster.local", Kind::Srv), Answer::Found(vec![web]));
         let Answer::Found(records) = ask("_http._tcp.db.n.svc.cluster.local", Kind::Srv) else { panic!() };
         assert!(records.contains(&Record::Srv(8080, "db-0.db.n.svc.cluster.local".into())));
         assert_eq!(ask("_ftp._tcp.web.n.svc.cluster.local", Kind::Srv), Answer::NoSuchName);
-        // Who asks for addresses of a port gets those of whoever has it.
+        // An A query for a port's name returns the addresses of its SRV targets.
         assert_eq!(ask("_http._tcp.db.n.svc.cluster.local", Kind::A), Answer::Found(vec![address(2), address(3)]));
         assert_eq!(ask("_http._tcp.web.n.svc.cluster.local", Kind::A), ask("web.n.svc.cluster.local", Kind::A));
         assert_eq!(ask("_http._tcp.web.n.svc.cluster.local", Kind::Txt), Answer::Found(vec![]));
     }
 
     #[test]
-    fn a_name_without_such_records_is_not_a_missing_name() {
+    fn nodata_is_distinguished_from_nxdomain() {
         assert_eq!(ask("web.n.svc.cluster.local", Kind::Other), Answer::Found(vec![]));
         assert_eq!(ask("n.svc.cluster.local", Kind::A), Answer::Found(vec![]));
         for name in
@@ -389,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn pods_reverse_names_and_the_version() {
+    fn pod_ptr_and_dns_version_records_resolve() {
         assert_eq!(ask("10-244-0-9.n.pod.cluster.local", Kind::A), Answer::Found(vec![address(9)]));
         assert_eq!(ask("7.0.96.10.in-addr.arpa", Kind::Ptr), Answer::Found(vec![Record::Ptr("web.n.svc.cluster.local".into())]));
         assert_eq!(
@@ -403,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn both_families_and_the_zone_itself() {
+    fn ipv6_and_zone_apex_records_resolve() {
         assert_eq!(ask("web.n.svc.cluster.local", Kind::Aaaa), Answer::Found(vec![Record::Address("fd00::7".parse().unwrap())]));
         assert_eq!(ask("db.n.svc.cluster.local", Kind::Aaaa), Answer::Found(vec![]));
         let reversed = "7.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.d.f.ip6.arpa";

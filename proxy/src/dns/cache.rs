@@ -7,23 +7,22 @@ use std::{
 
 use hickory_proto::op::Message;
 
-/// Answers that are remembered; when there are more, those go that are over, and then all.
+/// Cache capacity. When it is reached, expired entries are evicted, and all entries if none has expired.
 const ANSWERS_MAX: usize = 2048;
-/// How long an answer is remembered at most, and one that says that there is nothing.
+/// Maximum lifetime of a cached response, and (below) the lifetime of a negative one.
 const LIFE_MAX: Duration = Duration::from_secs(30);
 const NOTHING_LIFE: Duration = Duration::from_secs(5);
 
-/// What was asked: name in lower case, and the number of the type.
+/// Cache key: the lower-case query name and the numeric record type.
 pub type Question = (String, u16);
 
-/// The cache.
 #[derive(Default)]
 pub struct Cache {
     answers: HashMap<Question, (Message, Instant, Instant)>,
 }
 
 impl Cache {
-    /// What is remembered, with the time that it has left.
+    /// Returns an unexpired response, with its TTLs reduced by its age.
     pub fn get(&self, question: &Question, now: Instant) -> Option<Message> {
         let (message, since, until) = self.answers.get(question)?;
         if now >= *until {
@@ -37,7 +36,7 @@ impl Cache {
         Some(message)
     }
 
-    /// Remembers an answer.
+    /// Caches a response, unless it is truncated or has a zero TTL.
     pub fn put(&mut self, question: Question, message: &Message, now: Instant) {
         let shortest = message.answers.iter().map(|record| record.ttl).min();
         let life = shortest.map_or(NOTHING_LIFE, |seconds| Duration::from_secs(seconds.into()).min(LIFE_MAX));
@@ -62,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_lives_as_long_as_it_says() {
+    fn cached_response_expires_with_its_ttl() {
         let (mut cache, now) = (Cache::default(), Instant::now());
         let question = ("example.org".to_owned(), 1);
         let mut message = Message::query();

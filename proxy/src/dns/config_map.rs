@@ -74,7 +74,7 @@ impl<'a> Loader<'a> {
         let config_maps: Reflector<ConfigMap> =
             Reflector::start(options.client.clone(), CONFIG_MAPS, selector, move |_| notify.notify_one(), cancel.clone());
         config_maps.synced().await;
-        // Versions are told apart by identity, so that an invalid one is reported once.
+        // Versions are compared by pointer, so that each invalid one is reported once.
         let mut rejected: Option<Arc<ConfigMap>> = None;
         loop {
             let config_map = config_maps.get(NAMESPACE, NAME).unwrap_or_default();

@@ -18,40 +18,39 @@ use tokio::{
 
 use super::PORT;
 
-/// How long one resolver may take.
+/// Timeout per upstream server.
 const DEADLINE: Duration = Duration::from_secs(2);
-/// Largest answer over UDP.
+/// Maximum size of a UDP response.
 const DATAGRAM_BYTES_MAX: usize = 4096;
 
-/// Bytes at the beginning of a question that its answer repeats.
+/// Size of the ID at the start of a DNS message.
 const NUMBER_BYTES: usize = 2;
 
-/// The resolvers that a node's `resolv.conf` names, without this server itself, which would ask itself for ever. One of a
-/// link names it too, as in `fe80::1%eth0`.
+/// Returns the nameservers in a node's `resolv.conf`, excluding this server to avoid a forwarding loop. A link-local address may
+/// have a zone, as in `fe80::1%eth0`.
 #[must_use]
 pub fn resolvers(resolv_conf: &str, own: Ipv4Addr) -> Vec<SocketAddr> {
     let named = resolv_conf.lines().filter_map(|line| line.trim().strip_prefix("nameserver")?.split_whitespace().next());
-    // Nothing but addresses is looked up, so that nobody is asked.
+    // Keep only IP literals, so that `to_socket_addrs` does no DNS lookup.
     let addresses = named.filter(|text| text.split('%').next().is_some_and(|address| address.parse::<IpAddr>().is_ok()));
     let servers = addresses.filter_map(|address| (address, PORT).to_socket_addrs().ok()?.next());
     servers.filter(|server| server.ip() != own).collect()
 }
 
-/// Questions that may be under way at the same time. Each holds a socket, for seconds where the resolvers are dead, and the
-/// node's kubelet is the same process: it must never be short of files, of which a service has 1024 where nobody says more.
+/// Maximum number of queries in flight. Each holds a socket, for seconds if the upstream servers are down. The kubelet shares
+/// this process and must not run out of file descriptors, of which a service gets 1024 by default.
 const QUESTIONS_MAX: usize = 256;
 
 /// A list of equivalent DNS servers.
 pub struct Upstream {
     resolvers: Vec<SocketAddr>,
-    /// Place of the one that answered last, where the next question begins: one that is dead costs a question its whole time.
+    /// Index of the server that responded last. Queries start there, because a dead server costs a full timeout.
     first: AtomicUsize,
-    /// Room for questions.
+    /// Limits the number of queries in flight.
     room: Arc<Semaphore>,
 }
 
 impl Upstream {
-    /// With these resolvers.
     pub fn new(resolvers: Vec<SocketAddr>) -> Self {
         Self { resolvers, first: AtomicUsize::new(0), room: Arc::new(Semaphore::new(QUESTIONS_MAX)) }
     }
@@ -66,8 +65,8 @@ impl Upstream {
         &self.resolvers
     }
 
-    /// The first answer of the resolvers, tried in turn. Where too many wait for one already, it fails at once. They are asked
-    /// under a number that no pod knows: else one could answer in their place what all others would believe.
+    /// Tries the servers in turn and returns the first response. Fails immediately if too many queries are in flight. The query
+    /// gets a random ID, so that a pod cannot spoof the response and poison the shared cache.
     pub async fn forward(&self, query: &[u8]) -> io::Result<Vec<u8>> {
         let Some((own, rest)) = query.split_at_checked(NUMBER_BYTES) else { return Err(io::ErrorKind::InvalidInput.into()) };
         let number: [u8; NUMBER_BYTES] = rand::random();
@@ -103,9 +102,9 @@ async fn ask(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     let mut answer = vec![0; DATAGRAM_BYTES_MAX];
     loop {
         let length = socket.recv(&mut answer).await?;
-        // Somebody else's answer has another number.
+        // Ignore responses with a different ID.
         if length > 3 && answer[..NUMBER_BYTES] == query[..NUMBER_BYTES] {
-            // The third byte says whether it was cut off.
+            // Retry over TCP if the TC (truncated) bit is set.
             if answer[2] & 0x02 != 0 {
                 drop(socket);
                 return ask_by_stream(server, query).await;
@@ -137,7 +136,7 @@ mod tests {
 
     const QUERY: &[u8] = b"\x01\x02\x00 a question";
 
-    /// A resolver that gives every question back.
+    /// Starts a server that echoes every query.
     async fn resolver(address: &str) -> SocketAddr {
         let socket = UdpSocket::bind(address).await.unwrap();
         let address = socket.local_addr().unwrap();
@@ -151,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn resolvers_of_the_node() {
+    fn resolv_conf_parsing_skips_own_and_invalid_addresses() {
         let own = Ipv4Addr::new(10, 96, 0, 10);
         let found =
             resolvers("search x\nnameserver 10.96.0.10\nnameserver 10.0.0.2 # one\n nameserver\tfe80::1%lo\nnameserver x\n", own);
@@ -159,7 +158,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn questions_beyond_the_room_are_refused_at_once() {
+    async fn queries_over_the_in_flight_limit_fail_immediately() {
         let silent = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let upstream = Upstream::new(vec![silent.local_addr().unwrap()]);
         let mut questions: FuturesUnordered<_> = (0..QUESTIONS_MAX + 50).map(|_| upstream.forward(QUERY)).collect();
@@ -170,14 +169,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_resolver_may_have_an_address_of_either_family() {
+    async fn forwards_to_ipv4_and_ipv6_servers() {
         for address in ["127.0.0.1:0", "[::1]:0"] {
             assert_eq!(Upstream::new(vec![resolver(address).await]).forward(QUERY).await.unwrap(), QUERY, "{address}");
         }
     }
 
     #[tokio::test]
-    async fn a_resolver_that_is_silent_is_waited_for_once() {
+    async fn unresponsive_server_delays_only_the_first_query() {
         let silent = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let upstream = Upstream::new(vec![silent.local_addr().unwrap(), resolver("127.0.0.1:0").await]);
         for _ in 0..2 {
@@ -189,7 +188,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nobody_knows_the_number_of_a_question() {
+    async fn upstream_query_ids_are_random() {
         let asked = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let upstream = Upstream::new(vec![asked.local_addr().unwrap()]);
         let mut numbers = BTreeSet::new();

@@ -11,7 +11,7 @@ use prometheus_client::{
 
 /// Port of the metrics, on the server's address.
 pub const PORT: u16 = 9153;
-/// The server as CoreDNS names its own.
+/// The `server` label, as CoreDNS sets it.
 const SERVER: &str = "dns://:53";
 
 /// Labels of requests.
@@ -39,7 +39,7 @@ static CACHE_HITS: LazyLock<Counter> = LazyLock::new(Counter::default);
 static CACHE_MISSES: LazyLock<Counter> = LazyLock::new(Counter::default);
 static FORWARDED: LazyLock<Counter> = LazyLock::new(Counter::default);
 
-/// The counters.
+/// Builds a registry with all DNS metrics.
 #[must_use]
 pub fn registry() -> Registry {
     let mut registry = Registry::default();
@@ -52,7 +52,7 @@ pub fn registry() -> Registry {
     registry
 }
 
-/// Types of records that are counted one by one, as CoreDNS does; a client may ask for thousands of others.
+/// Record types that get their own label value, as in CoreDNS. The thousands of others count as `other`.
 const TYPES: [&str; 16] =
     ["A", "AAAA", "ANY", "CNAME", "DNSKEY", "DS", "HTTPS", "MX", "NS", "NSEC", "NSEC3", "PTR", "RRSIG", "SOA", "SRV", "TXT"];
 
@@ -60,17 +60,17 @@ fn type_of(asked: &str) -> &'static str {
     TYPES.into_iter().find(|known| *known == asked).unwrap_or("other")
 }
 
-/// What was asked, and how it was answered.
+/// Metric labels of a query and its response.
 pub struct Asked {
-    /// Whether the name is of this cluster.
+    /// The cluster domain, or `.` for external names.
     pub zone: String,
-    /// Whether it came in a datagram.
+    /// True for UDP, false for TCP.
     pub datagram: bool,
-    /// Whether it came over IPv4.
+    /// Whether the client used IPv4.
     pub v4: bool,
-    /// Type.
+    /// Record type, such as `AAAA`.
     pub kind: String,
-    /// Code of the answer.
+    /// Response code, such as `NXDOMAIN`.
     pub code: String,
 }
 
@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn there_are_as_many_counters_as_types_that_are_known() {
+    fn unknown_record_types_are_counted_as_other() {
         for (asked, counted) in [("A", "A"), ("HTTPS", "HTTPS"), ("TYPE4711", "other"), ("UNKNOWN(4711)", "other")] {
             assert_eq!(type_of(asked), counted);
         }

@@ -24,39 +24,34 @@ use super::{
 };
 use crate::index::Index;
 
-/// Seconds that an answer may be remembered: endpoints change fast.
+/// TTL of local records in seconds. It is short because endpoints change often.
 const TTL: u32 = 5;
-/// Names that are followed from one to the next.
+/// Maximum length of a CNAME chain.
 const CHASE_MAX: usize = 8;
 
-/// What goes into a response.
+/// The response code and record sections of a DNS response.
 #[derive(Debug)]
 pub struct Reply {
-    /// Code.
     pub code: ResponseCode,
-    /// Whether this server has the last word on the name.
+    /// The AA (authoritative answer) flag.
     pub authoritative: bool,
-    /// Answers.
     pub answers: Vec<WireRecord>,
-    /// Who has the last word.
     pub authorities: Vec<WireRecord>,
-    /// What may be asked next.
     pub additionals: Vec<WireRecord>,
 }
 
 impl Reply {
-    /// Nothing but a code.
+    /// Creates an error response with no records.
     #[must_use]
     pub fn refusal(code: ResponseCode) -> Self {
         Self { code, authoritative: false, answers: vec![], authorities: vec![], additionals: vec![] }
     }
 }
 
-/// Resolves names.
 pub struct Resolver {
     /// Services and endpoints.
     pub index: Arc<RwLock<Index>>,
-    /// Domain of the cluster's names, in lower case.
+    /// The cluster domain, in lower case.
     pub domain: String,
     /// Address of the server itself.
     pub server: IpAddr,
@@ -85,11 +80,11 @@ fn whole(text: &str) -> Option<Name> {
     Name::from_ascii(format!("{text}.")).ok()
 }
 
-/// Whether everybody would ask for the name like this, and so may share the answer. A question that wants no recursion, another
-/// class, nothing checked or an answer for somebody elsewhere gets another one, or none: no pod may make others hear that.
+/// Whether a query may use the shared cache. Disabled recursion, another class, DNSSEC flags or EDNS options such as client
+/// subnet can change the response, and one pod must not get such a response cached for the others.
 fn is_common(query: &[u8]) -> bool {
     let Ok(message) = Message::from_vec(query) else { return false };
-    // By its cookie a client is known again, as many send one; it changes no answer.
+    // Many clients send an EDNS cookie, which does not affect the answer.
     let is_cookie = |(code, _): &(EdnsCode, EdnsOption)| *code == EdnsCode::Cookie;
     let is_plain = |edns: &Edns| !edns.flags().dnssec_ok && edns.options().options.iter().all(is_cookie);
     message.metadata.recursion_desired
@@ -98,7 +93,7 @@ fn is_common(query: &[u8]) -> bool {
         && message.queries.iter().all(|query| query.query_class() == DNSClass::IN)
 }
 
-/// Puts addresses in another order each time, behind all else: most clients take the first one, and each is to get its share.
+/// Shuffles the address records and moves them to the end. Most clients use the first address, so this balances the load.
 fn shuffle_addresses(records: &mut Vec<WireRecord>) {
     let is_address = |record: &mut WireRecord| matches!(record.record_type(), RecordType::A | RecordType::AAAA);
     let mut addresses: Vec<WireRecord> = records.extract_if(.., is_address).collect();
@@ -122,12 +117,12 @@ impl Resolver {
         (answer, beside)
     }
 
-    /// Whether a name is of this cluster's domain.
+    /// Whether a name is in the cluster domain.
     pub fn is_own(&self, name: &Name) -> bool {
         is_within(&plain(name), &self.domain)
     }
 
-    /// Answers. `query` is the question as it came, for those who are asked instead.
+    /// Resolves a name. `query` is the raw message, which is forwarded for external names.
     pub async fn reply(&self, asked: &Name, kind: RecordType, query: &[u8]) -> Reply {
         let mut reply = self.look_up(asked, kind, query).await;
         shuffle_addresses(&mut reply.answers);
@@ -144,7 +139,7 @@ impl Resolver {
                 reply.code = ResponseCode::NXDomain;
                 reply.authorities.extend(self.authority());
             }
-            // Clients ask again after this one; that there is no such name they would believe.
+            // Clients retry after SERVFAIL, but would treat NXDOMAIN as final.
             Answer::NotYetKnown => (reply.code, reply.authoritative) = (ResponseCode::ServFail, false),
             Answer::Found(records) => {
                 for record in &records {
@@ -167,8 +162,8 @@ impl Resolver {
         reply
     }
 
-    /// Follows a name that stands for another one, here or elsewhere. The code is what became of the last one: a client that hears
-    /// of no failure believes that there are no addresses, and does not ask again.
+    /// Follows a CNAME chain, locally or upstream. Returns the response code of the last lookup: if a failure were reported as
+    /// NOERROR, the client would conclude that there are no addresses and not retry.
     async fn chase(&self, mut target: String, kind: RecordType) -> (ResponseCode, Vec<WireRecord>) {
         let mut found = Vec::new();
         for _ in 0..CHASE_MAX {
@@ -237,7 +232,7 @@ impl Resolver {
         Message::from_vec(&answer).map_err(|error| error.to_string())
     }
 
-    /// Says how long a negative answer may be remembered.
+    /// Returns the zone's SOA record, which sets the negative caching TTL.
     fn authority(&self) -> Option<WireRecord> {
         self.wire(&whole(&self.domain)?, &Record::Soa)
     }

@@ -11,7 +11,7 @@ use hickory_server::{
 };
 use parking_lot::Mutex;
 
-/// Where an answer is put.
+/// A response handler that encodes into a shared buffer.
 #[derive(Clone)]
 pub struct Response {
     bytes: Arc<Mutex<Vec<u8>>>,
@@ -19,13 +19,13 @@ pub struct Response {
 }
 
 impl Response {
-    /// None yet; one that is longer is cut, and says so.
+    /// A response longer than `bytes_max` is truncated and gets the TC flag.
     #[must_use]
     pub fn new(bytes_max: u16) -> Self {
         Self { bytes: Arc::default(), bytes_max }
     }
 
-    /// The answer; nothing where there is none.
+    /// Takes the encoded response. Empty if none was written.
     #[must_use]
     pub fn take(&self) -> Vec<u8> {
         std::mem::take(&mut *self.bytes.lock())
@@ -49,7 +49,7 @@ impl ResponseHandler for Response {
         let mut encoder = BinEncoder::new(&mut bytes);
         encoder.set_max_size(self.bytes_max);
         let info = response.destructive_emit(&mut encoder)?;
-        // A record that did not fit has left its beginning behind the end, which strict clients take for a broken answer.
+        // Remove the partial bytes of a record that did not fit, which strict clients reject as malformed.
         encoder.trim();
         *self.bytes.lock() = bytes;
         Ok(info)

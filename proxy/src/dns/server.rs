@@ -38,21 +38,21 @@ use crate::{
     index::Index,
 };
 
-/// Pause before a port that somebody else has is tried again.
+/// Delay before retrying a failed bind, such as when the port is in use.
 const RETRY: Duration = Duration::from_secs(2);
-/// How often it is seen to that the address is still there.
+/// Interval for checking that the server's address is still assigned.
 const LOOK_PERIOD: Duration = Duration::from_secs(2);
 /// How long queries stay queued while the Services are loading, and how often that is checked.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(4);
 const LOAD_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Answers on this node until `cancel`. A pod on the node's network may have the port: that must not end the node's kubelet,
-/// which alone can end the pod.
+/// Serves DNS on this node until `cancel` fires. A `hostNetwork` pod may hold the port. That must not be fatal, because only this
+/// process's kubelet can stop the pod.
 pub async fn run(options: &Options, index: Arc<RwLock<Index>>, cancel: &CancellationToken) {
     let address = options.dns_address;
     if !options.serves_dns {
         release_sockets(&options.dns_sockets.directory).await;
-        // A previous server has left its address. Deleting an absent one fails.
+        // Remove the address in case a previous run left it. The command fails if it is absent.
         let _ = set_address("del", address).await;
         return;
     }
@@ -84,7 +84,7 @@ async fn answer(address: Ipv4Addr, handler: Handler, holder: &SocketHolder, fail
     }
 }
 
-/// The server, listening.
+/// A server with bound sockets.
 struct Server {
     datagrams: UdpSocket,
     streams: TcpListener,
@@ -99,7 +99,7 @@ struct Handler {
 }
 
 impl Server {
-    /// Takes the address on this node, and listens.
+    /// Assigns the address to this node, and inherits or binds the sockets.
     async fn bind(address: Ipv4Addr, handler: Handler, holder: &SocketHolder) -> Result<Self, Error> {
         let failed = |message: String| Error::Dns { address, message };
         set_address("replace", address).await.map_err(failed)?;
@@ -144,14 +144,14 @@ impl Server {
     }
 }
 
-/// The address belongs to every node at once; pods reach their own node's.
+/// Adds or deletes the DNS address on `lo`. All nodes have the same address, so each pod reaches its own node.
 async fn set_address(verb: &str, address: Ipv4Addr) -> Result<(), String> {
     let output = Command::new("ip").args(["address", verb, &format!("{address}/32"), "dev", "lo"]).output().await;
     let output = output.map_err(|error| format!("start ip (Debian and Ubuntu: apt-get install iproute2): {error}"))?;
     if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).trim().to_owned()) }
 }
 
-/// Takes the address again when whoever manages the node's network has removed it: the sockets stay, and hear nothing.
+/// Restores the address if a network manager removes it. Without it, the sockets stay open but receive nothing.
 async fn keep_address(address: Ipv4Addr, period: Duration, failures: Failures) {
     loop {
         tokio::time::sleep(period).await;
@@ -172,7 +172,7 @@ impl RequestHandler for Handler {
         let reply = self.reply(request).await;
         metadata.response_code = reply.code;
         metadata.authoritative = reply.authoritative;
-        // Whoever speaks of larger datagrams gets them, within what arrives everywhere.
+        // Allow EDNS clients larger datagrams, up to a size that avoids fragmentation.
         let mut edns = Edns::new();
         let mut builder = MessageResponseBuilder::from_message_request(request);
         if request.edns.is_some() {
@@ -195,7 +195,8 @@ impl RequestHandler for Handler {
 
 impl Handler {
     async fn reply(&self, request: &Request) -> Reply {
-        // Whoever has the last word on a name of elsewhere may trust the node, and must not hear of a pod's wishes from it.
+        // Never forward other opcodes, such as UPDATE: an authoritative server may trust the node's address and would apply a
+        // pod's request.
         if request.metadata.op_code != OpCode::Query {
             return Reply::refusal(ResponseCode::NotImp);
         }
@@ -218,7 +219,7 @@ impl Handler {
     }
 }
 
-/// A code as CoreDNS writes it.
+/// Returns the `rcode` label that CoreDNS uses.
 fn name_of(code: ResponseCode) -> String {
     match code {
         ResponseCode::NoError => "NOERROR".to_owned(),
@@ -260,7 +261,7 @@ mod tests {
         query
     }
 
-    /// The answer to a datagram.
+    /// Sends one query over UDP and returns the response.
     async fn ask(handler: Handler, question: &[u8]) -> Vec<u8> {
         let server = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let client = UdpSocket::bind("127.0.0.1:0").await.unwrap();
@@ -279,7 +280,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_answer_that_is_cut_ends_with_a_whole_record() {
+    async fn truncated_response_ends_with_a_complete_record() {
         let service = json!({"metadata": {"name": "db", "namespace": "n"}, "spec": {"clusterIP": "None"}});
         let endpoints: Vec<_> = (1..=99).map(|number| json!({"addresses": [format!("10.244.0.{number}")]})).collect();
         for bytes_max in [None, Some(512), Some(1232), Some(4096)] {
@@ -300,7 +301,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_no_question_is_refused_and_asked_of_nobody() {
+    async fn updates_and_malformed_queries_are_rejected_without_forwarding() {
         let mut update = question("example.org.", RecordType::SOA);
         update.metadata.op_code = OpCode::Update;
         let answer = ask(handler(Index::default()), &update.to_vec().unwrap()).await;
@@ -322,7 +323,7 @@ mod tests {
 
     #[test]
     #[ignore = "needs root"]
-    fn an_address_that_somebody_removes_comes_back() {
+    fn removed_dns_address_is_restored() {
         in_a_namespace(|| async {
             Command::new("ip").args(["link", "set", "lo", "up"]).status().await.unwrap();
             let address = Ipv4Addr::new(10, 96, 0, 10);
@@ -342,11 +343,11 @@ mod tests {
 
     #[test]
     #[ignore = "needs root"]
-    fn names_are_found_once_nobody_else_has_the_port() {
+    fn server_starts_once_its_port_is_free() {
         in_a_namespace(|| async {
             Command::new("ip").args(["link", "set", "lo", "up"]).status().await.unwrap();
             let (address, cancel) = (Ipv4Addr::new(10, 96, 0, 10), CancellationToken::new());
-            // Without the address there is no way to ask.
+            // The client needs a route to the address.
             set_address("replace", address).await.unwrap();
             let somebody = UdpSocket::bind(("0.0.0.0", PORT)).await.unwrap();
             let asked = async {

@@ -17,12 +17,12 @@ use tokio_util::sync::CancellationToken;
 use super::response::Response;
 use crate::connections::{self, Limits};
 
-/// Connections at the same time.
+/// Limits on concurrent connections.
 const CONNECTIONS_MAX: Limits = Limits { all: 512, each: 32 };
-/// How long a client may take to ask, and to read its answer.
+/// Timeout for reading a query, and for writing its response.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 
-/// Answers until `cancel`.
+/// Serves queries until `cancel` fires.
 pub async fn serve(listener: TcpListener, handler: Arc<impl RequestHandler>, cancel: CancellationToken) {
     let converse = move |stream, from| {
         let handler = Arc::clone(&handler);
@@ -64,7 +64,7 @@ mod tests {
     use crate::connections::{ConnectionLimiter, Permit};
 
     #[test]
-    fn a_client_leaves_room_for_others() {
+    fn connections_are_limited_per_client_and_in_total() {
         let guests = ConnectionLimiter::new(CONNECTIONS_MAX);
         let client = |number: u8| IpAddr::from([10, 244, 0, number]);
         let own: Vec<Permit> = std::iter::from_fn(|| guests.acquire(client(0))).collect();

@@ -13,29 +13,28 @@ use tokio_util::sync::CancellationToken;
 
 use super::response::Response;
 
-/// Length of an answer to whoever does not say that he takes longer ones.
+/// Maximum response size without EDNS.
 const PLAIN_BYTES_MAX: u16 = 512;
-/// Longest datagram that arrives everywhere without being cut.
+/// Maximum response size with EDNS, chosen to avoid IP fragmentation.
 const DATAGRAM_BYTES_MAX: u16 = 1232;
-/// Longest question that is read.
+/// Maximum query size.
 const QUESTION_BYTES_MAX: usize = 4096;
-/// Questions that are answered at the same time; nearly all of them wait for the node's resolvers.
+/// Maximum number of concurrent queries. Nearly all pending ones are waiting for upstream servers.
 const QUESTIONS_MAX: usize = 1024;
-/// Room for questions that have come and are not read yet: all pods of a node may begin at once, and the kernel's own room is for
-/// a few hundred.
+/// Socket receive buffer size. All pods of a node may start at once, and the kernel's default holds only a few hundred queries.
 const WAITING_BYTES_MAX: usize = 4 << 20;
-/// Bytes at the beginning of a message that say what it is.
+/// Size of the DNS message header.
 const HEADER_BYTES: usize = 12;
-/// Pause after a datagram that could not be received.
+/// Delay after a receive error.
 const RETRY: Duration = Duration::from_millis(50);
 
-/// How long an answer to a datagram may be.
+/// Returns the maximum UDP response size for a request.
 #[must_use]
 pub fn answer_bytes_max(request: &Request) -> u16 {
     request.edns.as_ref().map_or(PLAIN_BYTES_MAX, |edns| edns.max_payload().clamp(PLAIN_BYTES_MAX, DATAGRAM_BYTES_MAX))
 }
 
-/// Answers until `cancel`. Who asks when there are too many questions hears nothing, and asks again.
+/// Serves queries until `cancel` fires. Queries over the concurrency limit are dropped, and the client retries.
 pub async fn serve(socket: UdpSocket, handler: Arc<impl RequestHandler>, cancel: CancellationToken) {
     if let Err(error) = setsockopt(&socket, RcvBufForce, &WAITING_BYTES_MAX) {
         tracing::debug!(%error, "cannot enlarge the receive buffer; bursts of queries may be dropped");
@@ -62,7 +61,7 @@ pub async fn serve(socket: UdpSocket, handler: Arc<impl RequestHandler>, cancel:
 
 async fn answer(question: Vec<u8>, from: SocketAddr, socket: &UdpSocket, handler: &impl RequestHandler) -> io::Result<()> {
     let header: Option<[u8; HEADER_BYTES]> = question.first_chunk().copied();
-    // Two servers that took each other's answers for questions would talk for ever.
+    // Ignore responses, or two servers could reply to each other forever.
     let Some(header) = header.filter(|header| header[2] & ANSWER == 0) else { return Ok(()) };
     let Ok(request) = Request::from_bytes(question, from, Protocol::Udp) else {
         return socket.send_to(&refusal(header, ResponseCode::FormErr), from).await.map(drop);
@@ -76,11 +75,11 @@ async fn answer(question: Vec<u8>, from: SocketAddr, socket: &UdpSocket, handler
     socket.send_to(&bytes, from).await.map(drop)
 }
 
-/// Bits of a header's third byte: that it is an answer; what is asked for, and whether others may be asked.
+/// Masks for the third header byte: the QR bit, and (below) the opcode and RD bits that a response copies from the query.
 const ANSWER: u8 = 0x80;
 const REPEATED: u8 = 0x79;
 
-/// An answer that says nothing but why there is none.
+/// Builds a header-only error response.
 fn refusal([first, second, flags, ..]: [u8; HEADER_BYTES], code: ResponseCode) -> [u8; HEADER_BYTES] {
     [first, second, ANSWER | flags & REPEATED, code.low(), 0, 0, 0, 0, 0, 0, 0, 0]
 }

@@ -15,13 +15,11 @@ pub type Covered = BTreeSet<(Key, IpAddr)>;
 /// The cached state of one namespace.
 #[derive(Debug, Default)]
 pub struct NamespaceState {
-    /// Its name.
     pub name: String,
-    /// Itself, where it is known.
+    /// The Namespace object, if it has been observed.
     pub namespace: Option<Arc<Namespace>>,
-    /// Its policies.
     pub policies: Vec<Arc<Policy>>,
-    /// Its pods by name. One that has just got its address is there twice, last as the node knows it.
+    /// Pods by name. A pod that just got its IP has two versions: the API's, followed by the node's.
     pub pods: BTreeMap<String, Vec<Arc<Pod>>>,
 }
 
@@ -35,7 +33,7 @@ pub struct Cache {
 }
 
 impl Cache {
-    /// No pods yet.
+    /// Creates a cache without pods.
     #[must_use]
     pub fn new(node: &str, policies: Vec<Arc<Policy>>, namespaces: Vec<Arc<Namespace>>) -> Self {
         let mut picture = Self { node: node.to_owned(), places: HashMap::new(), own: BTreeSet::new() };
@@ -54,7 +52,7 @@ impl Cache {
             .or_insert_with(|| NamespaceState { name: name.to_owned(), ..NamespaceState::default() })
     }
 
-    /// Takes in what is known of a pod; nothing if it is gone.
+    /// Stores the known versions of a pod. An empty list removes it.
     pub fn set_pod(&mut self, key: &Key, known: Vec<Arc<Pod>>) {
         if known.iter().any(|pod| pod.spec.node_name == self.node) {
             self.own.insert(key.clone());
@@ -69,29 +67,29 @@ impl Cache {
         }
     }
 
-    /// All namespaces of which anything is known.
+    /// Iterates over all cached namespaces.
     pub fn places(&self) -> impl Iterator<Item = &NamespaceState> {
         self.places.values()
     }
 
-    /// What is known of a namespace.
+    /// Returns the cached state of a namespace.
     #[must_use]
     pub fn of(&self, namespace: &str) -> Option<&NamespaceState> {
         self.places.get(namespace)
     }
 
-    /// What is known of a pod.
+    /// Returns the known versions of a pod.
     #[must_use]
     pub fn pod(&self, (namespace, name): &Key) -> &[Arc<Pod>] {
         self.of(namespace).and_then(|place| place.pods.get(name)).map(Vec::as_slice).unwrap_or_default()
     }
 
-    /// A pod as it runs on this node.
+    /// Returns the versions of a pod that are assigned to this node.
     pub fn own(&self, key: &Key) -> impl DoubleEndedIterator<Item = &Arc<Pod>> {
         self.pod(key).iter().filter(move |pod| pod.spec.node_name == self.node)
     }
 
-    /// All pods.
+    /// Returns the keys of all pods.
     #[must_use]
     pub fn keys(&self) -> BTreeSet<Key> {
         self.places().flat_map(|place| place.pods.keys().map(|name| (place.name.clone(), name.clone()))).collect()

@@ -43,13 +43,13 @@ use crate::{
     ruleset::State,
 };
 
-/// Changes that come within this time go into one transaction.
+/// Changes within this window are batched into one transaction.
 const GATHER: Duration = Duration::from_millis(5);
-/// Pause before rules that were refused are tried again.
+/// Delay before retrying rules that the kernel rejected.
 const RETRY: Duration = Duration::from_secs(1);
-/// A pod that has waited this long for its rules is told so; then it waits on.
+/// Timeout of one wait for a pod's rules. The caller can then report the delay and retry.
 const ISOLATION_MAX: Duration = Duration::from_secs(5);
-/// A pod that was announced and that the API does not know is forgotten after this time.
+/// An announced pod is dropped after this time if the API does not confirm it.
 const ANNOUNCED_MAX: Duration = Duration::from_secs(60);
 
 /// Changes that affect policies since the last sync.
@@ -61,7 +61,7 @@ struct PendingChanges {
 
 #[derive(Default)]
 struct Changes {
-    /// Whether policies or namespaces have changed: then all is looked at anew.
+    /// Whether a policy or namespace has changed, which requires a full recomputation.
     has_everything: bool,
     pods: BTreeSet<Key>,
 }
@@ -78,32 +78,32 @@ impl PendingChanges {
         });
     }
 
-    /// To be asked before what has changed is read: what comes meanwhile is news again.
+    /// Call this before reading the reflectors, so that concurrent changes trigger another sync.
     fn take(&self) -> Changes {
         std::mem::take(&mut *self.changes.lock())
     }
 }
 
-/// Keeps the policies of one node.
+/// Enforces NetworkPolicies on one node.
 pub struct Policies {
     client: Client,
     node: String,
-    /// Where the node's pods ask for names.
+    /// Address of the cluster DNS.
     dns: Ipv4Addr,
-    /// Those of which its pods have addresses.
+    /// IP families of the node's pods.
     families: BTreeSet<Family>,
     policies: Reflector<Policy>,
     checkpoints: PathBuf,
     news: Arc<PendingChanges>,
-    /// Pods that have an address and run nothing yet: the API does not know their address.
+    /// Starting pods whose IP is assigned but not yet published in the API.
     announced: Mutex<BTreeMap<Key, (Arc<Pod>, Instant)>>,
-    /// Whose rules the kernel has.
+    /// The pod addresses whose rules are applied in the kernel.
     covered: watch::Sender<Covered>,
 }
 
 impl Policies {
-    /// Begins to follow the policies; [`Policies::run`] keeps them. Pods have addresses of the families that the node has, and ask
-    /// the node for names at `dns`.
+    /// Starts watching NetworkPolicies; [`Policies::run`] enforces them. Pods have the IP families of `node_addresses`, and `dns`
+    /// is the address of the cluster DNS.
     #[must_use]
     pub fn follow(
         client: &Client,
@@ -132,15 +132,15 @@ impl Policies {
         tokio::time::timeout(ISOLATION_MAX, self.policies.listed()).await.is_ok()
     }
 
-    /// Whether any policy is about a pod with these labels. What is not known yet may be.
+    /// Whether any policy selects a pod with these labels. Always true until the policies are synced.
     #[must_use]
     pub fn concern(&self, namespace: &str, labels: &BTreeMap<String, String>) -> bool {
         let policies = self.policies.in_namespace(namespace);
         !self.policies.is_synced() || policies.iter().any(|policy| policy.spec.pod_selector.matches(labels))
     }
 
-    /// Waits until the kernel has the rules of a pod that has an address and runs nothing yet. `false`: it has not, and who
-    /// asked may ask again.
+    /// Waits until the rules are applied for a pod that has an IP but has not started. Returns `false` on timeout, and the caller
+    /// may retry.
     pub async fn isolate(&self, pod: Pod) -> bool {
         let addresses: Vec<IpAddr> = pod.addresses().collect();
         if addresses.is_empty() {
@@ -154,7 +154,7 @@ impl Policies {
         tokio::time::timeout(ISOLATION_MAX, is_covered).await.is_ok()
     }
 
-    /// Keeps the rules until `cancel`; they stay when it ends.
+    /// Syncs the rules until `cancel` fires. They stay in the kernel afterwards.
     pub async fn run(&self, failures: &Failures, cancel: &CancellationToken) {
         let failures = failures.clone();
         tokio::select! {
@@ -163,7 +163,7 @@ impl Policies {
         }
     }
 
-    /// `apply` gives a script to the kernel, which is asked once a `period` whether it has the rules still.
+    /// The sync loop. `apply` runs an nftables script, and `period` is the interval for checking that the tables still exist.
     async fn keep(&self, apply: impl AsyncFn(String) -> Result<(), Error>, period: Duration) {
         self.policies.synced().await;
         let mut tables: Vec<Table> = self.families.iter().map(|family| Table::new(*family, self.dns)).collect();
@@ -172,7 +172,7 @@ impl Policies {
         loop {
             let mut changes = self.news.take();
             let policies = self.policies.list();
-            // A cluster without policies pays for one watch.
+            // Pods and namespaces are watched only while a policy exists.
             let is_new = policies.is_empty() == around.is_some();
             if is_new {
                 around = if policies.is_empty() { None } else { Some(Reflectors::follow(self).await) };
@@ -209,7 +209,7 @@ impl Policies {
         }
     }
 
-    /// All that there is. Where no policy is, pods are left that have just got their address: they wait to hear it.
+    /// Rebuilds the whole cache. Announced pods are included even if there are no policies, because `isolate` waits for them.
     fn look(&self, policies: Vec<Arc<Policy>>, around: Option<&Reflectors>) -> Cache {
         let namespaces = around.map(|around| around.namespaces.list()).unwrap_or_default();
         let mut picture = Cache::new(&self.node, policies, namespaces);
@@ -217,25 +217,25 @@ impl Policies {
         let mut keys: BTreeSet<Key> = known.into_iter().map(|(key, _)| (key.namespace, key.name)).collect();
         keys.extend(self.announced.lock().keys().cloned());
         keys.iter().for_each(|key| picture.set_pod(key, self.known(around, key)));
-        // No pod is called so.
+        // `@dns` cannot collide with a real pod name.
         picture.set_pod(&("kube-system".to_owned(), "@dns".to_owned()), vec![Arc::new(Pod::of_names(self.dns))]);
         picture
     }
 
-    /// What the API knows of a pod, and what the node does before it.
+    /// Returns the API's version of a pod, followed by the locally announced one.
     fn known(&self, around: Option<&Reflectors>, key: &Key) -> Vec<Arc<Pod>> {
         let of_api = around.and_then(|around| around.pods.get(&key.0, &key.1));
         let announced = self.announced.lock().get(key).map(|(pod, _)| Arc::clone(pod));
         of_api.into_iter().chain(announced).collect()
     }
 
-    /// Forgets pods that were announced and whose address the API knows by now, or never will; says which.
+    /// Removes announced pods that have expired or whose IP is published in the API, and returns their keys.
     fn forget_announced(&self, around: Option<&Reflectors>) -> Vec<Key> {
         let mut forgotten = Vec::new();
         self.announced.lock().retain(|key, (pod, since)| {
             let is_new = match around.and_then(|around| around.pods.get(&key.0, &key.1)) {
                 Some(known) if known.status.pod_ips.is_empty() => true,
-                // One whose sandbox was made again has another address than the API knows.
+                // Compare the IPs, because the API's are stale after a sandbox is recreated.
                 Some(known) if known.status.pod_ips == pod.status.pod_ips => false,
                 _ => since.elapsed() < ANNOUNCED_MAX,
             };
@@ -254,9 +254,9 @@ struct Reflectors {
 }
 
 impl Reflectors {
-    /// Returns once both are known.
+    /// Starts both reflectors and waits until they are synced.
     async fn follow(Policies { client, news, policies, checkpoints, .. }: &Policies) -> Self {
-        // Checkpoints are not updated while no policy exists, so they only go with policies from a checkpoint.
+        // Checkpoints are not updated while no policy exists, so they are valid only if the policies also come from a checkpoint.
         for resource in [PODS, NAMESPACES].into_iter().filter(|_| policies.is_listed()) {
             drop(tokio::fs::remove_file(checkpoint(checkpoints, resource)).await);
         }
@@ -280,12 +280,12 @@ fn tell_of_pod(news: &PendingChanges, change: &Change<Pod>) {
     }
 }
 
-/// Most of what happens to a pod in its life is nothing to policies.
+/// Whether a pod change is relevant to policies. Most are not.
 fn is_seen(change: &Change<Pod>) -> bool {
     change.old.as_deref().and_then(Pod::seen) != change.new.as_deref().and_then(Pod::seen)
 }
 
-/// Follows a collection, and tells what is news to policies.
+/// Starts a checkpointed reflector that passes each change to `tell`.
 fn reflector<T: PartialEq + Serialize + DeserializeOwned + Send + Sync + 'static>(
     client: &Client,
     resource: ResourceKey,
@@ -304,13 +304,13 @@ fn checkpoint(directory: &Path, resource: ResourceKey) -> PathBuf {
     directory.join(resource.plural).with_extension("json")
 }
 
-/// A family's table, and what is known of the kernel's.
+/// The policy table of one IP family, and its last known state in the kernel.
 struct Table {
     family: Family,
     dns: Ipv4Addr,
     rules: Rules,
     state: State,
-    /// Whether the kernel has it; nothing is known of what an earlier process left.
+    /// Whether the table exists in the kernel. `None` if unknown, as after a restart or an error.
     held: Option<bool>,
     generation: nft::Generation,
 }
@@ -327,8 +327,8 @@ impl Table {
         }
     }
 
-    /// The script after which the kernel has what is wanted; empty if there is nothing to do. `pods` have changed since, or all
-    /// there is has (`is_whole`).
+    /// Returns the script that brings the table to the desired state, or an empty string. `pods` are the changed pods, and
+    /// `is_whole` forces a full recomputation.
     fn change(&mut self, picture: &Cache, pods: &BTreeSet<Key>, is_whole: bool) -> String {
         if is_whole {
             self.rules = Rules::new(self.family);
@@ -348,7 +348,7 @@ impl Table {
     }
 }
 
-/// The table of a family, as the kernel's language has it.
+/// Returns the nftables name of an IP family's policy table.
 pub(crate) fn name(family: Family) -> String {
     format!("{} kontiki-policies", base::word(family))
 }

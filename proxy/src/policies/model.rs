@@ -18,60 +18,55 @@ use crate::{
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Policy {
-    /// Name and namespace.
     pub metadata: Meta,
-    /// What it allows.
     pub spec: PolicySpec,
 }
 
-/// What a policy allows, and to whom.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct PolicySpec {
-    /// The pods of its namespace that it is about.
+    /// Selects the pods in the policy's namespace that it applies to.
     pub pod_selector: Selector,
     /// `Ingress`, `Egress` or both.
     #[serde(deserialize_with = "list")]
     pub policy_types: Vec<String>,
-    /// What may come in.
     #[serde(deserialize_with = "list")]
     pub ingress: Vec<Rule>,
-    /// What may go out.
     #[serde(deserialize_with = "list")]
     pub egress: Vec<Rule>,
 }
 
-/// One rule: any of the peers on any of the ports; none of either means all.
+/// Allows any of the peers on any of the ports. An empty list matches everything.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Rule {
-    /// The other side.
+    /// `from` of an ingress rule, or `to` of an egress rule.
     #[serde(alias = "from", alias = "to", deserialize_with = "list")]
     pub peers: Vec<Peer>,
-    /// Ports of whoever is spoken to.
+    /// Destination ports.
     #[serde(deserialize_with = "list")]
     pub ports: Vec<Port>,
 }
 
-/// The other side of a connection: pods, or a network.
+/// A `NetworkPolicyPeer`: selected pods, or an IP block.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Peer {
-    /// Pods with these labels; all where it is absent.
+    /// `None` selects all pods.
     pub pod_selector: Option<Selector>,
-    /// In namespaces with these labels; in the policy's own where it is absent.
+    /// `None` selects the policy's own namespace.
     pub namespace_selector: Option<Selector>,
-    /// Instead of pods, a network.
+    /// Mutually exclusive with the selectors.
     pub ip_block: Option<IpBlock>,
 }
 
-/// A network without some of its parts.
+/// A CIDR with exceptions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct IpBlock {
-    /// The network, such as `10.0.0.0/8`.
+    /// For example, `10.0.0.0/8`.
     pub cidr: String,
-    /// Its parts that are not meant.
+    /// Subranges of `cidr` that are excluded.
     #[serde(deserialize_with = "list")]
     pub except: Vec<String>,
 }
@@ -82,19 +77,17 @@ pub struct IpBlock {
 pub struct Port {
     /// `TCP`, `UDP` or `SCTP`.
     pub protocol: String,
-    /// The port; all where it is absent.
+    /// `None` matches all ports.
     pub port: Option<PortName>,
-    /// Last port, where several are meant.
+    /// Inclusive end of a port range.
     pub end_port: Option<u16>,
 }
 
-/// A port by its number, or by the name that a pod gives it.
+/// A port number, or the name of a container port.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum PortName {
-    /// The number.
     Number(u16),
-    /// The name.
     Name(String),
 }
 
@@ -123,84 +116,66 @@ impl std::ops::Deref for Selector {
     }
 }
 
-/// A Namespace.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Namespace {
-    /// Name and labels.
     pub metadata: Meta,
 }
 
-/// A Pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Pod {
-    /// Name, namespace and labels.
     pub metadata: Meta,
-    /// Where it runs, and its ports.
     pub spec: PodSpec,
-    /// Its addresses.
     pub status: PodStatus,
 }
 
-/// Where a pod runs, and its ports.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct PodSpec {
-    /// Its node.
     pub node_name: String,
-    /// Whether it has the node's address: then no policy is about it.
+    /// Policies do not apply to host network pods.
     pub host_network: bool,
-    /// Containers.
     #[serde(deserialize_with = "list")]
     pub containers: Vec<Container>,
-    /// Containers that begin before them; some go on.
+    /// Included because sidecars can have named ports.
     #[serde(deserialize_with = "list")]
     pub init_containers: Vec<Container>,
 }
 
-/// A container's ports.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Container {
-    /// Ports that it names.
     #[serde(deserialize_with = "list")]
     pub ports: Vec<ContainerPort>,
 }
 
-/// A port that a container names.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ContainerPort {
-    /// Its name.
     pub name: String,
-    /// Its number.
     pub container_port: u16,
-    /// Its protocol.
     pub protocol: String,
 }
 
-/// A pod's addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct PodStatus {
-    /// `Succeeded` and `Failed` pods have an address no longer.
+    /// `Succeeded` and `Failed` pods have released their IPs.
     pub phase: String,
-    /// One, or one of each family.
+    /// At most one per IP family.
     #[serde(rename = "podIPs", deserialize_with = "list")]
     pub pod_ips: Vec<PodIp>,
 }
 
-/// One address of a pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PodIp {
-    /// The address.
     pub ip: String,
 }
 
 impl Pod {
-    /// The cluster's DNS server, which every node is itself, as the pod that it is elsewhere: policies name it by that one's labels.
+    /// Returns a synthetic CoreDNS pod for the node-local DNS server, so that policies can select it by the usual labels.
     #[must_use]
     pub fn of_names(address: Ipv4Addr) -> Self {
         let port = |name: &str, protocol: &str, container_port| ContainerPort {
@@ -220,27 +195,27 @@ impl Pod {
         Self { metadata, spec, status }
     }
 
-    /// The addresses that are its alone, while it has some.
+    /// Returns the pod's IPs. Empty for terminated and host network pods.
     pub fn addresses(&self) -> impl Iterator<Item = IpAddr> {
         let ended = matches!(self.status.phase.as_str(), "Succeeded" | "Failed");
         let ips = if ended || self.spec.host_network { &[] } else { self.status.pod_ips.as_slice() };
         ips.iter().filter_map(|ip| ip.ip.parse().ok())
     }
 
-    /// What policies see of it; nothing while it has no address of its own.
+    /// Returns the fields that affect policies, or `None` if the pod has no IP of its own.
     #[must_use]
     pub fn seen(&self) -> Option<(Vec<IpAddr>, &BTreeMap<String, String>, &PodSpec)> {
         let addresses: Vec<IpAddr> = self.addresses().collect();
         (!addresses.is_empty()).then_some((addresses, &self.metadata.labels, &self.spec))
     }
 
-    /// The one of a family.
+    /// Returns the pod's IP in `family`.
     #[must_use]
     pub fn address(&self, family: Family) -> Option<IpAddr> {
         self.addresses().find(|address| Family::of(address) == family)
     }
 
-    /// Its ports with that name and protocol.
+    /// Resolves a named port to its numbers.
     pub fn ports<'a>(&'a self, protocol: &'a str, name: &'a str) -> impl Iterator<Item = u16> + 'a {
         let ports = self.spec.containers.iter().chain(&self.spec.init_containers).flat_map(|container| &container.ports);
         ports.filter(move |port| port.name == name && port.protocol == protocol).map(|port| port.container_port)

@@ -27,12 +27,12 @@ use crate::{
     ruleset::{Fragment, digest},
 };
 
-/// A chain of the base that always has a rule.
+/// A static chain that always contains a rule.
 pub const NEVER_EMPTY: &str = "egress";
 
-/// Maps and hooks of a family's table. Answers pass, as does what a pod sends to itself by way of a Service. What the node
-/// itself sends passes through neither hook: probes always arrive. Nor does what neighbours ask each other. Of what pods send to
-/// the node only questions to the DNS server at `dns` are looked at: elsewhere that is a pod, and who may speak to nobody asks nobody.
+/// Returns the static maps and hooks of a family's table. Replies and hairpin traffic through a Service are allowed. Traffic from
+/// the node, such as probes, and neighbor discovery bypass the forward hooks. Pod-to-node traffic is filtered only if it goes to
+/// `dns`: in other clusters the DNS server is a pod, so egress policies must apply to it.
 #[must_use]
 pub fn base(family: Family, dns: Ipv4Addr) -> String {
     let (ip, address) = (word(family), address_type(family));
@@ -70,8 +70,7 @@ enum Direction {
 }
 
 impl Direction {
-    /// As policies name it; the map that leads to a pod's chain; what the chain's name begins with; the address of the
-    /// other side.
+    /// Returns the `policyTypes` value, the verdict map, the chain name prefix and the peer's address field.
     fn words(self) -> [&'static str; 4] {
         match self {
             Self::Ingress => ["Ingress", "arriving", "in", "saddr"],
@@ -87,23 +86,22 @@ impl Direction {
     }
 }
 
-/// The rules of a family's table, as they follow from what there is.
+/// Incrementally generates the rules of one IP family's table.
 pub struct Rules {
     family: Family,
     sets: Sets,
-    /// The sets that the rules of each of the node's pods look into, by name.
+    /// For each local pod, the sets that its rules reference, by name.
     uses: HashMap<Key, BTreeMap<String, Members>>,
 }
 
 impl Rules {
-    /// No pods yet.
     #[must_use]
     pub fn new(family: Family) -> Self {
         Self { family, sets: Sets::default(), uses: HashMap::new() }
     }
 
-    /// What is needed for these pods, which have changed, and for what changes with them; nothing for what is needed no longer.
-    /// Where policies or namespaces have changed, all begins anew.
+    /// Returns the new fragments for the changed pods and everything that depends on them. An empty fragment means removal. After
+    /// a policy or namespace change, the caller must start over with a new `Rules`.
     pub fn change(&mut self, picture: &Cache, pods: &BTreeSet<Key>) -> BTreeMap<Key, Fragment> {
         let (mut changes, mut parts) = (BTreeMap::new(), pods.clone());
         for key in pods {
@@ -128,14 +126,14 @@ impl Rules {
         }
         for key in parts {
             let part = self.sets.part(picture, &key, self.family);
-            // No pod's name begins so.
+            // The `@` prefix cannot collide with a pod name.
             changes.insert((key.0, format!("@{}", key.1)), part);
         }
         changes
     }
 }
 
-/// Whose need a set is. No namespace has an empty name.
+/// Returns the fragment key of a set. The empty namespace cannot collide with a real one.
 fn of_set(name: &str) -> Key {
     (String::new(), name.to_owned())
 }
@@ -143,12 +141,12 @@ fn of_set(name: &str) -> Key {
 struct Writer<'a> {
     picture: &'a Cache,
     family: Family,
-    /// Sets that rules look into, by name.
+    /// The sets that the generated rules reference, by name.
     sets: BTreeMap<String, Members>,
 }
 
 impl Writer<'_> {
-    /// What a pod needs for itself: nothing where it runs elsewhere or no policy is about it.
+    /// Returns a pod's chains and map elements. Empty if the pod is on another node or no policy selects it.
     fn pod(&mut self, key: &Key) -> Fragment {
         let mut fragment = Fragment::default();
         let known = self.picture.own(key).rev().find_map(|pod| Some((pod, pod.address(self.family)?)));
@@ -167,8 +165,8 @@ impl Writer<'_> {
         fragment
     }
 
-    /// What the policies of a pod allow together; `None` where none is about it, so that everything is. Chains that the
-    /// rules lead to go into the fragment.
+    /// Returns the combined rules of all policies that select a pod, or `None` if the pod is not isolated in this direction.
+    /// Chains that the rules jump to are added to `fragment`.
     fn chain(&mut self, pod: &Pod, direction: Direction, fragment: &mut Fragment) -> Option<Vec<String>> {
         let [kind, ..] = direction.words();
         let is_about = |policy: &&Policy| {
@@ -196,7 +194,7 @@ impl Writer<'_> {
         Some(rules)
     }
 
-    /// Conditions of which one must hold for the other side; an empty one always does.
+    /// Returns alternative match expressions for a rule's peers. An empty expression matches everything.
     fn peers(&mut self, namespace: &str, rule: &Rule, direction: Direction) -> Vec<String> {
         if rule.peers.is_empty() {
             return vec![String::new()];
@@ -209,7 +207,7 @@ impl Writer<'_> {
         rule.peers.iter().filter_map(condition).collect()
     }
 
-    /// Conditions of which one must hold for the port.
+    /// Returns alternative match expressions for a rule's ports.
     fn ports(&mut self, rule: &Rule) -> Vec<String> {
         if rule.ports.is_empty() {
             return vec![String::new()];
@@ -221,7 +219,7 @@ impl Writer<'_> {
         let protocol = port.protocol.to_lowercase();
         match (&port.port, port.end_port) {
             (None, _) => format!("meta l4proto {protocol} "),
-            // Older versions of the kernel's tool refuse a range of one port.
+            // Older versions of `nft` reject a single-port range.
             (Some(PortName::Number(first)), Some(last)) if *first < last => {
                 format!("meta l4proto {protocol} th dport {first}-{last} ")
             }
@@ -234,7 +232,7 @@ impl Writer<'_> {
         }
     }
 
-    /// The set of the pods that a peer selects.
+    /// Returns the name of the set of pods that a peer selects.
     fn pods(&mut self, own: &str, peer: &Peer) -> String {
         let pods = peer.pod_selector.as_deref().cloned().unwrap_or_default();
         self.set(match peer.namespace_selector.as_deref() {
@@ -250,8 +248,8 @@ impl Writer<'_> {
     }
 }
 
-/// The condition that an address is in a network; `None` for one of the other family. Ranges are written anew:
-/// the kernel's tool takes fewer ways of writing than the API did. Parts that are not meant are one set.
+/// Returns the match expression for an IP block, or `None` if it is of the other family. CIDRs are normalized, because `nft`
+/// accepts fewer notations than stored objects may use. The exceptions form one anonymous set.
 fn network(block: &IpBlock, side: &str, family: Family) -> Option<String> {
     let ip = word(family);
     let range = |text: &String| Cidr::parse(text).filter(|range| range.is_v6() == (family == Family::V6));

@@ -18,34 +18,24 @@ use crate::{
     ruleset::{Fragment, digest},
 };
 
-/// Who belongs to a set.
+/// The membership criteria of a set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Members {
-    /// Pods of a namespace with these labels.
-    Near {
-        /// The namespace.
-        namespace: String,
-        /// The labels.
-        pods: LabelSelector,
-    },
-    /// Pods with these labels in namespaces with these.
-    Across {
-        /// Labels of namespaces.
-        namespaces: LabelSelector,
-        /// Labels of pods.
-        pods: LabelSelector,
-    },
-    /// Ports with a name, of whatever pods.
+    /// Selected pods in one namespace.
+    Near { namespace: String, pods: LabelSelector },
+    /// Selected pods in all selected namespaces.
+    Across { namespaces: LabelSelector, pods: LabelSelector },
+    /// A named port, across all pods.
     Ports {
         /// `TCP`, `UDP` or `SCTP`.
         protocol: String,
-        /// The name.
+        /// Port name.
         port: String,
     },
 }
 
 impl Members {
-    /// Name of the set.
+    /// Returns the set's nftables name, derived from a hash of the criteria.
     #[must_use]
     pub fn name(&self) -> String {
         match self {
@@ -55,7 +45,7 @@ impl Members {
         }
     }
 
-    /// The set, as the kernel's language defines it.
+    /// Returns the nftables declaration of the set.
     #[must_use]
     pub fn definition(&self, family: Family) -> Fragment {
         let address = address_type(family);
@@ -66,7 +56,7 @@ impl Members {
         Fragment { sets: BTreeMap::from([(self.name(), definition)]), ..Fragment::default() }
     }
 
-    /// The only namespace that they come from; empty where they may come from others.
+    /// Returns the namespace that the set is restricted to, or an empty string.
     fn home(&self) -> &str {
         if let Self::Near { namespace, .. } = self { namespace } else { "" }
     }
@@ -81,7 +71,7 @@ impl Members {
         }
     }
 
-    /// What a pod of such a namespace has in the set.
+    /// Returns the elements that a pod in a matching namespace contributes to the set.
     fn elements(&self, pod: &Pod, family: Family) -> Vec<String> {
         let Some(address) = pod.address(family) else { return Vec::new() };
         match self {
@@ -95,7 +85,7 @@ impl Members {
         }
     }
 
-    /// The pods that have something in the set.
+    /// Returns the pods that contribute elements to the set.
     pub fn pods<'a>(&'a self, picture: &'a Cache, family: Family) -> impl Iterator<Item = Key> + 'a {
         let places = picture.places().filter(move |place| self.come_from(place));
         places.flat_map(move |place| {
@@ -108,16 +98,16 @@ impl Members {
 
 struct Set {
     members: Members,
-    /// Pods whose rules look into it.
+    /// Number of pods whose rules reference the set.
     users: usize,
 }
 
-/// The sets that rules look into, by the only namespace that they select from or an empty name, and by their own name.
+/// Reference-counted sets, keyed by namespace (empty if not restricted to one) and then by name.
 #[derive(Default)]
 pub struct Sets(HashMap<String, BTreeMap<String, Set>>);
 
 impl Sets {
-    /// The rules of one more pod look into it; whether they are the first to do so.
+    /// Adds a reference to a set. Returns true if it is the first.
     pub fn take(&mut self, name: &str, members: &Members) -> bool {
         let near = self.0.entry(members.home().to_owned()).or_default();
         let set = near.entry(name.to_owned()).or_insert_with(|| Set { members: members.clone(), users: 0 });
@@ -125,7 +115,7 @@ impl Sets {
         set.users == 1
     }
 
-    /// The rules of a pod look into it no longer; whether none do.
+    /// Releases a reference to a set. Returns true if it was the last.
     pub fn leave(&mut self, name: &str, members: &Members) -> bool {
         let Some(near) = self.0.get_mut(members.home()) else { return false };
         let Some(set) = near.get_mut(name) else { return false };
@@ -137,7 +127,7 @@ impl Sets {
         is_unused
     }
 
-    /// What a pod has in all sets.
+    /// Returns a pod's elements in all sets.
     #[must_use]
     pub fn part(&self, picture: &Cache, key: &Key, family: Family) -> Fragment {
         let mut fragment = Fragment::default();

@@ -28,7 +28,7 @@ fn pod(namespace: &str, name: &str, node: &str, address: &str) -> Value {
     json!({
         "metadata": {"namespace": namespace, "name": name, "labels": {"app": name}},
         "spec": {"nodeName": node, "containers": [{"ports": ports}]},
-        // Each has an address of IPv6 that ends with the same numbers.
+        // Each pod also has an IPv6 address that ends with the same numbers.
         "status": {"phase": "Running", "podIPs": [{"ip": address}, {"ip": address.replace("10.244.", "fd00::").replace('.', ":")}]},
     })
 }
@@ -37,7 +37,7 @@ fn policy(spec: Value) -> Value {
     json!({"metadata": {"namespace": "shop", "name": "p"}, "spec": spec})
 }
 
-/// What the node `a` needs under these policies: `web` and `db` of `shop` run there, `web` of `else` elsewhere.
+/// Returns node `a`'s fragments under these policies. `shop/web` and `shop/db` run on `a`, and `else/web` on `b`.
 fn of(policies: &[Value]) -> BTreeMap<Key, Fragment> {
     of_family(policies, Family::V4)
 }
@@ -57,13 +57,13 @@ fn picture(policies: &[Value], pods: &[Value]) -> Cache {
     picture
 }
 
-/// What everybody needs who needs anything.
+/// Computes all non-empty fragments from scratch.
 fn wanted(picture: &Cache, family: Family) -> BTreeMap<Key, Fragment> {
     let all = Rules::new(family).change(picture, &picture.keys());
     all.into_iter().filter(|(_, fragment)| !fragment.is_empty()).collect()
 }
 
-/// The rules of a pod's only chain, with the members of the sets that they look into in the place of these sets' names.
+/// Returns the rules of a pod's only chain, with set names replaced by their elements.
 fn rules_of(all: &BTreeMap<Key, Fragment>, pod: &str) -> Vec<String> {
     let chains = &all[&("shop".to_owned(), pod.to_owned())].chains;
     let mut text = chains.values().next().unwrap().join("\n");
@@ -80,7 +80,7 @@ fn check(spec: Value, wanted: &[&str]) {
 }
 
 #[test]
-fn a_pod_without_policies_needs_nothing() {
+fn pod_selected_by_no_policy_gets_no_rules() {
     assert!(of(&[]).is_empty());
     let all = of(&[policy(json!({"podSelector": {"matchLabels": {"app": "db"}}, "policyTypes": ["Ingress"]}))]);
     assert_eq!(all.len(), 1, "{all:?}");
@@ -91,7 +91,7 @@ fn a_pod_without_policies_needs_nothing() {
 }
 
 #[test]
-fn rules_say_who_may_and_where_to() {
+fn ingress_rules_match_peers_and_ports() {
     let ingress = |rule: Value| json!({"podSelector": {}, "policyTypes": ["Ingress"], "ingress": [rule]});
     check(ingress(json!({})), &["accept", "drop"]);
     let web = json!({"matchLabels": {"app": "web"}});
@@ -116,14 +116,14 @@ fn rules_say_who_may_and_where_to() {
 }
 
 #[test]
-fn a_range_of_one_port_is_that_port() {
+fn single_port_range_is_written_as_one_port() {
     let ingress = json!([{"ports": [{"protocol": "TCP", "port": 80, "endPort": 80}]}]);
     let spec = json!({"podSelector": {}, "policyTypes": ["Ingress"], "ingress": ingress});
     check(spec, &["meta l4proto tcp th dport 80 accept", "drop"]);
 }
 
 #[test]
-fn what_leaves_is_looked_at_by_where_it_goes() {
+fn egress_rules_match_the_destination() {
     let block = json!({"cidr": "10.0.0.0/8", "except": ["10.3.0.0/16", "10.1.0.0/16", "10.1.2.0/24"]});
     let six = json!({"ipBlock": {"cidr": "2001:db8::/32"}});
     let to = json!([{"ipBlock": block}, six, {"podSelector": {"matchLabels": {"app": "web"}}}]);
@@ -140,7 +140,7 @@ fn what_leaves_is_looked_at_by_where_it_goes() {
 }
 
 #[test]
-fn a_policy_costs_what_it_names_and_not_its_square() {
+fn rule_count_is_linear_in_peers_and_ports() {
     let blocks: Vec<Value> = (0..100).map(|number| json!({"ipBlock": {"cidr": format!("10.0.{number}.0/24")}})).collect();
     let ports: Vec<Value> = (1..=100).map(|number| json!({"protocol": "TCP", "port": number})).collect();
     let spec = json!({"podSelector": {}, "policyTypes": ["Ingress"], "ingress": [{"from": blocks, "ports": ports}]});
@@ -152,7 +152,7 @@ fn a_policy_costs_what_it_names_and_not_its_square() {
 }
 
 #[test]
-fn each_family_has_its_own_addresses_and_networks() {
+fn rules_use_only_addresses_and_cidrs_of_their_ip_family() {
     let blocks = ["10.0.0.0/8", "2001:db8::/32"].map(|cidr| json!({"ipBlock": {"cidr": cidr}}));
     let from = json!([blocks[0], blocks[1], {"podSelector": {"matchLabels": {"app": "web"}}}]);
     let spec = json!({"podSelector": {}, "policyTypes": ["Ingress"], "ingress": [{"from": from}]});
@@ -161,7 +161,7 @@ fn each_family_has_its_own_addresses_and_networks() {
 }
 
 #[test]
-fn policies_add_up() {
+fn policies_are_additive() {
     let one = |name: &str, port: u16| {
         let ingress = json!([{"ports": [{"protocol": "TCP", "port": port}]}]);
         let mut policy = policy(json!({"podSelector": {}, "policyTypes": ["Ingress"], "ingress": ingress}));
@@ -173,7 +173,7 @@ fn policies_add_up() {
 }
 
 #[test]
-fn pods_that_have_ended_or_have_the_nodes_address_are_left_out() {
+fn terminated_and_host_network_pods_are_ignored() {
     let mut ended = pod("shop", "web", "a", "10.244.0.2");
     ended["status"]["phase"] = json!("Succeeded");
     let mut of_node = pod("shop", "db", "a", "192.168.7.1");
@@ -183,7 +183,7 @@ fn pods_that_have_ended_or_have_the_nodes_address_are_left_out() {
 }
 
 #[test]
-fn of_a_pods_life_only_what_policies_see_is_news() {
+fn only_policy_relevant_pod_changes_trigger_a_sync() {
     let running = pod("shop", "web", "a", "10.244.0.2");
     let with = |part: &str, field: &str, value: Value| {
         let mut other = running.clone();
@@ -205,7 +205,7 @@ fn of_a_pods_life_only_what_policies_see_is_news() {
 }
 
 #[test]
-fn the_nodes_dns_server_is_meant_by_the_labels_that_it_has_elsewhere() {
+fn node_local_dns_is_selected_by_the_kube_dns_labels() {
     let to = json!({"namespaceSelector": {}, "podSelector": {"matchLabels": {"k8s-app": "kube-dns"}}});
     let egress = json!([{"to": [to], "ports": [{"protocol": "UDP", "port": "dns"}]}]);
     let policies = [policy(json!({"podSelector": {}, "policyTypes": ["Egress"], "egress": egress}))];
@@ -219,7 +219,7 @@ fn the_nodes_dns_server_is_meant_by_the_labels_that_it_has_elsewhere() {
     assert_eq!(rules, ["ip daddr [10.96.0.10] ip daddr . meta l4proto . th dport [10.96.0.10 . udp . 53] accept", "drop"]);
 }
 
-/// Policies that select by labels, by namespaces and by names of ports.
+/// Policies that use pod selectors, namespace selectors and named ports.
 fn selective() -> Vec<Value> {
     let app = |name: &str| json!({"matchLabels": {"app": name}});
     let ingress = json!([{"from": [{"podSelector": app("web")}], "ports": [{"protocol": "TCP", "port": "http"}]}]);
@@ -231,9 +231,9 @@ fn selective() -> Vec<Value> {
 }
 
 proptest! {
-    /// However pods come, change and go, each has the rules that it would have from the start.
+    /// Incremental updates yield the same rules as a full rebuild, for any sequence of pod changes.
     #[test]
-    fn pods_that_change_one_by_one_lead_to_the_same_rules(
+    fn incremental_pod_changes_match_a_full_recomputation(
         changes in proptest::collection::vec((0_u8..2, 0_u8..3, 0_u8..2, 0_u8..2, 0_u8..4), 1..20),
     ) {
         let (mut picture, mut rules) = (picture(&selective(), &[]), Rules::new(Family::V4));
@@ -243,7 +243,7 @@ proptest! {
             let mut pod = pod(&key.0, &key.1, ["a", "b"][usize::from(node)], &format!("10.244.0.{address}"));
             let app = ["web", "db"][usize::from(app)];
             pod["metadata"]["labels"]["app"] = json!(app);
-            // Without an address it is gone.
+            // Address 0 deletes the pod.
             picture.set_pod(&key, if address == 0 { Vec::new() } else { read(&[pod]) });
             held.extend(rules.change(&picture, &BTreeSet::from([key])));
             held.retain(|_, fragment| !fragment.is_empty());
@@ -252,7 +252,7 @@ proptest! {
     }
 }
 
-/// An API that never answers.
+/// An API server that never responds.
 struct Silence;
 
 #[async_trait]
@@ -262,7 +262,7 @@ impl Transport for Silence {
     }
 }
 
-/// An API that has one pod, and no news of it.
+/// An API server that lists one pod and sends no watch events.
 struct OnePod;
 
 #[async_trait]
@@ -293,7 +293,7 @@ fn proxier(api: impl Transport, policies: &[Value]) -> Policies {
     }
 }
 
-/// Whether a new pod hears that its rules hold.
+/// Whether `isolate` succeeds for a new pod while the API server is unresponsive.
 async fn hears(policies: &[Value]) -> bool {
     let proxier = proxier(Silence, policies);
     let pod = serde_json::from_value(pod("shop", "web", "a", "10.244.0.2")).unwrap();
@@ -304,14 +304,14 @@ async fn hears(policies: &[Value]) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pod_waits_for_rules_that_there_are_and_for_no_others() {
+async fn new_pod_waits_for_the_api_only_if_policies_exist() {
     assert!(hears(&[]).await);
     assert!(!hears(&[policy(json!({"podSelector": {}, "policyTypes": ["Ingress"]}))]).await);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn policies_that_somebody_flushes_come_back() {
+fn flushed_policy_rules_are_restored() {
     in_a_namespace(|| async {
         let proxier = proxier(OnePod, &[policy(json!({"podSelector": {}, "policyTypes": ["Ingress"]}))]);
         let keep = proxier.keep(async |script| nft::apply(&script).await, Duration::from_millis(50));
@@ -321,11 +321,11 @@ fn policies_that_somebody_flushes_come_back() {
 
 #[test]
 #[ignore = "needs root"]
-fn policies_that_somebody_flushes_come_back_however_much_else_happens() {
+fn flushed_policy_rules_are_restored_under_constant_churn() {
     in_a_namespace(|| async {
         let proxier = proxier(OnePod, &[policy(json!({"podSelector": {}, "policyTypes": ["Ingress"]}))]);
         let keep = proxier.keep(async |script| nft::apply(&script).await, Duration::from_millis(200));
-        // Each round ends with news for the next.
+        // Queue another change after every sync.
         let mut rounds = proxier.covered.subscribe();
         let churn = async {
             while rounds.changed().await.is_ok() {
@@ -339,10 +339,10 @@ fn policies_that_somebody_flushes_come_back_however_much_else_happens() {
     });
 }
 
-/// Every step is a transaction that the kernel takes, and at the end there is no table.
+/// The kernel must accept each step as one transaction, and no table may remain at the end.
 #[test]
 #[ignore = "needs root"]
-fn the_kernel_takes_every_kind_of_policy() {
+fn kernel_accepts_every_kind_of_policy() {
     let odd = json!({"ipBlock": {"cidr": "010.0.0.0/08", "except": ["10.1.2.3/016"]}});
     let parts: Vec<String> = (0..100).map(|number| format!("11.{number}.0.0/17")).collect();
     let many = json!({"ipBlock": {"cidr": "11.0.0.0/8", "except": parts}});

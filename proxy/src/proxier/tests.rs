@@ -31,13 +31,13 @@ fn proxier(index: Index) -> Proxier {
 
 #[test]
 #[ignore = "needs root"]
-fn rules_that_somebody_flushes_come_back() {
+fn flushed_service_rules_are_restored() {
     in_a_namespace(|| async {
         flush_once("ip kontiki", proxier(Index::default()).keep(Duration::from_hours(1))).await;
     });
 }
 
-/// A web server's Service, and the only endpoint of it.
+/// Returns a UDP Service and a slice with its single endpoint.
 fn web(spec: &[(&str, &str)], endpoint: &str) -> (Value, Value) {
     let ports = json!([{"name": "talk", "protocol": "UDP", "port": 80}]);
     let mut service = json!({"metadata": {"name": "web", "namespace": "n"}, "spec": {"clusterIP": "10.96.0.7", "ports": ports}});
@@ -48,7 +48,7 @@ fn web(spec: &[(&str, &str)], endpoint: &str) -> (Value, Value) {
 }
 
 #[test]
-fn flows_to_an_address_are_whose_it_is_and_nobody_elses_who_names_it() {
+fn conntrack_cleanup_of_a_contested_address_follows_its_owner() {
     let (owner, slice_of_owner) = web(&[], "10.244.0.2");
     let mut other = owner.clone();
     other["metadata"]["name"] = json!("a");
@@ -67,13 +67,13 @@ fn flows_to_an_address_are_whose_it_is_and_nobody_elses_who_names_it() {
     let moved = slice("a", web(&[], "10.244.0.10").1);
     proxier.index.write().set_slice("1", Some(&slice("a", web(&[], "10.244.0.9").1)), Some(Arc::new(moved)));
     assert_eq!(stale(&proxier, "a"), [at("10.96.0.8")]);
-    // What was his is led to whoever else names it from now on.
+    // Once the owner is deleted, the other Service takes over the address.
     proxier.index.write().set_service(&key("web"), None);
     assert_eq!(stale(&proxier, "web"), [at("10.96.0.7")]);
 }
 
 #[test]
-fn flows_to_an_address_that_two_name_are_of_the_one_that_has_endpoints() {
+fn conntrack_cleanup_of_a_shared_external_ip_uses_the_service_with_endpoints() {
     let named = |name: &str, endpoint: &str| {
         let (mut service, slice) = web(&[("clusterIP", &format!("10.96.0.{}", name.len()))], endpoint);
         service["metadata"]["name"] = json!(name);
@@ -95,7 +95,7 @@ fn flows_to_an_address_that_two_name_are_of_the_one_that_has_endpoints() {
 
 #[test]
 #[ignore = "needs root"]
-fn flows_are_looked_for_once_the_kernel_has_the_rules() {
+fn conntrack_cleanup_waits_until_the_rules_are_applied() {
     in_a_namespace(|| async {
         let (service, first) = web(&[], "10.244.0.2");
         let (_, second) = web(&[], "10.244.0.3");
@@ -104,7 +104,7 @@ fn flows_are_looked_for_once_the_kernel_has_the_rules() {
         let around = proxier.node_context();
         assert!(proxier.update(&mut table, &[key("web")].into(), &around).await);
         proxier.index.write().set_slice("0", Some(&slice("web", first)), Some(Arc::new(slice("web", second))));
-        // It refuses a change of what it does not have.
+        // After a flush, the kernel rejects the incremental update.
         nft::run(&["flush", "ruleset"], "").await.unwrap();
         assert!(!proxier.update(&mut table, &[key("web")].into(), &around).await);
         assert!(!table.stale.is_empty());
@@ -115,7 +115,7 @@ fn flows_are_looked_for_once_the_kernel_has_the_rules() {
 
 #[test]
 #[ignore = "needs root"]
-fn clients_stay_with_their_endpoints_when_a_proxy_begins_anew() {
+fn session_affinity_survives_a_proxy_restart() {
     in_a_namespace(|| async {
         let (service, slice) = web(&[("sessionAffinity", "ClientIP")], "10.244.0.2");
         let proxier = proxier(index(&[service], &[("web", slice)]));

@@ -57,7 +57,7 @@ fn fragment_of(extra: Value, endpoints: Value) -> Fragment {
     fragment(index.service(&key("web")).unwrap(), index.slices_of(&key("web")), &around(), Family::V4)
 }
 
-/// The elements, one a line, but for those that every Service has.
+/// Compares the generated elements with `wanted`, ignoring those that every Service has.
 fn check(extra: Value, endpoints: Value, wanted: &[&str]) {
     let found = fragment_of(extra.clone(), endpoints);
     let line = |((map, key), value): (&Element, &Option<String>)| match value {
@@ -70,7 +70,7 @@ fn check(extra: Value, endpoints: Value, wanted: &[&str]) {
 }
 
 #[test]
-fn a_service_is_elements_alone() {
+fn cluster_ip_service_is_programmed_as_map_elements() {
     check(
         json!({}),
         two(),
@@ -90,7 +90,7 @@ fn a_service_is_elements_alone() {
 }
 
 #[test]
-fn policies_keep_traffic_on_its_node() {
+fn local_traffic_policies_use_only_local_endpoints() {
     check(
         json!({"internalTrafficPolicy": "Local"}),
         two(),
@@ -113,7 +113,7 @@ fn policies_keep_traffic_on_its_node() {
 }
 
 #[test]
-fn addresses_from_outside_lead_here_too() {
+fn external_and_load_balancer_ips_route_to_endpoints() {
     let status = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}, {"ip": "192.0.2.2", "ipMode": "Proxy"}]}});
     check(
         json!({"externalIPs": ["198.51.100.1"], "status": status, "loadBalancerSourceRanges": [" 203.0.113.0/024", "203.0.113.8/29"]}),
@@ -131,16 +131,16 @@ fn addresses_from_outside_lead_here_too() {
 }
 
 #[test]
-fn an_address_that_is_only_named_is_somebody_elses_first() {
+fn external_ip_claims_have_the_lowest_precedence() {
     let named = |address: &str| fragment_of(json!({"externalIPs": [address]}), two());
     assert_eq!(Vec::from_iter(named("10.96.0.1").rights), [("10.96.0.1".to_owned(), Precedence::Named)]);
     assert!(named("10.96.0.7").rights.is_empty(), "its own");
-    // Nobody takes questions from the DNS server.
+    // A Service cannot capture the DNS address.
     assert_eq!(named("10.96.0.10"), fragment_of(json!({}), two()));
 }
 
 #[test]
-fn a_node_reaches_a_balancer_if_the_ranges_have_its_address() {
+fn node_reaches_load_balancer_if_source_ranges_include_it() {
     let guards = |range: &str| {
         let status = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}});
         let found = fragment_of(json!({"status": status, "loadBalancerSourceRanges": [range]}), two());
@@ -152,7 +152,7 @@ fn a_node_reaches_a_balancer_if_the_ranges_have_its_address() {
 }
 
 #[test]
-fn nobody_else_gets_what_is_sent_to_a_service_without_endpoints() {
+fn cluster_ip_without_endpoints_cannot_be_captured_by_an_external_ip() {
     let mut state = State::new("ip kontiki");
     let other = fragment_of(json!({"clusterIP": "10.96.0.8", "externalIPs": ["10.96.0.7"]}), two());
     state.change(vec![(key("a"), other)]);
@@ -160,7 +160,7 @@ fn nobody_else_gets_what_is_sent_to_a_service_without_endpoints() {
     assert!(script.contains("add element ip kontiki services { 10.96.0.7 . tcp . 80 : return }"), "{script}");
 }
 
-/// What is looked for of flows when the endpoints of a Service, or it itself, become others.
+/// Returns the frontends that need conntrack cleanup after a Service or its endpoints change.
 fn disturbed(before: (Value, Value), after: (Value, Value)) -> conntrack::Frontends {
     let talk = |(extra, endpoints): (Value, Value)| {
         let mut service = json!({"ports": [{"name": "talk", "protocol": "UDP", "port": 80}]});
@@ -186,7 +186,7 @@ fn flows_stay_with_endpoints_that_still_serve() {
 }
 
 #[test]
-fn an_endpoint_that_stays_keeps_its_clients() {
+fn affinity_sets_survive_endpoint_and_timeout_changes() {
     let affinity =
         |seconds: u32| json!({"sessionAffinity": "ClientIP", "sessionAffinityConfig": {"clientIP": {"timeoutSeconds": seconds}}});
     let both = fragment_of(affinity(60), two());
@@ -200,7 +200,7 @@ fn an_endpoint_that_stays_keeps_its_clients() {
     assert!(!script.contains(" set "), "the clients stay: {script}");
 }
 
-/// Runs nft, and then a program, in a network namespace that ends with them. Only root may make one.
+/// Applies an nftables script and runs a shell program in a temporary network namespace. Requires root.
 pub(crate) fn in_a_kernel(script: &str, program: &str) -> String {
     let file = tempfile::NamedTempFile::new().unwrap();
     file.as_file().write_all(script.as_bytes()).unwrap();
@@ -220,7 +220,7 @@ fn whole(services: &[(Value, Value)]) -> String {
 
 #[test]
 #[ignore = "needs root"]
-fn the_kernel_takes_every_kind_of_service() {
+fn kernel_accepts_every_kind_of_service() {
     let status = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}});
     let mut state = State::new("ip kontiki");
     let mut script = String::new();
@@ -236,7 +236,7 @@ fn the_kernel_takes_every_kind_of_service() {
         let full = state.change(vec![(key(&number.to_string()), fragment_of(extra.clone(), two()))]);
         let empty = state.change(vec![(key(&number.to_string()), fragment_of(extra.clone(), json!([])))]);
         let again = state.change(vec![(key(&number.to_string()), fragment_of(extra, two()))]);
-        // Each as a transaction of its own, as the proxy does it.
+        // Apply each as a separate transaction, as the proxy does.
         script += &format!("nft -f - <<'END'\n{full}END\nnft -f - <<'END'\n{empty}END\nnft -f - <<'END'\n{again}END\n");
     }
     in_a_kernel(&State::new("ip kontiki").whole(&base(Family::V4, "10.244.0.0/16", true)), &script);
@@ -244,7 +244,7 @@ fn the_kernel_takes_every_kind_of_service() {
     in_a_kernel(&whole(&[(json!({"nodePort": 30080}), two())]), "nft list ruleset");
 }
 
-/// Servers that tell their address, on addresses of the namespace; then what a client gets.
+/// Defines `serve`, which starts servers that reply with their own address, sends requests and prints the replies.
 const SERVERS: &str = r#"
 for n in 2 3; do ip address add 10.244.0.$n/32 dev lo; done
 ip address add 192.168.7.1/32 dev lo; ip route add 10.96.0.0/16 dev lo
@@ -280,7 +280,7 @@ END
 
 #[test]
 #[ignore = "needs root"]
-fn connections_arrive_where_they_should() {
+fn connections_reach_the_expected_endpoints() {
     let here = json!([{"addresses": ["10.244.0.2"], "nodeName": "a"}, {"addresses": ["10.244.0.3"], "nodeName": "b"}]);
     let port = |name: &str, protocol: &str, node: u16| json!({"name": name, "protocol": protocol, "port": 80, "nodePort": node});
     let both = [port("http", "TCP", 0), port("talk", "UDP", 30084)];

@@ -4,11 +4,10 @@ use std::{borrow::Cow, collections::BTreeMap, fmt::Write};
 
 use super::Element;
 
-/// Elements of one command.
+/// Maximum number of elements per command.
 const ELEMENTS_MAX: usize = 512;
 
-/// Commands in the order in which the kernel must get them: what is led to before what leads there, and the other way
-/// round at the end.
+/// Commands in dependency order: objects are added before their references and deleted after them.
 pub(super) struct Script {
     table: String,
     begin: String,

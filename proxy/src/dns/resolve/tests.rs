@@ -10,7 +10,7 @@ use tokio::net::UdpSocket;
 use super::*;
 use crate::{dns::settings::tests::parse, index::tests::index};
 
-/// Answers every query that wants an answer with one address, and counts.
+/// Starts an upstream server that counts queries and returns one A record if recursion is desired.
 async fn elsewhere() -> (SocketAddr, Arc<Mutex<usize>>) {
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let (address, count) = (socket.local_addr().unwrap(), Arc::new(Mutex::new(0)));
@@ -71,7 +71,7 @@ fn texts(records: &[WireRecord]) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn external_names_are_followed() {
+async fn external_name_services_resolve_through_their_cname() {
     let (upstream, count) = elsewhere().await;
     let resolver = resolver(vec![upstream]);
     let inside = ask(&resolver, "inside.n.svc.cluster.local", RecordType::A).await;
@@ -90,7 +90,7 @@ async fn external_names_are_followed() {
 }
 
 #[tokio::test]
-async fn an_alias_says_what_became_of_the_name_that_it_stands_for() {
+async fn cname_response_has_the_response_code_of_its_target() {
     let resolver = resolver(Vec::new());
     for (name, code) in [("inside", ResponseCode::NoError), ("outside", ResponseCode::ServFail)] {
         let reply = ask(&resolver, &format!("{name}.n.svc.cluster.local"), RecordType::A).await;
@@ -101,7 +101,7 @@ async fn an_alias_says_what_became_of_the_name_that_it_stands_for() {
 }
 
 #[tokio::test]
-async fn nobody_hears_what_another_one_got_for_an_odd_question() {
+async fn response_to_non_recursive_query_is_not_cached() {
     let (upstream, _) = elsewhere().await;
     let resolver = resolver(vec![upstream]);
     let odd = ask_like(&resolver, "example.org", RecordType::A, Message::query()).await;
@@ -110,7 +110,7 @@ async fn nobody_hears_what_another_one_got_for_an_odd_question() {
 }
 
 #[tokio::test]
-async fn clients_that_send_cookies_share_what_is_remembered() {
+async fn queries_with_edns_cookies_share_the_cache() {
     let (upstream, count) = elsewhere().await;
     let resolver = resolver(vec![upstream]);
     for cookie in 0..2 {
@@ -124,7 +124,7 @@ async fn clients_that_send_cookies_share_what_is_remembered() {
 }
 
 #[tokio::test]
-async fn no_name_is_denied_before_all_are_known() {
+async fn unknown_name_returns_servfail_until_the_index_is_synced() {
     let resolver = Resolver { index: Arc::default(), ..resolver(Vec::new()) };
     let early = ask(&resolver, "web.n.svc.cluster.local", RecordType::A).await;
     assert_eq!((early.code, early.authorities.len()), (ResponseCode::ServFail, 0));
@@ -133,7 +133,7 @@ async fn no_name_is_denied_before_all_are_known() {
 }
 
 #[tokio::test]
-async fn ports_come_with_the_addresses_that_will_be_asked_next() {
+async fn srv_response_has_target_addresses_as_additional_records() {
     let resolver = resolver(Vec::new());
     let reply = ask(&resolver, "_http._tcp.web.n.svc.cluster.local", RecordType::SRV).await;
     assert_eq!(texts(&reply.additionals), ["web.n.svc.cluster.local. 10.96.0.7"]);
@@ -149,7 +149,7 @@ async fn ports_come_with_the_addresses_that_will_be_asked_next() {
 }
 
 #[tokio::test]
-async fn each_endpoint_comes_first_at_times_and_behind_the_names_that_lead_to_it() {
+async fn address_records_are_shuffled_and_follow_cnames() {
     let resolver = resolver(Vec::new());
     for (name, names) in [("db", 0), ("alias", 1)] {
         let mut first = BTreeSet::new();
@@ -163,7 +163,7 @@ async fn each_endpoint_comes_first_at_times_and_behind_the_names_that_lead_to_it
 }
 
 #[tokio::test]
-async fn queries_go_to_the_longest_stub_domain_and_the_cache_ends_with_the_settings() {
+async fn longest_stub_domain_wins_and_reconfiguration_clears_the_cache() {
     let servers = [elsewhere().await, elsewhere().await, elsewhere().await, elsewhere().await];
     let [node, upstream, corp, lab] = servers.each_ref().map(|(address, _)| *address);
     let resolver = resolver(vec![node]);
