@@ -9,17 +9,16 @@ use std::{
 
 use anyhow::{Context, Result};
 
-/// Writes `contents` to `path` with `mode`, through a temporary file beside it that is synced and
-/// renamed. Missing folders are made. A file that already says this is left alone: a running node may
-/// have it mounted, and a pod cannot mount in its turn what has been renamed away.
+/// Writes `contents` to `path` with `mode` by syncing and renaming a temporary file, creating missing directories. An unchanged
+/// file is left alone: a running node may have it bind-mounted, and a pod cannot mount it from there once it has been replaced.
 pub fn write_atomically(path: &Path, contents: &[u8], mode: u32) -> Result<()> {
     write(path, contents, mode, None)
 }
 
-/// Numbers of a user and of a group.
+/// A UID and a GID.
 pub type Owner = (u32, u32);
 
-/// The same for a file that belongs to somebody else than this process.
+/// Like [`write_atomically`], but sets the file's owner.
 pub fn write_for(owner: Owner, path: &Path, contents: &[u8], mode: u32) -> Result<()> {
     write(path, contents, mode, Some(owner))
 }
@@ -32,7 +31,7 @@ fn write(path: &Path, contents: &[u8], mode: u32, owner: Option<Owner>) -> Resul
     fs::create_dir_all(folder).with_context(|| format!("create directory {}", folder.display()))?;
     let temporary = path.with_extension(format!("{}.tmp", std::process::id()));
     let write = || -> std::io::Result<()> {
-        // The folder may be a user's: a link that lies there must not lead root to another file. What cannot go fails below.
+        // The directory may be user-writable, so root must not follow a symlink here. If the removal fails, so does `create_new`.
         let _ = fs::remove_file(&temporary);
         let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
         if let Some((user, group)) = owner {
@@ -84,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_that_says_the_same_stays_the_same_file() {
+    fn unchanged_file_is_not_replaced() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("etc/hosts");
         write_atomically(&path, b"127.0.0.1 localhost\n", PUBLIC).unwrap();
@@ -94,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn other_contents_and_another_mode_are_written() {
+    fn changed_contents_or_mode_are_written() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("key");
         write_atomically(&path, b"one", PUBLIC).unwrap();
@@ -105,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_in_the_place_of_the_temporary_file_is_not_followed() {
+    fn symlink_at_temporary_path_is_not_followed() {
         let folder = tempfile::tempdir().unwrap();
         let (path, other) = (folder.path().join("config"), folder.path().join("other"));
         fs::write(&other, "somebody else's").unwrap();

@@ -48,7 +48,7 @@ pub struct KindCluster {
     pub port: Option<u16>,
     /// The IP family, if the file has one.
     pub ip_family: Option<IpFamily>,
-    /// Settings of single nodes, by node name.
+    /// Per-node settings, by node name.
     pub extras: BTreeMap<String, Extras>,
     /// Cluster-wide settings.
     pub settings: Settings,
@@ -59,7 +59,7 @@ pub struct KindCluster {
 }
 
 impl KindCluster {
-    /// The values that the file gives.
+    /// A request with the values that the file specifies.
     #[must_use]
     pub fn request(&self) -> Request {
         Request {
@@ -152,7 +152,7 @@ fn nodes(file: &mut File, wanted: &mut KindCluster, report: &mut Report) -> Vec<
     nodes
 }
 
-/// Translates the kubeadm documents. As with kubeadm, the first server's configure the cluster and every kubelet.
+/// Translates the kubeadm documents. As with kubeadm, the first server's documents configure the cluster and every kubelet.
 fn kubeadm(nodes: &mut [Translated], wanted: &mut KindCluster, report: &mut Report) {
     let Some(first) = nodes.first().map(|node| node.documents.clone()) else { return };
     cluster_configuration::translate(&first.cluster, nodes, wanted, report);

@@ -20,17 +20,17 @@ use crate::{
     pki::Pair,
 };
 
-/// How long another program may hold the file's lock; kubectl needs some milliseconds.
+/// How long to wait for the file's lock. kubectl holds it for a few milliseconds.
 const LOCK_DEADLINE: Duration = Duration::from_secs(10);
-/// Wait between two tries.
+/// Interval between attempts to take the lock.
 const POLL: Duration = Duration::from_millis(20);
 
-/// What a client needs to reach a cluster.
+/// The endpoint and credentials of a cluster.
 #[derive(Clone, Copy, Debug)]
 pub struct Access<'a> {
     /// Name of the context, the cluster and the user.
     pub context: &'a str,
-    /// Address of the API.
+    /// URL of the API server.
     pub server: &'a str,
     /// Certificate of the cluster's CA, PEM.
     pub authority: &'a str,
@@ -63,7 +63,7 @@ pub fn merge_into(path: &Path, access: &Access<'_>) -> Result<()> {
     })
 }
 
-/// Takes a cluster's entries out; a file without them is not touched, and one that does not exist stays so.
+/// Removes a cluster's entries. A file without them is not rewritten, and a missing file is not created.
 pub fn remove_from(path: &Path, context: &str) -> Result<()> {
     let before = read(path)?;
     let mut after = before.clone();
@@ -78,7 +78,7 @@ pub fn remove_from(path: &Path, context: &str) -> Result<()> {
 }
 
 fn change(path: &Path, deadline: Duration, change: impl FnOnce(&mut Document) -> Result<()>) -> Result<()> {
-    // A link stays a link.
+    // Write to the target of a symlink, so that the link is preserved.
     let file = fs::canonicalize(path).or_else(|_| std::path::absolute(path)).context("find the kubeconfig")?;
     let owner = owner(&file);
     let directory = file.parent().context("the kubeconfig path is not a file")?;
@@ -92,13 +92,13 @@ fn change(path: &Path, deadline: Duration, change: impl FnOnce(&mut Document) ->
     }
     let text = after.to_yaml();
     if fs::metadata(&file).is_ok_and(|found| !found.is_file()) {
-        // Such as /dev/null, from whoever wants none: nothing may take its place.
+        // Never replace a special file, such as `KUBECONFIG=/dev/null`.
         return fs::write(&file, text).with_context(|| format!("write {}", file.display()));
     }
     write_for(owner, &file, text.as_bytes(), SECRET)
 }
 
-/// Whose the file is; a new one belongs to whoever has called sudo, for its kubectl is to read it.
+/// The file's owner. A new file belongs to the user who invoked sudo, so that their kubectl can read it.
 fn owner(file: &Path) -> Owner {
     let number = |name: &str| std::env::var(name).ok()?.parse().ok();
     match fs::metadata(file) {
@@ -114,13 +114,13 @@ fn create_directory_for(directory: &Path, (user, group): Owner) -> io::Result<()
     }
     directory.parent().map_or(Ok(()), |parent| create_directory_for(parent, (user, group)))?;
     match fs::create_dir(directory) {
-        // Another command has made it since.
+        // Another command created it concurrently.
         Err(error) if error.kind() == ErrorKind::AlreadyExists && directory.is_dir() => Ok(()),
         made => made.and_then(|()| chown(directory, Some(user), Some(group))),
     }
 }
 
-/// The file that kubectl makes while it changes a kubeconfig, and whose presence it takes for another kubectl.
+/// The lock file that kubectl also creates while it modifies a kubeconfig.
 struct Lock(PathBuf);
 
 impl Lock {
@@ -143,7 +143,7 @@ impl Lock {
 
 impl Drop for Lock {
     fn drop(&mut self) {
-        // Whoever comes next says what to do with one that stays.
+        // If this fails, the next command reports the stale lock and how to remove it.
         let _ = fs::remove_file(&self.0);
     }
 }
@@ -185,7 +185,7 @@ mod tests {
 
     #[test]
     #[ignore = "needs root"]
-    fn a_link_stays_a_link_and_the_file_its_owners() {
+    fn symlink_and_file_owner_are_preserved() {
         let directory = tempfile::tempdir().unwrap();
         let (file, link) = (directory.path().join("dotfiles"), directory.path().join("config"));
         fs::write(&file, "kind: Config\n").unwrap();
@@ -201,7 +201,7 @@ mod tests {
 
     #[test]
     #[ignore = "needs root"]
-    fn what_is_no_file_stays_what_it_is() {
+    fn special_file_is_not_replaced() {
         let directory = tempfile::tempdir().unwrap();
         let null = directory.path().join("null");
         mknod(&null, SFlag::S_IFCHR, Mode::S_IRWXU, makedev(1, 3)).unwrap();
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn two_that_change_it_at_once_lose_nothing() {
+    fn concurrent_merges_keep_all_entries() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("new/config");
         let names: Vec<String> = (0..8).map(|number| format!("kontiki-{number}")).collect();
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_that_many_want_at_once_is_made_once() {
+    fn concurrent_directory_creation_succeeds() {
         let directory = tempfile::tempdir().unwrap();
         let (start, owner) = (std::sync::Barrier::new(8), (geteuid().as_raw(), getegid().as_raw()));
         std::thread::scope(|scope| {
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_no_map_is_left_alone() {
+    fn invalid_kubeconfig_is_not_overwritten() {
         let pair = Pair { certificate: String::new(), key: String::new() };
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("config");

@@ -33,7 +33,7 @@ impl Pair {
         write_atomically(&folder.join(format!("{name}.key")), self.key.as_bytes(), SECRET)
     }
 
-    /// Reads what [`Pair::write`] wrote.
+    /// Reads the files written by [`Pair::write`].
     pub fn read(folder: &Path, name: &str) -> Result<Self> {
         let read = |extension: &str| {
             let path = folder.join(format!("{name}.{extension}"));
@@ -43,27 +43,27 @@ impl Pair {
     }
 }
 
-/// What a leaf certificate is for.
+/// Subject and SANs of a leaf certificate.
 #[derive(Clone, Debug, Default)]
 pub struct Leaf<'a> {
-    /// User.
+    /// The Kubernetes user name.
     pub common_name: &'a str,
-    /// Groups.
+    /// The Kubernetes groups.
     pub organizations: &'a [&'a str],
-    /// Names that the holder serves; empty for a client alone.
+    /// DNS SANs; empty for a client-only certificate.
     pub dns_names: &'a [String],
-    /// Addresses that the holder serves.
+    /// IP SANs.
     pub addresses: &'a [IpAddr],
 }
 
-/// A certificate authority that signs leaves.
+/// A CA that signs leaf certificates.
 pub struct Authority {
     pair: Pair,
     issuer: Issuer<'static, KeyPair>,
 }
 
 impl Authority {
-    /// Makes a new authority of that name.
+    /// Generates a self-signed CA.
     pub fn generate(common_name: &str) -> Result<Self> {
         let key = KeyPair::generate().context("generate a CA key")?;
         let mut parameters = parameters(common_name, &[])?;
@@ -83,7 +83,7 @@ impl Authority {
         Ok(Self { pair, issuer })
     }
 
-    /// Reads an authority, or makes and writes it where there is none.
+    /// Reads a CA, or generates and writes it if it does not exist.
     pub fn read_or_generate(folder: &Path, name: &str, common_name: &str) -> Result<Self> {
         if folder.join(format!("{name}.key")).exists() {
             return Self::read(folder, name);
@@ -93,19 +93,19 @@ impl Authority {
         Ok(authority)
     }
 
-    /// Certificate of the authority, PEM.
+    /// The CA certificate, PEM.
     #[must_use]
     pub fn certificate(&self) -> &str {
         &self.pair.certificate
     }
 
-    /// Key of the authority, PEM; only servers may have it.
+    /// The CA key, PEM; only servers may have it.
     #[must_use]
     pub fn key(&self) -> &str {
         &self.pair.key
     }
 
-    /// Signs a certificate for a client and, where it has names or addresses, a server.
+    /// Generates a key and a client certificate. With SANs, the certificate is also valid for server authentication.
     pub fn sign(&self, leaf: &Leaf<'_>) -> Result<Pair> {
         let key = KeyPair::generate().context("generate a key")?;
         let certificate = self.sign_leaf(leaf, &key, parameters(leaf.common_name, leaf.organizations)?)?;
@@ -138,7 +138,7 @@ impl Authority {
     }
 }
 
-/// A key for service-account tokens: private PKCS #8 and public PEM.
+/// Generates a signing key for ServiceAccount tokens. Returns the private (PKCS #8) and the public key as PEM.
 pub fn service_account_key() -> Result<(String, String)> {
     let key = KeyPair::generate().context("generate the ServiceAccount signing key")?;
     Ok((key.serialize_pem(), key.public_key_pem()))
@@ -164,7 +164,7 @@ fn parameters(common_name: &str, organizations: &[&str]) -> Result<CertificatePa
     }
     name.push(DnType::CommonName, common_name);
     parameters.distinguished_name = name;
-    // A laptop's clock may be behind the one that signed; rotation, not expiry, ends these.
+    // A wide validity period tolerates clock skew. These certificates are replaced by rotation, not on expiry.
     parameters.not_before = date_time_ymd(2024, 1, 1);
     parameters.not_after = date_time_ymd(2044, 1, 1);
     Ok(parameters)
@@ -177,7 +177,7 @@ mod tests {
     use x509_parser::prelude::*;
 
     #[test]
-    fn a_leaf_carries_user_groups_and_addresses_and_is_signed_by_its_authority() {
+    fn leaf_has_expected_subject_key_usage_and_issuer() {
         let folder = tempfile::tempdir().unwrap();
         let made = Authority::read_or_generate(folder.path(), "ca", "kubernetes").unwrap();
         let read = Authority::read_or_generate(folder.path(), "ca", "kubernetes").unwrap();

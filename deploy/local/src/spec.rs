@@ -19,13 +19,13 @@ use serde_json::{Map, Value};
 
 pub use self::{request::Request, runtime::Runtime, settings::Settings};
 
-/// Longest name of a cluster; kind warns about longer ones.
+/// Maximum length of a cluster name; kind warns about longer ones.
 const NAME_MAX: usize = 50;
 /// Key of the label that marks a server, and of the taint that keeps pods off it.
 pub const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
-/// Most servers a local cluster may have: more slow every write and survive nothing more.
+/// Maximum number of servers. More would slow every write without a practical gain in availability.
 pub const SERVERS_MAX: u8 = 7;
-/// Most agents a local cluster may have; their addresses begin at 101.
+/// Maximum number of agents. The last octet of their addresses starts at 101.
 pub const AGENTS_MAX: u8 = 100;
 /// Port of the API on every server.
 pub const API_PORT: u16 = 6443;
@@ -33,16 +33,16 @@ pub const API_PORT: u16 = 6443;
 pub const STORE_CLIENT_PORT: u16 = 2379;
 /// Port of the store for its peers.
 pub const STORE_PEER_PORT: u16 = 2380;
-/// First three numbers of the addresses on the link between the nodes. The link lies in a
-/// namespace of its own, so that nothing of it meets the host's addresses.
+/// First three octets of the addresses on the link between the nodes. The link has its own network namespace, so they cannot
+/// conflict with the host's addresses.
 pub const LINK_PREFIX: [u8; 3] = [10, 89, 0];
 /// Length of the link's network prefix.
 pub const LINK_PREFIX_LENGTH: u8 = 24;
 /// Address of the link namespace itself, where the forwarder connects from.
 pub const LINK_ADDRESS: Ipv4Addr = Ipv4Addr::new(LINK_PREFIX[0], LINK_PREFIX[1], LINK_PREFIX[2], 1);
-/// The link's IPv6 network, in clusters that have one: a node's address in it ends with the same number.
+/// The link's IPv6 network in dual-stack clusters. A node's host part is the last octet of its IPv4 address.
 pub const LINK_NETWORK_V6: Ipv6Addr = Ipv6Addr::new(0xfd00, 0x10, 0x89, 0, 0, 0, 0, 0);
-/// Length of its prefix.
+/// Prefix length of [`LINK_NETWORK_V6`].
 pub const LINK_PREFIX_LENGTH_V6: u8 = 64;
 /// Address of the `kubernetes` Service in the default Service CIDR; see [`ClusterSpec::kubernetes_service`].
 pub const KUBERNETES_SERVICE: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 1);
@@ -50,9 +50,9 @@ pub const KUBERNETES_SERVICE: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 1);
 pub const SERVICE_CIDR: &str = "10.96.0.0/16";
 /// Default CIDR of pods, divided into one range for each node.
 pub const POD_CIDR: &str = "10.244.0.0/16";
-/// Network of Services' IPv6 addresses, in clusters that have them; the same as kind's.
+/// Default IPv6 Service CIDR of dual-stack clusters, as in kind.
 pub const SERVICE_CIDR_V6: &str = "fd00:10:96::/112";
-/// Network of pods' IPv6 addresses, in clusters that have them; the same as kind's.
+/// Default IPv6 pod CIDR of dual-stack clusters, as in kind.
 pub const POD_CIDR_V6: &str = "fd00:10:244::/56";
 /// Address of the cluster DNS in the default Service CIDR; see [`ClusterSpec::cluster_dns`].
 pub const CLUSTER_DNS: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 10);
@@ -62,30 +62,30 @@ pub const CNI_CONF_DIR: &str = "/etc/cni/net.d";
 pub const CNI_BIN_DIRS: [&str; 2] = ["/opt/cni/bin", "/usr/lib/cni"];
 /// Port of the kubelet on every node.
 pub const KUBELET_PORT: u16 = 10250;
-/// Port on the link where nodes find the way to registries outside.
+/// Port of the HTTP proxy on the link, through which nodes reach external registries.
 pub const EGRESS_PORT: u16 = 3128;
 /// Default DNS domain of a cluster.
 pub const CLUSTER_DOMAIN: &str = "cluster.local";
 
-/// Which addresses nodes, pods and Services have. The words are kind's.
+/// The IP families of nodes, pods and Services. The values match kind's `ipFamily`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum IpFamily {
-    /// IPv4 alone.
+    /// IPv4 only.
     #[default]
     Ipv4,
-    /// IPv4, and IPv6 beside it.
+    /// Dual-stack: IPv4 and IPv6.
     Dual,
 }
 
 impl IpFamily {
-    /// Networks as flags have them: that of IPv4, or both, separated by a comma.
+    /// Formats CIDRs as a flag value: `v4`, or `v4,v6` for dual-stack.
     #[must_use]
     pub fn networks(self, v4: &str, v6: &str) -> String {
         if self == Self::Dual { format!("{v4},{v6}") } else { v4.to_owned() }
     }
 
-    /// An address of the link, and where there is one the address of IPv6 that ends with the same number.
+    /// Returns an IPv4 link address and, for dual-stack, the IPv6 address with the same host part.
     #[must_use]
     pub fn on_link(self, address: Ipv4Addr) -> Vec<IpAddr> {
         let last = u128::from(address.octets()[3]);
@@ -106,18 +106,18 @@ impl FromStr for IpFamily {
     }
 }
 
-/// What a node is for.
+/// A node's role in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
     /// Store, API server, controllers, scheduler, and a node that has the control-plane taint unless it is the only one.
     Server,
-    /// A node for work.
+    /// A worker node.
     Agent,
 }
 
 impl Role {
-    /// What runs on such a node.
+    /// The `kontiki` subcommands that run on a node of this role.
     #[must_use]
     pub const fn processes(self) -> &'static [&'static str] {
         match self {
@@ -132,28 +132,26 @@ impl Role {
 pub struct Node {
     /// Name, such as `server-1`.
     pub name: String,
-    /// What it is for.
     pub role: Role,
     /// Address on the link.
     pub address: Ipv4Addr,
 }
 
 impl Node {
-    /// Where its API server is, if it is a server.
+    /// URL of the node's API server. Only meaningful for a server.
     #[must_use]
     pub fn api_server(&self) -> String {
         format!("https://{}:{API_PORT}", self.address)
     }
 }
 
-/// A folder or file of the host that a node sees at a place of its own.
+/// A host directory or file that is bind-mounted into a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mount {
-    /// Where it lies on the host.
+    /// Source path on the host.
     pub from: PathBuf,
-    /// Where the node sees it.
+    /// Mount point in the node.
     pub to: PathBuf,
-    /// Whether the node may only read it.
     pub read_only: bool,
     /// Whether file systems that the host mounts below it later appear in the node (kind's `HostToContainer`).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -171,10 +169,10 @@ pub fn host_path(mounts: &[Mount], path: &Path) -> Option<PathBuf> {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum NodeRoot {
-    /// The host's. Clusters created by 0.1.0 have it, because their `hostPath` data is stored there.
+    /// Shared with the host. Clusters created by 0.1.0 use this, because their `hostPath` data is stored there.
     #[default]
     Host,
-    /// One for each node, removed with the cluster.
+    /// A separate root for each node, removed with the cluster.
     Private,
 }
 
@@ -201,7 +199,7 @@ pub struct PortMapping {
     /// UDP instead of TCP.
     #[serde(default, skip_serializing_if = "is_default")]
     pub udp: bool,
-    /// Whether the user left the host port open. `host` is 0 until the cluster is created, and fixed from then on.
+    /// Whether the host port is chosen automatically. `host` is 0 until the cluster is created, and fixed from then on.
     #[serde(default, skip_serializing_if = "is_default")]
     pub any_host_port: bool,
 }
@@ -234,25 +232,24 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 /// A local cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterSpec {
-    /// Name of the cluster; part of everything that it leaves on the host.
+    /// Cluster name, included in the names of all its resources on the host.
     pub name: String,
-    /// Number of servers that it was created with.
+    /// Initial number of servers.
     pub servers: u8,
-    /// Number of agents that it was created with.
+    /// Initial number of agents.
     pub agents: u8,
-    /// Its nodes, servers first, once one has been added or removed.
+    /// The current nodes, servers first. `None` until a node is added or removed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub members: Option<Vec<Node>>,
-    /// The number of agents up to which the cluster autoscaler adds some. Without it the autoscaler is off.
+    /// Maximum number of agents for the cluster autoscaler. `None` disables the autoscaler.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_agents: Option<u8>,
     /// Names of the agents that the autoscaler added. It removes no others.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub autoscaled: BTreeSet<String>,
-    /// How its nodes become members.
     #[serde(default)]
     pub formation: Formation,
-    /// Whether the nodes run plain processes. If it was never given, their settings omit it.
+    /// The agents' `--enable-process-runtime`. If `None`, their settings omit it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub process_runtime: Option<bool>,
     /// The servers' `--failover-after`.
@@ -263,13 +260,12 @@ pub struct ClusterSpec {
     pub disable_failure_detection: Option<bool>,
     /// Port of the host that is forwarded to a ready API server.
     pub port: u16,
-    /// What runs the containers on its nodes.
+    /// The nodes' container runtime.
     #[serde(default, skip_serializing_if = "is_default")]
     pub runtime: Runtime,
-    /// Which addresses it has.
     #[serde(default)]
     pub ip_family: IpFamily,
-    /// What single nodes have beside their role, by their names.
+    /// Per-node settings, by node name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub extras: BTreeMap<String, Extras>,
     /// Whether pods are cut off from everything outside the cluster. Image pulls still work.
@@ -292,7 +288,7 @@ pub fn node_name(role: Role, number: u8) -> String {
     }
 }
 
-/// Checks the name of a cluster, which is part of paths and of control groups; the error says what it may be.
+/// Validates a cluster name, which is used in paths and cgroup names. The error describes the allowed format.
 pub fn check_name(name: &str) -> Result<(), String> {
     let legal = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-' || c == '.';
     if name.is_empty() || name.len() > NAME_MAX || !name.chars().all(legal) || name.starts_with(['-', '.']) {
@@ -395,7 +391,7 @@ impl ClusterSpec {
         labels
     }
 
-    /// Checks a spec, all mistakes at once.
+    /// Validates the spec and reports all errors together.
     pub fn validate(&self) -> Result<()> {
         let mut mistakes: Vec<String> = check_name(&self.name).err().into_iter().collect();
         if !(1..=SERVERS_MAX).contains(&self.servers) {
@@ -435,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_of_servers_and_agents_never_meet() {
+    fn node_addresses_are_unique() {
         let nodes = spec(SERVERS_MAX, AGENTS_MAX).nodes();
         let mut addresses: Vec<_> = nodes.iter().map(|node| node.address).collect();
         addresses.sort();
@@ -445,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_of_both_families_end_with_the_same_number() {
+    fn ipv4_and_ipv6_link_addresses_share_the_host_part() {
         let address = Ipv4Addr::new(10, 89, 0, 101);
         assert_eq!(IpFamily::Ipv4.on_link(address), [IpAddr::V4(address)]);
         assert_eq!(IpFamily::Dual.on_link(address), [IpAddr::V4(address), "fd00:10:89::65".parse().unwrap()]);
@@ -473,7 +469,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_told_together() {
+    fn validation_reports_all_errors() {
         let wrong = ClusterSpec { name: "-X".into(), servers: 0, port: 0, ..spec(0, 0) };
         let text = wrong.validate().unwrap_err().to_string();
         assert!(["--name", "--servers", "--port"].iter().all(|flag| text.contains(flag)), "{text}");

@@ -26,7 +26,7 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Digits of an ID that `kontiki image list` shows, and that suffice to name an image.
 const SHORT_ID: usize = 12;
 
-/// The owner of some images.
+/// The image stores to operate on.
 pub enum Images {
     /// All nodes of a local cluster.
     Local(Paths, Box<ClusterSpec>),

@@ -82,7 +82,7 @@ impl Containerd {
                 );
             }
         }
-        // Files that are only found by their location do not keep a cluster from starting.
+        // Errors in files that are found implicitly, at default paths, do not prevent the cluster from starting.
         let mut implied = Report::default();
         registry_files::docker_config(mounts, &mut registries, &mut implied);
         match &self.config_path {

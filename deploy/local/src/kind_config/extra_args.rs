@@ -21,7 +21,7 @@ const API_SERVER: &str = "\
     request-timeout requestheader-allowed-names requestheader-extra-headers-prefix requestheader-group-headers \
     requestheader-uid-headers requestheader-username-headers service-account-extend-token-expiration \
     service-account-max-token-expiration service-node-port-range";
-/// Further such flags, which name a file that the server reads.
+/// Flags shared with kube-apiserver whose value is the path of an input file.
 const API_SERVER_FILES: &str = "\
     admission-control-config-file audit-policy-file audit-webhook-config-file authentication-config \
     authentication-token-webhook-config-file authorization-config authorization-webhook-config-file encryption-provider-config \
@@ -30,7 +30,7 @@ const API_SERVER_FILES: &str = "\
 const CONTROLLER_MANAGER: &str = "\
     large-cluster-size-threshold node-cidr-mask-size node-cidr-mask-size-ipv6 node-eviction-rate secondary-node-eviction-rate \
     unhealthy-zone-threshold";
-/// What `node-monitor-grace-period` becomes.
+/// The `kontiki server` equivalent of `node-monitor-grace-period`.
 const GRACE_PERIOD: &str = "node-monitor-grace-period-seconds";
 /// Flags that only tune a process or expose its diagnostics.
 const TUNING: &str = "\
@@ -65,9 +65,9 @@ pub struct Flag<'a> {
     pub value: String,
 }
 
-/// What a component of kubeadm would see of the host.
+/// The volumes and mounts that map a kubeadm component's paths to the host.
 pub struct Files<'a> {
-    /// Its `extraVolumes`.
+    /// The component's `extraVolumes`.
     pub volumes: Vec<&'a Value>,
     pub servers: Vec<&'a Translated>,
 }
@@ -130,7 +130,7 @@ fn api_server(flag: &Flag<'_>, files: &Files<'_>, settings: &Settings, report: &
     match *name {
         "runtime-config" => features::runtime_config(field, &features::from_flag(value), report),
         "service-account-issuer" | "api-audiences" | "service-account-api-audiences" => issuer(flag, settings, report),
-        // kubeadm's own key pair, for which the cluster's stands in.
+        // kubeadm's default key pair; the cluster's own is used instead.
         "service-account-signing-key-file" | "service-account-key-file" if value.starts_with("/etc/kubernetes/pki/sa.") => {}
         // The webhook is enabled by its configuration file, and is consulted last.
         "authorization-mode" if value == "Node,RBAC,Webhook" => {}
@@ -163,7 +163,7 @@ fn issuer(flag: &Flag<'_>, settings: &Settings, report: &mut Report) {
     }
 }
 
-/// The log goes where the flag says if that is in a mounted directory or below `/var/log`; other directories do not exist.
+/// Uses the flag's path if it is in a mounted directory or below `/var/log`. Other directories do not exist on the node.
 fn audit_log_path(flag: &Flag<'_>, files: &Files<'_>, report: &mut Report) -> PathBuf {
     let path = files.on_node(&flag.value);
     let directory = path.parent().unwrap_or(&path);

@@ -114,7 +114,7 @@ impl Documents {
     }
 }
 
-/// The merge patch that adds to `before` what `after` has changed.
+/// A merge patch with the fields of `after` that differ from `before`.
 fn changes(before: &Value, after: &Value) -> Value {
     let Some(fields) = after.as_object() else { return after.clone() };
     let changed = fields.iter().filter(|(name, value)| before[name] != **value);

@@ -57,7 +57,7 @@ pub fn host_directories(config_path: &str, mounts: &[Mount], registries: &mut Va
     !seen.is_empty()
 }
 
-/// The names that a node sees in one of its directories because of its mounts.
+/// The entries that a node's mounts provide in one of its directories.
 fn entries(directory: &Path, mounts: &[Mount]) -> BTreeSet<String> {
     let listed = host_path(mounts, directory).and_then(|path| fs::read_dir(path).ok()).into_iter().flatten().flatten();
     let mounted = mounts.iter().filter_map(|mount| Some(mount.to.strip_prefix(directory).ok()?.iter().next()?.to_owned()));
@@ -84,7 +84,7 @@ fn read(path: &Path) -> anyhow::Result<String> {
 
 /// The directory of one registry.
 struct Directory<'a> {
-    /// As the node sees it.
+    /// The path on the node.
     path: PathBuf,
     registry: String,
     mounts: &'a [Mount],

@@ -32,14 +32,14 @@ impl Report {
         self.refuse(field, "unknown or unsupported field; check its spelling and indentation, or remove it");
     }
 
-    /// Refuses those of `fields` that have content.
+    /// Rejects each non-empty entry of `fields` as unknown.
     pub fn unknown_fields(&mut self, prefix: &str, fields: &Map<String, Value>) {
         for (name, _) in fields.iter().filter(|(_, value)| !yaml::is_empty(value)) {
             self.unknown(&format!("{prefix}{name}"));
         }
     }
 
-    /// The fields of a map that have content. Refuses a value that is no map.
+    /// The non-empty fields of a map. Rejects a value that is not a map.
     pub fn fields<'a>(&mut self, field: &str, value: &'a Value) -> Vec<(&'a str, &'a Value)> {
         if !value.is_object() && !yaml::is_empty(value) {
             self.refuse(field, "expected a map");
@@ -48,7 +48,7 @@ impl Report {
         fields.filter(|(_, value)| !yaml::is_empty(value)).map(|(name, value)| (name.as_str(), value)).collect()
     }
 
-    /// The items of a list that have content. Refuses a value that is no list.
+    /// The non-empty items of a list. Rejects a value that is not a list.
     pub fn items<'a>(&mut self, field: &str, value: &'a Value) -> Vec<&'a Value> {
         if !value.is_array() && !yaml::is_empty(value) {
             self.refuse(field, "expected a list");
@@ -56,7 +56,7 @@ impl Report {
         value.as_array().into_iter().flatten().filter(|item| !yaml::is_empty(item)).collect()
     }
 
-    /// A Boolean that is false if it has no content. Refuses other values.
+    /// Parses a Boolean, treating an empty value as false. Rejects other values.
     pub fn boolean(&mut self, field: &str, value: &Value) -> bool {
         let parsed = yaml::boolean(value);
         if parsed.is_none() && !yaml::is_empty(value) {

@@ -63,7 +63,7 @@ nodes:
 }
 
 #[test]
-fn keys_without_content_and_settings_that_hold_change_nothing() {
+fn empty_keys_and_default_settings_change_nothing() {
     for body in [
         "",
         "name:\nnodes:\nnetworking:\nfeatureGates:\n  # none\nruntimeConfig: {}\nkubeadmConfigPatches: []\ncontainerdConfigPatches: ~\n",
@@ -81,7 +81,7 @@ fn keys_without_content_and_settings_that_hold_change_nothing() {
 }
 
 #[test]
-fn the_way_a_file_is_saved_makes_no_difference() {
+fn encoding_line_endings_and_merge_keys_do_not_affect_parsing() {
     let clean = format!("{HEAD}nodes:\n- role: control-plane\n- &worker\n  role: worker\n- *worker\n");
     let utf16: Vec<u8> = format!("\u{feff}{clean}").encode_utf16().flat_map(u16::to_le_bytes).collect();
     let texts = [
@@ -136,7 +136,7 @@ fn patches_reach_the_nodes_that_kubeadm_would_apply_them_to() {
 }
 
 #[test]
-fn subnets_move_the_cluster_dns_and_the_api_service() {
+fn service_subnet_determines_cluster_dns_and_api_service_ips() {
     let patch = cluster_patch("kind: ClusterConfiguration\nnetworking: {serviceSubnet: 172.30.0.0/20, dnsDomain: dev.test}");
     let spec = spec(&format!("networking: {{ipFamily: dual, podSubnet: '192.168.0.0/16, fd00:1::/56'}}\n{patch}"));
     assert_eq!([spec.pod_cidrs(), spec.service_cidrs()], ["192.168.0.0/16,fd00:1::/56", "172.30.0.0/20,fd00:10:96::/112"]);
@@ -233,7 +233,7 @@ fn mounted_registry_files_become_registries() {
 }
 
 #[test]
-fn parts_of_the_network_can_be_switched_off() {
+fn cni_service_proxy_and_cluster_dns_can_be_disabled() {
     let disabled = |body: &str| {
         let settings = parsed(body).settings;
         [settings.disable_default_cni, settings.disable_service_proxy, settings.disable_cluster_dns]

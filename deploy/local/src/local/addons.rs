@@ -51,15 +51,15 @@ pub(super) fn label_nodes(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
     labelled.context("label the nodes")
 }
 
-/// Claims get folders of their pod's node where the cluster has no class of storage yet, as in kind and minikube, whose
-/// default class has the same name.
+/// Creates the default StorageClass unless the cluster already has a class. As in kind and minikube, it is named `standard` and
+/// provisions directories on the pod's node.
 fn create_storage_class(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
     let client = services::client(paths, spec)?;
     let class = default_storage_class();
     let offered = link::inside(&paths.link(), async move |_| {
         if client.list::<Value>(STORAGE_CLASSES, "", &ListParams::default()).await?.items.is_empty() {
             match client.create::<Value>(STORAGE_CLASSES, "", &class).await {
-                // Another `up` of the same cluster was faster.
+                // A concurrent `up` of the same cluster may have created it.
                 Err(error) if !error.is_already_exists() => return Err(error.into()),
                 _ => {}
             }

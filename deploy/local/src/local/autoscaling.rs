@@ -31,14 +31,14 @@ use crate::{
 
 const MESSAGE_BYTES_MAX: u64 = 64 << 10;
 const READ_DEADLINE: Duration = Duration::from_secs(10);
-/// One request for each agent, and some to list them.
+/// One connection per agent, plus a few for `List` requests.
 const CONNECTIONS_MAX: usize = AGENTS_MAX as usize + 10;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A request of the autoscaler.
+/// A request from the autoscaler.
 #[derive(Serialize, Deserialize)]
 pub enum Request {
-    /// Changes nothing.
+    /// Returns the agents without changing them.
     List,
     /// Adds an agent, and waits until it is Ready.
     Add {
@@ -48,10 +48,7 @@ pub enum Request {
         token: String,
     },
     /// Removes an agent with its Node. Succeeds without effect unless it is one of [`Agents::autoscaled`].
-    Remove {
-        /// The agent.
-        name: String,
-    },
+    Remove { name: String },
 }
 
 /// The response to every request: the cluster's agents afterwards.
@@ -63,7 +60,7 @@ pub struct Agents {
     pub max: u8,
     /// All agents.
     pub names: BTreeSet<String>,
-    /// Those that the autoscaler added.
+    /// The agents that the autoscaler added.
     pub autoscaled: BTreeSet<String>,
     /// The names that may be added, in order.
     pub free: Vec<String>,
@@ -96,7 +93,7 @@ async fn read_message(stream: &mut UnixStream) -> std::io::Result<Vec<u8>> {
     stream.take(MESSAGE_BYTES_MAX).read_to_end(&mut message).await.map(|_| message)
 }
 
-/// Sends a request to the supervisor. A change continues if the caller goes away.
+/// Sends a request to the supervisor. A change continues even if the caller disconnects.
 pub async fn call(socket: &Path, request: &Request) -> Result<Agents> {
     let exchange = async {
         let (address, _directory) = short_address(socket)?;
@@ -159,7 +156,7 @@ async fn accept(service: &Arc<Service>, socket: &Path, connections: &mut JoinSet
         let ((mut stream, _), service) = (listener.accept().await?, Arc::clone(service));
         connections.spawn(async move {
             let response = service.respond(&mut stream).await.map_err(|error| format!("{error:#}"));
-            // The caller may be gone.
+            // The caller may have disconnected.
             drop(stream.write_all(&serde_json::to_vec(&response).unwrap_or_default()).await);
         });
     }

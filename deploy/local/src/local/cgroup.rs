@@ -172,7 +172,7 @@ impl Cgroup {
         Ok(processes(&self.directories()?))
     }
 
-    /// Kills every process in the cgroup and its descendants, and removes them.
+    /// Kills every process in the cgroup and its descendants, and removes those cgroups.
     pub fn destroy(&self) -> Result<()> {
         let (directories, deadline) = (self.directories()?, Instant::now() + KILL_DEADLINE);
         loop {
@@ -197,7 +197,7 @@ impl Cgroup {
     }
 }
 
-/// Moves the supervisor into its place in the cluster's scope, so that it outlives the login that started it.
+/// Moves the supervisor into its cgroup in the cluster's scope, so that it outlives the login session that started it.
 pub(super) fn enter_as_supervisor(paths: &Paths) -> Result<()> {
     let cgroup = Cgroup::cluster(paths).child("supervisor");
     let Some(scope) = &cgroup.scope else { return Ok(()) };
@@ -219,7 +219,7 @@ pub(super) fn is_scope_populated(paths: &Paths) -> Result<bool> {
     Ok(!processes(&directories).is_empty())
 }
 
-/// Kills every process of a cluster and removes its cgroups and its scope. Not for a process of that cluster.
+/// Kills every process of a cluster and removes its cgroups and its scope. The caller must not run in that cluster.
 pub(super) fn remove_cluster(paths: &Paths) -> Result<()> {
     let cluster = Cgroup::cluster(paths);
     cluster.destroy()?;
@@ -271,7 +271,7 @@ fn remove_cgroup(group: &Path, deadline: Instant) -> Result<()> {
     }
 }
 
-/// Visits a cgroup and its descendants, parents first. One that does not exist is skipped.
+/// Visits a cgroup and its descendants, parents first. Skips a cgroup that does not exist.
 fn walk(group: &Path, visit: &mut dyn FnMut(&Path)) {
     if !group.is_dir() {
         return;
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn clusters_weigh_more_than_one_thread_of_a_busy_machine() {
+    fn v1_parent_cgroup_gets_increased_cpu_shares() {
         let root = tempfile::tempdir().unwrap();
         let all = root.path().join("kontiki");
         fs::create_dir(&all).unwrap();
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_v2_cpuset_needs_nothing_from_the_root() {
+    fn entering_v2_cgroup_succeeds_with_empty_cpuset() {
         let root = tempfile::tempdir().unwrap();
         fs::create_dir(root.path().join("kontiki")).unwrap();
         fs::write(root.path().join("kontiki/cpuset.cpus"), "\n").unwrap();
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn version_1_wins_on_a_hybrid_machine() {
+    fn hybrid_host_uses_cgroup_v1() {
         let hybrid =
             Hierarchies::parse("cgroup /sys/fs/cgroup/cpu cgroup rw,cpu 0 0\ncgroup2 /sys/fs/cgroup/unified cgroup2 rw 0 0\n");
         assert_eq!(hybrid.roots().collect::<Vec<_>>(), [Path::new("/sys/fs/cgroup/cpu")]);

@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_that_crashes_at_once_waits_longer_each_time_and_a_stable_one_does_not() {
+    fn restart_delay_doubles_and_resets_after_a_stable_run() {
         let mut backoff = Backoff::default();
         let delays: Vec<Duration> = (0..100).map(|_| backoff.exited(AT_ONCE, true)).collect();
         assert_eq!([delays[0], delays[1], delays[99]], [RESTART_DELAY.0, RESTART_DELAY.0 * 2, RESTART_DELAY.1]);
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_that_is_killed_again_and_again_is_in_no_crash_loop() {
+    fn repeated_kills_are_not_a_crash_loop() {
         let mut backoff = Backoff::default();
         for status in [ExitStatus::from_raw(SIGKILL), exit(128 + SIGKILL), ExitStatus::from_raw(SIGTERM), exit(0)] {
             for _ in 0..FAILURES {

@@ -18,7 +18,7 @@ use super::{
 };
 use crate::kubeconfig;
 
-/// How long the supervisor may take to end by itself.
+/// How long to wait for the supervisor to exit after a signal.
 const SUPERVISOR_DEADLINE: Duration = Duration::from_secs(10);
 
 /// The result of `kontiki down`.
@@ -59,7 +59,7 @@ fn remove(paths: &Paths, keep_data: bool) -> Result<Outcome> {
     }
 }
 
-/// Removes the directories that all clusters share, if they are empty. Each call fails harmlessly on one that is in use.
+/// Removes the directories that all clusters share, if they are empty. Removing a directory that is in use fails harmlessly.
 fn remove_shared_directories(paths: &Paths) {
     if paths.root().parent() == Some(Path::new(DEFAULT_STATE)) {
         let _ = Path::new(DEFAULT_STATE).ancestors().take(2).try_for_each(fs::remove_dir);
@@ -73,7 +73,8 @@ fn remove_shared_directories(paths: &Paths) {
     }
 }
 
-/// One that does not end when asked is killed: it would keep the ports, and without its file nobody would find it again.
+/// Sends SIGTERM, then SIGKILL. A surviving supervisor would keep the ports, and could not be found once its lock file is
+/// deleted.
 fn stop_supervisor(paths: &Paths, deadline: Duration) -> Result<()> {
     for signal in [Signal::SIGTERM, Signal::SIGKILL] {
         if let Some(pid) = supervisor::running(paths)? {
@@ -84,8 +85,8 @@ fn stop_supervisor(paths: &Paths, deadline: Duration) -> Result<()> {
     Ok(())
 }
 
-/// Removes what is the cluster's, and its folder unless more lies there: the user says where clusters lie, and may have a
-/// folder of the same name.
+/// Removes the cluster's files, and its directory only if that is then empty. The state directory is configurable, so the user
+/// may have a directory with the same name.
 fn remove_data(paths: &Paths) -> Result<Outcome> {
     for node in salvage::entries(&paths.nodes())? {
         salvage::backups(paths, &node.file_name().to_string_lossy())?;
@@ -120,7 +121,7 @@ mod tests {
     use crate::spec::ClusterSpec;
 
     #[test]
-    fn all_of_a_cluster_goes_and_nothing_else() {
+    fn remove_data_keeps_unrelated_files() {
         let folder = tempfile::tempdir().unwrap();
         let paths = Paths::below(folder.path(), "c").unwrap();
         let spec = ClusterSpec::new("c", 1, 0, 1);
@@ -138,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_of_the_same_name_in_another_folder_is_not_ended() {
+    fn same_named_cluster_in_another_state_directory_is_not_stopped() {
         name_conflict::tests::with_name_conflict(|_, other| {
             let refused = remove(other, false).unwrap_err().to_string();
             assert!(refused.contains("is running from another state directory"), "{refused}");
@@ -146,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_supervisor_that_does_not_hear_is_killed() {
+    fn supervisor_that_ignores_sigterm_is_killed() {
         let folder = tempfile::tempdir().unwrap();
         let paths = Paths::below(folder.path(), "c").unwrap();
         fs::create_dir(paths.root()).unwrap();

@@ -30,10 +30,10 @@ use super::{
 };
 use crate::{files::remove_if_exists, spec::Node};
 
-/// How long a node may take to end by itself before its power is cut, beside the time that its pods have.
+/// Timeout for a graceful node shutdown, in addition to the pods' grace period. The node is then killed.
 const STOP_DEADLINE: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(20);
-/// Table of the rules that isolate a node.
+/// Name of the nftables table for network faults.
 const TABLE: &str = "kontiki-isolated";
 
 /// The file in an agent's run directory that lists, under `names`, the nodes to which it sends no new connections.
@@ -82,26 +82,26 @@ pub enum Direction {
     Outbound,
 }
 
-/// What can be done to a node.
+/// A fault to inject into a node, or its recovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// An orderly end; it stays down.
+    /// Graceful shutdown. The node stays down.
     Stop,
-    /// The end of that.
+    /// Starts a stopped node.
     Start,
-    /// A power cut; it is switched on again at once.
+    /// A power cut, followed by an immediate restart.
     Kill,
     /// A power cut that sends no FIN, RST or ARP reply. The node stays down until [`Self::Start`].
     PowerCut,
     /// The agent exits on SIGTERM and is restarted; containers keep running.
     RestartAgent,
-    /// The processes of Kontiki die as in a crash, and are started again at once; containers go on.
+    /// Kontiki's processes receive SIGKILL and are restarted immediately; containers keep running.
     Crash,
-    /// Every process stands still, containers included.
+    /// Suspends every process with SIGSTOP, including containers.
     Pause,
-    /// The end of that.
+    /// Resumes a paused node.
     Resume,
-    /// No packet comes in or goes out.
+    /// All packets are dropped in both directions.
     Isolate,
     /// All packets of one direction are dropped.
     OneWay(Direction),
@@ -111,7 +111,7 @@ pub enum Action {
     Rejoin,
 }
 
-/// Does it.
+/// Applies `action` to a node.
 pub fn act(cluster: &str, node: &str, action: Action) -> Result<()> {
     let paths = Paths::new(cluster)?;
     let spec = provision::read_spec(&paths)?;
@@ -135,32 +135,32 @@ pub fn act(cluster: &str, node: &str, action: Action) -> Result<()> {
     }
 }
 
-/// Process identifier of a node's init, if the node runs.
+/// PID of a node's init, if the node is running.
 pub fn running(paths: &Paths, node: &Node) -> Option<i32> {
     let init = fs::read_to_string(paths.init_pid(&node.name)).ok()?.trim().parse().ok()?;
-    // A number is used again: only a process of the node's own group is its init.
+    // PIDs are reused, so check that the process is in the node's cgroup.
     Cgroup::system(paths, &node.name).processes().ok()?.contains(&init).then_some(init)
 }
 
 /// Whether a process was paused.
 #[must_use]
 pub fn is_paused(pid: i32) -> bool {
-    // The state follows the name, which may hold anything but is in brackets.
+    // The state follows the command name, which is in parentheses and may contain any character.
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit_once(')').is_some_and(|(_, after)| after.trim_start().starts_with('T'))
 }
 
-/// Whether a node was stopped and may not be started.
+/// Whether a node is marked as stopped, so that the supervisor does not restart it.
 pub fn is_stopped(paths: &Paths, node: &Node) -> bool {
     paths.stopped(&node.name).exists()
 }
 
-/// Lets a stopped node be started.
+/// Removes the stop marker, so that the supervisor starts the node.
 pub fn start(paths: &Paths, node: &Node) -> Result<()> {
     remove_if_exists(&paths.stopped(&node.name))
 }
 
-/// Ends a node in order; it stays down.
+/// Shuts a node down gracefully and marks it as stopped.
 pub(super) fn stop(paths: &Paths, node: &Node) -> Result<()> {
     let file = paths.stopped(&node.name);
     File::create(&file).with_context(|| format!("create {}", file.display()))?;
@@ -170,7 +170,7 @@ pub(super) fn stop(paths: &Paths, node: &Node) -> Result<()> {
         if late > STOP_DEADLINE {
             bail!("{} did not stop in time", node.name);
         }
-        // An init that has only just begun does not hear it yet.
+        // Repeat the signal: a newly started init does not handle it yet.
         send(init, if late.is_zero() { Signal::SIGTERM } else { Signal::SIGKILL })?;
         std::thread::sleep(POLL);
     }
@@ -181,7 +181,7 @@ fn cut_power(paths: &Paths, node: &Node) -> Result<()> {
     let init = init(paths, node)?;
     let file = paths.stopped(&node.name);
     File::create(&file).with_context(|| format!("create {}", file.display()))?;
-    // The link goes first, because the kernel closes the connections of a killed process.
+    // Detach the link first, because the kernel closes the connections of a killed process.
     if let Err(error) = link::detach(&paths.link(), &node.name) {
         return start(paths, node).and(Err(error));
     }
@@ -205,7 +205,7 @@ fn init(paths: &Paths, node: &Node) -> Result<i32> {
     running(paths, node).with_context(|| format!("{} is not running", node.name))
 }
 
-/// A process that has ended meanwhile needs no signal.
+/// Signals a process. Succeeds if it has already exited.
 pub(super) fn send(pid: i32, signal: Signal) -> Result<()> {
     match kill(Pid::from_raw(pid), signal) {
         Ok(()) | Err(Errno::ESRCH) => Ok(()),
@@ -234,7 +234,7 @@ fn send_all(paths: &Paths, node: &Node, signal: Signal) -> Result<()> {
     processes.into_iter().try_for_each(|pid| send(pid, signal))
 }
 
-/// Takes the table away, whether or not it is there.
+/// An nftables script that deletes the table if it exists.
 fn without_rules() -> String {
     format!("table inet {TABLE} {{}}\ndelete table inet {TABLE}\n")
 }
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn an_isolated_node_neither_hears_nor_is_heard() {
+    fn isolation_drops_inbound_and_outbound_packets() {
         let rules = rules("drop", "drop");
         assert!(rules.contains("hook prerouting") && rules.contains("iifname \"eth0\" drop"), "{rules}");
         assert!(rules.contains("hook postrouting") && rules.contains("oifname \"eth0\" drop"), "{rules}");

@@ -41,25 +41,25 @@ pub(super) mod load_balancer;
 pub mod probe;
 pub mod services;
 
-/// How often each server is asked whether it is ready.
+/// Interval between readiness probes of each server.
 const PROBE_PERIOD: Duration = Duration::from_millis(250);
-/// How long a connection to a server or node may take to come about.
+/// Timeout for connecting to a server or node.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(1);
-/// How long one of them is asked alone before the next one is asked too.
+/// Delay before the next backend is tried in parallel.
 const HEAD_START: Duration = Duration::from_millis(20);
 /// How long a client waits while no server is ready before its connection is closed.
 const READY_DEADLINE: Duration = Duration::from_secs(10);
-/// How long a server may not be ready until its connections are ended, where another one is: whoever has one would wait for a
-/// server that stands still or is cut off, and finds the other one with the next.
+/// How long a server may be unready, while another is ready, before its connections are closed. Its clients then reconnect to a
+/// ready server instead of hanging on a paused or partitioned one.
 const LOST_AFTER: Duration = Duration::from_secs(2);
-/// How often a port that another program has is tried again.
+/// Retry interval for binding a port that is in use.
 const TAKEN_PERIOD: Duration = Duration::from_secs(1);
-/// Accepted connections, and ports for datagrams, that wait to be handed to the link's thread.
+/// Capacity of the channels that pass accepted connections and UDP listeners to the link thread.
 const PENDING_MAX: usize = 256;
-/// Connections that the kernel keeps for us meanwhile, as many as it allows by itself.
+/// Listen backlog; the default of `net.core.somaxconn`.
 const BACKLOG: u32 = 4096;
 
-/// What a client of this machine wants.
+/// The destination of a forwarded connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Target {
     Api,
@@ -68,19 +68,19 @@ enum Target {
     Node(SocketAddr),
 }
 
-/// A connection on its way into the cluster.
+/// A connection accepted on the host, to be forwarded into the cluster.
 struct Accepted {
     stream: std::net::TcpStream,
     target: Target,
 }
 
-/// The forwarder's parts.
+/// Handles of the forwarder's tasks.
 pub struct Forwarder {
     tasks: Vec<JoinHandle<()>>,
 }
 
 impl Forwarder {
-    /// Waits until all parts have ended.
+    /// Waits until all tasks have finished.
     pub async fn join(self) {
         for task in self.tasks {
             if let Err(error) = task.await {
@@ -90,7 +90,7 @@ impl Forwarder {
     }
 }
 
-/// Listens with room for many connections that come at once: of Rust's 128 places, some of a few hundred clients would find none.
+/// Listens with a large backlog. Rust's default of 128 overflows when a few hundred clients connect at once.
 fn listen_at(address: SocketAddr) -> std::io::Result<TcpListener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     socket.set_reuseaddr(true)?;
@@ -98,7 +98,7 @@ fn listen_at(address: SocketAddr) -> std::io::Result<TcpListener> {
     socket.listen(BACKLOG)
 }
 
-/// Ports of the host, and where each leads.
+/// Bound host sockets and their targets.
 pub struct Listeners {
     tcp: Vec<(TcpListener, Target)>,
     udp: Vec<(std::net::UdpSocket, SocketAddr)>,
@@ -109,7 +109,7 @@ pub fn listen(spec: &ClusterSpec) -> Result<Listeners> {
     let address = SocketAddr::from((spec.settings.api_address, spec.port));
     let api = listen_at(address).with_context(|| format!("listen on {address}: choose another port with --port"))?;
     let mut listeners = Listeners { tcp: vec![(api, Target::Api)], udp: Vec::new() };
-    // Only these have port mappings. A node that is removed and added again has its old ones.
+    // Only the initial nodes have port mappings. A node that is removed and added again keeps them.
     for node in spec.initial_nodes() {
         for port in spec.extras(&node.name).ports {
             let address = SocketAddr::from((port.listen, port.host));
@@ -161,14 +161,14 @@ pub fn start(listeners: Listeners, paths: &Paths, specs: watch::Receiver<Cluster
     Forwarder { tasks }
 }
 
-/// The ways to the link's thread.
+/// Channels to the link thread.
 struct LinkChannels {
     connections: mpsc::Sender<Accepted>,
     doors: mpsc::Sender<UdpListener>,
 }
 
 impl LinkChannels {
-    /// Takes a port of a Service until `stop`.
+    /// Listens on a Service port until `stop` is cancelled.
     fn open(&self, entrance: ForwardedPort, stop: CancellationToken) -> std::io::Result<()> {
         let ForwardedPort { protocol, address, node_port } = entrance;
         match protocol {
@@ -185,7 +185,7 @@ impl LinkChannels {
     }
 }
 
-/// Keeps a listener for each port of a Service. One that another program has is left to it, and taken once it is free.
+/// Maintains a listener for each Service port. Retries ports that are in use until they are free.
 async fn listen_for_services(mut entrances: watch::Receiver<ForwardedPorts>, inward: LinkChannels, cancel: CancellationToken) {
     let mut listening: BTreeMap<ForwardedPort, CancellationToken> = BTreeMap::new();
     let mut taken: BTreeSet<ForwardedPort> = BTreeSet::new();
@@ -224,7 +224,7 @@ async fn listen_for_services(mut entrances: watch::Receiver<ForwardedPorts>, inw
     }
 }
 
-/// Accepts in the host's namespace.
+/// Accepts connections in the host's network namespace.
 async fn accept(listener: TcpListener, target: Target, sender: mpsc::Sender<Accepted>, cancel: CancellationToken) {
     loop {
         let accepted = tokio::select! {
@@ -275,7 +275,7 @@ async fn connect_all(
     Ok(())
 }
 
-/// Keeps asking every server, all at once, so that one that hangs delays no news of the others.
+/// Probes all servers periodically. The probes run concurrently, so that their timeouts do not add up.
 async fn probe_all(probe: Probe, places: &CurrentBackends, ready: watch::Sender<Ready>, cancel: CancellationToken) {
     loop {
         let servers = places.borrow().servers.clone();
@@ -309,7 +309,7 @@ async fn forward(accepted: Accepted, ready: watch::Receiver<Ready>, places: Arc<
     }
 }
 
-/// Gives a client of the API to a server that is ready, and takes it back when that is lost.
+/// Hands an API connection over to a ready server, and closes it if that server is lost.
 async fn forward_to_server(client: std::net::TcpStream, mut ready: watch::Receiver<Ready>, places: &Backends, turn: usize) {
     let wait = ready.wait_for(|ready| !ready.0.is_empty());
     let mut servers = match tokio::time::timeout(READY_DEADLINE, wait).await {
@@ -324,14 +324,14 @@ async fn forward_to_server(client: std::net::TcpStream, mut ready: watch::Receiv
             tokio::select! {
                 () = given.closed() => {}
                 () = lost(Some(IpAddr::from(*server)), ready) => {
-                    // It may have ended a moment ago.
+                    // The connection may already be closed.
                     let _ = client.shutdown(Shutdown::Both);
                 }
             }
             return;
         }
     }
-    // None takes connections over: they are reached as from another machine.
+    // No server accepted the handover; fall back to proxying over TCP.
     let Some(far) = connect_first(servers.into_iter().map(|server| SocketAddr::from((server, API_PORT))).collect()).await else {
         return;
     };
@@ -342,8 +342,8 @@ async fn forward_to_server(client: std::net::TcpStream, mut ready: watch::Receiv
     }
 }
 
-/// A connection to the first of these that answers. A node without an endpoint of a Service whose `externalTrafficPolicy` is
-/// `Local` says nothing at all: the next one is asked before that is certain.
+/// Returns the first successful connection. Attempts overlap, because with `externalTrafficPolicy: Local` a node without an
+/// endpoint silently drops packets.
 async fn connect_first(candidates: Vec<SocketAddr>) -> Option<TcpStream> {
     let tries = candidates.into_iter().zip(0_u32..).map(|(candidate, number)| async move {
         tokio::time::sleep(HEAD_START * number).await;
@@ -358,16 +358,16 @@ async fn connect_first(candidates: Vec<SocketAddr>) -> Option<TcpStream> {
     None
 }
 
-/// Copies what both sides say until they have ended.
+/// Copies data in both directions until both are closed.
 async fn proxy(client: std::net::TcpStream, mut far: TcpStream) {
     let Ok(mut near) = TcpStream::from_std(client) else { return };
-    // A connection that is slower than it could be still works.
+    // Best effort: `TCP_NODELAY` only affects latency.
     let _ = (near.set_nodelay(true), far.set_nodelay(true));
-    // Either side may end the connection as it likes; there is nobody to tell.
+    // Either side may reset the connection; the error is not worth reporting.
     let _ = tokio::io::copy_bidirectional(&mut near, &mut far).await;
 }
 
-/// Ends once a server has not been ready for [`LOST_AFTER`] while another one is.
+/// Completes once `server` has been unready for [`LOST_AFTER`] while another server is ready.
 async fn lost(server: Option<IpAddr>, mut ready: watch::Receiver<Ready>) {
     let is_elsewhere = |ready: &Ready| !ready.0.is_empty() && !ready.0.iter().any(|one| Some(IpAddr::from(*one)) == server);
     while ready.wait_for(is_elsewhere).await.is_ok() {
@@ -378,7 +378,7 @@ async fn lost(server: Option<IpAddr>, mut ready: watch::Receiver<Ready>) {
             Err(_) => return,
         }
     }
-    // Nobody asks the servers any more.
+    // Probing has stopped.
     std::future::pending::<()>().await;
 }
 
@@ -390,7 +390,7 @@ mod tests {
     const SERVERS: [Ipv4Addr; 2] = [Ipv4Addr::new(10, 89, 0, 11), Ipv4Addr::new(10, 89, 0, 12)];
 
     #[tokio::test]
-    async fn who_refuses_is_passed_over() {
+    async fn connect_first_skips_backends_that_refuse() {
         let (closed, open) =
             (listen_at((Ipv4Addr::LOCALHOST, 0).into()).unwrap(), listen_at((Ipv4Addr::LOCALHOST, 0).into()).unwrap());
         let candidates = [&closed, &open].map(|listener| listener.local_addr().unwrap());
@@ -401,7 +401,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_connection_ends_when_its_server_is_lost_and_another_is_there() {
+    async fn server_is_lost_only_if_it_stays_unready_while_another_is_ready() {
         let (sender, ready) = watch::channel(Ready(SERVERS.to_vec()));
         let mut ending = tokio::spawn(lost(Some(SERVERS[0].into()), ready));
         let still = async |ending: &mut JoinHandle<()>| tokio::time::timeout(LOST_AFTER * 3 / 4, ending).await.is_err();

@@ -6,11 +6,11 @@ use kontiki_kubelet::{configuration::Configuration, shutdown};
 
 use super::paths::Paths;
 
-/// What the kubelet may take beside the pods: it tells of their ends, and at last of its own.
+/// Extra time for the kubelet to report the final status of its pods and its node.
 const MARGIN: Duration = Duration::from_secs(8);
 
-/// Time for the pods of a node and its kubelet. Settings that cannot be read give
-/// none: a kubelet that has them does not run.
+/// Total shutdown time for a node's pods and kubelet. Zero if the kubelet configuration is invalid, because the kubelet cannot
+/// start with it.
 pub fn shutdown_grace(paths: &Paths, node: &str) -> Duration {
     let text = fs::read_to_string(paths.kubelet_config(node)).unwrap_or_default();
     from_settings(&text)

@@ -22,14 +22,15 @@ use crate::{
 /// Lifetime of a node's token, in case the command that issued it is interrupted before it deletes the token.
 pub const TOKEN_TTL: Duration = Duration::from_hours(1);
 
-/// The operator's commands, which `kontiki-node` implements. They run in the link namespace, with a server's admin kubeconfig.
+/// Cluster administration commands, which `kontiki-node` implements. They run in the link namespace, with a server's admin
+/// kubeconfig.
 #[async_trait(?Send)]
 pub trait Operator: Sync {
     /// Creates a join token that lasts [`TOKEN_TTL`].
     async fn create_token(&self, kubeconfig: &Path, role: Role) -> Result<String>;
     /// Deletes a join token, if it exists.
     async fn delete_token(&self, kubeconfig: &Path, token: &str) -> Result<()>;
-    /// Makes the agent with this [`state_directory`] the owner of its name.
+    /// Records the agent with this [`state_directory`] as the owner of its node name.
     async fn assign_name(&self, kubeconfig: &Path, agent: &Node, state_directory: &Path) -> Result<()>;
     /// The volumes whose data is stored on a node.
     async fn volumes_on(&self, kubeconfig: &Path, name: &str) -> Result<Vec<NodeVolume>>;
@@ -37,7 +38,7 @@ pub trait Operator: Sync {
     async fn remove_member(&self, kubeconfig: &Path, node: &Node) -> Result<()>;
     /// Deletes the Node and the pods of a machine that is gone, and frees its name.
     async fn release_name(&self, kubeconfig: &Path, name: &str) -> Result<()>;
-    /// The servers that a machine knows, given its [`state_directory`].
+    /// The server addresses stored in a machine's [`state_directory`].
     fn known_servers(&self, state_directory: &Path) -> Result<Vec<IpAddr>>;
 }
 
@@ -46,7 +47,7 @@ pub(super) fn state_directory(paths: &Paths, node: &Node) -> PathBuf {
     paths.node(&node.name).join(if node.role == Role::Server { "server" } else { "agent" })
 }
 
-/// The certificate and key that a server signs for the agent beside it.
+/// The certificate and key that a server issues to the agent on the same node.
 pub(super) fn kubelet_certificate(paths: &Paths, server: &Node) -> PathBuf {
     state_directory(paths, server).join("pki/kubelet.pem")
 }
@@ -121,7 +122,7 @@ pub(super) fn delete_tokens(paths: &Paths, server: &Node, nodes: &[Node], operat
     files.iter().try_for_each(|file| remove_if_exists(file))
 }
 
-/// Gives each agent its name. After a restore, the cluster's records may lack an agent, or describe an earlier one.
+/// Records each agent as the owner of its node name. After a restore, the cluster's records may be missing or stale.
 pub(super) fn assign_names(paths: &Paths, spec: &ClusterSpec, server: &Node, operator: &'static dyn Operator) -> Result<()> {
     // An agent that has a token and has not joined yet is claiming its name itself.
     let is_settled = |node: &Node| node.role == Role::Agent && (has_joined(paths, node) || !has_token(paths, node));

@@ -19,13 +19,13 @@ use super::{
 };
 use crate::files::{PUBLIC, write_atomically};
 
-/// This program, to start it once more. A file that was replaced meanwhile is found through the kernel alone.
+/// Path for re-executing this binary. Falls back to `/proc/self/exe` if the file has been replaced.
 pub(super) fn this_program() -> PathBuf {
     std::env::current_exe().ok().filter(|path| path.exists()).unwrap_or_else(|| "/proc/self/exe".into())
 }
 
-/// Runs a node until its init ends. Must be called before any thread is started. `open_files` is the soft limit that the node's
-/// processes begin with, where it is another than this one's.
+/// Runs a node until its init exits. Must be called before any thread is started. `open_files` overrides the soft `RLIMIT_NOFILE`
+/// that the node's processes inherit.
 pub fn run(cluster: &str, node: &str, open_files: Option<u64>) -> Result<ExitCode> {
     open_files.map_or(Ok(()), open_files::lower).context("set the node's open file limit")?;
     let paths = Paths::new(cluster)?;
@@ -51,7 +51,7 @@ pub fn run(cluster: &str, node: &str, open_files: Option<u64>) -> Result<ExitCod
         .spawn()
         .context("start the node's init")?;
     if let Err(error) = write_atomically(&paths.init_pid(node), init.id().to_string().as_bytes(), PUBLIC) {
-        // Nobody would find it, and the next try would end its containers.
+        // Without a PID file the init cannot be found, and the next launch would kill its containers.
         init.kill().and_then(|()| init.wait()).context("kill the node's init")?;
         return Err(error);
     }

@@ -26,15 +26,15 @@ use crate::spec::{IpFamily, LINK_ADDRESS, LINK_PREFIX_LENGTH, LINK_PREFIX_LENGTH
 pub const BRIDGE: &str = "nodes";
 /// Name of a node's interface on the link.
 pub const INTERFACE: &str = "eth0";
-/// Longest name of an interface that the kernel takes.
+/// The kernel's limit on the length of an interface name.
 const INTERFACE_NAME_MAX: usize = 15;
 
-/// Milliseconds after which an interface asks once more for a neighbour that does not answer; the kernel's own are a thousand. Nodes
-/// that start together look for each other a moment too early, and all that is for the neighbour waits for the answer.
+/// ARP and NDP retransmission interval in milliseconds; the kernel's default is 1000. Nodes that start together send their first
+/// request before the neighbour is up, and packets are queued until a retry succeeds.
 const NEIGHBOUR_RETRY: &str = "50";
 
-/// Makes an interface of this thread's namespace find its neighbours soon after they have come. Where the kernel's settings may not
-/// be written, as in some containers, a start takes longer and all else is the same.
+/// Shortens the neighbour retransmission interval of an interface in this thread's namespace. If sysctls are read-only, as in
+/// some containers, startup is only slower.
 fn find_neighbours_soon(interface: &str, ip_family: IpFamily) {
     for address in ip_family.on_link(LINK_ADDRESS) {
         let family = if address.is_ipv4() { "ipv4" } else { "ipv6" };
@@ -45,7 +45,7 @@ fn find_neighbours_soon(interface: &str, ip_family: IpFamily) {
     }
 }
 
-/// Checks that the kernel has the families of addresses.
+/// Checks that the kernel supports the IP family.
 pub fn check(ip_family: IpFamily) -> Result<()> {
     if ip_family == IpFamily::Dual && !Path::new("/proc/net/if_inet6").exists() {
         bail!("--ip-family dual: this machine's kernel was started without IPv6 (ipv6.disable=1); use ipv4");
@@ -53,7 +53,7 @@ pub fn check(ip_family: IpFamily) -> Result<()> {
     Ok(())
 }
 
-/// Makes the link namespace with its bridge, or finds it.
+/// Creates the link namespace and its bridge if they do not exist.
 pub fn create(path: &Path, ip_family: IpFamily) -> Result<()> {
     if !is_pinned(path) {
         pin(path)?;
@@ -62,8 +62,8 @@ pub fn create(path: &Path, ip_family: IpFamily) -> Result<()> {
         if index_of(&handle, BRIDGE).await.is_ok() {
             return Ok(());
         }
-        // Without an address of its own it takes that of whichever node comes first or leaves last, and forgets each time whom it
-        // was about to call.
+        // Without a fixed MAC address the bridge uses that of one of its ports, and drops pending neighbour entries each time it
+        // changes.
         let bridge = LinkBridge::new(BRIDGE).address(hardware_address(LINK_ADDRESS).to_vec()).up().build();
         handle.link().add(bridge).execute().await.context("create the bridge")?;
         let bridge = index_of(&handle, BRIDGE).await?;
@@ -77,7 +77,7 @@ pub fn create(path: &Path, ip_family: IpFamily) -> Result<()> {
 
 /// Removes the link namespace and with it the bridge.
 pub fn remove(path: &Path) -> Result<()> {
-    // The supervisor that ends removes it too, and may be faster.
+    // An exiting supervisor may unmount it concurrently.
     if is_pinned(path)
         && let Err(error) = umount2(path, MntFlags::MNT_DETACH)
         && is_pinned(path)
@@ -92,13 +92,13 @@ pub fn remove(path: &Path) -> Result<()> {
     }
 }
 
-/// Whether the link namespace is there. What the path shows decides: the table of mounts also names what a later mount hides.
+/// Whether the link namespace is mounted at `path`. Uses `statfs`, because the mount table also lists shadowed mounts.
 pub fn is_pinned(path: &Path) -> bool {
     statfs(path).is_ok_and(|found| found.filesystem_type() == NSFS_MAGIC)
 }
 
-/// Makes the folder of namespaces a mount of its own that is shared, unless it is one: `ip netns add` does the same, and
-/// where it came later it would hide what is pinned there.
+/// Makes the namespace directory a shared mount point if it is not one. Otherwise a later `ip netns add` would do so and shadow
+/// the namespaces pinned there.
 fn share(folder: &Path) -> Result<()> {
     let nothing = None::<&str>;
     let shared = || mount(nothing, folder, nothing, MsFlags::MS_SHARED | MsFlags::MS_REC, nothing);
@@ -110,7 +110,7 @@ fn share(folder: &Path) -> Result<()> {
         .with_context(|| format!("make {} a shared mount (needs root)", folder.display()))
 }
 
-/// Makes a network namespace and binds it to `path`, as `ip netns add` does.
+/// Creates a network namespace and bind-mounts it at `path`, as `ip netns add` does.
 fn pin(path: &Path) -> Result<()> {
     let folder = path.parent().context("the namespace's path has no directory")?;
     fs::create_dir_all(folder).with_context(|| format!("create {}", folder.display()))?;
@@ -129,8 +129,8 @@ fn prefix_length(address: IpAddr) -> u8 {
     if address.is_ipv4() { LINK_PREFIX_LENGTH } else { LINK_PREFIX_LENGTH_V6 }
 }
 
-/// A node that is started again has the hardware address that it had: its neighbours remember that one, and would send to
-/// nobody for half a minute. Locally administered, its own address in it.
+/// A locally administered MAC address derived from the IP address. It is stable across restarts, because stale ARP entries would
+/// make the node unreachable for half a minute.
 fn hardware_address(address: Ipv4Addr) -> [u8; 6] {
     let [a, b, c, d] = address.octets();
     [0x02, 0x00, a, b, c, d]
@@ -155,10 +155,10 @@ pub fn detach(path: &Path, node: &str) -> Result<()> {
 pub fn attach(path: &Path, node: &str, address: Ipv4Addr, ip_family: IpFamily) -> Result<()> {
     let own = File::open("/proc/self/ns/net").context("open this network namespace")?;
     let name = port_name(node);
-    // Nodes start together: until it is in its node, an interface has a name of its own.
+    // Nodes start concurrently, so the peer interface needs a unique name until it is moved into the node.
     let far_name = format!("to-{:08x}", u32::from(address));
     inside(path, async move |handle| {
-        // The kernel takes a moment to remove what a node that is gone had.
+        // The kernel removes a dead node's interface asynchronously.
         if let Ok(left) = index_of(&handle, &name).await {
             drop(handle.link().del(left).execute().await);
         }
@@ -197,7 +197,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hardware_addresses_are_local_to_one_interface_and_each_nodes_own() {
+    fn mac_addresses_are_unique_unicast_and_locally_administered() {
         let [first, second] = [11, 12].map(|last| hardware_address(Ipv4Addr::new(10, 89, 0, last)));
         assert_ne!(first, second);
         assert_eq!(first[0] & 0b11, 0b10);

@@ -11,12 +11,11 @@ use super::{
 };
 use crate::spec::ClusterSpec;
 
-/// One cluster.
+/// A cluster in the listing.
 #[derive(Debug)]
 pub struct Entry {
-    /// Its name.
     pub name: String,
-    /// Its spec and the number of its nodes that run, or why its spec cannot be read.
+    /// The spec and the number of running nodes, or the error from reading the spec.
     pub state: Result<(ClusterSpec, usize)>,
 }
 

@@ -14,18 +14,18 @@ use nix::fcntl::{Flock, FlockArg};
 use super::paths::Paths;
 use crate::files::create_directory;
 
-/// How long the one before may take: a supervisor and its nodes have some time to end.
+/// Timeout for acquiring the lock. The holder may be waiting for a supervisor and its nodes to stop.
 const DEADLINE: Duration = Duration::from_secs(60);
-/// Wait between two tries.
+/// Retry interval.
 const POLL: Duration = Duration::from_millis(20);
 
-/// Held as long as this lives.
+/// Guard that releases the lock on drop.
 pub struct Lock {
     path: PathBuf,
     _file: Flock<File>,
 }
 
-/// Waits until nobody else starts or removes the cluster; fails after a minute.
+/// Acquires the cluster's lock; times out after a minute.
 pub fn take(paths: &Paths) -> Result<Lock> {
     take_within(paths, DEADLINE)
 }
@@ -42,7 +42,7 @@ fn take_within(paths: &Paths, deadline: Duration) -> Result<Lock> {
             continue;
         }
         let file = file.with_context(|| format!("open {}", path.display()))?;
-        // Whoever had it has removed the file: it may be another one by now.
+        // The previous holder unlinks the file, so the path may refer to a different one.
         if let Ok(file) = Flock::lock(file, FlockArg::LockExclusiveNonblock)
             && is_at(&file, &path)
         {
@@ -62,7 +62,7 @@ fn is_at(file: &File, path: &Path) -> bool {
 
 impl Drop for Lock {
     fn drop(&mut self) {
-        // One that stays is only untidy.
+        // A leftover lock file is harmless.
         let _ = fs::remove_file(&self.path);
     }
 }
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_at_a_time_and_nothing_is_left() {
+    fn lock_is_exclusive_and_removes_its_file() {
         let folder = tempfile::tempdir().unwrap();
         let paths = Paths::below(folder.path(), "c").unwrap();
         let inside = AtomicUsize::new(0);

@@ -1,4 +1,4 @@
-//! Adds a node to a running local cluster, or removes one. The supervisor follows the changed spec.
+//! Adds a node to a running local cluster, or removes one. The supervisor picks up the changed spec.
 
 use std::{
     fs,
@@ -27,11 +27,11 @@ use crate::{
     spec::{ClusterSpec, Node, Role},
 };
 
-/// How long the agents may take to learn of the servers that remain. They ask every five seconds.
+/// Timeout for the agents to discover the remaining servers. They poll every five seconds.
 const LEARN_DEADLINE: Duration = Duration::from_secs(15);
 const POLL: Duration = Duration::from_millis(50);
 
-/// A running cluster that nothing else is changing.
+/// A running cluster that is locked for a membership change.
 struct Change {
     paths: Paths,
     spec: ClusterSpec,
@@ -39,10 +39,10 @@ struct Change {
     lock: Lock,
 }
 
-/// What a removal does with a node whose local volumes have data.
+/// Policy for removing a node whose local volumes have data.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Volumes {
-    /// The user has not named the node.
+    /// Fails the removal. Used when the user did not request it explicitly.
     Refuse,
     Salvage,
 }
@@ -54,7 +54,7 @@ pub fn add(cluster: &str, role: Role, operator: &'static dyn Operator) -> Result
     add_node(change, spec, node, None)
 }
 
-/// The same for an agent of the cluster autoscaler, which joins with `token`.
+/// Like [`add`], for an agent of the cluster autoscaler, which joins with `token`.
 pub(super) fn add_autoscaled(cluster: &str, name: &str, token: &str, operator: &'static dyn Operator) -> Result<()> {
     let change = Change::begin(cluster, operator)?;
     let (spec, node) = change.spec.with_autoscaled_agent(name)?;
@@ -169,7 +169,8 @@ impl Change {
         self.remove_files(node).map(|()| report)
     }
 
-    /// An agent that knows only the server that is being removed would lose the cluster until its next start.
+    /// Waits until every running agent has discovered a remaining server. Otherwise it would be disconnected until its next
+    /// start.
     fn wait_until_agents_know(&self, remaining: &ClusterSpec) -> Result<()> {
         let servers: Vec<IpAddr> = remaining.server_nodes().iter().map(|server| server.address.into()).collect();
         let end = Instant::now() + LEARN_DEADLINE;

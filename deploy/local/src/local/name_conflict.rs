@@ -19,8 +19,8 @@ use super::{
     provision, supervisor,
 };
 
-/// Fails where what runs under this cluster's name is another folder's. Of two that do run, neither is in the way: nobody could
-/// end them.
+/// Fails if a cluster of this name is running from another state directory. Succeeds if both are running, so that they can still
+/// be stopped.
 pub fn check(paths: &Paths) -> Result<()> {
     let name = paths.name();
     for folder in state_directories(name) {
@@ -33,7 +33,7 @@ pub fn check(paths: &Paths) -> Result<()> {
     Ok(())
 }
 
-/// Where processes that work for a cluster of that name say that clusters lie.
+/// The state directories found in the environment of the processes of clusters named `name`.
 fn state_directories(name: &str) -> BTreeSet<PathBuf> {
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
     processes.filter_map(|process| state_directory_of(&process.path(), name)).collect()
@@ -51,7 +51,8 @@ fn state_directory_of(process: &Path, name: &str) -> Option<PathBuf> {
     Some(PathBuf::from(OsStr::from_bytes(folder)))
 }
 
-/// By the cluster's own files: what is left of one whose folder is gone is anybody's to remove.
+/// Whether a cluster is running according to its own files. If its directory is gone, its leftover processes do not count as a
+/// conflict.
 fn runs(paths: &Paths) -> bool {
     let nodes = provision::read_spec(paths).map(|spec| spec.nodes()).unwrap_or_default();
     matches!(supervisor::running(paths), Ok(Some(_))) || nodes.iter().any(|node| faults::running(paths, node).is_some())
@@ -71,7 +72,7 @@ pub mod tests {
 
     use super::*;
 
-    /// Shows a cluster whose supervisor runs, and one of the same name in an empty folder.
+    /// Calls `look` with a cluster whose supervisor is running, and one of the same name in an empty state directory.
     pub fn with_name_conflict(look: impl FnOnce(&Paths, &Paths)) {
         let name = format!("c{}", rand::random::<u32>());
         let (first, second) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
@@ -84,7 +85,7 @@ pub mod tests {
         child.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
         let _held = hold(&running, child.id());
         look(&running, &Paths::below(second.path(), &name).unwrap());
-        // Its input is closed by this.
+        // `wait` closes the child's stdin, which makes it exit.
         child.wait().unwrap();
     }
 
@@ -94,7 +95,7 @@ pub mod tests {
     }
 
     #[test]
-    fn a_name_is_taken_while_another_folder_runs_it() {
+    fn name_conflicts_while_running_from_another_state_directory() {
         with_name_conflict(|running, other| {
             let folder = running.root().parent().unwrap();
             let refused = check(other).unwrap_err().to_string();
@@ -109,7 +110,7 @@ pub mod tests {
     }
 
     #[test]
-    fn two_that_run_can_be_ended() {
+    fn no_conflict_if_both_clusters_are_running() {
         with_name_conflict(|_, other| {
             fs::create_dir(other.root()).unwrap();
             let _held = hold(other, std::process::id());

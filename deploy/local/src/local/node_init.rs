@@ -38,7 +38,7 @@ use crate::{
     spec::{ClusterSpec, IpFamily, Mount, Node, Runtime},
 };
 
-/// How long processes may take to end when the node is stopped; pods have their own time before it.
+/// Timeout for the node's processes to exit on shutdown. It starts after the pods' grace period.
 const STOP_GRACE: Duration = Duration::from_secs(5);
 /// How often the init checks whether a process's token or certificate has arrived.
 const CREDENTIALS_POLL: Duration = Duration::from_millis(10);
@@ -46,14 +46,14 @@ const CREDENTIALS_POLL: Duration = Duration::from_millis(10);
 const HIDDEN_VARIABLES: [&str; 4] = ["KONTIKI_SERVERS", "KONTIKI_CLUSTER_INIT", "KONTIKI_JOIN", "KONTIKI_TOKEN"];
 /// An environment variable of a node's processes. It marks their output as a log file, which must not receive a secret.
 pub const OUTPUT_IS_LOG: &str = "KONTIKI_OUTPUT_IS_LOG";
-/// The process that has the pods.
+/// The process that runs the pods.
 const AGENT: &str = "agent";
 /// The additional processes of a node that runs containerd.
 const CONTAINERD: [&str; 2] = [containerd::PROCESS, containerd::IMPORT_PROCESS];
 /// A link to the running binary, which the node's file system does not contain. Its name is the processes' name.
 const PROGRAM: &str = "/run/kontiki-init/kontiki";
 
-/// What the init needs to know besides the cluster's spec.
+/// The init's settings that are not in the cluster's spec.
 #[derive(Debug)]
 pub struct Options {
     /// Name of the cluster.
@@ -85,14 +85,14 @@ struct NodeProcess {
     start_at: Option<Instant>,
 }
 
-/// How far the end of the node has come.
+/// The phase of the node's shutdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    /// It runs.
+    /// Not shutting down.
     Up,
-    /// The agent knows that the machine goes down and ends the pods; the others serve it, until then at the latest.
+    /// The agent is terminating the pods, with this deadline. The other processes keep running.
     Pods(Instant),
-    /// All processes are asked to end, until then at the latest.
+    /// All processes have received SIGTERM and must exit by this deadline.
     Processes(Instant),
 }
 
@@ -187,13 +187,13 @@ fn supervise(machine: &Machine, signals: &SignalFd) -> Result<ExitCode> {
 
 fn signal_all<'a>(parts: impl IntoIterator<Item = &'a NodeProcess>, signal: Signal) {
     for child in parts.into_iter().filter_map(|part| part.child.as_ref()) {
-        // It may have ended already.
+        // The process may have exited already.
         let _ = kill(pid_of(child), signal);
     }
 }
 
 fn wait(signals: &SignalFd, parts: &[NodeProcess], stage: Stage) -> Result<()> {
-    // A node that goes down starts nothing.
+    // No process is started during shutdown.
     let starts = parts.iter().filter_map(|part| part.start_at.filter(|_| stage == Stage::Up));
     let next = starts.chain(stage.deadline()).min();
     let timeout = next.map_or(PollTimeout::NONE, |at| {
@@ -206,7 +206,7 @@ fn wait(signals: &SignalFd, parts: &[NodeProcess], stage: Stage) -> Result<()> {
     }
 }
 
-/// Starts a process, or tries again later: the end of this one would be that of every container.
+/// Starts a process or schedules a retry. Never fails, because an exit of the init would kill every container.
 fn start(part: &mut NodeProcess, machine: &Machine, is_importing: bool, now: Instant) {
     let has_credentials = || join::has_credentials(&machine.paths, &machine.spec, &machine.node, part.name);
     if (part.name == AGENT && is_importing) || !(CONTAINERD.contains(&part.name) || has_credentials()) {
@@ -269,7 +269,7 @@ fn reap(parts: &mut Vec<NodeProcess>, machine: &Machine) -> Result<()> {
             WaitStatus::Signaled(pid, signal, _) => (pid, ExitStatus::from_raw(signal as i32)),
             _ => continue,
         };
-        // It runs once. An image that it could not load is in its log, and must not keep the node from starting.
+        // The import runs once. It logs images that fail to load, which must not keep the node from starting.
         parts.retain(|part| part.name != containerd::IMPORT_PROCESS || part.child.as_ref().map(pid_of) != Some(pid));
         if let Some(part) = parts.iter_mut().find(|part| part.child.as_ref().map(pid_of) == Some(pid)) {
             eprintln!("{} exited: {ended:?}", part.name);

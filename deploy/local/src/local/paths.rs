@@ -9,21 +9,21 @@ use anyhow::{Context, Result, bail};
 
 use crate::spec::check_name;
 
-/// Bytes that the kernel has room for in a socket's name.
+/// The kernel's limit on the length of a Unix socket path.
 const SOCKET_PATH_BYTES_MAX: usize = 107;
 
-/// Variable that moves the folder of all local clusters.
+/// Environment variable that overrides the state directory.
 pub const STATE: &str = "KONTIKI_STATE";
 
 /// Directory of all local clusters unless [`STATE`] is set.
 pub const DEFAULT_STATE: &str = "/var/lib/kontiki/clusters";
 
-/// Folder that holds all local clusters; [`STATE`] moves it.
+/// The directory of all local clusters; [`STATE`] overrides it.
 pub fn state_root() -> Result<PathBuf> {
     state_root_of(std::env::var_os(STATE))
 }
 
-/// An absolute path: the supervisor and the nodes work in other folders than the user.
+/// Returns an absolute path, because the supervisor and the nodes have a different working directory than the user.
 fn state_root_of(variable: Option<OsString>) -> Result<PathBuf> {
     match variable.filter(|path| !path.is_empty()) {
         Some(path) => std::path::absolute(&path).with_context(|| format!("{STATE} {}", path.display())),
@@ -31,7 +31,7 @@ fn state_root_of(variable: Option<OsString>) -> Result<PathBuf> {
     }
 }
 
-/// Folders and files of one cluster.
+/// The directories and files of one cluster.
 #[derive(Clone, Debug)]
 pub struct Paths {
     root: PathBuf,
@@ -39,13 +39,13 @@ pub struct Paths {
 }
 
 impl Paths {
-    /// Paths of the cluster of that name. Fails where no cluster can have it: an empty name or `..` would lead to what belongs to
-    /// others, and all of it goes with `kontiki down`.
+    /// Fails for an invalid cluster name. An empty name or `..` would resolve to unrelated files, which `kontiki down` would
+    /// delete.
     pub fn new(name: &str) -> Result<Self> {
         Self::below(&state_root()?, name)
     }
 
-    /// The same, in another folder.
+    /// Like [`Self::new`], in the given state directory.
     pub fn below(folder: &Path, name: &str) -> Result<Self> {
         match check_name(name) {
             Ok(()) => Ok(Self { root: folder.join(name), name: name.to_owned() }),
@@ -53,19 +53,18 @@ impl Paths {
         }
     }
 
-    /// Name of the cluster.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Folder of the cluster.
+    /// The cluster's directory.
     #[must_use]
     pub fn root(&self) -> &Path {
         &self.root
     }
 
-    /// All that a cluster keeps in its folder, each before what it was made from.
+    /// The entries of the cluster's directory in deletion order: derived files before their sources.
     #[must_use]
     pub fn parts(&self) -> [PathBuf; 9] {
         [
@@ -111,19 +110,18 @@ impl Paths {
         self.root.join("cluster.json")
     }
 
-    /// Keys of the authorities and of the administrator.
+    /// Directory of the CAs' and the administrator's keys.
     #[must_use]
     pub fn pki(&self) -> PathBuf {
         self.root.join("pki")
     }
 
-    /// File that the supervisor holds a lock on and writes its process identifier to.
+    /// The supervisor's PID file, which it keeps locked while it runs.
     #[must_use]
     pub fn supervisor_lock(&self) -> PathBuf {
         self.root.join("supervisor.pid")
     }
 
-    /// Log of the supervisor.
     #[must_use]
     pub fn supervisor_log(&self) -> PathBuf {
         self.root.join("supervisor.log")
@@ -135,25 +133,25 @@ impl Paths {
         self.root.join("layers")
     }
 
-    /// Folder of all nodes.
+    /// Parent of the node directories.
     #[must_use]
     pub fn nodes(&self) -> PathBuf {
         self.root.join("nodes")
     }
 
-    /// Folder of a node: `etc`, `lib`, `log` and `init.pid` lie in it.
+    /// A node's directory, which contains its data, `etc`, `log` and `init.pid`.
     #[must_use]
     pub fn node(&self, node: &str) -> PathBuf {
         self.nodes().join(node)
     }
 
-    /// Settings and keys of a node; seen as `/etc/kontiki` by the node.
+    /// Directory of a node's settings and keys.
     #[must_use]
     pub fn node_etc(&self, node: &str) -> PathBuf {
         self.node(node).join("etc")
     }
 
-    /// What the kubelet of a node is set to do: the user's to change.
+    /// A node's KubeletConfiguration, which the user may edit.
     #[must_use]
     pub fn kubelet_config(&self, node: &str) -> PathBuf {
         self.node_etc(node).join("kubelet.yaml")
@@ -177,7 +175,7 @@ impl Paths {
         self.node_etc(server).join("admin.kubeconfig")
     }
 
-    /// Folder of a node's kubelet.
+    /// Root directory of a node's kubelet.
     #[must_use]
     pub fn kubelet(&self, node: &str) -> PathBuf {
         self.node(node).join("agent/kubelet")
@@ -189,13 +187,13 @@ impl Paths {
         self.node(node).join("log")
     }
 
-    /// File with the process identifier of a node's init in the host's PID namespace.
+    /// File with the PID of a node's init in the host's PID namespace.
     #[must_use]
     pub fn init_pid(&self, node: &str) -> PathBuf {
         self.node(node).join("init.pid")
     }
 
-    /// List of places that were made on the host so that nodes can see something there.
+    /// File that lists the mount points created on the host.
     #[must_use]
     pub fn made_places(&self) -> PathBuf {
         self.root.join("made-places")
@@ -207,7 +205,7 @@ impl Paths {
         self.node(node).join(format!("{part}.log"))
     }
 
-    /// Socket in which a server takes over connections that were accepted on the host; none where its path would be too long.
+    /// Unix socket on which a server receives connections accepted on the host; `None` if the path would be too long.
     #[must_use]
     pub fn handover(&self, node: &str) -> Option<PathBuf> {
         Some(self.node(node).join("api.sock")).filter(|path| path.as_os_str().len() <= SOCKET_PATH_BYTES_MAX)
@@ -262,7 +260,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_that_lead_elsewhere_are_refused() {
+    fn invalid_cluster_names_are_rejected() {
         for name in ["", ".", "..", "a/b", "/", "../c", "-a", "A"] {
             let refused = Paths::below(Path::new("/state"), name).unwrap_err().to_string();
             assert!(refused.contains("--name"), "{name:?}: {refused}");
@@ -272,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn the_folder_of_clusters_is_absolute() {
+    fn state_root_is_absolute() {
         let here = std::env::current_dir().unwrap();
         assert_eq!(state_root_of(Some("./state".into())).unwrap(), here.join("state"));
         assert_eq!(state_root_of(Some("/state".into())).unwrap(), Path::new("/state"));

@@ -21,7 +21,7 @@ const SYSTEM_PATH: [&str; 4] = ["/usr/sbin", "/usr/bin", "/sbin", "/bin"];
 pub struct Missing {
     /// A noun phrase, such as "the program nft".
     pub what: String,
-    /// How to get it.
+    /// Instructions for meeting the requirement.
     pub remedy: String,
 }
 

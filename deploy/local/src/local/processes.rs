@@ -1,4 +1,4 @@
-//! What the host can observe of a local cluster without its API: the nodes' processes, and the servers' readiness.
+//! The state of a local cluster as observed from the host: the nodes' processes, and the servers' readiness.
 
 use std::net::SocketAddr;
 
@@ -19,26 +19,24 @@ use crate::spec::{API_PORT, Node, Role};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Process {
-    /// Its init runs.
+    /// The node's init is running.
     Running,
-    /// `kontiki node stop` has stopped it.
+    /// Stopped by `kontiki node stop`.
     Stopped,
-    /// `kontiki node pause` has paused it.
+    /// Paused by `kontiki node pause`.
     Paused,
-    /// It should run and does not.
+    /// Not running, although it was not stopped.
     Down,
 }
 
 /// A node as the host sees it.
 #[derive(Clone, Debug)]
 pub struct ObservedNode {
-    /// Its name, role and address.
     pub node: Node,
-    /// The state of its processes.
     pub process: Process,
-    /// Whether it has an API server that is ready.
+    /// Whether the node has a ready API server.
     pub api_ready: bool,
-    /// Whether undecryptable Secrets are the only reason why that is not ready.
+    /// Whether undecryptable Secrets are the only reason why the API server is not ready.
     pub cannot_decrypt: bool,
 }
 
@@ -54,7 +52,7 @@ pub struct Processes {
 }
 
 impl Processes {
-    /// Blocks.
+    /// Inspects the nodes' processes and probes the servers. Blocks.
     pub fn observe(cluster: &str) -> Result<Self> {
         let paths = Paths::new(cluster)?;
         let observe =

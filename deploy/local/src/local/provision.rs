@@ -70,7 +70,7 @@ pub(super) fn add_node(paths: &Paths, spec: &ClusterSpec, node: &Node, server: &
     update_nodes(paths, spec, Some(node), held)
 }
 
-/// Writes a spec that has lost a node.
+/// Writes the spec and updates the remaining nodes' files after a node is removed.
 pub(super) fn remove_node(paths: &Paths, spec: &ClusterSpec, held: &Lock) -> Result<()> {
     update_nodes(paths, spec, None, held)
 }
@@ -150,14 +150,14 @@ mod tests {
     use crate::local::lock;
 
     #[test]
-    fn a_cluster_that_is_not_there_is_named() {
+    fn missing_cluster_error_names_the_cluster() {
         let folder = tempfile::tempdir().unwrap();
         let refused = read_spec(&Paths::below(folder.path(), "mine").unwrap()).unwrap_err().to_string();
         assert!(refused.contains("there is no cluster mine"), "{refused}");
     }
 
     #[test]
-    fn two_at_once_have_the_same_keys() {
+    fn concurrent_provisioning_yields_the_same_keys() {
         let spec = ClusterSpec::new("c", 1, 0, 1);
         for _ in 0..5 {
             let folder = tempfile::tempdir().unwrap();

@@ -29,7 +29,7 @@ const POLL: Duration = Duration::from_millis(20);
 pub struct Waiter {
     paths: Paths,
     spec: ClusterSpec,
-    /// A crash loop on one of these nodes ends a wait.
+    /// A crash loop on one of these nodes aborts a wait.
     watched: Vec<Node>,
     ca: String,
     progress: ProgressBar,

@@ -92,7 +92,7 @@ impl Target {
                     salvage::move_into(&staging.join(name), &paths.node(&server.name))?;
                 }
             }
-            // The server's backups stay where they are, and need it.
+            // The server's existing backups stay in place and need this secret.
             secret.map_or(Ok(()), |secret| write_atomically(&state.join("backup-secret"), &secret, SECRET))?;
         }
         salvage::move_into(&paths.pki(), &previous)?;
@@ -101,7 +101,7 @@ impl Target {
         Ok(previous.exists().then_some(previous))
     }
 
-    /// Also removes the cluster's directory if that has nothing else. What remains fails the next restore with its path.
+    /// Also removes the cluster's directory if it is empty. Errors are ignored; the next restore reports any leftover path.
     fn remove_staging(&self) {
         drop(fs::remove_dir_all(self.staging()));
         drop(fs::remove_dir(self.paths.kept()).and_then(|()| fs::remove_dir(self.paths.root())));

@@ -26,7 +26,7 @@ fn create_private(directory: &Path) -> Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(directory).with_context(|| format!("create {}", directory.display()))
 }
 
-/// A path for the files that one command keeps.
+/// Returns a timestamped directory path for the files that one command preserves.
 pub(super) fn new_directory(paths: &Paths, label: &str) -> PathBuf {
     paths.kept().join(format!("{label}-{}", Timestamp::now().strftime("%Y%m%dT%H%M%S%.3fZ")))
 }

@@ -39,17 +39,17 @@ use crate::{
     spec::{ClusterSpec, Node},
 };
 
-/// How often a file or a process that another process changes is looked at.
+/// Poll interval while waiting for a supervisor to exit.
 const POLL: Duration = Duration::from_millis(10);
-/// How often a node that is nobody's child, or was stopped, is looked at.
+/// Poll interval for the spec, and for adopted or stopped nodes.
 const NODE_POLL: Duration = Duration::from_millis(200);
 
-/// Milliseconds that a supervisor may take until it serves.
+/// The supervisor's startup timeout in milliseconds.
 const START_DEADLINE: u16 = 30_000;
-/// What it says then.
+/// The line that the supervisor prints when it is ready.
 const READY: &str = "ready";
 
-/// Starts a supervisor that outlives this process, and waits until it serves. The error is what it died of.
+/// Starts a supervisor that outlives this process, and waits until it is ready. On failure, returns the error from its log.
 pub fn start(paths: &Paths, name: &str) -> Result<()> {
     let log_path = paths.supervisor_log();
     let (log, log_start) = (open_log(&log_path)?, crash_loop::log_end(&log_path));
@@ -79,26 +79,26 @@ pub fn start(paths: &Paths, name: &str) -> Result<()> {
     if said.trim() == READY {
         return Ok(());
     }
-    // It may have ended by itself.
+    // The process may have exited already.
     let _ = child.kill();
     let status = child.wait().context("wait for the supervisor to exit")?;
     bail!(crash_loop::logged_error(&log_path, log_start, status))
 }
 
-/// Tells who started this process, who may be gone, that it serves. What is printed later goes to the log.
+/// Reports readiness to the parent process, which may have exited, then redirects stdout to the log.
 fn announce() -> Result<()> {
     let _ = writeln!(std::io::stdout(), "{READY}");
     dup2_stdout(std::io::stderr()).context("redirect standard output to the log")
 }
 
-/// Process identifier of a cluster's supervisor, if one runs.
+/// PID of a cluster's supervisor, if it is running.
 pub fn running(paths: &Paths) -> Result<Option<i32>> {
     let Ok(mut file) = File::open(paths.supervisor_lock()) else {
         return Ok(None);
     };
     let mut text = String::new();
     file.read_to_string(&mut text).with_context(|| format!("read {}", paths.supervisor_lock().display()))?;
-    // Shared: another one who looks must not be taken for the supervisor, whose number may be any process's by now.
+    // Use a shared lock, so that a concurrent check is not mistaken for the supervisor, whose PID may have been reused.
     match Flock::lock(file, FlockArg::LockSharedNonblock) {
         Ok(_) => Ok(None),
         Err(_) => Ok(text.trim().parse().ok()),
@@ -133,11 +133,11 @@ pub fn run<'a>(name: &'a str, operator: &'static dyn Operator, cancel: Cancellat
 async fn supervise(name: &str, operator: &'static dyn Operator, cancel: CancellationToken) -> Result<()> {
     let paths = Paths::new(name)?;
     let _lock = take_lock(&paths)?;
-    // Leaves the terminal of `kontiki up`. It fails only if this process already leads a process group.
+    // Detach from the terminal of `kontiki up`. Fails only if this process is already a process group leader.
     let _ = setsid();
     cgroup::enter_as_supervisor(&paths)?;
     let spec = provision::read_spec(&paths)?;
-    // A port that is taken is the usual obstacle: it is found before anything is made.
+    // A port in use is the most common failure, so bind before creating anything.
     let listeners = forwarder::listen(&spec)?;
     let (link, ip_family) = (paths.link(), spec.ip_family);
     tokio::task::spawn_blocking(move || link::create(&link, ip_family)).await.context("create the link namespace")??;
@@ -184,7 +184,7 @@ async fn run_nodes(paths: &Paths, current: &watch::Sender<ClusterSpec>, cancel: 
     futures::future::join_all(tasks.into_values()).await;
 }
 
-/// Starts a node again and again, until `cancel` or until it is removed from the spec.
+/// Runs and restarts a node until `cancel` is triggered or the node is removed from the spec.
 async fn run_node(paths: Paths, node: Node, cancel: CancellationToken) {
     adopt_running_node(&paths, &node, &cancel).await;
     let mut backoff = Backoff::default();
@@ -213,7 +213,7 @@ async fn run_node(paths: Paths, node: Node, cancel: CancellationToken) {
     }
 }
 
-/// Waits for the end of a node that a supervisor before this one has started, if it runs.
+/// If a previous supervisor left the node running, waits until it exits.
 async fn adopt_running_node(paths: &Paths, node: &Node, cancel: &CancellationToken) {
     let mut is_found = false;
     while !cancel.is_cancelled() && faults::running(paths, node).is_some() {
@@ -233,12 +233,12 @@ async fn adopt_running_node(paths: &Paths, node: &Node, cancel: &CancellationTok
 
 async fn run_node_once(paths: &Paths, cluster: &str, node: &Node, cancel: &CancellationToken) -> Result<()> {
     let cgroup = Cgroup::node(paths, &node.name);
-    // A node that died may have left containers and groups; a machine that is switched on has none.
+    // Remove the containers and cgroups that a dead node may have left, as a reboot would.
     tokio::task::spawn_blocking(move || cgroup.destroy()).await.context("clean up the node")??;
     create_directory(&paths.node(&node.name))?;
     let log_path = paths.node_log(&node.name, "init");
     let (log, log_start) = (open_log(&log_path)?, crash_loop::log_end(&log_path));
-    // This process has raised its own.
+    // The supervisor has raised its open file limit; nodes get the original one.
     let open_files = open_files::before().map(|files| format!("--open-files={files}"));
     let mut child = tokio::process::Command::new(this_program())
         .args(["node-launch", "--cluster", cluster, "--node", &node.name])
@@ -262,7 +262,7 @@ async fn run_node_once(paths: &Paths, cluster: &str, node: &Node, cancel: &Cance
     }
 }
 
-/// A cluster that goes away needs no orderly end of each pod: the power is switched off.
+/// Kills a node. Pods need no graceful termination when the whole cluster is stopping.
 async fn stop_node(paths: &Paths, node: &Node, child: &mut tokio::process::Child) -> Result<()> {
     let cgroup = Cgroup::node(paths, &node.name);
     tokio::task::spawn_blocking(move || cgroup.destroy()).await.context("stop the node")??;
@@ -276,7 +276,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn somebody_else_who_looks_is_no_supervisor() {
+    fn shared_lock_holder_is_not_reported_as_supervisor() {
         let folder = tempfile::tempdir().unwrap();
         let paths = Paths::below(folder.path(), "c").unwrap();
         std::fs::create_dir(paths.root()).unwrap();

@@ -20,7 +20,7 @@ use crate::{
     spec::{ClusterSpec, Role},
 };
 
-/// Starts the cluster, or finds it running; returns when every server is ready and every node Ready, all of this version.
+/// Starts the cluster unless it is running. Returns when all servers and nodes are ready and run this version.
 pub fn run(spec: &ClusterSpec, registries: Option<&RegistrySources>, operator: &'static dyn Operator) -> Result<()> {
     spec.validate()?;
     node_root::check(spec)?;
@@ -34,7 +34,7 @@ pub fn run(spec: &ClusterSpec, registries: Option<&RegistrySources>, operator: &
     let (administrator, authority) = start(&paths, spec, registries)?;
     let summary = match wait(&paths, spec, operator, began, is_new) {
         Ok(summary) => summary,
-        // It holds no data yet, and its supervisor would keep the settings that made it fail.
+        // Remove the new cluster: it holds no data yet, and its supervisor would keep the settings that made it fail.
         Err(error) if is_new && crash_loop::check(&paths, &spec.nodes()).is_err() => {
             return Err(match down::run(&spec.name, false) {
                 Ok(_) => error,
@@ -69,7 +69,7 @@ fn wait(paths: &Paths, spec: &ClusterSpec, operator: &'static dyn Operator, bega
         let _lock = lock::take(paths)?;
         join::assign_names(paths, spec, &waiter.any_server(&servers)?, operator).context("record the agents' names")?;
     }
-    // Agents join last, so that they know all servers from the start.
+    // Agents join last, so that they receive the full server list.
     admit(Role::Agent)?;
     waiter.nodes(&nodes)?;
     let replaced = upgrade::replace_other_nodes(paths, spec, |node| {
@@ -95,7 +95,7 @@ fn wait(paths: &Paths, spec: &ClusterSpec, operator: &'static dyn Operator, bega
     Ok(summary)
 }
 
-/// Writes what the nodes need and starts what goes on by itself; returns the administrator's certificate and the authority's.
+/// Provisions the nodes and starts the supervisor. Returns the administrator's key pair and the CA certificate.
 fn start(paths: &Paths, spec: &ClusterSpec, registries: Option<&RegistrySources>) -> Result<(Pair, String)> {
     let lock = lock::take(paths)?;
     name_conflict::check(paths)?;
@@ -112,7 +112,7 @@ fn start(paths: &Paths, spec: &ClusterSpec, registries: Option<&RegistrySources>
         && let Err(error) = supervisor::start(paths, &spec.name)
     {
         if is_new {
-            // It never ran: the next one may have another port, or other nodes.
+            // The cluster never ran, so let the next attempt use a different port or different nodes.
             fs::remove_file(paths.spec()).with_context(|| format!("remove {}", paths.spec().display()))?;
         }
         return Err(error);

@@ -17,10 +17,10 @@ use nix::sys::signal::Signal;
 use super::{faults, lock, paths::Paths, supervisor};
 use crate::spec::{ClusterSpec, Node};
 
-/// How long a supervisor that was killed may still be there.
+/// Timeout for a killed supervisor to exit.
 const GONE_WITHIN: Duration = Duration::from_secs(10);
 
-/// Ends a supervisor of another build. Its nodes run on, for it is killed: asked to end, it would take them along.
+/// Kills a supervisor of another build. Uses SIGKILL, because a graceful shutdown would also stop the nodes.
 pub(super) fn kill_other_supervisor(paths: &Paths) -> Result<()> {
     let Some(pid) = supervisor::running(paths)? else { return Ok(()) };
     if !runs_this_program(pid) {
@@ -33,11 +33,11 @@ pub(super) fn kill_other_supervisor(paths: &Paths) -> Result<()> {
     Ok(())
 }
 
-/// Starts nodes of another build again; returns how many there were. `wait` returns once the whole cluster is ready.
+/// Restarts the nodes that run another build and returns their number. `wait` returns once the whole cluster is ready.
 pub(super) fn replace_other_nodes(paths: &Paths, spec: &ClusterSpec, mut wait: impl FnMut(&Node) -> Result<()>) -> Result<usize> {
     let mut replaced = 0;
     for node in spec.nodes() {
-        // Another `up` may be at it, too.
+        // Another `up` may be upgrading concurrently.
         let _lock = lock::take(paths)?;
         if faults::running(paths, &node).is_some_and(|init| !runs_this_program(init)) {
             faults::stop(paths, &node)?;
@@ -49,12 +49,12 @@ pub(super) fn replace_other_nodes(paths: &Paths, spec: &ClusterSpec, mut wait: i
     Ok(replaced)
 }
 
-/// Whether a process runs the same program as this one, wherever that lies. One that has ended runs no other.
+/// Whether a process's executable is identical to this one, regardless of its path. `true` if the process has exited.
 fn runs_this_program(pid: i32) -> bool {
     is_same(Path::new(&format!("/proc/{pid}/exe")), Path::new("/proc/self/exe")).unwrap_or(true)
 }
 
-/// Whether two files hold the same.
+/// Whether two files have the same contents.
 fn is_same(one: &Path, other: &Path) -> io::Result<bool> {
     let (one, other) = (File::open(one)?, File::open(other)?);
     let (first, second) = (one.metadata()?, other.metadata()?);
@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_copy_is_the_same_program_and_another_build_is_not() {
+    fn executables_are_compared_by_contents() {
         let folder = tempfile::tempdir().unwrap();
         let write = |name: &str, last: u8| {
             let path = folder.path().join(name);

@@ -45,32 +45,30 @@ impl ClusterSpec {
         Extras { mounts, schedulable, kubelet, ..Extras::default() }
     }
 
-    /// The servers alone.
     #[must_use]
     pub fn server_nodes(&self) -> Vec<Node> {
         self.nodes().into_iter().filter(|node| node.role == Role::Server).collect()
     }
 
-    /// Node of that name.
     #[must_use]
     pub fn node(&self, name: &str) -> Option<Node> {
         self.nodes().into_iter().find(|node| node.name == name)
     }
 
-    /// `name=https://address:2380` of every member, as etcd's `--initial-cluster` has it.
+    /// `name=https://address:2380` of every member, in the format of etcd's `--initial-cluster`.
     #[must_use]
     pub fn initial_cluster(&self) -> String {
         let member = |node: Node| format!("{}=https://{}:{STORE_PEER_PORT}", node.name, node.address);
         self.server_nodes().into_iter().map(member).collect::<Vec<_>>().join(",")
     }
 
-    /// Addresses of every API server.
+    /// URLs of all API servers.
     #[must_use]
     pub fn api_servers(&self) -> Vec<String> {
         self.server_nodes().iter().map(Node::api_server).collect()
     }
 
-    /// The node of that name; the error lists the nodes.
+    /// Looks up a node by name; the error lists the existing nodes.
     pub fn find_node(&self, name: &str) -> Result<Node> {
         self.node(name).with_context(|| {
             let names: Vec<_> = self.nodes().into_iter().map(|node| node.name).collect();
@@ -78,7 +76,7 @@ impl ClusterSpec {
         })
     }
 
-    /// The spec with one more node, which has the lowest free number of its role, and that node.
+    /// Adds a node with the lowest free number of its role. Returns the new spec and the node.
     pub fn with_node(&self, role: Role) -> Result<(Self, Node)> {
         self.check_changeable()?;
         let (mut nodes, limit) = (self.nodes(), if role == Role::Server { SERVERS_MAX } else { AGENTS_MAX });
@@ -89,7 +87,8 @@ impl ClusterSpec {
         Ok((Self { members: Some(nodes), ..self.clone() }, node))
     }
 
-    /// The agents that the autoscaler may add next, in order. The numbers of the initial agents have settings of their own.
+    /// The agents that the autoscaler may add next, in order. Skips the numbers of the initial agents, which have their own
+    /// settings.
     #[must_use]
     pub fn free_agents(&self) -> Vec<Node> {
         let nodes = self.nodes();
@@ -98,7 +97,7 @@ impl ClusterSpec {
         free.take(usize::from(self.max_agents.unwrap_or(0)).saturating_sub(self.count(Role::Agent))).collect()
     }
 
-    /// The spec with one of [`Self::free_agents`], and that node.
+    /// Adds the named agent from [`Self::free_agents`]. Returns the new spec and the node.
     pub fn with_autoscaled_agent(&self, name: &str) -> Result<(Self, Node)> {
         self.check_changeable()?;
         let node = self.free_agents().into_iter().find(|node| node.name == name);
@@ -151,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn an_added_server_has_the_files_of_its_flags_and_no_other_data() {
+    fn added_node_inherits_only_read_only_and_flag_mounts() {
         let mount = |to: &str, read_only| Mount { from: "/host".into(), to: to.into(), read_only, receives_mounts: false };
         let (policy, certificates) = (mount("/etc/policy", false), mount("/certs", true));
         let mounts = vec![policy.clone(), certificates.clone(), mount("/data", false)];
@@ -163,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_and_fixed_clusters_are_refused() {
+    fn invalid_membership_changes_are_rejected() {
         let error = ClusterSpec::new("c", SERVERS_MAX, 0, 1).with_node(Role::Server).unwrap_err();
         assert!(error.to_string().contains("the limit"), "{error}");
         let single = ClusterSpec::new("c", 1, 1, 1);

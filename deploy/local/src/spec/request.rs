@@ -17,7 +17,7 @@ pub struct Request {
     pub process_runtime: Option<bool>,
     /// Port of the API on the host; 6443 in a new cluster.
     pub port: Option<u16>,
-    /// The embedded one in a new cluster.
+    /// Defaults to the embedded runtime in a new cluster.
     pub runtime: Option<Runtime>,
     /// IPv4 in a new cluster.
     pub ip_family: Option<IpFamily>,
@@ -27,7 +27,7 @@ pub struct Request {
     pub failover_after: Option<String>,
     /// False in a new cluster.
     pub disable_failure_detection: Option<bool>,
-    /// Settings of single nodes, by node name.
+    /// Per-node settings, by node name.
     pub extras: Option<BTreeMap<String, Extras>>,
     /// Cluster-wide settings.
     pub settings: Option<Settings>,
@@ -67,7 +67,7 @@ impl Request {
 }
 
 impl ClusterSpec {
-    /// How this stored spec differs from `requested` in what is fixed when a cluster is created; each completes "it has".
+    /// Describes each immutable setting in which this stored spec differs from `requested`, for example "--servers 1, not 3".
     #[must_use]
     pub fn differences(&self, requested: &Self) -> Vec<String> {
         let values = self.fixed_values().into_iter().zip(requested.fixed_values());
@@ -121,7 +121,7 @@ mod tests {
     use super::*;
     use crate::{kind_config, spec::NodeRoot};
 
-    /// As version 0.1.0 wrote it for [`RELEASED_CONFIG`] and `--port 7443`.
+    /// The `cluster.json` that version 0.1.0 wrote for [`RELEASED_CONFIG`] and `--port 7443`.
     const RELEASED: &str = r#"{"agents": 1, "extras": {"agent-1": {"labels": {"tier": "1.10"},
         "mounts": [{"from": "/srv", "read_only": true, "to": "/data"}],
         "ports": [{"host": 8080, "listen": "0.0.0.0", "node": 80}]}},
@@ -139,7 +139,7 @@ nodes:
 ";
 
     #[test]
-    fn a_released_cluster_starts_with_no_flags_and_with_its_file() {
+    fn v0_1_0_spec_is_unchanged_without_flags_or_with_its_original_config() {
         let stored: ClusterSpec = serde_json::from_str(RELEASED).unwrap();
         assert_eq!((stored.node_root, stored.cluster_dns().to_string()), (NodeRoot::Host, "10.96.0.10".to_owned()));
         assert_eq!(Request::default().complete("old", Some(&stored)), stored);
@@ -152,7 +152,7 @@ nodes:
     }
 
     #[test]
-    fn conflicts_are_named() {
+    fn differences_lists_each_conflicting_setting() {
         let stored: ClusterSpec = serde_json::from_str(RELEASED).unwrap();
         let request = Request { servers: Some(3), offline: Some(true), extras: Some(BTreeMap::new()), ..Request::default() };
         assert_eq!(

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{CLUSTER_DOMAIN, POD_CIDR, POD_CIDR_V6, SERVICE_CIDR, SERVICE_CIDR_V6};
 
-/// The settings. A field that `cluster.json` lacks has its default, so the defaults must never change.
+/// Fields missing from `cluster.json` take their default, so the defaults must never change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Settings {
@@ -32,7 +32,7 @@ pub struct Settings {
     pub dns_domain: String,
     /// Search domains of the nodes, if they replace the default ones.
     pub dns_search: Option<Vec<String>>,
-    /// Address of the host on which the API's port is open.
+    /// Host address on which the API port listens.
     pub api_address: IpAddr,
     /// Additional names and addresses in the API servers' certificates.
     pub cert_sans: BTreeSet<String>,

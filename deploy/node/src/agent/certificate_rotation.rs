@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_contradiction_is_reported() {
+    fn warns_only_if_rotate_certificates_is_ignored() {
         for renews in [false, true] {
             assert!(warning(format!("rotateCertificates: {}", !renews).as_bytes(), renews).is_some());
             assert!(warning(format!("rotateCertificates: {renews}").as_bytes(), renews).is_none());

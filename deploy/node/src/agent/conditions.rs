@@ -33,7 +33,7 @@ pub(crate) const DETECTOR: &str = "FailureDetectorFailing";
 const ALL: [&str; 8] = [DETECTOR, POD_NETWORK, SERVICES, POLICIES, DNS, DNS_CONFIGURATION, RENEWAL, DISK];
 
 const INTERVAL: Duration = Duration::from_secs(1);
-/// How often the Node is compared with unchanged failures, and with none. It may have been recreated or restored from a backup.
+/// Resync intervals with and without active failures. The Node may have been recreated or restored from a backup.
 const RESYNC: (Duration, Duration) = (Duration::from_secs(10), Duration::from_mins(5));
 /// How long the node's address may be missing, as during a DHCP renewal.
 const ADDRESS_GRACE: Duration = Duration::from_secs(10);
@@ -60,7 +60,7 @@ impl Reporter {
     }
 
     async fn update_readiness(&self) {
-        // An address that the machine has never had may be translated by its network.
+        // An address that was never on a local interface does not count as lost: the node may be behind NAT.
         let mut last_seen = None;
         loop {
             if machine::has_address(self.address) {

@@ -36,7 +36,7 @@ const DELETED_TTL: Duration = Duration::from_mins(3);
 const MTU_MIN: u32 = 576;
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
-/// The Node may have been recreated or restored from a backup.
+/// Interval for resending an unchanged report: the Node may have been recreated or restored from a backup.
 const RESYNC: Duration = Duration::from_mins(5);
 
 /// The parts of the agent that the detector works with.
@@ -46,7 +46,7 @@ pub(super) struct Detection {
     pub pod_network: routes::State,
     pub has_pods: watch::Receiver<bool>,
     pub failures: Failures,
-    /// The proxy's input.
+    /// Publishes the unreachable nodes to the proxy.
     pub unreachable: watch::Sender<Arc<Unreachable>>,
 }
 

@@ -223,13 +223,13 @@ pub(crate) fn checkpoint_directory(data_dir: &Path) -> PathBuf {
     data_dir.join("checkpoints")
 }
 
-/// Checks what can be checked of the options without starting anything.
+/// Validates the options as far as possible without starting anything.
 pub(crate) fn check(options: &Options) -> Result<()> {
     kubelet_configuration(options)?.client_ca.as_deref().map(read_text).transpose()?;
     Hierarchies::detect(&options.cgroup_root).context("detect the cgroup hierarchies").map(drop)
 }
 
-/// Reads and validates those files of [`Options`] that do not depend on the cluster.
+/// Reads and validates the files in [`Options`] that do not depend on the cluster.
 pub fn check_files(
     kubelet_config: Option<&Path>,
     registries: Option<&Path>,

@@ -22,7 +22,7 @@ pub struct Disabled {
     pub network_policy: bool,
     /// The node's DNS server.
     pub cluster_dns: bool,
-    /// Acting on the failure detector's verdicts. It still checks the pod network.
+    /// Disables acting on the failure detector's results. The detector still checks the pod network.
     pub failure_detection: bool,
 }
 
@@ -36,7 +36,7 @@ pub struct Options {
     pub external_ips: Vec<IpAddr>,
     /// Whether a cloud controller manager initializes the Node and maintains its addresses.
     pub has_cloud_provider: bool,
-    /// The control plane's VIP and further ports, as far as the machine knows them. No Service may capture them.
+    /// The control plane's VIP and additional ports, if known. No Service may capture them.
     pub reserved: kontiki_proxy::reserved::Reserved,
     /// URLs of the API servers.
     pub servers: Vec<String>,
@@ -64,7 +64,7 @@ pub struct Options {
     pub cluster_cidr: String,
     /// CNI plugins that replace the built-in pod network.
     pub cni: Option<cni::Options>,
-    /// What the pod network or an add-on provides instead.
+    /// Built-in components that the pod network or an add-on replaces.
     pub disabled: Disabled,
     /// Whether the agent programs the routes to other nodes' pod CIDRs.
     pub pod_routes: PodRoutes,

@@ -8,7 +8,7 @@ use crate::server::{CONTROLLERS_PORT, SCHEDULER_PORT};
 
 /// The kubelet's default port, and the proxy's for metrics and health checks.
 const OF_AGENTS: [u16; 3] = [10250, 10249, 10256];
-/// The store's default ports. Only a server knows whether they were changed.
+/// The store's default ports. An agent does not have the configured ones.
 const OF_STORE: [u16; 2] = [2379, 2380];
 
 /// The fixed ports, and these TCP ports.

@@ -8,7 +8,7 @@ use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConnection, cr
 
 use super::*;
 
-/// The certificate that a client sees.
+/// Performs a handshake and returns the certificate that the server presents.
 fn shown(server: &Arc<rustls::ServerConfig>, client: &Arc<ClientConfig>) -> Vec<u8> {
     let mut server = ServerConnection::new(server.clone()).unwrap();
     let mut client = ClientConnection::new(client.clone(), "localhost".try_into().unwrap()).unwrap();
@@ -31,7 +31,7 @@ fn shown(server: &Arc<rustls::ServerConfig>, client: &Arc<ClientConfig>) -> Vec<
 }
 
 #[test]
-fn a_certificate_that_was_renewed_is_shown_at_the_next_handshake() {
+fn renewed_certificate_is_served_at_next_handshake() {
     let directory = tempfile::tempdir().unwrap();
     let file = |name: &str| directory.path().join(name);
     let authority = Authority::read_or_generate(directory.path(), "ca", "kubernetes").unwrap();

@@ -1,4 +1,4 @@
-//! Decides whether a machine may join: by its token, its addresses and its name. Pure; every refusal is a sentence for the user.
+//! Validates a joining machine's token, addresses and name. Does no I/O; error messages are shown to the user.
 
 use std::net::IpAddr;
 
@@ -38,7 +38,7 @@ pub fn use_once(token: &OneTime, node: &NodeIdentity) -> Result<OneTime> {
     Ok(used)
 }
 
-/// Checks the addresses that a node wants in its certificate. `of_servers` are those at which clients expect an API server.
+/// Validates the IP SANs that a node requests. `of_servers` are the addresses at which clients expect an API server.
 pub fn check_addresses(addresses: &[IpAddr], of_servers: &[IpAddr], settings: &Settings) -> Result<()> {
     ensure!(
         matches!(addresses, [IpAddr::V4(_)] | [IpAddr::V4(_), IpAddr::V6(_)]),
@@ -53,14 +53,14 @@ pub fn check_addresses(addresses: &[IpAddr], of_servers: &[IpAddr], settings: &S
     Ok(())
 }
 
-/// What the cluster knows about a name.
+/// The cluster's existing claims to a node name.
 pub struct Owners<'a> {
     pub record: Option<&'a NodeRecord>,
     pub node_exists: bool,
     pub members: &'a [Member],
 }
 
-/// Checks that a machine may take the name that it asks for.
+/// Checks that the requested node name is available to this machine.
 pub fn check_name(node: &NodeIdentity, role: Role, owners: &Owners<'_>, now: Timestamp) -> Result<()> {
     let (name, address) = (&node.name, node.addresses[0]);
     if role == Role::Server && replaced_member(name, address, owners.members)?.is_some() {
@@ -95,8 +95,8 @@ pub fn check_renewal(record: &NodeRecord, node_exists: bool, now: Timestamp) -> 
     Ok(())
 }
 
-/// The member that a joining server replaces: its own former self, at the same address and with the same name or none yet.
-/// The caller checks that this member is not running.
+/// The member that a joining server replaces: one with the same address, and the same name or none yet. The caller checks that
+/// this member is not running.
 pub fn replaced_member<'a>(name: &str, address: IpAddr, members: &'a [Member]) -> Result<Option<&'a Member>> {
     let mut replaced = None;
     for member in members {
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_one_time_token_admits_one_machine_as_often_as_it_retries() {
+    fn one_time_token_is_reusable_only_by_the_same_machine() {
         let machine = |name: &str, secret: &str| NodeIdentity {
             name: name.to_owned(),
             secret: secret.to_owned(),
@@ -160,11 +160,11 @@ mod tests {
     }
 
     #[test]
-    fn a_name_goes_only_to_its_owner_or_once_it_is_free() {
+    fn node_name_is_granted_only_to_its_owner_or_if_free() {
         use Role::{Agent, Server};
         let (agent, joining, lost) = (record(Agent, 2), record(Server, 2), record(Server, 1));
         let server = NodeRecord { expires: Some(at(99)), ..joining.clone() };
-        // The machine is at address 1 and asks for the name `a`.
+        // The machine is at address 1 and requests the name `a`.
         let cases = [
             ("unused", Agent, "new", None, false, vec![], 0, true),
             ("a Node without a record", Agent, "new", None, true, vec![], 9, false),
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_gets_no_certificate_for_an_address_of_the_api() {
+    fn reserved_and_invalid_node_addresses_are_rejected() {
         let check = |list: &str| {
             let addresses: Vec<IpAddr> = list.split_whitespace().map(|address| address.parse().unwrap()).collect();
             check_addresses(&addresses, &[ip(1)], &settings::example())

@@ -1,4 +1,4 @@
-//! An agent that joins with a token, learns the cluster's servers and renews its own certificate.
+//! An agent that joins with a token, discovers the cluster's servers and renews its own certificate.
 
 use std::{
     fs::File,
@@ -35,9 +35,9 @@ use super::{
 };
 use crate::{agent, client, files};
 
-/// How often the agent asks for the list of servers and for a pending rotation.
+/// Poll interval for the server list and for a pending rotation.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// How often it checks its certificate, which takes no request.
+/// Interval of the local check whether the certificate is due for renewal.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 const RENEWAL_BACKOFF_MAX: Duration = Duration::from_secs(10);
 const CLOCK_BACKOFF: Duration = Duration::from_secs(15);
@@ -45,7 +45,7 @@ const ADDRESS_INTERVAL: Duration = Duration::from_secs(1);
 const ADDRESS_MISSES_MAX: u32 = 3;
 pub(crate) const CERTIFICATE: &str = "kubelet";
 
-/// How an agent joins.
+/// An agent's options for joining a cluster.
 pub struct Options {
     /// The agent's data directory.
     pub data_dir: PathBuf,
@@ -65,7 +65,6 @@ pub struct Options {
 pub struct Identity {
     /// Name of the node.
     pub name: String,
-    /// Its addresses.
     pub addresses: Vec<IpAddr>,
     /// URLs of the API servers.
     pub servers: Vec<String>,
@@ -99,10 +98,10 @@ impl Identity {
     }
 }
 
-/// Why an agent has returned. Its containers keep running.
+/// The reason why an agent exited. Its containers keep running.
 #[derive(PartialEq, Eq)]
 pub enum Exit {
-    /// It was cancelled.
+    /// The agent was cancelled.
     Stopped,
     /// The caller has to drop the async runtime and enroll again.
     AddressChanged,
@@ -116,7 +115,7 @@ pub struct Enrolled {
     /// The addresses that the machine has now, which the certificate may lack.
     addresses: Vec<IpAddr>,
     _lock: File,
-    /// Whether the `--join` URL was last found to lead to the current epoch while no voter could be reached directly.
+    /// Whether, at the last check, the `--join` URL served the current epoch and no voter was directly reachable.
     needs_join_url: AtomicBool,
 }
 
@@ -177,12 +176,12 @@ impl Enrolled {
         Identity::new(state, &self.pki, self.server_urls())
     }
 
-    /// The known servers, then the one on the command line, which may be a load balancer.
-    /// After a reset or a restore it may also lead to a former server, so it is used only as a verified last resort.
+    /// The known servers, then the `--join` URL, which may be a load balancer. After a reset or restore that URL may point to a
+    /// former server, so it is used only as a verified last resort.
     fn servers(&self) -> Vec<ServerUrl> {
         let state = self.state.get();
         let mut servers: Vec<_> = state.servers.iter().map(|address| ServerUrl::new(*address, state.settings.api_port)).collect();
-        // Each agent starts at another server, which spreads their connections.
+        // Agents start with different servers, to spread their connections.
         let first = state.name.bytes().map(usize::from).sum::<usize>().checked_rem(servers.len());
         servers.rotate_left(first.unwrap_or(0));
         let is_usable = state.epoch == 0 || servers.is_empty() || self.needs_join_url.load(Ordering::Relaxed);
@@ -258,7 +257,7 @@ impl Enrolled {
         }
     }
 
-    /// Saves what a server reports, unless it belongs to an older epoch.
+    /// Stores a server's cluster info, unless it is from an older epoch.
     fn adopt(&self, info: Info, rotation: &watch::Sender<Option<String>>) -> Result<()> {
         let is_current = info.epoch >= self.state.get().epoch;
         if !is_current {
@@ -270,7 +269,7 @@ impl Enrolled {
         Ok(())
     }
 
-    /// Learns the voters from the `--join` URL, and returns whether it is the only route to them.
+    /// Fetches the voters from the `--join` URL, and returns whether it is the only route to them.
     async fn check_join_url(&self, rotation: &watch::Sender<Option<String>>) -> Result<bool> {
         let tls = join_client::trusting(&files::read_text(&self.pki.join("ca.crt"))?)?;
         self.adopt(join_client::info(&self.options.join.server, &tls).await?, rotation)?;

@@ -32,7 +32,7 @@ impl Validity {
         Ok(Self { not_before: now.checked_sub(CLOCK_SKEW_MAX)?, not_after: now.checked_add(lifetime)? })
     }
 
-    /// Reads that of the first certificate in a PEM file.
+    /// Reads the validity of the first certificate in a PEM file.
     pub fn of_file(path: &Path) -> Result<Self> {
         let parse = |text: &[u8]| {
             let (_, pem) = x509_parser::pem::parse_x509_pem(text).ok()?;

@@ -83,7 +83,7 @@ impl fmt::Display for ServerUrl {
 pub struct Join {
     /// Any server of the cluster.
     pub server: ServerUrl,
-    /// A token for this machine's role. Only the first start needs one; the error says why there is none.
+    /// A token for this machine's role, or the reason why none is available. Only the first start needs one.
     pub token: Result<Token, String>,
 }
 
@@ -94,7 +94,7 @@ pub(super) enum CallError {
     Unreachable(String),
     #[error("the server is not ready: {0}")]
     Busy(String),
-    /// The server denied the request, and says why.
+    /// The server denied the request with this message.
     #[error("{0}")]
     Refused(String),
     #[error("TLS handshake: {0}")]
@@ -104,7 +104,7 @@ pub(super) enum CallError {
 }
 
 impl Join {
-    /// Fails if the token is for another cluster than the one whose CA this machine has in `directory`.
+    /// Fails if the token does not pin `ca`, the CA that this machine stores in `directory`.
     pub(super) fn check_same_cluster(&self, ca: &str, directory: &std::path::Path) -> Result<()> {
         ensure!(
             self.token.as_ref().ok().is_none_or(|token| token.pins(ca)),
@@ -114,13 +114,14 @@ impl Join {
         Ok(())
     }
 
-    /// Verifies the server against the token, then asks it to accept `node`. Returns the token with the server's responses.
+    /// Verifies the server against the token, then sends the join request for `node`. Returns the token and the server's
+    /// responses.
     pub(super) async fn send(&self, role: Role, node: NodeIdentity, settings: Requested) -> Result<(&Token, Info, JoinResponse)> {
         let server = &self.server;
         let token = self.token.as_ref().map_err(|reason| anyhow!("{reason}"))?;
         tracing::info!(%server, name = %node.name, "joining the cluster");
         let join = async {
-            // The response is trusted only as far as the token pins it.
+            // This connection is unverified; the CA in the response is checked against the token's pin.
             let unverified = tls::config(Trust::Anyone, None).map_err(anyhow::Error::msg)?;
             let claimed: Info = retry(|| call(server, &unverified, protocol::INFO, None)).await?;
             ensure!(token.pins(&claimed.ca), "the token is for another cluster: the server's CA is not the one that it pins");
@@ -242,7 +243,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn server_urls_are_read_as_people_type_them() {
+    fn server_url_scheme_and_port_are_optional() {
         for text in ["https://cp.test:6443", "https://cp.test:6443/", "https://cp.test", "cp.test:6443", " cp.test "] {
             assert_eq!(text.parse::<ServerUrl>().unwrap().to_string(), "https://cp.test:6443", "{text}");
         }
@@ -252,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_skewed_clock_is_named() {
+    fn clock_skew_error_states_amount_and_direction() {
         let at = |minute: i64| Timestamp::from_second(1_800_000_000 + minute * 60).unwrap();
         check_clock(at(0), at(5)).unwrap();
         assert!(check_clock(at(0), at(6)).unwrap_err().to_string().contains("clock is 6 minutes ahead of the server's"));

@@ -12,9 +12,9 @@ use crate::files::read_text;
 
 /// Signs the API's and the users' certificates. Clients trust only this one.
 pub const CA: &str = "ca";
-/// Signs the nodes. A node chooses the addresses in its certificate, so it must not be able to pose as an API server with it.
+/// Signs node certificates. A node chooses its IP SANs, so a separate CA keeps it from impersonating an API server.
 pub const NODE_CA: &str = "node-ca";
-/// Signs the store's members, so that no node's or user's certificate opens the store.
+/// Signs the store members' certificates, so that node and user certificates give no access to the store.
 pub const STORE_CA: &str = "store-ca";
 /// Signs the client certificate for aggregated API servers.
 pub const FRONT_PROXY_CA: &str = "front-proxy-ca";
@@ -71,7 +71,7 @@ pub fn export_with(pki: &Path, replaced: &[(&str, &Path)]) -> Result<Vec<u8>> {
     Ok(serde_json::to_vec(&files)?)
 }
 
-/// Writes what [`export`] returned.
+/// Writes a bundle from [`export`] to `pki`.
 pub fn import(pki: &Path, bundle: &[u8]) -> Result<()> {
     let files: BTreeMap<String, String> = serde_json::from_slice(bundle).context("decode the cluster's keys")?;
     for name in FILES {

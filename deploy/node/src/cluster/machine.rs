@@ -12,7 +12,7 @@ use nix::ifaddrs::getifaddrs;
 
 /// Longest node name: a node's name is also the value of its `kubernetes.io/hostname` label.
 const NAME_LENGTH_MAX: usize = 63;
-/// A documentation address, which only the default route leads to.
+/// A documentation address (RFC 5737), used to select the default route.
 const ELSEWHERE: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
 
 /// The requested name, or else the host name in lower case.
@@ -56,7 +56,7 @@ pub(super) fn local_addresses() -> Result<Vec<IpAddr>> {
     Ok(addresses.filter_map(ip).collect())
 }
 
-/// Cheaper than [`local_addresses`] on a node with many pods. In doubt, the machine has the address.
+/// Cheaper than [`local_addresses`] on a node with many pods. Returns `true` if the check is inconclusive.
 pub(crate) fn has_address(address: IpAddr) -> bool {
     !UdpSocket::bind((address, 0)).is_err_and(|error| error.kind() == std::io::ErrorKind::AddrNotAvailable)
 }

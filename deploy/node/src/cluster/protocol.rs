@@ -38,7 +38,7 @@ pub fn url(address: IpAddr, port: u16) -> String {
     format!("https://{}", SocketAddr::new(address, port))
 }
 
-/// What a machine runs.
+/// A machine's role in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
@@ -62,18 +62,18 @@ impl FromStr for Role {
     }
 }
 
-/// The public facts about a cluster, as one server knows them. Available without a quorum.
+/// Public cluster information from one server's local state. Available without a quorum.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Info {
     /// The CA certificate, PEM.
     pub ca: String,
     /// The server's clock.
     pub time: Timestamp,
-    /// Increases with each reset and restore. A server with a lower epoch is no longer part of it.
+    /// Increases with each reset and restore. A server with a lower epoch is not part of the current cluster.
     pub epoch: u64,
     /// Addresses of the voting members.
     pub servers: Vec<IpAddr>,
-    /// Changes when the operator asks for new certificates; absent until the server has read it.
+    /// ID of the latest certificate rotation request; absent until the server has read it.
     pub rotation: Option<String>,
 }
 
@@ -82,7 +82,7 @@ pub struct Info {
 pub struct NodeIdentity {
     /// Name of the node.
     pub name: String,
-    /// A random value that the node keeps. It owns the name, even after its certificate has expired.
+    /// A random value that the node stores. It proves ownership of the name, even after the certificate has expired.
     pub secret: String,
     /// The node's addresses, the primary one first.
     pub addresses: Vec<IpAddr>,
@@ -110,7 +110,7 @@ pub struct JoinRequest {
 pub struct JoinResponse {
     /// The cluster-wide settings.
     pub settings: Settings,
-    /// For an agent.
+    /// For an agent: its node certificate.
     pub issued: Option<Issued>,
     /// For a server: the cluster's keys, sealed with the token.
     pub sealed_keys: Option<String>,
@@ -154,9 +154,9 @@ pub struct KeyRotation {
     pub is_new: bool,
     /// Names of the servers that have not completed the step.
     pub waiting_for: Vec<String>,
-    /// During a long rewrite: the number of Secrets that are done, and of all.
+    /// During a long rewrite: the processed and the total number of Secrets.
     pub progress: Option<(u64, u64)>,
-    /// Why the rewrite cannot finish without the operator.
+    /// An error that blocks the rewrite until the operator resolves it.
     pub obstacle: Option<String>,
 }
 
@@ -189,24 +189,23 @@ pub struct Member {
     pub peer: SocketAddr,
     /// URL of its API.
     pub url: String,
-    /// It does not vote yet.
+    /// Whether the member is a Raft learner, which does not vote.
     pub is_learner: bool,
-    /// What the server reports; absent if it did not respond or was not asked.
+    /// Absent if the server did not respond or was not queried.
     pub status: Option<ServerStatus>,
 }
 
-/// What a server reports about itself.
+/// A server's self-reported status.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerStatus {
-    /// The member that it follows, if any.
+    /// Member ID of the Raft leader, if known.
     pub leader: Option<u64>,
     /// Its Raft term. Older servers do not report it.
     pub term: Option<u64>,
     /// The store revision that it has applied.
     pub revision: i64,
-    /// The state of its backups.
     pub backups: Option<backup::Status>,
-    /// Describes its disk if that is nearly full.
+    /// A warning, if the server's disk is nearly full.
     pub full_disk: Option<String>,
     /// Failures of its background tasks, such as a manifest that cannot be applied.
     pub problems: Vec<String>,

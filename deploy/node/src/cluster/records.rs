@@ -1,4 +1,4 @@
-//! What the cluster stores about tokens, nodes and rotations: one JSON record in each of several Secrets in `kube-system`.
+//! Token, node and rotation records, each stored as JSON in a Secret in `kube-system`.
 
 use std::net::IpAddr;
 
@@ -65,7 +65,6 @@ impl Record for TokenRecord {
 pub struct NodeRecord {
     /// Name of the node.
     pub name: String,
-    /// What it runs.
     pub role: Role,
     /// Its primary address.
     pub address: IpAddr,
@@ -73,7 +72,7 @@ pub struct NodeRecord {
     pub joined: Timestamp,
     /// When its newest certificates expire; absent until a server has signed its own.
     pub expires: Option<Timestamp>,
-    /// The rotation that they satisfy.
+    /// ID of the rotation request that the node's certificates satisfy.
     pub rotation: String,
     pub(super) secret_hash: String,
 }
@@ -132,7 +131,7 @@ pub async fn list<R: Record>(client: &Client) -> Result<Vec<R>> {
     client.list::<Value>(SECRETS, NAMESPACE, &params).await?.items.iter().map(decode).collect()
 }
 
-/// Creates a record, or replaces the one with the resourceVersion `replaces`. Fails if another writer was faster.
+/// Creates a record, or replaces the one with the resourceVersion `replaces`. Fails on a write conflict.
 pub async fn put<R: Record>(client: &Client, record: &R, replaces: Option<&str>) -> Result<()> {
     let name = secret_name::<R>(record.key());
     let mut secret = json!({

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 /// Position of the cluster DNS in the Service CIDR.
 const DNS_OFFSET: u128 = 10;
 
-/// The settings. The CIDRs, the domain and the port never change.
+/// Cluster-wide settings. The CIDRs, the domain and the port are immutable.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settings {
     /// Pod CIDRs, comma-separated.
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flag_that_contradicts_the_cluster_is_named() {
+    fn conflicting_flag_is_named_in_the_error() {
         let settings = example();
         settings.check(&Requested { cluster_dns: Some(Ipv4Addr::new(10, 43, 0, 10)), ..Requested::default() }).unwrap();
         let error = settings.check(&Requested { cluster_domain: Some("corp".to_owned()), ..Requested::default() }).unwrap_err();

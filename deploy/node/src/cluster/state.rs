@@ -1,4 +1,4 @@
-//! `node.json`: what a machine remembers about itself and its cluster. It is written when the machine has been accepted.
+//! `node.json`: a machine's persistent identity and cluster state. It is first written when the machine has been accepted.
 
 use std::{
     fs,
@@ -38,15 +38,15 @@ pub struct State {
     pub pod_network: Option<kontiki_kubelet::network::routes::Mode>,
 }
 
-/// How far a server has come.
+/// A server's membership phase.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Phase {
     /// The first server, until it has created the default objects.
     Creating,
-    /// It has the keys, and has not voted yet as far as it knows.
+    /// The server has the keys, but has not yet observed its promotion to voter.
     Joining,
-    /// It is a voting member.
+    /// A voting member.
     Member,
     /// A reset has begun and not finished.
     Resetting,

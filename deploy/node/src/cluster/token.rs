@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_survives_the_ways_people_save_it() {
+    fn token_parsing_ignores_whitespace_and_bom_and_rejects_malformed_input() {
         let token = Token::generate(&ca()).unwrap();
         for text in [format!("{token}"), format!("{token}\n"), format!("\u{feff} {token}\r\n\r\n")] {
             assert!(text.parse::<Token>().unwrap() == token);

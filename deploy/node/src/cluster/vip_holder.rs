@@ -23,7 +23,7 @@ const TIMEOUT: Duration = Duration::from_millis(1200);
 pub(super) enum Holder {
     /// No other machine responds at the address.
     Absent,
-    /// A server of this cluster, or a former one that must give way.
+    /// A server of this cluster, or one from an older epoch, which must release the VIP.
     ThisCluster,
     /// A server of another cluster.
     OtherCluster,

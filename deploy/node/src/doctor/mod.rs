@@ -34,7 +34,7 @@ impl Options {
     }
 }
 
-/// How a finding affects a node.
+/// The impact of a finding on a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Severity {
     /// The check passed.
@@ -52,7 +52,7 @@ pub struct Finding {
     pub check: &'static str,
     /// Only a failure affects the exit status.
     pub severity: Severity,
-    /// What was observed.
+    /// Description of the observed state.
     pub message: String,
     /// Present unless the check passed.
     pub remedy: Option<String>,

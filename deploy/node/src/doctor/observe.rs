@@ -27,7 +27,7 @@ const FSYNC_TIME_MAX: Duration = Duration::from_secs(2);
 /// The kernel's bound for the clock's error, which it reaches when no time service resets it.
 const UNSYNCHRONIZED_MICROSECONDS: libc::c_long = 16_000_000;
 
-/// Text that cannot be read is empty.
+/// The observed state of the machine. A text field is empty if its source cannot be read.
 #[derive(Default)]
 pub(super) struct Facts {
     pub kernel_release: String,

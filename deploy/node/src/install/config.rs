@@ -42,7 +42,7 @@ fn parse(text: &[u8]) -> Result<Settings> {
     Ok(map.into_iter().map(|(name, value)| (name, value.as_str().map_or_else(|| value.to_string(), str::to_owned))).collect())
 }
 
-/// Where a service keeps its state.
+/// The paths of a service's state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Layout {
     pub role: Role,
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn values_survive_the_file() {
+    fn settings_round_trip_through_yaml() {
         let values = ["true", "6443", "007", "1e3", "0.10", "no", "null", "", " 1", "a: b\n# c", "\"x\""];
         let all: Settings = values.iter().enumerate().map(|(index, value)| (format!("f{index}"), (*value).to_owned())).collect();
         let text = render(Role::Server, &all).unwrap();

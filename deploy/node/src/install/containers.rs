@@ -103,7 +103,7 @@ async fn signal_and_wait(signal: Signal, find: impl Fn() -> Vec<Pid>) -> bool {
 /// The processes in a cgroup and its descendants.
 fn processes(cgroup: &Path) -> Vec<Pid> {
     let text = fs::read_to_string(cgroup.join("cgroup.procs")).unwrap_or_default();
-    // A process outside this PID namespace is listed as 0, which `kill` takes for the caller's process group.
+    // A process outside this PID namespace is listed as 0, which `kill` interprets as the caller's process group.
     let own = text.lines().filter_map(|line| line.parse().ok()).filter(|pid| *pid > 1).map(Pid::from_raw);
     let children = list(cgroup).unwrap_or_default().into_iter().filter(|entry| entry.is_dir());
     own.chain(children.flat_map(|child| processes(&child))).collect()

@@ -67,7 +67,7 @@ fn file_name(path: &Path) -> &str {
     path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
 }
 
-/// A directory stays if it holds something else or is a mount point.
+/// Leaves the directory if it is not empty or is a mount point.
 fn remove_if_empty(directory: &Path) {
     drop(fs::remove_dir(directory));
 }

@@ -1,4 +1,4 @@
-//! Unmounts what a node has mounted, and deletes directories without entering a mount.
+//! Removes a node's mounts, and deletes directories without crossing mount points.
 
 use std::{
     ffi::OsString,
@@ -42,7 +42,7 @@ fn outermost(mount_points: &[PathBuf], roots: &[PathBuf]) -> Vec<PathBuf> {
     found
 }
 
-/// The paths as the mount table has them. A symbolic link at the end of a path is not followed.
+/// Resolves paths to their form in the mount table. A symbolic link in the last component is not followed.
 fn resolve(paths: &[PathBuf]) -> Vec<PathBuf> {
     paths.iter().filter_map(|path| Some(path.parent()?.canonicalize().ok()?.join(path.file_name()?))).collect()
 }

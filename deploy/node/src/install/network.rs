@@ -1,4 +1,4 @@
-//! Removes a stopped node's links, addresses, routes, nftables tables and iptables rules. Choosing them is pure.
+//! Removes a stopped node's links, addresses, routes, nftables tables and iptables rules. Pure functions select them.
 
 use std::{fmt, net::Ipv4Addr};
 
@@ -21,7 +21,7 @@ const ATTEMPTS: usize = 3;
 /// A program and its arguments.
 type Command = Vec<String>;
 
-/// What identifies a node's objects, besides their fixed names.
+/// Identifiers of the node's network objects that have no fixed name.
 pub(super) struct Owned {
     pub links: Vec<String>,
     pub pod_cidrs: Vec<Cidr>,
@@ -107,7 +107,7 @@ async fn plan(owned: &Owned) -> Result<Vec<Command>> {
     for cidr in &owned.pod_cidrs {
         let (family, iptables) = if cidr.is_v6() { ("-6", "ip6tables") } else { ("-4", "iptables") };
         commands.extend(route_commands(&ip(&[family, "route"]).await?, *cidr));
-        // Where iptables is missing or does not work, the node has added no rules.
+        // If iptables is missing or does not work, the node has added no rules.
         commands.extend(rule_commands(iptables, &command::run(iptables, &["-w", "-S"]).await.unwrap_or_default()));
     }
     commands.extend(link_commands(&ip(&["address"]).await?, owned));
@@ -133,7 +133,8 @@ fn rule_commands(program: &str, listing: &str) -> Vec<Command> {
     rules.map(|rule| words(&format!("{program} -w -D {rule}"))).collect()
 }
 
-/// The routes to other nodes' pods, and the one that rejects the node's unused addresses. The others go with their links.
+/// Deletes the routes to other nodes' pods, and the unreachable route for the node's unused addresses. The kernel removes the
+/// rest with their links.
 fn route_commands(routes: &[Route], pods: Cidr) -> Vec<Command> {
     let command = |route: &Route| {
         let destination = Cidr::parse(&route.dst).filter(|cidr| *cidr == pods || pods.strictly_contains(*cidr))?;
@@ -184,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn tables_and_rules_of_others_stay() {
+    fn foreign_tables_and_rules_are_not_deleted() {
         let tables = "table ip filter\ntable ip6 kontiki\ntable inet kontiki-egress\ntable inet kontiki-pods\n";
         assert_eq!(lines(&table_commands(tables)), ["nft delete table ip6 kontiki", "nft delete table inet kontiki-pods"]);
         let own = "FORWARD -s 10.244.0.0/16 -m comment --comment kontiki-pods -j ACCEPT";
@@ -212,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn links_and_addresses_of_others_stay() {
+    fn foreign_links_and_addresses_are_not_deleted() {
         let links: Vec<Link> = from_value(json!([
             { "ifname": "lo", "addr_info": [{ "local": "127.0.0.1", "prefixlen": 8 }, { "local": "10.96.0.10", "prefixlen": 32 }] },
             { "ifname": "eth0", "addr_info": [{ "local": "192.0.2.10", "prefixlen": 32, "dynamic": true }] },

@@ -79,7 +79,7 @@ fn is_backup(name: &str) -> bool {
     (name.starts_with("kontiki-") && name.ends_with(".backup")) || (name.starts_with(".kontiki-") && name.ends_with(".partial"))
 }
 
-/// Those of the log directories, `NAMESPACE_NAME_UID`, whose pods have a directory, `UID`, in this kubelet.
+/// Selects the log directories (`NAMESPACE_NAME_UID`) of pods that have a directory (`UID`) in this kubelet.
 fn pod_logs(mut logs: Vec<PathBuf>, pods: &[PathBuf]) -> Vec<PathBuf> {
     logs.retain(|log| file_name(log).rsplit_once('_').is_some_and(|(_, uid)| pods.iter().any(|pod| file_name(pod) == uid)));
     logs
@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn logs_of_another_kubelet_stay() {
+    fn logs_of_another_kubelet_are_not_deleted() {
         let logs = ["/log/default_web_1-a", "/log/default_web_2-b", "/log/syslog"].map(PathBuf::from);
         assert_eq!(pod_logs(logs.to_vec(), &["/kubelet/pods/1-a".into()]), logs[..1]);
     }

@@ -34,9 +34,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(15);
 
 pub(super) enum Outcome {
-    /// With the machine's name in the cluster.
+    /// Contains the node name.
     Ready(String),
-    /// With the cause.
+    /// Contains the cause of the exit.
     Exited(String),
 }
 

@@ -38,7 +38,7 @@ pub struct Installed {
     pub created: Option<NewCluster>,
 }
 
-/// What the operator of a new cluster needs next.
+/// Join information and the backup secret of a new cluster.
 pub struct NewCluster {
     /// The URL to join.
     pub url: String,
@@ -72,7 +72,7 @@ impl Change {
 }
 
 /// Installs or reconfigures the service, and returns once it is ready. `settings` are valid flags of the role, with absolute
-/// paths, and `join` is what they say about joining.
+/// paths, and `join` is the server and token parsed from them.
 pub async fn install(role: Role, mut settings: Settings, join: Option<Join>, progress: Progress) -> Result<Installed> {
     super::check_host()?;
     let (layout, before) = (Layout::new(role, &settings), service::status(role).await?);
@@ -142,7 +142,7 @@ fn plan(role: Role, settings: &Settings) -> Result<Vec<Change>> {
     let variables = std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
     let variables = environment::render(settings, variables).map(String::into_bytes);
     let mut environment = Change::new(environment::path(role), SECRET, variables)?;
-    // sudo drops most variables, so their absence is no request to delete the file.
+    // sudo drops most variables, so keep the existing file if none are set.
     environment.new = environment.new.or_else(|| environment.old.clone());
     Ok(vec![
         config,
@@ -173,7 +173,7 @@ async fn revert(role: Role, changes: &[Change], before: Status) -> Result<()> {
     if before.is_active { service::start(role).await } else { Ok(()) }
 }
 
-/// Creates tokens, because the server keeps those that it creates itself out of the journal.
+/// Creates new join tokens, because the server does not log its initial ones to the journal.
 async fn describe_cluster(layout: &Layout, settings: &Settings) -> Result<NewCluster> {
     let backup_secret = layout.state_dir().join("backup-secret");
     let backup_secret = (backup_secret.exists() && !settings.contains_key("backup-secret-file")).then_some(backup_secret);

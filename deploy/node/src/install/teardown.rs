@@ -32,11 +32,10 @@ use crate::{
 
 /// A service that was removed.
 pub struct Uninstalled {
-    /// Its role.
     pub role: Role,
     /// The machine's name in a cluster that has other servers, and therefore still lists the machine.
     pub listed_as: Option<String>,
-    /// Its files and directories that remain.
+    /// Files and directories that were not deleted.
     pub kept: Vec<PathBuf>,
 }
 
@@ -134,7 +133,7 @@ async fn remove_node(layout: &Layout, state: Option<&State>, progress: Progress)
     Ok(())
 }
 
-/// A package's unit file and the operator's drop-ins stay.
+/// Keeps a package's unit file and the operator's drop-ins.
 async fn remove_unit(role: Role) -> Result<()> {
     service::set_enabled(role, false).await?;
     if read_optional(&unit::path(role))?.is_some_and(|text| unit::is_generated(&text)) {
@@ -167,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_kubeconfig_with_another_cluster_stays() {
+    fn kubeconfig_with_another_cluster_is_not_deleted() {
         let own = "clusters:\n- cluster: {certificate-authority-data: Y2E=}\n";
         assert!(is_only_for(own, b"ca"));
         assert!(!is_only_for(own, b"other") && !is_only_for(&format!("{own}- cluster: {{server: x}}\n"), b"ca"));

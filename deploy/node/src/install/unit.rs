@@ -7,12 +7,12 @@ use crate::cluster::protocol::Role;
 /// `tools/dist.sh` fills in the same template.
 const TEMPLATE: &str = include_str!("kontiki.service");
 const MARKER: &str = "# Part of Kontiki:";
-/// Where a service runs a copy of a binary that is not in a system directory.
+/// Path to which the binary is copied if it is not in a system directory.
 pub(super) const PRIVATE_PROGRAM: &str = "/usr/local/lib/kontiki/kontiki";
 const SYSTEM_DIRECTORIES: [&str; 5] = ["/usr/bin", "/usr/sbin", "/usr/local/bin", "/usr/local/sbin", "/opt/bin"];
 /// The properties that [`Status::parse`] needs.
 pub(super) const PROPERTIES: &str = "--property=ActiveState,SubState,UnitFileState,NRestarts,Job";
-/// How much of the log explains a failure that has no error message.
+/// Number of log lines to show for a failure that has no error message.
 const LOG_LINES: usize = 10;
 
 pub(super) fn name(role: Role) -> String {
@@ -24,7 +24,7 @@ pub(super) fn path(role: Role) -> PathBuf {
     Path::new("/etc/systemd/system").join(name(role))
 }
 
-/// Where the tarball and the Debian package have it, in systemd's order of precedence.
+/// The unit's paths in the tarball and the Debian package, in systemd's order of precedence.
 pub(super) fn packaged_paths(role: Role) -> [PathBuf; 2] {
     ["/usr/local/lib/systemd/system", "/usr/lib/systemd/system"].map(|directory| Path::new(directory).join(name(role)))
 }
@@ -44,7 +44,7 @@ pub(super) fn program(executable: &Path) -> &Path {
     if is_system { executable } else { Path::new(PRIVATE_PROGRAM) }
 }
 
-/// How far a start has come.
+/// The startup phase of a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
     Starting,

@@ -36,7 +36,7 @@ pub struct ControllerOptions {
     pub node_monitor_grace_period: Duration,
     /// Rate limits for evicting pods from nodes that are not ready.
     pub eviction_rates: Rates,
-    /// When the pods of an unreachable node are replaced, unless an annotation says otherwise.
+    /// Delay before the pods of an unreachable node are replaced, unless an annotation overrides it.
     pub failover_after: Delay,
 }
 
@@ -89,7 +89,7 @@ pub(crate) fn registry(register: fn(&mut Registry)) -> Registry {
     metrics
 }
 
-/// Those of the controllers and the scheduler that a server runs.
+/// The controllers and the scheduler, if enabled on this server.
 pub(super) struct Components {
     identity: String,
     controllers: Option<Controllers>,

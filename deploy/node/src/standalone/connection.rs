@@ -1,7 +1,7 @@
-//! The transport of a standalone component, which adds what a long-running client of an unknown API server needs.
+//! The transport of a standalone component: a long-running client of an arbitrary API server.
 //!
-//! It reads the kubeconfig again when the credentials stop working, logs why requests fail, and presents a built-in resource that
-//! the server does not serve as an empty one, so that no informer waits for it.
+//! It reloads the kubeconfig when the credentials stop working, logs why requests fail, and returns an empty list for a built-in
+//! resource that the server does not serve, so that no informer blocks on it.
 
 use std::{
     collections::BTreeSet,

@@ -36,13 +36,13 @@ use super::{
 };
 use crate::files::{self, Pair};
 
-/// Open connections; further ones wait in the kernel's backlog.
+/// Maximum number of open connections; further ones wait in the kernel's backlog.
 const CONNECTIONS_MAX: usize = 256;
 /// Time for the TLS handshake, and again for the headers of the one request that a connection carries.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// A connection is closed after this long, even if its client has stopped reading.
 const CONNECTION_LIFETIME: Duration = Duration::from_secs(60);
-/// Wait after `accept` fails, as it does without a free file descriptor.
+/// Backoff after `accept` fails, for example when file descriptors are exhausted.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 const METRICS: &str = "/metrics";
 const PLAIN_TEXT: &str = "text/plain; charset=utf-8";

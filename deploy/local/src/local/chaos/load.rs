@@ -21,39 +21,38 @@ use tokio_util::task::AbortOnDropHandle;
 
 /// Time from one request to the next.
 const PERIOD: Duration = Duration::from_millis(100);
-/// How long one request may take; with the period it bounds how many are under way.
+/// Request timeout. Together with `PERIOD`, it bounds the number of requests in flight.
 const DEADLINE: Duration = Duration::from_secs(5);
 
 /// A write that was acknowledged.
 #[derive(Clone, Debug)]
 pub struct Write {
-    /// When, since the load began.
+    /// Time of the acknowledgement, relative to the start of the load.
     pub at: Duration,
     /// Name of the object.
     pub name: String,
 }
 
-/// Requests to one address.
+/// The results of probing one URL.
 #[derive(Clone, Debug)]
 pub struct ProbeResults {
-    /// Which.
     pub address: String,
-    /// How many came to an end.
+    /// Number of completed requests, including failures.
     pub requests: usize,
-    /// When one failed, since the load began, and why.
+    /// The time of each failure, relative to the start of the load, and its error.
     pub failures: Vec<(Duration, String)>,
 }
 
-/// All answers.
+/// The results of all requests.
 #[derive(Clone, Debug, Default)]
 pub struct Record {
-    /// What was acknowledged, in the order of the acknowledgements.
+    /// Acknowledged writes, in order of acknowledgement.
     pub writes: Vec<Write>,
-    /// What was asked besides.
+    /// One entry per probed URL.
     pub probes: Vec<ProbeResults>,
 }
 
-/// Requests that go on until this is dropped.
+/// A running load generator. Dropping it stops the requests.
 pub struct Load {
     began: Instant,
     record: Arc<Mutex<Record>>,
@@ -61,7 +60,7 @@ pub struct Load {
 }
 
 impl Load {
-    /// Creates ConfigMaps in `namespace`, and asks each of `addresses` (see [`check_address`]).
+    /// Starts creating ConfigMaps in `namespace` and probing each of `addresses` (see [`check_address`]).
     #[must_use]
     pub fn start(runtime: &Handle, client: Client, namespace: &str, addresses: &[Uri]) -> Self {
         let asked = |uri: &Uri| ProbeResults { address: uri.to_string(), requests: 0, failures: Vec::new() };
@@ -74,13 +73,13 @@ impl Load {
         Self { began, record, tasks }
     }
 
-    /// Time since it began.
+    /// Time since the load started.
     #[must_use]
     pub fn now(&self) -> Duration {
         self.began.elapsed()
     }
 
-    /// What was answered so far.
+    /// A copy of the results so far.
     #[must_use]
     pub fn record(&self) -> Record {
         self.record.lock().clone()
@@ -110,7 +109,7 @@ async fn write_each_period(client: Client, namespace: String, began: Instant, re
             let name = format!("write-{number}");
             let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}});
             let create = client.create::<Value>(CONFIG_MAPS, &namespace, &object);
-            // An answer that does not come says nothing about the object.
+            // Record only acknowledged writes: after an error or timeout, the object may or may not exist.
             if let Ok(Ok(_)) = tokio::time::timeout(DEADLINE, create).await {
                 record.lock().writes.push(Write { at: began.elapsed(), name });
             }
@@ -140,14 +139,14 @@ async fn probe_each_period(uri: Uri, address: usize, began: Instant, record: Arc
     }
 }
 
-/// Whether an address can be asked: plain HTTP and a host.
+/// Parses a probe URL, which must use plain HTTP and have a host.
 pub fn check_address(text: &str) -> Result<Uri> {
     let uri: Uri = text.parse().with_context(|| format!("{text:?} is not a URL"))?;
     ensure!(uri.scheme_str() == Some("http") && uri.host().is_some(), "{text:?} is not an http:// URL with a host");
     Ok(uri)
 }
 
-/// One request on a connection of its own; an answer that blames the server is a failure.
+/// Sends one request on a new connection. A 5xx response is a failure.
 async fn probe(uri: &Uri) -> Result<()> {
     let host = uri.host().context("no host")?;
     let stream = TcpStream::connect((host.trim_matches(['[', ']']), uri.port_u16().unwrap_or(80))).await.context("connect")?;
@@ -173,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_plain_http_can_be_asked() {
+    fn probe_url_must_be_plain_http() {
         assert!(check_address("http://127.0.0.1:30080/health").is_ok());
         for wrong in ["https://a/", "127.0.0.1:80", "/path", ""] {
             assert!(check_address(wrong).is_err(), "{wrong}");
@@ -181,7 +180,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_answer_that_blames_the_server_is_a_failure() {
+    async fn probe_fails_on_5xx_but_not_4xx() {
         for (answer, is_fine) in [("200 OK", true), ("404 Not Found", true), ("503 Service Unavailable", false)] {
             let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
             let uri: Uri = format!("http://{}/", listener.local_addr().unwrap()).parse().unwrap();

@@ -32,36 +32,36 @@ use crate::{
     spec::ClusterSpec,
 };
 
-/// Where the objects that are written lie; it is made before and deleted after.
+/// Namespace of the written objects. It is created before a run and deleted afterwards.
 const NAMESPACE: &str = "kontiki-chaos";
-/// How often the cluster is looked at.
+/// Interval between observations of the cluster.
 const POLL: Duration = Duration::from_millis(250);
-/// How long a cluster must have been as before: its nodes tell of what ended a moment later.
+/// How long the cluster must stay recovered, because nodes report terminated containers with a delay.
 const STEADY: Duration = Duration::from_secs(3);
-/// How long it may take until then.
+/// Timeout for recovery from a fault.
 const RECOVERED: Duration = Duration::from_secs(180);
-/// How long without an acknowledged write is worth a line.
+/// A longer gap between acknowledged writes is reported in the timeline.
 const SILENCE: Duration = Duration::from_secs(1);
-/// How long the namespace may take to be gone.
+/// Timeout for deleting the namespace.
 const EMPTIED: Duration = Duration::from_secs(120);
 
-/// What to do.
+/// The parameters of a run.
 pub struct Options {
-    /// Observes the cluster of a name.
+    /// Samples the state of the named cluster.
     pub observe: fn(&str) -> Result<Observed>,
-    /// Whether `kontiki status` finds no problem in the cluster of a name.
+    /// Whether `kontiki status` finds no problem in the named cluster.
     pub is_healthy: fn(&str) -> Result<bool>,
     /// Name of the cluster.
     pub cluster: String,
     /// Name of the scenario.
     pub scenario: String,
-    /// Decides the order and the places: the same one repeats them.
+    /// Determines the order and targets of the faults. The same seed reproduces them.
     pub seed: u64,
-    /// What is asked besides the API.
+    /// URLs to probe in addition to the API writes.
     pub addresses: Vec<Uri>,
 }
 
-/// A scenario that runs.
+/// The state of a running scenario.
 struct Run<'a> {
     cluster: &'a str,
     load: Load,
@@ -73,8 +73,8 @@ struct Run<'a> {
     cancel: &'a CancellationToken,
 }
 
-/// Runs it until `cancel`, which ends the fault of the moment first. Returns whether the cluster kept its word: it was as
-/// before after each fault, and nothing that was acknowledged is lost.
+/// Runs a scenario. On cancellation, the current fault is reverted first. Returns whether the cluster recovered from every fault
+/// and lost no acknowledged write.
 pub fn run(runtime: &Handle, options: &Options, cancel: &CancellationToken) -> Result<bool> {
     let Some(scenario) = SCENARIOS.iter().find(|scenario| scenario.name == options.scenario) else {
         bail!("unknown scenario {}; `kontiki chaos list` shows the scenarios", options.scenario);
@@ -102,7 +102,7 @@ pub fn run(runtime: &Handle, options: &Options, cancel: &CancellationToken) -> R
     done.and(cleaned).map(|()| passed)
 }
 
-/// Over the port of the host, as everybody reaches the cluster.
+/// An admin client that connects through the host port, as users do.
 fn client(paths: &Paths, spec: &ClusterSpec) -> Result<Client> {
     let administrator = Pair::read(&paths.pki(), "admin")?;
     let authority_pem = std::fs::read_to_string(paths.pki().join("ca.crt")).context("read the cluster's CA certificate")?;
@@ -113,7 +113,7 @@ fn client(paths: &Paths, spec: &ClusterSpec) -> Result<Client> {
 }
 
 async fn create_namespace(client: &Client) -> Result<()> {
-    // One that was interrupted at the wrong moment leaves its own.
+    // An interrupted run may have left the namespace behind.
     remove_namespace(client).await?;
     let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}});
     client.create::<Value>(NAMESPACES, "", &namespace).await.with_context(|| format!("create namespace {NAMESPACE}")).map(drop)
@@ -134,7 +134,7 @@ async fn remove_namespace(client: &Client) -> Result<()> {
 
 impl Run<'_> {
     fn note(&self, what: &str) {
-        // Without a reader the run still has to finish, so that it reverts its faults.
+        // Ignore a closed stdout: the run must finish so that it reverts its faults.
         drop(crate::output::line(format_args!("{:7.1} s  {what}", self.load.now().as_secs_f64())));
     }
 
@@ -169,7 +169,7 @@ impl Run<'_> {
             if begun.is_ok() {
                 self.poll_until(began + after);
             }
-            // Whatever came in between, no node is left as the fault made it.
+            // Revert the fault even if its injection failed or the run was cancelled.
             let ended = step.nodes.iter().map(|node| faults::act(self.cluster, node, end)).collect::<Result<Vec<()>>>();
             begun.and(ended.map(drop))?;
         } else {
@@ -194,9 +194,9 @@ impl Run<'_> {
         self.load.record().probes.iter().map(|asked| asked.failures.len()).sum()
     }
 
-    /// Looks once and tells what is different. Whether the cluster is as before.
+    /// Observes the cluster once and prints the changes. Returns whether it has recovered.
     fn poll(&mut self) -> bool {
-        // A node that is just being started may hide what is to be seen; the next look tells.
+        // Observation can fail while a node is starting; the next poll retries.
         let Ok(now) = (self.observe)(self.cluster) else { return false };
         for line in timeline::changes(&self.last, &now) {
             self.note(&format!("  {line}"));
@@ -217,7 +217,7 @@ impl Run<'_> {
         }
     }
 
-    /// When the cluster was as before, once it has stayed so.
+    /// Waits until the cluster has stayed recovered for `STEADY`, and returns when it recovered. `None` on timeout.
     fn wait_for_recovery(&mut self) -> Result<Option<Duration>> {
         let end = self.load.now() + RECOVERED;
         let mut since = None;

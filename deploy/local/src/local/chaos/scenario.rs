@@ -9,32 +9,32 @@ use crate::{
     spec::{ClusterSpec, Role},
 };
 
-/// Shortest and longest calm before a fault, in milliseconds.
+/// Range of the random delay before a fault, in milliseconds.
 const CALM_MS: std::ops::Range<u64> = 1_000..4_000;
-/// How long a node stands still.
+/// How long a node is paused.
 const PAUSE: Duration = Duration::from_secs(10);
-/// How long a node is cut off.
+/// How long a network partition lasts.
 const CUT: Duration = Duration::from_secs(10);
-/// How long a node that was stopped in order stays down.
+/// How long a node stays down after a graceful shutdown.
 const DOWN: Duration = Duration::from_secs(5);
 
-/// What happens to a node.
+/// A fault that is injected into a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// Kontiki's own processes die; containers go on.
+    /// Kills Kontiki's own processes; containers keep running.
     Crash,
-    /// Its power fails for a moment.
+    /// Simulates a brief power cut.
     Kill,
-    /// Every process of it stands still for a while.
+    /// Suspends all of the node's processes for `PAUSE`.
     Pause,
-    /// No packet reaches or leaves it for a while.
+    /// Drops all packets to and from the node for `CUT`.
     Isolate,
-    /// It is stopped in order, and started again after a while.
+    /// Shuts the node down gracefully and restarts it after `DOWN`.
     Stop,
 }
 
 impl Fault {
-    /// How it begins.
+    /// The action that injects the fault.
     #[must_use]
     pub const fn beginning(self) -> Action {
         match self {
@@ -46,7 +46,7 @@ impl Fault {
         }
     }
 
-    /// When and how it ends, if it does not end by itself.
+    /// The fault's duration and the action that reverts it; `None` if the node recovers by itself.
     #[must_use]
     pub const fn end(self) -> Option<(Duration, Action)> {
         match self {
@@ -57,7 +57,7 @@ impl Fault {
         }
     }
 
-    /// What a person reads.
+    /// The text for the timeline.
     #[must_use]
     pub const fn description(self) -> &'static str {
         match self {
@@ -70,12 +70,12 @@ impl Fault {
     }
 }
 
-/// Where a fault strikes.
+/// The nodes that a fault applies to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target {
-    /// One server, as the seed decides.
+    /// One server, chosen by the seed.
     AServer,
-    /// One agent, as the seed decides.
+    /// One agent, chosen by the seed.
     AnAgent,
     /// Each server in turn.
     EachServer,
@@ -87,18 +87,17 @@ pub enum Target {
     AllNodes,
 }
 
-/// Faults by name.
+/// A named set of faults.
 #[derive(Clone, Copy, Debug)]
 pub struct Scenario {
-    /// What it is called.
     pub name: &'static str,
-    /// What it shows.
+    /// A one-line description.
     pub about: &'static str,
-    /// What goes wrong where; the seed decides in which order.
+    /// The seed determines their order.
     pub faults: &'static [(Fault, Target)],
 }
 
-/// All of them.
+/// The built-in scenarios.
 pub const SCENARIOS: [Scenario; 7] = [
     Scenario {
         name: "short",
@@ -145,14 +144,13 @@ pub const SCENARIOS: [Scenario; 7] = [
     },
 ];
 
-/// One fault at one moment.
+/// One scheduled fault.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
-    /// Calm before it.
+    /// Delay before the fault.
     pub calm: Duration,
-    /// What.
     pub fault: Fault,
-    /// To which nodes, at once.
+    /// The nodes that are affected together.
     pub nodes: Vec<String>,
 }
 
@@ -176,7 +174,7 @@ fn targets(at: Target, spec: &ClusterSpec, rng: &mut StdRng) -> Vec<Vec<String>>
     }
 }
 
-/// The steps of a scenario: the same for the same seed. A fault with no place in this cluster is left out.
+/// The steps of a scenario, deterministic for a given seed. Skips faults that have no target node in this cluster.
 #[must_use]
 pub fn schedule(scenario: &Scenario, spec: &ClusterSpec, seed: u64) -> Vec<Step> {
     let mut rng = StdRng::seed_from_u64(seed);
@@ -198,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn a_seed_repeats_a_schedule_and_each_node_has_its_turn() {
+    fn schedule_is_deterministic_and_covers_each_target() {
         let count = |at: &Target| match at {
             Target::EachServer => 3,
             Target::EachAgent => 2,
@@ -214,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_no_place_is_left_out() {
+    fn faults_without_a_target_node_are_skipped() {
         let steps = schedule(&SCENARIOS[0], &spec(1, 0), 1);
         assert_eq!(steps.len(), 4);
         assert!(steps.iter().all(|step| step.nodes == ["server-1"]), "{steps:?}");

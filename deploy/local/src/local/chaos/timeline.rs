@@ -17,14 +17,14 @@ pub struct Observed {
     pub api: Option<ApiState>,
 }
 
-/// What the API reports.
+/// Node and pod state read from the API server.
 #[derive(Clone, Debug)]
 pub struct ApiState {
     /// The name of each Node, and whether it is Ready.
     pub nodes: Vec<(String, bool)>,
     /// Pods that have not terminated and are not Ready.
     pub unready: usize,
-    /// Pods that `kontiki status` reports.
+    /// Number of pods that `kontiki status` reports as failing.
     pub failing: usize,
 }
 
@@ -37,7 +37,7 @@ const fn describe(process: Process) -> &'static str {
     }
 }
 
-/// What is different from a moment ago, a line each.
+/// One line for each difference between two observations.
 #[must_use]
 pub fn changes(before: &Observed, now: &Observed) -> Vec<String> {
     let mut lines = Vec::new();
@@ -78,7 +78,7 @@ fn api_changes(before: &ApiState, now: &ApiState) -> Vec<String> {
     lines
 }
 
-/// Whether a cluster is as it was before the trouble, pods included.
+/// Whether the cluster, including its pods, is as healthy as before the fault.
 #[must_use]
 pub fn has_recovered(before: &Observed, now: &Observed) -> bool {
     let runs =
@@ -97,13 +97,13 @@ pub fn longest_write_gap(writes: &[Write], began: Duration, ended: Duration) -> 
     times.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
 }
 
-/// Objects whose creation was acknowledged and that are not there.
+/// Objects whose creation was acknowledged but that are missing from `there`.
 #[must_use]
 pub fn lost<'a>(writes: &'a [Write], there: &BTreeSet<String>) -> Vec<&'a str> {
     writes.iter().map(|write| write.name.as_str()).filter(|name| !there.contains(*name)).collect()
 }
 
-/// What became of the requests to one address.
+/// A one-line summary of the requests to one URL.
 #[must_use]
 pub fn probe_summary(asked: &ProbeResults) -> String {
     let (Some(first), Some(last)) = (asked.failures.first(), asked.failures.last()) else {
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn each_difference_is_told_and_keeps_the_cluster_from_being_well() {
+    fn degraded_state_is_reported_and_is_not_recovered() {
         assert!(has_recovered(&well(), &well()) && changes(&well(), &well()).is_empty());
         check(|now| now.host.nodes[1].process = Process::Paused, &["agent-1 is paused"]);
         check(|now| now.host.nodes[0].api_ready = false, &["server-1: the API server is not ready"]);
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_acknowledged_and_is_gone_is_lost() {
+    fn lost_writes_and_write_gaps_are_detected() {
         let write = |second: u64, name: &str| Write { at: Duration::from_secs(second), name: name.into() };
         let writes = [write(1, "a"), write(2, "b"), write(7, "c")];
         assert_eq!(lost(&writes, &["a", "c", "unanswered"].map(str::to_owned).into()), ["b"]);

@@ -14,7 +14,7 @@ pub const FILE: &str = "/run/kontiki-init/containerd/config.toml";
 pub const HOSTS_DIR: &str = "/run/kontiki-init/containerd/hosts";
 pub const NETWORK_TEMPLATE: &str = "/run/kontiki-init/containerd/network.template";
 pub const CNI_BIN_DIR: &str = CNI_BIN_DIRS[0];
-/// The file that containerd creates from the template once it knows the node's pod CIDRs.
+/// The file that containerd generates from the template once it receives the node's pod CIDRs.
 pub const GENERATED_NETWORK: &str = "10-containerd-net.conflist";
 const CRI: &str = r#"plugins."io.containerd.grpc.v1.cri""#;
 

@@ -37,7 +37,7 @@ pub(super) const IMPORT_PROCESS: &str = "image-import";
 /// containerd's socket in a node.
 pub(super) const SOCKET: &str = "/run/containerd/containerd.sock";
 
-/// The directory that all nodes see.
+/// The directory that all nodes share.
 fn shared_directory(paths: &Paths) -> PathBuf {
     paths.layers().join("containerd")
 }
@@ -48,7 +48,7 @@ pub fn root(paths: &Paths, node: &str) -> PathBuf {
     paths.node(node).join("containerd")
 }
 
-/// Writes what the nodes of a cluster share: the paths of the programs, and the sandbox image.
+/// Writes the files that a cluster's nodes share: the paths of the programs, and the sandbox image.
 pub(super) fn provision(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
     if spec.runtime != Runtime::Containerd {
         return Ok(());
@@ -57,7 +57,7 @@ pub(super) fn provision(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
     write_atomically(&images::directory(paths).join(pause::ARCHIVE), &pause::archive()?, PUBLIC)
 }
 
-/// What a node takes from the host, read before the node's init switches to the node's file system.
+/// The host files that a node needs, opened before the node's init switches to the node's file system.
 pub(super) struct NodeSetup {
     /// The directories of the programs.
     pub mounts: Vec<Mount>,

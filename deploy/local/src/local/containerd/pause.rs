@@ -8,7 +8,7 @@ use kontiki_kubelet::images::docker_archive;
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
-/// Under `localhost`, so that containerd never requests it from a registry of someone else.
+/// Under `localhost`, so that containerd never pulls it from a third-party registry.
 pub const IMAGE: &str = "localhost/kontiki/pause:1";
 /// Sorts before the archives of imported images.
 pub const ARCHIVE: &str = "0-pause1.tar";

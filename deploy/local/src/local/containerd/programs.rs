@@ -101,7 +101,7 @@ impl Programs {
         all.filter_map(|path| path.parent()).map(Path::to_owned).collect()
     }
 
-    /// What a node has to see of the host.
+    /// Read-only mounts of the host directories that contain the programs.
     pub fn mounts(&self) -> Vec<Mount> {
         let mount = |from: PathBuf| Mount { to: from.clone(), from, read_only: true, receives_mounts: false };
         self.program_directories().into_iter().map(mount).collect()
@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_missing_is_listed_with_its_package() {
+    fn missing_programs_are_listed_with_their_packages() {
         let directory = tempfile::tempdir().unwrap();
         for name in ["containerd", "containerd-shim-runc-v2", "iptables", "crun", "loopback", "host-local"] {
             fs::write(directory.path().join(name), "").unwrap();

@@ -12,16 +12,16 @@ use tokio::net::TcpStream;
 use super::{destination::is_routable, socket_table};
 use crate::spec::LINK_PREFIX;
 
-/// Used on a host that has no IPv4 address but loopback. No server binds to it, so only those on all addresses accept it.
+/// Used on a host whose only IPv4 address is loopback. No server binds to it, so it reaches only wildcard listeners.
 pub const FALLBACK: IpAddr = IpAddr::V4(Ipv4Addr::new(127, LINK_PREFIX[1], LINK_PREFIX[2], 254));
 
-/// Connects to a port at the first of the host's addresses that accepts.
+/// Tries `port` on each of the host's addresses and returns the first successful connection.
 pub async fn connect(port: u16) -> io::Result<TcpStream> {
     let candidates: Vec<SocketAddr> = addresses().await?.into_iter().map(|address| (address, port).into()).collect();
     TcpStream::connect(candidates.as_slice()).await
 }
 
-/// The address of the host at which a UDP server has this port, or else its first address.
+/// The host address on which a UDP server is bound to `port`, or else the host's first address.
 pub async fn udp_target(port: u16) -> io::Result<SocketAddr> {
     let addresses = addresses().await?;
     let mut tables = tokio::fs::read_to_string("/proc/net/udp").await?;

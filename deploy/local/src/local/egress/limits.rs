@@ -2,7 +2,7 @@
 
 use rustix::process::{Resource, getrlimit};
 
-/// How much each service handles at a time.
+/// Concurrency limit of each service.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     /// Relayed TCP connections; two descriptors each.

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-/// One socket.
+/// A row of a socket table.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Entry {
     pub local: SocketAddr,

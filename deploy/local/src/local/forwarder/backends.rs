@@ -22,16 +22,14 @@ pub type CurrentBackends = watch::Receiver<Arc<Backends>>;
 /// The addresses of a cluster's nodes.
 #[derive(Default)]
 pub struct Backends {
-    /// All nodes. Agents come first: they run the pods, and any node leads to any Service.
+    /// All nodes. Any node routes to any Service; agents come first because they run the pods.
     pub nodes: Vec<Ipv4Addr>,
-    /// The servers.
     pub servers: Vec<Ipv4Addr>,
-    /// Sockets over which servers accept connections from the forwarder, by the servers' addresses.
+    /// Unix sockets for connection handover, by server address.
     pub handover: BTreeMap<Ipv4Addr, PathBuf>,
 }
 
 impl Backends {
-    /// Those of a spec.
     pub fn of(paths: &Paths, spec: &ClusterSpec) -> Self {
         let (mut nodes, servers) = (spec.nodes(), spec.server_nodes());
         nodes.sort_by_key(|node| node.role == Role::Server);
@@ -40,7 +38,7 @@ impl Backends {
         Self { nodes: addresses(&nodes), servers: addresses(&servers), handover }
     }
 
-    /// A port on all nodes; each turn starts at another node.
+    /// The address of `port` on every node, rotated by `turn` for round-robin.
     pub fn at(&self, port: u16, turn: usize) -> Vec<SocketAddr> {
         let mut all: Vec<_> = self.nodes.iter().map(|node| SocketAddr::from((*node, port))).collect();
         all.rotate_left(turn % self.nodes.len().max(1));
@@ -72,7 +70,7 @@ mod tests {
     const SERVERS: [Ipv4Addr; 2] = [Ipv4Addr::new(10, 89, 0, 11), Ipv4Addr::new(10, 89, 0, 12)];
 
     #[test]
-    fn each_node_has_its_turn_to_be_the_first() {
+    fn backends_rotate_round_robin() {
         let places = Backends { nodes: SERVERS.to_vec(), ..Backends::default() };
         let order = |turn| places.at(30080, turn).iter().map(SocketAddr::ip).collect::<Vec<_>>();
         let [first, second] = SERVERS.map(IpAddr::from);

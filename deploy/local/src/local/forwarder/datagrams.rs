@@ -22,21 +22,21 @@ use tokio_util::sync::CancellationToken;
 
 use super::{backends::CurrentBackends, services::ForwardedPorts};
 
-/// Longest datagram.
+/// Maximum datagram size in bytes.
 const DATAGRAM_MAX: usize = 65_535;
-/// Clients of one port at a time; one more takes the place of whoever has been silent for longest.
+/// Maximum number of concurrent clients per port. A new client evicts the least recently active one.
 const CLIENTS_MAX: usize = 1024;
-/// Datagrams of a client that wait to be passed on.
+/// Maximum number of queued datagrams per client.
 const PENDING_MAX: usize = 64;
-/// A client that neither speaks nor is spoken to for this long is forgotten.
+/// A session expires after this time without a datagram in either direction.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// A node that leaves a client without an answer for this long is left for the next one when the client speaks again: it may be
-/// down, or have no endpoint of a Service whose `externalTrafficPolicy` is `Local`.
+/// If a node has not responded within this time, the client's next datagram goes to the next node. The node may be down, or have
+/// no endpoint of a Service whose `externalTrafficPolicy` is `Local`.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(1);
-/// Pause after a socket could not be read.
+/// Backoff after a receive error.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// A port of this machine, and the port of the nodes that it leads to.
+/// A UDP socket on the host, and the node port that it forwards to.
 pub struct UdpListener {
     socket: std::net::UdpSocket,
     node_port: u16,
@@ -53,7 +53,7 @@ pub fn bind(address: SocketAddr) -> io::Result<std::net::UdpSocket> {
 }
 
 impl UdpListener {
-    /// Takes the port until `stop`.
+    /// Binds `address`, to be forwarded until `stop` is cancelled.
     pub fn open(address: SocketAddr, node_port: u16, stop: CancellationToken) -> io::Result<Self> {
         Ok(Self { socket: bind(address)?, node_port, node: None, stop })
     }
@@ -81,14 +81,15 @@ pub(super) async fn serve(
     Ok(())
 }
 
-/// A client that is spoken with.
+/// Handle of a client's session.
 struct Client {
     said: mpsc::Sender<Vec<u8>>,
-    /// When it said something last.
+    /// Time of the client's last datagram.
     at: Instant,
 }
 
-/// Forgets whom nobody speaks with any more, and one besides where there are so many still. It begins anew if it speaks again.
+/// Removes ended sessions, and the least recently active one if the table is still full. An evicted client gets a new session
+/// with its next datagram.
 fn evict_clients(clients: &mut HashMap<SocketAddr, Client>, most: usize) {
     clients.retain(|_, known| !known.said.is_closed());
     let silent = clients.iter().min_by_key(|(_, known)| known.at).map(|(client, _)| *client);
@@ -97,7 +98,7 @@ fn evict_clients(clients: &mut HashMap<SocketAddr, Client>, most: usize) {
     }
 }
 
-/// Gives each client of a door a talk of its own.
+/// Dispatches a listener's datagrams to one session per client.
 async fn forward(door: UdpListener, places: CurrentBackends, entrances: watch::Receiver<ForwardedPorts>) {
     let UdpListener { socket, node_port, node, stop } = door;
     let near = match UdpSocket::from_std(socket) {
@@ -123,23 +124,23 @@ async fn forward(door: UdpListener, places: CurrentBackends, entrances: watch::R
         }
         if let (Some(known), Some(datagram)) = (clients.get_mut(&client), buffer.get(..length)) {
             known.at = Instant::now();
-            // One too many is lost, as it may be on any network.
+            // Drop the datagram if the queue is full.
             let _ = known.said.try_send(datagram.to_vec());
         }
     }
 }
 
-/// Nodes that left somebody without an answer and have not answered since, and when that was.
+/// Unresponsive nodes, with the time of their last timeout.
 type Silent = Arc<Mutex<BTreeMap<SocketAddr, Instant>>>;
 
-/// Those first that may answer. One that was silent gets its chance again: a pod may have come to it.
+/// Moves recently unresponsive nodes to the end. The demotion expires, because a node may have gained an endpoint.
 fn responsive_first(mut nodes: Vec<SocketAddr>, silent: &Silent) -> Vec<SocketAddr> {
     let silent = silent.lock();
     nodes.sort_by_key(|node| silent.get(node).is_some_and(|since| since.elapsed() < IDLE_TIMEOUT));
     nodes
 }
 
-/// Passes on what a client says to one of the nodes, and the answers to the client.
+/// Forwards a client's datagrams to one of the nodes, and the responses back.
 async fn session(
     near: Arc<UdpSocket>,
     client: SocketAddr,
@@ -165,10 +166,10 @@ async fn session(
                     (far, unanswered) = (next, None);
                 }
                 unanswered.get_or_insert_with(Instant::now);
-                // A client that hears nothing speaks again.
+                // The client retries if it gets no response.
                 let _ = far.send(&datagram).await;
             }
-            // A node that refuses has not answered.
+            // An error, such as connection refused, does not count as a response.
             Ok(length) = far.recv(&mut buffer) => {
                 unanswered = None;
                 silent.lock().remove(&node);
@@ -203,7 +204,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn each_client_hears_its_own_answers() {
+    async fn responses_are_routed_to_the_right_client() {
         let (node, clients, stop) = (bound().await, [bound().await, bound().await], CancellationToken::new());
         let door = UdpListener::open((Ipv4Addr::LOCALHOST, 0).into(), node.local_addr().unwrap().port(), stop.clone()).unwrap();
         let address = door.socket.local_addr().unwrap();
@@ -224,13 +225,13 @@ mod tests {
     }
 
     #[test]
-    fn a_new_client_takes_the_place_of_the_most_silent_one() {
+    fn least_recently_active_client_is_evicted() {
         let began = Instant::now();
         let mut clients: HashMap<SocketAddr, Client> = HashMap::new();
         let mut others = Vec::new();
         for (port, seconds) in [(1_u16, 2), (2, 1), (3, 3), (4, 0)] {
             let (said, other) = mpsc::channel(1);
-            // The last one's talk is over.
+            // The last client's session has ended.
             others.extend(Some(other).filter(|_| port != 4));
             clients.insert((Ipv4Addr::LOCALHOST, port).into(), Client { said, at: began + Duration::from_secs(seconds) });
         }
@@ -245,7 +246,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_speaks_again_without_an_answer_is_led_to_the_next_node_and_others_go_there_at_once() {
+    async fn session_fails_over_and_demotes_unresponsive_node() {
         let (near, client, mute, node) = (bound().await, bound().await, bound().await, bound().await);
         let (nodes, silent) = ([&mute, &node].map(|socket| socket.local_addr().unwrap()), Silent::default());
         let (client_address, (say, said)) = (client.local_addr().unwrap(), mpsc::channel(PENDING_MAX));

@@ -13,23 +13,23 @@ use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg}
 use tokio::io::{AsyncReadExt, Interest};
 use tokio::net::UnixStream;
 
-/// A client's connection in a server's hands.
+/// A client connection that was handed over to a server.
 pub(super) struct Handover {
     /// Open as long as the server uses the client's connection.
     receipt: UnixStream,
 }
 
 impl Handover {
-    /// Gives a client's connection to the server that listens in a file.
+    /// Sends a client connection to the server that listens on the Unix socket `socket`.
     pub(super) async fn send(client: &TcpStream, socket: &Path) -> Result<Self> {
         let receipt = UnixStream::connect(socket).await?;
         receipt.async_io(Interest::WRITABLE, || send(&receipt, client)).await?;
         Ok(Self { receipt })
     }
 
-    /// Waits until the server no longer uses it, or is no more.
+    /// Waits until the server closes the connection or exits.
     pub(super) async fn closed(mut self) {
-        // Nothing is ever said here.
+        // The server never writes, so this waits for EOF.
         let _ = self.receipt.read(&mut [0]).await;
     }
 }
@@ -41,7 +41,7 @@ fn send(receipt: &UnixStream, client: &TcpStream) -> Result<()> {
     if !beside.push(SendAncillaryMessage::ScmRights(&descriptors)) {
         return Err(Error::other("the control message buffer is too small for a file descriptor"));
     }
-    // A descriptor travels beside a byte at least.
+    // `SCM_RIGHTS` requires at least one byte of data.
     sendmsg(receipt, &[IoSlice::new(&[0])], &mut beside, SendFlags::NOSIGNAL)?;
     Ok(())
 }
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_server_gets_the_connection_itself_and_its_end_is_heard() {
+    async fn handover_passes_descriptor_and_detects_close() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("api.sock");
         let server = UnixListener::bind(&path).unwrap();
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_server_that_takes_nothing_over_is_an_error() {
+    async fn handover_to_missing_socket_fails() {
         let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let client = TcpStream::connect(port.local_addr().unwrap()).unwrap();
         assert!(Handover::send(&client, Path::new("/nowhere/api.sock")).await.is_err());

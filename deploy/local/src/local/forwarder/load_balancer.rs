@@ -10,10 +10,10 @@ use kontiki_client::reflector::ObjectKey;
 
 use super::services::Service;
 
-/// The cluster's addresses.
+/// The cluster's range of LoadBalancer addresses.
 #[derive(Clone, Copy, Debug)]
 pub struct Range {
-    /// Port of the API on this machine.
+    /// The cluster's API port on the host.
     pub api_port: u16,
 }
 
@@ -28,13 +28,13 @@ impl Range {
         Ipv4Addr::new(127, high, low, last)
     }
 
-    /// Those of a Service's addresses that are the cluster's.
+    /// The Service's ingress IPs that are in this range.
     pub fn own(self, service: &Service) -> impl Iterator<Item = Ipv4Addr> {
         let addresses = service.status.load_balancer.ingress.iter().filter_map(|ingress| ingress.ip.parse::<Ipv4Addr>().ok());
         addresses.filter(move |address| address.octets()[..3] == self.address(0).octets()[..3])
     }
 
-    /// Which Services get an address, and which have one no longer.
+    /// Returns the addresses to assign (`Some`) and to release (`None`), by Service.
     pub fn plan(self, services: &[(ObjectKey, Arc<Service>)]) -> Vec<(ObjectKey, Option<Ipv4Addr>)> {
         let balanced = services.iter().filter(|(_, service)| is_balanced(service));
         let taken: BTreeSet<Ipv4Addr> = balanced.flat_map(|(_, service)| self.own(service)).collect();
@@ -51,7 +51,7 @@ impl Range {
     }
 }
 
-/// Whether the cluster leads to a Service at an address of its own.
+/// Whether the built-in load balancer is responsible for a Service.
 fn is_balanced(service: &Service) -> bool {
     let spec = &service.spec;
     spec.r#type == "LoadBalancer" && spec.load_balancer_class.is_none() && spec.node_ports().next().is_some()
@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_no_address_gets_a_free_one() {
+    fn plan_assigns_free_addresses_and_releases_stale_ones() {
         let services = [
             service("has", "LoadBalancer", "127.25.43.1", None),
             service("new", "LoadBalancer", "", None),

@@ -10,16 +10,16 @@ use rustls::pki_types::{CertificateDer, ServerName, pem::PemObject};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-/// How long an answer may take.
+/// Timeout of one probe.
 const DEADLINE: Duration = Duration::from_millis(750);
 
-/// Asks `/readyz` without a certificate: whoever may connect may ask.
+/// Requests `/readyz` without a client certificate; the endpoint allows anonymous access.
 pub struct Probe {
     connector: TlsConnector,
 }
 
 impl Probe {
-    /// A probe that trusts the cluster's authority.
+    /// Creates a probe that trusts the cluster's CA.
     pub fn new(authority_pem: &str) -> Result<Self> {
         let mut roots = rustls::RootCertStore::empty();
         for certificate in CertificateDer::pem_slice_iter(authority_pem.as_bytes()) {
@@ -35,7 +35,7 @@ impl Probe {
         Ok(Self { connector: TlsConnector::from(Arc::new(config)) })
     }
 
-    /// Whether `/readyz` answers 200 in time.
+    /// Whether `/readyz` returns 200 within the timeout.
     pub async fn is_ready(&self, server: SocketAddr) -> bool {
         self.succeeds(server, "/readyz").await
     }

@@ -25,34 +25,28 @@ use super::load_balancer::Range;
 use crate::{local::paths::Paths, pki::Pair, spec::ClusterSpec};
 
 pub(super) const USER_AGENT: &str = "kontiki-up";
-/// How long after an address could not be written it is tried again.
+/// Retry delay after a failed status update.
 const AGAIN: Duration = Duration::from_secs(1);
 
-/// A Service, as far as this machine leads to it.
+/// The fields of a Service that the forwarder uses.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Service {
-    /// What was asked for.
     pub spec: Spec,
-    /// What is.
     pub status: Status,
 }
 
-/// What was asked for of a Service.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Spec {
-    /// Type.
     pub r#type: String,
-    /// Ports.
     pub ports: Vec<Port>,
-    /// Whose load balancer it wants.
+    /// If set, another load balancer implementation handles the Service.
     pub load_balancer_class: Option<String>,
     external_traffic_policy: String,
     session_affinity: String,
 }
 
-/// A port of a Service.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Port {
@@ -61,41 +55,33 @@ pub struct Port {
     node_port: u16,
 }
 
-/// What a Service is.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Status {
-    /// Where it is reached from outside.
     pub load_balancer: LoadBalancer,
 }
 
-/// Where a Service is reached from outside.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct LoadBalancer {
-    /// Addresses.
     pub ingress: Vec<Ingress>,
 }
 
-/// An address of a Service.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Ingress {
-    /// The address.
     pub ip: String,
 }
 
-/// What a host can lead to.
+/// The protocols that the forwarder supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Protocol {
-    /// Connections.
     Tcp,
-    /// Datagrams.
     Udp,
 }
 
 impl Spec {
-    /// Ports that a host can lead to, with the port at every node.
+    /// Protocol, Service port and node port of each TCP or UDP port that has a node port.
     pub fn node_ports(&self) -> impl Iterator<Item = (Protocol, u16, u16)> {
         self.ports.iter().filter(|port| port.node_port != 0).filter_map(|port| {
             let protocol = match port.protocol.as_str() {
@@ -107,29 +93,25 @@ impl Spec {
         })
     }
 
-    /// Whether pods have clients only if each node gets some: it keeps them to itself, and they need not come back.
+    /// Whether clients must be spread over the nodes: each node routes only to its local pods, and there is no session affinity.
     fn is_spread(&self) -> bool {
         self.external_traffic_policy == "Local" && self.session_affinity != "ClientIP"
     }
 }
 
-/// Where this machine listens, and the port of the nodes that this leads to.
+/// A listen address on the host, and the node port that it forwards to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ForwardedPort {
-    /// For what.
     pub protocol: Protocol,
-    /// Where.
     pub address: SocketAddr,
-    /// The nodes' port.
     pub node_port: u16,
 }
 
-/// The ways into the cluster.
+/// The Service ports that are forwarded from the host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ForwardedPorts {
-    /// All of them.
     pub all: BTreeSet<ForwardedPort>,
-    /// Those of the nodes' ports whose clients are spread over the nodes.
+    /// Node ports whose clients are spread over the nodes.
     pub spread: BTreeSet<u16>,
 }
 
@@ -138,7 +120,7 @@ pub fn client(paths: &Paths, spec: &ClusterSpec) -> Result<Client> {
     client_of(paths, spec.api_servers())
 }
 
-/// The same, of some of the servers.
+/// Like [`client`], but connects only to `servers`.
 pub fn client_of(paths: &Paths, servers: Vec<String>) -> Result<Client> {
     Ok(Client::new(transport(paths, servers)?, USER_AGENT))
 }
@@ -178,7 +160,7 @@ pub async fn watch_services(client: Client, range: Range, entrances: watch::Send
     }
 }
 
-/// Writes where a Service is reached from outside.
+/// Sets or clears a Service's `status.loadBalancer.ingress`.
 async fn publish(client: &Client, key: &ObjectKey, address: Option<Ipv4Addr>) -> Result<(), Error> {
     // The forwarder proxies to node ports, so packets from the host never arrive with this destination.
     let ingress: Vec<Value> = address.iter().map(|address| json!({ "ip": address, "ipMode": "Proxy" })).collect();
@@ -189,7 +171,7 @@ async fn publish(client: &Client, key: &ObjectKey, address: Option<Ipv4Addr>) ->
     }
 }
 
-/// Node ports at 127.0.0.1, and the ports of Services at their addresses.
+/// Lists node ports on 127.0.0.1, and Service ports on their LoadBalancer addresses.
 fn forwarded_ports<'a>(services: impl Iterator<Item = &'a Service>, range: Range) -> ForwardedPorts {
     let mut entrances = ForwardedPorts::default();
     for service in services {
@@ -212,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ports_that_a_host_can_lead_to() {
+    fn only_tcp_and_udp_ports_with_a_node_port_are_forwarded() {
         let ports = json!([
             {"protocol": "TCP", "port": 80, "nodePort": 30080}, {"protocol": "UDP", "port": 53, "nodePort": 30053},
             {"protocol": "TCP", "port": 81}, {"protocol": "SCTP", "port": 82, "nodePort": 30082},
@@ -228,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_are_spread_where_nodes_keep_them_and_may_be_strangers() {
+    fn clients_are_spread_only_for_local_policy_without_affinity() {
         let check = |policy: &str, affinity: &str, wanted: bool| {
             let ports = json!([{"protocol": "TCP", "port": 80, "nodePort": 30080}]);
             let spec = json!({"ports": ports, "externalTrafficPolicy": policy, "sessionAffinity": affinity});

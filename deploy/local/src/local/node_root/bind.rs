@@ -36,7 +36,7 @@ impl Source {
     }
 }
 
-/// A bind mount that is ready to be made.
+/// A pending bind mount whose source is open.
 pub(super) struct Bind {
     mount: Mount,
     source: Source,
@@ -47,7 +47,7 @@ impl Bind {
         Ok(Self { source: Source::open(&mount.from)?, mount: mount.clone() })
     }
 
-    /// Makes the mount. `create_mount_point` receives the target and whether it has to be a directory.
+    /// Performs the mount. `create_mount_point` receives the target and whether it has to be a directory.
     pub(super) fn attach(&self, create_mount_point: impl FnOnce(&Path, bool) -> Result<()>) -> Result<()> {
         let Mount { from, to, read_only, receives_mounts } = &self.mount;
         let attach = || {

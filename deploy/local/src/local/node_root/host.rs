@@ -19,7 +19,7 @@ use crate::{
     spec::Mount,
 };
 
-/// Makes the node's mounts over the host's.
+/// Sets up the node's mounts on top of the host's root file system.
 pub(super) fn enter(paths: &Paths, node: &str, mounts: &[Mount]) -> Result<()> {
     set_propagation(Path::new("/"), MsFlags::MS_PRIVATE | MsFlags::MS_REC)?;
     mount_volatile()?;
@@ -30,7 +30,7 @@ pub(super) fn enter(paths: &Paths, node: &str, mounts: &[Mount]) -> Result<()> {
     binds.iter().try_for_each(|bind| bind.attach(|path, is_directory| create_mount_point(paths, path, is_directory)))
 }
 
-/// Paths that have to be made, the outermost first.
+/// The path and its ancestors that do not exist yet, outermost first.
 fn missing(place: &Path) -> Vec<PathBuf> {
     let mut missing: Vec<PathBuf> =
         place.ancestors().take_while(|path| fs::symlink_metadata(path).is_err()).map(Path::to_owned).collect();
@@ -48,7 +48,7 @@ fn create_mount_point(paths: &Paths, place: &Path, is_directory: bool) -> Result
     if is_directory { create_directory(last) } else { fs::write(last, b"").with_context(|| format!("create {}", last.display())) }
 }
 
-/// Removes the mount points that were created. One that is not empty stays.
+/// Removes the mount points that were created, if they are empty.
 pub(super) fn remove_mount_points(paths: &Paths) {
     let list = fs::read_to_string(paths.made_places()).unwrap_or_default();
     let mut places: Vec<&Path> = list.lines().map(Path::new).collect();
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_that_were_made_go_again_and_others_stay() {
+    fn only_created_and_empty_mount_points_are_removed() {
         let folder = tempfile::tempdir().unwrap();
         let paths = Paths::below(folder.path(), "c").unwrap();
         fs::create_dir_all(paths.root()).unwrap();

@@ -11,16 +11,16 @@ use sha2::{Digest, Sha256};
 
 use crate::local::paths::Paths;
 
-/// As `--root-dir` of Kubernetes' kubelet.
+/// The upstream kubelet's default `--root-dir`.
 pub(super) const PLACE: &str = "/var/lib/kubelet";
-/// What the names of the clusters' own files begin with.
+/// Name prefix of the per-cluster marker files.
 const MARK: &str = ".kontiki-";
 
-/// Shows a node its kubelet's folder. To be called in the node's own mount namespace.
+/// Bind-mounts a node's kubelet directory at the standard path. Must be called in the node's mount namespace.
 pub fn bind(paths: &Paths, node: &str) -> Result<()> {
     let place = Path::new(PLACE);
     if let Err(error) = keep(place, &mark(paths), node) {
-        // Only drivers that expect it would miss it.
+        // Not fatal: only CSI drivers that assume this path need it.
         tracing::warn!(%error, "cannot create {PLACE}: CSI drivers must be configured with the kubelet's directory");
         return Ok(());
     }
@@ -30,7 +30,7 @@ pub fn bind(paths: &Paths, node: &str) -> Result<()> {
         .with_context(|| format!("mount {} at {PLACE}", from.display()))
 }
 
-/// Removes what [`bind`] made on the host, unless another cluster still has it.
+/// Removes the directory that [`bind`] created on the host, unless another cluster still uses it.
 pub fn leave(paths: &Paths) {
     give_up(Path::new(PLACE), &mark(paths));
 }
@@ -39,10 +39,10 @@ fn mark(paths: &Paths) -> String {
     format!("{MARK}{}", hex::encode(&Sha256::digest(paths.root().as_os_str().as_encoded_bytes())[..8]))
 }
 
-/// Makes a folder, or notes that one that clusters made is used by one more. Somebody else's is left as it is. Nodes of one
-/// cluster may do so at once.
+/// Creates the directory, or adds this cluster's marker to it. A directory that Kontiki did not create is left unchanged. A
+/// cluster's nodes may call this concurrently.
 fn keep(place: &Path, mark: &str, node: &str) -> io::Result<()> {
-    // With the mark in it from the beginning, so that nobody else removes it.
+    // Rename it into place with the marker inside, so that another cluster cannot remove it in between.
     let fresh = place.with_file_name(format!("{mark}-{node}"));
     fs::create_dir_all(&fresh)?;
     fs::write(fresh.join(mark), "")?;
@@ -56,7 +56,7 @@ fn keep(place: &Path, mark: &str, node: &str) -> io::Result<()> {
 
 fn give_up(place: &Path, mark: &str) {
     if fs::remove_file(place.join(mark)).is_ok() {
-        // What others still use is not empty.
+        // Fails while it contains another cluster's marker.
         let _ = fs::remove_dir(place);
     }
 }
@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_folder_goes_with_the_last_cluster() {
+    fn directory_is_removed_with_the_last_cluster() {
         let folder = tempfile::tempdir().unwrap();
         let place = folder.path().join("kubelet");
         let [a, b] = ["a", "b"].map(|name| format!("{MARK}{name}"));
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn somebody_elses_folder_stays() {
+    fn preexisting_directory_is_left_unchanged() {
         let folder = tempfile::tempdir().unwrap();
         let mark = format!("{MARK}a");
         keep(folder.path(), &mark, "x").unwrap();

@@ -27,7 +27,7 @@ use crate::{
     spec::Mount,
 };
 
-/// Directories of the host that are lower layers in the node, where the host has them.
+/// Host directories that become overlay lower layers in the node, if they exist.
 const SYSTEM_DIRECTORIES: [&str; 13] = [
     "/usr",
     "/bin",
@@ -43,7 +43,7 @@ const SYSTEM_DIRECTORIES: [&str; 13] = [
     "/etc/pki/tls/certs",
     "/var/lib/ca-certificates",
 ];
-/// Files of the host that are copied into the node at each start, where the host has them.
+/// Host files that are copied into the node at each start, if they exist.
 const SYSTEM_FILES: [&str; 9] = [
     "/etc/ld.so.cache",
     "/etc/localtime",
@@ -64,7 +64,7 @@ const OLD_ROOT: &str = ".host";
 /// Switches to the node's root file system, creating it on first use.
 pub(super) fn enter(paths: &Paths, node: &str, mounts: &[Mount], setting_mounts: &[Mount]) -> Result<()> {
     umask(Mode::from_bits_truncate(0o022));
-    // Mounts of the host may still arrive, for `receives_mounts`; none of the node's leaves.
+    // Host mounts still propagate in, for `receives_mounts`; the node's mounts do not propagate out.
     set_propagation(Path::new("/"), MsFlags::MS_SLAVE | MsFlags::MS_REC)?;
     let storage = paths.node_file_system(node);
     let root = storage.join("root");
@@ -99,7 +99,7 @@ fn same_path(path: &Path) -> Mount {
     Mount { from: path.to_owned(), to: path.to_owned(), read_only: false, receives_mounts: false }
 }
 
-/// The node's bind mounts, each before those below it.
+/// The node's bind mounts, parents before children.
 fn bind_mounts(paths: &Paths, node: &str, mounts: &[Mount], setting_mounts: &[Mount]) -> Vec<Mount> {
     let is_system =
         |path: &Path| path.parent().is_none() || SYSTEM_DIRECTORIES.iter().any(|directory| path.starts_with(directory));
@@ -133,7 +133,7 @@ fn pivot(root: &Path) -> Result<()> {
     pivot().with_context(|| format!("switch to the root file system {}", root.display()))
 }
 
-/// Writes the node's directories and files. Those that a pod or a user may have changed are kept.
+/// Writes the node's directories and files. Keeps existing default files, which a pod or a user may have changed.
 fn populate(files: &[(PathBuf, Vec<u8>)]) -> Result<()> {
     EMPTY_DIRECTORIES.iter().try_for_each(|directory| create_directory(Path::new(directory)))?;
     ["/tmp", "/var/tmp"].iter().try_for_each(|directory| set_mode(Path::new(directory), 0o1777))?;
@@ -155,7 +155,7 @@ fn populate(files: &[(PathBuf, Vec<u8>)]) -> Result<()> {
 
 /// One of [`SYSTEM_DIRECTORIES`], opened before the switch.
 enum SystemDirectory<'a> {
-    /// Such as `/bin`, which points to `usr/bin` on most hosts.
+    /// A symbolic link such as `/bin`, which points to `usr/bin` on most hosts.
     Link {
         at: &'a Path,
         target: PathBuf,

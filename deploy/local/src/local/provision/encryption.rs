@@ -1,7 +1,7 @@
-//! Keeps the cluster's `pki/encryption.yaml` and the servers' own files the same.
+//! Keeps the cluster's `pki/encryption.yaml` and the servers' copies in sync.
 //!
-//! Either side changes: `kontiki secrets rotate-key` rewrites the servers' files, and a user edits or restores the one in `pki`.
-//! A copy of their last common contents shows which side did. An edit wins.
+//! Either side can change: `kontiki secrets rotate-key` rewrites the servers' files, and a user edits or restores the one in
+//! `pki`. A copy of the last synced contents shows which side changed. On a conflict, the user's edit wins.
 
 use std::{fs, path::PathBuf};
 
@@ -27,7 +27,7 @@ fn joined_files(paths: &Paths, spec: &ClusterSpec) -> Vec<PathBuf> {
     spec.server_nodes().iter().filter(|server| join::has_joined(paths, server)).map(|server| file(paths, spec, server)).collect()
 }
 
-/// Copies the servers' file to `pki` if they all have the same, unless the one in `pki` was edited.
+/// Copies the servers' file to `pki` if all their copies are identical, unless the file in `pki` was edited.
 pub(in crate::local) fn collect(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
     let Ok(synced) = fs::read(paths.synced_encryption()) else { return Ok(()) };
     let mut of_servers = joined_files(paths, spec).into_iter().map(|file| fs::read(file).unwrap_or_default());
@@ -40,7 +40,7 @@ pub(in crate::local) fn collect(paths: &Paths, spec: &ClusterSpec) -> Result<()>
     Ok(())
 }
 
-/// Puts back a deleted `pki/encryption.yaml`, so that no new key is generated for the existing Secrets.
+/// Restores a deleted `pki/encryption.yaml`, so that no new key is generated for the existing Secrets.
 pub(super) fn recover(paths: &Paths) -> Result<()> {
     let own = paths.pki().join(ENCRYPTION);
     fs::read(paths.synced_encryption())

@@ -69,7 +69,7 @@ pub(super) fn stored_spec(paths: &Paths) -> Result<Option<ClusterSpec>> {
     paths.spec().exists().then(|| read_spec(paths)).transpose()
 }
 
-/// Fails if the existing cluster cannot take the requested spec.
+/// Fails if the requested spec is incompatible with the existing cluster.
 pub(super) fn check_existing(paths: &Paths, stored: &ClusterSpec, requested: &ClusterSpec) -> Result<()> {
     let (name, differences) = (&stored.name, stored.differences(requested));
     if !differences.is_empty() {
@@ -121,7 +121,7 @@ fn check_kubelet_config(paths: &Paths, spec: &ClusterSpec, node: &str) -> Result
     }
 }
 
-/// Lets the kernel choose the host ports that the user left open.
+/// Lets the kernel choose the host ports that the user did not specify.
 fn allocate_host_ports(spec: &mut ClusterSpec) -> Result<()> {
     // The sockets stay open until all ports are chosen, so that none is chosen twice.
     let mut held: Vec<OwnedFd> = Vec::new();

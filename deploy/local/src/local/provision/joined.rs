@@ -32,7 +32,7 @@ pub fn provision(paths: &Paths, spec: &ClusterSpec, node: &Node, entry: Option<&
         "store-dir": paths.store(&node.name),
         "write-kubeconfig": paths.admin_kubeconfig(&node.name),
         "tls-san": settings::extra_sans(spec).join(","),
-        // The agent is a process of its own, so that faults can strike one of the two.
+        // The agent is a separate process, so that faults can target the server or the agent alone.
         "disable-agent": true,
         // The supervisor gives LoadBalancer Services addresses on the host.
         "disable-load-balancer": true,

@@ -12,7 +12,6 @@ use crate::{
 /// Name of the file that configures encryption at rest.
 pub const ENCRYPTION: &str = "encryption.yaml";
 
-/// The cluster's keys.
 pub struct Keys {
     pub cluster: Authority,
     pub store: Authority,
@@ -53,7 +52,7 @@ fn service_account_files(directory: &Path) -> Result<(String, String)> {
     Ok((read(&private)?, read(&public)?))
 }
 
-/// The key that Secrets are encrypted with, the same on every server. What was stored before there was one is read as it is.
+/// Reads or generates the EncryptionConfiguration that all servers share. Unencrypted Secrets remain readable.
 fn encryption_configuration(directory: &Path) -> Result<String> {
     let path = directory.join(ENCRYPTION);
     if !path.exists() {

@@ -30,7 +30,7 @@ const FROM_FLAG: &str = "registries.from-flag";
 pub struct RegistrySources {
     /// The `--registries` file.
     flag: Option<Source>,
-    /// What the kind configuration sets, by node name; `None` without a configuration.
+    /// Settings from the kind configuration, by node name; `None` without a configuration.
     kind: Option<BTreeMap<String, Source>>,
 }
 
@@ -39,7 +39,7 @@ pub struct RegistrySources {
 struct Source {
     text: Vec<u8>,
     tls_files: Vec<(PathBuf, Vec<u8>)>,
-    /// Why containerd cannot use it.
+    /// Set if the document has a setting that containerd does not support.
     containerd_error: Option<String>,
 }
 
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_contents_are_refused_by_their_name() {
+    fn parse_error_names_the_file_and_the_field() {
         let file = tempfile::NamedTempFile::new().unwrap();
         fs::write(&file, "mirorrs: {a: 1}").unwrap();
         let error = format!("{:#}", RegistrySources::default().set_file(file.path()).unwrap_err());

@@ -20,7 +20,7 @@ pub struct Identity {
     pub server: Option<Value>,
 }
 
-/// The keys of two objects; those of `more` win.
+/// Shallow merge of two JSON objects; `more` takes precedence.
 pub fn merged(mut settings: Value, more: Value) -> Value {
     if let (Some(settings), Value::Object(more)) = (settings.as_object_mut(), more) {
         settings.extend(more);

@@ -31,7 +31,7 @@ pub struct Options {
     pub settings: Settings,
 }
 
-/// One of the providers.
+/// Selects and configures the provider.
 pub enum ProviderConfig {
     /// The socket of a local cluster's supervisor.
     Local(PathBuf),

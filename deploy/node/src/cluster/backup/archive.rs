@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::encryption::{Decryptor, Encryptor};
 use crate::cluster::settings::Settings;
 
-/// What a cluster needs besides its store.
+/// The cluster state that a backup holds in addition to the store snapshot.
 #[derive(Serialize, Deserialize)]
 pub struct Manifest {
     pub time: Timestamp,

@@ -26,7 +26,7 @@ use crate::{
     files::read_text,
 };
 
-/// A listing has to fit into an API request.
+/// Must be shorter than the API request timeout.
 const LIST_DEADLINE: Duration = Duration::from_secs(20);
 const BACKUP_DEADLINE: Duration = Duration::from_hours(1);
 /// A key rotation changes the keys three times.
@@ -64,7 +64,7 @@ pub async fn list(running: &Running) -> Result<Vec<Stored>> {
 /// Takes and stores a backup. The caller runs one at a time.
 pub async fn take(running: &Arc<Running>, name: Name) -> Result<Stored> {
     let (running, main) = (Arc::clone(running), tokio::runtime::Handle::current());
-    // The deadline is inside the thread, so that a thread that hangs in a system call is not joined by a second one.
+    // The timeout runs inside the thread, so that no second thread starts while one hangs in a system call.
     on_own_thread(async move || {
         let taken = tokio::time::timeout(BACKUP_DEADLINE, Box::pin(write(&running, &main, name))).await;
         taken.context("the backup did not finish within an hour")?

@@ -21,7 +21,7 @@ const KEY_BYTES: usize = 32;
 const VERIFIER_BYTES: usize = 16;
 const CHECKSUM_BYTES: usize = 8;
 const HEADER_BYTES: usize = MAGIC.len() + VERSION.len() + SALT_BYTES + VERIFIER_BYTES + CHECKSUM_BYTES;
-/// An operator's own secret may be a passphrase.
+/// PBKDF2 iterations; an operator-supplied secret may be a passphrase.
 const ITERATIONS: NonZeroU32 = NonZeroU32::new(210_000).unwrap();
 const CHUNK_BYTES: usize = 64 << 10;
 const SEALED_CHUNK_BYTES: usize = CHUNK_BYTES + aead::MAX_TAG_LEN;
@@ -48,7 +48,7 @@ fn nonce(index: u64, is_last: bool) -> aead::Nonce {
     aead::Nonce::assume_unique_for_key(nonce)
 }
 
-/// Encrypts what is written to it. The output is incomplete until [`Self::finish`].
+/// An encrypting writer. The output is incomplete until [`Self::finish`].
 pub struct Encryptor<W> {
     output: W,
     key: aead::LessSafeKey,
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_header_is_not_blamed_on_the_secret() {
+    fn damaged_header_is_distinguished_from_wrong_secret() {
         let sealed = Encryptor::new(Vec::new(), SECRET).unwrap().finish().unwrap();
         let error = |input: &[u8], secret: &[u8]| Decryptor::new(input, secret).err().unwrap().to_string();
         assert!(error(&sealed, b"another secret").starts_with("the secret is wrong"));

@@ -1,4 +1,4 @@
-//! Where backups are stored: a directory or an S3 bucket. A backup gets its name only once it is complete.
+//! Backup storage: a directory or an S3 bucket. A backup gets its final name only once it is complete.
 //!
 //! The operations on a directory block, so a server calls them [on their own thread](super::on_own_thread).
 
@@ -29,9 +29,8 @@ pub enum Location {
 /// A backup in a location.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stored {
-    /// Its file name.
     pub name: Name,
-    /// Its size.
+    /// File size.
     pub bytes: u64,
 }
 
@@ -143,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mistyped_url_is_not_taken_for_a_directory() {
+    fn malformed_url_is_not_parsed_as_a_directory() {
         for (text, expected) in [("/mnt/backups/", "/mnt/backups"), ("s3://b/", "s3://b"), ("s3://b/x/y/", "s3://b/x/y")] {
             assert_eq!(text.parse::<Location>().unwrap().to_string(), expected);
         }

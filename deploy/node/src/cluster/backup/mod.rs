@@ -26,14 +26,13 @@ pub use self::{
     status::{Finished, Listing, Status, Ticket},
 };
 
-/// How a server takes backups.
+/// A server's backup configuration.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Where it stores them.
     pub location: Location,
     /// Time between scheduled backups; `None` turns the schedule off.
     pub interval: Option<Duration>,
-    /// How many of its own scheduled backups it keeps.
+    /// Number of scheduled backups to keep for this server.
     pub retention: NonZeroUsize,
     /// The operator's own secret, instead of the generated one.
     pub secret_file: Option<PathBuf>,

@@ -9,13 +9,13 @@ use serde::{Deserialize, Serialize};
 /// Hexadecimal digits of [`Name::cluster`].
 pub(super) const CLUSTER_DIGITS: usize = 8;
 
-/// Why a backup was taken.
+/// The trigger of a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Kind {
-    /// By the schedule. Retention deletes it.
+    /// Taken on schedule; subject to retention.
     Scheduled,
-    /// By `kontiki backup create`. Only the operator deletes it.
+    /// Taken by `kontiki backup create`; never deleted automatically.
     Manual,
 }
 
@@ -34,12 +34,11 @@ pub struct Name {
     pub cluster: String,
     /// The server that took it.
     pub server: String,
-    /// Why it was taken.
     pub kind: Kind,
 }
 
 impl Name {
-    /// Accepts exactly what `Display` writes.
+    /// Accepts only the exact `Display` format.
     pub(super) fn parse(text: &str) -> Option<Self> {
         let (cluster, rest) = text.strip_prefix("kontiki-")?.strip_suffix(".backup")?.split_once('-')?;
         let (rest, kind) = rest.rsplit_once('-')?;

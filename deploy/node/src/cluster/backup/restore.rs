@@ -31,15 +31,16 @@ use crate::{
 };
 
 const STAGING: &str = "restore.tmp";
-/// What a new disk has, or a failed start, join or restore leaves, in a server's directory and its store's.
+/// Entries to ignore when checking that the server and store directories are empty. They come from a new file system, or a failed
+/// start, join or restore.
 const LEFTOVERS: [&str; 4] = ["lost+found", "node.lock", "node-secret", STAGING];
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What to restore, and as which server.
+/// The backup to restore, and the identity of the restored server.
 pub struct RestoreOptions {
-    /// The backup.
+    /// Path or S3 URL of the backup file.
     pub backup: Location,
-    /// The file with its secret.
+    /// File with the backup's encryption secret.
     pub secret_file: PathBuf,
     /// See [`crate::cluster::server::Options::data_dir`].
     pub data_dir: PathBuf,
@@ -72,7 +73,7 @@ pub async fn restore(options: &RestoreOptions, on_step: impl Fn(&str)) -> Result
     restore_server(options, address, check_stopped, on_step).await
 }
 
-/// The same into a stopped or new local cluster. Also returns the directory with its servers' previous data.
+/// Like [`restore`], into a stopped or new local cluster. Also returns the directory with its servers' previous data.
 pub async fn restore_local(
     cluster: &str,
     backup: Location,
@@ -135,7 +136,7 @@ async fn restore_server(
     Ok(Restored { time: manifest.time, name, url, vip })
 }
 
-/// The cluster may have been reset or restored since the backup, so the backup's epoch plus one may be taken. The time is not.
+/// Derives the epoch from the clock. The backup's epoch plus one may be in use, if the cluster was reset or restored since.
 fn next_epoch(of_backup: u64, now: Timestamp) -> u64 {
     u64::try_from(now.as_millisecond()).unwrap_or_default().max(of_backup + 1)
 }
@@ -166,7 +167,7 @@ async fn check_stopped(manifest: &Manifest, ca: &str) -> Result<()> {
 
 /// At its first start the store continues with a revision that is higher than any that a client has seen.
 fn restore_store(snapshot: &Path, directory: &Path, name: &str, peer: SocketAddr) -> Result<()> {
-    // The directory may be a disk of its own.
+    // Stage inside the directory, which may be a separate file system.
     let staging = Staging::create(directory.join(STAGING))?;
     crate::files::restrict(directory);
     let mut options = kontiki_store::Options::new(name, staging.0.clone(), peer, peer);

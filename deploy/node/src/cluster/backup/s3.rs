@@ -18,7 +18,7 @@ use object_store::{
 
 /// The smallest part that S3 accepts. One part is in memory at a time.
 const PART_BYTES: u64 = 5 << 20;
-/// Of one request. The schedule retries the whole backup.
+/// Retries per request. The schedule retries the whole backup.
 const RETRIES_MAX: usize = 3;
 
 /// A bucket, and a key or a key prefix in it.

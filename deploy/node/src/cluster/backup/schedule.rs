@@ -9,11 +9,11 @@ use jiff::Timestamp;
 
 use super::{Kind, Name, Stored};
 
-/// Bounds of the time that a due backup may take before it is overdue; between them, the interval.
+/// Minimum and maximum grace period before a due backup is overdue. The backup interval is clamped to this range.
 const GRACE: (Duration, Duration) = (Duration::from_mins(5), Duration::from_hours(1));
 
-/// The server's backups, newest first. Those from the future, after the clock was set back, are left out: they would suspend the
-/// schedule and make retention delete every new backup.
+/// The server's backups, newest first. Excludes future timestamps, which occur after the clock is set back: they would suspend
+/// the schedule and make retention delete every new backup.
 pub fn own<'a>(stored: &'a [Stored], current: &Name) -> Vec<&'a Stored> {
     let mut own: Vec<_> =
         stored.iter().filter(|backup| backup.name.has_owner_of(current) && backup.name.time <= current.time).collect();

@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_secret_survives_an_editor_and_has_a_plausible_size() {
+    fn secret_is_trimmed_and_its_length_is_validated() {
         let directory = tempfile::tempdir().unwrap();
         let read_back = |text: &str| {
             std::fs::write(directory.path().join("secret"), text).unwrap();

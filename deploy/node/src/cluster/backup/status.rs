@@ -4,16 +4,16 @@ use serde::{Deserialize, Serialize};
 
 use super::Stored;
 
-/// What a server reports about its own backups.
+/// A server's backup status.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
-    /// Where it stores them.
+    /// Directory or S3 URL of the backups.
     pub location: String,
-    /// Path of their secret, on the server.
+    /// Path of the backup secret on the server.
     pub secret_file: String,
     /// False if the schedule is off.
     pub is_scheduled: bool,
-    /// The newest one, of either kind.
+    /// The newest backup, scheduled or manual.
     pub last: Option<Stored>,
     /// The number of the latest [`Ticket`] that is not finished.
     pub pending: Option<u64>,
@@ -24,7 +24,7 @@ pub struct Status {
 /// An accepted request for a manual backup. A backup may take longer than a request, so the client polls [`Status::finished`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Ticket {
-    /// The server that takes it.
+    /// The server that takes the backup.
     pub server: String,
     /// Increases with each request, also across restarts.
     pub number: u64,
@@ -33,7 +33,7 @@ pub struct Ticket {
 /// The outcome of a manual backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Finished {
-    /// It began after the [`Ticket`] with this number, and so serves that one and all earlier ones.
+    /// The backup began after the [`Ticket`] with this number, so it satisfies that ticket and all earlier ones.
     pub number: u64,
     /// The backup, or the error message.
     pub result: Result<Stored, String>,
@@ -44,7 +44,7 @@ pub struct Finished {
 pub struct Listing {
     /// Name of the server.
     pub server: String,
-    /// Its location.
+    /// Directory or S3 URL of the backups.
     pub location: String,
     /// The backups, or the error message.
     pub result: Result<Vec<Stored>, String>,

@@ -8,7 +8,7 @@ use kontiki_deploy::files::{SECRET, write_atomically};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-/// A value that is encrypted with one of these keys starts with this, the key's name and a colon.
+/// Prefix of encrypted values, followed by the key name and a colon.
 const VALUE_PREFIX: &[u8] = b"k8s:enc:aesgcm:v1:";
 
 /// An AES-GCM key.

@@ -4,7 +4,7 @@
 //! acknowledges each step. The leader takes the next step once all voters have done so, and [`rewrite`]s the Secrets. No progress
 //! depends on the operator's command or on one server, so either may be interrupted at any time.
 //!
-//! Invariants: a key is written with only after every voter has it on disk, and is removed only after a complete rewrite. The
+//! Invariants: a key is used for writes only after every voter has it on disk, and is removed only after a complete rewrite. The
 //! [`fence`] rejects writes with an old key from the start of that rewrite, however late they arrive.
 
 pub(super) mod fence;
@@ -160,7 +160,7 @@ pub(super) async fn start(running: &Running) -> Result<Result<KeyRotation>> {
         };
         let sealing_key = sealing_key(&running.server)?;
         let record = Record::begin(stored.record.as_ref(), &local, Key::generate(), &sealing_key, Timestamp::now())?;
-        // Of two simultaneous requests, the second fails here and follows the first one's rotation.
+        // If two requests race, the second fails here and returns the first one's rotation.
         is_new = storage::replace(&running.store, stored.version, &record, &[]).await?;
     }
     let rotation = status(running).await?.context("the rotation's record has disappeared")?;

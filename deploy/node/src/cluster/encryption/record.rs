@@ -48,7 +48,7 @@ impl Record {
         Ok(serde_json::from_slice(&opened.context("this server's ca.key does not open the cluster's encryption keys")?)?)
     }
 
-    /// The next step, and the names of the keys that must not be written with once it is stored.
+    /// Returns the next step, and the names of the keys to fence when it is stored.
     pub fn next(&self, sealing_key: &str) -> Result<(Self, Vec<String>)> {
         let (new, old): (Vec<Key>, Vec<Key>) = self.keys(sealing_key)?.into_iter().partition(|key| key.name == self.key);
         let mut old_names: Vec<String> = old.iter().map(|key| key.name.clone()).collect();
@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_one_step_behind_reads_what_the_others_write() {
+    fn adjacent_rotation_steps_can_decrypt_each_others_writes() {
         let (sealing_key, old, new) = (sealing_key("ca"), Key::generate(), Key::generate());
         let mut file = vec![old.clone()];
         let mut record = Record::begin(None, &file, new.clone(), &sealing_key, Timestamp::UNIX_EPOCH).unwrap();

@@ -12,11 +12,11 @@ use kontiki_store::kv::Kv;
 use super::{keyring, storage};
 use crate::cluster::server::Running;
 
-/// Secrets that are read and written at once. Each may have more than a megabyte.
+/// Secrets per batch. Each may be larger than a megabyte.
 const PAGE: i64 = 32;
 
-/// Encrypts every Secret with the key `name`. Returns false if the record has left `version`, and fails at a Secret that cannot
-/// be decrypted.
+/// Encrypts every Secret with the key `name`. Returns false if the record has changed since `version`, and fails if a Secret
+/// cannot be decrypted.
 pub async fn secrets(running: &Running, version: i64, name: &str) -> Result<bool> {
     let (store, encryption) = (&running.store, &running.api.server().storage.encryption);
     let resource = registry::of(&SECRETS).context("Secrets are not registered")?;

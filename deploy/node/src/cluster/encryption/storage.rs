@@ -12,7 +12,7 @@ use super::{fence, record::Record};
 
 const PREFIX: &str = "/kontiki/encryption/rotation/";
 const RECORD: &str = "/kontiki/encryption/rotation/record";
-/// What belongs to the current step: [`PROGRESS`], and a key named for each member that has acknowledged it.
+/// Prefix of the current step's keys: [`PROGRESS`], and one acknowledgement per member.
 const STEP_PREFIX: &str = "/kontiki/encryption/rotation/step/";
 const PROGRESS: &str = "/kontiki/encryption/rotation/step/progress";
 
@@ -91,7 +91,7 @@ pub fn transaction(compare: Vec<pb::Compare>, requests: Vec<Request>) -> pb::Txn
     pb::TxnRequest { compare, success, failure: Vec::new() }
 }
 
-/// Holds if `key` was last modified at `revision`; with 0, if it does not exist.
+/// A comparison that succeeds if `key` was last modified at `revision`, or for 0, if it does not exist.
 pub fn is_at(key: impl Into<Bytes>, revision: i64) -> pb::Compare {
     pb::Compare {
         result: pb::compare::CompareResult::Equal as i32,

@@ -26,8 +26,8 @@ impl Cluster {
         Ok(serde_json::from_slice(&self.client.request(Method::GET, protocol::BACKUPS.to_owned(), "", Bytes::new()).await?)?)
     }
 
-    /// Takes a backup on the named server, or else on the one that the kubeconfig leads to, and returns it with that server's
-    /// status. While it waits, it periodically calls `on_progress` with the server's name and the elapsed time.
+    /// Takes a backup on the named server, or else on the kubeconfig's server, and returns it with that server's status. While
+    /// waiting, periodically calls `on_progress` with the server's name and the elapsed time.
     pub async fn create_backup(&self, on: Option<&str>, on_progress: impl Fn(&str, Duration)) -> Result<(Stored, Status)> {
         self.info().await?;
         on.map(machine::check_name).transpose()?;
@@ -58,7 +58,7 @@ impl Cluster {
         bail!("the backup on {server} has not finished; read that server's log")
     }
 
-    /// Any server can report it, so the kubeconfig may lead to a load balancer.
+    /// Any server can report this status, so the kubeconfig may point to a load balancer.
     async fn backup_status(&self, server: &str) -> Result<Status> {
         let member = self.members().await?.into_iter().find(|member| member.name == server);
         member.and_then(|member| member.status?.backups).with_context(|| format!("{server} does not respond"))

@@ -24,7 +24,7 @@ use crate::{client, files};
 pub const ADMIN_KUBECONFIG: &str = "/etc/kontiki/admin.kubeconfig";
 /// Name of the cluster and the context in the kubeconfigs that are written here.
 const NAME: &str = "kontiki";
-/// Extension of the admin kubeconfig's cluster with the URL of each server, for when nothing holds the VIP.
+/// Cluster extension in the admin kubeconfig that lists each server's URL, as a fallback when no server holds the VIP.
 const SERVERS_EXTENSION: &str = "kontiki.io/servers";
 
 /// The first existing file of `$KUBECONFIG` if that is set; otherwise [`ADMIN_KUBECONFIG`] if it exists.
@@ -40,7 +40,7 @@ pub fn find_kubeconfig() -> Option<PathBuf> {
 pub struct Cluster {
     /// URL of its API.
     pub url: String,
-    /// Whether the context has the name that a server gives it.
+    /// Whether the current context has the name used in Kontiki's generated kubeconfigs.
     pub is_kontiki: bool,
     /// URLs of the servers when the kubeconfig was written.
     pub known_servers: Vec<String>,
@@ -94,7 +94,7 @@ impl Cluster {
         };
         let config = HttpsConfig { servers: Vec::new(), authority_pem: String::from_utf8(ca)?, identity, token_file: None };
         let credentials = Credentials { config, authorization };
-        // The URL may be a VIP that moves during a request. Listing it twice has a read retried once.
+        // The URL may be a VIP that moves during a request. Listing it twice makes the client retry a read once.
         let client = credentials.client_of(vec![cluster.server.clone(); 2])?;
         Ok(Self {
             client,

@@ -1,4 +1,4 @@
-//! The state of each member, derived from what the servers report. Pure.
+//! Derives each member's state from the servers' status reports. Does no I/O.
 
 use std::net::IpAddr;
 
@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use crate::cluster::protocol::Member;
 
-/// The member that considers itself the leader, in the highest term.
+/// The member that reports itself as leader with the highest term.
 #[must_use]
 pub fn leader(members: &[Member]) -> Option<&Member> {
     members
@@ -15,7 +15,7 @@ pub fn leader(members: &[Member]) -> Option<&Member> {
         .max_by_key(|member| member.status.as_ref().map(|status| status.term))
 }
 
-/// A member's part in the cluster, in one word.
+/// A member's Raft role or failure state, for display.
 #[must_use]
 pub fn state(member: &Member) -> &'static str {
     match &member.status {

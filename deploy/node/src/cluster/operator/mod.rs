@@ -1,4 +1,4 @@
-//! What an operator does to a running cluster. Every operation goes through the API, with the rights of a kubeconfig.
+//! Administrative operations on a running cluster. Each goes through the API, with the permissions of a kubeconfig.
 
 mod backups;
 mod connection;
@@ -38,7 +38,7 @@ pub(super) async fn create_token(
 ) -> Result<Token> {
     let token = Token::generate(ca)?;
     let expires = ttl.map(|ttl| Timestamp::now().checked_add(ttl)).transpose().context("--ttl is too long")?;
-    // An agent's token seals nothing.
+    // Only servers receive sealed keys, so an agent token needs no seal key.
     let seal_key = if role == Role::Server { token.seal_key() } else { String::new() };
     let record = TokenRecord { id: token.id(), role, expires, one_time, proof_hash: token::hash(&token.proof()), seal_key };
     records::put(client, &record, None).await?;
@@ -61,7 +61,7 @@ impl Cluster {
         create_token(&self.client, &self.info().await?.ca, role, ttl, None).await
     }
 
-    /// The same for a token with which only one machine can join.
+    /// Like [`Self::create_token`], but only one machine can join with the token.
     pub async fn create_one_time_token(&self, role: Role, ttl: Option<Duration>) -> Result<Token> {
         create_token(&self.client, &self.info().await?.ca, role, ttl, Some(OneTime::default())).await
     }
@@ -88,8 +88,8 @@ impl Cluster {
         Ok(serde_json::from_slice(&response)?)
     }
 
-    /// Removes a member, given by name or hexadecimal ID, and its Node. Refuses if that would cost the quorum.
-    /// Returns the volumes on its disk, which its claims lose.
+    /// Removes a member, given by name or hexadecimal ID, and its Node. Fails if the cluster would lose quorum. Returns the
+    /// volumes on its disk, which become unavailable to their PVCs.
     pub async fn remove_member(&self, wanted: &str) -> Result<Vec<NodeVolume>> {
         ensure!(!wanted.trim().is_empty(), "the member's name is empty");
         let members = self.members().await?;
@@ -125,8 +125,8 @@ impl Cluster {
         Ok(records)
     }
 
-    /// Asks every machine for new certificates, and calls `on_renewed` for each that gets them within `timeout`. Returns the
-    /// names of the others, which renew when they are next in contact.
+    /// Requests certificate renewal on every machine, and calls `on_renewed` for each that renews within `timeout`. Returns the
+    /// names of the others, which renew when they reconnect.
     pub async fn rotate_certificates(
         &self,
         timeout: Duration,

@@ -1,4 +1,4 @@
-//! Starts a rotation of the encryption key and follows it. The servers do the work, so the caller may stop at any time.
+//! Starts a rotation of the encryption key and polls its progress. The servers do the work, so the caller may stop at any time.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::cluster::{
     sleep_with_jitter,
 };
 
-/// A server that has lost power does not close its connections.
+/// Timeout of one poll. A server that has lost power does not close its connections.
 const POLL_DEADLINE: Duration = Duration::from_secs(5);
 const CONTINUES: &str = "The servers continue the rotation when they can; run this command again to follow it";
 

@@ -14,7 +14,7 @@ use yasna::models::ObjectIdentifier;
 use super::{Cluster, POLL_INTERVAL, kubeconfig_text};
 use crate::cluster::server::CERTIFICATE_LIFETIME_MAX;
 
-/// The shortest lifetime that a CertificateSigningRequest can ask for.
+/// The minimum `expirationSeconds` of a CertificateSigningRequest.
 const TTL_MIN: Duration = Duration::from_mins(10);
 const SIGNING_DEADLINE: Duration = Duration::from_secs(60);
 

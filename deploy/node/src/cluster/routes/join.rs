@@ -48,11 +48,11 @@ impl Routes {
             response.sealed_keys = Some(sealed.map_err(unavailable)?);
         }
         if used != token.one_time {
-            // Of two machines that use a one-time token at once, the second fails here and is denied when it retries.
+            // If two machines race for a one-time token, the second fails here and is denied when it retries.
             token.one_time = used;
             records::put(client, &token, Some(&token_version)).await.map_err(unavailable)?;
         }
-        // Of two machines that ask for one name at once, the second fails here and is denied when it retries.
+        // If two machines race for a name, the second fails here and is denied when it retries.
         records::put(client, &record, stored.as_ref().map(|(_, version)| version.as_str())).await.map_err(unavailable)?;
         tracing::info!(name = %node.name, %role, address = %record.address, token = %token.id, "accepted a joining machine");
         Ok(response)
@@ -98,7 +98,7 @@ impl Routes {
         }
     }
 
-    /// Signs a node's certificate and notes it in `record`.
+    /// Signs a node's certificate and updates `record`.
     async fn issue(&self, node: &NodeIdentity, record: &mut NodeRecord) -> Result<Issued, Status> {
         let rotation = records::rotation(&self.running.client).await.map_err(unavailable)?;
         let validity =

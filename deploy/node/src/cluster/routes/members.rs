@@ -68,7 +68,7 @@ impl Routes {
         Ok(Some(member.clone()))
     }
 
-    /// Adds a learner with a new ID. A member that lost its disk has forgotten its vote, so it must not get its old ID.
+    /// Adds a learner with a new ID. A member that lost its disk has lost its persisted vote, so it must not reuse its old ID.
     pub(super) async fn add_member(&self, request: &AddMember) -> Result<MemberAdded, Status> {
         let store = &self.running.store;
         let failed = |error: Error| match error {

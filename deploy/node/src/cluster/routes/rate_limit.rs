@@ -8,9 +8,9 @@ use std::{
 
 /// Attempts that may fail in a row.
 const BURST: u32 = 10;
-/// After a burst, one attempt is allowed in this time.
+/// Refill interval: after a burst, one attempt is allowed per interval.
 const INTERVAL: Duration = Duration::from_secs(6);
-/// While this many addresses have recent failures, further addresses are turned away.
+/// While this many addresses have recent failures, further addresses are rejected.
 const ADDRESSES_MAX: usize = 4096;
 
 #[derive(Default)]
@@ -37,7 +37,7 @@ impl RateLimit {
         is_allowed
     }
 
-    /// Returns an attempt that did not fail.
+    /// Refunds the token of an attempt that did not fail.
     pub fn refund(&mut self, address: IpAddr) {
         if let Some(full_at) = self.full_at.get_mut(&address) {
             *full_at = full_at.checked_sub(INTERVAL).unwrap_or(*full_at);
@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_failures_count_and_only_against_their_address() {
+    fn rate_limit_counts_only_failures_per_address() {
         let (mut limit, now) = (RateLimit::default(), Instant::now());
         let (one, other) = ([192, 0, 2, 1].into(), [192, 0, 2, 2].into());
         for _ in 0..100 {

@@ -27,7 +27,7 @@ const API_SERVER: &str = "apiserver";
 const KUBELET_CLIENT: &str = "apiserver-kubelet-client";
 const FRONT_PROXY_CLIENT: &str = "front-proxy-client";
 const STORE: &str = "store";
-/// The certificates of the cluster's CA and of the nodes'.
+/// Bundle of the cluster CA and node CA certificates.
 const CLIENT_CAS: &str = "client-ca.crt";
 const ADMIN: &str = "admin";
 /// Several servers may join at once.

@@ -1,7 +1,7 @@
-//! The marker file of a server that has learned of its removal, or of a reset or restore without it.
+//! The marker file of a server that has detected its removal, or a reset or restore without it.
 //!
 //! Former members can have a quorum among themselves, and the server that excluded them may be off when they restart. The marker
-//! keeps them from acknowledging writes that the cluster would never have.
+//! keeps them from acknowledging writes that the real cluster never receives.
 
 use std::{fs, io::ErrorKind, path::Path};
 
@@ -17,7 +17,7 @@ fn refusal(directory: &Path, cause: &str) -> Error {
 /// Writes the marker into the server's directory, and returns the error with which the server exits.
 pub(super) fn record(directory: &Path, cause: &str) -> Error {
     let path = directory.join(FILE);
-    // A full disk may still take an empty file.
+    // An empty file can often be created even on a full disk.
     if let Err(error) = write_atomically(&path, cause.as_bytes(), PUBLIC).or_else(|_| write_atomically(&path, b"", PUBLIC)) {
         tracing::error!("cannot record that this server must not start again: {error:#}");
     }

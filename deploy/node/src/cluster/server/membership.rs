@@ -87,7 +87,7 @@ fn cluster_client(server: &Enrolled) -> Result<Client> {
     server.admin_client(servers)
 }
 
-/// Gives the store an identity, unless it has one that the cluster knows or it is about to create the cluster.
+/// Registers the store as a learner, unless it is already a member or is about to create the cluster.
 async fn ensure_added(server: &Enrolled) -> Result<()> {
     check_epoch(server).await?;
     let (state, directory) = (server.state.get(), server.options.store_directory());
@@ -100,7 +100,7 @@ async fn ensure_added(server: &Enrolled) -> Result<()> {
             server.options.directory().display()
         ),
         (Phase::Joining, Some(known)) => {
-            // The promotion may have been committed just before a crash, so only a quorum can tell that the data is unused.
+            // The promotion may have been committed just before a crash, so only a quorum can confirm that the data is unused.
             if !is_unknown(&cluster_client(server)?, known.member_id).await {
                 return Ok(());
             }

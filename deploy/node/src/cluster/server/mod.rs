@@ -45,12 +45,12 @@ use crate::{agent, client, server};
 
 /// How long a server's agent waits for the API before it starts anyway.
 const BOOTSTRAP_WAIT: Duration = Duration::from_secs(10);
-/// The same for an agent that can start from its checkpoints.
+/// Replaces [`BOOTSTRAP_WAIT`] for an agent that can start from its checkpoints.
 const RESTART_WAIT: Duration = Duration::from_millis(250);
 /// The longest lifetime of a leaf certificate, and the default.
 pub const CERTIFICATE_LIFETIME_MAX: Duration = Duration::from_hours(365 * 24);
 
-/// How a server creates or joins its cluster.
+/// A server's options for creating or joining a cluster.
 pub struct Options {
     /// The server keeps its state in `server/` below this directory, and its agent in `agent/`.
     pub data_dir: PathBuf,
@@ -68,7 +68,7 @@ pub struct Options {
     pub join: Option<Join>,
     /// The settings of a new cluster.
     pub initial: Settings,
-    /// Those of them that flags specify.
+    /// The cluster-wide settings that flags specify explicitly.
     pub requested: Requested,
     /// Replaces the stored or inherited [`Settings::vip`].
     pub vip: Option<Option<Ipv4Addr>>,
@@ -129,12 +129,12 @@ impl Options {
 pub struct Enrolled {
     pub(super) options: Options,
     pub(super) state: StateFile,
-    /// Of the certificates that it signed last.
+    /// Validity of the most recently signed certificates.
     pub(super) validity: Mutex<Validity>,
     _lock: File,
 }
 
-/// The agent that runs beside a server.
+/// The agent that runs in a server's process.
 pub struct EmbeddedAgent {
     /// Built from [`Enrolled::agent_identity`].
     pub options: agent::Options,
@@ -144,7 +144,7 @@ pub struct EmbeddedAgent {
     pub machine_stops: CancellationToken,
 }
 
-/// What the first server reports once its cluster is ready for other machines.
+/// Join information that the first server reports once its cluster is ready.
 pub struct Created {
     /// The URL to join.
     pub url: String,
@@ -152,11 +152,11 @@ pub struct Created {
     pub server_token: Token,
     /// A token for agents.
     pub agent_token: Token,
-    /// Where backups and their secret are.
+    /// Location of the backups and their secret.
     pub backups: backup::Status,
 }
 
-/// What the routes and the background tasks of a running server share.
+/// State shared by the routes and background tasks of a running server.
 pub(super) struct Running {
     pub server: Enrolled,
     pub store: kontiki_store::Handle,
@@ -165,16 +165,14 @@ pub(super) struct Running {
     pub manages_encryption: bool,
     /// An in-process client with all permissions.
     pub client: Client,
-    /// The state of its backups.
     pub backups: tasks::backups::Backups,
-    /// The latest rotation, once it has been read.
+    /// ID of the latest certificate rotation request, once it has been read.
     pub rotation: Mutex<Option<String>>,
     /// The current failures of each background task.
     pub problems: Mutex<BTreeMap<&'static str, Vec<String>>>,
 }
 
 impl Enrolled {
-    /// The server's name.
     #[must_use]
     pub fn name(&self) -> String {
         self.state.get().name

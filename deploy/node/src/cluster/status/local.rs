@@ -38,7 +38,7 @@ pub fn leader(name: &str) -> Result<Option<String>> {
     Ok(report(name)?.members.into_iter().find(|member| member.state == "leader").map(|member| member.name))
 }
 
-/// The part of the state that the timeline of `kontiki chaos run` follows. It does not wait for unresponsive members.
+/// Samples the state for the timeline of `kontiki chaos run`. Does not wait for unresponsive members.
 pub fn sample(name: &str) -> Result<timeline::Observed> {
     let host = Processes::observe(name)?;
     let api = host.query(async |client| {

@@ -1,6 +1,6 @@
 //! The diagnosis behind `kontiki status` and the dashboard, for every kind of cluster.
 //!
-//! `observe` reads the servers and the API's `objects`, and [`local`] adds what the host sees of a local cluster. `diagnosis` is a
+//! `observe` reads the servers and the API's `objects`, and [`local`] adds the process state of a local cluster. `diagnosis` is a
 //! pure function from those observations to a [`Report`].
 
 mod diagnosis;

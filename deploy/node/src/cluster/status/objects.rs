@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::cluster::operator::NodeRecord;
 
-/// What the API stores. A list that could not be read is empty or `None`.
+/// The objects read from the API. A list that could not be read is empty or `None`.
 #[derive(Default)]
 pub struct Objects {
     pub nodes: Vec<Object>,
@@ -112,7 +112,7 @@ impl Object {
         format!("{}/{}", self.metadata.namespace, self.metadata.name)
     }
 
-    /// The arguments that name it in a command.
+    /// `NAME -n NAMESPACE`, for use in a suggested command.
     pub fn arguments(&self) -> String {
         format!("{} -n {}", self.metadata.name, self.metadata.namespace)
     }
@@ -125,12 +125,12 @@ impl Object {
         self.condition("Ready", "True").is_some() && !self.is_unreachable()
     }
 
-    /// Whether a node is lost. It may still have the Ready condition.
+    /// Whether the failover controller marked a node unreachable. It may still have the Ready condition.
     pub fn is_unreachable(&self) -> bool {
         self.condition(kontiki_controllers::failover::CONDITION, "True").is_some()
     }
 
-    /// Whether a pod must not run twice, so that it waits for proof that its node is off.
+    /// Whether a pod must not run twice, so that it is replaced only after its node is confirmed to be off.
     pub fn is_stateful(&self) -> bool {
         self.controller().is_some_and(|owner| owner.kind == "StatefulSet")
             || self.spec.volumes.iter().any(|volume| !volume.persistent_volume_claim.is_null())
@@ -149,7 +149,7 @@ impl Object {
             && self.spec.volumes.iter().any(|volume| volume.persistent_volume_claim["claimName"] == claim.metadata.name)
     }
 
-    /// Why a pod is failing. A pod that is starting is not, and neither is a terminated one that a controller replaces or counts.
+    /// The reason why a pod is failing. `None` for a pod that is starting, and for a terminated pod that has a controller.
     pub fn pod_failure(&self, now: Timestamp) -> Option<String> {
         let status = &self.status;
         if self.has_terminated() || self.metadata.deletion_timestamp.is_some() {

@@ -25,14 +25,14 @@ use crate::cluster::{
 /// Exceeds the time for which a server waits for the other members.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// For the lists of a large cluster, once the API is known to respond.
+/// Timeout for listing a large cluster's objects, once the API is known to respond.
 const LIST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A cluster to observe.
 pub struct Target<'a> {
     /// The URL that clients use.
     pub url: String,
-    /// URLs of single servers, which are tried if `url` does not lead to a quorum.
+    /// URLs of individual servers, which are tried if `url` is unreachable or reports no leader.
     pub servers: Vec<String>,
     /// Creates a client of one URL.
     pub connect: &'a (dyn Fn(&str) -> Result<Client> + Sync),
@@ -42,15 +42,15 @@ pub struct Target<'a> {
 #[derive(Default)]
 pub(super) struct Observed {
     pub url: String,
-    /// Why `url` does not respond.
+    /// The error from `url`, if it does not respond.
     pub url_error: Option<String>,
     /// Set for a local cluster.
     pub host: Option<Processes>,
-    /// Empty if they are unknown.
+    /// Empty if the members could not be listed.
     pub members: Vec<Member>,
     /// Absent if not even the Nodes could be read.
     pub objects: Option<Objects>,
-    /// What could not be read, and why.
+    /// The resources that could not be read, each with its error.
     pub unknown: Vec<(&'static str, String)>,
 }
 
@@ -102,7 +102,8 @@ pub(super) async fn observe(target: &Target<'_>) -> Result<Observed> {
     Ok(observed)
 }
 
-/// Combines the views of all servers, which may be unable to reach each other. Returns a client of the best informed one.
+/// Merges the member lists of all servers, which may be partitioned. Returns a client of the server with the highest epoch,
+/// preferring one that reports a leader.
 async fn ask_each_server(target: &Target<'_>, members: &mut Vec<Member>) -> Option<Client> {
     let mut urls: Vec<String> = target.servers.iter().cloned().chain(members.iter().map(|member| member.url.clone())).collect();
     urls.sort();

@@ -22,7 +22,6 @@ pub struct Report {
     pub servers: Option<Ready>,
     /// Empty for a cluster with explicit flags.
     pub members: Vec<Summary>,
-    /// The Nodes.
     pub nodes: Option<Ready>,
     /// The pods of all namespaces.
     pub pods: Option<Pods>,
@@ -52,14 +51,14 @@ pub enum Verdict {
     Stopped,
 }
 
-/// One cause of trouble, which may affect several objects.
+/// One root cause, which may affect several objects.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub struct Problem {
     /// A stable identifier for scripts, such as `VolumeLost`.
     pub kind: &'static str,
-    /// What is wrong.
+    /// Human-readable description.
     pub message: String,
-    /// What to do, with commands in backticks.
+    /// The suggested fix, with commands in backticks.
     pub remedy: String,
 }
 
@@ -70,12 +69,10 @@ impl fmt::Display for Problem {
     }
 }
 
-/// How many of a set of machines work.
+/// Ready and total counts of a set of machines.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Ready {
-    /// Those that work.
     pub ready: usize,
-    /// All of them.
     pub total: usize,
 }
 

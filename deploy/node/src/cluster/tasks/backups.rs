@@ -14,7 +14,7 @@ use crate::cluster::{
     state::Phase,
 };
 
-/// The location is listed at least this often, which notices deleted backups and a clock that has jumped.
+/// The location is listed at least this often, to detect deleted backups and clock jumps.
 const SYNC_INTERVAL_MAX: Duration = Duration::from_mins(10);
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_mins(5);
@@ -57,7 +57,7 @@ impl Backups {
     }
 }
 
-/// Describes a failed manual backup or an overdue one. The caller is not the task, because the task may be hanging.
+/// Describes a failed manual backup or an overdue one. Called outside the backup task, which may be hung.
 pub fn unreported_problem(running: &Running) -> Option<String> {
     if running.problems.lock().get(TASK).is_some_and(|problems| !problems.is_empty()) {
         return None;
@@ -118,7 +118,7 @@ async fn take_requested(running: &Arc<Running>) {
             if stored.iter().all(|backup| backup.name != name) {
                 return take(running, name).await;
             }
-            // Names count whole seconds.
+            // Backup names have a resolution of one second.
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };

@@ -1,6 +1,6 @@
 //! Gives LoadBalancer Services the addresses of the ready nodes. The service proxy on each node then serves their ports.
 //!
-//! A condition on the Service marks it as handled here, and says why it has no address if one of its ports is taken.
+//! A condition marks the Service as managed by this controller, and reports a port conflict that leaves it without an address.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -94,7 +94,7 @@ struct Entry {
 enum Outcome {
     Addresses(Vec<String>),
     Conflict(String),
-    /// It is no longer handled here.
+    /// This controller has stopped managing the Service.
     Released,
 }
 
@@ -121,7 +121,7 @@ pub async fn run(running: Arc<Running>, cancel: CancellationToken) {
     }
 }
 
-/// The Services whose status has to change. Of two that want one port, the one that has addresses or else the older one wins.
+/// The Services whose status has to change. On a port conflict, the Service that has addresses wins, or else the older one.
 fn plan(
     mut services: Vec<(ObjectKey, Arc<Service>)>,
     mut nodes: Vec<(ObjectKey, Arc<Node>)>,
@@ -190,7 +190,7 @@ impl Service {
         ingress.map(|entry| entry["ip"].as_str().unwrap_or_default().to_owned()).collect()
     }
 
-    /// What its status says now.
+    /// The outcome recorded in the current status.
     fn outcome(&self) -> Option<Outcome> {
         let condition = self.condition()?;
         Some(if condition.status == "True" {

@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_gives_the_same_objects_however_it_was_saved() {
+    fn parsing_ignores_encoding_line_endings_and_comments() {
         let clean = "kind: A\nmode: 0644\n---\nkind: List\nitems:\n- kind: B\n";
         let expected = [(1, json!({ "kind": "A", "mode": 420 })), (2, json!({ "kind": "B" }))];
         let utf16: Vec<u8> = format!("\u{feff}{clean}").encode_utf16().flat_map(u16::to_le_bytes).collect();

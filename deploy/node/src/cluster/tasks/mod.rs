@@ -24,7 +24,7 @@ use super::{
     sleep_with_jitter,
 };
 
-/// How often a server asks the others whether the cluster was reset.
+/// Interval at which a server polls the others to detect a cluster reset.
 const EPOCH_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Runs the tasks until `cancel`. Fails if the cluster was reset without this server.
@@ -70,7 +70,7 @@ pub(super) async fn run(
     tokio::join!(until_stopped, vip::run(&running, &api, &cancel)).0
 }
 
-/// Former members may have a quorum among themselves, so a server keeps asking even while it has a leader.
+/// Former members may have a quorum among themselves, so a server keeps polling even while it has a leader.
 async fn watch_epoch(running: &Running) -> Result<()> {
     loop {
         sleep_with_jitter(EPOCH_INTERVAL).await;

@@ -22,7 +22,7 @@ pub async fn sync(running: &Running) -> Result<()> {
     running.server.state.update(|state| state.pod_network = flag)
 }
 
-/// Returns the cluster's mode if that is another one and stays.
+/// Stores `mode` if `overwrites` is set or the cluster is new. Returns the cluster's mode if it still differs.
 async fn write(running: &Running, mode: Mode, overwrites: bool) -> Result<Option<String>> {
     let (client, (namespace, name)) = (&running.client, CONFIG_MAP);
     let wanted = json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": { "name": name }, "data": { MODE_KEY: mode } });

@@ -1,4 +1,4 @@
-//! A server's care of its own state: its certificates, its list of servers, and its entries in the API.
+//! Tasks that maintain a server's own certificates, server list and API records.
 
 use std::{sync::Arc, time::Duration};
 
@@ -26,8 +26,8 @@ const API_INTERVAL: Duration = Duration::from_secs(2);
 const FIRST_TOKENS_TTL: Duration = Duration::from_hours(24);
 const CONTROL_PLANE_LABEL: &str = "node-role.kubernetes.io/control-plane";
 
-/// Signs new certificates when they are due or a rotation was requested. It needs no quorum.
-/// A change of the servers also causes it, because the admin kubeconfig lists them.
+/// Signs new certificates when they are due, a rotation is requested, or the server list in the admin kubeconfig changes. Needs
+/// no quorum.
 pub async fn renew_certificates(running: Arc<Running>) {
     let server = &running.server;
     let mut listed = server.server_urls();
@@ -90,7 +90,8 @@ pub async fn publish(running: Arc<Running>, has_node: bool, on_created: fn(&Crea
     }
 }
 
-/// Creates the default StorageClass and the first tokens. It happens once, so that what the operator deletes stays deleted.
+/// Creates the default StorageClass and the first tokens. Runs only once, so that they are not recreated if the operator deletes
+/// them.
 async fn complete_cluster(running: &Running) -> Result<Created> {
     let class = kontiki_deploy::local::addons::default_storage_class();
     match running.client.create::<Value>(STORAGE_CLASSES, "", &class).await {

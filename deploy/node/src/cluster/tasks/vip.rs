@@ -29,11 +29,11 @@ use crate::cluster::{
 
 const INTERVAL: Duration = Duration::from_millis(250);
 const LIFETIME_SECONDS: u32 = 2;
-/// A new holder announces the address in each of its first intervals, and later once in this many.
+/// A new holder sends gratuitous ARP in each of its first N intervals, and then in every Nth.
 const ANNOUNCEMENTS: u32 = 8;
 const TASK: &str = "hold the control-plane VIP";
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
-/// For this long after the address was last free or this cluster's, a new leader takes it without delay.
+/// How long a leader may take the VIP after a probe last found it free or held by this cluster.
 const CLEARANCE: Duration = Duration::from_secs(10);
 
 /// Holds the VIP whenever this server leads and its API is ready; releases it after `cancel`.
@@ -69,7 +69,7 @@ pub async fn run(running: &Running, api: &Handle, cancel: &CancellationToken) {
     drop(release(&netlink, own, vip).await);
 }
 
-/// Keeps `cleared` at the time when no other cluster or unknown machine last held the address.
+/// Probes the VIP, and records in `cleared` when it was last free or held by this cluster.
 async fn watch_holder(running: &Running, vip: Ipv4Addr, cleared: &Mutex<Option<Instant>>) {
     loop {
         match vip_holder::probe(&running.server, vip).await {

@@ -1,4 +1,4 @@
-//! What a run recorded, and its comparison with the limits. Pure. Points in time count from the start of the run.
+//! The measurements of a run and their comparison with the limits. Pure. Times are relative to the start of the run.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -24,7 +24,7 @@ pub struct Injection {
     pub limits: Limits,
     pub began: Duration,
     pub ended: Duration,
-    /// Time from `began` until the pods of the limit were Ready on other nodes.
+    /// Time from `began` until the pods of the `podsReady` limit were Ready on other nodes.
     pub pods_ready: Option<Duration>,
     /// The requests of each probe, ordered by their starts.
     pub requests: Vec<Vec<Request>>,

@@ -32,7 +32,7 @@ const POLL: Duration = Duration::from_millis(100);
 const START_DEADLINE: Duration = Duration::from_secs(60);
 const RECOVERY_DEADLINE: Duration = Duration::from_secs(180);
 
-/// Where a scenario runs. The functions take the cluster's name.
+/// The environment of a run. The callbacks take the cluster's name.
 pub struct Options {
     /// Name of the local cluster.
     pub cluster: String,
@@ -83,7 +83,7 @@ pub fn run(scenario: &Scenario, options: &Options, cancel: &CancellationToken) -
 
 impl Runner<'_> {
     fn note(&self, text: impl Display) {
-        // Without a reader the run still has to finish, so that it undoes its fault.
+        // Ignore a closed stdout: the run must finish so that it undoes its fault.
         drop(crate::output::line(format_args!("{:7.1} s  {text}", self.epoch.elapsed().as_secs_f64())));
     }
 

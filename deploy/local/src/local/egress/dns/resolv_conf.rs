@@ -9,7 +9,7 @@ pub const PATH: &str = "/etc/resolv.conf";
 /// The C library ignores further nameservers.
 const NAMESERVERS_MAX: usize = 3;
 
-/// The settings that matter to a cluster.
+/// The `resolv.conf` settings that a cluster uses.
 #[derive(Debug, PartialEq, Eq)]
 pub struct ResolvConf {
     /// Never empty: the default is 127.0.0.1, as in the C library.
@@ -24,7 +24,7 @@ impl ResolvConf {
         Self::parse(&host_files::read(PATH.as_ref()))
     }
 
-    /// Skips what the C library skips.
+    /// Ignores invalid and unknown entries, as the C library does.
     pub fn parse(text: &str) -> Self {
         let mut parsed = Self { nameservers: Vec::new(), search: Vec::new(), ndots: None };
         for mut words in host_files::lines(text) {
@@ -47,7 +47,7 @@ impl ResolvConf {
         parsed
     }
 
-    /// The text of a node's file.
+    /// Renders a node's `resolv.conf`.
     pub fn for_nodes(&self) -> String {
         let search = if self.search.is_empty() { String::new() } else { format!("search {}\n", self.search.join(" ")) };
         let options = self.ndots.map(|ndots| format!("options ndots:{ndots}\n")).unwrap_or_default();
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn nameservers_are_those_that_the_c_library_uses() {
+    fn nameservers_are_parsed_as_in_libc() {
         let nameservers = |text: &str| format!("{:?}", ResolvConf::parse(text).nameservers);
         assert_eq!(nameservers("# nameserver 192.0.2.1\nnameserver\nnameserver dns.test\n"), "[127.0.0.1:53]");
         let four = "nameserver 192.0.2.1\r\n\tnameserver\tfe80::1%lo\nnameserver ::1#local\nnameserver 192.0.2.4";

@@ -19,9 +19,9 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-/// Wait for a nameserver before the next one is queried as well.
+/// Delay before the next nameserver is queried in parallel.
 const FAILOVER_DELAY: Duration = Duration::from_millis(750);
-/// Wait for a nameserver before it counts as unresponsive.
+/// Timeout after which a nameserver counts as unresponsive.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long an unresponsive nameserver is queried last.
 const DEMOTION: Duration = Duration::from_secs(15);
@@ -36,7 +36,7 @@ pub enum Transport {
     Tcp,
 }
 
-/// Remembers which nameservers are unresponsive.
+/// Tracks which nameservers are unresponsive.
 #[derive(Default)]
 pub struct Upstream {
     demoted_until: Arc<Mutex<HashMap<SocketAddr, Instant>>>,
@@ -56,7 +56,7 @@ impl Upstream {
         loop {
             if let Some(nameserver) = waiting.next() {
                 let (query, demoted_until, permit) = (query.to_vec(), Arc::clone(&self.demoted_until), Arc::clone(&permit));
-                // A task outlives the winning attempt, which tells a slow nameserver from a dead one.
+                // The task outlives the winning attempt, to distinguish a slow nameserver from a dead one.
                 attempts.push(tokio::spawn(async move {
                     let result = timeout(RESPONSE_TIMEOUT, exchange(nameserver, &query, transport)).await;
                     drop(permit);

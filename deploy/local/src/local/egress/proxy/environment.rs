@@ -35,7 +35,7 @@ impl Target {
         self.host.rsplit('.').next() == Some("localhost")
     }
 
-    /// Whether it is `host.kontiki.internal` under any of its names.
+    /// Whether the target is `host.kontiki.internal`, one of its aliases, or its address.
     pub fn is_host_alias(&self) -> bool {
         HOST_NAMES.contains(&self.host.as_str()) || self.address() == Some(HOST_ADDRESS.into())
     }
@@ -171,7 +171,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn an_invalid_value_is_named_without_its_password() {
+    fn invalid_proxy_url_error_names_variable_and_omits_password() {
         for value in
             ["http://", "ftp://a.test", "http://me:secret@a.test:port", "a b", "http://me:1/secret@a.test", "http//a.test"]
         {

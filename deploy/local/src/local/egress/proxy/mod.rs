@@ -35,7 +35,7 @@ use crate::{
 
 /// How long a connection may wait for its next request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
-/// The same for a client that is going to be rejected, so that pods cannot hold the proxy's connections.
+/// Header read timeout for an unauthorized client. It is short so that pods cannot exhaust the proxy's connections.
 const REJECTION_TIMEOUT: Duration = Duration::from_millis(500);
 const FORBIDDEN: &str = "the proxy serves only the nodes' own processes, not pods";
 

@@ -7,7 +7,7 @@ use ipnet::IpNet;
 /// The destinations that bypass the host's proxy.
 #[derive(Debug, Default)]
 pub struct NoProxy {
-    /// Each with the port that it is limited to, if any.
+    /// Patterns, each with an optional port restriction.
     rules: Vec<(Pattern, Option<u16>)>,
     /// Entries that can match nothing, such as `192.168.*`.
     pub invalid: Vec<String>,

@@ -14,7 +14,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How one direction ended.
 enum End<'a> {
-    /// This source has sent everything.
+    /// This source reached EOF.
     Finished(&'a TcpStream),
     /// The receiver is gone. Data that it sent before may still be waiting to be read.
     WriteFailed(io::Error),
@@ -34,7 +34,7 @@ pub async fn bidirectional(one: &TcpStream, other: &TcpStream) -> io::Result<()>
             _ = source.ready(Interest::ERROR) => End::ReadFailed(io::ErrorKind::ConnectionReset.into()),
         },
         End::WriteFailed(_) => {
-            // The peer that is left may be blocked in a write and never read.
+            // The remaining peer may be blocked in a write and never read.
             let _ = timeout(DRAIN_TIMEOUT, remaining).await;
             first
         }
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_reset_is_not_turned_into_an_orderly_end() {
+    async fn reset_is_propagated_as_reset() {
         let (mut client, server, relay) = relayed().await;
         server.set_zero_linger().unwrap();
         drop(server);

@@ -33,7 +33,7 @@ pub struct Endpoints {
 /// A TCP SYN.
 pub struct Syn {
     pub endpoints: Endpoints,
-    /// The initial sequence number, which tells a retransmission from a new connection between the same ports.
+    /// The initial sequence number, which distinguishes a retransmission from a new connection between the same ports.
     pub sequence: u32,
     /// The IP packet, with a complete TCP checksum. A veth leaves it partial, as if a NIC would finish it.
     pub packet: Vec<u8>,

@@ -20,7 +20,7 @@ use super::{
 };
 use crate::cluster::operator::{NodeRecord, members};
 
-/// Names in one message; further ones are counted.
+/// Maximum number of names listed in one message; the rest are only counted.
 const NAMES_MAX: usize = 3;
 
 struct Diagnosis<'a> {

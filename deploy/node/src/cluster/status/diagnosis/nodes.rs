@@ -76,7 +76,7 @@ impl<'a> Diagnosis<'a> {
         }
     }
 
-    /// Reports a machine that is down, with the pods that wait for it.
+    /// Reports a machine that is down, with the pods that are stuck on it.
     pub(super) fn add_down(&mut self, kind: &'static str, name: &'a str, message: &str, mut remedy: String) {
         // A server's process may be down while its kubelet works.
         let is_ready =
@@ -85,7 +85,7 @@ impl<'a> Diagnosis<'a> {
         let is_stuck = |pod: &&Object| !is_ready && pod.spec.node_name == name && !pod.has_terminated() && !belongs_to_node(pod);
         let (stateful, mut others): (Vec<_>, Vec<_>) =
             self.observed.pods().iter().filter(is_stuck).partition(|pod| pod.is_stateful());
-        // These have been replaced.
+        // Terminating ReplicaSet pods have already been replaced.
         others.retain(|pod| {
             pod.metadata.deletion_timestamp.is_none() || pod.controller().is_none_or(|owner| owner.kind != "ReplicaSet")
         });
@@ -98,7 +98,7 @@ impl<'a> Diagnosis<'a> {
         self.add(kind, format!("{message}{pods}"), remedy);
     }
 
-    /// The remedy for a silent machine. `removal` is the subcommand that gives up on a real one.
+    /// The remedy for an unresponsive machine. `removal` is the subcommand that permanently removes a non-local one.
     pub(super) fn revive(&self, name: &str, removal: &str) -> String {
         match self.observed.host.as_ref().filter(|host| host.nodes.iter().any(|one| one.node.name == name)) {
             Some(host) => format!(

@@ -12,7 +12,7 @@ use crate::cluster::{
     status::objects::Objects,
 };
 
-/// Three servers that are also nodes; s1 leads.
+/// Three servers that are also nodes; s1 is the leader.
 fn healthy() -> Observed {
     let member = |id: u64| Member {
         id,
@@ -81,7 +81,7 @@ fn dead_machine_is_one_problem() {
 }
 
 #[test]
-fn survivor_is_the_server_with_the_highest_revision() {
+fn reset_is_recommended_on_the_server_with_the_highest_revision() {
     let split = |observed: &mut Observed, _: &mut Objects| {
         for (member, revision) in observed.members.iter_mut().zip([Some(8), Some(7), None]) {
             member.status = revision.map(|revision| ServerStatus { revision, ..ServerStatus::default() });
@@ -91,7 +91,7 @@ fn survivor_is_the_server_with_the_highest_revision() {
 }
 
 #[test]
-fn lag_pressure_and_expiry_are_named() {
+fn lag_pressure_and_certificate_expiry_are_reported() {
     check(|observed, _| observed.members[1].status.as_mut().unwrap().revision = 10, &["s2 is 4990 revisions behind"]);
     for pressure in ["MemoryPressure", "PIDPressure"] {
         let nodes = ["a", "b"].map(|name| node(name, &["Ready", pressure]));

@@ -72,7 +72,8 @@ impl<'a> Diagnosis<'a> {
         lost
     }
 
-    /// A claim is not removed while a pod uses it, so it is marked first, and its pods' replacements wait for a new one.
+    /// Commands that discard a PVC. It is not removed while in use, so it is deleted before its pods, whose replacements then
+    /// wait for a new PVC.
     fn discard_commands(&self, claim: &Object) -> String {
         let pods: Vec<&str> =
             self.observed.pods().iter().filter(|pod| pod.uses_claim(claim)).map(|pod| &*pod.metadata.name).collect();
