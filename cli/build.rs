@@ -36,7 +36,7 @@ fn commit() -> Option<String> {
     rev_parse(&["--short=8", "HEAD"])
 }
 
-/// Builds the shim with a nested Cargo, as `cargo install` needs it. The outer Cargo has locked its own directories.
+/// Builds the shim with a nested Cargo, which `cargo install` requires. Uses `target_dir` because the outer Cargo locks its own.
 fn build_shim(target_dir: &Path) -> PathBuf {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     println!("cargo::rerun-if-changed={}", root.join("kubelet/shim").display());

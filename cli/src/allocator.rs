@@ -18,12 +18,12 @@ use libmimalloc_sys::{
 #[global_allocator]
 static HEAP: Heap = Heap;
 
-/// Every block of mimalloc's begins at a multiple of this. Asking for an alignment takes a longer way, and hardly anything needs more.
+/// The minimum alignment of every mimalloc block. Explicitly aligned allocation is slower, and rarely needed.
 const ALIGNED_ANYWAY: usize = size_of::<usize>();
 
 struct Heap;
 
-// SAFETY: mimalloc returns null or a block of the size and alignment that were asked for, and takes any of its blocks back on any thread.
+// SAFETY: mimalloc returns null or a block of the requested size and alignment, and any thread may free any of its blocks.
 unsafe impl GlobalAlloc for Heap {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         let (size, align) = (layout.size(), layout.align());
@@ -32,59 +32,60 @@ unsafe impl GlobalAlloc for Heap {
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        // SAFETY: as above.
+        // SAFETY: a layout's alignment is a power of two.
         unsafe { mi_zalloc_aligned(layout.size(), layout.align()) }.cast()
     }
 
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         let (block, align) = (block.cast(), layout.align());
-        // SAFETY: as above, and the caller promises that the block is this heap's.
+        // SAFETY: a layout's alignment is a power of two, and the caller guarantees that this allocator returned the block.
         unsafe { if align <= ALIGNED_ANYWAY { mi_realloc(block, size) } else { mi_realloc_aligned(block, size, align) } }.cast()
     }
 
     unsafe fn dealloc(&self, block: *mut u8, _: Layout) {
-        // SAFETY: the caller promises that the block is this heap's.
+        // SAFETY: the caller guarantees that this allocator returned the block.
         unsafe { mi_free(block.cast()) }
     }
 }
 
-/// Whether a thread's segment is taken from the kernel as a whole: `mi_option_eager_commit`.
+/// `mi_option_eager_commit`: whether a thread's whole segment is committed up front.
 const EAGER_COMMIT: c_int = 3;
-/// Milliseconds until free pages go back to the kernel: `mi_option_purge_delay`.
+/// `mi_option_purge_delay`: milliseconds until free pages are returned to the kernel.
 const PURGE_DELAY: c_int = 15;
-/// How much longer they take if others become free meanwhile: `mi_option_purge_extend_delay`.
+/// `mi_option_purge_extend_delay`: milliseconds added to a pending purge when more pages are freed.
 const PURGE_EXTEND_DELAY: c_int = 25;
-/// How many times as long free segments take: `mi_option_arena_purge_mult`.
+/// `mi_option_arena_purge_mult`: multiplier of the purge delay for free segments.
 const ARENA_PURGE_MULTIPLIER: c_int = 24;
-/// Between two looks of a thread that has nothing to do for what it could give back.
+/// Minimum interval between forced collections on one thread.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Takes pages from the kernel as they are needed, and gives them back as soon as they are free: what a load has needed would
-/// stay resident until the next one.
+/// Commits pages on demand and returns them to the kernel as soon as they are free. Otherwise, memory from one burst of load
+/// would stay resident until the next.
 pub fn purge_immediately() {
     set(&[(EAGER_COMMIT, 0), (PURGE_DELAY, 0)]);
 }
 
-/// Gives pages back a tenth of a second after they are free. For servers of the API: requests need them again in no time, and
-/// having each anew was a sixth of what a patch costs. The store gains nothing by it.
+/// Returns free pages to the kernel after 100 ms. For API servers, whose requests reuse them quickly: faulting them in again
+/// accounts for a sixth of a patch's cost. The store does not benefit.
 pub fn purge_after_delay() {
     set(&[(PURGE_DELAY, 100), (PURGE_EXTEND_DELAY, 0), (ARENA_PURGE_MULTIPLIER, 1)]);
 }
 
 fn set(options: &[(c_int, c_long)]) {
     for (option, value) in options {
-        // SAFETY: it sets a number that mimalloc reads; all are indices of the options of version 2.
+        // SAFETY: this only sets an integer option, and every index is a valid option of mimalloc version 2.
         unsafe { mi_option_set(*option, *value) };
     }
 }
 
-/// Gives back what is free now. For a thread that is about to rest: mimalloc looks at the time only when it is asked for memory.
+/// Returns free memory to the kernel. Call it before a thread goes idle: mimalloc only checks its purge delay during allocator
+/// calls.
 pub fn release_free_memory() {
     thread_local!(static LAST: Cell<Option<Instant>> = const { Cell::new(None) });
     let now = Instant::now();
     if LAST.get().is_none_or(|last| now - last >= IDLE_INTERVAL) {
         LAST.set(Some(now));
-        // SAFETY: it has no conditions.
+        // SAFETY: `mi_collect` has no preconditions.
         unsafe { mi_collect(true) };
     }
 }
@@ -100,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn blocks_are_aligned_as_they_were_asked_for() {
+    fn allocations_have_the_requested_alignment() {
         #[derive(Clone)]
         #[repr(align(256))]
         struct Wide(u8);
@@ -115,14 +116,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_free_between_what_is_in_use_is_given_back() {
+    fn free_pages_between_live_allocations_are_released() {
         const PIECES: usize = 2048;
         const BYTES: usize = 32 << 10;
         purge_immediately();
         purge_after_delay();
         let mut pieces: Vec<_> = (0..PIECES).map(|_| Some(vec![1_u8; BYTES])).collect();
         let before = resident_bytes();
-        // What is free next to something in use within one of mimalloc's own pages, 512 KiB for these pieces, stays.
+        // A mimalloc page, 512 KiB for this size class, stays resident while any of its blocks is in use.
         for (index, piece) in pieces.iter_mut().enumerate() {
             if index % 64 != 0 {
                 *piece = None;

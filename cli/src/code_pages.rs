@@ -1,5 +1,5 @@
-//! Periodically drops the executable's code pages from resident memory. Code that only start-up or rare requests need was a
-//! quarter of an idle store member's memory.
+//! Periodically drops the executable's code pages from resident memory. Code that only startup or rare requests need would
+//! otherwise take a quarter of an idle store member's memory.
 //!
 //! The pages are file-backed, so the kernel reloads them on demand from the page cache or the disk.
 
@@ -9,10 +9,10 @@ use std::{fs, path::Path, thread, time::Duration};
 
 use nix::libc::{MADV_DONTNEED, madvise};
 
-/// From the start on, when most of the code that runs once has run; then again and again.
+/// The initial delay, by which most startup code has run, and the interval between later releases.
 const PAUSES: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
 
-/// Lets go what is not needed for as long as the process lives: for those that live long.
+/// Starts a thread that releases code pages until the process exits. Intended for long-running processes.
 pub fn release_periodically() {
     let work = || {
         thread::sleep(PAUSES.0);
@@ -21,19 +21,19 @@ pub fn release_periodically() {
             thread::sleep(PAUSES.1);
         }
     };
-    // Without it the process needs more memory, and that is all.
+    // A failure to spawn the thread only increases memory usage.
     drop(thread::Builder::new().name("kontiki-text".to_owned()).stack_size(64 << 10).spawn(work));
 }
 
 fn release() {
     let (Ok(program), Ok(maps)) = (fs::read_link("/proc/self/exe"), fs::read_to_string("/proc/self/maps")) else { return };
     for (start, end) in code(&maps, &program) {
-        // SAFETY: these are private pages of a file that nobody may write to, so each comes back as it was.
+        // SAFETY: these are private, non-writable, file-backed pages, so the kernel reloads each with the same contents.
         let _ = unsafe { madvise(std::ptr::without_provenance_mut(start), end - start, MADV_DONTNEED) };
     }
 }
 
-/// Where a program's code lies: what may be run and not written.
+/// Returns the address ranges of `program`'s executable, non-writable mappings, given the contents of `/proc/self/maps`.
 fn code(maps: &str, program: &Path) -> Vec<(usize, usize)> {
     let place = |line: &str| {
         let mut fields = line.split_ascii_whitespace();
@@ -56,14 +56,14 @@ mod tests {
     }
 
     #[test]
-    fn only_code_is_release() {
+    fn only_the_programs_executable_mappings_are_selected() {
         let maps = "1000-3000 r--p 00000000 fe:00 7 /bin/k\n3000-9000 r-xp 00002000 fe:00 7 /bin/k\n\
             9000-a000 rw-p 00008000 fe:00 7 /bin/k\na000-b000 r-xp 00000000 fe:00 8 /lib/c\nb000-c000 r-xp 00000000 00:00 0\n";
         assert_eq!(code(maps, Path::new("/bin/k")), [(0x3000, 0x9000)]);
     }
 
     #[test]
-    fn a_program_goes_on_without_code_in_memory() {
+    fn release_reduces_resident_memory() {
         let before = resident_bytes();
         release();
         assert!(resident_bytes() < before);

@@ -27,7 +27,7 @@ fn reject_second_file(_: &str) -> Result<String, &'static str> {
     Err("only one configuration file can be given")
 }
 
-/// Puts the keys of the file that `--config` names before the flags that were given.
+/// Replaces `--config FILE` with the file's settings, inserted as flags before the command-line flags.
 pub fn expand(arguments: Vec<OsString>) -> Result<Vec<OsString>> {
     let subcommand = if arguments.get(1).is_some_and(|first| first == "install") { 2 } else { 1 };
     if !arguments.get(subcommand).is_some_and(|subcommand| WITH_SETTINGS.iter().any(|known| subcommand == known)) {
@@ -43,7 +43,7 @@ pub fn expand(arguments: Vec<OsString>) -> Result<Vec<OsString>> {
     };
     let text = std::fs::read_to_string(&path).with_context(|| format!("read {}", Path::new(&path).display()))?;
     let mut flags = flags(&text).with_context(|| format!("{}", Path::new(&path).display()))?;
-    // A list that is given twice grows, so the file's has to go.
+    // A repeated list flag appends, so drop the file's value if the command line sets the flag.
     flags.retain(|flag| !arguments.iter().any(|given| name_of(given) == name_of(flag)));
     let mut expanded: Vec<OsString> = arguments[..at].to_vec();
     // The subcommand comes first.
@@ -80,7 +80,7 @@ pub struct FlagValues {
 }
 
 impl FlagValues {
-    /// Those of the subcommand that was called.
+    /// Collects the flag values of the invoked subcommand.
     pub fn new(program: &clap::Command, matches: &clap::ArgMatches) -> Self {
         let mut values = Self::default();
         let Some((name, matches)) = matches.subcommand() else { return values };
@@ -93,7 +93,7 @@ impl FlagValues {
         values
     }
 
-    /// `value`, unless the flag only has its default.
+    /// Returns `value` if the flag was set explicitly.
     pub fn if_set<T: Clone>(&self, flag: &str, value: &T) -> Option<T> {
         self.sources.get(flag).filter(|source| **source != ValueSource::DefaultValue).map(|_| value.clone())
     }
@@ -110,11 +110,12 @@ impl FlagValues {
     }
 }
 
-/// Flags that name a place for a process's own state, which a local node has in its own file system.
+/// Path flags for a process's own state, which a local node keeps in its own file system.
 const NODE_STATE: [&str; 7] =
     ["write_kubeconfig", "autoscaler_socket", "data_dir", "store_dir", "log_dir", "run_dir", "handover_socket"];
 
-/// The mounts that give a local node the files that environment variables name for `server`, `agent` and the TLS library.
+/// Returns the mounts that a local node needs for the paths in the environment variables of `server`, `agent` and the TLS
+/// library.
 pub fn mounts_for_environment(program: &clap::Command, variable: impl Fn(&OsStr) -> Option<OsString>) -> Vec<Mount> {
     let flags =
         ["server", "agent"].into_iter().filter_map(|name| program.find_subcommand(name)).flat_map(clap::Command::get_arguments);
@@ -150,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_flag_has_a_value() {
+    fn flag_values_include_defaults_and_omit_token() {
         let flag = |name: &'static str| clap::Arg::new(name).long(name);
         let server =
             clap::Command::new("server").args([flag("port").default_value("1"), flag("name"), flag("none"), flag("token")]);
@@ -161,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_flags_and_given_flags_take_their_place() {
+    fn file_keys_become_flags_and_command_line_overrides_them() {
         let path = std::env::temp_dir().join(format!("kontiki-settings-{}.yaml", std::process::id()));
         std::fs::write(&path, "secure-port: 6443\nname: a\n").unwrap();
         let file = path.to_str().unwrap();
@@ -176,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn only_variables_that_are_path_settings_name_files_for_nodes() {
+    fn only_input_path_variables_are_mounted_into_nodes() {
         let environment = BTreeMap::from([
             ("KONTIKI_AUDIT_POLICY_FILE", "/etc/policy.yaml"),
             ("KONTIKI_AUDIT_LOG_PATH", "/logs/audit.log"),
@@ -193,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_no_map_is_refused() {
+    fn file_must_be_a_map_of_scalars() {
         assert!(flags("- a").is_err());
         assert!(flags("a: [1]").is_err());
     }

@@ -127,13 +127,14 @@ fn program() -> clap::Command {
 }
 
 fn main() -> ExitCode {
-    // A process inherits what its parent holds back: a node's init reads SIGTERM in its own way, and its parts would never hear it.
+    // The signal mask is inherited. A node's init blocks SIGTERM to handle it synchronously, so its children would never receive
+    // it.
     if let Err(error) = SigSet::empty().thread_set_mask() {
         return fail(&anyhow::anyhow!("cannot unblock signals: {error}"));
     }
     allocator::purge_immediately();
     kontiki_metrics::count_tasks_by(tasks);
-    // One crypto provider everywhere, also in libraries that ask for the process's own.
+    // Use one crypto provider everywhere, including in libraries that use the process default.
     if rustls::crypto::ring::default_provider().install_default().is_err() {
         return fail(&anyhow::anyhow!("a crypto provider is already installed"));
     }
@@ -217,7 +218,7 @@ fn raise_open_file_limit() {
     }
 }
 
-/// What the runtime that asks has to do.
+/// Returns the task and worker counts of the current Tokio runtime.
 fn tasks() -> kontiki_metrics::Tasks {
     let Ok(runtime) = tokio::runtime::Handle::try_current() else { return kontiki_metrics::Tasks::default() };
     let metrics = runtime.metrics();
@@ -237,7 +238,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_told_of_a_flag_fits_into_a_terminal() {
+    fn help_text_is_indented_at_most_50_columns() {
         for command in program().get_subcommands_mut() {
             let help = command.render_help().to_string();
             let margin = |line: &str| line.len() - line.trim_start().len();

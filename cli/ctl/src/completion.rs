@@ -15,9 +15,9 @@ use crate::{CONNECTION_HEADING, Connection, arguments, object, session::Session,
 
 /// Set by the script to the name of its shell. The words to complete follow `--`.
 const VARIABLE: &str = "KONTIKI_COMPLETE";
-/// The shell is blocked in the meantime.
+/// Timeout for fetching candidates, during which the shell is blocked.
 const DEADLINE: Duration = Duration::from_secs(2);
-/// Objects that are listed at most.
+/// Maximum number of objects to list.
 const NAMES_MAX: i64 = 5000;
 /// clap's script mishandles `--namespace=NAME` and names with colons, which bash splits into several words.
 const BASH_SCRIPT: &str = include_str!("completion.bash");
@@ -129,7 +129,7 @@ fn completer(list: impl AsyncFn(&Session, &[String], &str) -> Result<Vec<String>
     })
 }
 
-/// The names of RBAC objects may contain any shell syntax, which the shell would insert unquoted.
+/// Whether a name is safe for the shell to insert unquoted. The names of RBAC objects may contain any shell syntax.
 fn is_shell_word(name: &str) -> bool {
     name.chars().all(|character| character.is_alphanumeric() || "-_.:,/@".contains(character))
 }

@@ -34,7 +34,7 @@ pub struct Connection {
     pub as_group: Vec<String>,
 }
 
-/// As in kubectl, a number without a unit counts seconds.
+/// As in kubectl, a number without a unit is in seconds.
 fn parse_timeout(text: &str) -> Result<Duration, String> {
     text.parse::<u32>().map(|seconds| Duration::from_secs(seconds.into())).or_else(|_| duration::parse(text))
 }

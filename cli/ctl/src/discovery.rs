@@ -73,19 +73,19 @@ impl ResourceType {
         })
     }
 
-    /// Such as `v1` or `apps/v1`.
+    /// The `apiVersion` of its objects, such as `v1` or `apps/v1`.
     #[must_use]
     pub fn api_version(&self) -> String {
         if self.group.is_empty() { self.version.clone() } else { format!("{}/{}", self.group, self.version) }
     }
 
-    /// Such as `pod` or `deployment.apps`.
+    /// The lowercase kind with its API group, such as `pod` or `deployment.apps`.
     #[must_use]
     pub fn qualified_kind(&self) -> String {
         self.qualify(&self.kind.to_lowercase())
     }
 
-    /// Such as `pods` or `deployments.apps`.
+    /// The plural name with its API group, such as `pods` or `deployments.apps`.
     #[must_use]
     pub fn qualified_resource(&self) -> String {
         self.qualify(&self.resource)
@@ -101,7 +101,7 @@ impl ResourceType {
         self.verbs.iter().any(|supported| supported == verb)
     }
 
-    /// Whether this is any version of a kind.
+    /// Whether this resource has the given group and kind, in any version.
     #[must_use]
     pub fn is(&self, group: &str, kind: &str) -> bool {
         self.group == group && self.kind == kind

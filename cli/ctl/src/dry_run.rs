@@ -16,7 +16,7 @@ pub enum DryRun {
 }
 
 impl DryRun {
-    /// The end of a line that reports a change.
+    /// The dry-run marker appended to a line that reports a change.
     pub fn suffix(self) -> &'static str {
         match self {
             Self::None => "",
@@ -25,7 +25,7 @@ impl DryRun {
         }
     }
 
-    /// The options of a write.
+    /// Write options with `dry_run` set according to this mode.
     pub fn options(self, field_manager: &str) -> api::WriteOptions {
         api::WriteOptions { dry_run: self != Self::None, field_manager: field_manager.to_owned(), ..Default::default() }
     }

@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn units_add_up() {
+    fn parse_sums_units_and_rejects_invalid_durations() {
         for (text, millis) in [("0", 0), ("1m30s", 90_000), ("1.5h", 5_400_000), ("250ms", 250)] {
             assert_eq!(parse(text), Ok(Duration::from_millis(millis)), "{text}");
         }

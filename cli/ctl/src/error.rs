@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_have_the_prefixes_of_kubectl() {
+    fn error_messages_use_kubectl_prefixes() {
         let response = |status| anyhow::Error::new(grpc::Error::from(serde_json::from_value::<Status>(status).unwrap()));
         let missing = response(json!({"reason": "NotFound", "message": "gone"})).context("read a");
         assert_eq!(message(&missing), "Error from server (NotFound): read a: gone");

@@ -90,7 +90,7 @@ impl Arguments {
             ensure!(object.contains('/'), "--for must be in resource/name form");
             let (kind, name) = targets::split(object)?;
             let resource = session.resolve(kind).await?;
-            // Not by apiVersion: an event may omit it, or name another version.
+            // Do not filter by apiVersion: an event may omit it, or use a different version.
             let terms = [field_equals("involvedObject.kind", &resource.kind), field_equals("involvedObject.name", name)];
             target.field_selector = terms.join(",");
         }
@@ -136,7 +136,7 @@ fn last_occurrence(event: &Value) -> Option<Timestamp> {
         .find_map(|time| text(time).parse().ok())
 }
 
-/// Such as `5m`, or `10s (x3 over 5m)` for a repeated event.
+/// The `LAST SEEN` cell, such as `5m`, or `10s (x3 over 5m)` for a repeated event.
 fn last_seen(event: &Value, now: Timestamp) -> String {
     let first = age(event["eventTime"].as_str().unwrap_or(text(&event["firstTimestamp"])), now);
     let (last, count) = match &event["series"] {

@@ -46,9 +46,9 @@ pub struct Files {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Source {
     file: Arc<str>,
-    /// From 1; empty documents do not count.
+    /// 1-based document number; empty documents do not count.
     document: usize,
-    /// The document's first line, from 1.
+    /// 1-based number of the document's first line.
     line: usize,
     /// The path within a List, such as `items[2]`; empty for a whole document.
     item: String,
@@ -61,10 +61,10 @@ impl fmt::Display for Source {
     }
 }
 
-/// An object as the input has it.
+/// An object as parsed from the input.
 #[derive(Clone, Debug)]
 pub struct Manifest {
-    /// Where it was read.
+    /// Location in the input, for error messages.
     pub source: Source,
     /// A map with `apiVersion` and `kind`, whose `metadata` is a map or absent.
     pub value: Value,
@@ -122,12 +122,12 @@ impl Manifest {
         Ok(Object::new(resource, value))
     }
 
-    /// The object's `apiVersion`.
+    /// The object's `apiVersion`; never empty in a parsed manifest.
     pub fn api_version(&self) -> &str {
         text(&self.value["apiVersion"])
     }
 
-    /// The object's `kind`.
+    /// The object's `kind`; never empty in a parsed manifest.
     pub fn kind(&self) -> &str {
         text(&self.value["kind"])
     }

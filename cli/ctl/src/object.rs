@@ -61,7 +61,7 @@ impl Object {
         self.resource.address(self.namespace())
     }
 
-    /// The object as messages name it, such as `deployment.apps/nginx`.
+    /// The `TYPE/NAME` reference used in messages, such as `deployment.apps/nginx`.
     #[must_use]
     pub fn reference(&self) -> String {
         format!("{}/{}", self.resource.qualified_kind(), self.name())

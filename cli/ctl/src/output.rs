@@ -30,7 +30,7 @@ pub fn line(text: impl Display) -> Result<()> {
     write(&format!("{text}\n"))
 }
 
-/// Writes a chunk of a stream: exactly to a pipe or a file, and escaped to a terminal.
+/// Writes a chunk of a stream: unchanged to a pipe or a file, and escaped to a terminal.
 pub fn data(bytes: &[u8]) -> Result<()> {
     static INCOMPLETE: Mutex<Vec<u8>> = Mutex::new(Vec::new());
     if !io::stdout().is_terminal() {

@@ -1,4 +1,4 @@
-//! What a command runs in: the client, the namespace and cached discovery.
+//! The context of a command: the client, the namespace and cached discovery.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::{
     targets::{Query, Target},
 };
 
-/// Reads that a command has in progress at most.
+/// Maximum number of in-flight reads per command.
 pub const CONCURRENT_READS: usize = 16;
 
 /// A connection to one cluster. The first request opens it.
@@ -87,7 +87,7 @@ impl Session {
             for resource in self.expand(kind).await? {
                 let is_ambiguous = name.is_some() && resource.namespaced && query.all_namespaces;
                 ensure!(!is_ambiguous, "a resource cannot be retrieved by name across all namespaces");
-                // `pods,all` names the pods twice.
+                // Skip duplicates: `pods,all` includes pods twice.
                 if name.is_none() && targets.iter().any(|earlier: &Target| earlier.resource == resource) {
                     continue;
                 }

@@ -4,7 +4,7 @@ use anyhow::Result;
 
 use crate::output;
 
-/// Of a column of `kubectl get`, padding included.
+/// Minimum column width of `kubectl get`, including padding.
 const MIN_WIDTH: usize = 6;
 const PADDING: usize = 3;
 
@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn widths_are_remembered() {
+    fn column_widths_persist_across_renders() {
         let mut table = Table::default();
         table.row(["NAME", "A", "AGE"]);
         table.row(["naïve", "", "5s"]);

@@ -90,7 +90,7 @@ pub fn split(argument: &str) -> Result<(&str, &str)> {
 /// One object, or a list of objects of one resource.
 #[derive(Clone, Debug)]
 pub struct Target {
-    /// The resource of the objects.
+    /// The resolved API group, version and resource.
     pub resource: ResourceType,
     /// Empty for all namespaces, and for a cluster-scoped resource.
     pub namespace: String,
@@ -115,7 +115,7 @@ impl Target {
         }
     }
 
-    /// One object.
+    /// The single object called `name`. A cluster-scoped resource ignores `namespace`.
     #[must_use]
     pub fn named(resource: &ResourceType, namespace: &str, name: &str) -> Self {
         Self { name: Some(name.to_owned()), ..Self::all(resource, namespace) }

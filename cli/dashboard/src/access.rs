@@ -1,6 +1,6 @@
-//! Decides which HTTP requests the dashboard serves: by `Host`, `Origin` and secret.
+//! Authorizes the dashboard's HTTP requests by `Host`, `Origin` and secret.
 //!
-//! The token grants everything. The cookie grants only the static files, so that an address without the token can be bookmarked:
+//! The token grants full access. The cookie lets a URL without the token be bookmarked. It grants only the static files, because
 //! browsers send a cookie to every port of 127.0.0.1, where other users' programs may listen.
 
 use std::time::{Duration, Instant};
@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 
 pub const SOCKET_PATH: &str = "/socket";
-/// How long a browser may take to start.
+/// Lifetime of the single-use launch code, which must cover the browser's startup.
 const LAUNCH_LIFETIME: Duration = Duration::from_secs(120);
 
 /// The secrets of one run.
@@ -23,18 +23,18 @@ pub struct Access {
     launch_expiry: Instant,
 }
 
-/// What a request may have.
+/// The access granted to a request.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Grant {
-    /// A static file, and with the token also the cookie.
+    /// A static file. The response sets the cookie if the request had the token.
     File { set_cookie: bool },
-    /// The WebSocket.
+    /// An upgrade to the WebSocket.
     Socket,
     /// A redirect to the address with the token.
     Launch,
 }
 
-/// The status and the text of a refusal.
+/// The status code and message for a rejected request.
 pub type Refusal = (StatusCode, &'static str);
 
 fn random_secret() -> String {
@@ -93,7 +93,7 @@ impl Access {
 
     /// Admits or refuses a request. A valid launch code is consumed.
     pub fn check(&self, request: &Parts, now: Instant) -> Result<Grant, Refusal> {
-        // With another name in `Host`, a foreign page has pointed its own domain at 127.0.0.1.
+        // Reject any other `Host` to prevent DNS rebinding, where another site resolves its own domain to 127.0.0.1.
         let host = single(request, header::HOST).filter(|host| self.is_own_host(host) && request.uri.authority().is_none());
         let host = host.ok_or((StatusCode::FORBIDDEN, "The Host header is not the dashboard's address."))?;
         let is_socket = request.uri.path() == SOCKET_PATH;

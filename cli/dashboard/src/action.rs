@@ -1,4 +1,4 @@
-//! The changes that the page can make. Each runs a client command of `kontiki`, and so has its checks and its messages.
+//! The dashboard's mutating actions. Each runs a `kontiki` client command, reusing its validation and messages.
 
 use std::process::Stdio;
 
@@ -11,7 +11,7 @@ use tokio::{
 
 use crate::socket::Output;
 
-/// A DNS subdomain, which a command cannot take for a flag or for another type.
+/// A DNS subdomain name, which a command cannot misparse as a flag or as `TYPE/NAME`.
 #[derive(Deserialize)]
 #[serde(try_from = "String")]
 pub struct Name(String);

@@ -6,7 +6,7 @@ use http::uri::PathAndQuery;
 use percent_encoding::percent_decode_str;
 use serde::Deserialize;
 
-/// A path and query that passed the check.
+/// A validated path and query that the page may read.
 #[derive(Debug, Deserialize)]
 #[serde(try_from = "String")]
 pub struct ApiPath(String);

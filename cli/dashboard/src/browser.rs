@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use nix::unistd::{Uid, User, geteuid};
 use tokio::process::Command;
 
-/// Runs `$BROWSER`, or else `xdg-open`, until it exits. Under sudo it runs as the calling user, whose desktop it is.
+/// Runs `$BROWSER`, or else `xdg-open`, until it exits. Under sudo it runs as the invoking user, who owns the desktop session.
 pub async fn open(url: &str) -> Result<()> {
     let program = std::env::var_os("BROWSER").filter(|program| !program.is_empty()).unwrap_or_else(|| "xdg-open".into());
     let mut command = Command::new(&program);

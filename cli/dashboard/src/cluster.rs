@@ -37,7 +37,7 @@ pub struct Cluster {
     pub local: Option<LocalCluster>,
     pub client: Client,
     transport: Arc<Authorized>,
-    /// The kubeconfig's server, unless it is a loopback address, behind which other servers cannot be reached.
+    /// The kubeconfig's server. `None` for a loopback address, because the other servers are then not directly reachable.
     remote_server: Option<String>,
     program: PathBuf,
     kubeconfig: Option<PathBuf>,
@@ -78,7 +78,7 @@ fn headers(config: &Config) -> Result<HeaderMap> {
 }
 
 impl Cluster {
-    /// Reads the kubeconfig, and connects to nothing yet.
+    /// Reads the kubeconfig without connecting.
     pub fn new(options: &Options) -> Result<Self> {
         let config = Config::load(options.kubeconfig.as_deref(), options.context.as_deref())?;
         ensure!(config.tls_server_name.is_empty(), "the dashboard does not support the kubeconfig's tls-server-name");

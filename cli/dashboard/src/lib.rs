@@ -40,7 +40,7 @@ pub struct Options {
     pub program: PathBuf,
 }
 
-/// A dashboard that listens, and responds once [`Self::serve`] runs.
+/// A dashboard server bound to its port. It responds once [`Self::serve`] runs.
 pub struct Dashboard {
     listener: TcpListener,
     access: Arc<Access>,

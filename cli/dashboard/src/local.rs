@@ -1,4 +1,4 @@
-//! What root can do with a local cluster beyond its API: inject faults. Every method blocks.
+//! Fault injection for a local cluster, which requires root. Every method blocks.
 
 use anyhow::Result;
 use kontiki_deploy::local::{
@@ -25,7 +25,7 @@ pub struct LocalCluster {
 }
 
 impl LocalCluster {
-    /// The cluster for which `kontiki up` wrote this context, if this process is root's.
+    /// The cluster for which `kontiki up` wrote this context, if this process runs as root.
     pub fn of_context(context: &str, server: &str) -> Option<Self> {
         preflight::require_root().ok()?;
         let name = context.strip_prefix("kontiki-")?;

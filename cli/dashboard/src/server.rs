@@ -1,6 +1,6 @@
 //! The HTTP server: static files, and the upgrade to the WebSocket.
 //!
-//! Invariant: every response has the security headers, and none but a refusal is sent before [`Access::check`] has passed.
+//! Invariant: every response has the security headers, and only an error response is sent unless [`Access::check`] has passed.
 
 use std::{
     sync::Arc,
@@ -21,7 +21,7 @@ use crate::{
     socket,
 };
 
-/// HTTP connections at a time. A WebSocket does not count.
+/// Maximum number of concurrent HTTP connections, excluding WebSockets.
 const CONNECTIONS_MAX: usize = 256;
 /// Also closes idle connections.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);

@@ -30,15 +30,15 @@ const DATA: u8 = 0;
 /// The payload is empty after a success, and otherwise `{"code": 403, "message": "..."}`.
 const END: u8 = 1;
 const MESSAGE_BYTES_MAX: usize = 64 << 10;
-/// Requests in progress on one socket.
+/// Maximum number of in-flight requests per socket.
 const REQUESTS_MAX: usize = 128;
-/// Messages that wait for the page. A full queue stops the reads from the API server.
+/// Capacity of the outgoing message queue. A full queue applies backpressure to reads from the API server.
 const QUEUE_LENGTH: usize = 64;
 
 #[derive(Deserialize)]
 struct Envelope {
     id: u32,
-    /// Parsed later, so that an invalid request fails alone.
+    /// Parsed separately, so that an invalid request fails without closing the socket.
     request: Option<Value>,
 }
 
@@ -49,7 +49,7 @@ pub struct Output {
 }
 
 impl Output {
-    /// Waits while the page is not reading.
+    /// Sends a chunk of the response, waiting while the queue is full.
     pub async fn write(&self, chunk: &[u8]) -> Result<()> {
         self.send(DATA, chunk).await
     }
@@ -66,7 +66,7 @@ impl Output {
     }
 }
 
-/// The code is the API server's, or 502 for any other failure.
+/// Builds the error payload, with the API server's status code, or 502 for any other failure.
 fn describe(error: &anyhow::Error) -> Value {
     let from_client = error.downcast_ref::<kontiki_client::Error>().and_then(kontiki_client::Error::status);
     let code = from_client.or_else(|| error.downcast_ref::<Status>()).map_or(502, |status| status.code);

@@ -7,7 +7,7 @@ use std::{
 
 use kontiki_apiserver::{Settings, admission};
 
-/// Plugins that kube-apiserver 1.36 has and this one does not, because what they look at is not there by default.
+/// kube-apiserver 1.36 plugins that are accepted but not implemented, because the features they check are disabled by default.
 const PLUGINS_WITHOUT_WORK: [&str; 4] =
     ["ClusterTrustBundleAttest", "JobValidation", "PodGroupProtection", "PodGroupWorkloadExists"];
 
@@ -38,7 +38,7 @@ impl Arguments {
         if errors.is_empty() { Ok(()) } else { Err(errors) }
     }
 
-    /// Plugins that are wanted have to be there, and cannot be unwanted as well.
+    /// Returns an error for each plugin that is unknown, or both enabled and disabled.
     fn misnamed(&self) -> Vec<String> {
         let plugins = admission::plugins(&admission::Configuration::default());
         let chosen = plugins.iter().filter(|plugin| !plugin.is_mandatory());
@@ -58,7 +58,7 @@ impl Arguments {
         let Some(path) = &self.admission_control_config_file else { return Ok(admission::Configuration::default()) };
         let wrong = |error: &dyn std::fmt::Display| format!("--admission-control-config-file {}: {error}", path.display());
         let text = std::fs::read(path).map_err(|error| wrong(&error))?;
-        // Files that it names lie beside it.
+        // Relative paths are resolved against the configuration file's directory.
         let directory = path.parent().unwrap_or(Path::new("")).to_owned();
         admission::Configuration::parse(&text, move |file| std::fs::read(directory.join(file))).map_err(|error| wrong(&error))
     }

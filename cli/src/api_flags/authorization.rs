@@ -9,7 +9,7 @@ use kontiki_apiserver::{
 
 use super::general::duration;
 
-/// How long a webhook that flags name has for an answer.
+/// Request timeout of an authorization webhook that is configured by flags.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Debug, clap::Args)]
@@ -33,7 +33,7 @@ pub struct Arguments {
 }
 
 impl Arguments {
-    /// Who decides: whom the file names, or else these modes.
+    /// Builds the authorizer chain from `--authorization-config`, or else from `modes`.
     pub fn authorities(&self, modes: &[String]) -> Result<AuthorizationConfig, String> {
         if let Some(path) = &self.authorization_config {
             let wrong = |error: String| format!("--authorization-config {}: {error}", path.display());

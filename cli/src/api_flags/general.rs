@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use kontiki_apiserver::{Settings, addresses::NodePorts, admission::Tolerated};
 
-/// Largest share of requests whose clients are asked to connect again.
+/// Upper bound of `--goaway-chance`, the fraction of requests that get an HTTP/2 GOAWAY.
 const GOAWAY_CHANCE_MAX: f64 = 0.02;
 
 #[derive(Clone, Debug, clap::Args)]
@@ -46,7 +46,7 @@ pub struct Arguments {
     pub event_ttl: Duration,
 }
 
-/// A span as Go writes it.
+/// Parses a duration in Go's syntax, such as `1m30s`.
 pub fn duration(text: &str) -> Result<Duration, String> {
     kontiki_store::duration::parse(text).ok_or_else(|| format!("{text:?} is not a duration such as 1m30s"))
 }

@@ -40,8 +40,8 @@ pub struct Arguments {
 }
 
 impl Arguments {
-    /// Who signs users' tokens, and where who has none is let in, if that is said; or every mistake. `own` issues the tokens of
-    /// service accounts.
+    /// Returns the JWT issuers and any anonymous access settings, or every validation error. `own` is the issuer of
+    /// ServiceAccount tokens.
     pub fn users(self, own: &str) -> Result<AuthenticationConfig, Vec<String>> {
         let file = self.authentication_config.clone();
         let issuer = self.issuer()?;

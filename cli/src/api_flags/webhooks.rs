@@ -41,7 +41,7 @@ pub struct Arguments {
 }
 
 impl Arguments {
-    /// Says who knows the tokens of users.
+    /// Configures the static token file and the token authentication webhook in `settings`.
     pub fn apply_tokens(&self, settings: &mut Settings) -> Result<(), String> {
         if let Some(path) = &self.token_auth_file {
             let wrong = |why: &dyn std::fmt::Display| format!("--token-auth-file {}: {why}", path.display());
@@ -57,7 +57,7 @@ impl Arguments {
         Ok(())
     }
 
-    /// Who gets the events of the audit log.
+    /// Returns the audit webhook's settings, or `None` if no webhook is configured.
     pub fn audit(&self) -> Result<Option<audit::webhook::Settings>, String> {
         let server = named("audit-webhook-config-file", &self.audit_webhook_config_file)?;
         Ok(server.map(|server| audit::webhook::Settings {

@@ -55,7 +55,6 @@ fn is_healthy(cluster: &str) -> Result<bool> {
     Ok(status::local::report(cluster)?.problems.is_empty())
 }
 
-/// Runs the subcommand.
 pub fn run(command: Command) -> Result<ExitCode> {
     let arguments = match command {
         Command::List => {

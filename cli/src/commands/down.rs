@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cluster_is_called_gone_only_if_nothing_is_left() {
+    fn summary_reports_deletion_only_if_no_data_remains() {
         assert_eq!(summary("c", &Outcome::Removed), "cluster c was deleted");
         assert_eq!(summary("c", &Outcome::DataKept("/c".into())), "cluster c is stopped; its data is kept in /c");
         let folder = Outcome::DirectoryKept("/c".into(), std::io::Error::other("not empty"));

@@ -68,7 +68,6 @@ struct Target {
     data_dir: Option<PathBuf>,
 }
 
-/// Runs the subcommand.
 pub fn run(arguments: Arguments) -> Result<()> {
     let names = |image: &ImageRecord| if image.tags.is_empty() { "<none>".to_owned() } else { image.tags.join(",") };
     match arguments.command {

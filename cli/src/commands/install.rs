@@ -46,7 +46,7 @@ pub struct ShutdownArguments {
     main_pid: Option<i32>,
 }
 
-/// `program` and `matches` are those of the whole command line.
+/// `program` and `matches` cover the whole command line, including the parent commands.
 pub fn run(command: &Command, program: &clap::Command, matches: &ArgMatches) -> Result<()> {
     let (program, matches) = subcommand(program, matches)?;
     let flags = FlagValues::new(program, matches);

@@ -23,7 +23,7 @@ pub struct JoinFlags {
 }
 
 impl JoinFlags {
-    /// The server and the token, if `--join` is given.
+    /// Returns the server URL and the token, or `None` without `--join`.
     pub fn read(&self) -> Result<Option<Join>> {
         let Some(server) = self.join.clone() else { return Ok(None) };
         let token = match (&self.token, &self.token_file) {
@@ -31,7 +31,7 @@ impl JoinFlags {
             (None, Some(path)) => {
                 let flag = format!("--token-file {}", path.display());
                 match std::fs::read(path) {
-                    // A machine that has joined starts without it.
+                    // A machine that has already joined does not need the token file.
                     Err(error) if error.kind() == ErrorKind::NotFound => Err(format!("{flag}: {error}")),
                     contents => {
                         Ok(contents.map_err(Into::into).and_then(|text| Token::from_file_contents(&text)).context(flag)?)

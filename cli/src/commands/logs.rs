@@ -17,7 +17,7 @@ use kontiki_deploy::{
 
 use crate::config_file::FlagValues;
 
-/// How often a file is looked at for more.
+/// Interval at which `--follow` polls the log files.
 const POLL: Duration = Duration::from_millis(200);
 
 /// Flags.
@@ -119,7 +119,7 @@ fn print_node(paths: &Paths, node: &Node, arguments: &Arguments) -> Result<()> {
     }
 }
 
-/// A file that grows.
+/// Incremental reader of an append-only log file.
 struct LogTail {
     path: PathBuf,
     read: u64,
@@ -130,7 +130,7 @@ impl LogTail {
         Self { path, read: 0 }
     }
 
-    /// What was written since the last time; nothing while there is no file.
+    /// Returns the bytes appended since the last call; empty if the file does not exist.
     fn more(&mut self) -> Result<Vec<u8>> {
         let path: &Path = &self.path;
         let mut file = match File::open(path) {
@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_log_is_told_once() {
+    fn log_tail_returns_only_new_bytes() {
         let path = std::env::temp_dir().join(format!("kontiki-logs-{}", std::process::id()));
         let mut followed = LogTail::new(path.clone());
         assert_eq!(followed.more().unwrap(), b"");

@@ -31,8 +31,8 @@ use tokio::runtime::{Builder, Runtime};
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
 
-/// What is logged unless `KONTIKI_LOG` chooses. openraft tells two lines a heartbeat, hundreds of megabytes a day, and calls it an
-/// error when something reaches consensus after its end. rustls warns of each client that names an address as its server.
+/// Default log filter; `KONTIKI_LOG` overrides it. openraft logs two lines per heartbeat, hundreds of megabytes a day, and logs
+/// an error for any message that arrives after shutdown. rustls warns about every client that sends an IP address as SNI.
 const LOGGED: &str = "info,openraft=error,openraft::raft::raft_inner=off,hickory_server=warn,rustls=error";
 
 /// Logs to standard error.
@@ -58,12 +58,12 @@ fn until_signal() -> Result<CancellationToken> {
     Ok(cancel)
 }
 
-/// The runtime of everything but consensus, which has its own.
+/// Builds the Tokio runtime for everything except Raft, which has its own.
 fn runtime() -> Result<Runtime> {
     build(Builder::new_multi_thread().on_thread_park(crate::allocator::release_free_memory))
 }
 
-/// The same for servers of the store or the API, which do the more at once the more requests have gathered.
+/// Like `runtime`, with thread scheduling tuned for store and API servers, which process queued requests in batches.
 fn server_runtime() -> Result<Runtime> {
     let before_rest = || {
         crate::allocator::release_free_memory();

@@ -52,7 +52,7 @@ pub struct Init {
     cgroup_root: Option<String>,
 }
 
-/// Runs as the init of a node.
+/// Runs as a node's init process.
 pub fn init(arguments: Init, program: &clap::Command) -> Result<ExitCode> {
     let Init { node: Arguments { cluster, node }, cgroup_root } = arguments;
     let setting_mounts = config_file::mounts_for_environment(program, |name| std::env::var_os(name));
@@ -69,7 +69,7 @@ pub struct Containerd {
     load_images: bool,
 }
 
-/// Runs in a node that has containerd.
+/// Executes containerd inside a node, or loads the imported images into it.
 pub fn containerd(arguments: &Containerd) -> Result<ExitCode> {
     let run = if arguments.load_images { containerd::images::load_missing } else { containerd::exec };
     run(&Paths::new(&arguments.node.cluster)?, &arguments.node.node).map(|()| ExitCode::SUCCESS)
@@ -160,7 +160,6 @@ enum Command {
     },
 }
 
-/// Runs the subcommand.
 pub fn run(NodeArguments { name: given_name, command }: &NodeArguments) -> Result<()> {
     if !matches!(command, Command::OutOfService { .. }) {
         preflight::require_root()?;

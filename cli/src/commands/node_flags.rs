@@ -166,7 +166,7 @@ pub fn until_sigpwr() -> Result<CancellationToken> {
     Ok(stops)
 }
 
-/// The result is text, because a local node gets a mount for each path that its environment gives to a flag of type `PathBuf`.
+/// Returns a `String` because a local node mounts every path that an environment variable passes to a `PathBuf` flag.
 fn hidden_path(text: &str) -> Result<String, &'static str> {
     let is_valid = text.starts_with('/') && std::path::Path::new(text).file_name().is_some();
     if is_valid { Ok(text.to_owned()) } else { Err("expected an absolute path other than /") }
@@ -177,7 +177,7 @@ fn external_ip(text: &str) -> Result<IpAddr, &'static str> {
     text.trim().parse().ok().filter(is_usable).ok_or("expected a unicast IP address other than loopback")
 }
 
-/// Parses an IPv4 address that an IPv6 address may follow.
+/// Parses an IPv4 address, optionally followed by an IPv6 address.
 fn node_ips(list: &str) -> Result<Vec<IpAddr>> {
     let addresses: Option<Vec<IpAddr>> = parts(list).map(|address| address.parse().ok()).collect();
     match addresses.as_deref() {
@@ -218,7 +218,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn labels_and_taints_are_read() {
+    fn parses_labels_and_taints() {
         assert_eq!(labels("a=,b/c=d").unwrap(), BTreeMap::from([("a".into(), String::new()), ("b/c".into(), "d".into())]));
         assert!(labels("a").is_err());
         let control_plane = "node-role.kubernetes.io/control-plane=:NoSchedule";
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_has_an_address_or_one_of_each_family() {
+    fn node_ip_takes_ipv4_and_optional_ipv6_address() {
         assert_eq!(node_ips("10.0.0.1").unwrap().len(), 1);
         assert_eq!(node_ips("10.0.0.1,fd00::1").unwrap(), ["10.0.0.1".parse::<IpAddr>().unwrap(), "fd00::1".parse().unwrap()]);
         for list in ["", "fd00::1", "10.0.0.1,10.0.0.2", "10.0.0.1,x"] {

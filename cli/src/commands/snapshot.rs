@@ -74,7 +74,6 @@ struct Restore {
     bump_revision: Option<u32>,
 }
 
-/// Runs the subcommand.
 pub fn run(arguments: Arguments) -> Result<()> {
     match arguments.command {
         Command::Save(save) => {
@@ -96,7 +95,7 @@ pub fn run(arguments: Arguments) -> Result<()> {
 }
 
 fn restore(arguments: Restore) -> Result<()> {
-    // Nothing listens: the addresses only fill their places.
+    // Placeholder address: a restore opens no listeners.
     let nowhere = SocketAddr::from(([127, 0, 0, 1], 0));
     let mut options = Options::new(&arguments.name, arguments.data_dir, nowhere, nowhere);
     options.initial_cluster_token = arguments.initial_cluster_token;

@@ -12,7 +12,7 @@ pub struct Arguments {
     cluster: String,
 }
 
-/// Runs until it is told to end.
+/// Runs the supervisor until SIGTERM or SIGINT.
 pub fn run(arguments: &Arguments) -> Result<()> {
     super::start_logging();
     super::runtime()?.block_on(async { supervisor::run(&arguments.cluster, &LocalOperator, super::until_signal()?).await })

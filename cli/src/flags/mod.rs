@@ -11,82 +11,77 @@ pub use settings::Settings;
 #[cfg(test)]
 pub use settings::sound;
 
-/// This process's variables. One that is no text is no flag's, and says so if it is.
+/// Returns the process's environment variables. Invalid UTF-8 is converted lossily, so that an unrelated variable causes no
+/// failure.
 pub fn variables() -> BTreeMap<String, String> {
     let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
     std::env::vars_os().map(|(name, value)| (text(name), text(value))).collect()
 }
 
-/// What a flag takes.
+/// The type of a flag's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Nothing, or `true` or `false`.
+    /// `true` or `false`; a bare flag means `true`.
     Bool,
-    /// A text.
     Text,
-    /// Texts, separated by commas; given again, they are added.
+    /// Comma-separated strings; repeating the flag appends.
     List,
-    /// Texts that have commas of their own, separated by semicolons; given again, they are added.
+    /// Semicolon-separated strings, which may contain commas; repeating the flag appends.
     Groups,
-    /// A whole number.
+    /// A signed 64-bit integer.
     Number,
-    /// A duration as Go writes it.
+    /// A duration in Go syntax, such as `1m30s`.
     Duration,
-    /// One of these words.
+    /// One of the listed values.
     OneOf(&'static [&'static str]),
 }
 
 /// The support status of a flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Support {
-    /// It does what it does in the program that it comes from.
+    /// Behaves as in the upstream program.
     Honoured,
-    /// Any value is accepted; this is why its purpose is met.
+    /// Any value is accepted. The string explains how the flag's purpose is met regardless.
     Satisfied(&'static str),
-    /// Only the default is accepted; this is why.
+    /// Only the default is accepted. The string gives the reason.
     Refused(&'static str),
 }
 
-/// One flag.
 #[derive(Debug)]
 pub struct Flag {
-    /// Without dashes.
+    /// The name without leading dashes.
     pub name: &'static str,
-    /// What it takes.
     pub kind: Kind,
-    /// The default.
     pub default: &'static str,
-    /// Its support status.
     pub support: Support,
-    /// For `--help`.
+    /// Description for `--help`, without a final period.
     pub help: &'static str,
 }
 
-/// A row of a table.
+/// Shorthand constructor for flag tables.
 pub const fn flag(name: &'static str, kind: Kind, default: &'static str, support: Support, help: &'static str) -> Flag {
     Flag { name, kind, default, support, help }
 }
 
-/// All flags of a program. From it come parsing, environment variables and `--help`.
+/// All flags of a program. Drives argument parsing, environment variables and `--help`.
 #[derive(Debug)]
 pub struct Table {
-    /// Flags, in groups with a title.
+    /// The flags, grouped by `--help` heading.
     pub groups: &'static [(&'static str, &'static [Flag])],
-    /// The flag of a name that the table does not have: one from former times.
+    /// Resolves a deprecated name that is not in `groups`.
     pub former: fn(&str) -> Option<&'static Flag>,
-    /// What the names of environment variables begin with.
+    /// Prefix of the environment variable names.
     pub variables: &'static str,
-    /// How an unknown flag is told, before its name.
+    /// Error message for an unknown flag; the name is appended.
     pub unknown: &'static str,
 }
 
 impl Table {
-    /// All flags.
     pub fn flags(&self) -> impl Iterator<Item = &'static Flag> + use<> {
         self.groups.iter().flat_map(|(_, flags)| flags.iter())
     }
 
-    /// The flag of a name, new or old.
+    /// Finds a flag by its current or deprecated name.
     pub fn find(&self, name: &str) -> Option<&'static Flag> {
         self.flags().find(|flag| flag.name == name).or_else(|| (self.former)(name))
     }
@@ -96,7 +91,7 @@ impl Table {
         format!("{}{}", self.variables, name.replace('-', "_").to_uppercase())
     }
 
-    /// All flags with their support status.
+    /// Renders the flag list for `--help`, with each flag's support status.
     pub fn help(&self) -> String {
         let mut text = String::new();
         for (title, flags) in self.groups {

@@ -7,7 +7,7 @@ use kontiki_store::duration::parse as duration;
 
 use super::{Flag, Kind, Support, Table};
 
-/// The flag that prints which version it is. No variable asks for that.
+/// The flag that prints the version. It cannot be set from the environment.
 const VERSION: &str = "version";
 
 /// A value for each flag that was given; defaults for the rest.
@@ -18,7 +18,7 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// From arguments and environment variables; a flag wins over a variable.
+    /// Parses arguments and environment variables; arguments take precedence.
     pub fn new(table: &'static Table, arguments: &[String], variables: &BTreeMap<String, String>) -> Result<Self, Vec<String>> {
         let mut mistakes = Vec::new();
         let mut settings = Self { table, given: BTreeMap::new() };
@@ -58,7 +58,7 @@ impl Settings {
         for (variable, value) in variables {
             let Some(rest) = variable.strip_prefix(table.variables) else { continue };
             let flag = rest.to_lowercase().replace('_', "-");
-            // etcd warns of variables that it does not know, and goes on. One of them is in many images: which etcd they have.
+            // Unknown variables are not errors, as in etcd. Many images set `ETCD_VERSION` to record their etcd version.
             let meant = |flag: &&Flag| !value.is_empty() && flag.name != VERSION && !seen.contains_key(flag.name);
             if let Some(flag) = table.find(&flag).filter(meant) {
                 settings.set(flag, &table.variable(flag.name), value, &mut mistakes);
@@ -67,18 +67,18 @@ impl Settings {
         if mistakes.is_empty() { Ok(settings) } else { Err(mistakes) }
     }
 
-    /// From a file's keys and values, which stand in the place of all flags and variables.
+    /// Builds the settings from a configuration file, which replaces all flags and environment variables.
     pub fn from_file(table: &'static Table, pairs: Vec<(String, String)>) -> Result<Self, Vec<String>> {
         let mut mistakes = Vec::new();
         let mut settings = Self { table, given: BTreeMap::new() };
         for (name, value) in pairs {
             match table.find(&name) {
-                // Only in a file is a number alone a duration.
+                // Only the file accepts a bare number as a duration, in nanoseconds.
                 Some(flag) if flag.kind == Kind::Duration && value.parse::<u64>().is_ok() => {
                     settings.set(flag, &name, &format!("{value}ns"), &mut mistakes);
                 }
                 Some(flag) => settings.set(flag, &name, &value, &mut mistakes),
-                // As with etcd, whose own example has keys of former times.
+                // Not an error, as in etcd, whose sample file contains obsolete keys.
                 None => eprintln!("ignored: unknown key {name:?} in the configuration file"),
             }
         }
@@ -106,27 +106,27 @@ impl Settings {
         self.table.flags().map(|flag| (flag.name.to_owned(), self.text(flag.name).to_owned())).collect()
     }
 
-    /// Whether a flag was given.
+    /// Whether the flag was set explicitly.
     pub fn is_given(&self, name: &str) -> bool {
         self.given.contains_key(name)
     }
 
-    /// A flag's text.
+    /// Returns the flag's value, or its default.
     pub fn text(&self, name: &str) -> &str {
         self.given.get(name).map_or_else(|| self.default_of(name), String::as_str)
     }
 
-    /// What a flag is if it is not given.
+    /// Returns the flag's default; empty for an unknown flag.
     pub fn default_of(&self, name: &str) -> &'static str {
         self.table.flags().find(|flag| flag.name == name).map_or("", |flag| flag.default)
     }
 
-    /// A list, separated by commas.
+    /// Splits the flag's value at commas, dropping empty items.
     pub fn list(&self, name: &str) -> Vec<String> {
         self.split(name, ',')
     }
 
-    /// A list, separated by semicolons.
+    /// Splits the flag's value at semicolons, dropping empty items.
     pub fn groups(&self, name: &str) -> Vec<String> {
         self.split(name, ';')
     }
@@ -136,23 +136,20 @@ impl Settings {
         items.map(str::to_owned).collect()
     }
 
-    /// Whether a flag is on.
     pub fn is_on(&self, name: &str) -> bool {
         boolean(self.text(name)).unwrap_or(false)
     }
 
-    /// A flag's number.
     pub fn number(&self, name: &str) -> i64 {
         self.text(name).parse().unwrap_or(0)
     }
 
-    /// A flag's duration.
     pub fn duration(&self, name: &str) -> Duration {
         duration(self.text(name)).unwrap_or_default()
     }
 }
 
-/// What stands between the values of a flag that may be given again.
+/// The separator that joins the values of a repeatable flag.
 fn separator(kind: Kind) -> Option<char> {
     match kind {
         Kind::List => Some(','),
@@ -161,7 +158,7 @@ fn separator(kind: Kind) -> Option<char> {
     }
 }
 
-/// Whether a value is of a kind.
+/// Whether `value` is valid for `kind`.
 pub fn sound(kind: Kind, value: &str) -> bool {
     match kind {
         Kind::Bool => boolean(value).is_some(),
@@ -172,7 +169,7 @@ pub fn sound(kind: Kind, value: &str) -> bool {
     }
 }
 
-/// Whether two values mean the same.
+/// Whether two values are equivalent, such as `60s` and `1m`.
 fn is_same(kind: Kind, value: &str, other: &str) -> bool {
     match kind {
         Kind::Bool => boolean(value) == boolean(other),
@@ -223,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_win_over_variables_and_these_over_defaults() {
+    fn precedence_is_flags_then_environment_then_defaults() {
         let given = settings(&["--name=a", "-data-dir", "d", "--auto"], &[("TEST_NAME", "b"), ("TEST_MOST", "5")]).unwrap();
         assert_eq!((given.text("name"), given.text("data-dir"), given.number("most")), ("a", "d", 5));
         assert!(given.is_on("auto"));
@@ -233,20 +230,20 @@ mod tests {
     }
 
     #[test]
-    fn a_list_grows_with_each_flag_and_takes_the_place_of_a_variable() {
+    fn repeated_list_flag_appends_and_overrides_environment() {
         let given = settings(&["--urls=a,b", "--urls", "c"], &[("TEST_URLS", "d")]).unwrap();
         assert_eq!(given.list("urls"), ["a", "b", "c"]);
     }
 
     #[test]
-    fn a_flag_is_given_under_one_name() {
+    fn flag_conflicts_with_its_deprecated_name() {
         assert_eq!(settings(&["--old-name=a"], &[]).unwrap().text("name"), "a");
         let mistakes = settings(&["--name=a", "--old-name=b"], &[]).unwrap_err();
         assert_eq!(mistakes, ["-name and -old-name are the same flag: use only one of the names"]);
     }
 
     #[test]
-    fn what_stays_as_it_is_may_be_said_in_any_way() {
+    fn refused_flag_accepts_any_spelling_of_its_default() {
         assert!(settings(&["--cache", "--cache=1", "--timeout=60s"], &[]).is_ok());
         let mistakes = settings(&["--cache=false", "--timeout=5s"], &[]).unwrap_err();
         assert_eq!(mistakes[0], "--cache cannot be honoured: there is always one");
@@ -254,21 +251,21 @@ mod tests {
     }
 
     #[test]
-    fn a_flag_with_a_few_values_takes_no_other() {
+    fn one_of_flag_rejects_unlisted_values() {
         assert_eq!(settings(&["--phase=last"], &[]).unwrap().text("phase"), "last");
         let mistakes = settings(&["--phase=next"], &[]).unwrap_err();
         assert_eq!(mistakes, [r#"invalid value "next" for flag -phase: invalid value "next""#]);
     }
 
     #[test]
-    fn a_file_says_everything() {
+    fn file_sets_flags_and_unknown_keys_are_ignored() {
         let pair = |name: &str, value: &str| vec![(name.to_owned(), value.to_owned())];
         assert_eq!(Settings::from_file(&TABLE, pair("name", "f")).unwrap().text("name"), "f");
         assert!(Settings::from_file(&TABLE, pair("nothing", "1")).is_ok(), "etcd ignores it too");
     }
 
     #[test]
-    fn a_duration_needs_its_unit_but_in_a_file() {
+    fn duration_requires_a_unit_except_in_a_file() {
         assert_eq!(settings(&["--interval=60"], &[]).unwrap_err(), [r#"invalid value "60" for flag -interval"#]);
         assert!(settings(&[], &[("TEST_INTERVAL", "60")]).is_err());
         assert!(settings(&["--interval=0"], &[]).unwrap().duration("interval").is_zero());

@@ -33,7 +33,7 @@ pub const EXAMPLES: &str = "Examples:
   kontiki delete -f app.yaml --ignore-not-found";
 /// kubectl's limit for a wait without `--timeout`.
 const WEEK: Duration = Duration::from_secs(7 * 24 * 3600);
-/// After this time, a terminal shows what the command waits for.
+/// Delay before a notice about a still-terminating object is printed to the terminal.
 const NOTICE_AFTER: Duration = Duration::from_secs(5);
 
 /// What happens to the dependents of a deleted object.
@@ -166,14 +166,14 @@ impl Arguments {
         if self.dry_run.mode == DryRun::Client {
             return Ok(None);
         }
-        // A listed object has a UID, which spares a successor that the selector may not match.
+        // The UID precondition of a listed object protects a recreated object of the same name, which the selector may not match.
         let request = api::DeleteOptions { uid: object.uid().to_owned(), ..options.clone() };
         let left = requests::decode(object, &requests::delete(session, object, request).await?)?;
         Ok(Some(left).filter(|left| meta::is_deleting(&left.value) && !options.dry_run))
     }
 }
 
-/// Names the volumes that lose their node.
+/// Warns about PersistentVolumes stored on the nodes that are being deleted.
 async fn warn_of_volumes(session: &Session, objects: &[Object]) {
     let nodes: Vec<&Object> = objects.iter().filter(|object| object.resource.is("", "Node")).collect();
     if nodes.is_empty() {
@@ -212,7 +212,7 @@ async fn wait(session: &Session, objects: &[Object], deadline: Instant) -> Vec<E
         };
         match result {
             Err(_) => Some(requests::timed_out(object)),
-            // The deletion itself has succeeded for a user who may not watch.
+            // Ignore a forbidden or unsupported watch: the deletion itself has succeeded.
             Ok(result) => {
                 result.err().filter(|error| error::status(error).is_none_or(|status| !matches!(status.code, 403 | 405)))
             }

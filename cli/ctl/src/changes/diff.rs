@@ -68,7 +68,7 @@ impl Arguments {
             created.extend(live.is_null().then(|| merged.clone()));
             pairs.push(self.pair(live, merged));
         }
-        // Of several manifests for one object, the last counts.
+        // If several manifests define the same object, the last one wins.
         pairs.reverse();
         pairs.sort_by(|left, right| left.file_name.cmp(&right.file_name));
         pairs.dedup_by(|earlier, last| earlier.file_name == last.file_name);
@@ -104,7 +104,7 @@ impl Arguments {
     }
 }
 
-/// Hides the values of a Secret, and still shows which of them change. The last applied configuration has them too.
+/// Masks a Secret's values while showing which ones change. Also masks the last applied configuration, which contains them.
 fn mask(live: &mut Value, merged: &mut Value) {
     let (before, after) = (live["data"].clone(), merged["data"].clone());
     for (secret, other, changed) in [(live, after, "*** (before)"), (merged, before, "*** (after)")] {
@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_value_of_a_secret_is_left() {
+    fn mask_hides_every_secret_value() {
         let mut live =
             json!({"metadata": {"annotations": {LAST_APPLIED: "x"}}, "data": {"same": "x", "changed": "x", "old": "x"}});
         let mut merged = json!({"data": {"same": "x", "changed": "y", "new": "y"}});

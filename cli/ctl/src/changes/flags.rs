@@ -97,7 +97,7 @@ pub struct Scope {
 }
 
 impl Selection {
-    /// Resolves the types. A manifest that names no known object gives an error beside the other targets.
+    /// Resolves the selection. Returns the targets, and an error for each manifest that cannot be resolved.
     pub async fn targets(&self, session: &Session, scope: &Scope) -> Result<(Vec<Target>, Vec<Error>)> {
         if self.arguments.len() < 2 && !self.arguments.iter().any(|argument| argument.contains('/')) {
             refuse_blank("--selector", self.selector.as_deref())?;
@@ -129,7 +129,7 @@ impl Selection {
         Ok((targets, errors))
     }
 
-    /// Reads the objects. A target that cannot be read gives an error beside the other objects.
+    /// Returns the selected objects, and an error for each target that cannot be resolved or read.
     pub async fn objects(&self, session: &Session, scope: &Scope) -> Result<(Vec<Object>, Vec<Error>)> {
         let (targets, mut errors) = self.targets(session, scope).await?;
         let (objects, failures) = session.fetch_all(&targets).await;

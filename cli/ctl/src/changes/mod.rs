@@ -47,7 +47,6 @@ pub enum Command {
 }
 
 impl Command {
-    /// Runs the command.
     pub async fn run(self, session: &Session) -> Result<ExitCode> {
         match self {
             Self::Apply(arguments) => Box::pin(arguments.run(session)).await,

@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::{flags::Validation, kinds, requests};
 use crate::{dry_run::DryRun, error, manifest::Manifest, output, session::Session};
 
-/// Stands in for a new namespace: it always exists, and has no quotas, limits or workloads.
+/// Substitute for a namespace that is not created yet: it always exists, and has no quotas, limits or workloads.
 const EMPTY_NAMESPACE: &str = "kube-node-lease";
 
 /// Returns the object as `apply` would create it after the `created` ones, or else `error`, the result of its dry run.

@@ -1,4 +1,4 @@
-//! Decides from a workload's status whether its rollout is complete, in progress or failed. Pure.
+//! Decides from a workload's status whether its rollout is complete, in progress or failed. Performs no I/O.
 
 use kontiki_api::object::{condition, field, meta, text};
 use serde_json::Value;
@@ -36,7 +36,7 @@ pub fn count(object: &Value, path: &str) -> i64 {
     field(object, path).as_i64().unwrap_or(0)
 }
 
-/// Whether the controller has seen the current spec.
+/// Whether the controller has observed the current generation.
 pub fn is_observed(object: &Value) -> bool {
     count(object, "status.observedGeneration") >= meta::generation(object)
 }
@@ -122,8 +122,8 @@ fn deployment(applied: &Value, live: &Value) -> State {
     if field(live, "spec.paused") == true {
         return State::Ready("paused".to_owned());
     }
-    // With automatic rollback, an exceeded deadline fails the wait a moment before the controller restores the template.
-    // One that had passed before the apply says nothing about it: the apply may have repaired the cause.
+    // With automatic rollback, an exceeded deadline fails the wait just before the controller restores the template. A deadline
+    // exceeded before the apply is ignored, because the apply may have fixed the cause.
     if exceeded_deadline(live) && condition(live, "Progressing") != condition(applied, "Progressing") {
         return State::Failed("exceeded its progress deadline".to_owned());
     }
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn each_kind_has_its_own_rule() {
+    fn rollout_state_is_derived_from_each_kinds_status() {
         let pending = |text: &str| State::Pending(text.to_owned());
         let ready = |text: &str| State::Ready(text.to_owned());
         let two = || json!({"replicas": 2});
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn status_from_before_the_apply_decides_nothing() {
+    fn status_from_before_the_apply_is_ignored() {
         let exceeded = |time: &str| {
             let condition = json!({"type": "Progressing", "reason": "ProgressDeadlineExceeded", "lastUpdateTime": time});
             workload("Deployment", json!({"replicas": 1}), json!({"conditions": [condition]}))

@@ -1,6 +1,6 @@
-//! Prints what a command did to each object.
+//! Prints a command's result for each object.
 //!
-//! Invariant: a failure of standard output never stops a command between two changes; it is reported at the end.
+//! Invariant: an error writing to standard output never stops a command between two changes; it is reported at the end.
 
 use std::process::ExitCode;
 
@@ -19,7 +19,7 @@ use crate::{
 pub struct Reporter {
     printer: Option<Printer>,
     dry_run: DryRun,
-    /// The objects that are printed as one List at the end, if the command does that.
+    /// Objects buffered for printing as one List at the end; `None` if each is printed immediately.
     list: Option<Vec<Value>>,
     failure: Option<Error>,
 }
@@ -30,7 +30,7 @@ impl Reporter {
         Ok(Self { printer: flags.printer()?, dry_run, list: None, failure: None })
     }
 
-    /// Makes several objects in YAML or JSON one List.
+    /// Prints multiple objects as a single List in formats such as YAML and JSON.
     pub fn into_list(self) -> Self {
         Self { list: self.prints_objects().then(Vec::new), ..self }
     }
@@ -45,7 +45,7 @@ impl Reporter {
         self.report_line(object, &format!("{} {operation}", object.reference()));
     }
 
-    /// Reports an object with a line of the caller's.
+    /// Reports an object with a custom line.
     pub fn report_line(&mut self, object: &Object, line: &str) {
         let printed = match (&self.printer, &mut self.list) {
             (_, Some(list)) => return list.push(object.value.clone()),

@@ -1,4 +1,4 @@
-//! The API calls of the commands, on objects instead of messages. The server's warnings are printed here.
+//! Wrappers for the commands' API calls that take objects instead of gRPC messages, and print the server's warnings.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -19,9 +19,9 @@ use crate::{
     targets::Target,
 };
 
-/// Requests in progress at once. The server commits concurrent writes together.
+/// Maximum number of in-flight requests. The server commits concurrent writes together.
 pub const CONCURRENCY: usize = 64;
-/// From this many objects of one resource and namespace, one List replaces their Gets.
+/// Minimum number of objects of one resource and namespace for which one List replaces individual Gets.
 const LIST_FROM: usize = 16;
 
 fn warned(response: api::WriteResponse) -> api::WriteResponse {
@@ -66,7 +66,6 @@ pub async fn patch(
     Ok(warned(session.client.patch(request).await?))
 }
 
-/// Deletes an object.
 pub async fn delete(session: &Session, object: &Object, options: api::DeleteOptions) -> Result<api::WriteResponse> {
     let name = object.name().to_owned();
     let request = api::DeleteRequest { resource: object.address(), name, options: Some(options), ..Default::default() };
@@ -188,7 +187,7 @@ pub async fn watch_until<T>(
             Ok(Change::Listed(items)) => items.into_iter().next(),
             Ok(Change::Applied(item)) => Some(item),
             Ok(Change::Deleted(_)) => None,
-            // The CRD is gone, and with it the object.
+            // The CRD was deleted, so the object does not exist either.
             Err(error) if error.is_not_found() => return check(None)?.ok_or_else(|| error.into()),
             Err(error) => return Err(error.into()),
         };
@@ -204,7 +203,7 @@ pub async fn wait_until_gone(session: &Session, object: &Object) -> Result<()> {
     watch_until(session, object, |live| Ok(live.is_none_or(|live| meta::uid(&live) != object.uid()).then_some(()))).await
 }
 
-/// The error of a wait for an object that took too long.
+/// The error for a wait on `object` that timed out.
 pub fn timed_out(object: &Object) -> anyhow::Error {
     anyhow!("timed out waiting for the condition on {}/{}", object.resource.resource, object.name())
 }

@@ -23,7 +23,7 @@ use crate::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Attempts to scale with `--current-replicas` while the controller updates the object's status.
+/// Maximum number of attempts. With `--current-replicas`, the controller's status updates can cause conflicts.
 const ATTEMPTS: usize = 10;
 
 /// The flags of `scale`.

@@ -33,7 +33,7 @@ fn tier(kind: &str) -> Option<usize> {
 /// The indexes of the manifests, by stage.
 pub fn plan(manifests: &[Manifest], default_namespace: &str) -> Vec<Vec<usize>> {
     let mut stages = Vec::<Vec<usize>>::new();
-    // For each tier, the first stage that is open to it.
+    // The earliest stage allowed for each tier.
     let mut earliest = [0; TIERS];
     let mut seen = HashSet::new();
     for (index, manifest) in manifests.iter().enumerate() {
@@ -68,7 +68,7 @@ impl<T> Default for InOrder<T> {
 }
 
 impl<T> InOrder<T> {
-    /// Adds results by index, and returns those that have no gap before them.
+    /// Adds results by index, and returns those whose predecessors have all arrived.
     pub fn push(&mut self, results: impl IntoIterator<Item = (usize, T)>) -> Vec<T> {
         self.waiting.extend(results);
         let ready: Vec<T> = (self.next..).map_while(|index| self.waiting.remove(&index)).collect();

@@ -21,7 +21,6 @@ use crate::object::{items, text};
 pub struct Patch {
     /// The format of `body`.
     pub type_: PatchType,
-    /// The patch.
     pub body: Value,
 }
 
@@ -44,7 +43,7 @@ pub fn patch(original: &Value, modified: &Value, current: &Value) -> Patch {
     Patch { type_, body: diff_maps(Versions { original, modified, current }, schema, false).into() }
 }
 
-/// One place in the three objects; null where an object lacks it.
+/// The values at the same path in the three objects; null where absent.
 #[derive(Clone, Copy)]
 struct Versions<'a> {
     original: &'a Value,
@@ -183,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn dropped_fields_go_and_foreign_fields_stay() {
+    fn patch_removes_dropped_fields_and_keeps_unmanaged_fields() {
         let original = json!({"hostname": "a", "containers": [{"name": "a", "image": "1", "tty": true}, {"name": "b"}]});
         let modified = json!({"containers": [{"name": "c"}, {"name": "a", "image": "2"}]});
         let current = json!({"hostname": "edited", "nodeName": "n", "containers": [
@@ -194,14 +193,14 @@ mod tests {
     }
 
     #[test]
-    fn a_union_loses_its_defaulted_members() {
+    fn retain_keys_clears_defaulted_union_members() {
         let modified = json!({"strategy": {"type": "Recreate"}});
         let current = json!({"strategy": {"type": "RollingUpdate", "rollingUpdate": {"maxSurge": "25%"}}});
         assert_eq!(merge("Deployment", [json!({}), modified.clone(), current]), modified);
     }
 
     #[test]
-    fn ports_with_one_number_are_added_and_removed() {
+    fn ports_differing_only_in_protocol_are_added_and_removed() {
         let tcp = json!({"ports": [{"port": 53, "protocol": "TCP"}]});
         let both = json!({"ports": [{"port": 53, "protocol": "TCP"}, {"port": 53, "protocol": "UDP"}]});
         assert_eq!(merge("Service", [tcp.clone(), both.clone(), tcp.clone()]), both);
@@ -209,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn finalizers_of_others_stay() {
+    fn patch_keeps_finalizers_added_by_other_clients() {
         let object = |finalizers: Value| json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"finalizers": finalizers}});
         let current = object(json!(["a", "b", "foreign"]));
         let patch = patch(&object(json!(["a", "b"])), &object(json!(["b", "c"])), &current);

@@ -11,7 +11,6 @@ use super::{
 };
 use crate::object::items;
 
-/// A ConfigMap.
 pub fn config_map(document: &mut Document, map: &Value) {
     metadata::identity(document, map);
     metadata::labels_and_annotations(document, map);
@@ -26,7 +25,6 @@ pub fn config_map(document: &mut Document, map: &Value) {
     document.line(0, "");
 }
 
-/// A Secret.
 pub fn secret(document: &mut Document, secret: &Value) {
     metadata::identity(document, secret);
     metadata::labels_and_annotations(document, secret);
@@ -42,7 +40,7 @@ fn decoded_size(base64: &Value) -> String {
     format!("{} bytes", base64.as_str().unwrap_or_default().trim_end_matches('=').len() * 3 / 4)
 }
 
-/// A Namespace with its ResourceQuotas and LimitRanges.
+/// Describes a Namespace with its ResourceQuotas and LimitRanges.
 pub fn namespace(document: &mut Document, namespace: &Value, related: &Related) {
     document.value(0, "Name", &namespace["metadata"]["name"]);
     metadata::labels_and_annotations(document, namespace);

@@ -6,7 +6,7 @@ use serde_json::Value;
 use super::document::{Document, NONE, count, entries, joined, or_none, show};
 use crate::object::items;
 
-/// Init Containers, Containers and Ephemeral Containers. `pod` is `None` for a template, which is indented and has no status.
+/// Adds the init, regular and ephemeral container sections. `pod` is `None` for a template, which is indented and has no status.
 pub fn describe(document: &mut Document, spec: &Value, pod: Option<&Value>) {
     let (heading, name_indent) = if pod.is_some() { (0, "") } else { (1, " ") };
     for (title, list, statuses) in [
@@ -67,7 +67,7 @@ fn one(document: &mut Document, container: &Value, status: Option<&Value>, pod: 
     mounts(document, container);
 }
 
-/// Limits and Requests.
+/// Adds the `Limits` and `Requests` sections.
 pub fn resources(document: &mut Document, level: usize, resources: &Value) {
     for (title, name) in [("Limits:", "limits"), ("Requests:", "requests")] {
         for (index, (resource, amount)) in entries(&resources[name]).enumerate() {

@@ -138,7 +138,7 @@ pub fn entries(value: &Value) -> impl Iterator<Item = (&String, &Value)> {
     value.as_object().into_iter().flatten()
 }
 
-/// The scalars of an array with a separator between them.
+/// Joins the scalars of an array with `separator`.
 pub fn joined(value: &Value, separator: &str) -> String {
     items(value).iter().map(show).collect::<Vec<_>>().join(separator)
 }
@@ -148,7 +148,7 @@ pub fn or_none(text: String) -> String {
     if text.is_empty() { NONE.into() } else { text }
 }
 
-/// An RFC 3339 field.
+/// Parses an RFC 3339 field.
 pub fn timestamp(value: &Value) -> Option<Timestamp> {
     value.as_str()?.parse().ok()
 }

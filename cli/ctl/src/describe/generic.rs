@@ -10,7 +10,7 @@ use super::{
 /// Words that are printed in capitals.
 const ACRONYMS: [&str; 5] = ["API", "GUID", "OSB", "UID", "URL"];
 
-/// An object of a kind that has no layout of its own.
+/// Describes an object whose kind has no dedicated layout.
 pub fn describe(document: &mut Document, object: &Value) {
     metadata::identity(document, object);
     metadata::labels_and_annotations(document, object);
@@ -21,7 +21,7 @@ pub fn describe(document: &mut Document, object: &Value) {
     content(document, 0, &rest);
 }
 
-/// The fields of a map, recursively.
+/// Adds the fields of a map, recursively.
 pub fn content(document: &mut Document, level: usize, map: &Value) {
     for (name, value) in entries(map) {
         let label = title(name);
@@ -57,7 +57,8 @@ fn inline(value: &Value) -> String {
     }
 }
 
-/// `podIPAddress` as `Pod IP Address`. A name with other characters than letters and hyphens is a user's key, and is kept.
+/// Converts `podIPAddress` to `Pod IP Address`. A name with characters other than letters and hyphens is user-defined, and is
+/// kept.
 fn title(name: &str) -> String {
     if !name.chars().all(|character| character.is_alphabetic() || character == '-') {
         return name.to_owned();

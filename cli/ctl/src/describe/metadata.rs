@@ -5,18 +5,17 @@ use serde_json::Value;
 use super::document::{Document, NONE, count, entries, joined, or_none, show, show_or, timestamp};
 use crate::object::items;
 
-/// A copy of the whole object, which would drown the description.
+/// Omitted from descriptions, because it contains a copy of the whole object.
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 /// The longest annotation, key included, that is printed on one line; longer lines are cut.
 const ANNOTATION_WIDTH: usize = 138;
 
-/// Name and Namespace.
+/// Adds the `Name` and `Namespace` fields.
 pub fn identity(document: &mut Document, object: &Value) {
     document.value(0, "Name", &object["metadata"]["name"]);
     document.value(0, "Namespace", &object["metadata"]["namespace"]);
 }
 
-/// Labels and Annotations.
 pub fn labels_and_annotations(document: &mut Document, object: &Value) {
     document.list(0, "Labels", pairs(&object["metadata"]["labels"]));
     annotations(document, 0, &object["metadata"]["annotations"]);
@@ -27,7 +26,7 @@ pub fn pairs(map: &Value) -> Vec<String> {
     entries(map).map(|(key, value)| format!("{key}={}", show(value))).collect()
 }
 
-/// Annotations; a long or multi-line value starts on its own row.
+/// Adds the `Annotations` field. A long or multi-line value starts on its own row.
 pub fn annotations(document: &mut Document, level: usize, map: &Value) {
     let mut rows = Vec::new();
     for (key, value) in entries(map).filter(|(key, _)| *key != LAST_APPLIED) {
@@ -51,7 +50,7 @@ pub fn controller(object: &Value) -> Option<&Value> {
     items(&object["metadata"]["ownerReferences"]).iter().find(|owner| owner["controller"] == true)
 }
 
-/// Controlled By, if the object has a controller.
+/// Adds the `Controlled By` field, if the object has a controller.
 pub fn controlled_by(document: &mut Document, object: &Value) {
     if let Some(owner) = controller(object) {
         document.field(0, "Controlled By", format!("{}/{}", show(&owner["kind"]), show(&owner["name"])));
@@ -79,7 +78,7 @@ pub fn selector(selector: &Value) -> String {
     or_none(requirements.into_iter().map(|(_, text)| text).collect::<Vec<_>>().join(","))
 }
 
-/// The table of conditions of a node or a claim, with the timestamp fields that the kind has.
+/// Adds the conditions table of a node or a claim. `dates` has the column title and field name of each timestamp.
 pub fn dated_conditions(document: &mut Document, conditions: &[Value], dates: &[(&str, &str)]) {
     if conditions.is_empty() {
         return;
@@ -96,13 +95,13 @@ pub fn dated_conditions(document: &mut Document, conditions: &[Value], dates: &[
     }
 }
 
-/// The events of the object, oldest first.
+/// Adds the `Events` table, oldest first.
 pub fn events(document: &mut Document, events: &[Value]) {
     if events.is_empty() {
         return document.field(0, "Events", NONE);
     }
     let mut events: Vec<&Value> = events.iter().collect();
-    // A kubelet gives its node's name as the UID. Within one second, kubectl lists those events last.
+    // The kubelet uses its node's name as the UID. Within one second, kubectl lists those events last.
     let is_by_name = |event: &Value| event["involvedObject"]["uid"] == event["involvedObject"]["name"];
     events.sort_by_key(|event| (timestamp(&event["lastTimestamp"]), is_by_name(event)));
     document.line(0, "Events:");

@@ -54,7 +54,7 @@ pub struct Arguments {
 }
 
 impl Arguments {
-    /// Describes every object that can be read, then reports the others.
+    /// Describes every object that can be read, then reports the errors.
     pub async fn run(self, session: &Session) -> Result<ExitCode> {
         let targets = self.targets(session).await?;
         let (mut objects, mut errors) = (Vec::new(), Vec::new());

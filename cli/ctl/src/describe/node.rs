@@ -15,7 +15,6 @@ use super::{
 };
 use crate::object::items;
 
-/// A Node.
 pub fn describe(document: &mut Document, node: &Value, related: &Related) {
     let (meta, spec, status) = (&node["metadata"], &node["spec"], &node["status"]);
     document.value(0, "Name", &meta["name"]);
@@ -81,7 +80,7 @@ pub fn describe(document: &mut Document, node: &Value, related: &Related) {
     }
 }
 
-/// The requests or the limits of some pods.
+/// The summed requests or limits of a set of pods.
 #[derive(Default)]
 struct Totals {
     amounts: Amounts,
@@ -110,7 +109,7 @@ impl Totals {
         if self.binary.get(resource) == Some(&true) { amount.to_binary() } else { amount.to_string() }
     }
 
-    /// The amount and its share of what the node can allocate, such as `100m (5%)`.
+    /// The amount and its percentage of the node's allocatable, such as `100m (5%)`.
     fn share(&self, resource: &str, allocatable: &Value) -> String {
         let amount = i128::from(self.amounts.get(resource).map_or(0, |amount| amount.milli()));
         let whole = i128::from(show(&allocatable[resource]).parse().map_or(0, Quantity::milli));

@@ -9,7 +9,6 @@ use super::{
 };
 use crate::object::items;
 
-/// A Pod.
 pub fn describe(document: &mut Document, pod: &Value) {
     let (meta, spec, status) = (&pod["metadata"], &pod["spec"], &pod["status"]);
     metadata::identity(document, pod);
@@ -62,7 +61,7 @@ pub fn describe(document: &mut Document, pod: &Value) {
     topology_spread(document, 0, spec);
 }
 
-/// Pod Template.
+/// Adds the `Pod Template` section.
 pub fn template(document: &mut Document, template: &Value) {
     let (meta, spec) = (&template["metadata"], &template["spec"]);
     document.line(0, "Pod Template:");

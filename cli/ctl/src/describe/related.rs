@@ -1,4 +1,4 @@
-//! Reads the objects that a description shows beside its subject. What the user may not list is left out.
+//! Fetches the related objects that a description shows. Resources that the user may not list are omitted.
 
 use anyhow::Result;
 use kontiki_api::{
@@ -19,7 +19,7 @@ use crate::{
 #[derive(Default)]
 pub struct Related {
     pub events: Option<Vec<Value>>,
-    /// Those that match a workload's selector, run on a node, or share a claim's namespace.
+    /// Pods that match a workload's selector, run on a node, or share a claim's namespace.
     pub pods: Option<Vec<Value>>,
     pub replica_sets: Vec<Value>,
     pub endpoint_slices: Vec<Value>,
@@ -30,13 +30,13 @@ pub struct Related {
 }
 
 impl Related {
-    /// Reads what the layout of the object's kind needs.
+    /// Fetches the related objects needed to describe the object's kind.
     pub async fn read(session: &Session, object: &Object, show_events: bool) -> Result<Self> {
         let (name, namespace) = (object.name(), object.namespace());
         let selector = || LabelSelector::from_value(&object.value["spec"]["selector"]).to_string();
         let mut related = Self::default();
         let mut has_events = show_events;
-        // A static pod's events name the UID that the kubelet gave it.
+        // A static pod's events refer to its kubelet-assigned UID, which is in the mirror annotation.
         let mirrored = object.value["metadata"]["annotations"]["kubernetes.io/config.mirror"].as_str();
         let mut involved = format!("involvedObject.uid={}", mirrored.unwrap_or(object.uid()));
         match (text(&object.value["apiVersion"]), text(&object.value["kind"])) {

@@ -12,7 +12,6 @@ use crate::object::items;
 /// How many endpoints of a port are listed.
 const ENDPOINTS_SHOWN: usize = 3;
 
-/// A Service.
 pub fn describe(document: &mut Document, service: &Value, related: &Related) {
     let spec = &service["spec"];
     let list = |name: &str| Value::from(joined(&spec[name], ","));

@@ -42,7 +42,7 @@ const SOURCES: &[(&str, &str, &[Field])] = &[
     ("secret", "Secret (a volume populated by a Secret)", &[("SecretName", "secretName", ""), OPTIONAL]),
 ];
 
-/// Volumes; `level` is 1 in a template.
+/// Adds the `Volumes` section. `level` is 1 in a template.
 pub fn describe(document: &mut Document, level: usize, spec: &Value) {
     let volumes = items(&spec["volumes"]);
     if volumes.is_empty() {
@@ -102,7 +102,7 @@ fn nested_fields(document: &mut Document, kind: &str, source: &Value) {
     }
 }
 
-/// A PersistentVolumeClaim and the pods that use it.
+/// Describes a PersistentVolumeClaim and lists the pods that use it.
 pub fn claim(document: &mut Document, claim: &Value, related: &Related) {
     let (meta, spec) = (&claim["metadata"], &claim["spec"]);
     metadata::identity(document, claim);

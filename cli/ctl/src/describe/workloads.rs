@@ -13,7 +13,7 @@ use crate::object::items;
 /// The length after which the list of a Job's completed indexes is cut.
 const INDEXES_WIDTH: usize = 50;
 
-/// A Deployment and its ReplicaSets.
+/// Describes a Deployment and lists its ReplicaSets.
 pub fn deployment(document: &mut Document, deployment: &Value, related: &Related) {
     let (spec, status) = (&deployment["spec"], &deployment["status"]);
     metadata::identity(document, deployment);
@@ -58,7 +58,6 @@ fn without_hash(template: &Value) -> Value {
     template
 }
 
-/// A ReplicaSet.
 pub fn replica_set(document: &mut Document, set: &Value, related: &Related) {
     let (spec, status) = (&set["spec"], &set["status"]);
     metadata::identity(document, set);
@@ -71,7 +70,6 @@ pub fn replica_set(document: &mut Document, set: &Value, related: &Related) {
     conditions(document, status);
 }
 
-/// A StatefulSet.
 pub fn stateful_set(document: &mut Document, set: &Value, related: &Related) {
     let spec = &set["spec"];
     metadata::identity(document, set);
@@ -99,7 +97,6 @@ pub fn stateful_set(document: &mut Document, set: &Value, related: &Related) {
     }
 }
 
-/// A DaemonSet.
 pub fn daemon_set(document: &mut Document, set: &Value, related: &Related) {
     let spec = &set["spec"];
     metadata::identity(document, set);
@@ -119,7 +116,6 @@ pub fn daemon_set(document: &mut Document, set: &Value, related: &Related) {
     pod::template(document, &spec["template"]);
 }
 
-/// A Job.
 pub fn job(document: &mut Document, job: &Value) {
     let (spec, status) = (&job["spec"], &job["status"]);
     metadata::identity(document, job);
@@ -151,7 +147,6 @@ pub fn job(document: &mut Document, job: &Value) {
     pod::template(document, &spec["template"]);
 }
 
-/// A CronJob.
 pub fn cron_job(document: &mut Document, cron_job: &Value) {
     let (spec, status) = (&cron_job["spec"], &cron_job["status"]);
     metadata::identity(document, cron_job);

@@ -88,7 +88,7 @@ pub async fn run(arguments: &Arguments, session: &Session) -> Result<ExitCode> {
         None => get.print_tables(&targets).await?,
     };
     errors.retain(|error| !get.ignores(error));
-    // Without a server, every target fails in the same way.
+    // If the server is unreachable, every target fails with the same error.
     errors.dedup_by_key(|error| error.to_string());
     Ok(error::report_all(&errors))
 }

@@ -38,7 +38,7 @@ pub struct RowPrinter<'a> {
     with_namespace: bool,
     /// The prefix of names.
     kind: Option<String>,
-    /// The latest definitions; in a watch, most events have none.
+    /// The latest column definitions; most watch events omit them.
     columns: Vec<api::TableColumn>,
     needs_headers: bool,
     table: Table,

@@ -83,7 +83,7 @@ impl Get<'_> {
     }
 }
 
-/// Where a watch continues after the initial read.
+/// The starting point of the watch that follows the initial read.
 struct Start {
     resource_version: String,
     is_object: bool,

@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn templates_print_what_kubectl_prints() {
+    fn template_output_matches_kubectl() {
         for (template, expected) in [
             ("names: {.items[*].name}", "names: a b"),
             (r#"{range .items[*]}{.name}{"\t"}{range .ports[*]}{@},{end}{'\n'}{end}."#, "a\t80,443,\nb\t\n."),

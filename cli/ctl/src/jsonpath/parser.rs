@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 
-/// Nested ranges, unions and filters at most; parsing and evaluation are recursive.
+/// Maximum nesting depth of ranges, unions and filters; parsing and evaluation are recursive.
 const DEPTH_MAX: usize = 32;
 
 #[derive(Clone, Debug)]
@@ -179,7 +179,7 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// Parses what follows the backslash of an escape sequence of Go.
+    /// Parses a Go escape sequence, after its backslash.
     fn escape(&mut self) -> Result<char> {
         let start = self.rest;
         let name = self.next().context("unterminated quoted string")?;

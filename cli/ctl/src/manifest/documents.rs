@@ -16,7 +16,7 @@ pub struct Text {
 /// A part of a stream that is neither empty nor only comments.
 pub struct Document<'a> {
     text: &'a str,
-    /// The line at which `text` starts, from 1.
+    /// 1-based number of the line at which `text` starts.
     pub line: usize,
 }
 

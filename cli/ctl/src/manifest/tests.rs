@@ -16,7 +16,7 @@ fn error(bytes: impl AsRef<[u8]>) -> String {
 }
 
 #[test]
-fn every_way_of_saving_gives_the_same_objects() {
+fn encodings_and_document_layouts_parse_to_the_same_objects() {
     let a = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a"}, "data": {"text": "é\n---\n"}});
     let b = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "b"}});
     let plain = format!("{A}---\n{B}");
@@ -47,7 +47,7 @@ fn every_way_of_saving_gives_the_same_objects() {
 }
 
 #[test]
-fn scalars_and_anchors_are_those_of_yaml_1_1() {
+fn scalars_and_anchors_follow_yaml_1_1() {
     let text =
         "apiVersion: v1\nkind: AllowList\nbase: &base {mode: 0644, a: yes, b: 'yes'}\nspec:\n  <<: *base\n  b: 2026-01-02\n";
     assert_eq!(values(text)[0]["spec"], json!({"mode": 420, "a": true, "b": "2026-01-02"}));
@@ -79,7 +79,7 @@ fn an_error_names_the_document_and_the_line_or_field() {
 }
 
 #[test]
-fn a_directory_is_read_in_the_order_of_its_names() {
+fn directory_is_read_in_file_name_order() {
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path();
     fs::create_dir_all(root.join("b/empty")).unwrap();

@@ -36,7 +36,7 @@ use crate::{
 
 /// The pause before a refused eviction is retried; up to a tenth is added as jitter.
 const RETRY: Duration = Duration::from_secs(5);
-/// The first and the longest interval at which an evicted pod is checked.
+/// The initial and maximum interval for polling an evicted pod.
 const POLL: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(1));
 
 /// The flags of `drain`.
@@ -103,7 +103,7 @@ impl Arguments {
         Ok(ExitCode::FAILURE)
     }
 
-    /// Returns why pods are left on the node; nothing if it is drained.
+    /// Drains one node. Returns the errors for pods that remain, which are empty on success.
     async fn drain(&self, session: &Session, node: &Object) -> Result<Vec<String>> {
         let target = Target {
             label_selector: self.pod_selector.clone().unwrap_or_default(),
@@ -144,7 +144,7 @@ impl Arguments {
             loop {
                 announce()?;
                 let Err(error) = self.evict(session, pod).await else { break };
-                // 429: a budget refuses. 409: the UID differs, or the budget changed meanwhile.
+                // 429: a PodDisruptionBudget blocks the eviction. 409: the UID differs, or the budget changed concurrently.
                 let status = error::status(&error);
                 let is_terminating = status
                     .and_then(|status| status.details.as_ref())

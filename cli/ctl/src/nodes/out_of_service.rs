@@ -13,7 +13,7 @@ use crate::{
 };
 
 const TAINT: &str = "node.kubernetes.io/out-of-service";
-/// Attempts while other writers change the Node.
+/// Maximum number of attempts to patch the Node when writes conflict.
 const ATTEMPTS: usize = 5;
 
 /// Taints the node, or removes the taint if `undo` is set. Returns the message for the user.
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn other_taints_are_kept_and_repeating_changes_nothing() {
+    fn plan_keeps_other_taints_and_is_idempotent() {
         let others = [json!({"key": "a", "effect": "NoSchedule"})];
         let tainted = plan(&node("Unknown", "False", &others), false).unwrap().unwrap();
         assert_eq!(plan(&node("Unknown", "False", &tainted), false).unwrap(), None);

@@ -24,14 +24,14 @@ pub struct Policy {
     skip_wait_for_delete_timeout: u32,
 }
 
-/// What a drain does with the pods of one node.
+/// The drain plan for the pods of one node.
 #[derive(Debug, Default, PartialEq)]
 pub struct Plan {
     /// Indexes of the pods to evict.
     pub evict: Vec<usize>,
     /// One message per reason, with its pods.
     pub warnings: Vec<String>,
-    /// The same; if there is one, no pod is evicted.
+    /// One message per reason that blocks the drain, with its pods. If there are any, no pod is evicted.
     pub errors: Vec<String>,
 }
 
@@ -52,7 +52,7 @@ fn controller(pod: &Value) -> Option<&Value> {
 }
 
 impl Policy {
-    /// Plans the drain of `pods`. `missing` holds those of their DaemonSets that do not exist.
+    /// Plans the drain of `pods`. `missing` has the namespace and name of each owning DaemonSet that does not exist.
     pub fn plan(&self, pods: &[&Value], missing: &BTreeSet<(&str, &str)>, now: Timestamp) -> Plan {
         let mut evict = Vec::new();
         let (mut warnings, mut errors) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::<_, Vec<_>>::new());
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn one_refusal_prevents_all_evictions() {
+    fn one_blocking_pod_prevents_all_evictions() {
         let plan = plan(&Policy::default());
         assert!(plan.evict.is_empty());
         let pods: Vec<_> = plan.errors.iter().map(|error| error.rsplit(' ').next().unwrap()).collect();
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn daemon_static_and_overdue_pods_stay() {
+    fn daemon_set_static_and_overdue_pods_are_not_evicted() {
         let all = Policy { ignore_daemonsets: true, delete_emptydir_data: true, force: true, skip_wait_for_delete_timeout: 59 };
         assert_eq!((plan(&all).evict, plan(&all).warnings.len(), plan(&all).errors.len()), (vec![0, 1, 2, 3, 4], 3, 0));
         assert_eq!(plan(&Policy { skip_wait_for_delete_timeout: 0, ..all }).evict, [0, 1, 2, 3, 4, 7]);

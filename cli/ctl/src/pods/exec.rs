@@ -24,9 +24,9 @@ use super::{
 };
 use crate::{completion, duration, object::text, output, session::Session};
 
-/// The most that is read from standard input at once, in bytes.
+/// Maximum size of one read from standard input, in bytes.
 const CHUNK: usize = 32 << 10;
-/// Requests that wait for the connection.
+/// Capacity of the outgoing request channel.
 const QUEUE: usize = 4;
 
 /// The flags of `exec`.
@@ -59,7 +59,7 @@ pub struct Arguments {
 }
 
 impl Arguments {
-    /// Runs the command.
+    /// Runs the command in the container, and returns its exit code.
     pub async fn run(self, session: &Session) -> Result<ExitCode> {
         ensure!(
             self.undelimited.is_empty(),
@@ -151,7 +151,7 @@ async fn send_sizes(sender: &mpsc::Sender<ExecRequest>, resized: Option<Signal>)
     let Some(mut resized) = resized else { return future::pending().await };
     while resized.recv().await.is_some() {
         if let Some(size) = terminal::size() {
-            // If the server has stopped reading, its response says why.
+            // If the server has stopped reading, the response stream reports the cause.
             sender.send(ExecRequest { message: Some(Input::Resize(size)) }).await.ok();
         }
     }

@@ -18,7 +18,7 @@ const SELECTOR_TAIL: i64 = 10;
 const FOLLOWED_MAX: u16 = 5;
 /// The default of `--pod-running-timeout`.
 const POD_TIMEOUT: Duration = Duration::from_secs(20);
-/// A longer line, in bytes, is written in parts.
+/// Maximum buffered line length, in bytes. A longer line is written in parts.
 const LINE_MAX: usize = 1 << 20;
 
 /// The flags of `logs`.

@@ -37,7 +37,7 @@ pub enum Command {
 }
 
 impl Command {
-    /// Runs the subcommand.
+    /// Runs the subcommand, and returns the process exit code.
     pub async fn run(self, session: &Session) -> Result<ExitCode> {
         match self {
             Self::Describe(arguments) => arguments.run(session).await,

@@ -35,9 +35,9 @@ use crate::{
     session::Session,
 };
 
-/// The most that is read from a connection at once, in bytes.
+/// Maximum size of one read from a connection, in bytes.
 const CHUNK: usize = 32 << 10;
-/// Chunks of one connection that wait for the server.
+/// Maximum number of outgoing chunks queued per connection.
 const QUEUE: usize = 4;
 /// Further connections wait in the listeners' backlogs. The server allows 1,000 streams, and a shell usually 1,024 open files.
 const CONNECTIONS_MAX: usize = 900;

@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use crate::object::{items, text};
 
-/// A local port, where 0 means any free one, and the pod's port that it leads to.
+/// A local port, where 0 means any free one, and the pod port that it is forwarded to.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Mapping {
     pub local: u16,

@@ -16,7 +16,7 @@ use crate::{
 };
 
 const DEFAULT_CONTAINER: &str = "kubectl.kubernetes.io/default-container";
-/// How often a workload without pods is checked.
+/// Poll interval while waiting for a workload to have a pod.
 const POLL: Duration = Duration::from_millis(500);
 
 /// The object that `POD` or `TYPE/NAME` names.
@@ -51,7 +51,7 @@ pub async fn pods(session: &Session, owner: &Object, timeout: Duration) -> Resul
     }
 }
 
-/// Sorts first the pod that is not terminating, runs, has been ready for longest, has restarted most, and is oldest.
+/// Sort key that prefers the pod that is not terminating, is running, has been ready longest, has restarted most, and is oldest.
 fn preference(pod: &Value) -> impl Ord {
     let status = &pod["status"];
     let ready = items(&status["conditions"]).iter().find(|one| one["type"] == "Ready" && one["status"] == "True");
@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_flag_wins_over_the_annotation_and_that_over_the_first_container() {
+    fn container_precedence_is_flag_then_annotation_then_first() {
         let pod = |annotation: Value| {
             let spec = json!({ "containers": [{ "name": "a" }, { "name": "b" }], "initContainers": [{ "name": "i" }] });
             json!({ "metadata": { "name": "p", "annotations": { DEFAULT_CONTAINER: annotation } }, "spec": spec })

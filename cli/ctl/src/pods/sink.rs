@@ -21,7 +21,6 @@ pub struct Sink {
 }
 
 impl Sink {
-    /// Standard output.
     pub fn stdout() -> Self {
         Self { to_stderr: false, filter: io::stdout().is_terminal().then(Filter::default) }
     }
@@ -31,7 +30,6 @@ impl Sink {
         Self { to_stderr: false, filter: None }
     }
 
-    /// Standard error.
     pub fn stderr() -> Self {
         Self { to_stderr: true, filter: io::stderr().is_terminal().then(Filter::default) }
     }
@@ -42,7 +40,7 @@ impl Sink {
         self.send(chunk).await
     }
 
-    /// Writes what the filter has held back.
+    /// Flushes the bytes that the filter has buffered.
     pub async fn finish(mut self) -> Result<()> {
         let rest = self.filter.take().map(|mut filter| filter.push(&[], true)).unwrap_or_default();
         self.send(rest.into()).await
@@ -63,7 +61,7 @@ impl Sink {
 /// Makes a stream safe for a terminal. The result does not depend on where the chunks end.
 #[derive(Default)]
 struct Filter {
-    /// The start of a colour sequence, a CRLF or a UTF-8 character.
+    /// An incomplete colour sequence, CRLF or UTF-8 character at the end of the previous chunk.
     pending: Vec<u8>,
 }
 
@@ -117,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn a_prompt_is_not_held_back() {
+    fn prompt_without_newline_is_not_buffered() {
         assert_eq!(Filter::default().push(b"Continue? ", false), "Continue? ");
     }
 }

@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn output_is_that_of_go() {
+    fn output_matches_go_encoder() {
         let value = json!({"a": ["<é\u{9b}\x1b", 2.0, 1e21, 1e-7, {}, []]});
         assert_eq!(to_compact_string(&value), r#"{"a":["\u003cé\u009b\u001b",2,1e+21,1e-7,{},[]]}"#);
         assert_eq!(to_string(&json!({"a": [1]})), "{\n    \"a\": [\n        1\n    ]\n}\n");

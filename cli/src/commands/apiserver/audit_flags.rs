@@ -8,7 +8,6 @@ const BATCH: &str = "up to 10,000 events are queued, and requests never block on
 const WHOLE: &str = "events are never truncated";
 const ONE: &str = "only one batch is in flight at a time";
 
-/// The flags.
 pub const AUDIT: &[Flag] = &[
     flag("audit-policy-file", Text, "", Honoured, "Path to the audit Policy"),
     flag("audit-log-path", Text, "", Honoured, "Path of the audit log, written as JSON lines; - means standard output"),

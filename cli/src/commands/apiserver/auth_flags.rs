@@ -4,7 +4,6 @@ use crate::flags::Kind::{Bool, Duration, Groups, List, Number, OneOf, Text};
 use crate::flags::Support::{Honoured, Refused};
 use crate::flags::{Flag, flag};
 
-/// The authentication flags.
 pub const AUTHENTICATION: &[Flag] = &[
     flag("client-ca-file", Text, "", Honoured, "Path to the CA bundle for client certificates, which identify a user and groups"),
     flag("anonymous-auth", Bool, "true", Honoured, "Accept requests without credentials as system:anonymous"),

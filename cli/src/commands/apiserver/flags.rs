@@ -24,7 +24,7 @@ pub static TABLE: Table = Table {
 
 const POLLED: &str = "metrics do not poll the store";
 const HEALTH: &str = "the store's health is monitored continuously";
-/// None is that by default.
+/// Accepted values of `--tls-min-version`. The empty string selects the default.
 const TLS_VERSIONS: &[&str] = &["VersionTLS10", "VersionTLS11", "VersionTLS12", "VersionTLS13", ""];
 const SOUND_TLS: &str = "TLS 1.2 and 1.3 always use forward secrecy and authenticated ciphers";
 const ONE_VERSION: &str = "only Kubernetes 1.36 is served, without version emulation";
@@ -371,7 +371,7 @@ const FEATURES: &[Flag] = &[
     flag("help", Bool, "false", Honoured, "Print this help"),
 ];
 
-/// How it is used, and all flags with what becomes of them.
+/// The `--help` text: usage, and every flag with its support status.
 pub fn help() -> String {
     let about = "Usage: kontiki apiserver --etcd-servers=URL,... [flags]\n\nRun a standalone API server backed by etcd. Every kube-apiserver flag is recognized. Each can also be set as an\nenvironment variable (KONTIKI_ETCD_SERVERS) or as a key in the YAML file given by --config.\n\n";
     format!("{about}{}", TABLE.help())
@@ -382,7 +382,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_flag_has_a_sound_default_and_one_place() {
+    fn flags_have_unique_names_and_valid_defaults() {
         let mut names: Vec<_> = TABLE.flags().map(|flag| flag.name).collect();
         let count = names.len();
         names.sort_unstable();

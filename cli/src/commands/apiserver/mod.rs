@@ -23,7 +23,7 @@ pub struct Arguments {
     flags: Vec<String>,
 }
 
-/// Serves until it is told to end.
+/// Runs the API server until SIGINT or SIGTERM.
 pub fn run(arguments: &Arguments) -> Result<ExitCode> {
     let flags: Vec<String> =
         arguments.flags.iter().map(|flag| if flag == "-h" { "--help".into() } else { flag.clone() }).collect();
@@ -47,7 +47,8 @@ pub fn run(arguments: &Arguments) -> Result<ExitCode> {
     }
 }
 
-/// Cancelled so long after a signal. Balancers hear in the meantime that this server is not ready.
+/// Returns a token that is cancelled `delay` after `signal`. `leaving` is cancelled without delay, so that load balancers'
+/// readiness checks fail before the shutdown.
 fn after(signal: CancellationToken, leaving: CancellationToken, delay: Duration) -> CancellationToken {
     let cancel = CancellationToken::new();
     let ended = cancel.clone();
@@ -77,7 +78,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_server_is_not_ready_before_it_ends() {
+    async fn server_becomes_unready_before_the_shutdown_delay_ends() {
         let (signal, leaving) = (CancellationToken::new(), CancellationToken::new());
         let end = after(signal.clone(), leaving.clone(), Duration::from_hours(1));
         signal.cancel();
@@ -86,7 +87,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn without_a_delay_it_ends_at_once() {
+    async fn zero_shutdown_delay_stops_the_server_immediately() {
         let signal = CancellationToken::new();
         let end = after(signal.clone(), CancellationToken::new(), Duration::ZERO);
         signal.cancel();

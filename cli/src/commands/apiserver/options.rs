@@ -30,10 +30,10 @@ use crate::{
     flags::Settings,
 };
 
-/// What a certificate of one's own is called in its folder.
+/// File stem and common name of the certificate generated in `--cert-dir`.
 const CERTIFICATE: &str = "apiserver";
 
-/// Flags that say the same as a file of `--authorization-config`.
+/// Legacy flags that are mutually exclusive with `--authorization-config`.
 const FORMER_AUTHORIZATION: [&str; 5] = [
     "authorization-mode",
     "authorization-webhook-config-file",
@@ -42,19 +42,18 @@ const FORMER_AUTHORIZATION: [&str; 5] = [
     "authorization-webhook-cache-unauthorized-ttl",
 ];
 
-/// An API server, and the store that it works on.
+/// Validated options for the API server and its connection to the store.
 pub struct Choice {
-    /// The server.
     pub server: Options,
     /// URLs of the store's members.
     pub members: Vec<String>,
-    /// Certificates towards them.
+    /// TLS files for connecting to the store.
     pub store_files: ClientFiles,
-    /// How long the server serves once it is told to end.
+    /// How long the server keeps serving after a termination signal.
     pub shutdown_delay: Duration,
 }
 
-/// Reads the flags, or tells every mistake.
+/// Converts the flags to options, or returns the validation errors.
 pub fn read(settings: &Settings) -> Result<Choice, Vec<String>> {
     let mut mistakes = Vec::new();
     let choice = Reader { settings, mistakes: &mut mistakes }.choice();
@@ -90,7 +89,7 @@ impl Reader<'_> {
         file
     }
 
-    /// Both files, or neither.
+    /// Returns the certificate and key paths. Records an error if only one of the two flags is set.
     fn pair(&mut self, certificate: &str, key: &str) -> Option<Pair> {
         match (self.file(certificate), self.file(key)) {
             (Some(certificate), Some(key)) => Some((certificate, key)),
@@ -141,7 +140,7 @@ impl Reader<'_> {
         Some(Choice { server, members, store_files, shutdown_delay: self.settings.duration("shutdown-delay-duration") })
     }
 
-    /// Who decides what users may do.
+    /// Builds the authorizer chain from the authorization flags.
     fn authorities(&mut self) -> AuthorizationConfig {
         let text = |flag: &str| self.settings.text(flag).to_owned();
         let arguments = authorization::Arguments {
@@ -160,7 +159,7 @@ impl Reader<'_> {
         })
     }
 
-    /// Refuses versions that are not served, or are to be left out.
+    /// Rejects `--runtime-config` entries that enable an unserved API version or disable any version.
     fn check_versions(&mut self) {
         for entry in self.settings.list("runtime-config") {
             let (name, wanted) = entry.split_once('=').unwrap_or((entry.as_str(), "true"));
@@ -174,7 +173,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Where the server listens, and where it is found.
+    /// Returns the listen address and the advertised address.
     fn addresses(&mut self) -> Option<(SocketAddr, SocketAddr)> {
         let port = u16::try_from(self.settings.number("secure-port")).ok().filter(|port| *port != 0);
         if port.is_none() {
@@ -196,7 +195,7 @@ impl Reader<'_> {
 
     fn issuer(&mut self) -> Option<String> {
         match self.settings.list("service-account-issuer").as_slice() {
-            // The others are what it was called before.
+            // The first issuer is used for new tokens. The rest are former issuers.
             [issuer, ..] => Some(issuer.clone()),
             [] => {
                 self.wrong("--service-account-issuer must be specified: it is the issuer of ServiceAccount tokens");
@@ -229,7 +228,7 @@ impl Reader<'_> {
         Some(Signing::External(socket.into()))
     }
 
-    /// What the flags name, or what is made where they name nothing.
+    /// Returns the serving certificate and key from the flags, or a generated pair in `--cert-dir` if neither flag is set.
     fn certificate(&mut self, advertise: IpAddr, networks: ServiceNetworks) -> Option<Pair> {
         if self.file("tls-cert-file").is_some() || self.file("tls-private-key-file").is_some() {
             return self.pair("tls-cert-file", "tls-private-key-file");
@@ -239,7 +238,7 @@ impl Reader<'_> {
         self.value(made.map_err(|error| format!("{error:#}")), "cert-dir")
     }
 
-    /// Certificates for other names, each with its own.
+    /// Returns the SNI certificates, each with its host names.
     fn named_certificates(&mut self) -> Vec<(Pair, Vec<String>)> {
         let given = self.settings.groups("tls-sni-cert-key");
         given.iter().filter_map(|given| self.value(named_certificate(given), "tls-sni-cert-key")).collect()
@@ -254,7 +253,7 @@ impl Reader<'_> {
         if place.is_none() && webhook.is_none() {
             return None;
         }
-        // Without a policy nothing is recorded, wherever it would go.
+        // Without a policy, auditing is disabled even if a backend is configured.
         Some(Audit { policy: self.file("audit-policy-file")?, place, webhook })
     }
 
@@ -266,7 +265,7 @@ impl Reader<'_> {
             files_max: usize::try_from(count("audit-log-maxbackup")).unwrap_or(usize::MAX),
             age_max: Duration::from_secs(count("audit-log-maxage").saturating_mul(24 * 3600)),
         };
-        // Standard output is nobody's to put aside.
+        // Standard output cannot be rotated.
         let output = || audit::FileSettings { path: "/dev/stdout".into(), bytes_max: 0, ..place.clone() };
         if log == Path::new("-") { output() } else { place }
     }
@@ -352,7 +351,7 @@ impl Reader<'_> {
         choices
     }
 
-    /// What the server does for its clients.
+    /// Parses the flags for timeouts, lifetimes and defaults.
     fn limits(&mut self) -> Option<general::Arguments> {
         let settings = self.settings;
         let mut count = |flag: &str| self.value(u32::try_from(settings.number(flag)), flag);
@@ -374,7 +373,7 @@ impl Reader<'_> {
         })
     }
 
-    /// Who signs the tokens of users, and who may come without one.
+    /// Builds the authentication configuration: JWT issuers and anonymous access.
     fn users(&mut self) -> AuthenticationConfig {
         let text = |flag: &str| self.settings.text(flag).to_owned();
         let arguments = oidc::Arguments {
@@ -397,14 +396,14 @@ impl Reader<'_> {
     }
 }
 
-/// The address from which this machine speaks to others. Nothing is sent.
+/// Returns the source address of the default route. No packet is sent.
 fn own_address() -> Result<IpAddr, String> {
     let socket = UdpSocket::bind(("0.0.0.0", 0)).and_then(|socket| socket.connect(("192.0.2.1", 9)).map(|()| socket));
     let address = socket.and_then(|socket| socket.local_addr());
     address.map(|address| address.ip()).map_err(|error| format!("must be specified because there is no default route ({error})"))
 }
 
-/// `CERT,KEY`, or `CERT,KEY:NAME,NAME`.
+/// Parses `CERT,KEY` or `CERT,KEY:NAME,NAME`.
 fn named_certificate(given: &str) -> Result<(Pair, Vec<String>), &'static str> {
     let (files, names) = given.split_once(':').unwrap_or((given, ""));
     let list = |text: &str| text.split(',').map(str::trim).filter(|item| !item.is_empty()).map(str::to_owned).collect::<Vec<_>>();
@@ -415,7 +414,7 @@ fn named_certificate(given: &str) -> Result<(Pair, Vec<String>), &'static str> {
     }
 }
 
-/// A certificate that was made before, or is made now; its authority stands in it.
+/// Returns the certificate and key in `folder`, generating them if either is missing. The certificate file includes its CA.
 fn own_certificate(folder: &Path, addresses: &[IpAddr]) -> anyhow::Result<Pair> {
     let file = |extension: &str| folder.join(format!("{CERTIFICATE}.{extension}"));
     if !(file("crt").exists() && file("key").exists()) {

@@ -1,4 +1,4 @@
-//! `kontiki cert`: shows when the machines' certificates expire, and has them renewed early.
+//! `kontiki cert`: shows when the machines' certificates expire, and triggers early renewal.
 
 use std::time::Duration;
 

@@ -30,7 +30,7 @@ impl<C: clap::Subcommand> Arguments<C> {
     }
 }
 
-/// A duration as Go writes it, or a number of days such as `30d`.
+/// Parses a duration in Go's syntax, or a number of days such as `30d`.
 pub fn duration(text: &str) -> Result<Duration, String> {
     match text.strip_suffix('d').and_then(|days| days.parse::<u32>().ok()) {
         Some(days) => Ok(Duration::from_hours(24) * days),
@@ -38,7 +38,7 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// Replaces control characters, so that text from the cluster cannot drive the terminal.
+/// Replaces control characters, so that text from the cluster cannot inject terminal escape sequences.
 pub fn printable(text: &str) -> String {
     text.replace(char::is_control, " ")
 }

@@ -11,7 +11,7 @@ use kontiki_node::cluster::{
 
 use super::printable;
 
-/// How long a server may take before it is named, and the least time between two lines of progress.
+/// Delay before reporting which servers the rotation is waiting for, and the minimum interval between progress lines.
 const DETAIL_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(clap::Subcommand)]
@@ -33,7 +33,7 @@ pub async fn run(cluster: &Cluster, command: Command) -> Result<()> {
     output::line(format_args!("all Secrets are encrypted with {}", printable(&key)))
 }
 
-/// Prints each step once, also one that began and ended between two polls.
+/// Prints each rotation step once, including steps that began and ended between two polls.
 #[derive(Default)]
 struct Printer {
     /// The key and the step that were printed last.

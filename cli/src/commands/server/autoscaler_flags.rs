@@ -8,7 +8,7 @@ use kontiki_node::cluster::autoscaler::{CommandConfig, GroupSettings, GrpcConfig
 use crate::{commands::cluster::duration, config_file::FlagValues};
 
 const OTHER_PROVIDERS: [&str; 2] = ["autoscaler_cloud_config", "autoscaler_socket"];
-/// Longer durations are certainly mistakes.
+/// Longer durations are rejected as configuration errors.
 const DURATION_MAX: Duration = Duration::from_hours(365 * 24);
 
 #[derive(clap::Args)]

@@ -156,7 +156,7 @@ async fn run_in_cluster(
 }
 
 fn print_join_commands(created: &Created) {
-    // More users can read a log than the server's keys, which a server token would give them.
+    // Keep tokens out of logs: a server token grants access to the server's keys, and logs are more widely readable.
     let is_log = ["JOURNAL_STREAM", OUTPUT_IS_LOG].iter().any(|name| std::env::var_os(name).is_some());
     let command = |role: &str, token: &cluster::token::Token| {
         let token = if is_log { format!("TOKEN   # from: kontiki token create --role {role}") } else { token.to_string() };
@@ -167,7 +167,7 @@ fn print_join_commands(created: &Created) {
         command("server", &created.server_token),
         command("agent", &created.agent_token)
     );
-    // A server does not stop because nobody reads its output.
+    // A closed standard output must not stop the server.
     drop(output::line(text));
     if created.backups.is_scheduled {
         drop(output::line(format_args!(

@@ -23,7 +23,7 @@ use kontiki_store::{ClusterState, Options as StoreOptions, TlsFiles};
 
 use super::Arguments;
 
-/// What comes either from explicit flags or from the server's enrollment in a cluster.
+/// Server identity and credentials, from explicit flags or from enrollment in a cluster.
 pub struct Identity {
     pub name: String,
     pub address: IpAddr,
@@ -32,7 +32,7 @@ pub struct Identity {
     pub store: StoreOptions,
 }
 
-/// The cluster-wide settings as the flags and their defaults have them.
+/// Builds the cluster-wide settings from the flags and their defaults.
 pub fn cluster_settings(arguments: &Arguments) -> cluster::settings::Settings {
     cluster::settings::Settings {
         cluster_cidr: arguments.cluster_cidr.clone(),

@@ -1,4 +1,4 @@
-//! The flags of `kontiki server` that tune its store member. They mean what those of `kontiki store` do.
+//! The flags of `kontiki server` that tune its store member. They have the same meaning as in `kontiki store`.
 
 use std::time::Duration;
 

@@ -43,7 +43,7 @@ pub fn from_settings(settings: &Settings) -> Result<Option<Discovery>, String> {
 }
 
 impl Discovery {
-    /// Waits for the others and puts them into the options. Who was a member before knows them already.
+    /// Waits for all members to register and sets `options.initial_cluster`. Does nothing if this member is already initialized.
     pub async fn join(&self, options: &mut Options) -> Result<()> {
         if identity::read(&options.data_dir)?.is_some() {
             tracing::warn!("discovery token ignored since a cluster has already been initialized");
@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_meeting_has_a_token_and_a_place() {
+    fn discovery_requires_token_and_endpoints() {
         let given = |arguments: &[&str]| {
             let arguments: Vec<String> = arguments.iter().map(|argument| (*argument).to_owned()).collect();
             from_settings(&Settings::new(&super::super::flags::TABLE, &arguments, &Default::default()).unwrap())

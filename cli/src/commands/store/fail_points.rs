@@ -13,14 +13,14 @@ use hyper_util::rt::TokioIo;
 use kontiki_store::fail_points::{all, set, set_all};
 use tokio::net::TcpListener;
 
-/// Fail points that are set from the start: `name=term`, with semicolons between them.
+/// Environment variable with the failpoints to set at startup: `name=term`, separated by semicolons.
 const SET: &str = "GOFAIL_FAILPOINTS";
-/// Where they can be set while the member runs.
+/// Environment variable with the listen address of the failpoint endpoint.
 const ADDRESS: &str = "GOFAIL_HTTP";
-/// More than any request has.
+/// Request body limit, well above any valid request.
 const BODY_BYTES_MAX: usize = 4096;
 
-/// Does what the environment asks for, which is nothing mostly.
+/// Sets the initial failpoints and starts the endpoint, each only if its environment variable is set.
 pub(super) async fn serve_if_enabled() -> Result<()> {
     if let Ok(text) = std::env::var(SET) {
         set_all(&text).map_err(anyhow::Error::msg).context(SET)?;
@@ -41,7 +41,7 @@ async fn answer(request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Inf
     let (head, body) = request.into_parts();
     let text = match Limited::new(body, BODY_BYTES_MAX).collect().await {
         Ok(body) => String::from_utf8_lossy(&body.to_bytes()).into_owned(),
-        // No term is read out of what did not come.
+        // An unreadable body becomes an invalid term.
         Err(_) => "?".to_owned(),
     };
     let (status, said) = decide(&head.method, head.uri.path().trim_start_matches('/'), &text);
@@ -73,8 +73,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn points_are_set_and_told_as_gofail_does_it() {
-        // Nothing in this process comes to this moment.
+    fn endpoint_sets_lists_and_clears_failpoints_like_gofail() {
+        // No test in this process reaches this failpoint.
         let name = "defragBeforeCopy";
         assert_eq!(decide(&Method::PUT, name, r#"sleep("2s")"#), (StatusCode::NO_CONTENT, String::new()));
         assert!(decide(&Method::GET, "", "").1.contains("defragBeforeCopy=sleep(\"2000ms\")\n"));

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-/// Groups, and the flags that their keys stand for.
+/// The nested maps, each with the mapping from its keys to flag names.
 const GROUPS: [(&str, &[(&str, &str)]); 3] = [
     ("socket-options", &[("reuse-port", "socket-reuse-port"), ("reuse-address", "socket-reuse-address")]),
     (
@@ -37,7 +37,7 @@ const GROUPS: [(&str, &[(&str, &str)]); 3] = [
     ),
 ];
 
-/// Flags and values, in the file's order.
+/// Returns the flag names and values in file order.
 pub fn read(text: &str) -> Result<Vec<(String, String)>, String> {
     let value: Value = serde_norway::from_str(text).map_err(|error| format!("error parsing the configuration file: {error}"))?;
     let Some(map) = value.as_object() else {
@@ -53,11 +53,11 @@ pub fn read(text: &str) -> Result<Vec<(String, String)>, String> {
             let Some(value) = plain(inner, value)? else { continue };
             let flag = match keys.iter().find(|(name, _)| name == inner) {
                 Some((_, flag)) => (*flag).to_owned(),
-                // Whoever narrows whom to let in has to know that everybody is.
+                // Ignoring an allowlist would silently admit every client.
                 None if inner.starts_with("allowed") => {
                     return Err(format!("{inner:?} of {key:?} in the configuration file cannot be honoured"));
                 }
-                // Ignored like other keys of former times.
+                // Ignored later, like any other obsolete key.
                 None => format!("{key}.{inner}"),
             };
             settings.push((flag, value));
@@ -66,7 +66,7 @@ pub fn read(text: &str) -> Result<Vec<(String, String)>, String> {
     Ok(settings)
 }
 
-/// A value as a flag's text; what is empty says nothing.
+/// Converts a YAML value to a flag value. Returns `None` if it is null or empty.
 fn plain(key: &str, value: &Value) -> Result<Option<String>, String> {
     match value {
         Value::Null => Ok(None),
@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn groups_become_flags() {
+    fn nested_keys_map_to_flags() {
         let text = "name: a\ncors:\nlog-outputs: [stderr]\npeer-transport-security:\n  cert-file: c\n  allowed-cn:\n";
         let mut settings = read(text).unwrap();
         settings.sort();
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_former_times_hinder_no_start() {
+    fn obsolete_keys_are_not_errors() {
         let text = "peer-transport-security:\n  ca-file:\n  auto-tls: true\nclient-transport-security:\n  ca-file: c\n";
         let settings = read(text).unwrap();
         let pair = |name: &str, value: &str| (name.to_owned(), value.to_owned());

@@ -275,7 +275,7 @@ const FLAGS: &[Flag] = &[
     flag("config-file", Text, "", Honoured, "Path to a YAML file that replaces all other flags and environment variables"),
 ];
 
-/// Names that flags had before, or still have with `experimental-` before them.
+/// Maps deprecated `experimental-` names to their entries in `OLD`.
 const RENAMED: &[(&str, &str)] = &[
     ("experimental-initial-corrupt-check", "initial-corrupt-check"),
     ("experimental-compact-hash-check-enabled", "compact-hash-check-enabled"),
@@ -307,7 +307,7 @@ const OLD: &[Flag] = &[
     flag("stop-grpc-service-on-defrag", Bool, "false", Honoured, "Make clients fail over during defragmentation"),
 ];
 
-/// The flag of an old name.
+/// Resolves a deprecated flag name.
 fn former(name: &str) -> Option<&'static Flag> {
     let by_name = |name: &str| FLAGS.iter().chain(OLD).find(|flag| flag.name == name);
     match RENAMED.iter().find(|(old, _)| *old == name) {
@@ -316,7 +316,7 @@ fn former(name: &str) -> Option<&'static Flag> {
     }
 }
 
-/// All flags with what becomes of them.
+/// Renders `--help`, with each flag's support status.
 pub fn help() -> String {
     let about = "Usage:\n\n  etcd [flags]\n    Start a store member that serves the etcd v3 API.\n\nEvery etcd flag is recognized. Each can also be set as an environment variable (ETCD_DATA_DIR) or as a\nkey in the file given by --config-file.\n\n";
     format!("{about}{}", TABLE.help())
@@ -329,7 +329,7 @@ mod tests {
     use crate::flags::Settings;
 
     #[test]
-    fn flags_are_found_under_old_names_too() {
+    fn deprecated_flag_names_are_resolved() {
         let find = |name| TABLE.find(name).map(|flag| flag.name);
         assert_eq!(find("data-dir"), Some("data-dir"));
         assert_eq!(find("experimental-watch-progress-notify-interval"), Some("watch-progress-notify-interval"));
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn every_mistake_is_told_and_what_cannot_be_honoured_is_refused() {
+    fn all_errors_are_reported_and_unsupported_flags_are_rejected() {
         let mistakes = settings(&["--nothing", "--max-txn-ops=x", "--memory-mlock", "rest", "--name"], &[]).unwrap_err();
         assert_eq!(mistakes.len(), 5, "{mistakes:?}");
         assert!(mistakes[2].contains("memory is bounded, not locked"), "{mistakes:?}");
@@ -354,8 +354,8 @@ mod tests {
     }
 
     #[test]
-    fn variables_that_mean_nothing_hinder_no_start() {
-        // Images say so which etcd they were made with.
+    fn version_and_overridden_variables_are_ignored() {
+        // Container images set this variable to record their etcd version.
         assert!(!settings(&[], &[("ETCD_VERSION", "v3.6.14")]).unwrap().is_on("version"));
         assert!(settings(&[], &[("ETCD_MAX_TXN_OPS", "many")]).is_err());
         let overridden = settings(&["--max-txn-ops=7"], &[("ETCD_MAX_TXN_OPS", "many"), ("ETCD_NAME", "n")]).unwrap();
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn discovery_services_and_exported_traces_are_refused_with_a_sentence() {
+    fn unsupported_discovery_and_tracing_flags_are_rejected_with_a_reason() {
         for (argument, why) in [
             ("--discovery=https://discovery.example/1", "only v3 discovery is supported"),
             ("--discovery-srv=example.com", "only v3 discovery is supported"),

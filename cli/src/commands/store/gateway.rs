@@ -20,9 +20,9 @@ use crate::flags::Support::{Honoured, Refused, Satisfied};
 use crate::flags::{Settings, Table, flag};
 
 const DISCOVERY: &str = "DNS discovery is not supported; list the members in --endpoints";
-/// A member that takes longer to accept a connection is passed over.
+/// A member that takes longer to accept a connection is skipped.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Before the next connection is accepted where one failed: out of descriptors, mostly.
+/// Backoff after a failed `accept`, which usually means that file descriptors are exhausted.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
 
 pub static TABLE: Table = Table {
@@ -39,12 +39,12 @@ pub static TABLE: Table = Table {
         ],
     )],
     former: |_| None,
-    // etcd's gateway takes none; these begin like no flag.
+    // Unused: etcd's gateway reads no environment variables.
     variables: "ETCD_GATEWAY_",
     unknown: "unknown flag: --",
 };
 
-/// Runs the subcommand until it is told to end.
+/// Runs the gateway until SIGTERM or SIGINT.
 pub fn run(arguments: &[String]) -> Result<ExitCode> {
     let (verbs, flags): (Vec<String>, Vec<String>) = arguments.iter().cloned().partition(|argument| argument == "start");
     if verbs.is_empty() || flags.iter().any(|argument| matches!(argument.as_str(), "-h" | "--help")) {
@@ -68,7 +68,7 @@ pub fn run(arguments: &[String]) -> Result<ExitCode> {
     })
 }
 
-/// The members of a cluster, and which of them failed when.
+/// The member addresses, with the time of each one's last connection failure.
 struct Members {
     addresses: Vec<String>,
     failed: Mutex<Vec<Option<Instant>>>,
@@ -77,7 +77,7 @@ struct Members {
 }
 
 impl Members {
-    /// At URLs or addresses.
+    /// Each endpoint is a URL or `HOST:PORT`.
     fn new(endpoints: &[String], delay: Duration) -> Self {
         let address = |endpoint: &String| endpoint.split_once("://").map_or(endpoint.as_str(), |(_, rest)| rest).to_owned();
         let addresses: Vec<String> = endpoints.iter().map(address).collect();
@@ -85,7 +85,7 @@ impl Members {
         Self { addresses, failed, delay, turn: AtomicUsize::new(0) }
     }
 
-    /// A connection to whoever answers first.
+    /// Tries the members one at a time and returns the first successful connection.
     async fn connect(&self) -> io::Result<TcpStream> {
         let turn = self.turn.fetch_add(1, Ordering::Relaxed);
         let order =
@@ -112,7 +112,7 @@ impl Members {
     }
 }
 
-/// In which order members are asked: each begins in its turn, and those that failed a short while ago come last.
+/// Returns the order in which to try the members: round-robin, with those that failed within `delay` last.
 fn order(failed: &[Option<Instant>], turn: usize, now: Instant, delay: Duration) -> Vec<usize> {
     let members = failed.len();
     let mut order: Vec<usize> = (0..members).map(|step| (turn % members + step) % members).collect();
@@ -120,7 +120,7 @@ fn order(failed: &[Option<Instant>], turn: usize, now: Instant, delay: Duration)
     order
 }
 
-/// Leads connections on until it is told to end.
+/// Forwards connections until `cancel` is cancelled.
 async fn serve(listener: TcpListener, members: Members, cancel: CancellationToken) {
     let members = std::sync::Arc::new(members);
     loop {
@@ -136,13 +136,13 @@ async fn serve(listener: TcpListener, members: Members, cancel: CancellationToke
 }
 
 async fn forward(mut client: TcpStream, members: std::sync::Arc<Members>, cancel: CancellationToken) {
-    // Whom nobody serves sees a connection that ends.
+    // If no member is reachable, close the client's connection.
     let Ok(mut member) = members.connect().await else { return };
     for stream in [&client, &member] {
         drop(stream.set_nodelay(true));
     }
     tokio::select! {
-        // How a connection ends is between the two.
+        // Connection errors are left to the client and the member.
         ended = tokio::io::copy_bidirectional(&mut client, &mut member) => drop(ended),
         () = cancel.cancelled() => {}
     }
@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn members_take_turns_and_those_that_failed_come_last() {
+    fn order_is_round_robin_with_failed_members_last() {
         let now = Instant::now();
         let delay = Duration::from_secs(60);
         assert_eq!(order(&[None, None, None], 4, now, delay), [1, 2, 0]);
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_client_reaches_whoever_answers() {
+    async fn gateway_skips_unreachable_members() {
         let member = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let gone = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
         let endpoints = [format!("http://{gone}"), member.local_addr().unwrap().to_string()];

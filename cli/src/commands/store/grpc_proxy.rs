@@ -22,7 +22,7 @@ const UNCHANGED: &str = "requests are forwarded unchanged";
 pub static TABLE: Table = Table {
     groups: &[("", FLAGS)],
     former: |_| None,
-    // etcd's proxy takes none; these begin like no flag.
+    // Unused: etcd's proxy reads no environment variables.
     variables: "ETCD_GRPC_PROXY_",
     unknown: "unknown flag: --",
 };
@@ -99,7 +99,7 @@ const FLAGS: &[Flag] = &[
     ),
 ];
 
-/// Runs the subcommand until it is told to end.
+/// Runs the proxy until SIGTERM or SIGINT.
 pub fn run(arguments: &[String]) -> Result<ExitCode> {
     let (verbs, flags): (Vec<String>, Vec<String>) = arguments.iter().cloned().partition(|argument| argument == "start");
     if verbs.is_empty() || flags.iter().any(|argument| matches!(argument.as_str(), "-h" | "--help")) {
@@ -131,7 +131,7 @@ fn configure(settings: &Settings) -> Result<Config, String> {
     let trusts_anyone = settings.is_on("insecure-skip-tls-verify");
     let files = ClientFiles { ca: path("cacert"), identity: path("cert").zip(path("key")), trusts_anyone };
     if let Some((cert, _)) = &files.identity {
-        // A member takes the name for the user's, and would take everybody behind the proxy for this one.
+        // Members use the common name as the user name, so all of the proxy's clients would be authenticated as that user.
         let name = kontiki_store::tls::common_name(cert).map_err(|error| format!("--cert {cert:?}: {error}"))?;
         if let Some(name) = name.filter(|name| !name.is_empty()) {
             return Err(format!("cert has non empty Common Name ({name}): all clients would be authenticated as that user"));
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn members_are_called_as_the_flags_say() {
+    fn flags_determine_member_urls_and_are_validated() {
         assert_eq!(given(&[]).unwrap().members, ["http://127.0.0.1:2379"]);
         let secure = given(&["--endpoints=a:1,http://b:2", "--cacert=c"]).unwrap();
         assert_eq!(secure.members, ["https://a:1", "http://b:2"]);
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn a_proxy_has_no_name_of_its_own() {
+    fn client_certificate_with_common_name_is_rejected() {
         let folder = tempfile::tempdir().unwrap();
         let named = self_signed::keep(folder.path(), &["localhost".to_owned()], 1).unwrap();
         let cert = format!("--cert={}", named.cert.display());

@@ -17,13 +17,13 @@ use tracing_subscriber::registry::LookupSpan;
 
 use crate::flags::Settings;
 
-/// Starts logging as a member does without flags.
+/// Starts logging with a member's default settings.
 pub fn start_default() -> Result<(), String> {
     let settings = Settings::new(&super::flags::TABLE, &[], &BTreeMap::new()).map_err(|mistakes| mistakes.join("; "))?;
     start(&settings)
 }
 
-/// Starts logging as the flags say.
+/// Starts logging as configured by the `--log-*` flags.
 pub fn start(settings: &Settings) -> Result<(), String> {
     let level = match settings.text("log-level") {
         level @ ("debug" | "info" | "warn" | "error") => level,
@@ -35,15 +35,15 @@ pub fn start(settings: &Settings) -> Result<(), String> {
         "console" => false,
         other => return Err(format!("unrecognized log format {other:?}: expected json or console")),
     };
-    // openraft tells each heartbeat that fails, dozens of lines a second while a member is away, and rustls each connection of a
-    // client that names an address as its server, as Node's do. Libraries never say more than the flag allows.
+    // openraft logs every failed heartbeat, dozens of lines a second while a member is down. rustls logs every connection that
+    // sends an IP address as SNI, as Node.js clients do. Libraries are never more verbose than `--log-level`.
     let others = if matches!(level, "debug" | "info" | "warn") { "warn" } else { level };
     let talkative = match level {
         "debug" => "warn",
         "off" => "off",
         _ => "error",
     };
-    // What reaches consensus after it has ended is told as an error; whoever stops a member has made none.
+    // `raft_inner` logs an error for any message that arrives after shutdown, which is normal when a member stops.
     let talkative = format!("openraft={talkative},openraft::raft::raft_inner=off,rustls={talkative}");
     let filter = EnvFilter::try_from_env("KONTIKI_LOG")
         .unwrap_or_else(|_| EnvFilter::new(format!("{level},{talkative},hyper={others},h2={others},tower={others}")));
@@ -70,7 +70,7 @@ fn output(name: &str) -> Result<Box<dyn Write + Send>, String> {
     }
 }
 
-/// Every place that a line goes to.
+/// Writes each line to all log targets.
 #[derive(Clone)]
 struct Outputs(std::sync::Arc<Mutex<Vec<Box<dyn Write + Send>>>>);
 
@@ -87,7 +87,7 @@ impl Write for Outputs {
     }
 }
 
-/// zap's JSON: level, ts, caller, msg, and the rest.
+/// Formats events as zap's JSON: level, ts, caller, msg, then the other fields.
 struct Lines;
 
 impl<S, N> FormatEvent<S, N> for Lines
@@ -112,7 +112,7 @@ fn line(level: &str, time: &str, caller: &str, fields: Fields) -> String {
     let (level, time, caller, message) = (text(level), text(time), text(caller), text(&fields.message));
     let mut line = format!("{{\"level\":{level},\"ts\":{time},\"caller\":{caller},\"msg\":{message}");
     for (name, value) in &fields.rest {
-        // Writing to a text cannot fail.
+        // Writing to a `String` cannot fail.
         let _ = write!(line, ",{}:{value}", text(&name.replace('_', "-")));
     }
     line.push('}');
@@ -163,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_are_zaps() {
+    fn log_lines_use_zap_json_format() {
         let mut fields = Fields::default();
         fields.put("message", "ready to serve client requests".into());
         fields.put("member_id", "8e".into());

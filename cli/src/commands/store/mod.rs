@@ -23,7 +23,7 @@ use kontiki_store::{Handle, Options, Service};
 use self::discovery::Discovery;
 use crate::flags::{Settings, variables};
 
-/// By which Go's programs are asked to tell what comes over HTTP/2; whom a client asks for is what people look for in it.
+/// The `GODEBUG` setting that enables HTTP/2 frame logging in Go. Here it logs the `:authority` of requests, its usual purpose.
 const HTTP2_DEBUG: &str = "http2debug=2";
 
 /// Everything behind the subcommand: etcd's flags are read by a table of their own.
@@ -35,17 +35,16 @@ pub struct Arguments {
     flags: Vec<String>,
 }
 
-/// Runs the subcommand.
 pub fn run(arguments: &Arguments) -> Result<ExitCode> {
     start(&arguments.flags, false)
 }
 
-/// Whether a program's name says that it is the store.
+/// Whether the binary was invoked as `etcd`.
 pub fn is_called_etcd(name: Option<&std::ffi::OsStr>) -> bool {
     name.map(std::path::Path::new).and_then(std::path::Path::file_name).is_some_and(|name| name == "etcd")
 }
 
-/// Runs a member with etcd's flags until it is told to end; under etcd's name it also leaves what etcd's tools look for.
+/// Runs a member with etcd's flags until SIGTERM or SIGINT. With `is_etcd`, it also writes the files that etcd's tools expect.
 pub fn start(arguments: &[String], is_etcd: bool) -> Result<ExitCode> {
     match arguments.split_first() {
         Some((command, rest)) if command == "gateway" => return gateway::run(rest),
@@ -91,19 +90,20 @@ pub fn start(arguments: &[String], is_etcd: bool) -> Result<ExitCode> {
     }
 }
 
-/// A file stands in the place of everything else: what variables say then, but for its name, is not even looked at.
+/// A configuration file replaces all other flags and environment variables; only `ETCD_CONFIG_FILE` is read in that case.
 fn settings(arguments: &[String], variables: &BTreeMap<String, String>) -> Result<Settings, Vec<String>> {
     let names_file = flags::TABLE.variable("config-file");
     let named = variables.get(&names_file).map(|path| (names_file, path.clone())).into_iter().collect();
     let given = Settings::new(&flags::TABLE, arguments, &named)?;
     if given.is_on("version") {
-        // No file says that, and nothing in one matters for it.
+        // `--version` does not depend on the configuration file.
         return Ok(given);
     }
     let path = given.text("config-file");
     if path.is_empty() {
         let given = Settings::new(&flags::TABLE, arguments, variables)?;
-        // The default would lead clients from elsewhere to their own machines. A file may leave it so, as with etcd.
+        // The default would direct remote clients to their own localhost. As in etcd, a configuration file is exempt from this
+        // check.
         if given.is_given("listen-client-urls") && !given.is_given("advertise-client-urls") {
             return Err(vec!["--advertise-client-urls is required when --listen-client-urls is set explicitly".to_owned()]);
         }
@@ -138,7 +138,7 @@ async fn serve(mut options: Options, discovery: Option<Discovery>, worth_megabyt
         started = Service::start(options) => match started {
             Ok(store) => store,
             Err(error) => {
-                // etcd's words for whatever keeps it from starting: scripts and people search for them.
+                // etcd logs this message for any startup failure, and scripts and operators search for it.
                 tracing::error!(error = format!("{:#}", anyhow::Error::from(error)), "discovery failed");
                 return Ok(ExitCode::FAILURE);
             }
@@ -166,7 +166,7 @@ async fn serve(mut options: Options, discovery: Option<Discovery>, worth_megabyt
     Ok(code)
 }
 
-/// Gives back space on disk before the member has much to do, if there is so much of it. Zero asks for nothing.
+/// Defragments at startup if that frees at least `worth_megabytes`. Zero disables it.
 async fn defragment(store: &Handle, worth_megabytes: i64) {
     let (Ok(status), 1..) = (store.status().await, worth_megabytes) else { return };
     let free = status.db_size - status.db_size_in_use;
@@ -188,7 +188,7 @@ mod tests {
     use std::ffi::OsStr;
 
     #[test]
-    fn who_listens_says_where_clients_find_it() {
+    fn listen_client_urls_requires_advertise_client_urls() {
         let given = |flags: &[&str]| {
             let flags: Vec<String> = flags.iter().map(|flag| (*flag).to_owned()).collect();
             settings(&flags, &BTreeMap::new()).is_ok()
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_stands_in_the_place_of_variables() {
+    fn config_file_replaces_environment_variables() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("etcd.yml");
         std::fs::write(&path, "name: from-file").unwrap();
@@ -211,14 +211,14 @@ mod tests {
     }
 
     #[test]
-    fn who_asks_for_the_version_needs_no_file() {
+    fn version_flag_does_not_read_config_file() {
         let named = BTreeMap::from([("ETCD_CONFIG_FILE".to_owned(), "/nowhere/etcd.yml".to_owned())]);
         assert!(settings(&["--version".to_owned()], &named).unwrap().is_on("version"));
         assert!(settings(&[], &named).is_err());
     }
 
     #[test]
-    fn the_name_of_the_program_decides() {
+    fn etcd_mode_is_detected_from_program_name() {
         assert!(is_called_etcd(Some(OsStr::new("/usr/bin/etcd"))));
         assert!(!is_called_etcd(Some(OsStr::new("/usr/bin/kontiki"))));
         assert!(!is_called_etcd(None));

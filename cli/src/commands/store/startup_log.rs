@@ -4,7 +4,7 @@ use kontiki_store::Options;
 
 use crate::flags::Settings;
 
-/// Flags that etcd is about to drop, and when.
+/// Flags that etcd has deprecated, with their warnings.
 const LEAVING: [(&str, &str); 2] = [
     ("max-snapshots", "--max-snapshots is deprecated in 3.6 and will be decommissioned in 3.8."),
     (
@@ -13,7 +13,7 @@ const LEAVING: [(&str, &str); 2] = [
     ),
 ];
 
-/// Tells the log.
+/// Logs the deprecation warnings and the member's settings.
 pub fn log(settings: &Settings, options: &Options) {
     for leaving in leaving(settings) {
         tracing::warn!("{leaving}");
@@ -45,7 +45,7 @@ pub fn log(settings: &Settings, options: &Options) {
         auto_compaction_mode = text("auto-compaction-mode"),
         auto_compaction_retention = text("auto-compaction-retention"),
         max_learners = settings.number("max-learners"),
-        // Whatever was given: see above.
+        // The default is enforced regardless of the flag; see `LEAVING`.
         v2_deprecation = settings.default_of("v2-deprecation"),
         "starting an etcd server"
     );
@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_flags_that_were_given_are_told_to_leave() {
+    fn deprecation_warnings_cover_only_flags_that_are_set() {
         let leaving = |arguments: &[&str]| {
             let arguments: Vec<String> = arguments.iter().map(|argument| (*argument).to_owned()).collect();
             leaving(&Settings::new(&super::super::flags::TABLE, &arguments, &Default::default()).unwrap())

@@ -15,7 +15,7 @@ use crate::{
     commands::server,
 };
 
-/// Files that name further files by the node's paths are left to the server.
+/// Files that reference other files by in-node paths are validated later, by the server.
 pub fn validate(wanted: &KindCluster) -> Result<()> {
     let flags = &wanted.settings.server_flags;
     let mounts = wanted.extras.get(&node_name(Role::Server, 1)).map(|extras| extras.mounts.as_slice()).unwrap_or_default();
@@ -57,7 +57,7 @@ mod tests {
     }
 
     #[test]
-    fn values_that_a_server_would_refuse_are_refused() {
+    fn invalid_server_flag_values_are_rejected() {
         validated("enable-admission-plugins", "NodeRestriction,MutatingAdmissionWebhook,ValidatingAdmissionWebhook").unwrap();
         for (flag, value) in [("enable-admission-plugins", "NoSuchPlugin"), ("service-node-port-range", "many")] {
             let error = validated(flag, value).unwrap_err().to_string();

@@ -1,4 +1,4 @@
-//! The annotation with the last applied configuration, byte for byte as kubectl writes it, and the write that an apply needs. Pure.
+//! The last-applied-configuration annotation, byte for byte as kubectl writes it, and the patch derived from it. Performs no I/O.
 
 use anyhow::{Context, Result};
 use kontiki_api::object::meta;
@@ -9,7 +9,7 @@ use crate::changes::three_way::{self, Patch};
 /// The annotation in which kubectl and Kontiki record the manifest that they applied.
 pub const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
-/// Returns the manifest with itself in the annotation.
+/// Returns the manifest with its own JSON recorded in the last-applied-configuration annotation.
 pub fn annotate(manifest: &Value) -> Value {
     let mut annotated = manifest.clone();
     let mut annotations = meta::get(manifest, "annotations").and_then(Value::as_object).cloned().unwrap_or_default();
@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_annotation_is_that_of_kubectl() {
+    fn last_applied_annotation_matches_kubectl() {
         let manifest = json!({"kind": "ConfigMap", "apiVersion": "v1", "metadata": {"name": "a"}, "data": {"a": "<é>"}});
         let annotated = annotate(&manifest);
         let expected =

@@ -1,4 +1,4 @@
-//! Explains why a workload is not ready, from its pods and the warning events of its namespace. Pure.
+//! Explains why a workload is not ready, from its pods and the warning events of its namespace. Performs no I/O.
 
 use kontiki_api::object::{condition, meta, text};
 use serde_json::Value;
@@ -9,7 +9,7 @@ use crate::{changes::readiness::true_condition, object::items};
 const IMAGE_ERRORS: [&str; 5] =
     ["ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull", "InvalidImageName", "ImageInspectError"];
 
-/// The cause, if the pods or events show one. `pods` are those of the workload; a Pod is its own.
+/// Returns why a workload is not ready, if its pods or events show a cause. For a Pod, `pods` contains the Pod itself.
 pub fn cause(workload: &Value, pods: &[Value], events: &[Value]) -> Option<String> {
     let mut unready: Vec<&Value> = pods
         .iter()
@@ -23,7 +23,7 @@ pub fn cause(workload: &Value, pods: &[Value], events: &[Value]) -> Option<Strin
         let has_events = unready.is_empty() && workload["kind"] != "Deployment";
         let event = || latest(events, workload, &["FailedCreate"]).filter(|_| has_events);
         let refusal = true_condition(workload, "ReplicaFailure").map(|failure| text(failure, "/message")).or_else(event)?;
-        // The part before it names a pod, which differs in every attempt.
+        // Strip the prefix: it contains the pod name, which differs in every attempt.
         Some(format!("cannot create pods: {}", refusal.split_once(" is forbidden: ").map_or(refusal, |(_, why)| why)))
     })
 }
@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_cause_is_named() {
+    fn cause_is_derived_from_pod_status_and_events() {
         let container = |status: Value| json!({"containerStatuses": [status]});
         let waiting = |reason: &str| {
             let exit = json!({"terminated": {"exitCode": 137, "reason": "OOMKilled"}});

@@ -6,12 +6,12 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::output;
 
-/// The signals that were received. The default catches none.
+/// Tracks received signals. The default value installs no handlers.
 #[derive(Default)]
 pub struct Interrupts {
     signals: Vec<Signal>,
     has_occurred: bool,
-    /// SIGINT and SIGTERM only. When a terminal closes, the shell and the kernel each send a SIGHUP.
+    /// Number of SIGINTs and SIGTERMs. SIGHUP is excluded: when a terminal closes, the shell and the kernel each send one.
     deliberate: usize,
 }
 

@@ -1,4 +1,4 @@
-//! Moves the fields of a client-side apply to the manager of a server-side apply, as kubectl does. Pure.
+//! Transfers the fields of a client-side apply to the manager of a server-side apply, as kubectl does. Performs no I/O.
 
 use kontiki_api::{managed::FieldSet, object::meta};
 use kontiki_proto::api::PatchType;
@@ -28,7 +28,7 @@ pub fn patch(object: &Value, manager: &str) -> Option<Patch> {
     Some(Patch { type_: PatchType::MergePatch, body })
 }
 
-/// What the apply after [`patch`] makes of the object: it removes the fields that only the client-side manager owns.
+/// Predicts the result of the apply that follows [`patch`], which removes the fields that only the client-side manager owns.
 pub fn without_dropped_fields(object: &Value) -> Value {
     let annotation = FieldSet::of(&[&["metadata", "annotations", LAST_APPLIED]]);
     let (mut dropped, mut kept) = (FieldSet::default(), annotation.clone());
@@ -45,7 +45,7 @@ pub fn without_dropped_fields(object: &Value) -> Value {
     object
 }
 
-/// Both sets are in the FieldsV1 format. Returns whether `value` itself stays.
+/// Removes the fields that are in `dropped` but not in `kept`, both FieldsV1 sets. Returns whether to keep `value` itself.
 fn prune(value: &mut Value, dropped: &Value, kept: &Value) -> bool {
     let Some(steps) = dropped.as_object() else { return true };
     if kept.is_null() && (steps.is_empty() || steps.contains_key(".")) {

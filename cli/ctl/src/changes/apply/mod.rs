@@ -43,7 +43,7 @@ pub const EXAMPLES: &str = "Examples:
   kontiki apply -R -f manifests/ --wait
   kontiki apply -f app.yaml --atomic --timeout 2m";
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(300);
-/// The exit code of a shell's command after Ctrl-C.
+/// The conventional exit code after Ctrl-C: 128 + SIGINT.
 const INTERRUPTED: u8 = 130;
 
 /// The flags of `apply`.
@@ -69,7 +69,7 @@ pub struct Arguments {
     output: OutputFlags,
 }
 
-/// What the writes of an apply leave to do.
+/// The accumulated results of an apply's writes.
 #[derive(Default)]
 struct Applied {
     workloads: Vec<Object>,
@@ -155,7 +155,7 @@ impl Arguments {
     }
 }
 
-/// Finds the errors that need no write, so that an atomic apply fails before it changes anything.
+/// Runs the checks that need no write, so that an atomic apply fails before it changes anything.
 async fn check_all(session: &Session, manifests: &[Manifest]) -> Result<()> {
     let mut defined = HashSet::new();
     for manifest in manifests {

@@ -1,4 +1,4 @@
-//! `--wait`: watches the applied workloads until all are ready or one fails, and finds out why one is stuck.
+//! `--wait`: watches the applied workloads until all are ready or one fails, and diagnoses stuck ones.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -25,7 +25,7 @@ use crate::{
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 const DIAGNOSIS_INTERVAL: Duration = Duration::from_secs(2);
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(10);
-/// Workloads that are diagnosed per interval. Each costs a List of its pods.
+/// Maximum number of workloads diagnosed per interval. Each costs a List of its pods.
 const DIAGNOSES_MAX: usize = 20;
 
 struct Workload {
@@ -106,7 +106,7 @@ pub fn display_name(object: &Object, default_namespace: &str) -> String {
 
 impl Progress {
     fn new(mut applied: Vec<Object>, default_namespace: &str) -> Self {
-        // Of several manifests for one object, the last counts.
+        // If several manifests define the same object, the last one wins.
         let last: HashMap<String, usize> =
             applied.iter().enumerate().map(|(index, object)| (object.uid().to_owned(), index)).collect();
         let mut indexes = 0..;
@@ -212,7 +212,7 @@ impl Progress {
                     _ => requests::selected(session, live, &ResourceType::builtin(&PODS)).await.unwrap_or_default(),
                 };
                 let pods: Vec<Value> = pods.into_iter().map(|pod| pod.value).collect();
-                // A crashing container shows no cause in the moments in which it runs.
+                // Keep the previous cause: a crash-looping container shows none while it is briefly running.
                 workload.cause = diagnosis::cause(&live.value, &pods, &events[&namespace]).or(workload.cause.take());
             }
         };

@@ -29,12 +29,12 @@ use crate::{
     session::Session,
 };
 
-/// kubectl's field managers. The server and kubectl know both when an object moves between the two kinds of apply.
+/// kubectl's field managers. The server and kubectl recognize both when an object switches between client- and server-side apply.
 const SERVER_SIDE_MANAGER: &str = "kubectl";
 const CLIENT_SIDE_MANAGER: &str = "kubectl-client-side-apply";
 /// Server-side apply silently drops an annotation that exceeds the limit of 256 KiB, and Create reports it.
 const ANNOTATION_BYTES_SAFE: usize = 120 << 10;
-/// How often a conditional write is repeated because another one came first.
+/// Maximum number of retries of a conditional write after a conflict.
 const RETRIES_MAX: u32 = 20;
 
 /// The flags that select how manifests are merged into objects.
@@ -81,9 +81,9 @@ pub enum Entry {
 
 /// A successful apply of one object.
 pub struct Done {
-    /// kubectl's word for it, such as `configured`.
+    /// The operation as kubectl prints it, such as `configured`.
     pub operation: &'static str,
-    /// What the server did.
+    /// Whether the server created the object, updated it or left it unchanged.
     pub outcome: Outcome,
     /// `None` if the object did not exist.
     pub before: Option<Object>,
@@ -343,7 +343,7 @@ impl<'a> Writer<'a> {
 /// The operation, the outcome, and the stored object if it was decoded.
 type Written = (&'static str, Outcome, Option<Object>);
 
-/// Whether a resource version was outdated. A conflict between field managers has causes.
+/// Whether the error is a resourceVersion conflict. A field manager conflict is also a 409, but has `details.causes`.
 fn is_outdated(error: &Error) -> bool {
     error::status(error)
         .is_some_and(|status| status.code == 409 && status.details.as_ref().is_none_or(|details| details.causes.is_empty()))

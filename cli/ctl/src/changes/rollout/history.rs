@@ -82,7 +82,7 @@ pub fn target<'a>(revisions: &'a Revisions, number: i64, workload: &Object) -> R
     }
 }
 
-/// The patch that returns a workload to a revision; `None` if it has that template.
+/// The patch that rolls a workload back to a revision; `None` if it already has that template.
 pub fn rollback_patch(workload: &Value, revision: &Object) -> Option<Patch> {
     let mut template = template(revision);
     if let Some(labels) = template.pointer_mut("/metadata/labels").and_then(Value::as_object_mut) {
@@ -95,7 +95,7 @@ pub fn rollback_patch(workload: &Value, revision: &Object) -> Option<Patch> {
     if workload["kind"] == "Deployment" {
         let annotations = |object: &Value, are_own: bool| -> Map<String, Value> {
             let mut annotations = object["metadata"]["annotations"].as_object().cloned().unwrap_or_default();
-            // Settings of the Deployment controller and its marks on ReplicaSets are not part of a revision either.
+            // The Deployment controller's `kontiki.io/` settings and ReplicaSet markers are not part of a revision either.
             annotations.retain(|key, _| (OWN_ANNOTATIONS.contains(&key.as_str()) || key.starts_with("kontiki.io/")) == are_own);
             annotations
         };

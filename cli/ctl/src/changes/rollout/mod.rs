@@ -143,7 +143,7 @@ async fn follow(session: &Session, workload: &Object, watch: bool, revision: i64
     let check = |live: Option<Value>| {
         let (line, is_done) = status::describe(&live.context("object has been deleted")?, revision)?;
         if line != last {
-            // A reader that has exited must not turn a failed rollout into a success.
+            // A closed output pipe must not turn a failed rollout into a success.
             output::line(&line).or_else(|failure| if output::is_closed(&failure) { Ok(()) } else { Err(failure) })?;
             last = line;
         }

@@ -1,4 +1,4 @@
-//! The lines of `rollout status`, as kubectl words them. Pure.
+//! The messages of `rollout status`, identical to kubectl's. Performs no I/O.
 
 use anyhow::{Result, bail, ensure};
 use kontiki_api::object::{field, meta, text};

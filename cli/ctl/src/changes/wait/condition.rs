@@ -1,4 +1,4 @@
-//! The values of `wait --for`. Pure.
+//! Parses and evaluates the conditions of `wait --for`. Performs no I/O.
 
 use anyhow::{Result, bail, ensure};
 use kontiki_api::object::meta;
@@ -9,15 +9,14 @@ use crate::{
     object::{items, text},
 };
 
-/// What an object is waited for.
+/// A parsed value of `--for`.
 pub enum Condition {
     /// The object exists.
     Create,
     /// The object is gone.
     Delete,
-    /// An entry of `status.conditions` has a status. Both are compared without case.
+    /// An entry of `status.conditions` has the given type and status, compared case-insensitively.
     Status {
-        /// The entry's type.
         type_: String,
         /// The expected status.
         status: String,
@@ -103,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn conditions_are_checked_as_by_kubectl() {
+    fn conditions_are_evaluated_like_kubectl() {
         let conditions = json!([{"type": "Ready", "status": "True"}, {"type": "Old", "status": "True", "observedGeneration": 1}]);
         let object = json!({"metadata": {"generation": 2}, "status": {"replicas": 3, "conditions": conditions}});
         let check = |source: &str| Condition::parse(source).and_then(|condition| condition.is_met(&object)).ok();

@@ -186,7 +186,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn collections_have_the_layout_of_kubectl() {
+    fn collection_layout_matches_kubectl() {
         let value = json!({"a10": [{"b": 1, "c": [[true, null]]}], "a9": {"x": {}, "z": []}, "B": 1.5, "_": "a\n\nb\n"});
         assert_eq!(
             to_string(&value),

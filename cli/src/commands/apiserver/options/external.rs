@@ -7,7 +7,7 @@ use kontiki_apiserver::cors::Origins;
 use super::Reader;
 
 impl Reader<'_> {
-    /// Host and port by which others call it; empty where that is its advertised address.
+    /// Returns `--external-hostname` as `HOST:PORT`. Empty means the advertised address.
     pub(super) fn external_address(&self) -> String {
         let (host, port) = (self.settings.text("external-hostname"), self.settings.number("secure-port"));
         match host {
@@ -17,7 +17,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Where the issuer's keys are published; empty where that is below the issuer.
+    /// Returns the ServiceAccount issuer's JWKS URI. Empty means the default path under the issuer URL.
     pub(super) fn keys_uri(&mut self) -> String {
         let (uri, address) = (self.settings.text("service-account-jwks-uri"), self.external_address());
         if !uri.is_empty() && !uri.starts_with("https://") {
@@ -26,13 +26,13 @@ impl Reader<'_> {
         if uri.is_empty() && !address.is_empty() { format!("https://{address}/openid/v1/jwks") } else { uri.to_owned() }
     }
 
-    /// Whose pages may call it.
+    /// Parses the origins allowed by CORS.
     pub(super) fn origins(&mut self) -> Origins {
         const FLAG: &str = "cors-allowed-origins";
         self.value(Origins::matching(&self.settings.list(FLAG)), FLAG).unwrap_or_default()
     }
 
-    /// What browsers are told of TLS.
+    /// Returns the value of the HSTS header, or `None` if no directives are set.
     pub(super) fn transport_security(&mut self) -> Option<http::HeaderValue> {
         const FLAG: &str = "strict-transport-security-directives";
         let directives = self.settings.list(FLAG);

@@ -5,7 +5,7 @@ use kontiki_apiserver::admission::Tolerated;
 
 use super::*;
 
-/// What kubeadm gives a kube-apiserver.
+/// The flags that kubeadm passes to kube-apiserver.
 const KUBEADM: &str = "--advertise-address=10.0.0.1 --allow-privileged=true --authorization-mode=Node,RBAC \
     --client-ca-file=/pki/ca.crt --enable-admission-plugins=NodeRestriction --enable-bootstrap-token-auth=true \
     --etcd-cafile=/pki/etcd/ca.crt \
@@ -26,7 +26,7 @@ fn given(more: &[&str]) -> Result<Choice, Vec<String>> {
 }
 
 #[test]
-fn what_kubeadm_says_is_understood() {
+fn kubeadm_flags_are_converted_to_options() {
     let Choice { server: plan, members, store_files, .. } = given(&[]).unwrap();
     assert_eq!(members, ["https://127.0.0.1:2379"]);
     assert_eq!(store_files.identity.unwrap().0, Path::new("/pki/apiserver-etcd-client.crt"));
@@ -43,14 +43,14 @@ fn what_kubeadm_says_is_understood() {
 }
 
 #[test]
-fn a_server_without_nodes_needs_no_rules_for_them() {
+fn rbac_only_mode_disables_the_node_authorizer() {
     let arguments: Vec<String> = KUBEADM.replace("Node,RBAC", "RBAC").split_whitespace().map(str::to_owned).collect();
     let settings = Settings::new(&crate::commands::apiserver::flags::TABLE, &arguments, &Default::default()).unwrap();
     assert!(!read(&settings).unwrap().server.settings.authorities.rules().nodes);
 }
 
 #[test]
-fn what_is_chosen_is_honoured() {
+fn non_default_flag_values_are_applied() {
     let plan = given(&[
         "--disable-admission-plugins=PodSecurity",
         "--anonymous-auth=false",
@@ -86,7 +86,7 @@ fn what_is_chosen_is_honoured() {
 }
 
 #[test]
-fn an_external_name_stands_in_documents() {
+fn external_hostname_sets_external_address_and_default_jwks_uri() {
     for (name, address) in [("a.example", "a.example:6443"), ("a.example:443", "a.example:443"), ("fd00::1", "[fd00::1]:6443")] {
         let settings = given(&[&format!("--external-hostname={name}")]).unwrap().server.settings;
         assert_eq!(settings.external_address, address);
@@ -97,13 +97,13 @@ fn an_external_name_stands_in_documents() {
 }
 
 #[test]
-fn what_changes_nothing_is_taken() {
+fn flags_without_effect_are_accepted() {
     let plan = given(&["--runtime-config=api/v1,apps/v1=true", "--audit-log-path=a"]).unwrap().server;
     assert!(plan.audit.is_none(), "there is no policy");
 }
 
 #[test]
-fn what_cannot_be_honoured_is_refused_with_a_sentence() {
+fn unsupported_and_invalid_flags_are_rejected_with_a_reason() {
     for (argument, part) in [
         ("--etcd-servers-overrides=/events#https://a", "all objects are kept in one store"),
         ("--cors-allowed-origins=example.com", "does not pin to start/end of host"),
@@ -140,7 +140,7 @@ fn what_cannot_be_honoured_is_refused_with_a_sentence() {
 }
 
 #[test]
-fn a_certificate_of_ones_own_is_made_once() {
+fn generated_certificate_is_reused_and_includes_its_ca() {
     let folder = std::env::temp_dir().join(format!("kontiki-apiserver-{}", std::process::id()));
     let made = |_| own_certificate(&folder, &["10.0.0.1".parse().unwrap()]).map(|(file, _)| std::fs::read(file).unwrap());
     let (first, second) = (made(()).unwrap(), made(()).unwrap());
@@ -150,7 +150,7 @@ fn a_certificate_of_ones_own_is_made_once() {
 }
 
 #[test]
-fn empty_names_of_files_ask_for_a_certificate_of_ones_own() {
+fn empty_tls_file_flags_trigger_certificate_generation() {
     let mistakes = given(&["--tls-cert-file=", "--tls-private-key-file=", "--cert-dir=/dev/null/none"]).err().unwrap();
     assert!(mistakes.iter().any(|mistake| mistake.starts_with("--cert-dir: ")), "{mistakes:?}");
 }

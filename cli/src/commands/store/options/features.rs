@@ -6,7 +6,7 @@ use kontiki_store::{EndpointUrl, Options};
 
 use crate::flags::Settings;
 
-/// Gates of etcd.
+/// The recognized etcd feature gates.
 const GATES: [&str; 9] = [
     "InitialCorruptCheck",
     "CompactHashCheck",
@@ -45,7 +45,7 @@ pub(super) fn features(settings: &Settings, options: &mut Options, mistakes: &mu
     }
 }
 
-/// The first address under which peers know this member, unless it leads nowhere from elsewhere.
+/// Returns the first IP address in the advertised peer URLs that is neither loopback nor unspecified.
 fn own_address(urls: &[String]) -> Option<IpAddr> {
     let places = urls.iter().filter_map(|url| url.parse::<EndpointUrl>().ok());
     let mut addresses = places.filter_map(|place| place.host().parse::<IpAddr>().ok());

@@ -16,7 +16,7 @@ use self::tuning::{auto_compaction, elections, numbers};
 use self::urls::{advertised, initial_cluster, no_file_twice, place, urls};
 use crate::flags::Settings;
 
-/// Options, or every mistake.
+/// Returns the store's options, or all validation errors.
 pub fn options(settings: &Settings) -> Result<Options, Vec<String>> {
     let mut mistakes = Vec::new();
     let options = collect(settings, &mut mistakes);

@@ -14,7 +14,7 @@ fn given(arguments: &[&str]) -> Result<Options, Vec<String>> {
 }
 
 #[test]
-fn without_flags_it_is_etcds_default_member() {
+fn defaults_match_etcd() {
     let options = given(&[]).unwrap();
     assert_eq!(options.data_dir, PathBuf::from("default.etcd"));
     assert_eq!(options.initial_cluster, [("default".to_owned(), "http://localhost:2380".to_owned())]);
@@ -24,7 +24,7 @@ fn without_flags_it_is_etcds_default_member() {
 }
 
 #[test]
-fn what_is_given_is_honoured() {
+fn flags_are_applied_to_options() {
     let options = given(&[
         "--name=a",
         "--initial-cluster=a=http://1.1.1.1:1,a=http://1.1.1.1:2,b=http://2.2.2.2:1",
@@ -50,7 +50,7 @@ fn what_is_given_is_honoured() {
 }
 
 #[test]
-fn bounds_of_requests_compaction_by_revisions_and_pre_vote_are_as_is_said() {
+fn request_limits_revision_compaction_and_pre_vote_are_configurable() {
     let options = given(&["--max-txn-ops=7", "--max-request-bytes=900", "--pre-vote=false"]).unwrap();
     assert_eq!((options.txn_operations_max, options.request_bytes_max, options.pre_vote), (7, 900, false));
     let usual = given(&[]).unwrap();
@@ -61,7 +61,7 @@ fn bounds_of_requests_compaction_by_revisions_and_pre_vote_are_as_is_said() {
 }
 
 #[test]
-fn steps_of_compaction_are_as_large_as_is_said_and_rest_only_where_that_is_said_too() {
+fn compaction_uses_batch_limit_and_sleeps_only_if_interval_is_set() {
     let steps = |arguments: &[&str]| given(arguments).unwrap().compaction_steps;
     assert_eq!(steps(&["--experimental-compaction-batch-limit=10"]), (10, Duration::ZERO));
     assert_eq!(steps(&["--compaction-sleep-interval=1s"]), (1000, Duration::from_secs(1)));
@@ -69,7 +69,7 @@ fn steps_of_compaction_are_as_large_as_is_said_and_rest_only_where_that_is_said_
 }
 
 #[test]
-fn peers_are_called_from_the_address_that_they_know() {
+fn set_member_local_addr_uses_first_non_loopback_peer_address() {
     let urls = "--initial-advertise-peer-urls=http://127.0.0.1:1,http://10.0.0.7:1,http://10.0.0.8:1";
     let cluster = "--initial-cluster=default=http://127.0.0.1:1,default=http://10.0.0.7:1,default=http://10.0.0.8:1";
     assert_eq!(given(&[urls, cluster]).unwrap().peer_address, None);
@@ -78,7 +78,7 @@ fn peers_are_called_from_the_address_that_they_know() {
 }
 
 #[test]
-fn sockets_files_stand_wherever_ports_do() {
+fn unix_sockets_are_accepted_in_all_url_flags() {
     let options = given(&[
         "--listen-client-urls=unix://localhost:m10,http://127.0.0.1:2379,unix://localhost:m10",
         "--listen-client-http-urls=unix:///run/http",
@@ -102,7 +102,7 @@ fn sockets_files_stand_wherever_ports_do() {
 }
 
 #[test]
-fn mistakes_are_told_in_etcds_words() {
+fn validation_errors_use_etcd_messages() {
     let check = |arguments: &[&str], part: &str| {
         let mistakes = given(arguments).unwrap_err();
         assert!(mistakes.iter().any(|mistake| mistake.contains(part)), "{arguments:?}: {mistakes:?}");
@@ -130,7 +130,7 @@ fn mistakes_are_told_in_etcds_words() {
 }
 
 #[test]
-fn zero_means_what_it_means_to_etcd() {
+fn zero_values_have_etcd_semantics() {
     let options = given(&[
         "--snapshot-count=0",
         "--snapshot-catchup-entries=0",

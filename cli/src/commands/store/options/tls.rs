@@ -8,13 +8,13 @@ use kontiki_store::{EndpointUrl, Options, TlsFiles};
 use super::or_mistake;
 use crate::flags::Settings;
 
-/// One TLS identity's flags: a prefix before each name.
+/// Flag name prefixes of the client and peer TLS settings.
 const CLIENT: &str = "";
 const PEER: &str = "peer-";
 
 pub(super) fn identities(settings: &Settings, options: &mut Options, mistakes: &mut Vec<String>) {
     let hosts = |places: &[EndpointUrl]| -> Vec<String> {
-        // What is no ASCII cannot stand in a certificate.
+        // A certificate's SANs must be ASCII.
         let names = places.iter().map(EndpointUrl::host).filter(|host| !host.is_empty() && host.is_ascii());
         names.map(str::to_owned).collect()
     };
@@ -57,7 +57,7 @@ fn identity(settings: &Settings, prefix: &str, folder: &Path, hosts: &[String], 
     }
     if prefix == PEER {
         if files.ca.is_none() && !files.trusts_anyone {
-            // As with etcd; somebody may have made the network such that only peers reach the port.
+            // Only a warning, as in etcd: the network may already restrict the port to peers.
             tracing::warn!("without --peer-trusted-ca-file any client that reaches the peer port is accepted as a peer");
         }
         if path("client-cert-file").is_some() != path("client-key-file").is_some() {
@@ -76,7 +76,7 @@ fn identity(settings: &Settings, prefix: &str, folder: &Path, hosts: &[String], 
     Ok(Some(files))
 }
 
-/// Which TLS is spoken.
+/// Sets and validates the TLS versions and cipher suites.
 pub fn versions(settings: &Settings, cipher_suites: &[String], files: &mut TlsFiles) -> Result<(), String> {
     files.cipher_suites = cipher_suites.to_vec();
     files.only_tls13 = settings.text("tls-min-version") == "TLS1.3";

@@ -8,14 +8,14 @@ use crate::flags::Settings;
 
 /// etcd's default quota.
 pub const QUOTA_BYTES: u64 = 2 << 30;
-/// Nobody asks for a snapshot that often who does not want to see members that need one.
+/// A count below this is assumed to be intended to force snapshot transfers, as in tests.
 const FEW_REQUESTS: u64 = 1000;
 
 pub(super) fn auto_compaction(settings: &Settings) -> Result<Option<AutoCompaction>, String> {
     let retention = settings.text("auto-compaction-retention");
     let mode = match settings.text("auto-compaction-mode") {
         "periodic" => match retention.parse::<u64>() {
-            // A number alone is hours.
+            // A bare number means hours.
             Ok(hours) => AutoCompaction::Periodic(Duration::from_secs(hours * 3600)),
             Err(_) => match kontiki_store::duration::parse(retention) {
                 Some(period) => AutoCompaction::Periodic(period),
@@ -40,7 +40,7 @@ pub(super) fn numbers(settings: &Settings, options: &mut Options, mistakes: &mut
             0
         })
     };
-    // For some flags 0 is etcd's way to say: as usual.
+    // For some flags, etcd treats 0 as the default value.
     let or_usual = |flag: &str, mistakes: &mut Vec<String>| -> u64 {
         match positive(flag, mistakes) {
             0 => settings.default_of(flag).parse().unwrap_or(0),
@@ -48,7 +48,8 @@ pub(super) fn numbers(settings: &Settings, options: &mut Options, mistakes: &mut
         }
     };
     let size = |number: u64| usize::try_from(number).unwrap_or(usize::MAX);
-    // An entry holds the requests that came together: that matters to those who wait for a member to fall behind by a few of them.
+    // One log entry batches concurrent requests. Halve small counts so that a member that lags by that many requests needs a
+    // snapshot.
     let entries = |requests: u64| if requests < FEW_REQUESTS { requests.div_ceil(2) } else { requests };
     options.flush_entries = entries(or_usual("snapshot-count", mistakes));
     options.keep_entries = entries(or_usual("snapshot-catchup-entries", mistakes));
@@ -62,11 +63,11 @@ pub(super) fn numbers(settings: &Settings, options: &mut Options, mistakes: &mut
     options.auth_token_ttl = Duration::from_secs(or_usual("auth-token-ttl", mistakes));
     options.quota_bytes = match settings.number("quota-backend-bytes") {
         0 => QUOTA_BYTES,
-        // etcd's way to say: no bound.
+        // As in etcd, a negative value disables the quota.
         bytes => u64::try_from(bytes).unwrap_or(0),
     };
     let (silence, patience) = (settings.duration("grpc-keepalive-interval"), settings.duration("grpc-keepalive-timeout"));
-    // Nobody is pinged who would have no time to answer.
+    // A zero timeout disables pings.
     options.client_keep_alive = (if patience.is_zero() { Duration::ZERO } else { silence }, patience);
     options.watch_progress_interval = settings.duration("watch-progress-notify-interval");
     options.corrupt_check_interval = settings.duration("corrupt-check-time");
@@ -74,7 +75,7 @@ pub(super) fn numbers(settings: &Settings, options: &mut Options, mistakes: &mut
     if rests || settings.is_given("compaction-batch-limit") {
         options.compaction_steps.0 = size(or_usual("compaction-batch-limit", mistakes));
     }
-    // Cleaning up holds up no write here: it rests only where somebody says so.
+    // Compaction does not block writes, so it sleeps only if the flag is set explicitly.
     if rests {
         options.compaction_steps.1 = settings.duration("compaction-sleep-interval");
     }
@@ -119,10 +120,10 @@ impl Timing {
         if errors.is_empty() { Ok(Self { heartbeat, election }) } else { Err(errors) }
     }
 
-    /// etcd's timeout T becomes T/3 to T/2, since a campaign begins only after the leader's lease is over too.
+    /// etcd's timeout T becomes the range T/3 to T/2, because an election also waits for the leader's lease to expire.
     pub fn apply(&self, options: &mut Options) {
         options.election = (self.election / 3, self.election / 2);
-        // Several heartbeats have to fit.
+        // Several heartbeats must fit into the shortest election timeout.
         options.heartbeat = self.heartbeat.min(self.election / 9);
     }
 }

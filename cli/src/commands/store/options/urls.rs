@@ -7,10 +7,10 @@ use kontiki_store::{Address, EndpointUrl};
 use super::or_mistake;
 use crate::flags::Settings;
 
-/// Flags that say where connections come in.
+/// The flags that configure listeners.
 const LISTENING: [&str; 4] = ["listen-client-urls", "listen-client-http-urls", "listen-metrics-urls", "listen-peer-urls"];
 
-/// Each once, as with etcd.
+/// Returns the flag's URLs, deduplicated as in etcd.
 pub(super) fn urls(settings: &Settings, flag: &str) -> Vec<String> {
     let mut urls = settings.list(flag);
     let mut seen = BTreeSet::new();
@@ -29,7 +29,7 @@ pub(super) fn advertised(settings: &Settings, flag: &str, mistakes: &mut Vec<Str
     urls
 }
 
-/// A socket's file serves one thing; two ports that are the same are found when they are bound.
+/// Rejects a Unix socket path that is used twice. Duplicate TCP ports are detected when they are bound.
 pub(super) fn no_file_twice(settings: &Settings, mistakes: &mut Vec<String>) {
     let mut seen: Vec<(Address, &str)> = Vec::new();
     for flag in LISTENING {

@@ -1,4 +1,4 @@
-//! Decides whether a created object may be deleted, given everything that its deletion would take along. Pure.
+//! Decides whether a created object may be deleted, given everything that the deletion would cascade to. Performs no I/O.
 
 use std::collections::HashSet;
 
@@ -116,7 +116,7 @@ pub fn refers_to(value: &Value, object: &Object) -> bool {
 }
 
 impl Cascade<'_> {
-    /// The error is the reason to keep the object.
+    /// Plans the deletion of `object`, or returns the reason to keep it.
     pub fn plan(&self, object: &Object) -> Result<Deletion, String> {
         let (inventory, kind) = (self.inventory, object.resource.kind.as_str());
         let needs_all = is_custom(&object.value) || matches!(kind, "Namespace" | "CustomResourceDefinition");
@@ -144,7 +144,7 @@ impl Cascade<'_> {
                 }
             }
         }
-        // The dependents of these go whatever the propagation policy is, and an operator's finalizer may do the same.
+        // These kinds' dependents are deleted regardless of the propagation policy. An operator's finalizer may do the same.
         if let Some(dependent) = foreign.as_ref().filter(|_| needs_all || matches!(kind, "Service" | "ServiceAccount")) {
             return Err(format!("deleting it would delete {dependent}"));
         }
@@ -158,13 +158,13 @@ impl Cascade<'_> {
         let is_older = meta::text(&object.value, "creationTimestamp") < meta::text(&root.value, "creationTimestamp");
         let is_automatic = match (ownership::clients(&object.value).count(), controller(object)) {
             (0, Some(_)) => true,
-            // An object without content has no manager at all.
+            // An object without content has no field manager.
             (0, None) => {
                 !ownership::entries(&object.value).is_empty()
                     || object.reference() == "serviceaccount/default"
                     || object.resource.is("", "Endpoints")
             }
-            // The one client is the operator.
+            // The only client is assumed to be the custom resource's operator.
             (1, Some(owner)) => is_custom(owner),
             _ => false,
         };
@@ -186,7 +186,7 @@ impl Cascade<'_> {
         content.map_or(Ok(()), |object| Err(format!("it holds {}", object.reference())))
     }
 
-    /// A PersistentVolume describes storage that existed before it.
+    /// Checks that a PersistentVolume may be deleted. Its backing storage predates it and must survive.
     fn check_volume(&self, volume: &Value) -> Result<(), String> {
         let claim = text(volume, "/spec/claimRef/uid");
         if !is_retained(volume) {
@@ -198,7 +198,7 @@ impl Cascade<'_> {
         }
     }
 
-    /// A claim may go if only the apply's own pods have used it, and its volume is new and goes too.
+    /// A claim may be deleted if only the apply's own pods have used it, and its volume is new and is deleted too.
     fn check_claim(&self, claim: &Object, root: &Object) -> Result<(), String> {
         self.inventory.require(|kind| kind == "Pod")?;
         let mounts = |pod: &&Object| {

@@ -51,14 +51,14 @@ impl Baseline {
     }
 }
 
-/// Where the dependents of an object are.
+/// The scope in which to list an object's dependents.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub enum Scope {
     /// Empty for the whole cluster.
     Namespace(String),
     /// The objects of the CRD with this name.
     Instances(String),
-    /// Anywhere, for a built-in kind that rarely has any. They are not listed.
+    /// A cluster-scoped built-in kind. Its dependents are rare and could be anywhere, so they are not listed.
     Unlisted,
 }
 

@@ -1,10 +1,10 @@
 //! `--atomic`: records the writes of an apply and undoes them.
 //!
-//! [`revert`] decides what a changed object becomes, and [`cascade`] whether a created one may be deleted. Both are pure, and
-//! [`undo`] carries them out.
+//! [`revert`] computes the state to restore for a changed object, and [`cascade`] decides whether a created one may be deleted.
+//! Neither performs I/O; [`undo`] executes their plans.
 //!
-//! Invariant: the undo overwrites nothing that another client has written since, and deletes nothing, directly or by cascade,
-//! that is older or another client's. What it cannot verify, it keeps and reports.
+//! Invariant: the undo never overwrites another client's later write, and never deletes, directly or by cascade, an object that
+//! predates the apply or belongs to another client. Changes that cannot be verified as safe to undo are kept and reported.
 
 mod cascade;
 mod inventory;

@@ -1,11 +1,12 @@
-//! Uses `managedFields` to distinguish other clients' writes from those of Kubernetes' controllers, and restores them. Pure.
+//! Uses `managedFields` to distinguish other clients' writes from those of Kubernetes' controllers, and computes the field
+//! ownership to restore. Performs no I/O.
 
 use kontiki_api::{managed::FieldSet, object::meta};
 use serde_json::Value;
 
 use crate::object::{items, text};
 
-/// The managers of the built-in components.
+/// The field managers of the built-in components.
 const SYSTEM: [&str; 4] = ["kube-controller-manager", "kube-scheduler", "kubelet", "kube-apiserver"];
 
 pub fn entries(object: &Value) -> &[Value] {
@@ -57,7 +58,8 @@ pub fn contains(whole: &Value, part: &Value) -> bool {
     }
 }
 
-/// Whether a client has changed the object since it was `earlier`. Controllers add fields and finalizers, and scale.
+/// Whether a client has changed the object since `earlier`. Ignores finalizers, and fields added or replicas scaled by
+/// controllers.
 pub fn is_changed_by_client(earlier: &Value, live: &Value) -> bool {
     let mut expected = content(earlier);
     meta::remove(&mut expected, "finalizers");

@@ -1,4 +1,4 @@
-//! Computes the state to which a changed object returns. Pure.
+//! Computes the state to restore for a changed object. Performs no I/O.
 
 use std::collections::BTreeSet;
 
@@ -13,18 +13,18 @@ use crate::{
 
 /// An object without the apply's changes.
 pub struct Reverted {
-    /// Its content.
+    /// The object, without server-maintained fields.
     pub object: Value,
-    /// Describes each change that stays.
+    /// A description of each change that was not reverted.
     pub kept: Vec<String>,
 }
 
-/// Takes the change from `before` to `after` out of `live`. The error is the reason to leave the whole object alone.
+/// Reverts the change from `before` to `after` in `live`, or returns the reason to leave the whole object unchanged.
 pub fn revert(before: &Value, after: &Value, live: &Value, manager: &str) -> Result<Reverted, &'static str> {
     if meta::uid(live) != meta::uid(before) {
         return Err("another client has replaced it");
     }
-    // A later apply also vouches for the values that it found in place.
+    // A later apply also claims the values that it left unchanged.
     let is_reapplied =
         [before, after].iter().all(|known| meta::annotation(known, LAST_APPLIED) != meta::annotation(live, LAST_APPLIED));
     if is_reapplied || ownership::is_shared_since(after, live, manager) {
@@ -46,7 +46,7 @@ pub fn revert(before: &Value, after: &Value, live: &Value, manager: &str) -> Res
     Ok(reverted)
 }
 
-/// Whether a StatefulSet deletes the claims of the pods that it scales away.
+/// Whether a StatefulSet deletes its pods' claims on scale-down.
 pub fn deletes_scaled_claims(set: &Value) -> bool {
     field(set, "spec.persistentVolumeClaimRetentionPolicy.whenScaled") == "Delete"
 }
@@ -61,14 +61,14 @@ impl Reverted {
     }
 }
 
-/// The items of a list by their names, if each has its own.
+/// Converts a list to a map keyed by `name`, or returns `None` unless every item has a unique name.
 fn by_name(list: &Value) -> Option<Value> {
     let named = items(list).iter().map(|item| Some((item["name"].as_str()?.to_owned(), item.clone())));
     let named = named.collect::<Option<Map<_, _>>>()?;
     (list.is_null() || list.is_array() && named.len() == items(list).len()).then_some(named.into())
 }
 
-/// Null stands for an absent field.
+/// Three-way merge of `[before, after, live]` that records conflicts in `kept`. Null represents an absent field.
 fn merge(versions: [&Value; 3], path: &str, kept: &mut Vec<String>) -> Value {
     let [before, after, live] = versions;
     if before == after || before == live {
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn later_changes_stay_and_the_others_are_undone() {
+    fn revert_preserves_later_changes_by_other_clients() {
         let object =
             |data: Value, image: &str, cpu: u8| json!({"data": data, "containers": [{"name": "a", "image": image, "cpu": cpu}]});
         let before = object(json!({"changed": 1, "removed": 1, "both": 1}), "old", 1);

@@ -1,4 +1,4 @@
-//! Carries out the undo of a journal. Every write has a precondition, and is planned again if that fails.
+//! Undoes the writes of a journal. Every undo request has a precondition, and is replanned if that fails.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet},
@@ -36,7 +36,7 @@ use crate::{
     targets::Target,
 };
 
-/// How long the undo waits for a controller, for deleted objects to go, or for an unavailable API server.
+/// How long the undo waits for a controller, for deletions to complete, or for an unavailable API server.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const CONFIGURATION_KINDS: [&str; 3] = ["ConfigMap", "Secret", "ServiceAccount"];
 
@@ -52,12 +52,12 @@ pub struct Undo<'a> {
     used_claims: HashSet<String>,
     /// Why each write is not undone, by its index in the journal.
     remaining: BTreeMap<usize, String>,
-    /// Describes the objects that controllers created for the apply and that stay.
+    /// Descriptions of the objects that controllers created for the apply and that were not deleted.
     leftovers: BTreeSet<String>,
     last_response: Instant,
 }
 
-/// Changed objects are restored first, in the order of the apply. Created ones follow in reverse, users before what they use.
+/// Undo order: changed objects first, in apply order, then created objects in reverse, consumers before their dependencies.
 fn phase(write: &Write) -> usize {
     match (&write.before, write.after.resource.kind.as_str()) {
         (Before::Present(_) | Before::Unknown, _) => 0,
@@ -100,7 +100,7 @@ impl<'a> Undo<'a> {
         order.sort_by_key(|index| {
             (phase(&writes[*index]), if phase(&writes[*index]) == 0 { *index } else { writes.len() - index })
         });
-        // A new quota or webhook may reject a restore until it is deleted, so what remains gets a second attempt.
+        // A new quota or webhook may reject a restore until it is deleted, so failed undos get a second attempt.
         for is_last in [false, true] {
             order.retain(|index| self.remaining.contains_key(index));
             for indexes in order.chunk_by(|one, other| phase(&writes[*one]) == phase(&writes[*other])) {
@@ -121,7 +121,7 @@ impl<'a> Undo<'a> {
         drop(timeout(TIMEOUT, self.find_retained_claims()).await);
     }
 
-    /// Lists what was not undone.
+    /// Prints the changes that were not undone, and a summary.
     pub fn finish(&self) {
         for (index, reason) in &self.remaining {
             output::note(format_args!("  {} not undone: {reason}", self.name(&self.journal.writes[*index].after)));
@@ -233,7 +233,8 @@ impl<'a> Undo<'a> {
         )
     }
 
-    /// The restoring patch has taken the fields from their managers, whose next server-side apply would conflict with it.
+    /// Restores `managedFields`. The reverting patch took fields from their managers, whose next server-side apply would
+    /// conflict.
     async fn restore_ownership(&self, entries: Vec<Value>, restored: &Object) -> Result<()> {
         let (base, mut live, mut attempts) = (json!({"metadata": {"managedFields": entries}}), restored.clone(), 0);
         let deadline = Instant::now() + TIMEOUT;
@@ -329,7 +330,7 @@ impl<'a> Undo<'a> {
         if !deletion.orphans || deletion.generated.is_empty() && !object.value["spec"]["template"].is_object() {
             return Ok(Vec::new());
         }
-        // Its controller may have created more until it saw the deletion.
+        // The controller may create more dependents until it observes the deletion.
         timeout(TIMEOUT, wait_until_gone(self.session, object))
             .await
             .context("it is still terminating, and its dependents stay")??;
@@ -339,7 +340,7 @@ impl<'a> Undo<'a> {
         let cascade = self.cascade(object).await?;
         let orphans = cascade.inventory.objects.iter().filter(|other| was_owned(other) || cascade::is_dependent(other, object));
         let mut orphans: Vec<Object> = orphans.filter(|orphan| cascade.is_disposable(orphan, object)).cloned().collect();
-        // The caller takes them from the end, and a claim can only go after its pod.
+        // The caller pops from the end, and a claim must be deleted after its pod.
         orphans.sort_by_key(|orphan| orphan.resource.kind != CLAIM);
         Ok(orphans)
     }
