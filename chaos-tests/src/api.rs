@@ -16,24 +16,24 @@ use serde_json::Value;
 
 use crate::{cluster::Cluster, history::Event};
 
-/// How long an answer may take.
+/// Timeout for the response headers, and again for the body.
 const DEADLINE: Duration = Duration::from_secs(5);
-/// A watch that is silent for so long is begun again where it was.
+/// A watch that receives nothing for this long is resumed from its last version.
 const WATCH_SILENCE: Duration = Duration::from_secs(12);
 
-/// The client; cheap to clone.
+/// An API client. Cheap to clone.
 #[derive(Clone)]
 pub struct Api {
     client: Client<HttpsConnector<HttpConnector>, Full<Bytes>>,
     base: String,
 }
 
-/// An answer that says no.
+/// An error response from the API.
 #[derive(Debug)]
 pub struct Refused {
-    /// Status code.
+    /// HTTP status code.
     pub code: u16,
-    /// What was said.
+    /// The Status message, or the raw body if there is none.
     pub message: String,
 }
 
@@ -46,7 +46,7 @@ impl std::fmt::Display for Refused {
 impl std::error::Error for Refused {}
 
 impl Api {
-    /// A client for a cluster. Connections are kept only while they are used: after a fault each call finds a living server.
+    /// Creates a client for a cluster. Idle connections are dropped quickly, so that calls after a fault reach a live server.
     pub fn new(cluster: &Cluster) -> Result<Self> {
         let pki = cluster.state().join(&cluster.name).join("pki");
         let mut roots = rustls::RootCertStore::empty();
@@ -75,7 +75,7 @@ impl Api {
         Ok(tokio::time::timeout(DEADLINE, sent).await.context("no answer in time")??)
     }
 
-    /// Calls once.
+    /// Sends one request, without retries.
     pub async fn call(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Value> {
         let response = self.send(method, path, body).await?;
         let status = response.status();
@@ -93,7 +93,7 @@ impl Api {
         self.call(Method::GET, path, None).await
     }
 
-    /// Watches a collection after a version until the connection ends; returns the version that it came to.
+    /// Watches a collection from version `after` until the connection ends, advancing `after` with each event.
     pub async fn watch(&self, path: &str, after: &mut u64, mut each: impl FnMut(Event)) -> Result<()> {
         let path = format!("{path}?watch=1&allowWatchBookmarks=true&resourceVersion={after}");
         let response = self.send(Method::GET, &path, None).await?;
@@ -118,7 +118,7 @@ impl Api {
     }
 }
 
-/// The version of an object.
+/// Returns an object's resourceVersion, or 0 if it has none.
 #[must_use]
 pub fn version(object: &Value) -> u64 {
     object["metadata"]["resourceVersion"].as_str().and_then(|version| version.parse().ok()).unwrap_or(0)

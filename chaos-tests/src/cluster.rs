@@ -11,7 +11,6 @@ use anyhow::{Context, Result, bail};
 /// The name and the API port of a cluster.
 #[derive(Clone, Debug)]
 pub struct Place {
-    /// Name.
     pub name: String,
     /// Port on 127.0.0.1.
     pub port: u16,
@@ -20,25 +19,22 @@ pub struct Place {
 /// How many nodes a cluster has.
 #[derive(Clone, Copy, Debug)]
 pub struct Size {
-    /// Servers.
     pub servers: u8,
-    /// Agents.
     pub agents: u8,
 }
 
-/// Where a cluster notes what it runs; cheap to hand to threads.
+/// Locates a cluster's state files and processes. Cheap to pass to threads.
 #[derive(Clone, Debug)]
 pub struct Records {
     /// Name of the cluster.
     pub name: String,
-    /// Its folder.
+    /// The cluster's state directory.
     pub root: PathBuf,
-    /// How many nodes it has.
     pub size: Size,
 }
 
 impl Records {
-    /// Folder of one node.
+    /// Returns a node's state directory.
     #[must_use]
     pub fn node(&self, node: &str) -> PathBuf {
         self.root.join("nodes").join(node)
@@ -62,7 +58,7 @@ impl Records {
         [self.servers(), self.agents()].concat()
     }
 
-    /// Control group of a node, in the hierarchy of memory or in the only one.
+    /// Returns a node's cgroup: in the memory hierarchy on cgroup v1, otherwise in the unified hierarchy.
     #[must_use]
     pub fn group(&self, node: &str) -> PathBuf {
         let relative = format!("kontiki/{}/{node}", self.name);
@@ -70,7 +66,7 @@ impl Records {
         if first.exists() { first } else { Path::new("/sys/fs/cgroup").join(relative) }
     }
 
-    /// Process identifier of the supervisor.
+    /// Returns the supervisor's PID.
     pub fn supervisor(&self) -> Result<i32> {
         let noted = std::fs::read_to_string(self.root.join("supervisor.pid")).context("read supervisor.pid")?;
         noted.trim().parse().context("parse supervisor.pid")
@@ -94,9 +90,7 @@ impl Records {
 
 /// A running cluster.
 pub struct Cluster {
-    /// Name.
     pub name: String,
-    /// Its kubeconfig.
     pub kubeconfig: PathBuf,
     binary: PathBuf,
     folder: tempfile::TempDir,
@@ -112,14 +106,14 @@ pub fn binary() -> Option<PathBuf> {
 }
 
 impl Cluster {
-    /// Starts a cluster; `mirrors` are the nodes' registries.yaml.
+    /// Starts a cluster. `mirrors` is the content of the nodes' registries.yaml.
     pub fn start(binary: &Path, place: &Place, size: Size, mirrors: &str) -> Result<Self> {
         let cluster = Self::prepare(binary, place, size, mirrors)?;
         cluster.up()?;
         Ok(cluster)
     }
 
-    /// A cluster whose folder is there and that runs after [`Self::up`].
+    /// Creates the cluster's directory. Call [`Self::up`] to start it.
     pub fn prepare(binary: &Path, place: &Place, size: Size, mirrors: &str) -> Result<Self> {
         let folder = tempfile::tempdir().context("make a folder")?;
         std::fs::write(folder.path().join("registries.yaml"), mirrors).context("write the mirrors")?;
@@ -135,14 +129,14 @@ impl Cluster {
         })
     }
 
-    /// Settings of the nodes' processes, as environment variables; before [`Self::up`].
+    /// Sets environment variables for the nodes' processes. Call before [`Self::up`].
     #[must_use]
     pub fn with(mut self, settings: &[(&str, &str)]) -> Self {
         self.settings = settings.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
         self
     }
 
-    /// Runs `kontiki up`: starts the cluster, or finds it.
+    /// Runs `kontiki up`, which starts the cluster unless it is already running.
     pub fn up(&self) -> Result<String> {
         let mirrors = self.folder.path().join("registries.yaml");
         let mirrors = mirrors.to_str().context("the folder has a name")?;
@@ -152,13 +146,13 @@ impl Cluster {
         self.run(&[&["up"], shape.as_slice()].concat())
     }
 
-    /// Runs `kontiki up` with a configuration of kind's.
+    /// Runs `kontiki up` with a kind configuration file.
     pub fn up_by(&self, configuration: &Path) -> Result<String> {
         let configuration = configuration.to_str().context("the file has a name")?;
         self.run(&["up", "--name", &self.place.name, "--port", &self.place.port.to_string(), "--config", configuration])
     }
 
-    /// Runs `kontiki status`: whether all is well, and what it says.
+    /// Runs `kontiki status`. Returns whether it succeeded, and its output.
     pub fn status(&self) -> Result<(bool, String)> {
         let output = self.command(&["status", "--name", &self.name]).output().context("run kontiki")?;
         Ok((output.status.success(), String::from_utf8_lossy(&output.stdout).into_owned()))
@@ -174,13 +168,13 @@ impl Cluster {
         self.run(&["node", action, node, "--name", &self.name])
     }
 
-    /// A folder for what belongs to the cluster.
+    /// The cluster's temporary directory, removed on drop.
     #[must_use]
     pub fn folder(&self) -> &Path {
         self.folder.path()
     }
 
-    /// Stops every node and leaves the data.
+    /// Stops all nodes but keeps their data.
     pub fn stop(&self) -> Result<String> {
         self.run(&["down", "--name", &self.name, "--keep-data"])
     }
@@ -190,24 +184,25 @@ impl Cluster {
         self.run(&["down", "--name", &self.name])
     }
 
-    /// Folder of the cluster's state.
+    /// The directory passed as `KONTIKI_STATE`.
     #[must_use]
     pub fn state(&self) -> PathBuf {
         self.folder.path().join("state")
     }
 
-    /// Folder of one node.
+    /// Returns a node's state directory.
     #[must_use]
     pub fn node(&self, node: &str) -> PathBuf {
         self.state().join(&self.name).join("nodes").join(node)
     }
 
-    /// Runs `kontiki`; what it prints.
+    /// Runs `kontiki` and returns its standard output.
     pub fn run(&self, arguments: &[&str]) -> Result<String> {
         text(&self.command(arguments).output().context("run kontiki")?)
     }
 
-    /// As a shell starts what runs in the background: with two signals ignored, which must not reach containers.
+    /// Builds a `kontiki` command with SIGINT and SIGQUIT ignored, as in a shell's background job. Containers must not inherit
+    /// this.
     fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new("sh");
         command
@@ -225,7 +220,7 @@ impl Cluster {
         self.records().processes(node, word)
     }
 
-    /// Where it notes what it runs.
+    /// Returns a handle for locating the cluster's state files and processes.
     #[must_use]
     pub fn records(&self) -> Records {
         Records { name: self.name.clone(), root: self.state().join(&self.name), size: self.size }
@@ -239,7 +234,7 @@ impl Cluster {
 }
 
 impl Cluster {
-    /// Copies all logs to the folder that `KONTIKI_TEST_LOGS` names.
+    /// Copies all logs to the `KONTIKI_TEST_LOGS` directory, if set.
     fn keep_logs(&self) -> Result<()> {
         let Some(kept) = std::env::var_os("KONTIKI_TEST_LOGS").map(PathBuf::from) else { return Ok(()) };
         let records = self.records();
@@ -268,7 +263,7 @@ impl Drop for Cluster {
     }
 }
 
-/// What a command printed, or what it said when it failed.
+/// Returns a command's standard output, or an error with all its output if it failed.
 pub fn text(output: &Output) -> Result<String> {
     let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     if output.status.success() { Ok(out.into_owned()) } else { bail!("{out}{err}") }

@@ -30,25 +30,25 @@ use crate::{
     plugin::{Introduction, Sockets},
 };
 
-/// What pods ask the plugin for.
+/// The extended resource that the device plugin advertises.
 pub const RESOURCE: &str = "vendor.example/zeroes";
-/// Name of the driver.
+/// Name of the DRA driver.
 pub const DRIVER: &str = "devices.vendor.example";
-/// Where vendors describe devices.
+/// Path of the CDI spec.
 const DESCRIPTION: &str = "/var/run/cdi/vendor.example.json";
-/// What a container gets that has claimed one.
+/// The CDI spec, with the edits applied to a container that claims the device.
 const DESCRIBED: &str = r#"{"cdiVersion": "0.6.0", "kind": "vendor.example/thing", "devices": [
   {"name": "one", "containerEdits": {"env": ["CLAIMED=one"], "deviceNodes": [{"path": "/dev/claimed", "hostPath": "/dev/zero"}]}}
 ]}"#;
 
-/// `prepare` or `unprepare`, and the claim's name.
+/// Recorded calls: `prepare` or `unprepare`, followed by the claim's name.
 type Calls = Arc<Mutex<Vec<String>>>;
 
-/// Both programs, which run beside one node until this is dropped.
+/// The device plugin and DRA driver of one node. Both run until this is dropped.
 pub struct Vendor {
     calls: Calls,
     mounts: String,
-    // Ends the servers with it.
+    // Dropping this stops the servers.
     _sockets: Sockets,
 }
 
@@ -83,7 +83,7 @@ impl Vendor {
         Ok(Self { calls, mounts, _sockets: sockets })
     }
 
-    /// What the driver was asked so far.
+    /// Returns the calls that the DRA driver has received.
     #[must_use]
     pub fn asked(&self) -> Vec<String> {
         self.calls.lock().unwrap_or_else(PoisonError::into_inner).clone()
@@ -92,12 +92,12 @@ impl Vendor {
 
 impl Drop for Vendor {
     fn drop(&mut self) {
-        // The node may have gone before.
+        // The node may already be gone.
         let _ = in_node(&self.mounts, &format!("rm -f {DESCRIPTION}"), "");
     }
 }
 
-/// Runs a line of a shell among the node's mounts.
+/// Runs a shell command in the node's mount namespace.
 fn in_node(mounts: &str, line: &str, input: &str) -> Result<()> {
     let mut shell = Command::new("nsenter").args([mounts, "sh", "-c", line]).stdin(Stdio::piped()).spawn()?;
     std::io::Write::write_all(&mut shell.stdin.take().context("no input")?, input.as_bytes())?;

@@ -17,7 +17,7 @@ use crate::{
 /// Addresses of the three servers of a cluster.
 const MEMBERS: [&str; 3] = ["10.89.0.11", "10.89.0.12", "10.89.0.13"];
 
-/// etcdctl with the certificate of the store's own client.
+/// etcdctl, configured with the store's client certificate.
 pub struct Etcdctl {
     program: PathBuf,
     namespace: String,
@@ -25,7 +25,7 @@ pub struct Etcdctl {
 }
 
 impl Etcdctl {
-    /// For a cluster that runs; `files` are the test files.
+    /// Targets a running cluster. `files` is the test files directory.
     #[must_use]
     pub fn new(files: &Path, cluster: &Cluster) -> Self {
         let pki = cluster.state().join(&cluster.name).join("pki");
@@ -44,12 +44,12 @@ impl Etcdctl {
         command
     }
 
-    /// Runs etcdctl against one member, by its number.
+    /// Runs etcdctl against the member with this zero-based index.
     pub fn run(&self, member: usize, arguments: &[&str]) -> Result<String> {
         text(&self.command(&[MEMBERS[member]], arguments).output().context("run etcdctl")?)
     }
 
-    /// Number of the member that leads.
+    /// Returns the leader's index.
     pub fn leader(&self) -> Result<usize> {
         let output = text(&self.command(&MEMBERS, &["endpoint", "status", "-w", "json"]).output().context("run etcdctl")?)?;
         let all: Value = serde_json::from_str(&output).context("parse etcdctl's answer")?;
@@ -67,20 +67,20 @@ impl Etcdctl {
     }
 }
 
-/// A watch that runs.
+/// A running `etcdctl watch`.
 pub struct Watcher {
     _process: Running,
     log: PathBuf,
 }
 
 impl Watcher {
-    /// Keys and revisions of the events so far, in the order in which they came.
+    /// Returns the key and revision of each event received so far, in order.
     pub fn seen(&self) -> Result<Vec<(String, i64)>> {
         use base64::{Engine, engine::general_purpose::STANDARD};
         let log = std::fs::read_to_string(&self.log)?;
         let mut seen = Vec::new();
         for line in log.lines() {
-            // The last line may not be whole yet.
+            // The last line may be incomplete.
             let Ok(response) = serde_json::from_str::<Value>(line) else { continue };
             for event in response["Events"].as_array().into_iter().flatten() {
                 let key = event["kv"]["key"].as_str().and_then(|key| STANDARD.decode(key).ok()).unwrap_or_default();

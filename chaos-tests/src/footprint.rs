@@ -11,10 +11,10 @@ use crate::{
     node::{in_network, init},
 };
 
-/// Elements of sets and maps.
+/// Footprint key for the elements of nftables sets and maps.
 pub const ELEMENTS: &str = "elements of rules";
 
-/// Looks at every node.
+/// Counts the resources on every node.
 pub fn footprint(cluster: &Records) -> Result<Footprint> {
     let mut found = Footprint::new();
     let machine = std::fs::read_to_string("/proc/thread-self/mountinfo")?;
@@ -25,7 +25,7 @@ pub fn footprint(cluster: &Records) -> Result<Footprint> {
         let rules = rules(cluster, &node)?;
         let (groups, processes) = groups(&cluster.group(&node).join("kubepods"));
         for (kind, count) in [
-            // A node also inherits what the machine has mounted when it starts.
+            // Exclude the mounts that a node inherits from the host.
             ("mounts", mounts(&read("mountinfo")).difference(&mounts(&machine)).count()),
             ("interfaces", interfaces),
             ("routes", read("net/route").lines().count()),
@@ -39,12 +39,12 @@ pub fn footprint(cluster: &Records) -> Result<Footprint> {
     Ok(found)
 }
 
-/// What a node's kernel does with packets, as `nft --json` tells it.
+/// Returns a node's nftables ruleset as JSON.
 pub fn rules(cluster: &Records, node: &str) -> Result<String> {
     in_network(cluster, node, &["nft", "--json", "list", "ruleset"], "")
 }
 
-/// Whether a pod has a control group on a node: none is left when its last process has gone.
+/// Whether a pod has a cgroup on a node. It is removed after the pod's last process exits.
 #[must_use]
 pub fn has_pod(cluster: &Records, node: &str, uid: &str) -> bool {
     fn below(folder: &Path, name: &str) -> bool {
@@ -55,25 +55,26 @@ pub fn has_pod(cluster: &Records, node: &str, uid: &str) -> bool {
     below(&cluster.group(node).join("kubepods"), &format!("pod{uid}"))
 }
 
-/// Where something is mounted.
+/// Returns the mount points in a `mountinfo` table.
 fn mounts(table: &str) -> BTreeSet<&str> {
     table.lines().filter_map(|line| line.split(' ').nth(4)).collect()
 }
 
-/// Elements of all sets and maps: what a Service or pod has of its own. Chains are shared by Services of one size, and stay.
+/// Counts the elements of all sets and maps, which are per Service or pod. Chains are not counted: Services with the same number
+/// of endpoints share them, and they persist.
 fn elements(ruleset: &Value) -> usize {
     let parts = ruleset["nftables"].as_array().into_iter().flatten();
     let tables = parts.flat_map(|part| ["set", "map"].map(|kind| &part[kind]["elem"]));
     tables.filter_map(|elements| elements.as_array().map(Vec::len)).sum()
 }
 
-/// Groups of pods below one, and processes in them.
+/// Counts the pod cgroups and processes under a cgroup.
 fn groups(folder: &Path) -> (usize, usize) {
     let own = std::fs::read_to_string(folder.join("cgroup.procs")).unwrap_or_default().lines().count();
     let below = std::fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path()).filter(|path| path.is_dir());
     below.fold((0, own), |(count, processes), path| {
         let (more, inside) = groups(&path);
-        // Those of the classes of service stay.
+        // QoS class cgroups are permanent, so they are not counted.
         let is_pods = path.file_name().is_some_and(|name| name.to_string_lossy().contains("pod"));
         (count + usize::from(is_pods) + more, processes + inside)
     })

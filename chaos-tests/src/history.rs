@@ -4,52 +4,48 @@ use std::{collections::BTreeSet, time::Duration};
 
 use serde_json::Value;
 
-/// A write that was answered.
+/// An acknowledged write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Write {
     /// Name of the object.
     pub name: String,
-    /// Its resource version in the answer.
+    /// The resourceVersion in the response.
     pub version: u64,
-    /// The number that was written into it.
+    /// The writer's sequence number.
     pub number: u64,
-    /// When the answer came.
+    /// When the response arrived.
     pub at: Duration,
 }
 
-/// An event of a watch.
+/// A received watch event.
 #[derive(Clone, Debug)]
 pub struct Event {
     /// `ADDED`, `MODIFIED`, `DELETED`, `ERROR`.
     pub change: String,
     /// Name of the object.
     pub name: String,
-    /// Its resource version.
+    /// The object's resourceVersion.
     pub version: u64,
-    /// The object.
     pub object: Value,
 }
 
 /// A request to a Service.
 #[derive(Clone, Debug)]
 pub struct Request {
-    /// Node that it came from.
+    /// The node that sent the request.
     pub node: String,
-    /// When it began.
     pub began: Duration,
-    /// When it was answered or given up.
+    /// When the request completed or failed.
     pub ended: Duration,
-    /// Why it failed.
+    /// The error; `None` on success.
     pub failure: Option<String>,
 }
 
-/// A time in which requests from some nodes may fail, because a fault keeps them from the endpoints.
+/// A period in which requests from some nodes may fail, because a fault makes endpoints unreachable.
 #[derive(Clone, Debug)]
 pub struct Disturbance {
-    /// The nodes.
+    /// The affected nodes.
     pub nodes: BTreeSet<String>,
-    /// When it began.
     pub began: Duration,
-    /// When it was over.
     pub ended: Duration,
 }

@@ -10,10 +10,10 @@ use serde_json::Value;
 
 use crate::cluster::text;
 
-/// One kubectl with one kubeconfig.
+/// A kubectl binary bound to a kubeconfig.
 #[derive(Clone, Debug)]
 pub struct Kubectl {
-    /// The program.
+    /// Path of the binary.
     pub program: PathBuf,
     kubeconfig: PathBuf,
 }
@@ -31,27 +31,26 @@ pub fn versions() -> Result<Vec<PathBuf>> {
 }
 
 impl Kubectl {
-    /// A kubectl for a cluster.
     #[must_use]
     pub fn new(program: &Path, kubeconfig: &Path) -> Self {
         Self { program: program.to_owned(), kubeconfig: kubeconfig.to_owned() }
     }
 
-    /// The command, not started yet; it is ended after three minutes.
+    /// Builds a kubectl command with a three-minute timeout.
     pub fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new("timeout");
-        // Discovery is cached by kubectl; a folder per cluster keeps one test from another's.
+        // A per-cluster directory keeps tests from sharing kubectl's discovery cache.
         let cache = format!("--cache-dir={}", self.kubeconfig.with_extension("cache").display());
         command.arg("180").arg(&self.program).arg(cache).args(arguments).env("KUBECONFIG", &self.kubeconfig);
         command
     }
 
-    /// Runs kubectl and returns what it printed; an error holds what it said.
+    /// Runs kubectl and returns its standard output. On failure, the error holds all its output.
     pub fn run(&self, arguments: &[&str]) -> Result<String> {
         text(&self.command(arguments).output().context("run kubectl")?)
     }
 
-    /// What `kubectl get` finds.
+    /// Runs `kubectl get -o json` and parses the output.
     pub fn get(&self, what: &[&str]) -> Result<Value> {
         serde_json::from_str(&self.run(&[&["get", "-o", "json"], what].concat())?).context("parse what kubectl printed")
     }

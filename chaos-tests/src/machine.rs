@@ -1,6 +1,6 @@
 //! Stand-ins for real machines: each has its own network, PID, mount and UTS namespaces, and a disk for Kontiki's directories.
 //!
-//! They hang on one bridge in a [`Host`]'s network namespace, so they reach only each other and the test.
+//! They are attached to one bridge in a [`Host`]'s network namespace, so they reach only each other and the test.
 
 use std::{
     fs::{self, File},
@@ -45,9 +45,9 @@ const INIT: &str = r#"
 /// One machine. Dropping it cuts its power.
 pub struct Machine<'a> {
     host: &'a Host,
-    /// Its host name.
+    /// The hostname.
     pub name: String,
-    /// Its IPv4 address.
+    /// IPv4 address on the bridge.
     pub address: String,
     /// The `kontiki` that it runs; the build under test by default.
     pub binary: PathBuf,
@@ -83,7 +83,7 @@ impl<'a> Machine<'a> {
         format!("https://{}:6443", self.address)
     }
 
-    /// Where the test sees a file that the machine has below `/var/lib/kontiki`.
+    /// Returns the host path of a file under the machine's `/var/lib/kontiki`.
     #[must_use]
     pub fn data(&self, path: &str) -> PathBuf {
         self.disk().join("lib/kontiki").join(path)
@@ -157,7 +157,7 @@ impl<'a> Machine<'a> {
         Ok(command)
     }
 
-    /// Opens its network namespace.
+    /// Opens the machine's network namespace.
     pub fn network(&self) -> Result<File> {
         Ok(File::open(format!("/proc/{}/ns/net", self.power.as_ref().context("the machine is off")?.1))?)
     }
@@ -178,7 +178,7 @@ impl<'a> Machine<'a> {
         Ok(command.arg(DEADLINE.as_secs().to_string()).arg(&self.binary).args(line.split_whitespace()).output()?)
     }
 
-    /// Runs `kontiki` with space-separated arguments to its end, and returns its standard output.
+    /// Runs `kontiki` with space-separated arguments to completion, and returns its standard output.
     pub fn kontiki(&self, line: &str) -> Result<String> {
         text(&self.output(line)?).with_context(|| format!("{}: kontiki {line}", self.name))
     }

@@ -19,12 +19,12 @@ use nix::{
 
 use crate::cluster::{Records, text};
 
-/// Process identifier of a node's init, which the cluster notes.
+/// Returns the PID of a node's init, from its PID file.
 pub fn init(cluster: &Records, node: &str) -> Result<i32> {
     let path = cluster.node(node).join("init.pid");
     let noted = std::fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))?;
     let pid = noted.trim().parse().context("parse init.pid")?;
-    // A number is used again: only a process of that node's group is its init.
+    // PIDs are reused, so check that the process is in the node's cgroup.
     let groups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
     if !groups.contains(&format!("/kontiki/{}/{node}/", cluster.name)) {
         bail!("{node} does not run");
@@ -37,7 +37,7 @@ pub fn signal(pid: i32, signal: Signal) -> Result<()> {
     kill(Pid::from_raw(pid), signal).with_context(|| format!("send {signal} to {pid}"))
 }
 
-/// File of a node's network namespace.
+/// Returns the path of a node's network namespace.
 pub fn network(cluster: &Records, node: &str) -> Result<PathBuf> {
     Ok(PathBuf::from(format!("/proc/{}/ns/net", init(cluster, node)?)))
 }

@@ -1,4 +1,4 @@
-//! What all kubelet plugins share: sockets in the kubelet's directory, and the registration service.
+//! Shared code of the test kubelet plugins: sockets in the kubelet's directory, and the registration service.
 
 use std::path::{Path, PathBuf};
 
@@ -13,18 +13,18 @@ use tonic::{Request, Response, Status, async_trait, transport::server::Router};
 /// Sockets that are served until this is dropped.
 pub struct Sockets {
     paths: Vec<PathBuf>,
-    // Ends the servers with it.
+    // Dropping this stops the servers.
     runtime: Runtime,
 }
 
 impl Sockets {
-    /// None yet.
+    /// Creates an empty set with its own runtime.
     pub fn new() -> Result<Self> {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
         Ok(Self { paths: Vec::new(), runtime })
     }
 
-    /// Serves one more.
+    /// Binds a Unix socket and serves `server` on it.
     pub fn serve(&mut self, socket: &Path, server: Router) -> Result<()> {
         let listener = {
             let _inside = self.runtime.enter();
@@ -39,7 +39,7 @@ impl Sockets {
         Ok(())
     }
 
-    /// Where the servers run.
+    /// The runtime that the servers run on.
     #[must_use]
     pub fn runtime(&self) -> &Runtime {
         &self.runtime
@@ -48,16 +48,16 @@ impl Sockets {
 
 impl Drop for Sockets {
     fn drop(&mut self) {
-        // Whoever finds one gone has nothing left to find.
+        // Best effort: a socket may already have been removed.
         self.paths.iter().for_each(|path| drop(std::fs::remove_file(path)));
     }
 }
 
-/// Says who a plugin is.
+/// The plugin registration service, which reports a plugin's type, name and version.
 pub struct Introduction(PluginInfo);
 
 impl Introduction {
-    /// One that says it of everything behind its own socket.
+    /// Creates the service for a plugin that is served on the registration socket itself.
     #[must_use]
     pub fn server(kind: &str, name: &str, version: &str) -> RegistrationServer<Self> {
         let (r#type, name, supported_versions) = (kind.to_owned(), name.to_owned(), vec![version.to_owned()]);

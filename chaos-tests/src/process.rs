@@ -8,12 +8,12 @@ use anyhow::{Context, Result};
 pub struct Running(pub Child);
 
 impl Running {
-    /// Starts it. It reads nothing; where it writes says the command.
+    /// Spawns the command with a null standard input.
     pub fn start(command: &mut Command) -> Result<Self> {
         command.stdin(Stdio::null()).spawn().map(Self).with_context(|| format!("start {command:?}"))
     }
 
-    /// Starts it, without a word.
+    /// Like `start`, and discards the output.
     pub fn start_quietly(command: &mut Command) -> Result<Self> {
         Self::start(command.stdout(Stdio::null()).stderr(Stdio::null()))
     }
@@ -21,7 +21,7 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // One that has ended needs no killing.
+        // Errors are ignored: the process may already have exited.
         drop(self.0.kill());
         drop(self.0.wait());
     }

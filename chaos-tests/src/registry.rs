@@ -11,16 +11,16 @@ use anyhow::{Context, Result};
 
 use crate::cluster::text;
 
-/// Address on the link; no node has it.
+/// An address on the cluster network that no node uses.
 const ADDRESS: &str = "10.89.0.250";
 const PORT: u16 = 5000;
-/// The same images for those who know the password: user, password, and its bcrypt hash.
+/// Port that serves the same images with basic authentication.
 const PRIVATE_PORT: u16 = 5001;
-/// Who may pull there.
+/// Username and password for the private registry. `PASSWORD_FILE` holds the bcrypt hash.
 pub const USER: (&str, &str) = ("carol", "secret");
 const PASSWORD_FILE: &str = "carol:$2b$05$YiDiRypDZ3R/Donx00ioKelbQux5LtdHhioC/.Ja6tmU3MEXxRBpW\n";
 
-/// Folder that `tools/test-files.sh` has filled: `KONTIKI_TEST_FILES`, which `make end-to-end` sets.
+/// The directory populated by `tools/test-files.sh`: `KONTIKI_TEST_FILES`, which `make end-to-end` sets.
 #[must_use]
 pub fn test_files() -> Option<PathBuf> {
     std::env::var_os("KONTIKI_TEST_FILES").map(PathBuf::from).filter(|path| path.join("complete").is_file())
@@ -37,7 +37,7 @@ fn ip(arguments: &[&str]) -> Result<String> {
     text(&Command::new("ip").args(arguments).output().context("run ip")?).with_context(|| format!("ip {arguments:?}"))
 }
 
-/// The file that makes nodes ask this registry for docker.io's images.
+/// Returns a registries.yaml that makes this registry the mirror for docker.io.
 #[must_use]
 pub fn mirrors() -> String {
     let private = private_host();
@@ -46,20 +46,20 @@ pub fn mirrors() -> String {
     )
 }
 
-/// Host of the registry that asks for a password.
+/// `host:port` of the registry that requires a password.
 #[must_use]
 pub fn private_host() -> String {
     format!("{ADDRESS}:{PRIVATE_PORT}")
 }
 
-/// Whoever has made this file in the cluster's folder lets nodes pull with credentials of their own.
+/// While this file exists in the cluster's directory, the credential provider returns credentials to nodes.
 pub const NODES_MAY: &str = "nodes-may";
 
-/// Service accounts with this annotation get the password, if nodes may have tokens of them for `registry`.
+/// ServiceAccounts with this annotation get credentials, if nodes may request their tokens for the audience `registry`.
 pub const PULLS: &str = "example.com/pulls";
 
-/// A program that gives nodes the password while [`NODES_MAY`] is there, another that gives it to accounts with [`PULLS`]; settings that
-/// make kubelets ask them.
+/// Writes two image credential providers: one gated by [`NODES_MAY`], one by the [`PULLS`] annotation. Returns the environment
+/// variables that configure kubelets to use them.
 pub fn provider(folder: &Path) -> Result<Vec<(&'static str, String)>> {
     let configuration = folder.join("credentials.yaml");
     let version = "credentialprovider.kubelet.k8s.io/v1";
@@ -93,7 +93,7 @@ pub fn provider(folder: &Path) -> Result<Vec<(&'static str, String)>> {
     ])
 }
 
-/// Starts one registry; `more` are further settings.
+/// Starts one registry. `more` is appended to its configuration file.
 fn serve(files: &Path, folder: &Path, namespace: &str, name: &str, port: u16, more: &str) -> Result<Child> {
     let config = folder.join(format!("{name}.yml"));
     let images = files.join("registry");
@@ -116,11 +116,11 @@ fn serve(files: &Path, folder: &Path, namespace: &str, name: &str, port: u16, mo
 }
 
 impl Registry {
-    /// Starts a registry beside the nodes of a cluster that runs.
+    /// Starts the registry on the network of a running cluster.
     pub fn start(files: &Path, cluster: &str, folder: &Path) -> Result<Self> {
         let namespace = format!("registry-{cluster}");
         let link = format!("kontiki-{cluster}");
-        // Left by a run that was killed.
+        // Remove any leftover from a killed run.
         let _ = ip(&["netns", "delete", &namespace]);
         ip(&["netns", "add", &namespace])?;
         ip(&["-n", &link, "link", "add", "registry", "type", "veth", "peer", "name", "eth0", "netns", &namespace])?;
@@ -135,7 +135,7 @@ impl Registry {
         Ok(Self { namespace, processes, log: folder.join("registry.log") })
     }
 
-    /// Addresses that have asked for blobs.
+    /// Returns the client addresses that have requested nginx blobs.
     pub fn pulled_by(&self) -> Result<Vec<String>> {
         let log = std::fs::read_to_string(&self.log).context("read the registry's log")?;
         let pulls = log.lines().filter(|line| line.contains("/v2/library/nginx/blobs/"));
@@ -149,7 +149,7 @@ impl Registry {
 
 impl Drop for Registry {
     fn drop(&mut self) {
-        // They are this test's own processes; one that has ended needs no killing.
+        // Errors are ignored: a child process may already have exited.
         for process in &mut self.processes {
             let _ = process.kill();
             let _ = process.wait();

@@ -22,40 +22,40 @@ use crate::{
     plugin::{Introduction, Sockets},
 };
 
-/// What the driver was asked, in order, in the words of [`Asked`].
+/// The calls that the driver has received, in order, as [`Asked`] records.
 type Calls = Arc<std::sync::Mutex<Vec<Asked>>>;
 
-/// One thing that a kubelet asked of the driver.
+/// A recorded CSI call from a kubelet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Asked {
     /// `stage`, `publish`, `unpublish` or `unstage`.
     pub what: &'static str,
-    /// The volume.
+    /// The volume ID.
     pub volume: String,
-    /// What attaching it gave, and what the driver is told of the pod.
+    /// The publish context for `stage`; the volume context, including pod info, for `publish`.
     pub context: HashMap<String, String>,
 }
 
-/// A driver that runs beside one node until it is dropped.
+/// A CSI driver for one node. Runs until it is dropped.
 pub struct StorageDriver {
     calls: Calls,
-    // Ends the driver with it.
+    // Dropping this stops the driver.
     _sockets: Sockets,
 }
 
 #[derive(Clone)]
 struct Driver {
-    /// Mount namespace of the node.
+    /// The `nsenter` flag for the node's mount namespace.
     mounts: String,
-    /// Folder with a folder for each volume.
+    /// Directory with one subdirectory per volume.
     volumes: PathBuf,
     calls: Calls,
-    /// Programs change a node's mounts in turn.
+    /// Serializes the commands that change the node's mounts.
     turn: Arc<Mutex<()>>,
 }
 
 impl StorageDriver {
-    /// Registers with a node's kubelet; volumes lie in `volumes`.
+    /// Registers with a node's kubelet. Volume data is stored under `volumes`.
     pub fn start(cluster: &Records, node: &str, name: &str, volumes: &Path) -> Result<Self> {
         let socket = cluster.node(node).join("agent/kubelet/plugins_registry/driver.sock");
         let calls = Calls::default();
@@ -71,7 +71,7 @@ impl StorageDriver {
         Ok(Self { calls, _sockets: sockets })
     }
 
-    /// What was asked so far.
+    /// Returns the calls received so far.
     #[must_use]
     pub fn asked(&self) -> Vec<Asked> {
         self.calls.lock().unwrap_or_else(std::sync::PoisonError::into_inner).clone()
@@ -84,7 +84,7 @@ impl Driver {
         calls.push(Asked { what, volume: volume.to_owned(), context });
     }
 
-    /// Runs a program among the node's mounts.
+    /// Runs a command in the node's mount namespace.
     async fn run(&self, arguments: &[&str]) -> Result<(), Status> {
         let _turn = self.turn.lock().await;
         let output = Command::new("nsenter").arg(&self.mounts).args(arguments).output();

@@ -20,7 +20,7 @@ pub struct Case {
 }
 
 impl Case {
-    /// A test that needs only what all cluster tests need.
+    /// Creates a test with no additional requirements.
     pub fn new(name: impl Into<String>, body: impl FnOnce(&Host) -> Result<()> + Send + 'static) -> Self {
         Self { name: name.into(), skip_reason: None, body: Box::new(body) }
     }
@@ -39,7 +39,7 @@ pub fn from_modules(modules: &[(&str, &[(&str, Test)])]) -> Vec<Case> {
     modules.iter().flat_map(|(module, tests)| tests.iter().map(move |test| case(module, test))).collect()
 }
 
-/// Why no cluster test can run here.
+/// Returns a skip reason if this machine cannot run cluster tests.
 fn missing_requirement() -> Option<&'static str> {
     // On a thread, so that the caller keeps its namespaces.
     let probe = std::thread::spawn(|| unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS));

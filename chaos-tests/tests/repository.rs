@@ -14,7 +14,7 @@ fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_owned()
 }
 
-/// How names end of what patches leave behind.
+/// Suffixes of the backup and reject files that `patch` leaves behind.
 const LEFT_BEHIND: [&str; 2] = [".orig", ".rej"];
 
 fn walk(folder: &Path, found: &mut Vec<PathBuf>) {
@@ -37,7 +37,7 @@ fn sources() -> Vec<(String, String)> {
     found.iter().map(|path| (name(path), fs::read_to_string(path).unwrap())).collect()
 }
 
-/// What each crate may use of the others.
+/// The workspace crates that each crate may depend on.
 const ARROWS: [(&str, &[&str]); 23] = [
     ("proto", &[]),
     ("lib/metrics", &[]),
@@ -81,7 +81,7 @@ const ARROWS: [(&str, &[&str]); 23] = [
 ];
 
 #[test]
-fn imports_point_one_way() {
+fn crates_depend_only_on_allowed_crates() {
     for (name, allowed) in ARROWS {
         let manifest = fs::read_to_string(root().join(name).join("Cargo.toml")).unwrap();
         for line in manifest.lines() {
@@ -92,24 +92,24 @@ fn imports_point_one_way() {
 }
 
 #[test]
-fn only_the_seam_names_openraft() {
+fn only_the_raft_module_uses_openraft() {
     let is_outside = |name: &str| name.contains("/src/") && !name.starts_with("store/src/raft/") && !name.ends_with("/tests.rs");
     for (name, text) in sources().into_iter().filter(|(name, _)| is_outside(name)) {
         let production = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
-        // A filter of the log names a module, and uses nothing of it.
+        // This log filter mentions an openraft module without using it.
         let code = production.replace("openraft::raft::raft_inner=off", "");
         assert!(!code.contains("openraft::"), "{name} names openraft, which is for store/src/raft");
     }
 }
 
 #[test]
-fn every_file_opens_with_what_it_is_for() {
+fn every_source_file_starts_with_module_documentation() {
     let without: Vec<_> = sources().into_iter().filter(|(_, text)| !text.starts_with("//!")).map(|(name, _)| name).collect();
     assert!(without.is_empty(), "no head: {without:?}");
 }
 
 #[test]
-fn nothing_is_left_over() {
+fn sources_contain_no_placeholder_or_debug_markers() {
     let words = ["TO\u{200b}DO", "FIX\u{200b}ME", "dbg\u{200b}!(", "todo\u{200b}!(", "unimplemented\u{200b}!("];
     for (name, text) in sources() {
         for word in words.map(|word| word.replace('\u{200b}', "")) {
@@ -119,7 +119,7 @@ fn nothing_is_left_over() {
 }
 
 #[test]
-fn no_file_is_too_long_to_hold_in_the_head() {
+fn source_files_stay_within_the_line_limit() {
     for (name, text) in sources() {
         let listed = LONG_FILES.iter().any(|(file, _)| *file == name);
         assert!(listed || text.lines().count() <= LINES_MAX, "{name} has more than {LINES_MAX} lines");

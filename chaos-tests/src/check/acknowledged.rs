@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::history::Write;
 
-/// Objects that were created and are missing or changed. `there` has the version of each object.
+/// Reports acknowledged creates whose object is missing or changed. `there` maps each existing object to its version.
 #[must_use]
 pub fn lost(created: &[Write], there: &BTreeMap<String, u64>) -> Vec<String> {
     let missing = created.iter().filter(|write| there.get(&write.name) != Some(&write.version));
@@ -13,7 +13,7 @@ pub fn lost(created: &[Write], there: &BTreeMap<String, u64>) -> Vec<String> {
         .collect()
 }
 
-/// Numbers that were written over and over into the same objects: each must be at least the last acknowledged one.
+/// Reports counters whose value in `there` is missing or lower than their last acknowledged update.
 #[must_use]
 pub fn gone_back(updated: &[Write], there: &BTreeMap<String, u64>) -> Vec<String> {
     let mut last: BTreeMap<&str, u64> = BTreeMap::new();
@@ -36,7 +36,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_write_is_found() {
+    fn lost_write_is_detected() {
         let created = [write("a", 1, 0), write("b", 2, 0), write("c", 3, 0)];
         let whole = BTreeMap::from([("a".into(), 1), ("b".into(), 2), ("c".into(), 3), ("unanswered".into(), 4)]);
         assert_eq!(lost(&created, &whole), [""; 0]);
@@ -48,7 +48,7 @@ mod tests {
     }
 
     #[test]
-    fn an_update_that_was_undone_is_found() {
+    fn reverted_update_is_detected() {
         let updated = [write("r", 1, 1), write("r", 2, 2)];
         assert_eq!(gone_back(&updated, &BTreeMap::from([("r".into(), 3)])), [""; 0]);
         assert_eq!(gone_back(&updated, &BTreeMap::from([("r".into(), 1)])), ["r was acknowledged with 2, it has Some(1)"]);

@@ -10,7 +10,7 @@ fn is_excused(request: &Request, disturbances: &[Disturbance]) -> bool {
     })
 }
 
-/// Requests that failed without an excuse.
+/// Reports failed requests that no fault on their node accounts for.
 #[must_use]
 pub fn failures(requests: &[Request], disturbances: &[Disturbance]) -> Vec<String> {
     let failed = requests.iter().filter_map(|request| request.failure.as_ref().map(|failure| (request, failure)));
@@ -43,7 +43,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_is_excused_only_on_its_node_and_in_its_time() {
+    fn failure_is_tolerated_only_during_a_fault_on_its_node() {
         let disturbed = [Disturbance { nodes: BTreeSet::from(["a".into()]), began: second(5), ended: second(9) }];
         let fine = [request("a", 7, Some("timed out")), request("b", 7, None), request("a", 20, None)];
         assert_eq!(failures(&fine, &disturbed), [""; 0]);
@@ -53,7 +53,7 @@ mod tests {
     }
 
     #[test]
-    fn silence_is_measured_to_the_end() {
+    fn longest_write_gap_includes_the_end_of_the_run() {
         let write = |at| Write { name: String::new(), version: 0, number: 0, at: second(at) };
         assert_eq!(longest_silence(&[write(1), write(2)], second(0), second(3)), second(1));
         assert_eq!(longest_silence(&[write(1), write(8)], second(0), second(9)), second(7));

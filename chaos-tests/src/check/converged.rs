@@ -4,16 +4,12 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-/// What a namespace and the nodes look like: lists as the API gives them.
+/// The observed state of a namespace and the nodes, as API list responses.
 #[derive(Clone, Debug, Default)]
 pub struct Observed {
-    /// Nodes.
     pub nodes: Value,
-    /// Deployments.
     pub deployments: Value,
-    /// Jobs.
     pub jobs: Value,
-    /// Pods.
     pub pods: Value,
     /// EndpointSlices.
     pub slices: Value,
@@ -32,7 +28,7 @@ fn has(object: &Value, condition: &str) -> bool {
     conditions.any(|one| one["type"] == condition && one["status"] == "True")
 }
 
-/// Where the cluster differs from what is declared.
+/// Reports where the observed state differs from the desired state.
 #[must_use]
 pub fn differences(observed: &Observed) -> Vec<String> {
     let mut found = Vec::new();
@@ -95,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn every_difference_is_found() {
+    fn each_divergence_is_detected() {
         assert_eq!(differences(&healthy()), [""; 0]);
         check("node n is not ready", |seen| seen.nodes["items"][0]["status"]["conditions"][0]["status"] = json!("Unknown"));
         check("deployment d has availableReplicas 0, not 1", |seen| {

@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use crate::history::Event;
 
-/// What a Lease says at one version.
+/// The spec of a Lease at one version.
 #[derive(Debug, PartialEq)]
 struct Claim {
     holder: String,
@@ -19,7 +19,7 @@ fn claim(lease: &Value) -> Claim {
     Claim { holder: spec["holderIdentity"].as_str().unwrap_or_default().into(), renewed, seconds }
 }
 
-/// Seconds since the epoch of `2026-01-31T10:20:30.123456Z`.
+/// Parses a timestamp such as `2026-01-31T10:20:30.123456Z` into seconds since the epoch.
 fn seconds_of_day_and_date(text: &str) -> Option<f64> {
     let (date, time) = text.strip_suffix('Z')?.split_once('T')?;
     let date: Vec<i64> = date.split('-').filter_map(|part| part.parse().ok()).collect();
@@ -32,7 +32,7 @@ fn seconds_of_day_and_date(text: &str) -> Option<f64> {
     Some(days as f64 * 86_400.0 + hours * 3600.0 + minutes * 60.0 + seconds)
 }
 
-/// Successors that came too early. `events` are those of one Lease.
+/// Reports takeovers before the previous holder's lease expired. `events` must belong to one Lease.
 #[must_use]
 pub fn overlaps(events: &[Event]) -> Vec<String> {
     let claims: Vec<Claim> = events.iter().filter(|event| event.change != "ERROR").map(|event| claim(&event.object)).collect();
@@ -53,7 +53,7 @@ pub fn overlaps(events: &[Event]) -> Vec<String> {
     findings
 }
 
-/// How often leadership changed hands.
+/// Counts leader changes.
 #[must_use]
 pub fn changes(events: &[Event]) -> usize {
     let holders: Vec<String> =
@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_leader_within_the_firsts_time_is_found() {
+    fn takeover_before_lease_expiry_is_detected() {
         let orderly =
             [event("a", "10.000000"), event("a", "12.000000"), event("b", "16.100000"), event("", "17.0"), event("c", "17.1")];
         assert_eq!(overlaps(&orderly), [""; 0]);
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_read() {
+    fn timestamps_are_parsed() {
         assert_eq!(seconds_of_day_and_date("1970-01-01T00:00:01.500000Z"), Some(1.5));
         assert_eq!(seconds_of_day_and_date("2000-03-01T00:00:00Z"), Some(951_868_800.0));
         assert_eq!(seconds_of_day_and_date("yesterday"), None);

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-/// What nodes have: a count for each node and kind of thing.
+/// Resource counts, keyed by node and resource type.
 pub type Footprint = BTreeMap<(String, &'static str), usize>;
 
-/// What there is more of than before.
+/// Reports the counts that have increased.
 #[must_use]
 pub fn left(before: &Footprint, after: &Footprint) -> Vec<String> {
     let more = after.iter().filter_map(|(key, count)| {
@@ -20,7 +20,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mount_that_is_left_is_found() {
+    fn leaked_mount_is_detected() {
         let footprint = |mounts| Footprint::from([(("agent-1".into(), "mounts"), mounts), (("agent-1".into(), "processes"), 3)]);
         assert_eq!(left(&footprint(10), &footprint(10)), [""; 0]);
         assert_eq!(left(&footprint(10), &footprint(9)), [""; 0]);

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::history::Event;
 
-/// Jobs that got more pods than the one that they want. `pods` are all events of their namespace.
+/// Reports single-pod Jobs that got more than one pod. `pods` holds all Pod events of their namespace.
 #[must_use]
 pub fn twice(pods: &[Event]) -> Vec<String> {
     let mut made: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
@@ -24,7 +24,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_second_pod_is_found() {
+    fn duplicate_job_pod_is_detected() {
         let event = |name: &str, job: &str| {
             let object = json!({"metadata": {"labels": {"batch.kubernetes.io/job-name": job}}});
             Event { change: "ADDED".into(), name: name.into(), version: 0, object }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::history::Event;
 
-/// Events out of order or repeated, and watches that had to begin anew.
+/// Reports out-of-order events, duplicate events and watch errors.
 #[must_use]
 pub fn disorder(events: &[Event]) -> Vec<String> {
     let mut findings: Vec<String> = events
@@ -17,7 +17,7 @@ pub fn disorder(events: &[Event]) -> Vec<String> {
     findings
 }
 
-/// Objects that are there at a version no event told of, and creations told of twice.
+/// Reports objects whose current version had no event, and duplicate `ADDED` events.
 #[must_use]
 pub fn missed(events: &[Event], there: &BTreeMap<String, u64>) -> Vec<String> {
     let told: BTreeSet<(&str, u64)> = events.iter().map(|event| (event.name.as_str(), event.version)).collect();
@@ -44,7 +44,7 @@ mod tests {
     }
 
     #[test]
-    fn swapped_repeated_and_broken_watches_are_found() {
+    fn reordered_duplicate_and_error_events_are_detected() {
         let good = [event("ADDED", "a", 1), event("ADDED", "b", 3), event("MODIFIED", "a", 4)];
         assert_eq!(disorder(&good), [""; 0]);
         let [a, b, c] = good;
@@ -54,7 +54,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_that_was_left_out_is_found() {
+    fn missed_event_is_detected() {
         let there = BTreeMap::from([("a".into(), 4), ("b".into(), 3)]);
         let events = [event("ADDED", "a", 1), event("ADDED", "b", 3), event("MODIFIED", "a", 4)];
         assert_eq!(missed(&events, &there), [""; 0]);

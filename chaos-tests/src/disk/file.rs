@@ -31,7 +31,7 @@ fn apply(bytes: &mut Vec<u8>, change: &Change) {
 }
 
 impl File {
-    /// Bytes that readers see.
+    /// The visible contents, including unsynced writes.
     pub fn seen(&self) -> &[u8] {
         &self.seen
     }
@@ -46,19 +46,19 @@ impl File {
         self.change(Change::Write { offset, data: data.to_vec() });
     }
 
-    /// Cuts the file off or fills it up with zeros.
+    /// Truncates the file or extends it with zeros.
     pub fn resize(&mut self, length: usize) {
         self.change(Change::Resize(length));
     }
 
-    /// What an fsync does.
+    /// Makes all changes durable, like fsync.
     pub fn sync(&mut self) {
         for change in self.unsynced.drain(..) {
             apply(&mut self.durable, &change);
         }
     }
 
-    /// What a power cut does: any number of unsynced changes reached the disk, in order, the last one perhaps in part.
+    /// Simulates a power failure: a random prefix of the unsynced changes survives, and the next write may be torn.
     pub fn lose(&mut self, luck: &mut StdRng) {
         let kept = luck.random_range(0..=self.unsynced.len());
         for change in &self.unsynced[..kept] {
@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_synced_stays_and_of_the_rest_a_beginning() {
+    fn power_failure_keeps_synced_data_and_a_prefix_of_the_rest() {
         let mut outcomes = std::collections::BTreeSet::new();
         for seed in 0..200 {
             let mut file = File::default();

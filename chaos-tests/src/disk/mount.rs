@@ -18,13 +18,13 @@ use rand::{SeedableRng, rngs::StdRng};
 
 use super::tree::{Body, ROOT, Tree};
 
-/// The kernel asks again each time: after a power cut nothing that it remembers is true.
+/// TTL of the kernel's entry and attribute caches. Zero, because a power failure invalidates them.
 const REMEMBERED: Duration = Duration::ZERO;
 const BLOCK: usize = 4096;
-/// What a disk without a limit says of itself.
+/// The size reported when no capacity is set.
 const SIZE: usize = 8 << 30;
 
-/// Why this machine can have no such disk.
+/// Returns a skip reason if this machine lacks FUSE.
 #[must_use]
 pub fn lacking() -> Option<&'static str> {
     (!Path::new("/dev/fuse").exists()).then_some("needs /dev/fuse for a disk that loses what was not synced")
@@ -50,7 +50,7 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// Mounts an empty disk at a folder.
+    /// Mounts an empty disk, creating the mount point if needed.
     pub fn mount(folder: &Path) -> Result<Self> {
         std::fs::create_dir_all(folder).with_context(|| format!("make {}", folder.display()))?;
         let state = State { tree: Tree::default(), is_off: false, stalled_until: None };
@@ -63,40 +63,40 @@ impl Disk {
         Ok(Self { shared, folder: folder.to_owned(), session })
     }
 
-    /// Switches the power off: nothing more is written and everything fails until [`Self::power_on`].
+    /// Cuts the power: operations fail with `EIO` until [`Self::power_on`].
     pub fn power_off(&self) {
         locked(&self.shared).is_off = true;
     }
 
-    /// What was not synced is lost, as `seed` decides; then the disk works again.
+    /// Discards unsynced data, chosen by `seed`, and restores the power.
     pub fn power_on(&self, seed: u64) {
         let mut state = locked(&self.shared);
         state.tree.lose(&mut StdRng::seed_from_u64(seed));
         state.is_off = false;
     }
 
-    /// Every fsync succeeds and does nothing: the next power cut loses all that is written from now on.
+    /// Makes fsync a successful no-op, so the next power failure loses all subsequent writes.
     pub fn lie(&self) {
         locked(&self.shared).tree.lie();
     }
 
-    /// Lets every request wait so long.
+    /// Blocks all requests until `time` has elapsed.
     pub fn stall(&self, time: Duration) {
         locked(&self.shared).stalled_until = Some(Instant::now() + time);
     }
 
-    /// Leaves no room for another byte.
+    /// Makes the disk full, so that any growth fails with `ENOSPC`.
     pub fn fill(&self) {
         let mut state = locked(&self.shared);
         state.tree.capacity = Some(state.tree.used());
     }
 
-    /// There is room again.
+    /// Reverts `fill`.
     pub fn clear(&self) {
         locked(&self.shared).tree.capacity = None;
     }
 
-    /// Bytes of all files.
+    /// Total size of all files, in bytes.
     #[must_use]
     pub fn used(&self) -> usize {
         locked(&self.shared).tree.used()
@@ -110,7 +110,7 @@ impl Drop for Disk {
             (state.is_off, state.stalled_until) = (true, None);
         }
         self.shared.1.notify_all();
-        // Nodes have the mount in namespaces of their own; the session ends when the last of them lets go.
+        // Nodes have copies of the mount in their own namespaces. The session ends when the last copy is released.
         if let Err(error) = nix::mount::umount2(&self.folder, MntFlags::MNT_DETACH) {
             eprintln!("{} is left mounted: {error}", self.folder.display());
         }
@@ -118,7 +118,7 @@ impl Drop for Disk {
     }
 }
 
-/// Answers the kernel, one request after the other, as a disk does.
+/// The FUSE request handler. Handles requests serially.
 struct Answers(Shared);
 
 type Answer<T> = std::result::Result<T, SystemErrno>;
@@ -155,7 +155,7 @@ fn attributes(tree: &Tree, number: u64) -> Answer<FileAttr> {
 }
 
 impl Answers {
-    /// Acts on the tree when the disk is ready to.
+    /// Runs `act` on the tree after any stall. Fails with `EIO` if the power is off.
     fn act<T>(&self, act: impl FnOnce(&mut Tree) -> Answer<T>) -> std::result::Result<T, Errno> {
         let mut state = locked(&self.0);
         while let Some(left) = state.stalled_until.map(|until| until.saturating_duration_since(Instant::now())) {
@@ -368,7 +368,7 @@ impl Filesystem for Answers {
         _: bool,
         reply: ReplyEmpty,
     ) {
-        // A disk without power has closed everything already.
+        // Bypasses `act`: closing succeeds even if the power is off.
         locked(&self.0).tree.close(number.0);
         reply.ok();
     }
@@ -424,10 +424,10 @@ mod tests {
 
     use super::*;
 
-    /// Through the kernel, its caches included.
+    /// Uses a real mount, so the kernel's caches are covered too.
     #[test]
     #[ignore = "needs root and /dev/fuse"]
-    fn programs_see_a_disk_that_loses_and_fills_up() {
+    fn mounted_disk_loses_unsynced_data_fills_up_and_stalls() {
         let folder = tempfile::tempdir().unwrap();
         let disk = Disk::mount(folder.path()).unwrap();
         let path = folder.path().join("log");

@@ -11,48 +11,45 @@ use rand::rngs::StdRng;
 
 use super::file::File;
 
-/// Number of the root.
+/// Inode number of the root directory.
 pub const ROOT: u64 = 1;
 
-/// Entries of a folder.
+/// The entries of a directory.
 #[derive(Clone, Debug, Default)]
 pub struct Folder {
-    /// What a lookup finds.
+    /// The visible entries, including unsynced changes.
     pub seen: BTreeMap<OsString, u64>,
     durable: BTreeMap<OsString, u64>,
 }
 
-/// What a number stands for.
+/// The type and contents of an inode.
 #[derive(Clone, Debug)]
 pub enum Body {
-    /// Bytes.
     File(File),
-    /// Entries.
     Folder(Folder),
-    /// Another path.
+    /// A symlink and its target.
     Link(PathBuf),
 }
 
-/// A file, folder or link with its owner and mode.
+/// A file, directory or symlink with its owner and mode.
 #[derive(Clone, Debug)]
 pub struct Inode {
-    /// What it is.
     pub body: Body,
-    /// Permissions.
+    /// Permission bits.
     pub mode: u32,
-    /// Owner.
+    /// UID and GID.
     pub owner: (u32, u32),
     opened: u32,
 }
 
-/// A file system.
+/// An in-memory file system.
 #[derive(Debug)]
 pub struct Tree {
     inodes: BTreeMap<u64, Inode>,
     last: u64,
-    /// All that a disk that lies really has.
+    /// While fsync is ignored, the snapshot that a power failure reverts to.
     really: Option<BTreeMap<u64, Inode>>,
-    /// Most bytes that all files together may have.
+    /// Limit on the total size of all files, in bytes.
     pub capacity: Option<usize>,
 }
 
@@ -66,17 +63,17 @@ impl Default for Tree {
 type Result<T> = std::result::Result<T, Errno>;
 
 impl Tree {
-    /// What a number stands for.
+    /// Returns an inode by number, or `ENOENT`.
     pub fn get(&self, number: u64) -> Result<&Inode> {
         self.inodes.get(&number).ok_or(Errno::ENOENT)
     }
 
-    /// The same, to change owner or mode.
+    /// Like `get`, for changing the owner or mode.
     pub fn get_mut(&mut self, number: u64) -> Result<&mut Inode> {
         self.inodes.get_mut(&number).ok_or(Errno::ENOENT)
     }
 
-    /// A folder's entries.
+    /// Returns a directory's entries, or `ENOTDIR`.
     pub fn folder(&self, number: u64) -> Result<&Folder> {
         match &self.get(number)?.body {
             Body::Folder(folder) => Ok(folder),
@@ -91,7 +88,7 @@ impl Tree {
         }
     }
 
-    /// A file's contents.
+    /// Returns a file's contents, or `EISDIR`.
     pub fn file(&self, number: u64) -> Result<&File> {
         match &self.get(number)?.body {
             Body::File(file) => Ok(file),
@@ -106,12 +103,12 @@ impl Tree {
         }
     }
 
-    /// Number of an entry.
+    /// Returns the inode number of a directory entry.
     pub fn lookup(&self, parent: u64, name: &OsStr) -> Result<u64> {
         self.folder(parent)?.seen.get(name).copied().ok_or(Errno::ENOENT)
     }
 
-    /// How many entries lead to a number.
+    /// Returns an inode's hard link count.
     pub fn links(&self, number: u64) -> u32 {
         let folders = self.inodes.values().filter_map(|inode| match &inode.body {
             Body::Folder(folder) => Some(folder.seen.values().filter(|entry| **entry == number).count()),
@@ -120,7 +117,7 @@ impl Tree {
         u32::try_from(folders.sum::<usize>()).unwrap_or(u32::MAX)
     }
 
-    /// Bytes of all files.
+    /// Total size of all files, in bytes.
     pub fn used(&self) -> usize {
         let lengths = self.inodes.values().map(|inode| match &inode.body {
             Body::File(file) => file.seen().len(),
@@ -129,7 +126,7 @@ impl Tree {
         lengths.sum()
     }
 
-    /// Makes something new.
+    /// Creates an inode and its directory entry. Returns the inode number.
     pub fn create(&mut self, parent: u64, name: &OsStr, body: Body, mode: u32, owner: (u32, u32)) -> Result<u64> {
         if self.folder(parent)?.seen.contains_key(name) {
             return Err(Errno::EEXIST);
@@ -142,7 +139,7 @@ impl Tree {
         Ok(number)
     }
 
-    /// A second entry for a file.
+    /// Creates a hard link.
     pub fn link(&mut self, number: u64, parent: u64, name: &OsStr) -> Result<()> {
         self.get(number)?;
         match self.folder_mut(parent)?.seen.entry(name.to_owned()) {
@@ -154,7 +151,7 @@ impl Tree {
         }
     }
 
-    /// Takes an entry away.
+    /// Removes a directory entry. A directory must be empty.
     pub fn remove(&mut self, parent: u64, name: &OsStr) -> Result<()> {
         let number = self.lookup(parent, name)?;
         if self.folder(number).is_ok_and(|folder| !folder.seen.is_empty()) {
@@ -165,7 +162,7 @@ impl Tree {
         Ok(())
     }
 
-    /// Moves an entry, over another one if there is one.
+    /// Moves an entry, replacing the destination if it exists.
     pub fn rename(&mut self, from: (u64, &OsStr), to: (u64, &OsStr)) -> Result<()> {
         let number = self.lookup(from.0, from.1)?;
         if let Ok(there) = self.lookup(to.0, to.1)
@@ -178,13 +175,13 @@ impl Tree {
         Ok(())
     }
 
-    /// A file that is open is kept even without an entry.
+    /// Increments the open count. An open file survives being unlinked.
     pub fn open(&mut self, number: u64) -> Result<()> {
         self.get_mut(number)?.opened += 1;
         Ok(())
     }
 
-    /// Ends one opening.
+    /// Decrements the open count and frees unreachable inodes.
     pub fn close(&mut self, number: u64) {
         if let Ok(inode) = self.get_mut(number) {
             inode.opened = inode.opened.saturating_sub(1);
@@ -199,7 +196,7 @@ impl Tree {
         }
     }
 
-    /// Writes into a file.
+    /// Writes to a file. Fails with `ENOSPC` if it would exceed the capacity.
     pub fn write(&mut self, number: u64, offset: usize, data: &[u8]) -> Result<()> {
         let length = self.file(number)?.seen().len();
         self.make_room((offset + data.len()).saturating_sub(length))?;
@@ -207,14 +204,14 @@ impl Tree {
         Ok(())
     }
 
-    /// Gives a file another length.
+    /// Truncates or extends a file.
     pub fn resize(&mut self, number: u64, length: usize) -> Result<()> {
         self.make_room(length.saturating_sub(self.file(number)?.seen().len()))?;
         self.file_mut(number)?.resize(length);
         Ok(())
     }
 
-    /// What an fsync of a file or folder does; a file's entry is its folder's business.
+    /// Syncs a file or directory. A file's entry is durable only after its directory is synced.
     pub fn sync(&mut self, number: u64) -> Result<()> {
         match &mut self.get_mut(number)?.body {
             Body::File(file) => file.sync(),
@@ -225,12 +222,12 @@ impl Tree {
         Ok(())
     }
 
-    /// Until the next power cut nothing more reaches the disk, whatever is synced.
+    /// Ignores fsync until the next power failure.
     pub fn lie(&mut self) {
         self.really = Some(self.inodes.clone());
     }
 
-    /// What a power cut does.
+    /// Simulates a power failure by discarding unsynced changes.
     pub fn lose(&mut self, luck: &mut StdRng) {
         if let Some(really) = self.really.take() {
             self.inodes = really;
@@ -284,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_needs_its_folders_sync() {
+    fn entry_is_durable_only_after_directory_sync() {
         let mut tree = Tree::default();
         let number = file(&mut tree, "a", b"x");
         tree.sync(number).unwrap();
@@ -297,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replaced_file_is_the_old_or_the_new_one() {
+    fn unsynced_rename_reverts_to_the_old_file() {
         let mut tree = Tree::default();
         let old = file(&mut tree, "current", b"old");
         tree.sync(old).unwrap();
@@ -310,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_takes_nothing_more_and_gives_what_it_has() {
+    fn full_disk_rejects_growth_but_allows_overwrites() {
         let mut tree = Tree { capacity: Some(4), ..Tree::default() };
         let number = file(&mut tree, "a", b"abc");
         assert_eq!(tree.write(number, 3, b"de"), Err(Errno::ENOSPC));
@@ -320,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_open_outlives_its_entry() {
+    fn open_file_survives_unlink() {
         let mut tree = Tree::default();
         let number = file(&mut tree, "a", b"abc");
         tree.open(number).unwrap();

@@ -2,7 +2,7 @@
 
 use std::{fmt, time::Duration};
 
-/// A process of a cluster. One process holds several parts, so that they can only die together.
+/// A process that a fault targets. The components in one process can only fail together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Part {
     /// Store, API server, controllers and scheduler of a server.
@@ -18,33 +18,29 @@ pub enum Part {
 /// Which packets are dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Direction {
-    /// All.
+    /// Incoming and outgoing packets.
     Both,
-    /// Those that come in.
     Inbound,
-    /// Those that go out.
     Outbound,
-    /// All, every other half second.
+    /// Both directions, toggled every half second.
     Flapping,
 }
 
-/// From whom a node is cut off.
+/// The nodes that a node is partitioned from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum From {
-    /// Everybody.
+    /// The whole network.
     All,
-    /// The servers.
     Servers,
     /// The other agents and their pods.
     Peers,
 }
 
-/// A fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fault {
     /// SIGKILL.
     Kill(Part),
-    /// SIGKILL on all nodes that have it at once.
+    /// SIGKILL on all nodes at once.
     KillAll(Part),
     /// SIGSTOP for [`PAUSE`].
     Pause(Part),
@@ -52,38 +48,38 @@ pub enum Fault {
     CutOff(From, Direction),
     /// A server is added, this one is removed and joins again with an empty disk, and the added one is removed.
     Replace,
-    /// Everything killed, namespaces and mounts gone; then `kontiki up`.
+    /// Kills all processes and removes namespaces and mounts, then runs `kontiki up`.
     Reboot,
-    /// All servers' power fails at once, and their disks lose what was not synced.
+    /// All servers lose power at once, and their disks lose unsynced data.
     PowerCut,
-    /// A server's disk answers nothing for [`PAUSE`].
+    /// A server's disk hangs for [`PAUSE`].
     StalledDisk,
-    /// A server's disk has no room for [`CUT`].
+    /// A server's disk is full for [`CUT`].
     FullDisk,
 }
 
-/// How long a process or disk stands still.
+/// Duration of a process pause or disk stall.
 pub const PAUSE: Duration = Duration::from_secs(10);
-/// How long a node is cut off or a disk full.
+/// Duration of a partition or a full disk.
 pub const CUT: Duration = Duration::from_secs(8);
 
-/// Where a fault strikes.
+/// The nodes that a fault targets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Where {
     /// Each server in turn.
     Servers,
     /// Each agent in turn.
     Agents,
-    /// One of the servers, as the seed decides.
+    /// One server, chosen by the seed.
     AServer,
-    /// One of the agents, as the seed decides.
+    /// One agent, chosen by the seed.
     AnAgent,
     /// The cluster as a whole.
     Cluster,
 }
 
 impl Fault {
-    /// Whether requests from agents may fail meanwhile: some endpoints cannot be reached.
+    /// Whether the fault makes some endpoints unreachable, so that Service requests may fail.
     #[must_use]
     pub fn disturbs_services(self, node: &str) -> bool {
         match self {

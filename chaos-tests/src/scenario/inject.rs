@@ -15,12 +15,12 @@ use crate::{
     node::{in_network, init, signal},
 };
 
-/// How long killed processes may take to be gone.
+/// Timeout for killed processes to exit.
 const GONE: Duration = Duration::from_secs(120);
 /// How long a flapping link is in each state.
 const FLAP: Duration = Duration::from_millis(500);
 
-/// Does what a step says, and returns when the fault itself is over; the cluster may still have to recover.
+/// Injects a step's fault and returns when it ends. The cluster may still be recovering.
 pub fn inject(cluster: &Cluster, disks: &[(String, Disk)], step: &Step) -> Result<()> {
     let records = cluster.records();
     match step.fault {
@@ -85,14 +85,14 @@ fn kill_all(records: &Records, part: Part) -> Result<()> {
     all.into_iter().try_for_each(|pid| signal(pid, Signal::SIGKILL))
 }
 
-/// Servers are numbered from 11 on, agents from 101.
+/// Returns a node's IP address. Servers start at .11, agents at .101.
 fn address(node: &str) -> Option<String> {
     let (role, number) = node.rsplit_once('-')?;
     let first = if role == "agent" { 100 } else { 10 };
     Some(format!("10.89.0.{}", first + number.parse::<u8>().ok()?))
 }
 
-/// Rules that drop packets, in a table of their own in the node's own namespace.
+/// Returns nftables drop rules, in a dedicated table for the node's network namespace.
 fn rules(records: &Records, node: &str, from: From, direction: Direction) -> String {
     let addresses = |nodes: &[String]| -> Vec<String> {
         nodes.iter().filter(|other| *other != node).filter_map(|other| address(other)).collect()
@@ -146,7 +146,7 @@ fn replace(cluster: &Cluster, server: &str) -> Result<()> {
     cluster.act("remove", &spare).map(drop)
 }
 
-/// The supervisor and every process of every node, at once; then what the kernel would have forgotten.
+/// Kills the supervisor and all node processes at once, then removes the kernel state that a reboot would clear.
 fn reboot(records: &Records) -> Result<()> {
     signal(records.supervisor()?, Signal::SIGKILL)?;
     let inits: Vec<i32> = records.nodes().iter().filter_map(|node| init(records, node).ok()).collect();
@@ -171,7 +171,7 @@ fn processes_below(group: &std::path::Path) -> usize {
     own + below.map(|path| processes_below(&path)).sum::<usize>()
 }
 
-/// Nothing is written after the power has failed, and no server starts before its disk has lost what it loses.
+/// Ensures that nothing is written after the power fails, and that no server restarts before its disk has lost its unsynced data.
 fn power_cut(records: &Records, disks: &[(String, Disk)], seed: u64) -> Result<()> {
     if disks.is_empty() {
         bail!("no server has a disk that can fail");
@@ -184,7 +184,7 @@ fn power_cut(records: &Records, disks: &[(String, Disk)], seed: u64) -> Result<(
         for node in &nodes {
             signal(init(records, node)?, Signal::SIGKILL)?;
         }
-        // The step before a node's init is the supervisor's child and ends with it.
+        // The intermediate process between the supervisor and a node's init exits with the init.
         wait_until_empty(records, &nodes)
     };
     let done = cut();
@@ -201,7 +201,7 @@ mod tests {
     use crate::cluster::Size;
 
     #[test]
-    fn rules_name_those_that_are_cut_off() {
+    fn partition_rules_match_the_selected_peers_and_direction() {
         let records = Records { name: "x".into(), root: "/x".into(), size: Size { servers: 3, agents: 2 } };
         let check = |node: &str, from, direction, wanted: &[&str], unwanted: &[&str]| {
             let rules = rules(&records, node, from, direction);

@@ -15,24 +15,24 @@ use super::faults::{
 pub struct Scenario {
     /// Name, for `SCENARIO=`.
     pub name: &'static str,
-    /// Clients that write.
+    /// Number of writer clients.
     pub writers: usize,
-    /// Pods behind the Service; without any, nothing is asked, and no Jobs are made.
+    /// Number of pods behind the Service. Zero disables Service requests and Jobs.
     pub replicas: u32,
-    /// What goes wrong and where.
+    /// The faults to inject, with their targets.
     pub faults: &'static [(Fault, Where)],
-    /// How often.
+    /// Number of times the faults are repeated.
     pub rounds: usize,
-    /// The longest time without an acknowledged write.
+    /// The longest tolerated time without an acknowledged write.
     pub silence_max: Duration,
-    /// Whether the servers' data lies on a disk that can fail.
+    /// Whether the servers store their data on fault-injecting disks.
     pub disks: bool,
 }
 
 const BASE: Scenario =
     Scenario { name: "", writers: 4, replicas: 4, faults: &[], rounds: 1, silence_max: Duration::from_secs(12), disks: false };
 
-/// In `make test`.
+/// Run by `make test`.
 pub const SHORT: Scenario = Scenario {
     name: "short",
     faults: &[
@@ -50,7 +50,7 @@ pub const SHORT: Scenario = Scenario {
     ..BASE
 };
 
-/// In `make test`, on one server alone.
+/// Run by `make test`, on a single server.
 pub const SHORT_POWER: Scenario = Scenario {
     name: "short-power",
     replicas: 0,
@@ -60,7 +60,7 @@ pub const SHORT_POWER: Scenario = Scenario {
     ..BASE
 };
 
-/// In `make chaos`.
+/// Run by `make chaos`.
 pub const LONG: [Scenario; 10] = [
     Scenario {
         name: "kills",

@@ -38,25 +38,25 @@ use crate::{
     },
 };
 
-/// How long a cluster may take until it is as declared again.
+/// Timeout for the cluster to converge.
 const SETTLED: Duration = Duration::from_secs(90);
-/// A namespace with thousands of objects, each a transaction of its own, on disks that are slow.
+/// Timeout for deleting the namespace: thousands of objects, one transaction each, on slow disks.
 const EMPTIED: Duration = Duration::from_secs(300);
-/// After that, endpoints may take a moment to reach every node.
+/// Time after convergence for endpoints to propagate to every node.
 const MARGIN: Duration = Duration::from_secs(1);
 const PERIOD: Duration = Duration::from_millis(100);
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
 
-/// What came of a scenario.
+/// The result of a scenario.
 #[derive(Debug, Default)]
 pub struct Outcome {
-    /// What is wrong; nothing, if the cluster kept its word.
+    /// Violated guarantees; empty on success.
     pub findings: Vec<String>,
-    /// What happened, a line each.
+    /// Log of the run, one line per event.
     pub timeline: Vec<String>,
 }
 
-/// A scenario that runs.
+/// The state of a running scenario.
 struct Run<'a> {
     runtime: Handle,
     api: Api,
@@ -66,7 +66,7 @@ struct Run<'a> {
     outcome: Outcome,
 }
 
-/// The load.
+/// The running load generators and watches.
 struct Load {
     writers: Writers,
     configmaps: Follower,
@@ -76,7 +76,7 @@ struct Load {
     jobs: Option<Jobs>,
 }
 
-/// Runs a scenario on a cluster that is well. `disks` are those of the servers, if they can fail.
+/// Runs a scenario on a healthy cluster. `disks` holds the servers' fault-injecting disks, if any.
 pub fn run(runtime: &Handle, cluster: &Cluster, disks: &[(String, Disk)], scenario: &Scenario, seed: u64) -> Result<Outcome> {
     let (api, outcome) = (Api::new(cluster)?, Outcome::default());
     let mut run = Run { runtime: runtime.clone(), api, cluster, scenario, clock: Clock::start(), outcome };
@@ -121,7 +121,7 @@ impl Run<'_> {
         self.runtime.block_on(self.api.get(path))
     }
 
-    /// Creates an object, or finds it where an answer was lost.
+    /// Creates an object, or reads it back if an earlier attempt's response was lost.
     fn create(&self, path: &str, object: &Value) -> Result<Value> {
         let name = object["metadata"]["name"].as_str().context("an object has a name")?;
         eventually(SETTLED, &format!("{name} is created"), || {
@@ -144,7 +144,7 @@ impl Run<'_> {
         })
     }
 
-    /// Waits until the cluster is as declared.
+    /// Waits until the cluster has converged to its desired state.
     fn settle(&self) -> Result<()> {
         eventually(SETTLED, "the cluster is as declared", || {
             let differences = converged::differences(&self.observe()?);
@@ -183,7 +183,7 @@ impl Run<'_> {
         Ok(Load { writers, configmaps, pods, leases, requests, jobs })
     }
 
-    /// Makes a Deployment and a Service, and returns the address of the latter once every agent leads to it.
+    /// Creates a Deployment and a Service, waits for the endpoints to propagate, and returns the Service's address.
     fn serve(&self) -> Result<SocketAddr> {
         let namespace = self.namespace();
         let labels = json!({"app": "served"});
@@ -237,7 +237,7 @@ impl Run<'_> {
         self.find(acknowledged::lost(&created, &versions));
         self.find(acknowledged::gone_back(&updated, &numbers));
         let ours: BTreeMap<String, u64> = versions.into_iter().filter(|(name, _)| name != "kube-root-ca.crt").collect();
-        // The last event may still be on its way.
+        // The last event may still be in flight.
         let _ = eventually(SETTLED / 3, "the watch has told everything", || {
             Ok(watched::missed(&load.configmaps.events.all(), &ours).is_empty().then_some(()))
         });
@@ -274,8 +274,8 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// What the nodes have once each of them has rules for what every cluster has, all servers included, and nothing changes
-    /// any more.
+    /// Returns the baseline footprint, once all servers are API endpoints, every node has Service rules, and the counts are
+    /// stable.
     fn steady(&self) -> Result<Footprint> {
         let records = self.cluster.records();
         eventually(SETTLED, "all servers are the API's endpoints", || {
@@ -292,12 +292,12 @@ impl Run<'_> {
         })
     }
 
-    /// Takes the load away; then the nodes must have what they had before.
+    /// Deletes the workload and reports leaks relative to `before`.
     fn clean_up(&mut self, before: &Footprint) -> Result<()> {
         let path = format!("/api/v1/namespaces/{}", self.namespace());
         eventually(EMPTIED, "the namespace is gone", || {
             match self.runtime.block_on(self.api.call(Method::DELETE, &path, None)) {
-                // It is on its way.
+                // Deletion is in progress.
                 Ok(_) => Ok(None),
                 Err(error) if is_refused(&error, 409) => Ok(None),
                 Err(error) if is_refused(&error, 404) => Ok(Some(())),

@@ -10,19 +10,18 @@ use super::{
 };
 use crate::cluster::Records;
 
-/// Shortest and longest calm before a fault, in milliseconds.
+/// Range of the delay before a fault, in milliseconds.
 const CALM_MS: std::ops::Range<u64> = 500..2_500;
 
-/// One fault at one place.
+/// One fault on one target.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
-    /// Calm before it.
+    /// Delay before the fault.
     pub calm: Duration,
-    /// What.
     pub fault: Fault,
-    /// On which node; empty for the cluster.
+    /// The target node; empty for the whole cluster.
     pub node: String,
-    /// For what is random within the fault.
+    /// Seed for randomness within the fault.
     pub seed: u64,
 }
 
@@ -40,7 +39,7 @@ fn places(at: Where, records: &Records, luck: &mut StdRng) -> Vec<String> {
     }
 }
 
-/// The steps of a scenario.
+/// Returns the steps of a scenario, shuffled within each round.
 #[must_use]
 pub fn schedule(scenario: &Scenario, records: &Records, seed: u64) -> Vec<Step> {
     let mut luck = StdRng::seed_from_u64(seed);
@@ -65,7 +64,7 @@ mod tests {
     use crate::{cluster::Size, scenario::list::LONG};
 
     #[test]
-    fn a_seed_replays_a_schedule_and_every_node_has_its_turn() {
+    fn schedule_is_reproducible_and_covers_every_target() {
         let records = Records { name: "x".into(), root: "/x".into(), size: Size { servers: 3, agents: 2 } };
         for scenario in LONG {
             let steps = schedule(&scenario, &records, 7);

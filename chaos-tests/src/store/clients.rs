@@ -17,11 +17,11 @@ use tonic::{Status, transport::Channel};
 
 use super::records::{Records, reach};
 
-/// Keys of leases; those of callers are smaller.
+/// First key used for leases. Key-value callers use lower keys.
 const FIRST_KEY: Key = 1 << 16;
-/// Some give up before a new leader is elected, and their requests may be carried out all the same.
+/// Range of request timeouts. Some expire before a new leader is elected, and those requests may still be applied.
 const PATIENCE_MS: Range<u64> = 300..3000;
-/// The store's word that a request had no effect.
+/// This error guarantees that the request had no effect.
 const NO_LEADER: &str = "etcdserver: no leader";
 const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
 
@@ -46,7 +46,7 @@ impl Client {
         tokio::time::timeout(patience, Box::pin(asked)).await.unwrap_or_else(|_| Err(Status::deadline_exceeded("given up")))
     }
 
-    /// Sends a request for a call, and notes both and what became of them.
+    /// Sends the request for `call`, and records the call and its outcome in the history.
     async fn ask(&mut self, call: &Call, request: Request) -> Option<Answer> {
         let number = self.records.history.begin(&format!("a client of member {}", self.member), call.clone());
         let mut kv = KvClient::new(self.channel.clone());
@@ -69,7 +69,7 @@ impl Client {
         answer.ok()
     }
 
-    /// Reads and writes.
+    /// Issues random reads and writes forever.
     pub async fn call(mut self) {
         let mut next = Value::from(self.random.random::<u32>()) << 32;
         let mut seen = Seen::new();
@@ -85,7 +85,7 @@ impl Client {
         }
     }
 
-    /// Is granted a lease, binds a key to it, renews it for a while, and mostly lets it end.
+    /// Repeatedly grants a lease, attaches a key, and renews it for a while. Most leases then expire; the rest are revoked.
     pub async fn hold_leases(mut self) {
         let mut leases = LeaseClient::new(self.channel.clone());
         loop {
@@ -95,7 +95,7 @@ impl Client {
             let Ok(granted) = self.wait_for(leases.lease_grant(pb::LeaseGrantRequest { id, ttl: 2 })).await else { continue };
             let ttl_ms = u64::try_from(granted.get_ref().ttl).unwrap_or(0) * 1000;
             self.records.leases.lock().insert(bound, Lease { ttl_ms, renewed_ms, revoked: false });
-            // Its end is a request that nobody hears the answer of.
+            // Model the expiry as a delete that never gets a response.
             self.records.history.begin("a lease", Call { success: vec![Step::Delete(bound)], ..Call::default() });
             let put = pb::PutRequest { key: wire::key(bound), value: wire::value(1), lease: id, ..Default::default() };
             self.ask(&Call { success: vec![Step::Put(bound, 1)], ..Call::default() }, Request::RequestPut(put)).await;
@@ -121,12 +121,12 @@ impl Client {
         }
     }
 
-    /// Reads the past from the member's own state, and now and then compacts it.
+    /// Issues serializable reads at past revisions, and occasionally compacts.
     pub async fn look_back(mut self) {
         let mut kv = KvClient::new(self.channel.clone());
         loop {
             self.pause(20..200).await;
-            // Only what one watcher has heard is compacted: others may lose it, but together they know every revision.
+            // Only compact revisions that some watcher has received, so that the watchers together cover every revision.
             let heard = self.records.of_all.iter().map(reach).max().unwrap_or(0);
             let revision = (heard - self.random.random_range(0..60)).max(1);
             if self.random.random_bool(0.05) {

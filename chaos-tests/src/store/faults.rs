@@ -6,27 +6,26 @@ use rand::{Rng, SeedableRng, rngs::StdRng, seq::SliceRandom};
 
 use super::MEMBERS;
 
-/// Which connections between a member and the others are dead.
+/// Which of a member's peer connections are blocked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cut {
-    /// Those of the others to it.
+    /// Connections from its peers.
     Inbound,
-    /// Its own to the others.
+    /// Connections to its peers.
     Outbound,
-    /// All.
     Both,
 }
 
-/// What goes wrong.
+/// A fault to inject into the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// `kill -9`: its disk keeps what was not synced yet.
+    /// `kill -9`. Unsynced data survives.
     Kill,
-    /// It dies, and its disk loses what was not synced.
+    /// Kills the member and discards its unsynced data.
     PowerCut,
-    /// The same for all at once.
+    /// A power failure on all members at once.
     PowerCutOfAll,
-    /// The same after writes whose fsync the disks only pretended. No store survives it: it is there to be found.
+    /// A power failure on all members after their disks ignored fsync. No store survives this; it verifies the checkers.
     PowerCutOfLyingDisks,
     /// SIGSTOP.
     Pause,
@@ -34,7 +33,7 @@ pub enum Fault {
     CutOff(Cut),
 }
 
-/// What a store must survive.
+/// The faults that a store must survive.
 const SURVIVED: [Fault; 7] = [
     Fault::Kill,
     Fault::PowerCut,
@@ -48,17 +47,16 @@ const SURVIVED: [Fault; 7] = [
 /// One fault at one member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Step {
-    /// What.
     pub fault: Fault,
-    /// Whom: so many places after the member that leads then.
+    /// The target member, as an offset from the current leader.
     pub after_leader: usize,
-    /// How long it lasts beyond what it takes to have its effect.
+    /// How long the fault is held after it has taken effect.
     pub longer: Duration,
-    /// For what disks lose.
+    /// Selects which unsynced data the disks lose.
     pub seed: u64,
 }
 
-/// Rounds of which each has every fault once; mostly they hit the leader.
+/// Returns `rounds` shuffled rounds, each with every survivable fault. Most target the leader.
 #[must_use]
 pub fn schedule(rounds: usize, seed: u64) -> Vec<Step> {
     let mut luck = StdRng::seed_from_u64(seed);

@@ -14,12 +14,12 @@ use super::{
 };
 use crate::{disk::Disk, node::signal, process::Running};
 
-/// The state is flushed often and little of the log is kept, so that who was away gets a snapshot; quiet watches get notes.
+/// Frequent snapshots and a short log force a returning member to install a snapshot. Idle watches get progress notifications.
 const SETTINGS: [&str; 3] = ["--snapshot-count=100", "--snapshot-catchup-entries=20", "--watch-progress-notify-interval=200ms"];
 
 /// A member, running or not.
 pub struct Member {
-    /// Before the disk: it is killed before that goes.
+    /// Declared before `disk`, so that the process is killed before the disk is unmounted.
     process: Option<Running>,
     pub disk: Disk,
     pub network: Namespace,
@@ -29,14 +29,14 @@ pub struct Member {
 }
 
 impl Member {
-    /// One with an empty disk, and a log beside it, in a folder.
+    /// Creates a stopped member with an empty disk. Its mount point and log file are under `root`.
     pub fn new(number: usize, binary: &Path, root: &Path, clients: &Namespace) -> Result<Self> {
         let folder = root.join(format!("member-{number}"));
         let (disk, network) = (Disk::mount(&folder)?, Namespace::of_member(number, clients)?);
         Ok(Self { process: None, disk, network, number, binary: binary.to_owned(), folder })
     }
 
-    /// Starts it on what its disk has.
+    /// Starts the process with the disk's current contents.
     pub fn start(&mut self) -> Result<()> {
         let (client, peer) = (client_url(self.number), peer_url(self.number));
         let all: Vec<_> = (0..MEMBERS).map(|number| format!("member-{number}={}", peer_url(number))).collect();
@@ -50,7 +50,7 @@ impl Member {
         Ok(())
     }
 
-    /// `kill -9`; returns when it is gone.
+    /// Sends SIGKILL and waits for the process to exit.
     pub fn kill(&mut self) {
         self.process = None;
     }
@@ -59,17 +59,16 @@ impl Member {
         Ok(self.process.as_ref().context("the member does not run")?.0.id().try_into()?)
     }
 
-    /// Sends it a signal.
     pub fn signal(&self, what: Signal) -> Result<()> {
         signal(self.pid()?, what)
     }
 
-    /// Whether the kernel holds it still.
+    /// Whether the process is in the stopped state (`T`).
     pub fn is_stopped(&self) -> Result<bool> {
         Ok(fs::read_to_string(format!("/proc/{}/status", self.pid()?))?.contains("State:\tT"))
     }
 
-    /// Fails if it has ended by itself, with its last words.
+    /// Fails with the tail of the log if the process has exited unexpectedly.
     pub fn ensure_it_has_not_ended(&mut self) -> Result<()> {
         let Some(Running(child)) = &mut self.process else { return Ok(()) };
         let Some(status) = child.try_wait()? else { return Ok(()) };

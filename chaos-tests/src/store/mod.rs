@@ -12,5 +12,5 @@ mod records;
 pub mod run;
 mod watchers;
 
-/// How many members there are.
+/// Size of the store cluster.
 const MEMBERS: usize = 3;

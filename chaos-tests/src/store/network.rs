@@ -15,17 +15,15 @@ fn address(member: usize) -> String {
     format!("10.90.0.{}", 11 + member)
 }
 
-/// Where a member answers clients.
 pub fn client_url(member: usize) -> String {
     format!("http://{}:{CLIENT_PORT}", address(member))
 }
 
-/// Where it answers the others.
 pub fn peer_url(member: usize) -> String {
     format!("http://{}:{PEER_PORT}", address(member))
 }
 
-/// A network namespace.
+/// A network namespace, kept alive by its open file.
 pub struct Namespace(File);
 
 impl Namespace {
@@ -37,7 +35,7 @@ impl Namespace {
         std::thread::spawn(make).join().map_err(|_| anyhow!("no network namespace"))?
     }
 
-    /// That of the clients, with the bridge.
+    /// Creates the clients' namespace, which holds the bridge.
     pub fn of_clients() -> Result<Self> {
         let own = Self::new()?;
         own.run("ip link add members up type bridge")?;
@@ -45,7 +43,7 @@ impl Namespace {
         Ok(own)
     }
 
-    /// That of a member, joined to the bridge.
+    /// Creates a member's namespace, attached to the bridge.
     pub fn of_member(member: usize, clients: &Self) -> Result<Self> {
         let own = Self::new()?;
         clients.run(&format!("ip link add member{member} up master members type veth peer name eth0 netns {}", own.path()))?;
@@ -59,12 +57,12 @@ impl Namespace {
         format!("/proc/{}/fd/{}", std::process::id(), self.0.as_raw_fd())
     }
 
-    /// Moves this thread into it, and with it all that the thread starts.
+    /// Moves the calling thread into the namespace. Threads and processes that it spawns inherit it.
     pub fn enter(&self) -> Result<()> {
         setns(&self.0, CloneFlags::CLONE_NEWNET).context("enter a network namespace")
     }
 
-    /// A program that runs in it.
+    /// Builds a command that runs in the namespace.
     pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = Command::new("nsenter");
         command.arg(format!("--net={}", self.path())).arg(program);
@@ -76,7 +74,7 @@ impl Namespace {
         text(&self.command(program).args(arguments.split(' ')).output().context("run nsenter")?).with_context(|| line.to_owned())
     }
 
-    /// Drops packets between members. Clients still reach all: one that is cut off must not tell them what is old.
+    /// Drops peer traffic. Clients can still reach the partitioned member, which must not serve them stale data.
     pub fn cut(&self, cut: Cut) -> Result<()> {
         let dropped: &[(&str, &str)] = match cut {
             Cut::Inbound => &[("inbound", "dport")],
@@ -93,12 +91,12 @@ impl Namespace {
         self.run(&format!("nft {}", lines.join("; "))).map(drop)
     }
 
-    /// Whether the cut has cost a packet.
+    /// Whether the partition has dropped any packets.
     pub fn has_dropped(&self) -> Result<bool> {
         Ok(self.run("nft list table inet chaos")?.split("counter packets ").skip(1).any(|count| !count.starts_with('0')))
     }
 
-    /// Ends the cut.
+    /// Heals the partition.
     pub fn mend(&self) -> Result<()> {
         self.run("nft delete table inet chaos").map(drop)
     }

@@ -18,17 +18,16 @@ use parking_lot::Mutex;
 
 use super::MEMBERS;
 
-/// How often something has happened.
+/// An atomic counter.
 #[derive(Default)]
 pub struct Count(AtomicU64);
 
 impl Count {
-    /// Once more; returns how often before.
+    /// Increments the counter and returns the previous value.
     pub fn add(&self) -> u64 {
         self.0.fetch_add(1, Ordering::SeqCst)
     }
 
-    /// How often.
     pub fn get(&self) -> u64 {
         self.0.load(Ordering::SeqCst)
     }
@@ -40,30 +39,29 @@ pub struct Records {
     pub history: History,
     pub leases: Mutex<BTreeMap<Key, Lease>>,
     pub past: Mutex<Past>,
-    /// Watchers of all keys,
+    /// Watchers of the whole key range.
     pub of_all: [Mutex<Watched>; MEMBERS],
-    /// and of one.
+    /// Watchers of a single key.
     pub of_one_key: [Mutex<Watched>; MEMBERS],
-    /// Answers of each member to reads and writes.
+    /// Successful reads and writes per member.
     pub answers: [Count; MEMBERS],
-    /// Where it is set, the clients of a member rest once it has given so many.
+    /// If set, a member's clients pause once its `answers` count reaches this value.
     pub enough: Mutex<Option<[u64; MEMBERS]>>,
-    /// Leases that were asked for.
+    /// Attempted lease grants.
     pub grants: Count,
-    /// Renewals that were answered.
+    /// Successful lease renewals.
     pub renewals: Count,
-    /// Compactions that were answered.
+    /// Successful compactions.
     pub compactions: Count,
 }
 
-/// The revision up to which a watcher has been told everything.
+/// The revision up to which a watcher has received all events.
 pub fn reach(watched: &Mutex<Watched>) -> i64 {
     let watched = watched.lock();
     watched.messages.last().map_or(watched.from - 1, |message| message.revision)
 }
 
 impl Records {
-    /// Empty ones.
     pub fn new() -> Self {
         let trace = Arc::new(Trace::since(Instant::now()));
         let watchers = |keys: &str| {
@@ -86,12 +84,12 @@ impl Records {
         }
     }
 
-    /// Whether the clients of a member rest.
+    /// Whether a member's clients should pause.
     pub fn has_enough(&self, member: usize) -> bool {
         self.enough.lock().is_some_and(|enough| self.answers[member].get() >= enough[member])
     }
 
-    /// How often each thing has happened without which a check would have nothing to judge.
+    /// Coverage counts. If one is zero, the corresponding check passes vacuously.
     pub fn counts(&self) -> [(&'static str, u64); 6] {
         let leases = self.leases.lock().clone();
         let events = |watchers: &[Mutex<Watched>]| -> Vec<_> {
@@ -112,7 +110,7 @@ impl Records {
         ]
     }
 
-    /// Runs the checks, once watchers have heard of all that was answered.
+    /// Runs the checkers. Watchers must first have received all acknowledged writes.
     pub fn judge(&self) -> Result<(), String> {
         let copy =
             |watchers: &[Mutex<Watched>]| -> Vec<Watched> { watchers.iter().map(|watched| watched.lock().clone()).collect() };

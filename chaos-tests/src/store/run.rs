@@ -24,28 +24,28 @@ use super::{
 };
 use crate::cluster::eventually;
 
-/// How long anything may take that must happen.
+/// Timeout for any condition that must eventually hold.
 const DEADLINE: Duration = Duration::from_secs(120);
-/// How long a member is waited for before it is asked again.
+/// Timeout for one maintenance request to a member.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// Callers of each member.
+/// Key-value clients per member.
 const CALLERS: usize = 2;
-/// Revisions, and answers of one member, that show that work goes on: more than can have been under way.
+/// The number of new revisions, and of responses per member, that proves progress: more than could have been in flight.
 const REVISIONS: i64 = 30;
 const ANSWERS: u64 = 30;
 
-/// How a run has ended.
+/// The result of a run.
 pub struct Outcome {
-    /// What a check has found.
+    /// The violation that a checker found, if any.
     pub finding: Option<String>,
-    /// How much there was to judge.
+    /// Counts of the faults, requests and events that the run covered.
     pub summary: String,
 }
 
-/// Runs the steps; it is an error if the cluster does not get over one. The members' logs and the `trace` are left in `folder`.
+/// Runs the steps, and fails if the cluster does not recover from one. Writes the members' logs and the `trace` to `folder`.
 pub fn run(binary: &Path, folder: &Path, steps: &[Step], seed: u64) -> Result<Outcome> {
     let records = Arc::new(Records::new());
-    // On a thread of its own, which stays in the clients' network.
+    // Use a dedicated thread, because it stays in the clients' network namespace.
     let ran = std::thread::scope(|scope| scope.spawn(|| World::new(binary, folder, records.clone())?.live(steps, seed)).join());
     std::fs::write(folder.join("trace"), records.trace.text())?;
     ran.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
@@ -92,7 +92,7 @@ impl World {
         Ok(Outcome { finding, summary: format!("{} faults, {requests}, revision {revision}, {counts}", steps.len()) })
     }
 
-    /// A connection that is made when it is needed, again and again.
+    /// Returns a channel that connects lazily and reconnects automatically.
     fn channel(&self, member: usize) -> Channel {
         let _within = self.runtime.enter();
         self.endpoints[member].connect_lazy()
@@ -119,7 +119,7 @@ impl World {
         (clients, watchers)
     }
 
-    /// Makes a fault, holds it until it has had its effect, and ends it.
+    /// Injects a fault, holds it until it has taken effect, and reverts it.
     fn suffer(&mut self, step: &Step) -> Result<()> {
         let leader = self.find("a member leads", |world| Ok(world.leader()))?;
         let hit = (leader + step.after_leader) % MEMBERS;
@@ -158,7 +158,7 @@ impl World {
         }
     }
 
-    /// Where the leader is gone, writes need a new one.
+    /// Holds the fault until writes progress, which may require an election, and then for `step.longer`.
     fn hold(&mut self, step: &Step) -> Result<()> {
         self.until_writes_go_on()?;
         std::thread::sleep(step.longer);
@@ -172,7 +172,8 @@ impl World {
 
     fn until_all_serve(&mut self) -> Result<()> {
         self.records.trace.note(format_args!("everything is whole"));
-        // Who has answered rests: on a slow machine, one that is behind would otherwise need one snapshot after the other.
+        // Pause the clients of members that have responded. On a slow machine, a lagging member would otherwise need snapshot
+        // after snapshot.
         *self.records.enough.lock() = Some(self.records.answers.each_ref().map(|answers| answers.get() + ANSWERS));
         for member in 0..MEMBERS {
             self.until(&format!("member {member} answers"), |world| Ok(world.records.has_enough(member)))?;
@@ -185,7 +186,7 @@ impl World {
         self.find(what, |world| Ok(holds(world)?.then_some(())))
     }
 
-    /// Waits for something, but not once a member has given up.
+    /// Polls until `look` returns a value. Fails early if a member exits.
     fn find<T>(&mut self, what: &str, look: impl Fn(&Self) -> Result<Option<T>>) -> Result<T> {
         eventually(DEADLINE, what, || match self.members.iter_mut().try_for_each(Member::ensure_it_has_not_ended) {
             Ok(()) => Ok(look(self)?.map(Ok)),
@@ -193,7 +194,7 @@ impl World {
         })?
     }
 
-    /// What each member says to a question about itself.
+    /// Sends a maintenance request to each member. A failure or timeout yields `None`.
     fn ask_all<T>(&self, ask: impl AsyncFn(MaintenanceClient<Channel>) -> Result<Response<T>, Status>) -> Vec<Option<T>> {
         let one = async |member| tokio::time::timeout(PATIENCE, ask(MaintenanceClient::new(self.channel(member)))).await;
         (0..MEMBERS).map(|member| Some(self.runtime.block_on(one(member)).ok()?.ok()?.into_inner())).collect()
@@ -205,14 +206,14 @@ impl World {
         told.iter().position(|status| status.as_ref().is_some_and(leads))
     }
 
-    /// The revision that all have come to, with their hashes.
+    /// Returns the common revision and each member's hash, once the members have converged.
     fn agreed(&self) -> Option<(i64, Vec<Option<pb::HashKvResponse>>)> {
         let told = self.ask_all(async |mut member| member.hash_kv(pb::HashKvRequest { revision: 0 }).await);
         Some((convergence::comparable(&told, self.records.history.last_revision())?, told))
     }
 }
 
-/// Nothing is written after the power has failed, and no disk works again before its member is gone.
+/// Ensures that nothing is written after the power fails, and that no disk is restored before its member has exited.
 fn cut_power(members: &mut [Member], seed: u64) {
     members.iter().for_each(|member| member.disk.power_off());
     members.iter_mut().for_each(Member::kill);

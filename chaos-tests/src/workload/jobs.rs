@@ -8,24 +8,24 @@ use tokio::task::JoinHandle;
 
 use crate::api::Api;
 
-/// Pause between two.
+/// Interval between Jobs.
 const PAUSE: Duration = Duration::from_secs(5);
 
-/// Jobs that are made until this is dropped.
+/// A task that creates Jobs until it is dropped.
 pub struct Jobs(JoinHandle<()>);
 
-/// Starts making Jobs in a namespace.
+/// Starts creating Jobs in a namespace.
 #[must_use]
 pub fn start(runtime: &tokio::runtime::Handle, api: &Api, namespace: &str) -> Jobs {
     let (api, path) = (api.clone(), format!("/apis/batch/v1/namespaces/{namespace}/jobs"));
     Jobs(runtime.spawn(async move {
         for number in 0_u64.. {
             let container = json!({"name": "main", "image": "nginx:1.21", "command": ["sh", "-c", "exit 0"]});
-            // A pod whose node fails goes on in the same pod: a second one has no excuse.
+            // With `OnFailure`, a node failure restarts the same pod, so a second pod is always a bug.
             let pod = json!({"restartPolicy": "OnFailure", "containers": [container]});
             let job = json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": format!("once-{number}")},
                 "spec": {"template": {"spec": pod}}});
-            // Whether it was made is seen by the watch of pods.
+            // The result is ignored: the checker uses the Pod watch.
             let _ = api.call(Method::POST, &path, Some(&job)).await;
             tokio::time::sleep(PAUSE).await;
         }

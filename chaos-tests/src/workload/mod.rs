@@ -15,20 +15,19 @@ use std::{
 pub struct Clock(Instant);
 
 impl Clock {
-    /// Begins now.
     #[must_use]
     pub fn start() -> Self {
         Self(Instant::now())
     }
 
-    /// What has passed.
+    /// Returns the elapsed time.
     #[must_use]
     pub fn now(&self) -> Duration {
         self.0.elapsed()
     }
 }
 
-/// A record that grows while others look.
+/// An append-only log shared between threads.
 #[derive(Clone, Debug)]
 pub struct Record<T>(Arc<Mutex<Vec<T>>>);
 
@@ -43,18 +42,16 @@ impl<T: Clone> Record<T> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds one.
     pub fn push(&self, one: T) {
         self.locked().push(one);
     }
 
-    /// All so far.
+    /// Returns a copy of the entries so far.
     #[must_use]
     pub fn all(&self) -> Vec<T> {
         self.locked().clone()
     }
 
-    /// How many so far.
     #[must_use]
     pub fn count(&self) -> usize {
         self.locked().len()

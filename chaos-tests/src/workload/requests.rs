@@ -20,26 +20,26 @@ use crate::{
     node::{enter_network, init},
 };
 
-/// How long one may take: on a busy machine much longer than the moment that it needs.
+/// Timeout for each connect, read and write. Generous, to allow for a busy machine.
 const DEADLINE: Duration = Duration::from_secs(10);
 const ASK: &[u8] = b"GET / HTTP/1.1\r\nHost: service\r\nConnection: close\r\n\r\n";
 
-/// Requests that go on until they are stopped.
+/// Threads that send requests until they are stopped.
 pub struct Requests {
-    /// What became of each.
+    /// The outcome of each request.
     pub record: Record<Request>,
     stop: Arc<AtomicBool>,
     threads: Vec<JoinHandle<()>>,
 }
 
 impl Requests {
-    /// No node yet.
+    /// Creates a generator with no nodes. Add them with `from_node`.
     #[must_use]
     pub fn new() -> Self {
         Self { record: Record::default(), stop: Arc::default(), threads: Vec::new() }
     }
 
-    /// Asks `service` from `node`, once each `period`.
+    /// Sends a request to `service` from `node` every `period`.
     pub fn from_node(&mut self, cluster: &Records, clock: Clock, node: &str, service: SocketAddr, period: Duration) {
         let (cluster, node) = (cluster.clone(), node.to_owned());
         let (record, stop) = (self.record.clone(), Arc::clone(&self.stop));
@@ -55,11 +55,11 @@ impl Requests {
         }));
     }
 
-    /// Ends all and waits for them.
+    /// Stops and joins all threads.
     pub fn stop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
         for thread in self.threads.drain(..) {
-            // One that panicked has no more requests; its record stays.
+            // A panic is ignored: the thread's recorded requests are still valid.
             let _ = thread.join();
         }
     }
@@ -77,7 +77,7 @@ impl Drop for Requests {
     }
 }
 
-/// A node that was started anew has another namespace.
+/// Enters the node's current network namespace, which changes when the node restarts.
 fn enter(cluster: &Records, node: &str, entered: &mut i32) -> Result<()> {
     let now = init(cluster, node)?;
     if now != *entered {
@@ -106,11 +106,11 @@ fn ask(service: SocketAddr) -> Result<()> {
     Ok(())
 }
 
-/// Where the kernel led the newest connection to a Service that nobody has answered.
+/// Returns the endpoint of the newest unreplied conntrack flow to a Service.
 fn endpoint(flows: &str, service: SocketAddr) -> Option<&str> {
     let to = format!(" dst={} ", service.ip());
     let unanswered = flows.lines().filter(|flow| flow.contains("SYN_SENT") && flow.contains(&to));
-    // An entry's time to live is the fifth word, its answers' source the second that begins so.
+    // The fifth field is the entry's TTL. The second `src=` is the reply source.
     let newest = unanswered.max_by_key(|flow| flow.split_whitespace().nth(4).and_then(|left| left.parse::<u32>().ok()));
     newest?.split_whitespace().filter_map(|word| word.strip_prefix("src=")).nth(1)
 }
@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_flow_without_an_answer_says_where_it_went() {
+    fn endpoint_is_taken_from_newest_unreplied_flow() {
         let flow = |left: u32, state: &str, endpoint: &str| {
             let ways = format!("src=10.89.0.101 dst=10.96.0.7 sport=4{left} dport=80 [UNREPLIED] src={endpoint} dst=10.89.0.101");
             format!("ipv4     2 tcp      6 {left} {state} {ways} sport=80 dport=4{left} mark=0 use=2\n")

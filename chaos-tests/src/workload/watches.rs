@@ -7,24 +7,24 @@ use tokio::task::JoinHandle;
 use super::Record;
 use crate::{api::Api, history::Event};
 
-/// Wait before a broken watch is begun again.
+/// Delay before a broken watch is resumed.
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// A watch that runs until it is dropped.
 pub struct Follower {
-    /// What it was told.
+    /// The events received so far.
     pub events: Record<Event>,
     task: JoinHandle<()>,
 }
 
-/// Follows a collection after a version.
+/// Watches a collection from resourceVersion `after`.
 #[must_use]
 pub fn follow(runtime: &tokio::runtime::Handle, api: &Api, path: &str, after: u64) -> Follower {
     let events = Record::default();
     let (api, path, log, mut after) = (api.clone(), path.to_owned(), Record::clone(&events), after);
     let task = runtime.spawn(async move {
         loop {
-            // Any end is answered by going on where it was; what was missed the checkers see.
+            // Resume after any error. The checkers detect missed events.
             let _ = api.watch(&path, &mut after, |event| log.push(event)).await;
             tokio::time::sleep(PAUSE).await;
         }

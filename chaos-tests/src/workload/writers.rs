@@ -12,16 +12,16 @@ use crate::{
     history::Write,
 };
 
-/// Pause after each write: the machine has other work.
+/// Delay between writes, to limit the load on the machine.
 const PAUSE: Duration = Duration::from_millis(60);
-/// Pause after one that failed.
+/// Delay after a failed write.
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_millis(200);
 
-/// Writers at work until they are stopped.
+/// Tasks that write until they are stopped.
 pub struct Writers {
-    /// Objects that were created.
+    /// Acknowledged creates.
     pub created: Record<Write>,
-    /// Updates of one object each.
+    /// Acknowledged updates. Each writer updates its own counter object.
     pub updated: Record<Write>,
     tasks: Vec<JoinHandle<()>>,
 }
@@ -45,7 +45,7 @@ pub fn start(runtime: &tokio::runtime::Handle, api: &Api, clock: Clock, namespac
 }
 
 impl Writers {
-    /// Ends all.
+    /// Aborts all writers.
     pub fn stop(&mut self) {
         self.tasks.drain(..).for_each(|task| task.abort());
     }

@@ -9,11 +9,11 @@ use kontiki_chaos_tests::{
     node::init,
 };
 
-/// As the configuration says.
+/// Must match the kind configuration in the test.
 pub const SIZE: Size = Size { servers: 1, agents: 1 };
 const DEADLINE: Duration = Duration::from_secs(120);
 
-/// Starts the cluster by a file as kind has it.
+/// Starts a cluster from a kind configuration, then checks its labels, mounts, port mappings and `kontiki status`.
 pub fn a_configuration_of_kind_is_honoured_and_the_status_tells(cluster: &Cluster) -> Result<()> {
     let shown = cluster.folder().join("shown");
     std::fs::create_dir(&shown)?;
@@ -58,10 +58,10 @@ pub fn a_configuration_of_kind_is_honoured_and_the_status_tells(cluster: &Cluste
     Ok(())
 }
 
-/// A scenario strikes each node, tells what it sees, and leaves nothing.
+/// `kontiki chaos run` injects a fault on each node, reports the results and cleans up.
 fn make_trouble_by_plan(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
     ensure!(cluster.run(&["chaos", "list"])?.contains("blackout"), "a scenario is not listed");
-    // Nobody listens there: each of its requests is counted as failed.
+    // Nothing listens on the probe port, so every probe request counts as failed.
     let run = ["chaos", "run", "crashes", "--seed", "3", "--probe", "http://127.0.0.1:1/", "--name", &cluster.name];
     let told = cluster.run(&run)?;
     for part in [

@@ -1,4 +1,4 @@
-//! A cluster with IPv4 and IPv6, as its pods see it.
+//! Pod connectivity in a dual-stack cluster.
 
 use std::time::Duration;
 
@@ -8,15 +8,15 @@ use kontiki_chaos_tests::{
     kubectl::{Kubectl, program},
 };
 
-/// Two nodes: what is tried is the way from one to the other.
+/// Two nodes, to test cross-node traffic.
 pub const SIZE: Size = Size { servers: 1, agents: 1 };
-/// As `kontiki up --ip-family dual`.
+/// Equivalent to `kontiki up --ip-family dual`.
 pub const SETTINGS: [(&str, &str); 1] = [("KONTIKI_IP_FAMILY", "dual")];
 const DEADLINE: Duration = Duration::from_secs(120);
-/// How long nodes may take to get the image.
+/// Timeout for the nodes to pull the image.
 const PULLED: Duration = Duration::from_secs(120);
 
-/// A web server on one node, and on the other one somebody who asks it.
+/// A web server on one node and a client on the other.
 const PODS: &str = r#"
 apiVersion: v1
 kind: Pod
@@ -47,14 +47,14 @@ metadata: {name: nobody}
 spec: {podSelector: {matchLabels: {app: web}}, policyTypes: [Ingress]}
 "#;
 
-/// What an object's template gives, one item a line.
+/// Returns the values that a JSONPath expression selects from an object.
 fn lines(kubectl: &Kubectl, object: &str, template: &str) -> Result<Vec<String>> {
     let said = kubectl.run(&["get", object, "-o", &format!("jsonpath={{range {template}}}{{@}}{{\"\\n\"}}{{end}}")])?;
     Ok(said.lines().map(str::to_owned).collect())
 }
 
-/// Aim: pods of different nodes reach each other by both families, by address, by name and by the node's ports, and a policy
-/// holds for both. Method: one asks the other by each way.
+/// A pod reaches one on another node over IPv6 by pod IP, NodePort and hostPort, and over both families by Service name. A
+/// NetworkPolicy applies to both families.
 pub fn pods_speak_by_both_families(cluster: &Cluster) -> Result<()> {
     let kubectl = Kubectl::new(&program()?, &cluster.kubeconfig);
     kubectl.run_with(&["apply", "-f", "-"], PODS)?;

@@ -1,4 +1,4 @@
-//! Accidents on the host: the cluster's port is in use, or its executable is replaced while it runs, finally by another version.
+//! Changes on the host: the cluster's port is in use, or its binary is replaced while it runs, by the same or another version.
 
 use std::{fs::OpenOptions, io::Write, net::TcpListener, path::Path, time::Duration};
 
@@ -12,12 +12,11 @@ use kontiki_chaos_tests::{
 
 const SIZE: Size = Size { servers: 1, agents: 1 };
 const DEADLINE: Duration = Duration::from_secs(120);
-/// What `kontiki up` says of nodes.
+/// Printed by `kontiki up` when it upgrades nodes.
 const REPLACED: &str = "nodes ran another version";
 
-/// Aim: a port that is taken is told at once, and the next try may name another; nodes go on and start again when the program's
-/// file is not the one any more that they run; another version takes their place with the next `up`, and finds what they had.
-/// Method: a copy of the program, another copy renamed over it, and one that is a byte longer.
+/// A port conflict is reported immediately, and a retry can use another port. Nodes keep running and can restart after the binary
+/// is replaced. The next `up` rolls out a new version, simulated by appending a byte, and keeps the data.
 pub fn a_cluster_outlives_its_program(binary: &Path, place: &Place) -> Result<()> {
     let folder = tempfile::tempdir()?;
     let (program, newer) = (folder.path().join("kontiki"), folder.path().join("newer"));

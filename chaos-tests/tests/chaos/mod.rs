@@ -25,7 +25,7 @@ use kontiki_chaos_tests::{
 };
 
 const SIZE: Size = Size { servers: 3, agents: 2 };
-/// Of a scenario with disks in memory.
+/// Cluster size for the short scenario with in-memory disks.
 const ALONE: Size = Size { servers: 1, agents: 0 };
 const SERVERS: Size = Size { servers: 3, agents: 0 };
 
@@ -95,7 +95,7 @@ fn seed() -> Result<u64> {
         .map_or_else(|| Ok(rand::random()), |text| text.parse().context("SEED"))
 }
 
-/// Every scenario has a cluster of its own: what one leaves behind is no excuse for the next.
+/// Runs a scenario on its own cluster, so that leftovers cannot affect the next one.
 fn try_one(host: &Host, scenario: &Scenario) -> Result<()> {
     let seed = seed()?;
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
@@ -113,7 +113,7 @@ fn try_one(host: &Host, scenario: &Scenario) -> Result<()> {
         }
     }
     let ran = run_on(&runtime, &cluster, &disks, scenario, seed);
-    // The servers' namespaces hold the disks, and the cluster's folder cannot go with one mounted in it.
+    // Stop first: the servers' namespaces keep the disks mounted, which prevents removing the cluster's directory.
     let stopped = cluster.stop();
     drop(disks);
     let outcome = ran.with_context(|| format!("SEED={seed}"))?;

@@ -1,4 +1,4 @@
-//! A node that is lost and comes back, as the users of its pods see it.
+//! Loss and return of a node, from the point of view of a Service's clients.
 
 use std::{
     net::SocketAddr,
@@ -15,9 +15,9 @@ use kontiki_chaos_tests::{
 };
 use serde_json::Value;
 
-/// One server: what is tried here is the node's loss, not the server's.
+/// One server is enough, because only an agent fails.
 pub const SIZE: Size = Size { servers: 1, agents: 2 };
-/// Kubernetes' default is 50 s; a node tells of itself every 10 s, and later where the machine is busy.
+/// The Kubernetes default is 50 s. Heartbeats are sent every 10 s, and may be late on a busy machine.
 pub const SETTINGS: [(&str, &str); 1] = [("KONTIKI_NODE_MONITOR_GRACE_PERIOD_SECONDS", "20")];
 const DEADLINE: Duration = Duration::from_secs(120);
 const SERVED: &str = r#"
@@ -72,9 +72,8 @@ fn endpoints(kubectl: &Kubectl) -> Result<Vec<String>> {
     Ok(ready.filter_map(|endpoint| endpoint["addresses"][0].as_str().map(str::to_owned)).collect())
 }
 
-/// Aim: what ran on a lost node runs elsewhere, and the node gives up what is no longer its own when it is back. Method: one
-/// of two agents is isolated until its pod is replaced; then it rejoins. The other node's requests fail only until
-/// the lost node's endpoints are gone.
+/// Isolates one of two agents until its pod is replaced, then checks that it removes the evicted pod after rejoining. Requests
+/// from the other node may fail only until the lost endpoint is removed.
 pub fn a_lost_node_is_replaced_and_cleans_up(cluster: &Cluster) -> Result<()> {
     let kubectl = Kubectl::new(&program()?, &cluster.kubeconfig);
     let records = cluster.records();
@@ -146,11 +145,11 @@ pub fn a_lost_node_is_replaced_and_cleans_up(cluster: &Cluster) -> Result<()> {
     let failed = all.iter().filter(|request| request.failure.is_some()).count();
     println!("{failed} of {} requests failed, all before the endpoint was gone", all.len());
     ensure!(late.is_empty(), "requests failed after the endpoint was gone, which was {address}: {late:?} ({moments:?})");
-    // Requests would fail while a node with endpoints stands still: they have ended.
+    // Runs after the requests have stopped, because pausing a node with endpoints would fail them.
     pause_stop_and_kill(cluster, lost)
 }
 
-/// A node that is paused stands still, one that is stopped stays down until it is started, one that is killed is back by itself.
+/// A paused node freezes, a stopped node stays down until started, and a killed node restarts automatically.
 fn pause_stop_and_kill(cluster: &Cluster, node: &str) -> Result<()> {
     let records = cluster.records();
     let before = init(&records, node)?;

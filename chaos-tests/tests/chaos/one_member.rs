@@ -10,15 +10,15 @@ use kontiki_chaos_tests::{
     registry,
 };
 
-/// More than [`FLUSH`], so that some of them are in the log alone.
+/// More than [`FLUSH`], so that some writes exist only in the log.
 const WRITES: usize = 25;
-/// Entries after which the member flushes its state and forgets the log before.
+/// Number of entries after which the member flushes its state and truncates its log.
 const FLUSH: &str = "10";
-/// The disk decides from it what of the unsynced is lost.
+/// Seeds that select which unsynced data is lost.
 const SEEDS: [u64; 3] = [1, 2, 3];
 const DEADLINE: Duration = Duration::from_secs(120);
 
-/// A member that runs, and is killed when it is dropped.
+/// A running member, killed on drop.
 struct Member {
     _process: Running,
     endpoint: String,
@@ -46,14 +46,14 @@ impl Member {
     }
 }
 
-/// Whether RocksDB has written a table below this folder: a flush of the state.
+/// Whether RocksDB has flushed an SST file under this directory.
 fn has_table(folder: &Path) -> bool {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     entries.map(|entry| entry.path()).any(|path| path.extension().is_some_and(|end| end == "sst") || has_table(&path))
 }
 
-/// Aim: what a member flushed, and forgot in its log, is there after a power cut. Method: writes until it has flushed, the
-/// power fails, what was not synced is lost, and the member starts again on what is left of a new disk.
+/// Data that a member has flushed and truncated from its log survives a power failure. Writes to a new disk until a flush occurs,
+/// discards unsynced data, and restarts the member.
 pub fn what_was_flushed_survives_a_power_cut(place: &Place) -> Result<()> {
     for seed in SEEDS {
         let folder = tempfile::tempdir()?;

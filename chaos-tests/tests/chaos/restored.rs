@@ -9,14 +9,14 @@ use kontiki_chaos_tests::{
 };
 use serde_json::json;
 
-/// A server that loses its store, and a node that runs on.
+/// A server that loses its store, and an agent that keeps running.
 pub const SIZE: Size = Size { servers: 1, agents: 1 };
 const DEADLINE: Duration = Duration::from_secs(120);
 const MEMBER: &str = "10.89.0.11";
-/// Objects that come after the snapshot: the restored store needs as many to come as far.
+/// Objects created after the snapshot, which puts the agent this many revisions ahead of it.
 const FORGOTTEN: usize = 100;
 
-/// Waits until the node says something of a pod that it is given.
+/// Creates a pod on the agent and waits until the kubelet reports its status.
 fn looked_after(kubectl: &Kubectl, name: &str) -> Result<()> {
     let container = json!({"name": "c", "image": "nothing:1", "imagePullPolicy": "Never"});
     let spec = json!({"nodeName": "agent-1", "terminationGracePeriodSeconds": 0, "containers": [container]});
@@ -27,7 +27,8 @@ fn looked_after(kubectl: &Kubectl, name: &str) -> Result<()> {
     })
 }
 
-/// Aim: nodes that run on follow the restored store, though they have seen more than it has. Method: as an operator does it.
+/// A running node resyncs with a store restored by `kontiki snapshot restore`, although it has seen later revisions than the
+/// snapshot's.
 pub fn a_node_follows_a_restored_store(cluster: &Cluster) -> Result<()> {
     let kubectl = Kubectl::new(&program()?, &cluster.kubeconfig);
     eventually(DEADLINE, "a service account", || kubectl.run(&["get", "serviceaccount", "default"]).map(Some))?;

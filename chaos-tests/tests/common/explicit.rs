@@ -1,4 +1,4 @@
-//! Three servers and an agent whose flags name their certificates and members. Release 0.1.0 accepts the same flags.
+//! Three servers and an agent, with certificates and membership set explicitly by flags. Release 0.1.0 accepts the same flags.
 
 use std::net::IpAddr;
 

@@ -33,14 +33,14 @@ spec:
 
 const SCRIPT: &str = include_str!("python.py");
 
-/// Aim: programs that use the Python client meet the API that they know, its refusals too. Method: a script of theirs.
+/// Runs a script that checks the API, including its errors, through the Python client.
 pub fn a_python_program_works(fixture: &Fixture) -> Result<()> {
     let mut command = Command::new("timeout");
     command.args(["180", "python3", "-c", SCRIPT]).arg(&fixture.cluster.kubeconfig);
     text(&command.env("PYTHONPATH", fixture.files.join("tools/python")).output().context("run python3")?).map(drop)
 }
 
-/// Aim: Helm's own client works against the API as against Kubernetes'. Method: it waits until what it changed is ready.
+/// Helm installs, upgrades, rolls back and uninstalls a chart, each with `--wait`.
 pub fn a_chart_is_installed_changed_and_removed(fixture: &Fixture) -> Result<()> {
     let folder = tempfile::tempdir()?;
     let chart = folder.path().join("shop");

@@ -18,8 +18,8 @@ fn container(name: &str, script: &str) -> Value {
     json!({"name": name, "image": IMAGE, "command": ["sh", "-c", script]})
 }
 
-/// Aim: who has no rights finds what other runtimes give. Method: a user that is not root, with the node's users and with others,
-/// serves port 80 from a folder that no image has; a command ends by a signal that has no name.
+/// As on other runtimes, a non-root user can bind port 80 and start in a working directory that the image lacks, with or without
+/// user namespaces. A command killed by a real-time signal reports the right exit code.
 pub fn containers_find_what_they_know_from_elsewhere(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     // The test of user namespaces asserts the event of a runtime that lacks them.
@@ -44,8 +44,8 @@ pub fn containers_find_what_they_know_from_elsewhere(fixture: &Fixture) -> Resul
     Ok(())
 }
 
-/// Aim: a pod changes and ends as its specification says. Method: another image under a policy that starts nothing twice; then
-/// sidecars that do not hear that they are to end.
+/// An image change restarts a container in place, even with `restartPolicy: Never`. Sidecars that ignore SIGTERM share the pod's
+/// grace period.
 pub fn a_pod_changes_in_place_and_ends_in_time(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     let deaf = "trap '' TERM; while true; do sleep 1; done";
@@ -72,6 +72,6 @@ pub fn a_pod_changes_in_place_and_ends_in_time(fixture: &Fixture) -> Result<()> 
         Ok((status["restartCount"] == 1 && status["ready"] == true).then_some(()))
     })?;
     ensure!(ready_since()? == before, "somebody saw it without a container");
-    // One after the other they would take forty seconds.
+    // A separate grace period per container would take forty seconds.
     kubectl.run(&["delete", "pod", "changed", "--timeout=35s"]).map(drop)
 }

@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::{DEADLINE, Fixture, features::CDI_DEVICES};
 
 const NODE: &str = "agent-1";
-/// Two pods with a device each, for which there is no third, and one with a device that it claims.
+/// Three pods that compete for two healthy plugin devices, and one pod with a DRA claim.
 const MANIFEST: &str = r#"
 apiVersion: resource.k8s.io/v1
 kind: DeviceClass
@@ -67,8 +67,8 @@ spec:
           resources: {limits: {vendor.example/zeroes: "1"}}
 "#;
 
-/// Aim: containers get devices of a vendor, each of them one, and the vendor gets them back. Method: a device plugin and a
-/// driver for claims that offer the node's zeroes; the kubelet starts again in between.
+/// Containers get exclusive devices from a device plugin and a DRA driver, both backed by `/dev/zero`. The devices are released
+/// when their pods are deleted.
 pub fn a_vendor_brings_devices(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     let vendor = Vendor::start(&fixture.cluster.records(), NODE)?;
@@ -127,7 +127,7 @@ pub fn a_vendor_brings_devices(fixture: &Fixture) -> Result<()> {
     kubectl.run(&["delete", "resourceslice/things", "--ignore-not-found"]).map(drop)
 }
 
-/// A pod that ends when it is told to, and asks for a device by the name of a resource.
+/// A pod that requests a device as an extended resource, and exits once `/shared/end` exists.
 const ASKING: &str = r#"
 apiVersion: v1
 kind: Pod
@@ -147,7 +147,7 @@ spec:
       resources: {limits: {vendor.example/things: "1"}}
   volumes: [{name: shared, emptyDir: {}}]
 "#;
-/// What its resource is.
+/// The DeviceClass and ResourceSlice that back the extended resource.
 const THINGS: &str = r#"
 apiVersion: resource.k8s.io/v1
 kind: DeviceClass
@@ -166,8 +166,8 @@ spec:
   devices: [{name: only}]
 "#;
 
-/// Aim: who asks for a resource gets a claimed device where a class says that these are the same, and gives it back at its end.
-/// Method: the class comes after the pod.
+/// A DeviceClass with `extendedResourceName` satisfies a pod's request through a generated claim, which is released when the pod
+/// terminates. The class is created after the pod.
 pub fn a_device_stands_for_an_extended_resource(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     let vendor = Vendor::start(&fixture.cluster.records(), NODE)?;

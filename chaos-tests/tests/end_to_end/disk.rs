@@ -12,10 +12,10 @@ use kontiki_chaos_tests::{cluster::eventually, etcd::Etcdctl, process::Running};
 
 use super::{DEADLINE, Fixture, SERVERS};
 
-/// Writes that are looked at. The members write now and then by themselves, so one alone proves little.
+/// Number of writes to check. Members also sync in the background, so a single write proves little.
 const WRITES: usize = 12;
 
-/// strace on one member, which it lets go when it ends.
+/// strace attached to one member. Detaches on drop.
 struct Tracer {
     _process: Running,
     log: PathBuf,
@@ -34,13 +34,13 @@ impl Tracer {
         Ok(Self { _process: Running::start(&mut command)?, log })
     }
 
-    /// When syncs began and ended, in seconds since the epoch.
+    /// Start and end times of successful syncs, in seconds since the epoch.
     fn syncs(&self) -> Result<Vec<(f64, f64)>> {
         Ok(std::fs::read_to_string(&self.log)?.lines().filter_map(span).collect())
     }
 }
 
-/// `PID TIME fdatasync(7) = 0 <DURATION>`, or the second half of a call that was interrupted in the log.
+/// Parses `PID TIME fdatasync(7) = 0 <DURATION>`, or the `<... resumed>` line of a split call.
 fn span(line: &str) -> Option<(f64, f64)> {
     let mut words = line.split_whitespace();
     let at: f64 = words.nth(1)?.parse().ok()?;
@@ -55,8 +55,8 @@ fn now() -> f64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0.0, |since| since.as_secs_f64())
 }
 
-/// Aim: a write is answered only after two of three members have it on disk. Method: trace the members' syncs;
-/// between a write's beginning and its answer, two members must have begun and ended one.
+/// A write is acknowledged only after two of three members have it on disk. Uses strace to check that two members start and
+/// finish a sync between each request and its response.
 pub fn writes_are_answered_after_a_quorums_fsync(fixture: &Fixture) -> Result<()> {
     let etcdctl = Etcdctl::new(&fixture.files, &fixture.cluster);
     let mut tracers = Vec::new();

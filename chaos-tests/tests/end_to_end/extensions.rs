@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::{DEADLINE, Fixture};
 
-/// Two readings of the kubelets, and two looks of the autoscaler.
+/// Allows for two kubelet scrapes and two autoscaler syncs.
 const SCALING: Duration = Duration::from_secs(180);
 
 const EXTENSIONS: &str = r#"
@@ -65,8 +65,8 @@ fn object(kind: &str, name: &str, owner: Option<&str>) -> String {
     )
 }
 
-/// Aim: custom resources take part in garbage collection and in the end of their namespace; `kubectl top` and an
-/// autoscaler work with nothing installed. Method: one manifest, then each looked at.
+/// Custom resources take part in garbage collection and namespace deletion. `kubectl top` and the HPA work without
+/// metrics-server.
 pub fn extensions_are_part_of_the_api(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], EXTENSIONS)?;
@@ -100,7 +100,7 @@ fn custom_resources_own_and_are_owned(kubectl: &Kubectl) -> Result<()> {
             run(kubectl, &["delete", left[0], left[1]])?;
         }
     }
-    // One is left for the namespace's end.
+    // Leave one for the namespace deletion to remove.
     kubectl.run_with(&["create", "-f", "-"], &object("Widget", "last", None)).map(drop)
 }
 

@@ -27,7 +27,7 @@ fn store(folder: &Path, client: &str, peer: &str) -> Result<Command> {
     Ok(command)
 }
 
-/// Sets a fail point as the suite does it; the answer's first line.
+/// Sets a failpoint as etcd's suite does. Returns the HTTP status line.
 fn set(address: &str, point: &str, term: &str) -> Result<String> {
     let mut connection = TcpStream::connect(address)?;
     let length = term.len();
@@ -37,8 +37,8 @@ fn set(address: &str, point: &str, term: &str) -> Result<String> {
     Ok(answer.lines().next().unwrap_or_default().to_owned())
 }
 
-/// Aim: a member ends at the moment that is asked for, where its environment allows that, and goes on with all that it had
-/// said. Method: between the log and the state, which is where most can be lost.
+/// With `GOFAIL_HTTP` set, a member crashes at the requested failpoint and keeps its acknowledged writes. The failpoint is
+/// between the log and the state commit, where the most can be lost.
 pub fn a_member_ends_at_the_moment_that_is_asked_for(fixture: &Fixture) -> Result<()> {
     let folder = tempfile::tempdir()?;
     let port = fixture.cluster.port() + 120;

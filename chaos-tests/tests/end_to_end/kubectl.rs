@@ -1,4 +1,4 @@
-//! Reads, writes and refusals as kubectl shows them.
+//! Reads, writes and errors through kubectl.
 
 use anyhow::{Context, Result, bail, ensure};
 use kontiki_chaos_tests::kubectl::{Kubectl, versions};
@@ -30,7 +30,7 @@ pub fn every_kubectl_reads(fixture: &Fixture) -> Result<()> {
     may_i(fixture)
 }
 
-/// kubectl before 1.29 reads the old document in protobuf, later ones the new one.
+/// kubectl before 1.29 reads OpenAPI v2 in protobuf; later versions read OpenAPI v3.
 fn explain(fixture: &Fixture) -> Result<()> {
     for program in &versions()? {
         let said = Kubectl::new(program, &fixture.cluster.kubeconfig).run(&["explain", "deployment.spec.strategy"])?;
@@ -39,7 +39,7 @@ fn explain(fixture: &Fixture) -> Result<()> {
     Ok(())
 }
 
-/// kubectl from 1.32 on asks and creates in protobuf, earlier ones in JSON.
+/// kubectl 1.32 and later sends access reviews and creates in protobuf; earlier versions use JSON.
 fn may_i(fixture: &Fixture) -> Result<()> {
     for (number, program) in versions()?.iter().enumerate() {
         let kubectl = Kubectl::new(program, &fixture.cluster.kubeconfig);

@@ -14,7 +14,7 @@ use super::{DEADLINE, Fixture};
 
 /// The node whose settings are changed.
 const NODE: &str = "agent-2";
-/// A program that writes numbered lines until it has written enough for several files, and goes on slowly.
+/// A script that prints numbered lines forever, pausing after every 200.
 const WRITER: &str = "i=0; while true; do i=$((i+1)); echo line-$i; [ $((i % 200)) -gt 0 ] || sleep 0.3; done";
 
 fn get(kubectl: &Kubectl, what: &[&str]) -> Result<Value> {
@@ -41,7 +41,7 @@ fn apply(kubectl: &Kubectl, pods: &[Value]) -> Result<()> {
     kubectl.run_with(&["apply", "-f", "-"], &list.to_string()).map(drop)
 }
 
-/// Adds to a node's settings; its agent is started again, its containers are not.
+/// Appends to the node's KubeletConfiguration and restarts its agent. Containers keep running.
 fn set(fixture: &Fixture, lines: &str) -> Result<()> {
     let before =
         fs::read_to_string(fixture.cluster.node(NODE).join("etc/kubelet.yaml")).context("read the kubelet's settings")?;
@@ -58,8 +58,8 @@ fn replace_settings(fixture: &Fixture, node: &str, text: &str) -> Result<()> {
     })
 }
 
-/// Aim: a node that others thought dead is ready as soon as it hears of it. Method: somebody else writes to its status what a
-/// controller writes when a node is silent.
+/// The kubelet restores `Ready` as soon as it observes that its node was marked `Unknown`. The test patches the status as the
+/// node lifecycle controller would.
 pub fn a_node_says_that_it_lives(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     let dead = r#"{"status": {"conditions": [{"type": "Ready", "status": "Unknown", "reason": "NodeStatusUnknown"}]}}"#;
@@ -67,7 +67,7 @@ pub fn a_node_says_that_it_lives(fixture: &Fixture) -> Result<()> {
     kubectl.run(&["wait", "--for=condition=Ready", "node", NODE, "--timeout=120s"]).map(drop)
 }
 
-/// Aim: nodes that start together do not stand in each other's way. Method: what their first processes have said.
+/// Nodes that start concurrently do not conflict: no init log shows a failure to create an interface.
 pub fn nodes_start_together(fixture: &Fixture) -> Result<()> {
     let records = fixture.cluster.records();
     for node in records.nodes() {
@@ -77,8 +77,8 @@ pub fn nodes_start_together(fixture: &Fixture) -> Result<()> {
     Ok(())
 }
 
-/// Aim: one container's end lets all of its pod begin anew, in place and once. Method: a program that ends as its rule says the
-/// first time, beside one that would run for ever and behind one that had done its work.
+/// A `RestartAllContainers` rule restarts the whole pod once, in place, including a running container and a completed init
+/// container.
 pub fn one_end_restarts_a_whole_pod(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     let container = |name: &str, script: &str| {
@@ -112,7 +112,7 @@ pub fn one_end_restarts_a_whole_pod(fixture: &Fixture) -> Result<()> {
     kubectl.run(&["delete", "pod", "anew", "--wait=false"]).map(drop)
 }
 
-/// Waits for a collector of logs that looks for its own where all of them look by default.
+/// Runs a pod that finds its own log in `/var/log/containers`, as log collectors do.
 fn collect_logs(kubectl: &Kubectl) -> Result<()> {
     let search = "echo said; until busybox grep -q said /var/log/containers/collector_default_c-*.log; do sleep 0.2; done";
     let volumes = json!({"volumes": [{"name": "logs", "hostPath": {"path": "/var/log"}}]});
@@ -123,8 +123,8 @@ fn collect_logs(kubectl: &Kubectl) -> Result<()> {
     kubectl.run(&["delete", "pod", "collector"]).map(drop)
 }
 
-/// Aim: collectors find logs, and one that is rotated while it is followed loses no line. Method: small files, a program that
-/// writes much, and numbers in the lines.
+/// Log collectors find container logs, and `kubectl logs -f` loses no lines across rotation. Uses small log files and numbered
+/// lines.
 pub fn logs_go_on_in_new_files(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     collect_logs(&kubectl)?;
@@ -158,8 +158,7 @@ pub fn logs_go_on_in_new_files(fixture: &Fixture) -> Result<()> {
     Ok(())
 }
 
-/// Aim: pods are promised what the node does not need itself, and one pod cannot take every number that there is for processes.
-/// Method: the node's settings, and a pod that starts more than it may.
+/// `systemReserved` is subtracted from allocatable memory, and `podPidsLimit` stops a pod that forks too many processes.
 pub fn a_node_keeps_some_for_itself(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     set(fixture, "systemReserved: {memory: 1Mi}\npodPidsLimit: 200\n")?;
@@ -167,7 +166,7 @@ pub fn a_node_keeps_some_for_itself(fixture: &Fixture) -> Result<()> {
         let status = get(&kubectl, &["node", NODE])?["status"].clone();
         let kibibytes = |what: &str| status[what]["memory"].as_str()?.strip_suffix("Ki")?.parse::<u64>().ok();
         let kept = kibibytes("capacity").zip(kibibytes("allocatable")).map(|(all, left)| all - left);
-        // The hard threshold is 100Mi.
+        // Includes the 100Mi hard eviction threshold.
         ensure!(kept == Some(101 << 10), "{kept:?} Ki");
         Ok(Some(()))
     })?;
@@ -177,8 +176,8 @@ pub fn a_node_keeps_some_for_itself(fixture: &Fixture) -> Result<()> {
     kubectl.run(&["delete", "pod", "many"]).map(drop)
 }
 
-/// Aim: a container that asks for a whole processor has one that no other pod runs on, until it is gone. Method: a pod that runs
-/// already, and one that comes and wants one for itself.
+/// With the static CPU manager policy, a container that requests a whole CPU gets it exclusively. An already running pod loses
+/// that CPU until the container is deleted.
 pub fn a_container_has_a_processor_for_itself(fixture: &Fixture) -> Result<()> {
     set(fixture, "cpuManagerPolicy: static\nkubeReserved: {cpu: 1}\n")?;
     one_comes_for_itself(&fixture.kubectl()?)
@@ -203,7 +202,7 @@ fn one_comes_for_itself(kubectl: &Kubectl) -> Result<()> {
     kubectl.run(&["delete", "pod", "shares"]).map(drop)
 }
 
-/// What a profile refuses is refused, to the container and to commands in it; nothing else changes.
+/// Seccomp profiles apply to containers and exec processes, without affecting capabilities or `NoNewPrivs`.
 pub fn system_calls_are_refused_by_profile(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     let folder = fixture.cluster.node(NODE).join("agent/kubelet/seccomp");
@@ -258,8 +257,8 @@ pub fn system_calls_are_refused_by_profile(fixture: &Fixture) -> Result<()> {
     kubectl.run(&["delete", "pod", "--grace-period=1"].into_iter().chain(names).collect::<Vec<_>>()).map(drop)
 }
 
-/// Aim: a node that is stopped ends its pods in order, says so, and comes back. Method: a pod that takes its leave in
-/// writing, one that would never go.
+/// Graceful node shutdown terminates pods and reports their status, and the node recovers on restart. One pod exits on SIGTERM;
+/// the other ignores it.
 pub fn pods_end_before_their_node(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     let leave = "trap 'echo leaving; exit 0' TERM QUIT; echo waiting; while true; do sleep 0.1; done";
@@ -268,7 +267,7 @@ pub fn pods_end_before_their_node(fixture: &Fixture) -> Result<()> {
     apply(&kubectl, &[pod("leaves", leave, &always), pod("stays", stubborn, &always)])?;
     kubectl.run(&["wait", "--for=condition=Ready", "pod/leaves", "pod/stays", "--timeout=120s"])?;
     for name in ["leaves", "stays"] {
-        // Before it says so it hears no signal.
+        // The trap is installed once the script prints "waiting".
         eventually(DEADLINE, "the program waits for its signal", || {
             Ok(kubectl.run(&["logs", name])?.contains("waiting").then_some(()))
         })?;
@@ -277,7 +276,7 @@ pub fn pods_end_before_their_node(fixture: &Fixture) -> Result<()> {
     for name in ["leaves", "stays"] {
         let pod = get(&kubectl, &["pod", name])?;
         let status = &pod["status"];
-        // Who ends well when it is asked to has done what it was there for.
+        // A pod that exits with code 0 on SIGTERM is `Succeeded`.
         let said = "Pod was terminated in response to imminent node shutdown.";
         let wanted = if name == "leaves" { ("Succeeded", "", "") } else { ("Failed", "Terminated", said) };
         let text = |field: &str| status[field].as_str().unwrap_or_default();
@@ -300,14 +299,14 @@ pub fn pods_end_before_their_node(fixture: &Fixture) -> Result<()> {
     kubectl.run(&["delete", "pod", "leaves", "stays"]).map(drop)
 }
 
-/// A file is a pod, another text in it another one; deleting what the API shows of it changes nothing.
+/// A manifest file runs a static pod, and changing the file replaces it. Deleting the mirror pod does not restart it.
 pub fn static_pods_run_and_are_shown(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     let file = fixture.cluster.node(NODE).join("etc/manifests/fixed.yaml");
     let (name, always) = (format!("fixed-{NODE}"), json!({"restartPolicy": "Always"}));
     let write = |says: &str| {
         let text = pod("fixed", &format!("echo {says}; sleep 100000"), &always).to_string();
-        // Whole at once, as whoever changes such a file does it.
+        // Replace the file atomically.
         fs::write(file.with_file_name(".fixed"), text)?;
         fs::rename(file.with_file_name(".fixed"), &file)
     };
@@ -326,7 +325,7 @@ pub fn static_pods_run_and_are_shown(fixture: &Fixture) -> Result<()> {
     ensure!(annotations["kubernetes.io/config.mirror"] == annotations["kubernetes.io/config.hash"], "{annotations}");
     ensure!(annotations["kubernetes.io/config.source"] == "file", "{annotations}");
     ensure!(first["metadata"]["ownerReferences"][0]["kind"] == "Node", "{first}");
-    // kubectl would wait for the end of whatever has the name, and the next mirror is there at once.
+    // Do not wait: kubectl waits by name, and the mirror pod is recreated immediately.
     kubectl.run(&["delete", "pod", &name, "--grace-period=1", "--wait=false"])?;
     let again = eventually(DEADLINE, "the mirror is made again", || {
         let again = running("first")?;
@@ -334,7 +333,7 @@ pub fn static_pods_run_and_are_shown(fixture: &Fixture) -> Result<()> {
     })?;
     ensure!(container(&again) == container(&first), "deleting the mirror started another container");
     write("second")?;
-    // Until the first one has ended it is shown, and its name leads to the logs of the second a moment before that is.
+    // The old mirror pod remains until its pod has terminated, so the new pod's logs can appear shortly before its status.
     eventually(DEADLINE, "another text is another pod", || {
         Ok((container(&running("second")?) != container(&first)).then_some(()))
     })?;
@@ -344,7 +343,7 @@ pub fn static_pods_run_and_are_shown(fixture: &Fixture) -> Result<()> {
     })
 }
 
-/// Pods that write more than they may go, with Kubernetes' words.
+/// Pods that exceed their ephemeral storage limits are evicted, with the same messages as Kubernetes.
 pub fn pods_that_write_too_much_are_evicted(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     let volume = json!({

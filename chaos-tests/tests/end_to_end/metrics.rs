@@ -4,8 +4,8 @@ use anyhow::{Result, ensure};
 
 use super::Fixture;
 
-/// Metrics that v1.36 promises to keep, as far as each server has them once it has served a cluster for a while. Those of
-/// schedulers and reconcilers are counted by the server that leads.
+/// Stable v1.36 metrics that every server exposes after serving for a while. Only the leader updates scheduler and controller
+/// metrics.
 const SERVER: [&str; 24] = [
     "apiserver_admission_controller_admission_duration_seconds",
     "apiserver_admission_step_admission_duration_seconds",
@@ -33,7 +33,7 @@ const SERVER: [&str; 24] = [
     "scheduler_pod_scheduling_attempts",
 ];
 
-/// Of a kubelet whose pods have come, been probed and gone.
+/// Metrics of a kubelet that has run pods.
 const KUBELET: [&str; 16] = [
     "kubelet_certificate_manager_client_ttl_seconds",
     "kubelet_node_name",
@@ -53,7 +53,7 @@ const KUBELET: [&str; 16] = [
     "volume_manager_total_volumes",
 ];
 
-/// Of the node's groups, whatever runs there.
+/// cAdvisor metrics of the node's cgroups, present regardless of workload.
 const CADVISOR: [&str; 12] = [
     "container_cpu_cfs_periods_total",
     "container_cpu_cfs_throttled_periods_total",
@@ -103,7 +103,7 @@ pub fn metrics_have_kubernetes_names(fixture: &Fixture) -> Result<()> {
     let probed =
         page.lines().find(|line| line.starts_with("prober_probe_total{container=\"web\"") && line.contains("successful"));
     ensure!(probed.is_some(), "nobody counts probes: {page}");
-    // Monitoring looks for schedulers and controllers at ports of their own.
+    // Monitoring scrapes the scheduler and controller manager on their own ports.
     let server = kubectl.run(&["get", "endpoints", "kubernetes", "-o", "jsonpath={.subsets[0].addresses[0].ip}"])?;
     let token = kubectl.run(&["create", "token", "default"])?;
     let authorization = format!("Authorization: Bearer {token}");
@@ -125,7 +125,7 @@ pub fn metrics_have_kubernetes_names(fixture: &Fixture) -> Result<()> {
         ensure!(page.contains(name), "port {port} says nothing of {name}: {page}");
     }
     kubectl.run(&[&["delete"], &reader[..]].concat())?;
-    // Who keeps his hands off what others manage names them so.
+    // Tools that ignore fields owned by system components rely on these field manager names.
     let managers = "jsonpath={.metadata.managedFields[*].manager}";
     let managers = kubectl.run(&["get", "node", "agent-1", "--show-managed-fields", "-o", managers])?;
     let own = |name: &str| managers.split(' ').any(|manager| manager == name);

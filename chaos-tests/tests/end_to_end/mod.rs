@@ -138,7 +138,7 @@ fn run(host: &Host, size: Size, test: fn(&Fixture) -> Result<()>) -> Result<()> 
     down_leaves_nothing_behind(&fixture)
 }
 
-/// As before `head`, once that has seen enough.
+/// A command exits cleanly on a broken pipe, as when piped to `head`.
 fn commands_end_when_nobody_reads(_: &Host) -> Result<()> {
     let (reader, writer) = std::io::pipe()?;
     drop(reader);

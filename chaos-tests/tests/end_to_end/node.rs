@@ -15,7 +15,7 @@ use serde_json::Value;
 
 use super::{DEADLINE, Fixture, features::IMAGE_VOLUMES};
 
-/// The node that one test gives a place.
+/// The node that one test labels with a zone.
 const NODE: &str = "agent-1";
 
 const PODS: &str = r#"
@@ -96,8 +96,8 @@ fn status(kubectl: &Kubectl, pod: &str) -> Result<Value> {
     Ok(serde_json::from_str::<Value>(&text).context("parse what kubectl printed")?["status"].clone())
 }
 
-/// Volumes have the modes and owners that Kubernetes gives them, and follow what they show; a pod that may not run is
-/// told so.
+/// Volumes have the same modes and owners as in Kubernetes, and are updated when their sources change. A pod that may not run
+/// reports the reason in its status.
 pub fn volumes_follow_what_they_show(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], PODS)?;
@@ -143,7 +143,7 @@ pub fn volumes_follow_what_they_show(fixture: &Fixture) -> Result<()> {
     kubectl.run(&["delete", "pod", "volumes", "no-root", "forbidden"]).map(drop)
 }
 
-/// The proxy by which nodes pull images leads to whatever listens on the host's own 127.0.0.1.
+/// Pods must not reach the nodes' image pull proxy, because it can connect to the host's 127.0.0.1.
 pub fn pods_do_not_reach_the_nodes_way_out(fixture: &Fixture) -> Result<()> {
     start_shared_pod(&fixture.kubectl()?)?;
     let connect = ["exec", "shared", "-c", "other", "--", "busybox", "nc", "-w", "5", "10.89.0.1", "3128"];
@@ -152,7 +152,8 @@ pub fn pods_do_not_reach_the_nodes_way_out(fixture: &Fixture) -> Result<()> {
     Ok(())
 }
 
-/// Aim: every session that kubectl knows, over WebSocket and over SPDY. Method: each version; those before 1.30 use SPDY.
+/// Tests exec, attach and port-forward with each kubectl version, then cp and debug. Versions before 1.30 use SPDY; later ones
+/// use WebSocket.
 pub fn sessions_of_every_kind(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     start_shared_pod(&kubectl)?;
@@ -188,12 +189,12 @@ pub fn sessions_of_every_kind(fixture: &Fixture) -> Result<()> {
     })
 }
 
-/// Asks the pod's web server through a port of the host.
+/// Fetches a page from the pod's web server through `kubectl port-forward`.
 fn forwarded(kubectl: &Kubectl) -> Result<()> {
     let mut child = kubectl.command(&["port-forward", "pod/shared", ":8080"]).stdout(Stdio::piped()).spawn()?;
     let asked = (|| {
         let mut line = String::new();
-        // Open to the end of the session: kubectl says a line for each connection, and a closed pipe would end it.
+        // Keep the pipe open: kubectl prints a line per connection and would exit on a broken pipe.
         let mut output = BufReader::new(child.stdout.take().context("no output")?);
         output.read_line(&mut line)?;
         // Forwarding from 127.0.0.1:40000 -> 8080
@@ -227,7 +228,7 @@ spec:
   containers: [{name: main, image: "nginx:1.21", command: [sleep, "100000"]}]
 "#;
 
-/// A pod that names its resources as a whole gets others while it runs; it knows where it is, and its node what it is.
+/// Pod-level resources are resized in place. Also checks the pod's topology label and the kubelet's `/statusz`.
 pub fn a_pod_is_resized_as_a_whole(fixture: &Fixture) -> Result<()> {
     const ZONE: &str = "topology.kubernetes.io/zone";
     let kubectl = fixture.kubectl()?;
@@ -253,10 +254,10 @@ pub fn a_pod_is_resized_as_a_whole(fixture: &Fixture) -> Result<()> {
     kubectl.run(&["label", "node", NODE, &format!("{ZONE}-")]).map(drop)
 }
 
-/// What the kernel lets a container use of a processor, in microseconds, in both versions of control groups.
+/// Prints the container's CPU quota in microseconds, on cgroup v1 or v2.
 const QUOTA: &str = "cat /sys/fs/cgroup/cpu/cpu.cfs_quota_us 2>/dev/null || cat /sys/fs/cgroup/cpu.max";
 
-/// A pod gets other limits while it runs, its container stays the same; and its port of the node leads to it.
+/// A container's limits are resized without a restart, and its hostPort is reachable.
 pub fn a_running_pod_is_resized(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     start_shared_pod(&kubectl)?;

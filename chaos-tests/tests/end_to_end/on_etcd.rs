@@ -25,8 +25,8 @@ fn member(files: &Path, folder: &Path, ports: &[u16], number: usize) -> Result<R
     Running::start_quietly(command.args(["--initial-cluster", &all.collect::<Vec<_>>().join(",")]))
 }
 
-/// Aim: `kontiki apiserver` serves kubectl on somebody's etcd, with kube-apiserver's keys, and a member that dies ends
-/// nothing. Method: a store and a port of its own, keys below another root, and a user who is known by a token alone.
+/// `kontiki apiserver` serves kubectl from an external etcd with kube-apiserver's key layout, and survives the loss of a member.
+/// Uses a custom key prefix and static token authentication.
 pub fn an_api_server_alone_works_on_etcd(fixture: &Fixture) -> Result<()> {
     let folder = tempfile::tempdir()?;
     let port = fixture.cluster.port() + 100;
@@ -72,7 +72,7 @@ pub fn an_api_server_alone_works_on_etcd(fixture: &Fixture) -> Result<()> {
     etcdctl.env("ETCDCTL_API", "3").args(["--endpoints", &urls, "get", "--prefix", "--keys-only", "/tenant/configmaps/default/"]);
     let keys = text(&etcdctl.output()?)?;
     ensure!(keys.trim() == "/tenant/configmaps/default/a", "{keys}");
-    // One of them is the one that the server asks.
+    // Kill each member in turn, since the server may be connected to any of them.
     for number in 0..ports.len() {
         drop(members.remove(number));
         let step = format!("without-{number}");

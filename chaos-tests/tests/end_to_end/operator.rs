@@ -20,8 +20,8 @@ use super::{DEADLINE, Fixture};
 const NAMESPACE: &str = "operator";
 const WISHES: &str = "role=wish";
 
-/// Aim: operators built on kube-rs run as on Kubernetes. Method: one copies each wish into an object of its own, puts back
-/// what others change, hands over to a second instance, and leaves the clean-up to the cluster.
+/// A kube-rs operator copies a ConfigMap into an owned one, recreates the copy when it is deleted, fails over to a second
+/// instance, and relies on garbage collection for cleanup.
 pub fn an_operator_follows_its_objects_and_hands_over(fixture: &Fixture) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     runtime.block_on(async {
@@ -63,7 +63,7 @@ async fn story(client: Client) -> Result<()> {
 
 type Ended = JoinHandle<kube_lease_manager::Result<LeaseManager>>;
 
-/// An instance that wants to lead: whether it does, and its end, which comes once nobody asks any more.
+/// Starts a leader election candidate. Returns its leadership flag and its task, which ends when the receiver is dropped.
 async fn candidate(client: &Client, name: &str) -> Result<(watch::Receiver<bool>, Ended)> {
     let builder = LeaseManagerBuilder::new(client.clone(), "leader").with_namespace(NAMESPACE).with_identity(name);
     Ok(builder.with_duration(5).with_grace(3).build().await?.watch().await)
@@ -89,7 +89,7 @@ async fn until(maps: &Api<ConfigMap>, name: &str, condition: impl Fn(Option<&Con
     }
 }
 
-/// One instance at work: informers over wishes and their copies, and a reconciler behind them.
+/// Runs one operator instance: a controller that watches the source ConfigMaps and their copies.
 fn operate(client: &Client) -> JoinHandle<()> {
     let maps = Api::<ConfigMap>::namespaced(client.clone(), NAMESPACE);
     let controller = Controller::new(maps.clone(), watcher::Config::default().labels(WISHES))

@@ -17,7 +17,7 @@ use serde_json::Value;
 
 use super::{DEADLINE, DEPLOYMENT, Fixture};
 
-/// Pods of the example.
+/// Replica count of the example Deployment.
 const REPLICAS: usize = 3;
 
 fn get(kubectl: &Kubectl, arguments: &[&str]) -> Result<Value> {
@@ -38,7 +38,7 @@ fn is_ready(pod: &Value) -> bool {
     conditions.into_iter().any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
 }
 
-/// Waits until so many pods of the example are ready, and returns them.
+/// Waits until the example has exactly `count` pods, all ready, and returns them.
 fn ready(kubectl: &Kubectl, count: usize) -> Result<Vec<Value>> {
     eventually(DEADLINE, &format!("{count} ready pods"), || {
         let list = get(kubectl, &["pods", "-l", "app=nginx"])?;
@@ -54,14 +54,14 @@ fn deploy(kubectl: &Kubectl) -> Result<()> {
     ready(kubectl, REPLICAS).map(drop)
 }
 
-/// A pod that stays, to ask from.
+/// Starts a long-running pod to send requests from.
 fn client(kubectl: &Kubectl) -> Result<()> {
     kubectl.run(&["run", "client", "--image=nginx:1.21", "--restart=Never", "--command", "--", "sleep", "100000"])?;
     kubectl.run(&["wait", "--for=condition=Ready", "pod/client", "--timeout=120s"]).map(drop)
 }
 
-/// Aim: the example serves behind its Service. Method: apply, expose, ask by name from another pod until each
-/// replica's own log shows it; the registry's log shows who pulled.
+/// Exposes the example and sends requests to the Service's DNS name until every replica has logged one. The registry log confirms
+/// that each node pulled the image.
 pub fn nginx_runs_behind_a_service(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], DEPLOYMENT)?;
@@ -128,7 +128,7 @@ fn reached_from_outside(kubectl: &Kubectl) -> Result<()> {
     kubectl.run(&["delete", "service", "nginx-outside"]).map(drop)
 }
 
-/// Eight half CPUs fill two workers of two CPUs; what is too much is told so in Kubernetes' words.
+/// Half-CPU pods fill both workers. Further pods are unschedulable, with the same message as in Kubernetes.
 pub fn scaling_fills_the_workers(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     deploy(&kubectl)?;
@@ -153,7 +153,7 @@ pub fn scaling_fills_the_workers(fixture: &Fixture) -> Result<()> {
     ready(&kubectl, REPLICAS).map(drop)
 }
 
-/// A new template replaces the old one pod by pod; limits are the kernel's own.
+/// A template change rolls out new pods and can be undone. The memory limit is set on the pod's cgroup.
 pub fn a_rollout_replaces_pods_within_its_limits(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     deploy(&kubectl)?;
@@ -182,7 +182,7 @@ pub fn a_rollout_replaces_pods_within_its_limits(fixture: &Fixture) -> Result<()
     Ok(())
 }
 
-/// A deleted pod is replaced; logs follow; commands bring their output and exit code.
+/// A deleted pod is replaced, `logs -f` streams, and exec returns the output and exit code.
 pub fn pods_are_replaced_and_looked_into(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     deploy(&kubectl)?;
@@ -273,7 +273,7 @@ spec:
       livenessProbe: {httpGet: {path: /, port: 80}, periodSeconds: 1, failureThreshold: 1}
 "#;
 
-/// What a pod is given, and how it fares when something is wrong.
+/// Tests environment variables, volumes and probes, and the status reported for crashes and missing images.
 pub fn pods_are_fed_probed_and_restarted(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], FED)?;
@@ -312,7 +312,7 @@ pub fn pods_are_fed_probed_and_restarted(fixture: &Fixture) -> Result<()> {
     kubectl.run(&["delete", "pod", "fed", "crashing", "no-image", "unhealthy"]).map(drop)
 }
 
-/// Takes its time to end, and says so by its probe.
+/// A pod that keeps running after SIGTERM, but starts failing its readiness probe.
 const DRAINING: &str = r#"
 apiVersion: v1
 kind: Pod
@@ -325,7 +325,7 @@ spec:
       readinessProbe: {exec: {command: [sh, /tmp/ready]}, periodSeconds: 1, failureThreshold: 1}
 "#;
 
-/// A pod that is deleted and still serves what it had begun gets no new requests once its probe fails.
+/// A terminating pod that is still draining becomes unready when its probe fails.
 pub fn a_pod_that_drains_is_not_ready(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], DRAINING)?;
@@ -339,7 +339,7 @@ pub fn a_pod_that_drains_is_not_ready(fixture: &Fixture) -> Result<()> {
     kubectl.run(&["delete", "pod", "draining", "--grace-period=1"]).map(drop)
 }
 
-/// An archive reaches every node without a registry.
+/// An imported image archive is available on the nodes without a registry.
 pub fn an_imported_image_runs(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     fixture.cluster.import(&fixture.files.join("nginx.tar"))?;
@@ -362,8 +362,7 @@ pub fn an_imported_image_runs(fixture: &Fixture) -> Result<()> {
     kubectl.run(&["delete", "pod", "imported"]).map(drop)
 }
 
-/// Aim: a node's software may restart under its containers. Method: kill every agent with -9; the same
-/// containers go on, and new ones can be made.
+/// Containers keep running when every agent is killed with SIGKILL, and new ones can be created afterwards.
 pub fn containers_outlive_the_agent(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     deploy(&kubectl)?;
@@ -393,7 +392,7 @@ pub fn containers_outlive_the_agent(fixture: &Fixture) -> Result<()> {
     ready(&kubectl, REPLICAS).map(drop)
 }
 
-/// Everything in a namespace goes with it; dependents go with their owner.
+/// Deleting a namespace deletes its contents, and deleting an owner deletes its dependents.
 pub fn namespaces_and_owners_take_theirs_along(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     deploy(&kubectl)?;

@@ -5,7 +5,7 @@ use kontiki_chaos_tests::{cluster::eventually, kubectl::Kubectl};
 
 use super::{DEADLINE, Fixture};
 
-/// A web server, and two who ask it.
+/// A web server and two clients.
 const PODS: &str = r#"
 apiVersion: v1
 kind: Namespace
@@ -59,7 +59,7 @@ metadata: {name: silence, namespace: fenced}
 spec: {podSelector: {matchLabels: {may: nothing}}, policyTypes: [Egress]}
 "#;
 
-/// One that may not speak, and says whether its first word was heard. A probe of the node reaches it all the same.
+/// A pod with all egress denied, which logs whether its first request succeeded. Kubelet probes still reach it.
 const SILENT: &str = r#"
 apiVersion: v1
 kind: Pod
@@ -82,8 +82,8 @@ fn becomes(kubectl: &Kubectl, who: &str, answered: bool) -> Result<()> {
     eventually(DEADLINE, &what, || Ok((is_answered(kubectl, who) == answered).then_some(())))
 }
 
-/// Aim: only those reach a pod whom a policy lets, from the pod's first moment on. Method: two clients of a Service, asked
-/// before, under and after policies; and a pod that tries to speak as soon as it runs.
+/// NetworkPolicies allow only the selected clients, and apply from the moment a pod starts. Tests two clients of a Service
+/// before, with and after the policies, and a pod that connects immediately on startup.
 pub fn policies_say_who_may_speak_to_whom(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], PODS)?;

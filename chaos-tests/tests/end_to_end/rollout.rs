@@ -16,11 +16,11 @@ use super::{DEADLINE, Fixture};
 
 const NAMESPACE: &str = "rollout";
 const REPLICAS: usize = 3;
-/// From each of two nodes: 50 requests a second together.
+/// Request interval on each of two nodes: 50 requests per second in total.
 const PERIOD: Duration = Duration::from_millis(40);
 /// The same image under two names.
 const IMAGES: [&str; 2] = ["nginx:1.21", "imported.example/nginx:1.21"];
-/// Of a hundred requests without a `preStop` hook, at most so many may fail.
+/// Percentage of requests that may fail without a `preStop` hook.
 const FAILED_PERCENT_MAX: usize = 5;
 const SERVED: &str = r#"
 apiVersion: apps/v1
@@ -58,7 +58,7 @@ fn get(kubectl: &Kubectl, arguments: &[&str]) -> Result<Value> {
     serde_json::from_str(&run(kubectl, &[&["get", "-o", "json"], arguments].concat())?).context("parse what kubectl printed")
 }
 
-/// Waits until there are so many pods and all of them are ready.
+/// Waits until the rollout is complete and exactly `REPLICAS` pods remain.
 fn settled(kubectl: &Kubectl) -> Result<Vec<Value>> {
     run(kubectl, &["rollout", "status", "deployment/steady", "--timeout=120s"])?;
     eventually(DEADLINE, "only the new pods are there", || {
@@ -75,7 +75,7 @@ fn deploy(kubectl: &Kubectl) -> Result<Vec<Value>> {
     settled(kubectl)
 }
 
-/// Changes the image while clients ask, and returns what became of each request.
+/// Changes the image under load and returns the outcome of each request.
 fn change_image(fixture: &Fixture, kubectl: &Kubectl, service: SocketAddr, image: &str) -> Result<Vec<Request>> {
     let clock = Clock::start();
     let mut requests = Requests::new();
@@ -95,8 +95,8 @@ fn failures(requests: &[Request]) -> Vec<&str> {
     requests.iter().filter_map(|request| request.failure.as_deref()).collect()
 }
 
-/// Aim: a new image costs no request. Method: 50 requests a second through the Service, each on a connection of its own and
-/// tried once, while the image changes: none fails with a `preStop` sleep of 2 s; without it the failures are counted.
+/// Sends 50 requests per second through the Service during a rolling update, each on a new connection and without retries. None
+/// may fail with a 2 s `preStop` sleep, and only a few without it.
 pub fn a_rollout_costs_no_request(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     fixture.cluster.import(&fixture.files.join("nginx.tar"))?;
@@ -117,8 +117,8 @@ pub fn a_rollout_costs_no_request(fixture: &Fixture) -> Result<()> {
     Ok(())
 }
 
-/// Aim: `kubectl drain` empties a node and keeps the budget. Method: what the budget's status says is followed meanwhile;
-/// a budget that allows nothing is told in Kubernetes' words.
+/// `kubectl drain` empties a node without violating the PodDisruptionBudget, whose status is watched throughout. An exhausted
+/// budget blocks eviction with the same message as in Kubernetes.
 pub fn a_drain_keeps_the_budget(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     let pods = deploy(&kubectl)?;

@@ -19,7 +19,7 @@ use serde_json::Value;
 
 use super::{DEADLINE, Fixture, SERVERS};
 
-/// What etcd's own client does, through each member in turn.
+/// Runs etcdctl's key, lease and member commands against each member in turn.
 pub fn etcdctl_works_against_any_member(fixture: &Fixture) -> Result<()> {
     let etcdctl = Etcdctl::new(&fixture.files, &fixture.cluster);
     for member in 0..SERVERS.len() {
@@ -50,9 +50,9 @@ pub fn up_is_idempotent(fixture: &Fixture) -> Result<()> {
     Ok(())
 }
 
-/// Aim: what was acknowledged is there after any server's death, and a watch loses and repeats nothing. Method:
-/// eight writers create numbered objects and note each answer before the next request; a watcher has followed
-/// since the first revision; the leader is killed with -9, then whoever leads next, then the last one.
+/// Acknowledged writes survive server crashes, and a watch neither loses nor repeats events. Eight writers create numbered
+/// objects and record each response, a watch runs from the first revision, and the current leader is killed with SIGKILL three
+/// times.
 pub fn killed_servers_lose_nothing(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     let etcdctl = Etcdctl::new(&fixture.files, &fixture.cluster);
@@ -133,7 +133,7 @@ fn write_until(kubectl: &Kubectl, writer: usize, stop: &AtomicBool, acknowledged
         let name = format!("write-{writer}-{number}");
         let object = format!(r#"{{"apiVersion":"v1","kind":"ConfigMap","metadata":{{"name":"{name}"}}}}"#);
         let said = kubectl.run_with(&["create", "--validate=false", "-o", "json", "-f", "-"], &object);
-        // An answer that did not come says nothing about the write.
+        // Without a response, the write's outcome is unknown.
         let answer = said.ok().and_then(|text| serde_json::from_str::<Value>(&text).ok());
         if let Some(version) = answer.and_then(|object| object["metadata"]["resourceVersion"].as_str().map(str::to_owned)) {
             acknowledged.lock().insert(name, version);

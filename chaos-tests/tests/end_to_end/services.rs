@@ -62,8 +62,8 @@ metadata: {name: nobody}
 spec: {selector: {app: nobody}, ports: [{port: 80}]}
 "#;
 
-/// Aim: the API server leads to pods and services, names are followed, clients stay, nobody is refused. Method: two
-/// replicas, asked by kubectl and from a pod.
+/// Tests the API server's pod and Service proxy, ExternalName and headless DNS, session affinity, and that a Service without
+/// endpoints refuses connections.
 pub fn services_lead_where_they_should(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], ASKED)?;
@@ -123,7 +123,8 @@ pub fn services_lead_where_they_should(fixture: &Fixture) -> Result<()> {
         .map(drop)
 }
 
-/// Two nodes in two zones, two replicas wherever they are: each zone gets one, and none once the Service does not ask.
+/// With topology-aware routing, each of two zones is hinted one of two replicas, wherever they run. Removing the annotation
+/// removes the hints.
 fn zones_get_endpoints(kubectl: &Kubectl) -> Result<()> {
     const ZONE: &str = "topology.kubernetes.io/zone";
     const MODE: &str = "service.kubernetes.io/topology-mode";
@@ -145,7 +146,7 @@ fn zones_get_endpoints(kubectl: &Kubectl) -> Result<()> {
     kubectl.run(&["label", "node", "agent-1", "agent-2", &format!("{ZONE}-")]).map(drop)
 }
 
-/// Through the Service: of twenty requests all are answered, and one at least comes back to the pod that asked.
+/// Hairpin traffic: twenty requests through the Service all succeed, and at least one reaches the pod that sent it.
 fn pods_reach_themselves(kubectl: &Kubectl, pods: &Value) -> Result<()> {
     for pod in items(pods).map(name) {
         let ask =
@@ -182,8 +183,7 @@ fn port_holder(pod: &str, node: &str, class: &str) -> String {
     )
 }
 
-/// Aim: pods that avoid each other are apart, and an important pod gets the place of a lesser one. Method: three
-/// replicas on two workers; two pods that want the same port of one worker.
+/// Tests anti-affinity with three replicas on two workers, and preemption with two pods that need the same hostPort.
 pub fn pods_keep_apart_and_make_room(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], APART)?;

@@ -8,7 +8,7 @@ use super::{DEADLINE, Fixture};
 
 const NODE: &str = "agent-1";
 const DRIVER: &str = "driver.example";
-/// A volume that has to be attached, a pod that uses it, and a volume that lives with the pod.
+/// A pod with a PersistentVolume that requires attachment, and an inline ephemeral volume.
 const MANIFEST: &str = r#"
 apiVersion: storage.k8s.io/v1
 kind: CSIDriver
@@ -46,7 +46,7 @@ spec:
     - {name: own, csi: {driver: driver.example}}
 "#;
 
-/// Looks for a mount in a folder of the node.
+/// A pod that waits for a mount to propagate into its hostPath volume.
 const TAKER: &str = r#"
 apiVersion: v1
 kind: Pod
@@ -62,7 +62,7 @@ spec:
       volumeMounts: [{name: shared, mountPath: /seen, mountPropagation: HostToContainer}, {name: shared, mountPath: /apart}]
   volumes: [{name: shared, hostPath: {path: /var/lib/kubelet/plugins/propagation, type: DirectoryOrCreate}}]
 "#;
-/// Mounts something there.
+/// A pod that creates a mount in the same hostPath, with bidirectional propagation.
 const GIVER: &str = r#"
 apiVersion: v1
 kind: Pod
@@ -86,8 +86,8 @@ fn attachment(kubectl: &Kubectl) -> Result<Option<Value>> {
     Ok(all["items"].as_array().into_iter().flatten().find(|one| one["spec"]["attacher"] == DRIVER).cloned())
 }
 
-/// Aim: volumes of a driver are attached, shown to a pod and taken back, in that order. Method: a driver that notes what it is
-/// asked, and in the place of its controller a patch that says that the volume is attached.
+/// CSI volumes are attached, staged, published and torn down in order. The driver records its calls, and a status patch stands in
+/// for the external attacher.
 pub fn a_driver_brings_volumes(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     let volumes = fixture.cluster.node(NODE).join("driven");
@@ -117,7 +117,7 @@ pub fn a_driver_brings_volumes(fixture: &Fixture) -> Result<()> {
     ensure!(metrics.contains(room), "nobody says how full the volume is: {metrics}");
 
     std::fs::write(volumes.join("disk-1/end"), "")?;
-    // A pod that has ended needs no volume, however long it is kept for its log.
+    // A terminated pod's volumes are detached even while the Pod object exists.
     eventually(DEADLINE, "the volume is taken from the node", || Ok(attachment(&kubectl)?.is_none().then_some(())))?;
     ensure!(kubectl.get(&["pod", "driven"])?["status"]["phase"] == "Succeeded", "who ended the pod?");
     kubectl.run(&["delete", "pod", "driven"])?;
@@ -135,13 +135,13 @@ pub fn a_driver_brings_volumes(fixture: &Fixture) -> Result<()> {
     kubectl.run(&["delete", "pvc/driven", "pv/driven", "csidriver/driver.example"]).map(drop)
 }
 
-/// Aim: what one container mounts others see, as drivers need it. Method: a pod that runs waits for a file
-/// in a mount that another one makes later.
+/// Mounts propagate between containers, as CSI drivers require. A running pod waits for a file in a mount that another pod
+/// creates later.
 pub fn mounts_are_passed_on(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], TAKER)?;
     kubectl.run(&["wait", "--for=jsonpath={.status.phase}=Running", "pod/taker", "--timeout=120s"])?;
-    // Containers go on while the kubelet starts again, and must not be cut off by it.
+    // A kubelet restart must not break propagation to running containers.
     fixture.cluster.act("crash", NODE)?;
     kubectl.run_with(&["apply", "-f", "-"], GIVER)?;
     kubectl.run(&["wait", "--for=condition=Ready", "pod/taker", "--timeout=120s"])?;

@@ -28,9 +28,8 @@ spec:
   volumes: [{name: data, emptyDir: {}}, {name: map, configMap: {name: kube-root-ca.crt}}]
 "#;
 
-/// Aim: root in such a pod is root for its own files and volumes, and nobody on the node. Method: what it wrote, and what the
-/// node shows it, belongs to root there; its processes belong to a user on the machine that has no account. What the pod may
-/// use as a whole, each container may.
+/// With `hostUsers: false`, root owns the pod's files and volumes but maps to an unprivileged UID on the host. Containers inherit
+/// the pod-level limits.
 pub fn root_in_a_pod_is_nobody_on_the_node(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], POD)?;
@@ -59,7 +58,7 @@ pub fn root_in_a_pod_is_nobody_on_the_node(fixture: &Fixture) -> Result<()> {
     kubectl.run(&["delete", "pod", "nobody"]).map(drop)
 }
 
-/// An account that may pull private images, and the nodes' right to tokens of accounts for whoever knows that.
+/// A ServiceAccount that may pull private images, and RBAC that lets nodes request tokens for the `registry` audience.
 const PULLER: &str = r#"
 apiVersion: v1
 kind: ServiceAccount
@@ -77,9 +76,8 @@ roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: registry
 subjects: [{apiGroup: rbac.authorization.k8s.io, kind: Group, name: "system:nodes"}]
 "#;
 
-/// Aim: an image that needs a password is for pods that have it, also when it is on their node already. Method: a pod with the
-/// password brings it there, then another without it wants it. A service account may have the password as well. Once the node itself
-/// has it, any pod runs.
+/// A private image requires credentials even if it is already cached on the node. They can come from a pull secret, from the
+/// pod's ServiceAccount, or from the node's credential provider, which covers all pods.
 pub fn a_private_image_is_for_who_may_pull_it(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     let (host, (user, password)) = (registry::private_host(), registry::USER);
@@ -128,8 +126,7 @@ spec:
   containers: [{name: c, image: "nginx:1.21"}]
 "#;
 
-/// Aim: a pod that is to be fenced in by another runtime never runs without its fence. Method: the node has no such runtime, and
-/// says so.
+/// A pod whose RuntimeClass handler is not configured stays Pending with an event, instead of running unsandboxed.
 pub fn a_pod_waits_for_its_runtime(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], FENCED)?;
@@ -142,11 +139,11 @@ pub fn a_pod_waits_for_its_runtime(fixture: &Fixture) -> Result<()> {
     kubectl.run(&["delete", "pod/fenced", "runtimeclass/fenced"]).map(drop)
 }
 
-/// Commands of the processes that a user of this machine has.
+/// Returns the command lines of the host processes with this UID.
 fn processes_of(user: u32) -> Result<Vec<String>> {
     let mut found = Vec::new();
     for process in fs::read_dir("/proc").context("list processes")?.flatten().map(|entry| entry.path()) {
-        // It may end at any time.
+        // The process may have exited.
         let Ok(status) = fs::read_to_string(process.join("status")) else { continue };
         let owner = status.lines().find_map(|line| line.strip_prefix("Uid:")?.split_whitespace().next()?.parse::<u32>().ok());
         if owner == Some(user) {

@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::{DEADLINE, Fixture};
 
 const NAMESPACE: &str = "workloads";
-/// Everything at once: what comes up in parallel takes no longer than the slowest.
+/// All workloads in one manifest, so that they start in parallel.
 const ALL: &str = include_str!("workloads.yaml");
 
 fn get(kubectl: &Kubectl, arguments: &[&str]) -> Result<Value> {
@@ -25,8 +25,7 @@ fn condition<'a>(object: &'a Value, kind: &str) -> Option<&'a Value> {
     object["status"]["conditions"].as_array()?.iter().find(|condition| condition["type"] == kind && condition["status"] == "True")
 }
 
-/// Aim: each kind does what its users rely on. Method: one manifest with all of them, then each looked at, changed and
-/// looked at again.
+/// Applies one workload of each kind, then checks each before and after a change.
 pub fn workloads_do_what_they_say(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     kubectl.run(&["create", "namespace", NAMESPACE])?;
@@ -40,8 +39,8 @@ pub fn workloads_do_what_they_say(fixture: &Fixture) -> Result<()> {
     eventually(DEADLINE, "the folder of a claim that is gone goes too", || Ok((!kept.exists()).then_some(())))
 }
 
-/// Aim: a claim without a class gets room on its pod's node for as long as it is there. Method: a file is written, its pod
-/// deleted, and read by the next one. Returns the folder, as the host sees it.
+/// A PVC without a StorageClass gets a local volume on its pod's node, whose data survives the pod's replacement. Returns the
+/// volume's directory on the host.
 fn files_outlive_pods(fixture: &Fixture, kubectl: &Kubectl) -> Result<PathBuf> {
     run(kubectl, &["exec", "web-0", "--", "sh", "-c", "echo kept > /data/file"])?;
     let before = get(kubectl, &["pod", "web-0"])?;
@@ -74,7 +73,7 @@ fn jobs_end(kubectl: &Kubectl) -> Result<()> {
     let failing = get(kubectl, &["job", "failing"])?;
     let why = condition(&failing, "FailureTarget").context("no reason")?;
     ensure!(why["reason"] == "PodFailurePolicy" && why["message"].to_string().contains("exit code 42"), "{why}");
-    // Nothing holds a pod back once it is counted.
+    // The Job tracking finalizer is removed once a pod is counted.
     eventually(DEADLINE, "the pods of the jobs are let go", || {
         let pods = get(kubectl, &["pods", "-l", "batch.kubernetes.io/job-name"])?;
         let held = pods["items"].as_array().into_iter().flatten().filter(|pod| !pod["metadata"]["finalizers"].is_null()).count();
@@ -115,10 +114,10 @@ fn budgets_and_endpoints_follow(kubectl: &Kubectl) -> Result<()> {
     })
 }
 
-/// Without anybody's help, and only once.
+/// A failed rollout is rolled back automatically.
 fn a_failed_rollout_is_undone(kubectl: &Kubectl) -> Result<()> {
     run(kubectl, &["rollout", "status", "deployment/careful", "--timeout=120s"])?;
-    // Not before: a first rollout may take longer where the machine is busy.
+    // Set the short deadline only after the first rollout, which may be slow on a busy machine.
     run(kubectl, &["patch", "deployment/careful", "-p", r#"{"spec":{"progressDeadlineSeconds":8}}"#])?;
     run(kubectl, &["set", "image", "deployment/careful", "main=nowhere.example/nothing:1"])?;
     let back = eventually(DEADLINE, "the rollout is undone", || {

@@ -32,7 +32,7 @@ use crate::{
 const WEB: &str = "10.96.0.80:80";
 /// Serves the node's name over HTTP. Its UDP port is closed.
 const SERVE: &str = "mkdir /www; echo $NODE >/www/index.html; httpd -h /www; trap exit TERM; sleep 86400 & wait";
-/// After this, a request that is expected to be lost has failed.
+/// Timeout for requests that may be dropped.
 const SHORT: Duration = Duration::from_secs(1);
 
 pub fn cases() -> Vec<Case> {
@@ -112,7 +112,7 @@ impl<'a> Fleet<'a> {
     }
 }
 
-/// A pod that has its node's name.
+/// A web server pod, pinned to `node` and named after it.
 fn web_pod(node: &str) -> Value {
     let mut pod = workload("Pod", "web", &json!({}))["spec"]["template"].take();
     (pod["metadata"]["labels"]["node"], pod["spec"]["nodeName"]) = (node.into(), node.into());

@@ -122,7 +122,7 @@ fn annotation(host: &Host) -> Result<()> {
     })
 }
 
-/// Three of a zone's four nodes are lost. A node of another zone, which dies later and is not limited, shows that their time is up.
+/// Three of a zone's four nodes are lost. A node outside the zone fails later; its failover proves that their delay has expired.
 fn many_nodes(host: &Host) -> Result<()> {
     let mut fleet = Fleet::start(host, (1, "--failover-after 4s"), (8, ""))?;
     let kubectl = fleet.machines[0].kubectl()?;

@@ -1,4 +1,4 @@
-//! New connections leave an unreachable node, and only such a node.
+//! New connections avoid unreachable nodes, and only those.
 
 use std::{
     io::ErrorKind,
@@ -43,7 +43,7 @@ fn kinds_of_service(host: &Host) -> Result<()> {
     let client = fleet.machines[0].network()?;
     let sticky = service("sticky", json!({ "clusterIP": "10.96.0.81", "sessionAffinity": "ClientIP" }));
     apply(host, &[sticky, service("headless", json!({ "clusterIP": "None" }))])?;
-    // With one endpoint, these flows all lead to m2.
+    // With one endpoint, all these flows go to m2.
     fleet.serve(&[2])?;
     [WEB, STICKY].into_iter().try_for_each(|address| fleet.wait_for_backends(0, address, &[2]))?;
     let (established, datagrams) = inside(&client, || Ok((TcpStream::connect(WEB)?, UdpSocket::bind("0.0.0.0:0")?)))?;
@@ -90,7 +90,7 @@ fn without_quorum(host: &Host) -> Result<()> {
     fleet.wait_for_backends(last, WEB, &[second, last])?;
     fleet.machines[second].power_off()?;
     fleet.wait_for_backends(last, WEB, &[last])?;
-    // The verdicts survive a restart.
+    // The failure detector's state survives a restart.
     fleet.machines[last].stop(Signal::SIGTERM)?;
     fleet.machines[last].shell("nft flush ruleset")?;
     fleet.machines[last].start(&fleet.commands[last])?;
@@ -99,7 +99,7 @@ fn without_quorum(host: &Host) -> Result<()> {
     fleet.wait_for_backends(last, WEB, &[leader, last])
 }
 
-/// The power cut comes last, so its verdict shows that the earlier faults have had time for theirs.
+/// The power cut comes last, so its detection proves that there was enough time to detect the earlier faults.
 fn alive(host: &Host) -> Result<()> {
     let mut fleet = Fleet::start(host, (1, "--failover-after 1s"), (4, ""))?;
     fleet.serve(&[2, 3, 4])?;

@@ -74,7 +74,7 @@ impl<'a> Workstation<'a> {
         command
     }
 
-    /// Runs a program to its end or to the deadline, and returns its standard output.
+    /// Runs a program with a timeout and returns its standard output.
     fn run(&self, arguments: &[&str]) -> Result<String> {
         run(self.command("timeout").arg(DEADLINE.as_secs().to_string()).args(arguments))
     }

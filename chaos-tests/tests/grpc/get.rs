@@ -82,7 +82,7 @@ fn cluster_and_version(host: &Host) -> Result<()> {
     Ok(())
 }
 
-/// Starts a watch, waits for its `initial` lines, changes something, and expects one more line. Only their starts are compared.
+/// Starts a watch, waits for its `initial` lines, runs `change`, and expects one more line. Lines are compared by prefix.
 fn watch(host: &Host, line: &str, initial: &[&str], change: &str, next: &str) -> Result<()> {
     let mut child = host.command(&words(line)).arg("--request-timeout=120").stdout(Stdio::piped()).spawn()?;
     let mut lines = BufReader::new(child.stdout.take().context("no pipe")?).lines();
@@ -139,7 +139,7 @@ fn control_characters(host: &Host) -> Result<()> {
         let terminal = nix::pty::openpty(None, None)?;
         ensure!(host.command(&words(&line)).stdout(terminal.slave).status()?.success(), "{line}");
         let mut printed = Vec::new();
-        // A terminal reports its end as an error.
+        // A PTY reports EOF as an error.
         drop(File::from(terminal.master).read_to_end(&mut printed));
         let printed = String::from_utf8(printed)?.replace("\r\n", " ");
         ensure!(
@@ -179,7 +179,7 @@ fn shell(host: &Host, script: &str) -> Result<Command> {
         symlink(binary().context("no binary")?.canonicalize()?, programs.join("kontiki"))?;
         let directories = ["/usr/sbin", "/usr/bin", "/sbin", "/bin"].into_iter().filter_map(|path| fs::read_dir(path).ok());
         for entry in directories.flatten().flatten().filter(|entry| !entry.file_name().to_string_lossy().starts_with("kubectl")) {
-            // The first of a name wins.
+            // The first program with a given name wins.
             drop(symlink(entry.path(), programs.join(entry.file_name())));
         }
     }
@@ -262,7 +262,7 @@ fn first_session(host: &Host) -> Result<()> {
             ensure!(shown.lines().all(|line| printed.contains(&without_ages(line))), "{}", outcome(&output));
             Ok(Some(()))
         };
-        // Role labels and Service rules arrive a moment after the command before, but a write can be run only once.
+        // Retry, because role labels and Service rules appear asynchronously. An `apply` must run only once.
         eventually(if command.contains(" apply ") { Duration::ZERO } else { DEADLINE }, command, run)?;
     }
     Ok(())

@@ -48,7 +48,7 @@ async fn table(server: &Server) -> Result<()> {
                 differences.push(format!("{}\n  REST {expected}\n  gRPC {found}", context()));
             }
         }
-        // The server does not record who has failed to authenticate under this policy.
+        // This audit policy does not record authentication failures.
         for (index, case) in cases.iter().enumerate().filter(|(_, case)| case.code != 401) {
             let (expected, found) = (audited(&rest, case, index).await?, audited(&grpc, case, index).await?);
             if expected != found {
@@ -67,7 +67,7 @@ async fn audited(run: &Run<'_>, case: &Case, index: usize) -> Result<Value> {
     normalized(json!(fields.map(|field| &event[field])), run)
 }
 
-/// Removes what differs between two runs of the same protocol.
+/// Masks the values that differ between runs, such as namespaces, UIDs and timestamps.
 fn normalized(value: Value, run: &Run<'_>) -> Result<Value> {
     let mut value = serde_json::from_str(&value.to_string().replace(&run.namespace, "NS"))?;
     mask(&mut value);

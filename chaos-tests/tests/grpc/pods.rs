@@ -39,7 +39,7 @@ fn commands_behave_as_kubectl(host: &Host) -> Result<()> {
     nodes::drain(host).context("drain")
 }
 
-/// What a command printed, and its exit code.
+/// A command's exit code and output.
 #[derive(Debug, PartialEq)]
 struct Outcome {
     code: Option<i32>,

@@ -36,7 +36,7 @@ pub struct Server {
     audit_log: PathBuf,
 }
 
-/// Starts a server on a machine, with further flags, and runs a test against it.
+/// Starts a server on a machine, with extra flags, and runs a test against it.
 pub fn run(
     host: &Host,
     machine: &mut Machine<'_>,
@@ -86,7 +86,7 @@ impl Server {
         PodsClient::new(self.channel())
     }
 
-    /// Begins an HTTP request. See [`credentials`] for `user`.
+    /// Returns an HTTP request builder. See [`credentials`] for `user`.
     pub fn http(&self, user: &str, method: Method, path: &str) -> Builder {
         let request = http::Request::builder().method(method).uri(format!("{}{path}", self.url)).header("user-agent", USER_AGENT);
         credentials(user).into_iter().fold(request, |request, (name, value)| request.header(name, value))
@@ -173,7 +173,7 @@ pub fn json_object(object: &Value) -> pb::Object {
     pb::Object { json: object.to_string().into(), ..Default::default() }
 }
 
-/// An apply that leaves it to the server to find the object's resource.
+/// An apply request without a resource, which the server infers from the object.
 pub fn apply_request(object: &Value) -> pb::ApplyRequest {
     let options = pb::WriteOptions { field_manager: "test".into(), ..Default::default() };
     pb::ApplyRequest { object: Some(json_object(object)), options: Some(options), ..Default::default() }

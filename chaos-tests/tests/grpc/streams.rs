@@ -111,7 +111,7 @@ impl Session {
         Ok(self.input.send(pb::ExecRequest { message: Some(message) }).await?)
     }
 
-    /// Reads one message, and returns the exit code if it is that.
+    /// Reads one message. Buffers output, and returns `Some` for an exit code.
     async fn read(&mut self) -> Result<Option<i32>> {
         match self.output.message().await?.and_then(|response| response.message) {
             Some(Output::Stdout(data)) => self.stdout.extend_from_slice(&data),
@@ -228,7 +228,7 @@ fn pattern(length: usize) -> Bytes {
     (0..length).map(|index| (index % 251) as u8).collect()
 }
 
-/// A command whose output is not read stops, and continues when the client reads.
+/// A command blocks while its output is not read, and resumes when the client reads.
 async fn back_pressure(server: &Server) -> Result<()> {
     let script = "while head -c 1048576 /dev/zero; do echo >>/tmp/megabytes; done";
     let mut flood = Session::exec(server, "admin", start(&["sh", "-c", script])).await?;

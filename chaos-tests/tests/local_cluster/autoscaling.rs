@@ -95,7 +95,7 @@ fn load_adds_pods_and_nodes(host: &Host) -> Result<()> {
     })?;
     has_size(2)?;
 
-    // With a node that the user adds, the last autoscaled one is drained. The user's node stays.
+    // After a node is added manually, the last autoscaled node is drained. The manually added node stays.
     let added = host.kontiki(&["node", "add"])?.replace(" is Ready\n", "");
     let nodes = || kubectl.run(&["get", "nodes", "-o", "jsonpath={.items[*].metadata.name}"]);
     wait_for(&format!("[agent-1 {added} server-1]"), || Ok(format!("[{}]", nodes()?)))?;

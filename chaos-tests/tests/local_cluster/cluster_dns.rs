@@ -134,7 +134,7 @@ impl Cluster<'_> {
             self.expect(pod, &format!("timeout 2 wget -qO- {address}:10248/healthz"), "refused")?;
         }
 
-        // The allowed client is on the other node, so the policy needs its own source address.
+        // The allowed client is on the other node, so the policy only matches if its source address is preserved.
         let app = |name: &str| json!({"matchLabels": {"app": name}});
         let spec = json!({"podSelector": app("web"), "ingress": [{"from": [{"podSelector": app("remote")}]}]});
         self.apply(

@@ -74,7 +74,7 @@ fn nodes_are_ready_once_a_network_is_installed(cluster: &Cluster) -> Result<()> 
         { "type": "faulty", "capabilities": { "portMappings": true } },
         { "type": "bandwidth", "capabilities": { "bandwidth": true } },
     ]});
-    // As a network's DaemonSet does it.
+    // Install the configuration through a hostPath volume, as a CNI provider's DaemonSet does.
     let volumes = json!([{ "name": "cni", "hostPath": { "path": "/etc/cni/net.d", "type": "Directory" } }]);
     let pod = json!({ "nodeName": BRIDGED, "hostNetwork": true, "volumes": volumes });
     let container = json!({ "volumeMounts": [{ "name": "cni", "mountPath": "/etc/cni/net.d" }] });
@@ -83,7 +83,7 @@ fn nodes_are_ready_once_a_network_is_installed(cluster: &Cluster) -> Result<()> 
     cluster.wait_for_node(BRIDGED, "failed to find plugin")?;
     cluster.wait_for_node(ROUTED, "10-test.conf: invalid JSON")?;
 
-    // `make end-to-end` has downloaded them; this thread has no network.
+    // `make end-to-end` has already downloaded the tools; this thread has no network access.
     let tools = text(&Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../tools/container-tools.sh")).output()?)?;
     let plugins = Path::new(tools.trim()).join("usr/lib/cni");
     for node in [BRIDGED, ROUTED] {
@@ -110,7 +110,7 @@ fn pods_reach_each_other_and_services(cluster: &Cluster) -> Result<()> {
     for (node, other, address) in [(BRIDGED, ROUTED, "10.89.0.11"), (ROUTED, BRIDGED, "10.89.0.101")] {
         let other = cluster.kubectl.get(&["node", other])?;
         let cidr = other["spec"]["podCIDR"].as_str().context("no pod CIDR")?;
-        // This is the network's job, and fails if Kontiki has set the route.
+        // Adding routes is the CNI provider's job. This fails if Kontiki has already added the route.
         cluster.run(node, &["ip", "route", "add", cidr, "via", address])?;
     }
     cluster.kubectl.run(&["expose", "pod", "web", "--port=8000", "--target-port=80"])?;
@@ -153,7 +153,7 @@ fn a_hanging_plugin_leaks_nothing(cluster: &Cluster) -> Result<()> {
     eventually(DEADLINE, "the first plugin is killed and the next one runs", || {
         Ok(matches!(hanging()?.as_slice(), [false, .., true]).then_some(()))
     })?;
-    // The agent crashes during ADD, and finds the pod deleted.
+    // The agent crashes during ADD, and the pod is deleted while it restarts.
     let address = cluster.address("web")?;
     cluster.restart_agent(BRIDGED)?;
     cluster.kubectl.run(&["delete", "pod", "hanging", "--force"])?;
@@ -279,7 +279,7 @@ impl Cluster<'_> {
         })
     }
 
-    /// Waits until the bridged node has an address, a namespace and an interface for each of `pods`, and so many stored attachments.
+    /// Waits until the bridged node has `pods` addresses, namespaces and interfaces, and `attachments` stored attachments.
     fn wait_for_resources(&self, pods: usize, attachments: usize) -> Result<()> {
         let count = |directory: PathBuf, prefix: &str| -> Result<usize> {
             let entries = fs::read_dir(&directory).with_context(|| directory.display().to_string())?.flatten();

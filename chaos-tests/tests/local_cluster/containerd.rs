@@ -1,4 +1,4 @@
-//! `kontiki up --runtime containerd`, in short. `make test-containerd` runs the node and network tests on it.
+//! Smoke test of `kontiki up --runtime containerd`. `make test-containerd` runs the node and network tests on that runtime.
 
 use std::{
     fs,
@@ -80,7 +80,7 @@ fn all(host: &Host) -> Result<()> {
 
 /// Starts an offline cluster whose only registry is a mirror on the host, with a private CA and a password.
 fn start(host: &Host) -> Result<()> {
-    // `make end-to-end` has downloaded them; this thread has no network.
+    // `make end-to-end` has already downloaded the tools; this thread has no network access.
     let tools = text(&Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../tools/container-tools.sh")).output()?)?;
     let tools = tools.trim();
     let up = |registries: &str| {
@@ -131,7 +131,7 @@ pub(super) fn create(kubectl: &Kubectl, objects: &[Value]) -> Result<()> {
     kubectl.run_with(&["create", "--validate=false", "-f", "-"], &list.to_string()).map(drop)
 }
 
-/// Through the cluster DNS, a Service and the route between the nodes.
+/// Waits until `client` reaches `web`, which exercises the cluster DNS, a Service and the route between the nodes.
 fn wait_for_page(kubectl: &Kubectl) -> Result<()> {
     let page = eventually(DEADLINE, "the Service responds", || {
         kubectl.run(&["exec", "client", "--", "timeout", "5", "wget", "-qO-", "http://web/web"]).map(Some)

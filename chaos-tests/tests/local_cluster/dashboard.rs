@@ -1,4 +1,4 @@
-//! `kontiki dashboard`: the refusals of its server, and its page in Chromium, which `cli/dashboard/web/test/browser.ts` drives.
+//! `kontiki dashboard`: the server's access checks, and the UI in Chromium, driven by `cli/dashboard/web/test/browser.ts`.
 
 use std::{
     fs,
@@ -33,13 +33,13 @@ impl Dashboard {
     }
 }
 
-/// Splits an address into its authority and its path.
+/// Splits a URL into its authority and its path.
 fn split(url: &str) -> Result<(&str, &str)> {
     let rest = url.trim().trim_start_matches("http://");
     Ok(rest.split_at(rest.find('/').context("no path")?))
 }
 
-/// Sends a request as it is written, and returns the head of the response.
+/// Sends a raw HTTP request, and returns the response's status line and headers.
 fn send(address: &str, request: &str, headers: &[&str]) -> Result<String> {
     let mut stream = TcpStream::connect(address)?;
     stream.set_read_timeout(Some(DEADLINE))?;
@@ -84,7 +84,7 @@ fn check_refusals(url: &str, launch_url: &str) -> Result<()> {
     expect(405, &format!("POST {page}"), &[host])?;
     expect(404, &format!("GET /api/v1/secrets{}", &page[1..]), &[host])?;
 
-    // The browser's command line has a code that works once, and not the token.
+    // The browser's command line contains a single-use code instead of the token.
     let launch = &format!("GET {}", split(launch_url)?.1);
     ensure!(expect(303, launch, &[host])?.contains(url), "{launch} does not lead to the page");
     expect(401, launch, &[host]).map(drop)

@@ -1,4 +1,4 @@
-//! What pods and image pulls reach outside the cluster. Every server here runs in the test's own network namespace.
+//! Egress from pods and image pulls. Every server here runs in the test's own network namespace.
 
 use std::{
     fs::{self, File},
@@ -73,7 +73,7 @@ fn pods_reach_what_the_host_reaches_except_its_loopback(host: &Host) -> Result<(
 
     let supervisor = records(host).supervisor()?;
     node::signal(supervisor, Signal::SIGKILL)?;
-    // It may still hold its lock at this point.
+    // The killed supervisor may still hold its lock.
     eventually(DEADLINE, "the supervisor exits", || Ok(File::open(format!("/proc/{supervisor}/exe")).err()))?;
     up()?;
     ensure!(records(host).supervisor()? != supervisor, "`up` did not start a supervisor");
@@ -107,7 +107,7 @@ fn nothing_leaks(host: &Host) -> Result<()> {
         let socket = UdpSocket::bind("0.0.0.0:0")?;
         socket.send_to(b"leak", (HOST_ALIAS, 7005))?;
         socket.send_to(b"leak", "10.96.77.1:7006")?;
-        // The relay handles datagrams in order, so it is done with those when this one returns.
+        // The relay handles datagrams in order, so this echo proves that it has processed the two above.
         echoes((HOST_ALIAS, EVERYWHERE))
     })?;
     for socket in [on_loopback, everywhere] {
@@ -188,7 +188,7 @@ fn is_refused(server: (&str, u16)) -> Result<()> {
     Ok(())
 }
 
-/// The node's nameserver returns 192.0.2.`last` over UDP and TCP.
+/// Checks that the node's nameserver returns 192.0.2.`last` over UDP and TCP.
 fn resolves_to(last: u8) -> Result<()> {
     let nameserver = ("10.89.0.1", 53);
     let mut stream = TcpStream::connect(nameserver)?;

@@ -43,7 +43,7 @@ fn an_imported_image_runs_as_under_containerd(host: &Host) -> Result<()> {
     for node in fs::read_dir(host.state().join("nodes"))? {
         let node = node?;
         let name = node.file_name().to_string_lossy().into_owned();
-        // One of the nodes runs it in a user namespace.
+        // One of the nodes runs the pod in a user namespace.
         let pod = json!({ "nodeName": name, "hostUsers": nodes == 0, "volumes": [{ "name": "empty", "emptyDir": {} }] });
         let log = host.run_pod("", &pod, &container)?;
         ensure!(log.trim() == "1000\n2000 33\n1000 700\n0 755\nseed\nlinked", "on {name}: {log}");

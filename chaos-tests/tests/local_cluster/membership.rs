@@ -1,4 +1,4 @@
-//! `kontiki node add|remove`, and the clusters that cannot change their nodes.
+//! `kontiki node add|remove`, and clusters with fixed membership.
 
 use std::{process::Command, time::Duration};
 
@@ -54,7 +54,7 @@ fn every_node_is_replaced_and_the_data_stays(host: &Host) -> Result<()> {
     refused(host, &["node", "remove", "server-1"], "the only server")?;
     refused(host, &["node", "remove", "agent-7"], "has no node agent-7; it has server-1, agent-1")?;
 
-    // The new agent has the imported image, since there is no registry.
+    // There is no registry, so the new agent must receive the imported image.
     ensure!(host.kontiki(&["node", "add"])? == "agent-2 is Ready\n");
     ensure!(host.kontiki(&["node", "remove", "agent-1"])? == "agent-1 was removed\n");
     ensure!(!host.state().join("nodes/agent-1").exists());
@@ -69,7 +69,7 @@ fn every_node_is_replaced_and_the_data_stays(host: &Host) -> Result<()> {
     ensure!(host.kontiki(&["member", "list"])?.lines().skip(1).map(|line| line.contains("server-2")).eq([true]));
     ensure!(host.run_pod("echo joined", &json!({}), &json!({}))? == "joined\n");
 
-    // A name is free again at once, and the original command line still starts the cluster.
+    // A removed node's name is reusable immediately, and the original command line still starts the cluster.
     ensure!(host.kontiki(&["node", "add"])? == "agent-1 is Ready\n");
     host.kontiki(&["down", "--keep-data"])?;
     refused(host, &["node", "add"], "is not running")?;

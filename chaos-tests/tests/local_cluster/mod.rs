@@ -1,4 +1,4 @@
-//! Local clusters as users meet them. Each test has its own machine and its own cluster.
+//! End-to-end tests of local clusters. Each test has its own machine and its own cluster.
 
 mod autoscaling;
 mod cluster_dns;

@@ -1,4 +1,4 @@
-//! The nodes' own file systems.
+//! Isolation of each node's root file system.
 
 use std::{fs, path::Path};
 
@@ -26,7 +26,7 @@ fn a_node_shares_only_its_extra_mounts(host: &Host) -> Result<()> {
     let none = None::<&str>;
     mount(Some(&shared), &shared, none, MsFlags::MS_BIND, none)?;
     mount(none, &shared, none, MsFlags::MS_SHARED, none)?;
-    // /var/run is an absolute link, which has to resolve in the node.
+    // /var/run is an absolute symlink, which must resolve inside the node.
     let mounts = json!([
         { "hostPath": shared, "containerPath": "/data" },
         { "hostPath": shared, "containerPath": "/receiving", "propagation": "HostToContainer" },

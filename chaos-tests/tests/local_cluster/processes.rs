@@ -1,4 +1,4 @@
-//! Pods with the RuntimeClass handler `process`, which run programs of the node.
+//! Pods with the RuntimeClass handler `process`, which run executables installed on the node.
 
 use std::{fs, os::unix::net::UnixListener};
 

@@ -1,4 +1,4 @@
-//! Pulls through `registries.yaml`.
+//! Image pulls configured by `registries.yaml`.
 
 use std::{
     io::{BufRead, BufReader, Read, Write},
@@ -40,7 +40,7 @@ fn pods_run_images_from_registries_on_the_host(host: &Host) -> Result<()> {
     Ok(())
 }
 
-/// Serves one image, whose environment names its repository.
+/// A mock registry that serves one image, with `REPOSITORY` set in the image's environment.
 pub struct Registry {
     repository: &'static str,
     /// `username:password`

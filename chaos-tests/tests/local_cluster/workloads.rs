@@ -18,7 +18,7 @@ pub const TESTS: &[(&str, crate::Test)] = &[
 const STABILIZATION: &str = "kontiki.io/rollback-stabilization-seconds";
 const CONTAINER: &str = "/spec/template/spec/containers/0";
 
-/// One cluster for both: the requests are sent while the kubelet backs off.
+/// Both checks share a cluster: the request bodies are tested during the kubelet's restart backoff.
 fn rollback_and_bodies(host: &Host) -> Result<()> {
     host.up(&[])?;
     let kubectl = host.kubectl()?;
@@ -49,7 +49,7 @@ fn rollback_and_bodies(host: &Host) -> Result<()> {
         Ok(events.contains(STABILIZATION).then_some(()))
     })?;
 
-    // The failed template is applied again, and is observed after the slower rollbacks.
+    // Reapply the failed template. The result is checked after the slower rollbacks.
     wait_for_rollback(&kubectl, "image", "InvalidImageName")?;
     edit(&kubectl, "image", failures[2].2)?;
     for (name, _, _, reason) in failures.into_iter().filter(|(name, ..)| *name != "image") {

@@ -1,4 +1,4 @@
-//! The cluster autoscaler's command and gRPC providers, each with a real process on the other side and a real agent that joins.
+//! The cluster autoscaler's command and gRPC providers, each tested with a real provider process and a real agent.
 
 use std::{
     fs::{self, File, Permissions},
@@ -25,14 +25,14 @@ use crate::wait;
 const QUICK: &str = "--disable-agent --scan-interval 300ms --scale-down-delay-after-add 0s \
                      --initial-node-group-backoff-duration 200ms --max-node-group-backoff-duration 200ms";
 
-/// Stands in for `ssh OPTIONS HOST SCRIPT`: runs the script here, with a home directory for each host and no other variable.
+/// Fake `ssh OPTIONS HOST SCRIPT`: runs the script locally, with only `PATH` and a per-host `HOME` set.
 const SSH: &str = r#"#!/bin/sh
 shift 4
 home=$(dirname "$0")/../$1
 mkdir -p "$home"
 exec env -i PATH="$PATH" HOME="$home" sh -c "$2""#;
 
-/// Stands in for `kontiki install` and `uninstall` on a host. The test starts the agent, with the settings that it saves.
+/// Fake `kontiki install` and `uninstall`. Saves the settings with which the test then starts the agent.
 const INSTALL: &str = r#"#!/bin/sh
 cd "$HOME/.."
 echo "$1" >> calls
@@ -60,7 +60,7 @@ fn wait_for_event(kubectl: &Kubectl, expected: &str) -> Result<String> {
     wait_for(expected, || kubectl.run(&["get", "events", "-A"]))
 }
 
-/// Creates a pod that needs a node with a label. Its image does not exist, so the test only follows it until it is bound.
+/// Creates a pod with a node selector. Its image does not exist, so the test only waits for it to be bound.
 fn create_pod(kubectl: &Kubectl, name: &str, label: &str, value: &str) -> Result<()> {
     let spec = json!({
         "nodeSelector": { label: value },
@@ -71,7 +71,7 @@ fn create_pod(kubectl: &Kubectl, name: &str, label: &str, value: &str) -> Result
     wait("the pod is created", || kubectl.run_with(&["apply", "--validate=false", "-f", "-"], &pod.to_string())).map(drop)
 }
 
-/// The report while the pod of [`create_pod`], which can never run, is the only problem.
+/// Returns the `kontiki status` report, and checks that its only problem is the pod of [`create_pod`], which can never run.
 fn status_with_failing_pod(server: &Machine<'_>) -> Result<String> {
     let report = format!("{:#}", server.kontiki("status").err().context("the pod is not reported")?);
     ensure!(report.matches("  * ").count() == 1 && report.contains("  * pod default/"), "{report}");
@@ -104,7 +104,7 @@ pub fn command(host: &Host) -> Result<()> {
     init(&mut server, &flags)?;
     let kubectl = server.kubectl()?;
 
-    // From zero, with a new leader between the request and the join.
+    // Scale up from zero, with a leader change between the request and the join.
     create_pod(&kubectl, "first", "node-role.kubernetes.io/worker", "")?;
     let settings = wait("the program installs an agent", || read("settings"))?;
     server.stop(Signal::SIGKILL)?;
@@ -173,7 +173,7 @@ fn write_certificates(host: &Host) -> Result<()> {
     Ok(())
 }
 
-/// Runs autoscaler_provider.py, in both generations of the protocol.
+/// Runs autoscaler_provider.py with both versions of the protocol.
 pub fn grpc(host: &Host) -> Result<()> {
     let (mut server, mut agent) = (Machine::new(host, "server", 1)?, Machine::new(host, "vm", 2)?);
     let (tools, address) = (text(&Command::new(repository("tools/client-tools.sh")).output()?)?, format!("{GATEWAY}:8086"));

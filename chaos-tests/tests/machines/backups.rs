@@ -16,7 +16,7 @@ use crate::wait;
 const VIP: &str = "192.0.2.100";
 const DIRECTORY: &str = "/var/lib/kontiki/backups";
 const BUCKET: &str = "s3://bucket/prod";
-/// Older than any other, and taken by a server with the same name in another cluster.
+/// The oldest backup, taken by a server of the same name in another cluster.
 const OTHER_CLUSTER: &str = "kontiki-00000000-s2-20200101T000000Z-scheduled.backup";
 const ENCRYPTION: &str = "\
 apiVersion: apiserver.config.k8s.io/v1
@@ -149,11 +149,11 @@ pub fn s3(host: &Host) -> Result<()> {
         server.fails(&format!("server --cluster-init {flags} {flag}"), expected)?;
     }
 
-    // The backup has to hold this configuration and not the generated one: the restored server starts without the flag.
+    // The backup must contain this configuration instead of the generated one: the restored server starts without the flag.
     let encryption = host.write("encryption.yaml", ENCRYPTION)?;
     let (restored_flags, flags) = (flags.clone(), format!("{flags} --encryption-provider-config {}", encryption.display()));
 
-    // The server starts although its credentials are refused, and reports that.
+    // The server starts although S3 rejects its credentials, and reports the failure.
     server.environment.push(("AWS_SECRET_ACCESS_KEY", "wrong".to_owned()));
     init(&mut server, &flags)?;
     wait("status reports the failure", || server.fails("status", "server s2: scheduled backups are failing"))?;
@@ -180,14 +180,14 @@ pub fn s3(host: &Host) -> Result<()> {
     foreign.iter().try_for_each(|path| s3.request("GET", path, "").map(drop))?;
     server.stop(Signal::SIGKILL)?;
 
-    // A restart continues the schedule: this one has no backup due.
+    // The schedule persists across restarts, so no backup is due after this one.
     let before = listed(&server, &in_bucket, "s2")?;
     ensure!(before.contains(&manual), "{before:?}");
     server.start(&format!("server --cluster-init {flags}"))?;
     wait_healthy(&server, 1, 0)?;
     let kubectl = server.kubectl()?;
     kubectl.run(&["create", "secret", "generic", "kept", "--from-literal=key=value"])?;
-    // More than one part of an upload.
+    // Enough data for a multipart upload.
     let mut noise = vec![0; 1_000_000];
     for number in 0..6 {
         rand::rng().fill_bytes(&mut noise);

@@ -70,7 +70,7 @@ fn last_expiry(server: &Machine<'_>) -> Result<Timestamp> {
     })
 }
 
-/// A certificate is valid through the whole second that it names.
+/// A certificate stays valid until the end of its `notAfter` second.
 fn wait_past(expiry: Timestamp) -> Result<()> {
     wait("the certificates expire", || (Timestamp::now().as_second() > expiry.as_second() + 1).then_some(()).context("not yet"))
 }

@@ -19,7 +19,7 @@ pub fn case() -> Option<Case> {
     Some(Case::new("a_server_runs_on_baseline_x86_64_cpus", restarts).skip_if((!can_run).then_some("needs qemu-user on x86-64")))
 }
 
-/// Each model selects another CRC32C implementation, and reads the data that the previous models wrote.
+/// Each model selects a different CRC32C implementation, and reads the data that the previous models wrote.
 fn restarts(host: &Host) -> Result<()> {
     let mut machine = Machine::new(host, "server", 1)?;
     let binary = std::mem::replace(&mut machine.binary, "/run/emulated".into());

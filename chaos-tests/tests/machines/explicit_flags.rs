@@ -1,4 +1,4 @@
-//! What a cluster with the operator's own certificates and keys refuses or warns about.
+//! Errors and warnings of a cluster with operator-provided certificates and keys.
 
 use anyhow::{Result, ensure};
 use kontiki_chaos_tests::host::Host;
@@ -17,7 +17,7 @@ pub fn limits(host: &Host) -> Result<()> {
     let rotate = format!("secrets rotate-key --kubeconfig {}/s1.kubeconfig", host.directory().display());
     cluster.servers[0].fails(&rotate, "rotate the key by editing the file that --encryption-provider-config names")?;
 
-    // A member that has forgotten its vote must not return under its old ID.
+    // A member that has lost its persisted Raft vote must not rejoin with its old ID.
     let rejoin = format!("{} --initial-cluster-state existing", cluster.server_line(2));
     let wiped = &mut cluster.servers[2];
     wiped.lose_disk()?;

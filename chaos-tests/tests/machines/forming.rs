@@ -1,4 +1,4 @@
-//! Three servers and two agents from one command each, and what such a cluster offers by default.
+//! Forms a cluster of three servers and two agents with one command each, and checks its default features.
 
 use std::{
     fs,
@@ -30,11 +30,11 @@ pub fn five_machines(host: &Host) -> Result<()> {
         names.iter().zip(1..).map(|(name, number)| Machine::new(host, name, number)).collect::<Result<_>>()?;
     let image = test_files().context("no test files")?.join("nginx.tar");
     for machine in &machines {
-        // As Docker leaves a host.
+        // Mimic Docker's firewall policy.
         machine.shell("iptables -P FORWARD DROP")?;
         machine.kontiki(&format!("image import --tag nginx:1.21 --data-dir /var/lib/kontiki/agent {}", image.display()))?;
     }
-    // As ufw leaves a host on which the documented ports are open.
+    // Mimic ufw with the documented ports open.
     machines[3].shell(
         "iptables -P INPUT DROP; iptables -A INPUT -i lo -j ACCEPT; iptables -A INPUT -p tcp --dport 10250 -j ACCEPT
         iptables -A INPUT -p udp --dport 4790 -j ACCEPT; iptables -A INPUT -m conntrack --ctstate ESTABLISHED,RELATED -j ACCEPT",
@@ -42,7 +42,7 @@ pub fn five_machines(host: &Host) -> Result<()> {
     let [first, second, third, early_agent, late_agent] = &mut machines[..] else { unreachable!() };
     let (join_server, join_agent) = init(first, "")?;
     ensure!(fs::metadata(first.kubeconfig())?.permissions().mode() & 0o777 == 0o600);
-    // This agent joins while there is no other server to tell it about.
+    // This agent joins a single-server cluster, so it must discover the other servers later.
     early_agent.start(&join_agent)?;
     wait_healthy(first, 1, 2)?;
     second.start(&join_server)?;
@@ -80,7 +80,7 @@ pub fn five_machines(host: &Host) -> Result<()> {
     first.power_off()?;
     early_agent.power_off()?;
     early_agent.boot()?;
-    // The same command line, although its server is gone.
+    // The same command line must work although the server in `--join` is down.
     early_agent.start(&join_agent)?;
     fs::remove_file(host.directory().join("token"))?;
     late_agent.stop(Signal::SIGTERM)?;
@@ -143,7 +143,7 @@ fn has_the_defaults(kubectl: &Kubectl, server: &Machine<'_>) -> Result<()> {
     })?;
     wait("metrics are served", || kubectl.run(&["top", "node", "agent-2"]))?;
     kubectl.run(&["create", "secret", "generic", "hidden", &format!("--from-literal=key={SECRET}")])?;
-    // `YS12YWx1ZS10aGF0` is the start of the value in base64. The ConfigMap shows that the search finds what is in the clear.
+    // `YS12YWx1ZS10aGF0` is the start of the value in base64. The ConfigMap proves that the search finds plaintext.
     kubectl.run(&["create", "configmap", "visible", "--from-literal=key=a-value-in-the-clear"])?;
     let search = |patterns: &str| server.shell(&format!("grep -rl {patterns} /var/lib/kontiki/server/store"));
     wait("the ConfigMap is on this server's disk", || search("a-value-in-the-clear"))?;

@@ -1,4 +1,4 @@
-//! Changes of the servers: replacement, removal, the VIP, and recovery from a lost quorum.
+//! Server membership changes: replacement, removal, VIP failover, and recovery from quorum loss.
 
 use std::{
     fs,
@@ -17,7 +17,7 @@ const VIP: &str = "192.0.2.100";
 /// Bounds the load.
 const WRITES_MAX: usize = 5000;
 
-/// Three servers without agents, and the arguments with which a further one joins.
+/// Starts three servers without agents. Also returns the arguments for joining another server.
 fn three_servers<'a>(host: &'a Host, flags: &str) -> Result<([Machine<'a>; 3], String)> {
     let mut servers = [Machine::new(host, "s1", 1)?, Machine::new(host, "s2", 2)?, Machine::new(host, "s3", 3)?];
     let join = init(&mut servers[0], &format!("--disable-agent {flags}"))?.0 + " --disable-agent";
@@ -42,7 +42,7 @@ fn write(kubectl: &Kubectl, stop: &AtomicBool) -> Vec<String> {
 pub fn replace_and_remove(host: &Host) -> Result<()> {
     let (mut servers, join) = three_servers(host, &format!("--control-plane-vip {VIP}"))?;
     ensure!(join.contains(VIP), "{join}");
-    // A copy, because the servers' disks are going to be lost. It points at the VIP.
+    // Copy the kubeconfig, because the test wipes a server's disk. It points at the VIP.
     let kubeconfig = host.write("kubeconfig", std::fs::read(servers[0].kubeconfig())?)?;
     ensure!(std::fs::read_to_string(kubeconfig)?.contains(VIP));
     let (kubectl, stop) = (host.kubectl()?, AtomicBool::new(false));

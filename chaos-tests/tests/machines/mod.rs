@@ -50,7 +50,7 @@ pub fn cases() -> Vec<Case> {
     TESTS.iter().map(|&(name, test)| Case::new(name, test)).chain([s3]).chain(cpu_models::case()).collect()
 }
 
-/// Creates a cluster, and returns the arguments that its first server prints for a further server and for an agent.
+/// Creates a cluster, and returns the server and agent join arguments that its first server prints.
 pub fn init(first: &mut Machine<'_>, flags: &str) -> Result<(String, String)> {
     first.start(&format!("server --cluster-init {flags}"))?;
     let printed = |role: &str| {

@@ -1,4 +1,4 @@
-//! The checks of a machine before it becomes a node.
+//! Preflight checks of a machine before it becomes a node.
 
 use anyhow::{Result, ensure};
 use kontiki_chaos_tests::{host::Host, machine::Machine};
@@ -6,7 +6,7 @@ use kontiki_chaos_tests::{host::Host, machine::Machine};
 use super::{init, wait_healthy};
 use crate::wait;
 
-/// Hides a controller in the machine's mount namespace only.
+/// Hides a cgroup controller in the machine's mount namespace only.
 fn hide_controller(machine: &Machine<'_>, name: &str) -> Result<()> {
     let script = format!(
         "if [ -e /sys/fs/cgroup/cgroup.controllers ]; then

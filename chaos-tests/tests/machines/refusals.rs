@@ -1,4 +1,4 @@
-//! Joins that have to fail, each with its cause.
+//! Rejected joins and their error messages.
 
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{host::Host, machine::Machine};
@@ -64,7 +64,7 @@ pub fn refused_joins(host: &Host) -> Result<()> {
     newcomer.start(&format!("{join_server} --disable-agent"))?;
     wait_healthy(&server, 2, 2)?;
 
-    // A client that trusts the cluster's CA does not take a node for a server.
+    // A client that trusts the cluster's CA must not accept a node's certificate as a server's.
     let as_server = format!("--server=https://{}:10250", agent.address);
     let error =
         server.kubectl()?.run(&["get", "--raw", "/healthz", &as_server]).err().context("a node's certificate is trusted")?;
@@ -76,7 +76,7 @@ pub fn refused_joins(host: &Host) -> Result<()> {
     for _ in 0..10 {
         guesser.fails(&with_token("agent", &wrong_secret), "the token is wrong")?;
     }
-    // The allowance refills with time, so further attempts may be needed to use it up.
+    // The rate limiter refills over time, so exhausting it may take more attempts.
     wait("guessing is rate-limited", || {
         guesser.fails(&with_token("agent", &wrong_secret), "too many failed attempts from 192.0.2.4")
     })?;

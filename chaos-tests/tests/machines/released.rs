@@ -1,4 +1,4 @@
-//! What the releases stored still opens, and their flags still exist.
+//! Backward compatibility with the stored data and the flags of released versions.
 //!
 //! In `released/0.1.0`, `store.tar.xz` has the data directory of a killed `kontiki store` and a snapshot of it, `expected.json`
 //! the keys below `/k/` at the head and at revision 250, and `flags.txt` each subcommand with each of its flags.

@@ -1,4 +1,4 @@
-//! The small form of `make bench-scale`, with the debug build of the load generator.
+//! A scaled-down `make bench-scale`, with the debug build of the load generator.
 
 use std::{env, process::Command};
 

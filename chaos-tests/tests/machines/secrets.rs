@@ -18,7 +18,7 @@ use crate::wait;
 
 const FILE: &str = "server/pki/encryption.yaml";
 const ROTATE: &str = "secrets rotate-key";
-/// More than the leader rewrites at once.
+/// More Secrets than the leader re-encrypts at a time.
 const SECRETS: usize = 40;
 const DAMAGED: &str = "/registry/secrets/default/damaged";
 
@@ -128,7 +128,7 @@ fn a_rotation_repairs_a_server_with_the_wrong_key(servers: &mut [Machine<'_>; 3]
 fn two_operators_rotate_under_writes(servers: &[Machine<'_>; 3]) -> Result<()> {
     let (before, stop) = (key_names(&servers[0])?, AtomicBool::new(false));
     let kubectls = servers.iter().map(Machine::kubectl).collect::<Result<Vec<_>>>()?;
-    // What one server has written, the next one must read at once.
+    // A Secret written through one server must be readable immediately through the next.
     let write = || {
         for number in (0..).take_while(|_| !stop.load(Ordering::Relaxed)) {
             let name = format!("written-{number}");

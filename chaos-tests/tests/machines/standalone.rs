@@ -29,7 +29,7 @@ pub fn scheduler_and_controllers(host: &Host) -> Result<()> {
     let kubectl = server.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], EXAMPLE)?;
 
-    // The controllers sign the certificates of further users, so they start with the admin's.
+    // The controllers sign other users' certificates, so they are bootstrapped with the admin's kubeconfig.
     let kubeconfig = host.write("controllers.kubeconfig", fs::read(server.kubeconfig())?)?;
     let pki = server.data("server/pki").display().to_string();
     let signing = format!("--cluster-signing-cert-file {pki}/ca.crt --cluster-signing-key-file {pki}/ca.key");

@@ -1,4 +1,4 @@
-//! The pod network and the service proxy on joined machines, in networks of different shapes and through changes.
+//! The pod network and the service proxy on joined machines, across network topologies and configuration changes.
 
 mod addresses;
 mod modes;
@@ -23,7 +23,7 @@ use crate::{
     wait,
 };
 
-/// Serves the two files of [`Pair::fetch`], and notes a SIGTERM on its node.
+/// Serves the two files of [`Pair::fetch`], and creates a marker file on its node on SIGTERM.
 const WEB: &str = "mkdir /www; echo >/www/small; dd if=/dev/zero of=/www/large bs=1000 count=200; httpd -h /www; \
                    trap 'touch /node/terminated; exit' TERM; sleep 86400 & wait";
 
@@ -37,13 +37,13 @@ fn on_router(script: &str) -> Result<String> {
     text(&Command::new("sh").args(["-ec", script]).output()?)
 }
 
-/// Makes the switch drop the packets that match, instead of those that it has dropped so far.
+/// Makes the switch drop matching packets, replacing any previous drop rule.
 pub fn drop_packets(matching: &str) -> Result<()> {
     let chain = format!("chain ports {{ type filter hook prerouting priority 0; {matching} drop; }}");
     on_router(&format!("nft flush ruleset bridge; nft 'table bridge switch {{ {chain}; }}'")).map(drop)
 }
 
-/// Two nodes, each with a pod and a Service of its own name.
+/// Two nodes, each with a pod and a Service named after the node.
 struct Pair<'a> {
     host: &'a Host,
     server: Machine<'a>,

@@ -1,4 +1,4 @@
-//! Changing `--pod-network`, and the nodes' check of their paths. The virtual machine test covers WireGuard.
+//! Changing `--pod-network`, and node-to-node connectivity checks. The virtual machine test covers WireGuard.
 
 use anyhow::Result;
 use kontiki_chaos_tests::{host::Host, machine::Machine, suites::Test};
@@ -20,7 +20,7 @@ fn failed_paths(host: &Host) -> Result<()> {
     let pair = Pair::boot(host)?.start("", "")?;
     drop_packets("udp dport 4790")?;
     pair.wait_for_problem("between agent and server no packet passes; if both machines are running, open UDP port 4790")?;
-    // Longer packets stand for several, because virtual links do not segment them.
+    // Longer packets pass: virtual links do not segment them, so each represents several smaller ones.
     drop_packets("udp length 1400-1500")?;
     pair.wait_for_problem("packets of 1444 bytes are lost; lower the interfaces' MTU")?;
     pair.agent.shell("ip link set eth0 mtu 1400")?;

@@ -1,4 +1,4 @@
-//! The nodes' nftables rules against a flush, an old `nft`, and Services that would break the cluster.
+//! Resilience of the nodes' nftables rules to a flush, an old `nft`, and Services that would break the cluster.
 
 use anyhow::{Context, Result};
 use kontiki_chaos_tests::{host::Host, suites::Test};
@@ -16,7 +16,7 @@ pub const TESTS: &[(&str, Test)] = &[
     ("rules_return_after_a_flush_despite_an_old_nft_and_a_rejected_service", flush),
 ];
 
-/// Replaces `nft` with one that rejects a random number in a concatenation, as 1.0.2 does, and port 6666.
+/// Wraps `nft` to reject port 6666 and, as version 1.0.2 does, `numgen` in a concatenation.
 const LIMITED_NFT: &str = r#"cp $(command -v nft) /run/nft-real
 cat >/run/nft <<'END'
 #!/bin/sh

@@ -35,7 +35,7 @@ const TOPOLOGIES: &[Topology] = &[
         agent: "ip address flush eth0; ip address add 192.0.2.2/32 dev eth0; ip route add default via 192.0.2.254 dev eth0 onlink",
         ..FLAT
     },
-    // Only the server has the other node as a neighbour.
+    // Asymmetric: the agent is on-link for the server, but reaches the server through the router.
     Topology {
         name: "several_interfaces",
         router: "ip address add 198.51.100.254/24 dev lan; server=$(ip link | grep -om1 'port[0-9]*')

@@ -1,4 +1,4 @@
-//! The undo of `apply --atomic` beside volumes with data.
+//! Undoing `apply --atomic` must preserve volume data.
 
 use std::{
     fs::{self, File},
@@ -37,7 +37,7 @@ impl Stuck {
         Ok(Self { process, log })
     }
 
-    /// Returns the apply's standard error.
+    /// Sends SIGTERM, and returns the apply's standard error.
     pub fn interrupt(mut self) -> Result<String> {
         signal(self.process.0.id().try_into()?, Signal::SIGTERM)?;
         self.process.0.wait()?;
@@ -71,7 +71,7 @@ fn older_claims_and_volumes_keep_their_data(host: &Host) -> Result<()> {
     contains(&stuck.interrupt()?, "spec.replicas, because that would delete persistentvolumeclaim/data-db-1")?;
     has_data(host, "db-1")?;
 
-    // A new claim binds an older volume, and does so again in the retry.
+    // A new claim binds a pre-existing volume, both in the interrupted apply and in the retry.
     let (kubectl, name, mut adopter) = (host.kubectl()?, volume(host)?, claim("data-db-0"));
     kubectl.run(&["patch", "pv", &name, "-p", r#"{"spec":{"persistentVolumeReclaimPolicy":"Retain"}}"#])?;
     run(host, "delete statefulset/db pvc/data-db-0")?;

@@ -1,7 +1,7 @@
-//! A seeded property test of `apply --atomic`, over the earlier objects, a second writer, the user's rights and the point of
-//! failure. `SEED` replays one case.
+//! A seeded property test of `apply --atomic` that varies the pre-existing objects, a second writer, the user's permissions and
+//! the point of failure. `SEED` replays one case.
 //!
-//! After the failed apply, every earlier object and every write of the second writer is still there, every other difference is
+//! After the failed apply, every pre-existing object and every write of the second writer is preserved, every other difference is
 //! reported, and a corrected manifest applies.
 
 use std::collections::BTreeMap;
@@ -83,7 +83,7 @@ fn key(object: &Value) -> String {
     format!("{}/{}", object["kind"], object["metadata"]["name"]).replace('"', "").to_lowercase()
 }
 
-/// What an undo must restore.
+/// The fields that an undo must restore.
 fn content(object: &Value) -> Value {
     let metadata = &object["metadata"];
     json!([metadata["uid"], metadata["labels"]["release"], metadata["deletionTimestamp"], object["data"], object["spec"]])

@@ -121,7 +121,7 @@ fn edited_key(host: &Host) -> Result<()> {
 fn no_token_outlives_a_join(host: &Host) -> Result<()> {
     run(host, "up --servers 3 --agents 1")?;
     run(host, "node add")?;
-    // The first server creates two for a day, whose secrets it discards.
+    // The first server creates two tokens that are valid for a day, and discards their secrets.
     let tokens = run(host, "token list")?;
     ensure!(tokens.lines().count() == 3 && !tokens.contains("never"), "{tokens}");
     run(host, "node stop server-3")?;
@@ -130,7 +130,7 @@ fn no_token_outlives_a_join(host: &Host) -> Result<()> {
     wait("the wiped server joins again", || run(host, "status")).map(drop)
 }
 
-/// Tokio sizes its runtimes by this variable instead of the number of CPUs.
+/// Simulates 32 CPUs with `TOKIO_WORKER_THREADS`, which overrides the size of Tokio's runtimes.
 fn many_cores(host: &Host) -> Result<()> {
     text(&host.command(&["up", "--servers", "3", "--agents", "1"]).env("TOKIO_WORKER_THREADS", "32").output()?)?;
     contains(&host.kubectl()?.run(&["get", "--raw", "/metrics"])?, "go_sched_gomaxprocs_threads 32")?;

@@ -1,4 +1,4 @@
-//! Removal, reset, restore and backup retention on separate machines, and who may hold the VIP.
+//! Removal, reset, restore, backup retention and VIP ownership on separate machines.
 
 use std::fs;
 
@@ -86,7 +86,7 @@ fn former_servers(host: &Host) -> Result<()> {
     survivor.start(restart)?;
     wait("the agent learns of the reset", || contains(&fs::read_to_string(agent.data("agent/node.json"))?, "\"epoch\": 1"))?;
 
-    // Nothing has informed the former servers, so they take the VIP, which is the agent's --join URL.
+    // The former servers have not detected the reset, so they take the VIP, which is the agent's --join URL.
     survivor.stop(Signal::SIGTERM)?;
     agent.stop(Signal::SIGTERM)?;
     formers.iter_mut().try_for_each(|server| server.boot().and_then(|()| server.start(&join)))?;

@@ -1,4 +1,5 @@
-//! Injects each problem, sees `kontiki status` name it and nothing else, follows the printed remedy, and sees "healthy".
+//! Injects each problem, checks that `kontiki status` reports only that problem, applies the printed remedy, and expects
+//! "healthy".
 
 use std::fs;
 
@@ -32,7 +33,7 @@ struct Row {
     inject: fn(&mut Cluster<'_>) -> Result<()>,
     /// The kinds of all problems, and a part of the first one's message.
     expected: (&'static [&'static str], &'static str),
-    /// Receives the commands of the first problem's remedy, and adds the steps that it describes in words.
+    /// Applies the first problem's remedy: the commands passed in, and any manual steps.
     repair: fn(&mut Cluster<'_>, &[String]) -> Result<()>,
 }
 

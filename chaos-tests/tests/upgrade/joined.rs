@@ -34,7 +34,7 @@ fn upgrade(host: &Host) -> Result<()> {
             machines[index].stop(Signal::SIGTERM)?;
             machines[index].binary = binary().context("no binary")?;
             machines[index].start(line)?;
-            // Until the third step, these are the `status` commands of both builds.
+            // Until the third server is upgraded, this runs `status` with both the new and the released build.
             wait_healthy(&machines[0], 3, 1).and_then(|()| wait_healthy(&machines[2], 3, 1))?;
             for kubectl in &kubectls {
                 wait("the kubelet responds", || kubectl.run(&["get", "--raw", "/api/v1/nodes/m4/proxy/healthz"]))?;

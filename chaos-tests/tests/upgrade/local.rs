@@ -23,7 +23,7 @@ pub const TESTS: &[(&str, Test)] = &[
 ];
 
 fn upgrade(host: &Host, version: &str) -> Result<()> {
-    // Other tests may run the released binary at the same time, so this one's processes are recognized by a copy.
+    // Other tests may run the released binary concurrently. A private copy identifies this test's processes.
     let released = host.directory().join("kontiki-released");
     fs::copy(released_binary(version)?, &released)?;
     wait("the copy can be executed", || run(host, &released, &["--version"]))?;
@@ -81,7 +81,7 @@ fn run(host: &Host, binary: &Path, arguments: &[&str]) -> Result<String> {
     text(&command.args(arguments).current_dir(host.directory()).output()?)
 }
 
-/// The volume has its file, and the Service responds with the contents of the Secret.
+/// Waits until the volume has its file and the Service responds with the contents of the Secret.
 fn workloads_run(kubectl: &Kubectl) -> Result<()> {
     wait("the workloads run", || {
         let output = kubectl.run(&["exec", "db-0", "--", "sh", "-c", "cat /data/file; timeout 5 wget -qO- http://web"])?;
@@ -91,7 +91,7 @@ fn workloads_run(kubectl: &Kubectl) -> Result<()> {
     })
 }
 
-/// Counts by inode, because a node sees the binary at another path.
+/// Counts the processes running `binary`. Compares inodes, because the path differs inside a node.
 fn processes_of(binary: &Path) -> Result<usize> {
     use std::os::unix::fs::MetadataExt;
     let identity = |path: &Path| fs::metadata(path).map(|file| (file.dev(), file.ino()));

@@ -1,4 +1,5 @@
-//! Upgrades from each release, whose binaries `KONTIKI_RELEASED_0_1_0` and so on name. `make test-upgrade` builds them.
+//! Upgrades from each release. Variables such as `KONTIKI_RELEASED_0_1_0` point to the binaries, which `make test-upgrade`
+//! builds.
 
 mod joined;
 mod local;

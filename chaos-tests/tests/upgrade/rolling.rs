@@ -73,7 +73,8 @@ fn upgrade(cluster: &mut Explicit<'_>, observer: &Observer<'_>) -> Result<()> {
         cluster.servers[index].binary.clone_from(&current);
         cluster.start_server(index)?;
         cluster.wait_ready(index)?;
-        // The first server is upgraded, and the last one is not until the end: each build leads the other.
+        // The first server runs the new build, and the last runs the release until the final step, so both builds are tested as
+        // leader.
         for leader in [&cluster.servers[2], &cluster.servers[0]] {
             observer.move_leadership(&cluster.servers, leader)?;
             let step = format!("{}-upgraded-{}-leads", cluster.servers[index].name, leader.name);

@@ -41,7 +41,7 @@ fn write(host: &Host, objects: &[Value]) -> Result<()> {
     host.write("app.json", json!({"apiVersion": "v1", "kind": "List", "items": objects}).to_string()).map(drop)
 }
 
-/// What an atomic apply must leave as it was.
+/// The state that a failed atomic apply must leave unchanged.
 fn state(host: &Host) -> Result<String> {
     let recorded = r"{.metadata.annotations.kubectl\.kubernetes\.io/last-applied-configuration}";
     let template = format!("{{range .items[*]}}{{.metadata.name}}{{.metadata.uid}}{{.spec}}{{.data}}{recorded}{{end}}");

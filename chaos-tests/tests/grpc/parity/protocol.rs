@@ -1,4 +1,4 @@
-//! What has no REST equivalent: invalid messages, deadlines, reflection, and the end of streams at shutdown.
+//! gRPC behaviour without a REST equivalent: invalid messages, deadlines, reflection, and stream termination at shutdown.
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;

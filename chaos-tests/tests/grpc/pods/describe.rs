@@ -43,7 +43,7 @@ pub fn layouts(host: &Host) -> Result<()> {
     Ok(())
 }
 
-/// The lines of a description. Those with an age lose it, and their alignment, which depends on it.
+/// Splits `describe` output into lines, removing ages and the age-dependent alignment from tables.
 fn without_ages(text: &str) -> Vec<String> {
     let is_age = |word: &str| {
         let word = word.trim_end_matches(')');

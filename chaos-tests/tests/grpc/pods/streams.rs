@@ -121,7 +121,7 @@ pub fn exec(host: &Host) -> Result<()> {
     let data = noise(3 << 20);
     let echoed = host.command(&words("exec -i rich -- cat")).stdin(File::open(host.write("input", &data)?)?).output()?;
     ensure!(echoed.status.success() && echoed.stdout == data, "{} of {} bytes came back", echoed.stdout.len(), data.len());
-    // The command ends although its input does not.
+    // The command exits although its input never ends.
     ensure!(host.command(&words("exec -i rich -- head -c 3")).stdin(File::open("/dev/zero")?).output()?.stdout == [0; 3]);
     Ok(())
 }
