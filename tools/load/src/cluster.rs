@@ -7,7 +7,7 @@ use base64::{Engine, prelude::BASE64_STANDARD};
 use kontiki_client::https::{HttpsConfig, identity};
 use serde_json::Value;
 
-/// One line about a piece of work: how many a second, and the median and 99th percentile of the time that one took.
+/// Prints a workload's result: the rate per second, and the median and 99th percentile latency.
 pub fn print(name: &str, times: &mut [Duration], elapsed: Duration) {
     times.sort_unstable();
     let at = |share: f64| times.get((times.len() as f64 * share) as usize).copied().unwrap_or_default();
@@ -15,7 +15,7 @@ pub fn print(name: &str, times: &mut [Duration], elapsed: Duration) {
     println!("{name}: {rate:.0}/s, p50 {:?}, p99 {:?}, {} in {elapsed:?}", at(0.5), at(0.99), times.len());
 }
 
-/// Server, authority and identity of a kubeconfig's current context.
+/// Loads the server, CA and client certificate of a kubeconfig's current context.
 pub fn configuration(path: &str) -> Result<HttpsConfig> {
     let text = std::fs::read_to_string(path).with_context(|| format!("read {path}"))?;
     let config: Value = serde_norway::from_str(&text).context("the kubeconfig is not YAML")?;

@@ -9,13 +9,13 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const FRAME_HEAD: usize = 9;
-/// What every server takes, and sends.
+/// HTTP/2's default maximum frame size, which every server supports.
 const FRAME_BYTES_MAX: usize = 16 * 1024;
-/// Room for what is received; the piece of a frame that a read ends with always finds room behind it.
+/// Size of the receive buffer; large enough to always complete a partially received frame.
 const ROOM_BYTES: usize = 4 * FRAME_BYTES_MAX;
-/// The most that may be sent to a client unread.
+/// The largest flow control window that HTTP/2 allows.
 const WINDOW_MAX: u32 = (1 << 31) - 1;
-/// Bytes that are read before the server hears of it.
+/// Number of bytes consumed between WINDOW_UPDATE frames.
 const READ_BYTES: u32 = 1 << 24;
 
 const DATA: u8 = 0;
@@ -32,52 +32,52 @@ const END_HEADERS: u8 = 4;
 /// The name of a header.
 #[derive(Clone, Copy)]
 pub enum Name<'a> {
-    /// Its number in the static table (RFC 7541, appendix A).
+    /// An index into the HPACK static table (RFC 7541, appendix A).
     Number(u8),
-    /// Its letters.
+    /// A literal name.
     Text(&'a str),
 }
 
-/// `content-type`.
+/// The static table index of `content-type`.
 pub const CONTENT_TYPE: Name<'static> = Name::Number(31);
-/// `accept`.
+/// The static table index of `accept`.
 pub const ACCEPT: Name<'static> = Name::Number(19);
-/// `accept-encoding`.
+/// The static table index of `accept-encoding`.
 pub const ACCEPT_ENCODING: Name<'static> = Name::Number(16);
 const AUTHORITY: Name<'static> = Name::Number(1);
 const METHOD: Name<'static> = Name::Number(2);
 const PATH: Name<'static> = Name::Number(4);
-/// Whole headers that stand in the static table.
+/// Fully indexed header fields (name and value) from the static table.
 const GET: u8 = 0x82;
 const POST: u8 = 0x83;
 const HTTP: u8 = 0x86;
 const HTTPS: u8 = 0x87;
 
-/// What is asked.
+/// An HTTP request.
 pub struct Call<'a> {
-    /// `GET`, for example.
+    /// The HTTP method, such as `GET`.
     pub method: &'a str,
-    /// With the query.
+    /// The path, including the query string.
     pub path: &'a str,
-    /// Beyond those that every call has.
+    /// Headers other than the pseudo-headers.
     pub headers: &'a [(Name<'a>, &'a str)],
-    /// What is sent at once.
+    /// The request body, sent together with the headers.
     pub body: &'a [u8],
-    /// More of the body may follow: for streams whose end says something.
+    /// Omits END_STREAM, for streaming calls in which closing the request stream is significant.
     pub is_open: bool,
 }
 
-/// A connection.
+/// An HTTP/2 client connection.
 pub struct Http2<S> {
     stream: S,
     is_secure: bool,
     authority: String,
-    /// What was received is in `room[received]`, as far as nobody has seen it.
+    /// The receive buffer; `room[received]` holds the unprocessed bytes.
     room: Vec<u8>,
     received: Range<usize>,
     call: u32,
     is_ended: bool,
-    /// Bytes of which the server does not know yet that they were read.
+    /// Bytes consumed since the last WINDOW_UPDATE.
     unread: u32,
 }
 
@@ -92,7 +92,7 @@ fn put_frame(into: &mut Vec<u8>, kind: u8, flags: u8, stream: u32, payload: &[u8
     into.extend_from_slice(payload);
 }
 
-/// A whole number whose first byte has so many bits for it (RFC 7541, 5.1).
+/// Encodes an HPACK integer with a prefix of `bits` bits (RFC 7541, 5.1).
 fn put_number(into: &mut Vec<u8>, bits: u32, number: usize) {
     let most = (1 << bits) - 1;
     if number < most {
@@ -107,7 +107,7 @@ fn put_number(into: &mut Vec<u8>, bits: u32, number: usize) {
     into.push(rest as u8);
 }
 
-/// A header that nobody has to remember.
+/// Encodes a literal header field without indexing.
 fn put_header(into: &mut Vec<u8>, name: Name<'_>, value: &str) {
     let put_text = |into: &mut Vec<u8>, text: &str| {
         put_number(into, 7, text.len());
@@ -124,20 +124,20 @@ fn put_header(into: &mut Vec<u8>, name: Name<'_>, value: &str) {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Http2<S> {
-    /// Speaks over a stream to a server of that name.
+    /// Starts HTTP/2 on `stream` by sending the connection preface.
     pub async fn begin(mut stream: S, is_secure: bool, authority: String) -> Result<Self, Error> {
         let mut hello = PREFACE.to_vec();
-        // The window of each stream, and that of the connection beyond what it has anyway.
+        // Raise the stream and connection windows to the maximum; the latter starts at 65,535.
         put_frame(&mut hello, SETTINGS, 0, 0, &[&[0, 4][..], &WINDOW_MAX.to_be_bytes()].concat());
         put_frame(&mut hello, WINDOW_UPDATE, 0, 0, &(WINDOW_MAX - 65_535).to_be_bytes());
         stream.write_all(&hello).await?;
         stream.flush().await?;
-        // The first call is number 1.
+        // Wraps around so that the first stream ID is 1.
         let (room, call) = (vec![0; ROOM_BYTES], u32::MAX);
         Ok(Self { stream, is_secure, authority, room, received: 0..0, call, is_ended: true, unread: 0 })
     }
 
-    /// Begins a call; what was left of the one before is not listened to.
+    /// Starts a call. Any remaining response data of the previous call is ignored.
     pub async fn call(&mut self, call: &Call<'_>) -> Result<(), Error> {
         self.call = self.call.wrapping_add(2);
         self.is_ended = false;
@@ -164,7 +164,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Http2<S> {
         self.stream.flush().await
     }
 
-    /// The next piece of the running call's answer, or none once it has ended. An empty one stands for a head.
+    /// The next chunk of the current response, or `None` at its end. An empty chunk represents a HEADERS frame.
     pub async fn next(&mut self) -> Result<Option<&[u8]>, Error> {
         let piece = loop {
             if self.is_ended {
@@ -190,7 +190,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Http2<S> {
         }
     }
 
-    /// Takes frames from what was received, up to one of the answer: where its payload is. None where no whole one is there.
+    /// Processes buffered frames up to the next one of the current response, and returns its payload's range. Returns `None` if
+    /// more data is needed.
     async fn take_frame(&mut self) -> Result<Option<Range<usize>>, Error> {
         loop {
             let Some((head, rest)) = self.room[self.received.clone()].split_first_chunk::<FRAME_HEAD>() else { return Ok(None) };
@@ -214,7 +215,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Http2<S> {
         }
     }
 
-    /// Answers what a server wants an answer to.
+    /// Sends any acknowledgement or window update that a frame requires. Fails on RST_STREAM or GOAWAY.
     async fn reply(&mut self, kind: u8, flags: u8, payload: Range<usize>) -> Result<(), Error> {
         let mut answer = Vec::new();
         match kind {
@@ -243,7 +244,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_written_as_the_standard_shows() {
+    fn hpack_integers_match_rfc_7541_examples() {
         // RFC 7541, C.1.
         let written = |bits, number| {
             let mut bytes = Vec::new();
@@ -256,7 +257,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_answer_comes_in_pieces_whatever_else_is_said() {
+    async fn response_is_streamed_in_chunks_between_control_frames() {
         let (ours, mut theirs) = tokio::io::duplex(1 << 20);
         let mut said = Vec::new();
         put_frame(&mut said, SETTINGS, 0, 0, &[]);

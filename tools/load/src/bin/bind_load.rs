@@ -49,7 +49,7 @@ async fn main() -> Result<()> {
     };
     let (nodes, pods): (usize, usize) = (nodes.parse().context("NODES")?, pods.parse().context("PODS")?);
     let client = Client::https(configuration(kubeconfig)?, "load")?;
-    // A server without controllers creates none.
+    // A server without controllers does not create the default ServiceAccount.
     match client.create::<Value>(SERVICE_ACCOUNTS, NAMESPACE, &json!({"metadata": {"name": "default"}})).await {
         Err(error) if !error.is_already_exists() => return Err(error).context("create the ServiceAccount"),
         _ => {}

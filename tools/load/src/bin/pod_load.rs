@@ -21,11 +21,11 @@ use kontiki_client::{
 use kontiki_load::cluster::{configuration, print};
 use serde_json::{Value, json};
 
-/// Pods that are made one after the other.
+/// Number of pods created sequentially.
 const ALONE: usize = 20;
-/// How long all pods of a piece of work may take.
+/// Timeout for one batch of pods to become ready.
 const DEADLINE: Duration = Duration::from_secs(120);
-/// How long the namespace may take to have its account.
+/// Timeout for the namespace's default ServiceAccount to appear.
 const ACCOUNT_DEADLINE: Duration = Duration::from_secs(10);
 
 #[tokio::main]
@@ -64,7 +64,7 @@ async fn all(client: &Client, space: &str, image: &str, count: usize) -> Result<
     Ok(())
 }
 
-/// Makes pods at once, and waits until the watch has shown each of them running: how long each took.
+/// Creates pods concurrently, waits until the watch shows each of them ready, and returns their startup latencies.
 async fn run(client: &Client, space: &str, image: &str, stream: &mut WatchStream, names: &[String]) -> Result<Vec<Duration>> {
     let mut waiting: BTreeMap<&str, Instant> = names.iter().map(|name| (name.as_str(), Instant::now())).collect();
     let requests = names.iter().map(|name| {

@@ -15,34 +15,33 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use crate::{grpc, stock::Stock};
 
-/// Bytes of a refusal that are shown.
+/// Maximum bytes of an error response to display.
 const SHOWN_MAX: usize = 500;
 
-/// How an answer that is compressed with gzip begins.
+/// The gzip magic bytes.
 const GZIP: &[u8] = &[0x1f, 0x8b];
-/// How others do: JSON, protobuf, and the length of an event in protobuf or the first byte of a gRPC message.
+/// Prefixes of uncompressed bodies: JSON, protobuf, and the first byte of a protobuf watch event's length or of a gRPC message.
 const BEGINNINGS: [&[u8]; 3] = [b"{", b"k8s\0", b"\0"];
-/// How a Status does, in JSON and in protobuf.
+/// Prefixes of a Status object in JSON and in protobuf.
 const REFUSALS: [&[u8]; 2] = [br#"{"kind":"Status""#, b"k8s\0\x0a\x0c\x0a\x02v1\x12\x06Status"];
 
-/// A request.
 pub struct Request {
-    /// `GET`, for example.
+    /// The HTTP method, such as `GET`.
     pub method: &'static str,
-    /// With the query.
+    /// The path, including the query string.
     pub path: String,
-    /// What the body is.
+    /// The body's `Content-Type`.
     pub media: &'static str,
-    /// Nothing for a read.
+    /// Empty for a read.
     pub body: Vec<u8>,
-    /// What the answer is to be.
+    /// The `Accept` header.
     pub accept: &'static str,
-    /// Whether it is to be compressed.
+    /// Whether to request a gzip-compressed response.
     pub is_compressed: bool,
 }
 
 impl Request {
-    /// Whether all went well, by how the answer begins: its head is not read.
+    /// Infers success from the first bytes of the body, because response headers are not decoded.
     fn is_answered_by(&self, first: &[u8]) -> bool {
         let begins = |beginnings: &[&[u8]]| beginnings.iter().any(|beginning| first.starts_with(beginning));
         if self.is_compressed { begins(&[GZIP]) } else { begins(&BEGINNINGS) && !begins(&REFUSALS) }
@@ -58,7 +57,7 @@ pub enum Connection {
 }
 
 impl Connection {
-    /// Connects, as the user whom the configuration names.
+    /// Connects with the configured client certificate.
     pub async fn open(config: &HttpsConfig) -> Result<Self> {
         let server: Uri = config.servers.first().context("no server is configured")?.parse()?;
         if is_stock_client()? {
@@ -72,13 +71,13 @@ impl Connection {
         Ok(Self::Minimal(Box::new(Http2::begin(stream, true, authority).await?)))
     }
 
-    /// Sends a request and reads its answer to the end; a refusal is an error.
+    /// Sends a request and reads the whole response. Fails on an error response.
     pub async fn ask(&mut self, request: &Request) -> Result<()> {
         self.read(request, |_| true).await
     }
 
-    /// Sends a request and shows `look` each piece of its answer, to the end or for as long as it wants more. An empty piece stands
-    /// for a head: the answer begins.
+    /// Sends a request and passes each response chunk to `look`, until the body ends or `look` returns false. An empty chunk
+    /// represents the response headers.
     pub async fn read(&mut self, request: &Request, mut look: impl FnMut(&[u8]) -> bool) -> Result<()> {
         let http2 = match self {
             Self::Minimal(http2) => http2,

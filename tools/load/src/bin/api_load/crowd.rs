@@ -18,26 +18,26 @@ use serde_json::{Map, Value, json};
 
 use crate::{connection::Request, subject::JSON, workloads::Run};
 
-/// The word that asks for it, and the namespace of its objects.
+/// The prefix of the workloads' names, and the namespace of their objects.
 pub const CROWD: &str = "crowd";
-/// What can be asked of it.
+/// The workload names that may follow the prefix.
 pub const WORKLOADS: [&str; 7] = ["named", "labelled", "node", "page", "discovery", "openapi-v3", "openapi-v2"];
 
 const GROUPS: usize = 50;
 const DEFINITIONS: usize = 500;
-/// Configurations of webhooks of either kind, and policies.
+/// Number of mutating webhook configurations, of validating ones, and of admission policies.
 const EXTENSIONS: usize = 10;
 const NODES_COUNT: usize = 200;
-/// Values of the label `app` among the pods.
+/// Number of distinct values of the pods' `app` label.
 const APPLICATIONS: usize = 2000;
-/// Pods, and as many ConfigMaps.
+/// Number of pods, and of ConfigMaps.
 const OBJECTS: usize = 20_000;
-/// Creations under way.
+/// Number of concurrent create requests.
 const AT_ONCE: usize = 32;
-/// What kubectl asks `/apis` for.
+/// The media type of aggregated discovery, which kubectl requests from `/apis`.
 const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
 
-/// Makes the crowd, unless its last object is there.
+/// Creates all objects, unless the final marker ConfigMap already exists.
 pub async fn gather(admin: &Client) -> Result<()> {
     if admin.get::<Value>(CONFIG_MAPS, CROWD, "last").await.is_ok() {
         return Ok(());
@@ -70,7 +70,7 @@ async fn create(admin: &Client, key: ResourceKey, count: usize, object: impl Fn(
         .with_context(|| format!("create {}", key.plural))
 }
 
-/// Does one of [`WORKLOADS`], and prints a line about it.
+/// Runs one of [`WORKLOADS`] and prints its result.
 pub async fn measure(run: &Arc<Run>, work: &'static str) -> Result<()> {
     let request = move |_: &Run, worker: usize, number: usize| {
         let some = |count: usize| name((worker * 31 + number) % count);
@@ -85,7 +85,7 @@ pub async fn measure(run: &Arc<Run>, work: &'static str) -> Result<()> {
         };
         Request { method: "GET", path, media: JSON, body: Vec::new(), accept, is_compressed: work == "openapi-v2" }
     };
-    // A server may make a document when it is first asked for it.
+    // Warm up: the server may build a document on the first request.
     run.ask_once(&request(run, 0, 0)).await?;
     run.measure(&format!("{CROWD}-{work}"), request).await
 }
@@ -98,7 +98,7 @@ fn group(number: usize) -> String {
     format!("{}.load.kontiki.io", name(number % GROUPS))
 }
 
-/// Nobody keeps its node alive, which it has to bear.
+/// Tolerates every taint, because its node sends no heartbeats.
 fn pod(number: usize) -> Value {
     json!({"metadata": {"name": name(number), "labels": {"app": name(number % APPLICATIONS)}}, "spec": {
         "nodeName": name(number % NODES_COUNT),
@@ -107,7 +107,7 @@ fn pod(number: usize) -> Value {
     }})
 }
 
-/// One with a schema of some 12 KB, which is little for a cloud's.
+/// A CRD with a schema of about 12 KB, which is small compared with cloud providers' CRDs.
 fn definition(number: usize) -> Value {
     let field = |index: usize| {
         (format!("field{index}"), json!({"type": "string", "description": format!("{number}.{index} ").repeat(30)}))

@@ -8,32 +8,32 @@ use std::{
 
 use memchr::memmem::Finder;
 
-/// Stands once in each object, in any encoding, before the microseconds at which that was sent.
+/// Marker that precedes the send timestamp (microseconds). It occurs once per object in every encoding.
 pub const SENT: &str = "sent-at-";
 const DIGITS: usize = 16;
 const MARK_BYTES: usize = SENT.len() + DIGITS;
 
 static FINDER: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(SENT));
 
-/// Times from the sending of objects to their events.
+/// Latencies from sending an object to receiving its watch event.
 #[derive(Default)]
 pub struct EventAges {
-    /// The end of what has come, where a time may begin that the next piece ends.
+    /// The tail of the received data, which may hold the start of a timestamp that spans chunks.
     rest: Vec<u8>,
     times: Vec<Duration>,
     wanted: usize,
 }
 
 impl EventAges {
-    /// Until so many events were seen.
+    /// Creates a collector for `wanted` events.
     pub fn of(wanted: usize) -> Self {
         Self { wanted, times: Vec::with_capacity(wanted), ..Self::default() }
     }
 
-    /// Takes the next piece of the answer; whether more is wanted.
+    /// Processes the next response chunk; returns whether more events are expected.
     pub fn look(&mut self, piece: &[u8]) -> bool {
         let now = now_micros();
-        // Too short on either side for a time that does not lie across the seam.
+        // Each side is shorter than a full marker, so `rest` only matches timestamps that span the chunk boundary.
         let (beginning, more) = piece.split_at(piece.len().min(MARK_BYTES - 1));
         self.rest.extend_from_slice(beginning);
         self.times.extend(ages(&self.rest, now).chain(ages(piece, now)));
@@ -42,13 +42,13 @@ impl EventAges {
         self.times.len() < self.wanted
     }
 
-    /// How old each event was.
+    /// The latency of each event.
     pub fn times(self) -> Vec<Duration> {
         self.times
     }
 }
 
-/// Time since each object was sent whose time stands there whole.
+/// The age of each complete timestamp in `bytes`.
 fn ages(bytes: &[u8], now: u64) -> impl Iterator<Item = Duration> {
     FINDER.find_iter(bytes).filter_map(move |at| {
         let digits = bytes.get(at + SENT.len()..at + MARK_BYTES)?;
@@ -57,7 +57,7 @@ fn ages(bytes: &[u8], now: u64) -> impl Iterator<Item = Duration> {
     })
 }
 
-/// The clock, in microseconds.
+/// The Unix time in microseconds.
 pub fn now_micros() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().map_or(0, |now| now.as_micros() as u64)
 }
@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_event_counts_once_however_they_are_cut() {
+    fn each_event_is_counted_once_for_any_chunk_size() {
         let events = format!("{{a {SENT}{:016} b}}\n", now_micros()).repeat(5);
         for length in 1..=events.len() {
             let mut seen = EventAges::of(5);

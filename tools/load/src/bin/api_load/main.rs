@@ -38,11 +38,11 @@ use serde_json::{Value, json};
 use subject::Subject;
 use workloads::{Run, WORKLOADS};
 
-/// How long the deletion of objects may stand still.
+/// How long namespace deletion may make no progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(3);
-/// Between two looks at it.
+/// Poll interval during namespace deletion.
 const PAUSE: Duration = Duration::from_millis(100);
-/// How long a new definition is left alone: kube-apiserver holds up writes for its first five seconds. It stays for the next run.
+/// Delay after creating the CRD: kube-apiserver delays writes during its first five seconds. The CRD is kept for later runs.
 const ESTABLISHING: Duration = Duration::from_secs(6);
 
 #[tokio::main]
@@ -90,7 +90,7 @@ async fn main() -> Result<()> {
         let run = Arc::new(run);
         prepare(&run, &admin).await?;
         let outcome = run.all(&works).await;
-        // The figures are good all the same.
+        // A failed cleanup does not invalidate the results.
         if let Err(error) = clean_up(&run, &admin).await {
             eprintln!("cannot delete namespace {}: {error:#}", run.namespace);
         }
@@ -99,13 +99,13 @@ async fn main() -> Result<()> {
     Ok(())
 }
 
-/// Makes the namespace, and what its objects need.
+/// Creates the namespace, and the ServiceAccount or CRD that the objects need.
 async fn prepare(run: &Run, admin: &Client) -> Result<()> {
     let named = |name: &str| json!({"metadata": {"name": name}});
     admin.create::<Value>(NAMESPACES, "", &named(&run.namespace)).await.context("create a namespace")?;
     let made = match run.subject {
         Subject::ConfigMap => return Ok(()),
-        // A server without controllers makes none.
+        // A server without controllers does not create the default ServiceAccount.
         Subject::Pod => admin.create::<Value>(SERVICE_ACCOUNTS, &run.namespace, &named("default")).await,
         Subject::Custom => admin.create::<Value>(CUSTOM_RESOURCE_DEFINITIONS, "", &subject::definition()).await,
     };
@@ -119,8 +119,8 @@ async fn prepare(run: &Run, admin: &Client) -> Result<()> {
     }
 }
 
-/// Deletes the namespace, and waits while its objects go: whoever measures next has the server alone. A server without
-/// controllers deletes none.
+/// Deletes the namespace and waits for its objects to be deleted, so that the next measurement has an idle server. A server
+/// without controllers never deletes them.
 async fn clean_up(run: &Run, admin: &Client) -> Result<()> {
     admin.delete(NAMESPACES, "", &run.namespace, &DeleteOptions::default()).await?;
     let path = format!("{}?limit=1", run.subject.key().path(&run.namespace, ""));

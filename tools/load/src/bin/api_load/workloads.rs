@@ -17,43 +17,42 @@ use crate::{
     subject::{self, JSON, Subject, Template},
 };
 
-/// Objects that reads and patches meet.
+/// Number of objects created beforehand for reads and patches.
 const OBJECTS: usize = 500;
-/// Watches that are open while [`OBJECTS`] are written.
+/// Number of watches open while [`OBJECTS`] objects are written.
 const WATCHERS: usize = 200;
 /// How long events may take to reach every watcher.
 const WATCH_DEADLINE: Duration = Duration::from_secs(60);
-/// What `kubectl get` accepts.
+/// The `Accept` header of `kubectl get`.
 const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io";
-/// What the garbage collector and controllers that need no more accept.
+/// The `Accept` header of the garbage collector and other metadata-only controllers.
 const METADATA: &str = "application/vnd.kubernetes.protobuf;as=PartialObjectMetadataList;v=v1;g=meta.k8s.io";
 
-/// What can be done to objects, in the order in which it is done.
+/// The workload names, in execution order.
 pub const WORKLOADS: [&str; 9] = ["create", "get", "patch", "apply", "list", "gzip", "table", "metadata", "watch"];
 
-/// One of the objects that reads and patches meet; clients seldom meet at the same one.
+/// Picks one of the pre-created objects, offset per worker so that clients rarely collide.
 fn name_of_some(worker: usize, number: usize) -> String {
     subject::name("present", 0, (worker * 31 + number) % OBJECTS)
 }
 
-/// Work on the objects of one kind in a namespace.
+/// Settings for the workloads on one kind of object in one namespace.
 pub struct Run {
-    /// The way to the server.
+    /// The server's address and the client's credentials.
     pub config: HttpsConfig,
-    /// Where the objects lie.
     pub namespace: String,
-    /// What they are.
+    /// The kind of object under test.
     pub subject: Subject,
     /// Whether the requests of [`grpc::WORKLOADS`] use gRPC instead of REST.
     pub is_grpc: bool,
-    /// How many ask at the same time, each over a connection of its own.
+    /// Number of concurrent clients, each with its own connection.
     pub clients: usize,
-    /// How long each piece of work goes on.
+    /// Duration of each workload.
     pub duration: Duration,
 }
 
 impl Run {
-    /// Does some of [`WORKLOADS`], and prints a line about each.
+    /// Runs the selected [`WORKLOADS`] and prints the result of each.
     pub async fn all(self: &Arc<Self>, works: &[&str]) -> Result<()> {
         let mut has_objects = false;
         for work in works {
@@ -127,7 +126,7 @@ impl Run {
         Request { method: "PATCH", media: "application/apply-patch+yaml", body: body.into(), ..self.read(path) }
     }
 
-    /// Creates [`OBJECTS`] with a label, one after the other.
+    /// Creates [`OBJECTS`] labelled objects sequentially.
     async fn create_in_sequence(&self, label: &str) -> Result<()> {
         let (mut connection, template) = (Connection::open(&self.config).await?, self.subject.template(label)?);
         for number in 0..OBJECTS {
@@ -136,13 +135,13 @@ impl Run {
         Ok(())
     }
 
-    /// Sends one request, whose time does not count.
+    /// Sends one unmeasured request.
     pub async fn ask_once(&self, request: &Request) -> Result<()> {
         Connection::open(&self.config).await?.ask(request).await
     }
 
-    /// Lets every client do the same thing again and again, and prints how fast that was. An error ends the run: a figure
-    /// with refusals in it says nothing.
+    /// Has every client send requests in a loop, then prints throughput and latency. Any error aborts the run, because failed
+    /// requests would invalidate the result.
     pub async fn measure<F>(self: &Arc<Self>, name: &str, request: F) -> Result<()>
     where
         F: Fn(&Self, usize, usize) -> Request + Send + Sync + 'static,

@@ -6,7 +6,7 @@ use crate::options::App;
 
 /// The label of a run's objects, and the taint that keeps other pods off its nodes.
 pub const RUN_LABEL: &str = "scale-test";
-/// No node pulls it.
+/// A placeholder image that is never pulled.
 pub const IMAGE: &str = "registry.example/app:1";
 
 pub fn namespace_name(run: &str, number: u32) -> String {

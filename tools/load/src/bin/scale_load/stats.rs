@@ -58,7 +58,7 @@ pub enum Verb {
 /// The requests with one verb on one resource.
 #[derive(Default)]
 pub struct Requests {
-    /// Of requests that got a response or timed out. For a watch, the time until the response headers.
+    /// Latency of requests that got a response or timed out. For a watch, the time until the response headers.
     pub latency: Histogram,
     pub errors: u64,
     pub last_error: String,

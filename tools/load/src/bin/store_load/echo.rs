@@ -22,7 +22,7 @@ impl Kv for Nothing {
         Ok(Response::new(pb::PutResponse::default()))
     }
 
-    /// For whoever waits until this is there.
+    /// Implemented so that the `wait` workload can probe readiness.
     async fn range(&self, _: Request<pb::RangeRequest>) -> Answer<pb::RangeResponse> {
         Ok(Response::new(pb::RangeResponse::default()))
     }
@@ -44,7 +44,7 @@ impl Kv for Nothing {
     }
 }
 
-/// Until somebody ends this process.
+/// Serves until the process is killed.
 pub async fn serve(address: SocketAddr) -> anyhow::Result<()> {
     let server = tonic::transport::Server::builder().tcp_nodelay(true).add_service(KvServer::new(Nothing));
     Ok(server.serve(address).await?)

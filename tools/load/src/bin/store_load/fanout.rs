@@ -14,23 +14,23 @@ use crate::grpc::Wire;
 use crate::measure::Report;
 use crate::target::{Link, Target};
 
-/// One stream each.
+/// Number of watcher connections, with one stream each.
 const CONNECTIONS: usize = 10;
-/// Connections whose watches hear of nothing, and how many each has.
+/// Number of connections with idle watches, and of watches per connection.
 const QUIET_CONNECTIONS: usize = 100;
 const QUIET_WATCHES: usize = 10;
 const PUTS: usize = 200;
-/// Writers that put at the same time, where several do, and how many puts they share.
+/// Number of concurrent writers in the `burst` workload, and their total number of puts.
 pub const WRITERS: usize = 64;
 const PUTS_AT_ONCE: usize = 1000;
-/// Puts of which every watcher hears before the count begins.
+/// Number of warm-up puts that every watcher receives before the measurement.
 const BEFORE: usize = 20;
-/// How long watches may take to begin, or events to reach every watcher.
+/// Timeout for creating the watches, and for events to reach every watcher.
 const DEADLINE: Duration = Duration::from_secs(60);
-/// A value begins with the time of its put in so many bytes.
+/// Length of the send timestamp at the start of each value.
 const STAMP_BYTES: usize = 8;
 
-/// Time since the run began, which goes through the store and back into this process.
+/// Embeds the time since the start of the run in values, and reads it back from their events.
 #[derive(Clone, Copy)]
 struct Clock(Instant);
 
@@ -46,7 +46,7 @@ impl Clock {
     }
 }
 
-/// As much of a response as is looked at: watchers share the processors with the members.
+/// The needed subset of `WatchResponse`. Decoding is minimal because the watchers share the CPUs with the members.
 #[derive(Clone, PartialEq, Message)]
 struct Heard {
     #[prost(bool, tag = "3")]
@@ -71,7 +71,7 @@ struct Changed {
     value: Bytes,
 }
 
-/// A stream on which watches have begun, each of the keys below a prefix.
+/// Opens a stream and creates one watch per prefix.
 async fn begin(target: &Target, number: usize, prefixes: &[String]) -> anyhow::Result<Wire> {
     let request = |prefix: &String| {
         let (key, range_end) = (format!("{prefix}/").into(), format!("{prefix}0").into());
@@ -91,7 +91,7 @@ async fn next(wire: &mut Wire) -> anyhow::Result<Heard> {
     Ok(Heard::decode(wire.message().await?.context("a stream ended")?)?)
 }
 
-/// Streams with watches of what nobody writes; they last as long as they are kept.
+/// Opens streams with watches on prefixes that are never written. They stay open until dropped.
 pub async fn quiet(target: &Target) -> anyhow::Result<Vec<Wire>> {
     let mut streams = Vec::new();
     for number in 0..QUIET_CONNECTIONS {
@@ -105,7 +105,7 @@ pub async fn quiet(target: &Target) -> anyhow::Result<Vec<Wire>> {
     Ok(streams)
 }
 
-/// What one connection's watchers saw, and how many events of the warm-up all connections have seen.
+/// One connection's watchers. `warm` counts the warm-up events of all connections.
 struct Stream {
     wire: Wire,
     watchers: usize,
@@ -119,7 +119,7 @@ impl Stream {
         Ok(Self { wire, watchers, clock, warm })
     }
 
-    /// Until every watcher has seen every put.
+    /// Reads until every watcher has received every put; returns each event's arrival time and latency.
     async fn follow(mut self, puts: usize) -> anyhow::Result<Vec<(Instant, Duration)>> {
         let mut seen = Vec::with_capacity(puts * self.watchers);
         let mut before = self.watchers * BEFORE;
@@ -147,7 +147,7 @@ async fn put(link: &mut Link, clock: Clock, number: usize) -> anyhow::Result<()>
     Ok(())
 }
 
-/// `writers` put one after the other, each on a connection of its own.
+/// Runs the fan-out workload. Each of the `writers` sends sequential puts on its own connection.
 pub async fn run(target: &Arc<Target>, watchers: usize, writers: usize) -> anyhow::Result<()> {
     let puts = if writers == 1 { PUTS } else { PUTS_AT_ONCE };
     let clock = Clock(Instant::now());

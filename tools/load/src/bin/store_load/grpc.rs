@@ -8,16 +8,16 @@ use prost::Message;
 use tokio::net::TcpStream;
 use tonic::Status;
 
-/// How long one call may take; the server is told so.
+/// Timeout of one call, also sent to the server as `grpc-timeout`.
 pub const TIMEOUT: Duration = Duration::from_secs(5);
 const TIMEOUT_TOLD: &str = "5S";
-/// Bytes before each message: whether it is compressed, and its length.
+/// Length of the gRPC message prefix: the compression flag and the message length.
 pub const HEAD_BYTES: usize = 5;
 
-/// A connection.
+/// A gRPC connection over the minimal HTTP/2 client.
 pub struct Wire {
     http2: Http2<TcpStream>,
-    /// The messages of the running call, as far as they came.
+    /// Received but unconsumed bytes of the current call.
     messages: BytesMut,
 }
 
@@ -26,7 +26,7 @@ pub fn gone(error: impl std::fmt::Display) -> Status {
 }
 
 impl Wire {
-    /// To `http://HOST:PORT`.
+    /// Connects to a URL of the form `http://HOST:PORT`.
     pub async fn connect(url: &str) -> Result<Self, Status> {
         let address = url.trim_start_matches("http://").trim_end_matches('/').to_owned();
         let stream = TcpStream::connect(&address).await.map_err(gone)?;
@@ -34,7 +34,7 @@ impl Wire {
         Ok(Self { http2: Http2::begin(stream, false, address).await.map_err(gone)?, messages: BytesMut::new() })
     }
 
-    /// Begins a call with these messages; `is_open` leaves room for more.
+    /// Starts a call with these messages; `is_open` keeps the request stream open.
     pub async fn begin(&mut self, path: &str, requests: &[impl Message], is_open: bool) -> Result<(), Status> {
         self.messages.clear();
         let mut body = Vec::new();
@@ -49,7 +49,7 @@ impl Wire {
         self.http2.call(&Call { method: "POST", path, headers, body: &body, is_open }).await.map_err(gone)
     }
 
-    /// The next message of the running call, or none once it has ended.
+    /// The next message of the current call, or `None` once it has ended.
     pub async fn message(&mut self) -> Result<Option<Bytes>, Status> {
         loop {
             if let Some(mut length) = self.messages.get(1..HEAD_BYTES) {
@@ -66,19 +66,19 @@ impl Wire {
         }
     }
 
-    /// A call of one message each way.
+    /// Makes a unary call.
     pub async fn call<A: Message + Default>(&mut self, path: &str, request: impl Message) -> Result<A, Status> {
         within(async {
             self.begin(path, &[request], false).await?;
             let answer = self.message().await?.ok_or_else(|| gone("the server rejected the call"))?;
-            // The end of the call comes with the message, or right behind it.
+            // Consume the trailers, which follow the message immediately.
             while self.message().await?.is_some() {}
             A::decode(answer).map_err(|error| Status::data_loss(error.to_string()))
         })
         .await
     }
 
-    /// A call whose answer is looked at as it passes by.
+    /// Makes a unary call and passes the raw response chunks to `look` without buffering them.
     pub async fn pass(&mut self, path: &str, request: impl Message, mut look: impl FnMut(&[u8])) -> Result<(), Status> {
         within(async {
             self.begin(path, &[request], false).await?;

@@ -2,28 +2,27 @@
 
 use crate::grpc::HEAD_BYTES;
 
-/// The field of an answer in which a key and its value stand, as protobuf writes it.
+/// The protobuf tag of `RangeResponse.kvs`.
 const KVS: u8 = 2 << 3 | BYTES;
-/// The kind of a field that says how many bytes follow.
+/// The length-delimited wire type.
 const BYTES: u8 = 2;
 
-/// What has passed so far.
+/// Incremental parser of a response's top-level fields.
 pub struct KeyCounter {
-    /// Bytes that say nothing here.
+    /// Number of bytes still to skip.
     skipped: usize,
-    /// The field whose number is being read: its tag, the number so far, and how many bits that has.
+    /// The varint being read: its field's tag, its value so far and the number of bits read.
     field: Option<(u8, usize, u32)>,
-    /// Keys that began.
+    /// Number of `kvs` entries started so far.
     pub keys: usize,
 }
 
 impl KeyCounter {
-    /// An answer that has not begun.
     pub fn new() -> Self {
         Self { skipped: HEAD_BYTES, field: None, keys: 0 }
     }
 
-    /// Takes the next piece.
+    /// Processes the next chunk.
     pub fn look(&mut self, mut piece: &[u8]) {
         while let Some((first, rest)) = piece.split_first() {
             if self.skipped > 0 {
@@ -57,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_counted_however_an_answer_is_cut() {
+    fn keys_are_counted_for_any_chunk_size() {
         let kv = KeyValue { key: "key".into(), value: vec![KVS; 300].into(), ..Default::default() };
         let answer = RangeResponse { header: Some(Default::default()), kvs: vec![kv; 7], more: true, count: 1000 };
         let message = [vec![0; HEAD_BYTES], answer.encode_to_vec()].concat();

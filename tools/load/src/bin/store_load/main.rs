@@ -36,9 +36,9 @@ use target::Target;
 
 const USAGE: &str =
     "usage: store_load ENDPOINT,... CLIENTS SECONDS [VALUE_BYTES [WORK [KEYS]]], or store_load serve-echo ADDRESS";
-/// Answers of so long before the count begins do not count: connections are made and caches filled.
+/// Unmeasured initial period, in which connections are opened and caches fill.
 const WARM_UP: Duration = Duration::from_secs(1);
-/// Pause of a slow writer.
+/// Pause after each request of the `slow` workload.
 const PAUSE: Duration = Duration::from_millis(10);
 
 #[tokio::main]

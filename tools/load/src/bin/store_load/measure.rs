@@ -6,41 +6,41 @@ use tonic::Status;
 
 use crate::target::Link;
 
-/// What one client does.
+/// One client of a workload.
 pub trait Act: Send + 'static {
-    /// Asks once, and takes note of the answer.
+    /// Sends one request and processes the response.
     fn act(&mut self) -> impl Future<Output = Result<(), Status>> + Send;
     fn link(&mut self) -> &mut Link;
-    /// Whether there is anything left to do.
+    /// Whether the client has more requests to send.
     fn more(&self) -> bool {
         true
     }
 }
 
-/// For how long clients ask.
+/// The timing of a measurement.
 #[derive(Clone, Copy)]
 pub struct Plan {
-    /// What is answered in this time is not counted.
+    /// Responses in this initial period are not counted.
     pub warm_up: Duration,
     pub counted: Duration,
-    /// After each answer.
+    /// Delay after each request.
     pub pause: Duration,
 }
 
-/// What came of it.
+/// The results of a measurement.
 #[derive(Default)]
 pub struct Report {
-    /// When something was answered, and how long that took.
+    /// Completion time and latency of each successful request.
     answers: Vec<(Instant, Duration)>,
     elapsed: Duration,
     unanswered: usize,
-    /// Why something was not answered.
+    /// The error of one failed request, as an example.
     refusal: Option<Status>,
-    /// Answers in the warm-up.
+    /// Number of responses during the warm-up.
     before: usize,
 }
 
-/// Lets all clients act at the same time; they come back for whoever looks at what they noted.
+/// Runs all clients concurrently, and returns them with the report so that the caller can inspect their state.
 pub async fn run<A: Act>(plan: Plan, clients: Vec<A>) -> anyhow::Result<(Report, Vec<A>)> {
     let from = Instant::now() + plan.warm_up;
     let running: Vec<_> = clients.into_iter().map(|client| tokio::spawn(one(client, from, plan))).collect();
@@ -84,13 +84,13 @@ async fn one<A: Act>(mut client: A, from: Instant, plan: Plan) -> (Report, A) {
 }
 
 impl Report {
-    /// Of things that happened without a plan.
+    /// Builds a report from samples collected without a `Plan`.
     pub fn of(mut answers: Vec<(Instant, Duration)>, elapsed: Duration) -> Self {
         answers.sort_unstable();
         Self { answers, elapsed, ..Self::default() }
     }
 
-    /// A figure with refusals in it says nothing, but where it is about refusals.
+    /// Fails if any request failed. Errors invalidate a result unless the workload measures availability.
     pub fn all_answered(self) -> anyhow::Result<Self> {
         match self.refusal {
             Some(refusal) => Err(anyhow::Error::from(refusal).context(format!("{} unanswered", self.unanswered))),

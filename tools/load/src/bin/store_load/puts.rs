@@ -13,10 +13,10 @@ use crate::target::{Link, Target};
 
 struct Writer {
     link: Link,
-    /// Keys of this writer begin with it.
+    /// The prefix of this writer's keys.
     prefix: String,
     next: u64,
-    /// Number and revision of what was acknowledged.
+    /// Key number and revision of each acknowledged put.
     acknowledged: Vec<(u64, i64)>,
 }
 
@@ -62,7 +62,7 @@ async fn check(mut writer: Writer) -> anyhow::Result<usize> {
     let mut found = None;
     for _ in 0..20 {
         let key = writer.prefix.clone().into();
-        // "0" comes after "/", with which a prefix ends.
+        // The prefix ends in "/", and "0" is the next byte.
         let range_end = format!("{}0", writer.prefix.trim_end_matches('/')).into();
         let request = pb::RangeRequest { key, range_end, keys_only: true, ..Default::default() };
         if let Ok(answer) = writer.link.range(request).await {

@@ -11,12 +11,12 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::grpc::{TIMEOUT, Wire, gone};
 
-/// Values are pieces of so many random bytes, which no compressor makes smaller.
+/// Size of the random pool from which values are sliced, which makes them incompressible.
 const RANDOM_BYTES: usize = 1 << 20;
 
-/// The cluster, and what this run writes to it.
+/// The cluster's endpoints, and the run's key prefix and values.
 pub struct Target {
-    /// Keys of this run begin with it, so that runs do not meet.
+    /// A random key prefix, so that runs do not collide.
     pub run: String,
     /// Whether unary calls use tonic instead of the minimal client.
     pub is_stock: bool,
@@ -26,7 +26,7 @@ pub struct Target {
 }
 
 impl Target {
-    /// Of endpoints with commas between them.
+    /// `endpoints` is a comma-separated list of URLs.
     pub fn new(endpoints: &str, value_bytes: usize, is_stock: bool) -> Self {
         Self {
             run: format!("load/{:08x}", rand::random::<u32>()),
@@ -37,7 +37,7 @@ impl Target {
         }
     }
 
-    /// A connection of its own to one of the endpoints.
+    /// Opens a new connection to endpoint `number`, modulo the number of endpoints.
     pub async fn connect(&self, number: usize) -> Result<Wire, Status> {
         Wire::connect(&self.endpoints[number % self.endpoints.len()]).await
     }
@@ -69,7 +69,7 @@ impl Link {
         &self.target
     }
 
-    /// The connection, without which something may go wrong: then it is not used again.
+    /// Takes the connection or opens one. Callers put it back only on success, so a failed connection is not reused.
     async fn wire(&mut self) -> Result<Wire, Status> {
         match self.wire.take() {
             Some(wire) => Ok(wire),
@@ -90,7 +90,7 @@ impl Link {
         Ok(self.stock.insert(client))
     }
 
-    /// Any call of one message each way.
+    /// Makes a unary call with the minimal client.
     pub async fn call<A: Message + Default>(&mut self, path: &str, request: impl Message) -> Result<A, Status> {
         let mut wire = self.wire().await?;
         let answer = wire.call(path, request).await?;
@@ -98,7 +98,7 @@ impl Link {
         Ok(answer)
     }
 
-    /// A call whose answer is looked at as it passes by.
+    /// Makes a unary call and passes the raw response chunks to `look` without buffering them.
     pub async fn pass(&mut self, path: &str, request: impl Message, look: impl FnMut(&[u8])) -> Result<(), Status> {
         let mut wire = self.wire().await?;
         wire.pass(path, request, look).await?;

@@ -15,9 +15,9 @@ use crate::key_counter::KeyCounter;
 use crate::measure::{self, Act, Plan, Report};
 use crate::target::{Link, Target};
 
-/// Puts in one transaction while keys are made; etcd takes up to 128.
+/// Puts per transaction when creating keys; etcd allows up to 128.
 const BATCH: usize = 100;
-/// Keys of a page, as client-go asks for them.
+/// Keys per page: client-go's default.
 const PAGE: i64 = 500;
 
 fn operation(request: Request) -> pb::RequestOp {
@@ -32,7 +32,7 @@ fn key(target: &Target, number: usize) -> Bytes {
     format!("{}/key/{number:08}", target.run).into()
 }
 
-/// Makes the keys that reads meet.
+/// Creates the keys for the read workloads.
 async fn make_keys(target: &Arc<Target>, keys: usize) -> anyhow::Result<()> {
     let mut link = Link::new(target, 0);
     for begin in (0..keys).step_by(BATCH) {
@@ -45,7 +45,7 @@ async fn make_keys(target: &Arc<Target>, keys: usize) -> anyhow::Result<()> {
 
 struct Reader {
     link: Link,
-    /// Every answer has so many keys: one that is chosen by lot, or all.
+    /// Number of keys in each response: 1 for a random key, or all of them.
     expected: usize,
     keys: usize,
 }
@@ -90,7 +90,7 @@ pub async fn range(target: &Arc<Target>, clients: usize, plan: Plan, keys: usize
     Ok(())
 }
 
-/// The way in which Kubernetes writes.
+/// Updates a key with a compare-and-swap transaction, as Kubernetes does.
 struct Changer {
     link: Link,
     key: Bytes,
@@ -134,7 +134,7 @@ struct Filler {
     link: Link,
     next: Arc<AtomicUsize>,
     keys: usize,
-    /// The number that is being put, until it is acknowledged.
+    /// The key number being written, kept for retries until it is acknowledged.
     own: Option<usize>,
 }
 
@@ -157,7 +157,7 @@ impl Act for Filler {
     }
 }
 
-/// As fast as possible. Some writers may come a key too far, which nobody minds.
+/// Writes `keys` keys as fast as possible. A race may let a writer add one extra key, which is harmless.
 pub async fn fill(target: &Arc<Target>, clients: usize, plan: Plan, keys: usize) -> anyhow::Result<()> {
     let next = Arc::new(AtomicUsize::new(0));
     let filler = |number| Filler { link: Link::new(target, number), next: next.clone(), keys, own: None };
@@ -167,11 +167,11 @@ pub async fn fill(target: &Arc<Target>, clients: usize, plan: Plan, keys: usize)
     Ok(())
 }
 
-/// The way in which Kubernetes lists: page after page, all at the revision of the first.
+/// Lists as Kubernetes does: in pages, all at the revision of the first.
 struct Pager {
     link: Link,
     next: pb::RangeRequest,
-    /// Keys that the next page has to say are left; the first may say anything.
+    /// The `count` expected in the next page; `None` for the first page.
     left: Option<i64>,
 }
 
@@ -202,14 +202,14 @@ fn first_page() -> pb::RangeRequest {
     pb::RangeRequest { key: "load/fill/".into(), range_end: "load/fill0".into(), limit: PAGE, ..Default::default() }
 }
 
-/// Lists what [`fill`] has put, again and again.
+/// Repeatedly lists the keys that [`fill`] wrote.
 pub async fn pages(target: &Arc<Target>, clients: usize, plan: Plan) -> anyhow::Result<()> {
     let pager = |number| Pager { link: Link::new(target, number), next: first_page(), left: None };
     measure::run(plan, (0..clients).map(pager).collect()).await?.0.all_answered()?.print("pages");
     Ok(())
 }
 
-/// How long it takes until every client's own endpoint has answered a linearizable read.
+/// Measures the time until each client's endpoint has served a linearizable read.
 pub async fn wait(target: &Arc<Target>, clients: usize, plan: Plan) -> anyhow::Result<()> {
     let begin = Instant::now();
     let mut answers = Vec::new();
