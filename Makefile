@@ -12,7 +12,7 @@ BUILD_TUNED = flags="$$(tools/profile.sh)" && $(ENV) env RUSTFLAGS="$$flags $$RU
   RUSTC_WRAPPER="$(CURDIR)/tools/profile/rustc.sh" cargo build --release --locked --target-dir $(TARGET)
 # Always select the whole workspace: Cargo recompiles dependencies for each set of packages, because their features differ.
 CARGO_TEST := $(ENV) cargo test --locked --workspace --quiet
-# Another user than root keeps their settings and their kubeconfig.
+# A non-root user keeps their settings and their kubeconfig.
 SUDO = sudo $(addprefix --preserve-env=,$(filter KONTIKI_%,$(.VARIABLES))) KUBECONFIG="$${KUBECONFIG:-$$HOME/.kube/config}"
 AS_ROOT = $(if $(filter 0,$(shell id -u)),,$(SUDO))
 

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Measures against etcd in the same run, and a whole local cluster; prints a table, from which docs/benchmarks.md is kept by hand.
+# Benchmarks the store against etcd in the same run, and a whole local cluster. Prints a table to copy into docs/benchmarks.md.
 # usage: tools/bench.sh KONTIKI DIRECTORY_OF_LOAD_GENERATORS   (release builds; root; kubectl and curl on the PATH)
 #
 # The store's and the API's rows use a stock client (tonic, reqwest); LOAD_CLIENT=minimal selects the generators' own HTTP/2 client.
@@ -29,10 +29,10 @@ now() { date +%s%3N; }
 say() { echo "$*" >&2; }
 median() { sort -n | awk '{all[NR] = $1} END {print all[int((NR + 1) / 2)]}'; }
 ratio() { awk -v a="$1" -v b="$2" 'BEGIN {if (b > 0) printf "%.2f", a / b}'; }
-# milliseconds of what Rust prints of a duration
+# Converts a Rust `Duration` in debug format to milliseconds.
 milliseconds() { awk -v d="$1" 'BEGIN {v = d + 0; if (d ~ /µs$/) v /= 1000; else if (d ~ /ns$/) v /= 1e6; else if (d !~ /ms$/) v *= 1000; printf "%.2f", v}'; }
 
-# The largest process of a part of the cluster.
+# Resident memory of a cluster component's largest process.
 resident() {
   local pid
   for pid in $(pgrep -f "kontiki $1 --config $work/"); do resident_of "$pid"; done | sort -n | tail -1
@@ -68,7 +68,7 @@ api_bench
 [ "${ONLY:-}" != api ] || { api_rows; exit; }
 say "a local cluster"
 began=$(now)
-# A node counts as lost after so many seconds without a word, and a pod of the test leaves it so many seconds later.
+# In seconds: the node monitor grace period, and how long the test's pods then tolerate the lost node.
 grace=14 tolerated=3
 KONTIKI_NODE_MONITOR_GRACE_PERIOD_SECONDS=$grace "$kontiki" up --name bench --port 27443 >"$work/up.log"
 up=$(($(now) - began))

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Prints rustc's flags for a binary that is fast at what servers do often, and small in the rest. What that is says a profile that
-# `make profile` has taken. It names functions as one version of rustc does; another version compiles without it.
+# Prints rustc's flags for profile-guided optimization: hot server code is optimized for speed, the rest for size. `make profile`
+# records the profile. Its symbol names are specific to one version of rustc; other versions compile without it.
 # The names match only in a build with tools/profile/rustc.sh as RUSTC_WRAPPER.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
@@ -11,12 +11,12 @@ if [ ! -f "$profile" ]; then
   exit 0
 fi
 cache=${KONTIKI_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/kontiki}
-# Cargo compiles anew when flags change: the name says what is in the file, and not where the checkout lies.
+# Cargo recompiles when flags change, so the path depends on the file's content and not on the checkout's location.
 file=$cache/profile-$(sha256sum "$profile" | cut -c1-12).profdata
 if [ ! -f "$file" ]; then
   mkdir -p "$cache"
   gzip -dc "$profile" >"$file.$$"
   mv "$file.$$" "$file"
 fi
-# Functions that have changed since are compiled as if nothing was known of them, which is no reason for a warning.
+# Functions that changed after the recording are compiled without profile data, which needs no warning.
 echo "-Cprofile-use=$file -Cllvm-args=-no-pgo-warn-mismatch"

@@ -114,7 +114,7 @@ mod tests {
         let mut answer = String::new();
         client.read_to_string(&mut answer).await.unwrap();
         assert_eq!((&heard, answer.as_str()), (b"question", "answer"));
-        assert_eq!(ours.read(&mut [0]).await.unwrap(), 0, "whoever handed it over hears that it is over");
+        assert_eq!(ours.read(&mut [0]).await.unwrap(), 0, "the sender of the connection sees EOF");
     }
 
     #[tokio::test]

@@ -392,7 +392,7 @@ mod tests {
         assert!(settle(&claim(&["1"], Some("1"), false), &over(&["1"])).is_useless);
         let unused = settle(&claim(&[], None, false), &over(&[]));
         assert_eq!(unused, Settled::default(), "a driver may have given it devices beforehand");
-        assert!(settle(&claim(&[], None, true), &over(&[])).is_unprotected, "nobody else would let it go");
+        assert!(settle(&claim(&[], None, true), &over(&[])).is_unprotected, "no other component would remove the finalizer");
     }
 
     #[test]

@@ -257,7 +257,7 @@ mod tests {
         let mut labelled = wanted.clone();
         labelled["spec"]["template"]["metadata"]["labels"] = json!({ "a": "b" });
         assert_eq!(choose(&[Arc::clone(&foreign)], &labelled), Choice::Make(3));
-        assert_eq!(choose(&[Arc::clone(&foreign)], &wanted), Choice::Keep(foreign), "nothing is rolled out anew");
+        assert_eq!(choose(&[Arc::clone(&foreign)], &wanted), Choice::Keep(foreign), "no new rollout starts");
         assert_eq!(all[0].template(), json!({ "spec": { "image": "one" } }));
     }
 

@@ -175,7 +175,7 @@ mod tests {
     fn healthz_requires_an_eligible_node_and_recently_synced_rules() {
         let (status, begin) = (Status::default(), Timestamp::UNIX_EPOCH);
         let after = |seconds| begin + Duration::from_secs(seconds);
-        assert_eq!(codes(&status, begin), [503, 200], "nobody knows the node yet");
+        assert_eq!(codes(&status, begin), [503, 200], "the Node has not been observed yet");
         status.set_eligible(true);
         status.queued(begin);
         status.queued(after(50));

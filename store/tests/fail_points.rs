@@ -37,7 +37,7 @@ async fn fail_points_block_the_same_requests_as_in_etcd() {
 
     // Reads must block too. Otherwise a test client keeps issuing writes with unknown outcomes, too many for a linearizability
     // checker to order.
-    assert!(handle.range(get(false)).now_or_never().is_some(), "a member alone has to ask nobody");
+    assert!(handle.range(get(false)).now_or_never().is_some(), "a single member reads without a round trip");
     fail_points::set("raftAfterSave", r#"sleep("1s")"#).unwrap();
     assert!(handle.range(get(false)).now_or_never().is_none(), "its log stands still");
     assert!(handle.range(get(true)).now_or_never().is_some(), "old answers need no log");
@@ -63,6 +63,6 @@ async fn fail_points_block_the_same_requests_as_in_etcd() {
     let seen = async {
         tokio::select! { () = defragmenting => false, () = looking => true }
     };
-    assert!(tokio::time::timeout(DEADLINE, seen).await.unwrap(), "clients are sent elsewhere while nobody is answered");
+    assert!(tokio::time::timeout(DEADLINE, seen).await.unwrap(), "the health check fails during defragmentation");
     fail_points::set("defragBeforeCopy", "off").unwrap();
 }

@@ -1,9 +1,9 @@
 # The API against a kube-apiserver over etcd: sourced by tools/bench.sh, whose helpers it uses, after tools/bench/store.sh.
 # KUBE_APISERVER is the peer's binary, else the one on the PATH, else conda-forge's (x86-64 only).
-# Without one the rows have our figures alone. The peer's CPU time is that of kube-apiserver and etcd together; Kontiki's includes its
+# Without one, the rows show only Kontiki. The peer's CPU time is that of kube-apiserver and etcd together; Kontiki's includes its
 # store, scheduler and controllers. It is sampled around the timed requests only.
-# WORKS names what is measured, as tools/load/src/bin/api_load/main.rs does; CROWDED what is measured then, in a server that has
-# what a large cluster gathers (tools/load/src/bin/api_load/crowd.rs), and begins with a work that gathers it.
+# WORKS names the workloads, as tools/load/src/bin/api_load/main.rs does. CROWDED names those that run next, on a server with the
+# objects of a large cluster (tools/load/src/bin/api_load/crowd.rs); its first workload must create them.
 api_works=${WORKS-create get patch list gzip watch $(echo pod-{create,get,patch,apply,list,table,metadata,watch} custom-{create,get,patch,list,watch})} api_port=26443
 crowded_works=${CROWDED-$(echo crowd-{named,labelled,node,page,discovery,openapi-v3,openapi-v2}) create pod-create custom-create}
 
@@ -19,7 +19,7 @@ find_kube_apiserver() {
   fi
 }
 
-# The peer, with the keys of the local cluster that runs, so that its users are the same.
+# Starts the peer with the keys of the running local cluster, so that both accept the same users.
 api_peer_up() {
   local pki=$work/state/bench/pki serving=$work/state/bench/nodes/server-1/server/pki/apiserver.pem began
   members=1
@@ -52,7 +52,7 @@ api_figure() { echo "$(figure "$1" "$2"), $(of "$1" "$2" 4) µs of CPU each"; }
 # api_measure SYSTEM KUBECONFIG WORK STATE
 api_measure() { record "$1" "$1-$4-$3" "$3" "$api_load" "$2" 64 "${DURATION:-3}" "$3"; }
 
-# api_rounds STATE WORK...: ours and the peer by turns
+# api_rounds STATE WORK...: alternates between Kontiki and the peer
 api_rounds() {
   local round name
   for name in "${@:2}"; do
@@ -63,10 +63,10 @@ api_rounds() {
     done
   done
 }
-# What the peer's processes hold together, in MB.
+# Total resident memory of the peer's processes, in MB.
 api_peer_resident() { echo $(($(resident_of "${pids[apiserver]}") + $(resident_of "${pids[etcd0]}"))); }
 
-# One server of ours, which runs, and the peer by turns.
+# Measures one running Kontiki server and the peer alternately.
 api_bench() {
   find_kube_apiserver
   own_server_mb=$(resident server)

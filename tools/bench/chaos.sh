@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Lets `kontiki chaos run` do its scenarios one after the other for some minutes, and writes docs/benchmarks-chaos.md: what each cost
-# the requests of others, and what memory is held afterwards.
+# Runs the scenarios of `kontiki chaos run` in sequence for MINUTES, and writes docs/benchmarks-chaos.md: each scenario's effect
+# on client requests, and the memory use afterwards.
 # usage: tools/bench/chaos.sh KONTIKI MINUTES   (a release build; root; kubectl on the PATH)
 set -euo pipefail
 here=$(cd "$(dirname "$0")/../.." && pwd)
@@ -36,7 +36,7 @@ until [ $((SECONDS - began)) -ge $((minutes * 60)) ]; do
     [ $((SECONDS - began)) -lt $((minutes * 60)) ] || break
     say "round $round: $scenario"
     "$kontiki" chaos run "$scenario" --seed $round --probe http://127.0.0.1:31980/ --name $name >"$work/log" || { cat "$work/log" >&2; exit 1; }
-    # scenario, writes, those of them that are there, longest time without one, requests, failed ones
+    # scenario, writes, writes retained, longest gap between writes, requests, failed requests
     awk -v scenario="$scenario" '
       / writes acknowledged, / {writes = $3; kept = $6; silence = $(NF - 1)}
       / requests succeeded$/ {asked = $5; failed = 0}

@@ -1,4 +1,4 @@
-# What many objects cost one server in memory: sourced by tools/bench.sh, whose helpers it uses. OBJECTS says how many.
+# Memory use of one server with many objects: sourced by tools/bench.sh, whose helpers it uses. OBJECTS sets their number.
 objects=${OBJECTS:-100000}
 
 objects_bench() {
@@ -9,7 +9,7 @@ objects_bench() {
   for part in certificate-authority client-certificate client-key; do
     sed -n "s/.*$part-data: //p" "$KUBECONFIG" | base64 -d >"$work/$part"
   done
-  # One address for each object, by a parameter that means nothing to the server.
+  # One URL per object, through a query parameter that the server ignores.
   curl --no-progress-meter --fail --fail-early --parallel --parallel-max 16 --header 'content-type: application/json' \
     --cacert "$work/certificate-authority" --cert "$work/client-certificate" --key "$work/client-key" \
     --data "{\"metadata\":{\"generateName\":\"load-\"},\"data\":{\"text\":\"$(printf '%01024d' 0)\"}}" \

@@ -2,7 +2,7 @@
 # ETCD is the peer's binary, else the one on the PATH, else the one that tests use. MILLION=1 fills the stores with a million keys.
 # STORE_WORKS replaces the store's part with some workloads on three members, as WORK-CLIENTS: "put-256 read-256".
 # CPU time is that of all members over a whole round, including its setup and final check, divided by all its operations.
-# ROUNDS, KILLS, KEYS, OWN_PORTS and ETCD_PORTS are for trying this out.
+# ROUNDS, KILLS, KEYS, OWN_PORTS and ETCD_PORTS are for testing this script.
 etcd=${ETCD:-$(command -v etcd || echo "$files/tools/usr/bin/etcd")}
 etcdctl=${ETCDCTL:-$(command -v etcdctl || echo "$files/tools/usr/bin/etcdctl")}
 rounds=${ROUNDS:-3} kills=${KILLS:-7} keys=${KEYS:-100000} store_seconds=${DURATION:-5}
@@ -11,7 +11,7 @@ fill_bytes=1024 watchers=1000 members=3
 pids=()
 declare -A ports=([own]=${OWN_PORTS:-23} [etcd]=${ETCD_PORTS:-22})
 etcd_version=$("$etcd" --version | sed -n 's/etcd Version: //p')
-# Kontiki answers to etcd's name too, and would be compared with itself.
+# Kontiki can also be installed as `etcd`, and would then be compared with itself.
 if "$etcd" --version | grep -qi kontiki; then say "$etcd is Kontiki, not etcd"; exit 1; fi
 [ -n "$etcd_version" ] || { say "$etcd does not say its version"; exit 1; }
 
@@ -28,7 +28,7 @@ start() {
 stop_all() { kill -9 "${pids[@]}"; wait "${pids[@]}" 2>/dev/null || true; pids=(); }
 ends() { local n all=; for n in $(seq 0 $((members - 1))); do all+=,http://127.0.0.1:${ports[$1]}37$n; done; echo "${all#,}"; }
 ready() { "$load" "$(ends "$1")" $members 20 0 wait >/dev/null || { say "$1 does not start"; exit 1; }; }
-# figures ENDPOINTS CLIENTS SECONDS BYTES WORK KEYS: "rate p50 p99 gap all", times in milliseconds, `all` with what the warm-up answered
+# figures ENDPOINTS CLIENTS SECONDS BYTES WORK KEYS: "rate p50 p99 gap all"; times are in milliseconds, and `all` includes the warm-up
 figures() {
   local said count rate p50 p99 gap before
   said=$("$load" "$@") || { say "load $*: $said"; return 1; }
@@ -36,15 +36,15 @@ figures() {
     sed -n 's|^\([0-9]*\) .*: \([0-9]*\)/s, p50 \([^,]*\), p99 \([^,]*\), longest gap \([^,]*\), unanswered [0-9]*, \([0-9]*\) before.*|\1 \2 \3 \4 \5 \6|p' <<<"$said")
   echo "$rate $(milliseconds "$p50") $(milliseconds "$p99") $(milliseconds "$gap") $((count + before))"
 }
-# The number of the member that leads.
+# Prints the leader's member number.
 leader() {
   # Without "http://", which an etcdctl of 3.4 would send as the authority; h2 refuses that.
   "$etcdctl" --endpoints="$(ends "$1" | sed 's|http://||g')" endpoint status -w fields 2>/dev/null | tr -d '"' | awk -F' : ' '
     $1 == "MemberID" {id = $2} $1 == "Leader" {leads = (id == $2)} $1 == "Endpoint" && leads {print substr($2, length($2))}' | head -1
 }
-# Processor time of a system's members so far, in microseconds.
+# Cumulative CPU time of a system's members, in microseconds.
 busy() { local n sum=0; for n in $(seq 0 $((members - 1))); do sum=$((sum + $(awk -v hertz="$(getconf CLK_TCK)" '{print int(($14 + $15) * 1e6 / hertz)}' "/proc/${pids[$1$n]}/stat"))); done; echo $sum; }
-# by_turns WORK CLIENTS [BYTES]: rounds of $store_seconds s, the systems by turns, into files; the last column is the members' processor time for one
+# by_turns WORK CLIENTS [BYTES]: records alternating rounds of $store_seconds s in files; the last column is the members' CPU time per operation
 by_turns() {
   local round system before found file=$members-$1-$2
   say "$members members: $1 with $2 clients"
@@ -68,7 +68,7 @@ row() { # FILE AIM WHAT
 resident_of() { awk '/VmRSS/ {print int($2 / 1024)}' "/proc/$1/status"; }
 anonymous_of() { awk '/RssAnon/ {print int($2 / 1024)}' "/proc/$1/status"; }
 
-# What tonic answers when nothing is behind it, as often as the rounds of the others.
+# Baseline: a tonic echo server without a store, for the same number of rounds.
 echo_rounds() {
   local clients round address=127.0.0.1:${ports[own]}390
   "$load" serve-echo "$address" 2>>"$work/echo.log" &
@@ -100,7 +100,7 @@ failovers() {
 }
 gaps() { sort -n "$work/$1-gaps" | awk '{all[NR] = $1} END {printf "median %d ms, worst %d ms", all[int((NR + 1) / 2)], all[NR]}'; }
 
-# filled SYSTEM: one member with many keys. What it needs, how soon it answers after kill -9, and how long it makes eight slow writers wait.
+# filled SYSTEM: one member with many keys. Measures resource use, recovery time after kill -9, and the stalls of eight slow writers.
 filled() {
   local end before memory began revision loading seconds=$((10 + keys / 20000))
   say "$1: $keys keys"
@@ -115,7 +115,7 @@ filled() {
   echo $(($(now) - began)) >"$work/$1-start"
   echo "$memory $(anonymous_of "${pids[${1}0]}") $before" >"$work/$1-memory"
   figures "$end" 1 5 0 page >"$work/$1-page"
-  # A tenth once more, so that there is something to compact.
+  # Overwrite a tenth of the keys, so that there is something to compact.
   figures "$end" 256 3600 $fill_bytes fill $((keys / 10)) >/dev/null
   figures "$end" 8 $seconds 256 slow >"$work/$1-slow" &
   loading=$!
@@ -129,7 +129,7 @@ filled() {
   stop_all
   rm -rf "$work/${1}0-of-1" "$work/$1.snapshot"
 }
-# returning SYSTEM: the last of three members has missed all those keys. How soon it answers, and how long eight slow writers wait meanwhile.
+# returning SYSTEM: the last of three members has missed all those keys. Measures its catch-up time and the stalls of eight slow writers.
 returning() {
   local n began loading others seconds=$((10 + keys / 20000))
   say "$1: a member that has missed $keys keys"

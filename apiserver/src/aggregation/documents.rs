@@ -167,7 +167,7 @@ mod tests {
         assert_eq!(of_aggregated(&aggregated, "g", "v1"), Some(wanted));
         assert_eq!(of_aggregated(&aggregated, "g", "v2"), None);
         let broken = json!({ "items": [{ "metadata": { "name": "g" }, "versions": [{ "version": "v1", "resources": ["x", [], null] }] }] });
-        assert_eq!(of_aggregated(&broken, "g", "v1"), Some(json!([])), "whoever is not understood is asked again");
+        assert_eq!(of_aggregated(&broken, "g", "v1"), Some(json!([])), "malformed resource entries are dropped");
     }
 
     #[test]

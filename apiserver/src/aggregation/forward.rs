@@ -240,7 +240,7 @@ mod tests {
     async fn wait_for_response_ends_when_node_is_unreachable() {
         let listen = || std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let closed = listen().local_addr().unwrap().to_string();
-        assert!(!outbound::has_vanished(&closed).await, "a server that takes nobody any more may still answer");
+        assert!(!outbound::has_vanished(&closed).await, "a server that refuses new connections may still respond");
         let listener = listen();
         let address = listener.local_addr().unwrap().to_string();
         assert!(!outbound::has_vanished(&address).await);

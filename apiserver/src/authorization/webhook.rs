@@ -224,7 +224,7 @@ mod tests {
         assert_eq!(
             (code.as_u16(), &unknown["reason"]),
             (500, &json!("InternalError")),
-            "nobody said that she may not: {unknown}"
+            "an authorizer error is not a denial: {unknown}"
         );
         let review = |resource: &str| json!({ "spec": { "resourceAttributes": { "verb": "list", "resource": resource } } });
         let path = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews";

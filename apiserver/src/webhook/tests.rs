@@ -242,7 +242,7 @@ async fn mutating_webhook_patches_are_persisted() {
     let (_, body) = ask(&handle, Method::PATCH, &format!("{MAPS}/patched"), &change).await;
     assert_eq!(body["data"], json!({ "a": "b", "c": "d", "mutated": "UPDATE" }), "{body}");
     let owned = &body["metadata"]["managedFields"][0]["fieldsV1"]["f:data"];
-    assert_eq!(*owned, json!({ ".": {}, "f:a": {}, "f:c": {} }), "what a webhook adds is nobody's");
+    assert_eq!(*owned, json!({ ".": {}, "f:a": {}, "f:c": {} }), "fields that a webhook adds have no manager");
     let (_, body) = ask(&handle, Method::POST, MAPS, &map("plain", json!({}))).await;
     assert_eq!(body["data"], json!({ "a": "b" }));
 }

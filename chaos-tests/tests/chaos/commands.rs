@@ -14,7 +14,7 @@ pub const SIZE: Size = Size { servers: 1, agents: 1 };
 const DEADLINE: Duration = Duration::from_secs(120);
 
 /// Starts a cluster from a kind configuration, then checks its labels, mounts, port mappings and `kontiki status`.
-pub fn a_configuration_of_kind_is_honoured_and_the_status_tells(cluster: &Cluster) -> Result<()> {
+pub fn kind_config_is_applied_and_status_is_reported(cluster: &Cluster) -> Result<()> {
     let shown = cluster.folder().join("shown");
     std::fs::create_dir(&shown)?;
     std::fs::write(shown.join("note"), "seen")?;

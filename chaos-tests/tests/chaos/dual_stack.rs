@@ -55,7 +55,7 @@ fn lines(kubectl: &Kubectl, object: &str, template: &str) -> Result<Vec<String>>
 
 /// A pod reaches one on another node over IPv6 by pod IP, NodePort and hostPort, and over both families by Service name. A
 /// NetworkPolicy applies to both families.
-pub fn pods_speak_by_both_families(cluster: &Cluster) -> Result<()> {
+pub fn pods_communicate_over_ipv4_and_ipv6(cluster: &Cluster) -> Result<()> {
     let kubectl = Kubectl::new(&program()?, &cluster.kubeconfig);
     kubectl.run_with(&["apply", "-f", "-"], PODS)?;
     let wait = ["wait", "--for=condition=Ready", "pod", "--all", "--timeout=10s"];

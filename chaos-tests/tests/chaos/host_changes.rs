@@ -17,7 +17,7 @@ const REPLACED: &str = "nodes ran another version";
 
 /// A port conflict is reported immediately, and a retry can use another port. Nodes keep running and can restart after the binary
 /// is replaced. The next `up` rolls out a new version, simulated by appending a byte, and keeps the data.
-pub fn a_cluster_outlives_its_program(binary: &Path, place: &Place) -> Result<()> {
+pub fn cluster_survives_replacement_of_its_binary(binary: &Path, place: &Place) -> Result<()> {
     let folder = tempfile::tempdir()?;
     let (program, newer) = (folder.path().join("kontiki"), folder.path().join("newer"));
     for copy in [&program, &newer] {

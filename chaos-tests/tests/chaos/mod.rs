@@ -37,22 +37,22 @@ pub fn cases() -> Vec<Case> {
     let mut cases = vec![
         scenario(SHORT),
         scenario(SHORT_POWER),
-        with_disks("short-store", |_| store_alone::no_fault_makes_the_store_lose_or_lie(1, seed()?)),
-        with_disks("disks_that_lie_about_fsync_are_found", |_| store_alone::disks_that_lie_about_fsync_are_found(seed()?)),
-        with_disks("what_was_flushed_survives_a_power_cut", |host| {
-            one_member::what_was_flushed_survives_a_power_cut(&host.place())
-        }),
+        with_disks("short-store", |_| store_alone::store_stays_durable_and_consistent_under_faults(1, seed()?)),
+        with_disks("disks_that_ignore_fsync_are_detected", |_| store_alone::disks_that_ignore_fsync_are_detected(seed()?)),
+        with_disks("flushed_data_survives_a_power_cut", |host| one_member::flushed_data_survives_a_power_cut(&host.place())),
         Case::new("a_lost_node_is_replaced_and_cleans_up", lose_a_node),
-        Case::new("a_node_follows_a_restored_store", restore),
-        Case::new("pods_speak_by_both_families", speak_by_both_families),
-        Case::new("a_configuration_of_kind_is_honoured_and_the_status_tells", commands),
-        Case::new("a_cluster_outlives_its_program", |host| {
-            host_changes::a_cluster_outlives_its_program(&binary().context("no binary")?, &host.place())
+        Case::new("node_resyncs_after_store_restore", restore),
+        Case::new("pods_communicate_over_ipv4_and_ipv6", run_dual_stack),
+        Case::new("kind_config_is_applied_and_status_is_reported", commands),
+        Case::new("cluster_survives_replacement_of_its_binary", |host| {
+            host_changes::cluster_survives_replacement_of_its_binary(&binary().context("no binary")?, &host.place())
         }),
     ];
     if std::env::var_os("KONTIKI_CHAOS").is_some() {
         cases.extend(LONG.map(scenario));
-        cases.push(with_disks("store", |_| store_alone::no_fault_makes_the_store_lose_or_lie(store_alone::ROUNDS, seed()?)));
+        cases.push(with_disks("store", |_| {
+            store_alone::store_stays_durable_and_consistent_under_faults(store_alone::ROUNDS, seed()?)
+        }));
     }
     cases
 }
@@ -65,22 +65,22 @@ fn lose_a_node(host: &Host) -> Result<()> {
     node_loss::a_lost_node_is_replaced_and_cleans_up(&cluster)
 }
 
-fn speak_by_both_families(host: &Host) -> Result<()> {
+fn run_dual_stack(host: &Host) -> Result<()> {
     let cluster = Cluster::prepare(&binary().context("no binary")?, &host.place(), dual_stack::SIZE, &registry::mirrors())?;
     let cluster = cluster.with(&dual_stack::SETTINGS);
     cluster.up()?;
     let _registry = start_registry(&cluster)?;
-    dual_stack::pods_speak_by_both_families(&cluster)
+    dual_stack::pods_communicate_over_ipv4_and_ipv6(&cluster)
 }
 
 fn commands(host: &Host) -> Result<()> {
     let cluster = Cluster::prepare(&binary().context("no binary")?, &host.place(), commands::SIZE, &registry::mirrors())?;
-    commands::a_configuration_of_kind_is_honoured_and_the_status_tells(&cluster)
+    commands::kind_config_is_applied_and_status_is_reported(&cluster)
 }
 
 fn restore(host: &Host) -> Result<()> {
     let cluster = Cluster::start(&binary().context("no binary")?, &host.place(), restored::SIZE, &registry::mirrors())?;
-    restored::a_node_follows_a_restored_store(&cluster)
+    restored::node_resyncs_after_store_restore(&cluster)
 }
 
 fn start_registry(cluster: &Cluster) -> Result<Registry> {

@@ -120,7 +120,7 @@ pub fn a_lost_node_is_replaced_and_cleans_up(cluster: &Cluster) -> Result<()> {
     let evicted = kubectl.get(&["pod", doomed["metadata"]["name"].as_str().unwrap_or_default()])?;
     ensure!(!evicted["metadata"]["deletionTimestamp"].is_null(), "{evicted}");
     ensure!(is(&evicted, "DisruptionTarget", "True"), "{evicted}");
-    ensure!(has_pod(&records, lost, &uid), "the pod ended on a node that nobody could tell to");
+    ensure!(has_pod(&records, lost, &uid), "the pod terminated on an unreachable node");
 
     cluster.act("rejoin", lost)?;
     let began = Instant::now();

@@ -54,7 +54,7 @@ fn has_table(folder: &Path) -> bool {
 
 /// Data that a member has flushed and truncated from its log survives a power failure. Writes to a new disk until a flush occurs,
 /// discards unsynced data, and restarts the member.
-pub fn what_was_flushed_survives_a_power_cut(place: &Place) -> Result<()> {
+pub fn flushed_data_survives_a_power_cut(place: &Place) -> Result<()> {
     for seed in SEEDS {
         let folder = tempfile::tempdir()?;
         let disk = Disk::mount(folder.path())?;

@@ -29,7 +29,7 @@ fn looked_after(kubectl: &Kubectl, name: &str) -> Result<()> {
 
 /// A running node resyncs with a store restored by `kontiki snapshot restore`, although it has seen later revisions than the
 /// snapshot's.
-pub fn a_node_follows_a_restored_store(cluster: &Cluster) -> Result<()> {
+pub fn node_resyncs_after_store_restore(cluster: &Cluster) -> Result<()> {
     let kubectl = Kubectl::new(&program()?, &cluster.kubeconfig);
     eventually(DEADLINE, "a service account", || kubectl.run(&["get", "serviceaccount", "default"]).map(Some))?;
     let pki = cluster.state().join(&cluster.name).join("pki");

@@ -24,7 +24,7 @@ fn expect(steps: &[Step], seed: u64, wanted: impl FnOnce(Outcome) -> Result<()>)
 
 /// No acknowledged write is lost and every response is consistent. Each round kills, powers off, pauses and partitions members,
 /// while clients of all three read, write, watch, hold leases and compact.
-pub fn no_fault_makes_the_store_lose_or_lie(rounds: usize, seed: u64) -> Result<()> {
+pub fn store_stays_durable_and_consistent_under_faults(rounds: usize, seed: u64) -> Result<()> {
     expect(&schedule(rounds, seed), seed, |outcome| match outcome.finding {
         Some(finding) => bail!(finding),
         None => Ok(()),
@@ -32,7 +32,7 @@ pub fn no_fault_makes_the_store_lose_or_lie(rounds: usize, seed: u64) -> Result<
 }
 
 /// Verifies the checkers: they must detect disks that lose acknowledged writes on power failure.
-pub fn disks_that_lie_about_fsync_are_found(seed: u64) -> Result<()> {
+pub fn disks_that_ignore_fsync_are_detected(seed: u64) -> Result<()> {
     let step = Step { fault: Fault::PowerCutOfLyingDisks, after_leader: 0, longer: Duration::ZERO, seed };
     expect(&[step], seed, |outcome| {
         let finding = outcome.finding.context("writes were lost, and no check has noticed")?;

@@ -34,14 +34,14 @@ spec:
 const SCRIPT: &str = include_str!("python.py");
 
 /// Runs a script that checks the API, including its errors, through the Python client.
-pub fn a_python_program_works(fixture: &Fixture) -> Result<()> {
+pub fn python_client_works(fixture: &Fixture) -> Result<()> {
     let mut command = Command::new("timeout");
     command.args(["180", "python3", "-c", SCRIPT]).arg(&fixture.cluster.kubeconfig);
     text(&command.env("PYTHONPATH", fixture.files.join("tools/python")).output().context("run python3")?).map(drop)
 }
 
 /// Helm installs, upgrades, rolls back and uninstalls a chart, each with `--wait`.
-pub fn a_chart_is_installed_changed_and_removed(fixture: &Fixture) -> Result<()> {
+pub fn helm_installs_upgrades_and_uninstalls_a_chart(fixture: &Fixture) -> Result<()> {
     let folder = tempfile::tempdir()?;
     let chart = folder.path().join("shop");
     for (name, content) in CHART {

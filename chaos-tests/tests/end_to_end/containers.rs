@@ -20,7 +20,7 @@ fn container(name: &str, script: &str) -> Value {
 
 /// As on other runtimes, a non-root user can bind port 80 and start in a working directory that the image lacks, with or without
 /// user namespaces. A command killed by a real-time signal reports the right exit code.
-pub fn containers_find_what_they_know_from_elsewhere(fixture: &Fixture) -> Result<()> {
+pub fn container_defaults_match_other_runtimes(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     // The test of user namespaces asserts the event of a runtime that lacks them.
     for &host_users in if USER_NAMESPACES.is_missing(&kubectl)? { &[true][..] } else { &[true, false] } {
@@ -46,7 +46,7 @@ pub fn containers_find_what_they_know_from_elsewhere(fixture: &Fixture) -> Resul
 
 /// An image change restarts a container in place, even with `restartPolicy: Never`. Sidecars that ignore SIGTERM share the pod's
 /// grace period.
-pub fn a_pod_changes_in_place_and_ends_in_time(fixture: &Fixture) -> Result<()> {
+pub fn image_changes_in_place_and_sidecars_share_grace_period(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     let deaf = "trap '' TERM; while true; do sleep 1; done";
     let sidecars = ["first", "second", "third"].map(|name| {
@@ -71,7 +71,7 @@ pub fn a_pod_changes_in_place_and_ends_in_time(fixture: &Fixture) -> Result<()> 
         let status = &pod["status"]["containerStatuses"][0];
         Ok((status["restartCount"] == 1 && status["ready"] == true).then_some(()))
     })?;
-    ensure!(ready_since()? == before, "somebody saw it without a container");
+    ensure!(ready_since()? == before, "the pod's readiness changed during the restart");
     // A separate grace period per container would take forty seconds.
     kubectl.run(&["delete", "pod", "changed", "--timeout=35s"]).map(drop)
 }

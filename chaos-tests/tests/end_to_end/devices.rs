@@ -69,7 +69,7 @@ spec:
 
 /// Containers get exclusive devices from a device plugin and a DRA driver, both backed by `/dev/zero`. The devices are released
 /// when their pods are deleted.
-pub fn a_vendor_brings_devices(fixture: &Fixture) -> Result<()> {
+pub fn device_plugin_and_dra_driver_allocate_devices(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     let vendor = Vendor::start(&fixture.cluster.records(), NODE)?;
     let amounts = || -> Result<(Value, Value)> {
@@ -168,7 +168,7 @@ spec:
 
 /// A DeviceClass with `extendedResourceName` satisfies a pod's request through a generated claim, which is released when the pod
 /// terminates. The class is created after the pod.
-pub fn a_device_stands_for_an_extended_resource(fixture: &Fixture) -> Result<()> {
+pub fn dra_device_satisfies_extended_resource_request(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     let vendor = Vendor::start(&fixture.cluster.records(), NODE)?;
     kubectl.run_with(&["apply", "-f", "-"], ASKING)?;

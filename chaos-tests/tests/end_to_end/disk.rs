@@ -57,7 +57,7 @@ fn now() -> f64 {
 
 /// A write is acknowledged only after two of three members have it on disk. Uses strace to check that two members start and
 /// finish a sync between each request and its response.
-pub fn writes_are_answered_after_a_quorums_fsync(fixture: &Fixture) -> Result<()> {
+pub fn writes_are_acknowledged_after_quorum_fsync(fixture: &Fixture) -> Result<()> {
     let etcdctl = Etcdctl::new(&fixture.files, &fixture.cluster);
     let mut tracers = Vec::new();
     for node in SERVERS {

@@ -67,7 +67,7 @@ fn object(kind: &str, name: &str, owner: Option<&str>) -> String {
 
 /// Custom resources take part in garbage collection and namespace deletion. `kubectl top` and the HPA work without
 /// metrics-server.
-pub fn extensions_are_part_of_the_api(fixture: &Fixture) -> Result<()> {
+pub fn custom_resources_and_metrics_api_work(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], EXTENSIONS)?;
     kubectl.run(&["wait", "--for=condition=Established", "crd/widgets.extensions.example.com", "--timeout=120s"])?;

@@ -39,7 +39,7 @@ fn set(address: &str, point: &str, term: &str) -> Result<String> {
 
 /// With `GOFAIL_HTTP` set, a member crashes at the requested failpoint and keeps its acknowledged writes. The failpoint is
 /// between the log and the state commit, where the most can be lost.
-pub fn a_member_ends_at_the_moment_that_is_asked_for(fixture: &Fixture) -> Result<()> {
+pub fn member_crashes_at_failpoint_and_keeps_its_writes(fixture: &Fixture) -> Result<()> {
     let folder = tempfile::tempdir()?;
     let port = fixture.cluster.port() + 120;
     let [client, peer] = [port, port + 1].map(|port| format!("http://127.0.0.1:{port}"));
@@ -62,6 +62,6 @@ pub fn a_member_ends_at_the_moment_that_is_asked_for(fixture: &Fixture) -> Resul
     let _member = Running::start_quietly(&mut store(folder.path(), &client, &peer)?)?;
     let value = eventually(DEADLINE, "the member is back", || Ok(etcdctl(&["get", "a", "--print-value-only"]).ok()))?;
     ensure!(value.trim() == "one", "{value}");
-    ensure!(set(&points, "beforeCommit", "panic").is_err(), "nobody has asked for fail points");
+    ensure!(set(&points, "beforeCommit", "panic").is_err(), "failpoints are served without being enabled");
     Ok(())
 }

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::{DEPLOYMENT, Fixture};
 
-pub fn every_kubectl_reads(fixture: &Fixture) -> Result<()> {
+pub fn read_commands_work_with_every_kubectl_version(fixture: &Fixture) -> Result<()> {
     for program in &versions()? {
         let kubectl = Kubectl::new(program, &fixture.cluster.kubeconfig);
         let checks: [(&[&str], &str); 8] = [
@@ -72,7 +72,7 @@ pub fn objects_are_created_changed_and_deleted(fixture: &Fixture) -> Result<()> 
     Ok(())
 }
 
-pub fn bad_input_is_refused_in_kubernetes_words(fixture: &Fixture) -> Result<()> {
+pub fn invalid_requests_get_kubernetes_error_messages(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     let long = "a".repeat(300);
     let cases = [
@@ -102,7 +102,7 @@ pub fn bad_input_is_refused_in_kubernetes_words(fixture: &Fixture) -> Result<()>
     );
     let token = kubectl.run(&["create", "token", "default"])?;
     kubectl.run(&["config", "set-credentials", "nobody", &format!("--token={}", token.trim())])?;
-    let refused = kubectl.run(&["--user=nobody", "get", "secrets"]).err().context("anybody reads secrets")?;
+    let refused = kubectl.run(&["--user=nobody", "get", "secrets"]).err().context("an unauthorized user can read Secrets")?;
     let words = "secrets is forbidden: User \"system:serviceaccount:default:default\" cannot list resource \"secrets\" in API group \"\" \
                  in the namespace \"default\"";
     ensure!(refused.to_string().contains(words), "{refused}");

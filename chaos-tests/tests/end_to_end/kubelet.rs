@@ -60,7 +60,7 @@ fn replace_settings(fixture: &Fixture, node: &str, text: &str) -> Result<()> {
 
 /// The kubelet restores `Ready` as soon as it observes that its node was marked `Unknown`. The test patches the status as the
 /// node lifecycle controller would.
-pub fn a_node_says_that_it_lives(fixture: &Fixture) -> Result<()> {
+pub fn node_marked_unknown_becomes_ready_again(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     let dead = r#"{"status": {"conditions": [{"type": "Ready", "status": "Unknown", "reason": "NodeStatusUnknown"}]}}"#;
     kubectl.run(&["patch", "node", NODE, "--subresource=status", "--type=strategic", "-p", dead])?;
@@ -79,7 +79,7 @@ pub fn nodes_start_together(fixture: &Fixture) -> Result<()> {
 
 /// A `RestartAllContainers` rule restarts the whole pod once, in place, including a running container and a completed init
 /// container.
-pub fn one_end_restarts_a_whole_pod(fixture: &Fixture) -> Result<()> {
+pub fn restart_all_containers_rule_restarts_the_pod(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     let container = |name: &str, script: &str| {
         let mounts = json!([{"name": "kept", "mountPath": "/kept"}]);
@@ -92,7 +92,7 @@ pub fn one_end_restarts_a_whole_pod(fixture: &Fixture) -> Result<()> {
     let more = json!({"initContainers": [container("first", "true")], "containers": containers,
         "volumes": [{"name": "kept", "emptyDir": {}}]});
     apply(&kubectl, &[pod("anew", "", &more)])?;
-    let pod = eventually(DEADLINE, "all containers begin anew", || {
+    let pod = eventually(DEADLINE, "all containers restart", || {
         let pod = get(&kubectl, &["pod", "anew"])?;
         let statuses = ["initContainerStatuses", "containerStatuses"].map(|list| pod["status"][list].clone());
         let mut all = statuses.iter().flat_map(|list| list.as_array().into_iter().flatten());
@@ -125,7 +125,7 @@ fn collect_logs(kubectl: &Kubectl) -> Result<()> {
 
 /// Log collectors find container logs, and `kubectl logs -f` loses no lines across rotation. Uses small log files and numbered
 /// lines.
-pub fn logs_go_on_in_new_files(fixture: &Fixture) -> Result<()> {
+pub fn log_rotation_loses_no_lines(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     collect_logs(&kubectl)?;
     apply(&kubectl, &[pod("writer", WRITER, &json!({}))])?;
@@ -159,7 +159,7 @@ pub fn logs_go_on_in_new_files(fixture: &Fixture) -> Result<()> {
 }
 
 /// `systemReserved` is subtracted from allocatable memory, and `podPidsLimit` stops a pod that forks too many processes.
-pub fn a_node_keeps_some_for_itself(fixture: &Fixture) -> Result<()> {
+pub fn system_reserved_and_pod_pids_limit_apply(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     set(fixture, "systemReserved: {memory: 1Mi}\npodPidsLimit: 200\n")?;
     eventually(DEADLINE, "the node says what it keeps", || {
@@ -178,12 +178,12 @@ pub fn a_node_keeps_some_for_itself(fixture: &Fixture) -> Result<()> {
 
 /// With the static CPU manager policy, a container that requests a whole CPU gets it exclusively. An already running pod loses
 /// that CPU until the container is deleted.
-pub fn a_container_has_a_processor_for_itself(fixture: &Fixture) -> Result<()> {
+pub fn static_cpu_policy_assigns_exclusive_cpu(fixture: &Fixture) -> Result<()> {
     set(fixture, "cpuManagerPolicy: static\nkubeReserved: {cpu: 1}\n")?;
-    one_comes_for_itself(&fixture.kubectl()?)
+    check_exclusive_cpu(&fixture.kubectl()?)
 }
 
-fn one_comes_for_itself(kubectl: &Kubectl) -> Result<()> {
+fn check_exclusive_cpu(kubectl: &Kubectl) -> Result<()> {
     let mut alone = pod("alone", "sleep 100000", &json!({}));
     alone["spec"]["containers"][0]["resources"] = json!({"limits": {"cpu": "1", "memory": "32Mi"}});
     let cpus = |name: &str| -> Result<String> {
@@ -198,12 +198,12 @@ fn one_comes_for_itself(kubectl: &Kubectl) -> Result<()> {
     let (own, left) = (cpus("alone")?, cpus("shares")?);
     ensure!(own.parse::<u32>().is_ok() && left != all && !left.split([',', '-']).any(|cpu| cpu == own), "{own} of {all}, {left}");
     kubectl.run(&["delete", "pod", "alone"])?;
-    eventually(DEADLINE, "the processor is everybody's again", || Ok((cpus("shares")? == all).then_some(())))?;
+    eventually(DEADLINE, "the CPU returns to the shared pool", || Ok((cpus("shares")? == all).then_some(())))?;
     kubectl.run(&["delete", "pod", "shares"]).map(drop)
 }
 
 /// Seccomp profiles apply to containers and exec processes, without affecting capabilities or `NoNewPrivs`.
-pub fn system_calls_are_refused_by_profile(fixture: &Fixture) -> Result<()> {
+pub fn seccomp_profiles_block_system_calls(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     let folder = fixture.cluster.node(NODE).join("agent/kubelet/seccomp");
     fs::create_dir_all(&folder)?;
@@ -259,7 +259,7 @@ pub fn system_calls_are_refused_by_profile(fixture: &Fixture) -> Result<()> {
 
 /// Graceful node shutdown terminates pods and reports their status, and the node recovers on restart. One pod exits on SIGTERM;
 /// the other ignores it.
-pub fn pods_end_before_their_node(fixture: &Fixture) -> Result<()> {
+pub fn graceful_node_shutdown_terminates_pods(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     let leave = "trap 'echo leaving; exit 0' TERM QUIT; echo waiting; while true; do sleep 0.1; done";
     let stubborn = "trap '' TERM QUIT; echo waiting; while true; do sleep 0.1; done";
@@ -300,7 +300,7 @@ pub fn pods_end_before_their_node(fixture: &Fixture) -> Result<()> {
 }
 
 /// A manifest file runs a static pod, and changing the file replaces it. Deleting the mirror pod does not restart it.
-pub fn static_pods_run_and_are_shown(fixture: &Fixture) -> Result<()> {
+pub fn static_pods_run_and_have_mirror_pods(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     let file = fixture.cluster.node(NODE).join("etc/manifests/fixed.yaml");
     let (name, always) = (format!("fixed-{NODE}"), json!({"restartPolicy": "Always"}));
@@ -344,7 +344,7 @@ pub fn static_pods_run_and_are_shown(fixture: &Fixture) -> Result<()> {
 }
 
 /// Pods that exceed their ephemeral storage limits are evicted, with the same messages as Kubernetes.
-pub fn pods_that_write_too_much_are_evicted(fixture: &Fixture) -> Result<()> {
+pub fn pods_over_ephemeral_storage_limit_are_evicted(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     let volume = json!({
         "volumes": [{"name": "cache", "emptyDir": {"sizeLimit": "1Mi"}}],

@@ -102,7 +102,7 @@ pub fn metrics_have_kubernetes_names(fixture: &Fixture) -> Result<()> {
     let page = kubectl.run(&["get", "--raw", "/api/v1/nodes/agent-1/proxy/metrics/probes"])?;
     let probed =
         page.lines().find(|line| line.starts_with("prober_probe_total{container=\"web\"") && line.contains("successful"));
-    ensure!(probed.is_some(), "nobody counts probes: {page}");
+    ensure!(probed.is_some(), "the probe metric is missing: {page}");
     // Monitoring scrapes the scheduler and controller manager on their own ports.
     let server = kubectl.run(&["get", "endpoints", "kubernetes", "-o", "jsonpath={.subsets[0].addresses[0].ip}"])?;
     let token = kubectl.run(&["create", "token", "default"])?;
@@ -113,7 +113,7 @@ pub fn metrics_have_kubernetes_names(fixture: &Fixture) -> Result<()> {
     };
     for port in [10257, 10259] {
         ensure!(ask(port, "/healthz")? == "ok", "port {port} does not say that it lives");
-        ensure!(ask(port, "/metrics")?.contains("Forbidden"), "anybody reads the metrics at port {port}");
+        ensure!(ask(port, "/metrics")?.contains("Forbidden"), "the metrics at port {port} need no authorization");
     }
     let reader = ["clusterrolebinding", "measuring"];
     let rights = ["--clusterrole=system:monitoring", "--serviceaccount=default:default"];

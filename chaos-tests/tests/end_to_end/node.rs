@@ -98,7 +98,7 @@ fn status(kubectl: &Kubectl, pod: &str) -> Result<Value> {
 
 /// Volumes have the same modes and owners as in Kubernetes, and are updated when their sources change. A pod that may not run
 /// reports the reason in its status.
-pub fn volumes_follow_what_they_show(fixture: &Fixture) -> Result<()> {
+pub fn volumes_update_when_their_sources_change(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], PODS)?;
     let image_file = if IMAGE_VOLUMES.is_refused(&kubectl, "volumes")? {
@@ -144,7 +144,7 @@ pub fn volumes_follow_what_they_show(fixture: &Fixture) -> Result<()> {
 }
 
 /// Pods must not reach the nodes' image pull proxy, because it can connect to the host's 127.0.0.1.
-pub fn pods_do_not_reach_the_nodes_way_out(fixture: &Fixture) -> Result<()> {
+pub fn pods_cannot_reach_the_image_pull_proxy(fixture: &Fixture) -> Result<()> {
     start_shared_pod(&fixture.kubectl()?)?;
     let connect = ["exec", "shared", "-c", "other", "--", "busybox", "nc", "-w", "5", "10.89.0.1", "3128"];
     let refused = fixture.kubectl()?.run(&connect).err().context("a pod was answered")?.to_string();
@@ -154,7 +154,7 @@ pub fn pods_do_not_reach_the_nodes_way_out(fixture: &Fixture) -> Result<()> {
 
 /// Tests exec, attach and port-forward with each kubectl version, then cp and debug. Versions before 1.30 use SPDY; later ones
 /// use WebSocket.
-pub fn sessions_of_every_kind(fixture: &Fixture) -> Result<()> {
+pub fn exec_attach_port_forward_cp_and_debug_work(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     start_shared_pod(&kubectl)?;
     for version in versions()? {
@@ -229,7 +229,7 @@ spec:
 "#;
 
 /// Pod-level resources are resized in place. Also checks the pod's topology label and the kubelet's `/statusz`.
-pub fn a_pod_is_resized_as_a_whole(fixture: &Fixture) -> Result<()> {
+pub fn pod_level_resources_are_resized_in_place(fixture: &Fixture) -> Result<()> {
     const ZONE: &str = "topology.kubernetes.io/zone";
     let kubectl = fixture.kubectl()?;
     kubectl.run(&["label", "node", NODE, &format!("{ZONE}=here")])?;

@@ -27,7 +27,7 @@ fn member(files: &Path, folder: &Path, ports: &[u16], number: usize) -> Result<R
 
 /// `kontiki apiserver` serves kubectl from an external etcd with kube-apiserver's key layout, and survives the loss of a member.
 /// Uses a custom key prefix and static token authentication.
-pub fn an_api_server_alone_works_on_etcd(fixture: &Fixture) -> Result<()> {
+pub fn standalone_api_server_works_on_etcd(fixture: &Fixture) -> Result<()> {
     let folder = tempfile::tempdir()?;
     let port = fixture.cluster.port() + 100;
     let ports = [port + 1, port + 2, port + 3];

@@ -22,7 +22,7 @@ const WISHES: &str = "role=wish";
 
 /// A kube-rs operator copies a ConfigMap into an owned one, recreates the copy when it is deleted, fails over to a second
 /// instance, and relies on garbage collection for cleanup.
-pub fn an_operator_follows_its_objects_and_hands_over(fixture: &Fixture) -> Result<()> {
+pub fn operator_reconciles_and_fails_over(fixture: &Fixture) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     runtime.block_on(async {
         let options = KubeConfigOptions::default();
@@ -45,7 +45,7 @@ async fn story(client: Client) -> Result<()> {
     maps.patch("wish", &PatchParams::default(), &Patch::Merge(json!({"data": {"text": "two"}}))).await?;
     until(&maps, "copy", |copy| says(copy, "two")).await.context("a copy of a changed wish")?;
     maps.delete("copy", &DeleteParams::default()).await?;
-    until(&maps, "copy", |copy| says(copy, "two")).await.context("a copy that somebody had deleted")?;
+    until(&maps, "copy", |copy| says(copy, "two")).await.context("recreate the deleted copy")?;
     operator.abort();
 
     maps.patch("wish", &PatchParams::default(), &Patch::Merge(json!({"data": {"text": "three"}}))).await?;
@@ -70,7 +70,7 @@ async fn candidate(client: &Client, name: &str) -> Result<(watch::Receiver<bool>
 }
 
 async fn leads(seen: &mut watch::Receiver<bool>) -> Result<()> {
-    timeout(DEADLINE, seen.wait_for(|leads| *leads)).await.context("nobody leads")??;
+    timeout(DEADLINE, seen.wait_for(|leads| *leads)).await.context("the operator did not become leader")??;
     Ok(())
 }
 

@@ -183,7 +183,7 @@ pub fn a_rollout_replaces_pods_within_its_limits(fixture: &Fixture) -> Result<()
 }
 
 /// A deleted pod is replaced, `logs -f` streams, and exec returns the output and exit code.
-pub fn pods_are_replaced_and_looked_into(fixture: &Fixture) -> Result<()> {
+pub fn pods_are_replaced_and_serve_logs_and_exec(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     deploy(&kubectl)?;
     client(&kubectl)?;
@@ -274,7 +274,7 @@ spec:
 "#;
 
 /// Tests environment variables, volumes and probes, and the status reported for crashes and missing images.
-pub fn pods_are_fed_probed_and_restarted(fixture: &Fixture) -> Result<()> {
+pub fn pods_are_configured_probed_and_restarted(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], FED)?;
     eventually(DEADLINE, "the fed pod's output", || {
@@ -326,7 +326,7 @@ spec:
 "#;
 
 /// A terminating pod that is still draining becomes unready when its probe fails.
-pub fn a_pod_that_drains_is_not_ready(fixture: &Fixture) -> Result<()> {
+pub fn terminating_pod_becomes_unready_when_probe_fails(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], DRAINING)?;
     kubectl.run(&["wait", "--for=condition=Ready", "pod/draining", "--timeout=120s"])?;
@@ -393,7 +393,7 @@ pub fn containers_outlive_the_agent(fixture: &Fixture) -> Result<()> {
 }
 
 /// Deleting a namespace deletes its contents, and deleting an owner deletes its dependents.
-pub fn namespaces_and_owners_take_theirs_along(fixture: &Fixture) -> Result<()> {
+pub fn namespace_and_owner_deletion_cascades(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     deploy(&kubectl)?;
     kubectl.run_with(&["create", "-f", "-"], "{apiVersion: v1, kind: Namespace, metadata: {name: short}}")?;

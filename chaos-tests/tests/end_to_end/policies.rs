@@ -84,7 +84,7 @@ fn becomes(kubectl: &Kubectl, who: &str, answered: bool) -> Result<()> {
 
 /// NetworkPolicies allow only the selected clients, and apply from the moment a pod starts. Tests two clients of a Service
 /// before, with and after the policies, and a pod that connects immediately on startup.
-pub fn policies_say_who_may_speak_to_whom(fixture: &Fixture) -> Result<()> {
+pub fn network_policies_allow_only_selected_clients(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], PODS)?;
     kubectl.run(&["wait", "-n", "fenced", "--for=condition=Ready", "pod", "--all", "--timeout=120s"])?;

@@ -1,4 +1,4 @@
-"""What programs do with the Python client: they create, watch, patch and delete, and tell errors apart."""
+"""Tests create, watch, patch, delete and error handling with the Python client."""
 
 import json
 import sys
@@ -51,7 +51,7 @@ core.delete_namespaced_config_map("words", NAMESPACE)
 watcher.join(timeout=130)
 assert seen == [("ADDED", "one"), ("MODIFIED", "two"), ("MODIFIED", "three"), ("DELETED", "three")], seen
 
-# The same history once more, as pages in browsers follow it.
+# Watch the same events over WebSocket, as a browser does.
 settings = client.Configuration.get_default_copy()
 keys = {"ca_certs": settings.ssl_ca_cert, "certfile": settings.cert_file, "keyfile": settings.key_file}
 path = f"/api/v1/namespaces/{NAMESPACE}/configmaps?watch=true&labelSelector=watched%3Dyes&resourceVersion={begin}"

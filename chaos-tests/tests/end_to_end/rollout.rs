@@ -97,7 +97,7 @@ fn failures(requests: &[Request]) -> Vec<&str> {
 
 /// Sends 50 requests per second through the Service during a rolling update, each on a new connection and without retries. None
 /// may fail with a 2 s `preStop` sleep, and only a few without it.
-pub fn a_rollout_costs_no_request(fixture: &Fixture) -> Result<()> {
+pub fn rolling_update_drops_no_request(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     fixture.cluster.import(&fixture.files.join("nginx.tar"))?;
     deploy(&kubectl)?;
@@ -119,7 +119,7 @@ pub fn a_rollout_costs_no_request(fixture: &Fixture) -> Result<()> {
 
 /// `kubectl drain` empties a node without violating the PodDisruptionBudget, whose status is watched throughout. An exhausted
 /// budget blocks eviction with the same message as in Kubernetes.
-pub fn a_drain_keeps_the_budget(fixture: &Fixture) -> Result<()> {
+pub fn drain_respects_pod_disruption_budget(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     let pods = deploy(&kubectl)?;
     let node = pods[0]["spec"]["nodeName"].as_str().context("no node")?;

@@ -112,7 +112,7 @@ fn kill_leaders(fixture: &Fixture, etcdctl: &Etcdctl, acknowledged: impl Fn() ->
     Ok(())
 }
 
-pub fn a_server_ends_when_it_is_asked_to(fixture: &Fixture) -> Result<()> {
+pub fn server_shuts_down_on_sigterm(fixture: &Fixture) -> Result<()> {
     let node = SERVERS[1];
     let log = fixture.cluster.node(node).join("init.log");
     let ends = || -> Result<usize> {

@@ -64,7 +64,7 @@ spec: {selector: {app: nobody}, ports: [{port: 80}]}
 
 /// Tests the API server's pod and Service proxy, ExternalName and headless DNS, session affinity, and that a Service without
 /// endpoints refuses connections.
-pub fn services_lead_where_they_should(fixture: &Fixture) -> Result<()> {
+pub fn services_resolve_and_route_to_their_endpoints(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], ASKED)?;
     kubectl.run(&["rollout", "status", "deployment/echo", "--timeout=120s"])?;
@@ -79,7 +79,7 @@ pub fn services_lead_where_they_should(fixture: &Fixture) -> Result<()> {
         ensure!(page.contains("Welcome to nginx!"), "{path}: {page}");
     }
     let refused = kubectl.run(&["get", "--raw", "/api/v1/namespaces/default/services/nobody/proxy/"]);
-    let refused = refused.err().context("nobody must not answer")?.to_string();
+    let refused = refused.err().context("a Service without endpoints responded")?.to_string();
     ensure!(refused.contains("no endpoints available for service \"nobody\""), "{refused}");
     let page = kubectl.run(&["exec", "asker", "--", "wget", "-qO-", "http://alias:8080"])?;
     ensure!(page.contains("Welcome to nginx!"), "{page}");
@@ -184,7 +184,7 @@ fn port_holder(pod: &str, node: &str, class: &str) -> String {
 }
 
 /// Tests anti-affinity with three replicas on two workers, and preemption with two pods that need the same hostPort.
-pub fn pods_keep_apart_and_make_room(fixture: &Fixture) -> Result<()> {
+pub fn anti_affinity_and_preemption_work(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], APART)?;
     eventually(DEADLINE, "two pods apart and one that waits", || {

@@ -88,7 +88,7 @@ fn attachment(kubectl: &Kubectl) -> Result<Option<Value>> {
 
 /// CSI volumes are attached, staged, published and torn down in order. The driver records its calls, and a status patch stands in
 /// for the external attacher.
-pub fn a_driver_brings_volumes(fixture: &Fixture) -> Result<()> {
+pub fn csi_volumes_are_set_up_and_torn_down_in_order(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     let volumes = fixture.cluster.node(NODE).join("driven");
     let driver = StorageDriver::start(&fixture.cluster.records(), NODE, DRIVER, &volumes)?;
@@ -99,7 +99,7 @@ pub fn a_driver_brings_volumes(fixture: &Fixture) -> Result<()> {
     ensure!(label == "folder", "{label}");
 
     kubectl.run_with(&["apply", "-f", "-"], MANIFEST)?;
-    let made = eventually(DEADLINE, "somebody asks for the volume", || attachment(&kubectl))?;
+    let made = eventually(DEADLINE, "the VolumeAttachment is created", || attachment(&kubectl))?;
     ensure!(made["spec"]["nodeName"] == NODE && made["spec"]["source"]["persistentVolumeName"] == "driven", "{made}");
     ensure!(driver.asked().iter().all(|asked| asked.volume != "disk-1"), "used before it was attached: {:?}", driver.asked());
     let name = made["metadata"]["name"].as_str().context("no name")?;
@@ -114,7 +114,7 @@ pub fn a_driver_brings_volumes(fixture: &Fixture) -> Result<()> {
 
     let metrics = kubectl.run(&["get", "--raw", &format!("/api/v1/nodes/{NODE}/proxy/metrics")])?;
     let room = r#"kubelet_volume_stats_capacity_bytes{namespace="default",persistentvolumeclaim="driven"}"#;
-    ensure!(metrics.contains(room), "nobody says how full the volume is: {metrics}");
+    ensure!(metrics.contains(room), "the volume capacity metric is missing: {metrics}");
 
     std::fs::write(volumes.join("disk-1/end"), "")?;
     // A terminated pod's volumes are detached even while the Pod object exists.
@@ -137,7 +137,7 @@ pub fn a_driver_brings_volumes(fixture: &Fixture) -> Result<()> {
 
 /// Mounts propagate between containers, as CSI drivers require. A running pod waits for a file in a mount that another pod
 /// creates later.
-pub fn mounts_are_passed_on(fixture: &Fixture) -> Result<()> {
+pub fn mounts_propagate_between_containers(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], TAKER)?;
     kubectl.run(&["wait", "--for=jsonpath={.status.phase}=Running", "pod/taker", "--timeout=120s"])?;

@@ -30,7 +30,7 @@ spec:
 
 /// With `hostUsers: false`, root owns the pod's files and volumes but maps to an unprivileged UID on the host. Containers inherit
 /// the pod-level limits.
-pub fn root_in_a_pod_is_nobody_on_the_node(fixture: &Fixture) -> Result<()> {
+pub fn user_namespace_maps_root_to_unprivileged_uid(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], POD)?;
     if USER_NAMESPACES.is_refused(&kubectl, "nobody")? {
@@ -78,7 +78,7 @@ subjects: [{apiGroup: rbac.authorization.k8s.io, kind: Group, name: "system:node
 
 /// A private image requires credentials even if it is already cached on the node. They can come from a pull secret, from the
 /// pod's ServiceAccount, or from the node's credential provider, which covers all pods.
-pub fn a_private_image_is_for_who_may_pull_it(fixture: &Fixture) -> Result<()> {
+pub fn cached_private_image_requires_credentials(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     let (host, (user, password)) = (registry::private_host(), registry::USER);
     let auth = BASE64_STANDARD.encode(format!("{user}:{password}"));
@@ -127,7 +127,7 @@ spec:
 "#;
 
 /// A pod whose RuntimeClass handler is not configured stays Pending with an event, instead of running unsandboxed.
-pub fn a_pod_waits_for_its_runtime(fixture: &Fixture) -> Result<()> {
+pub fn pod_with_unknown_runtime_handler_stays_pending(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], FENCED)?;
     let said = "no runtime for \"gvisor\" is configured";

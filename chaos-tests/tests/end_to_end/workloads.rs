@@ -26,14 +26,14 @@ fn condition<'a>(object: &'a Value, kind: &str) -> Option<&'a Value> {
 }
 
 /// Applies one workload of each kind, then checks each before and after a change.
-pub fn workloads_do_what_they_say(fixture: &Fixture) -> Result<()> {
+pub fn every_workload_kind_is_reconciled(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     kubectl.run(&["create", "namespace", NAMESPACE])?;
     kubectl.run_with(&["-n", NAMESPACE, "apply", "-f", "-"], ALL)?;
     jobs_end(&kubectl)?;
     sets_roll(&kubectl)?;
     let kept = files_outlive_pods(fixture, &kubectl)?;
-    budgets_and_endpoints_follow(&kubectl)?;
+    disruption_budgets_and_endpoints_are_updated(&kubectl)?;
     a_failed_rollout_is_undone(&kubectl)?;
     kubectl.run(&["delete", "namespace", NAMESPACE, "--timeout=120s"])?;
     eventually(DEADLINE, "the folder of a claim that is gone goes too", || Ok((!kept.exists()).then_some(())))
@@ -99,7 +99,7 @@ fn sets_roll(kubectl: &Kubectl) -> Result<()> {
     run(kubectl, &["rollout", "status", "statefulset/web", "--timeout=120s"]).map(drop)
 }
 
-fn budgets_and_endpoints_follow(kubectl: &Kubectl) -> Result<()> {
+fn disruption_budgets_and_endpoints_are_updated(kubectl: &Kubectl) -> Result<()> {
     eventually(DEADLINE, "one of two pods may be taken away", || {
         let budget = get(kubectl, &["poddisruptionbudget", "web"])?;
         let status = &budget["status"];

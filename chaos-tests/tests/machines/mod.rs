@@ -37,7 +37,7 @@ const TESTS: &[(&str, Test)] = &[
     ("the_autoscaler_runs_a_command_for_each_machine", autoscaler::command),
     ("the_autoscaler_calls_a_grpc_provider", autoscaler::grpc),
     ("explicit_flags_get_clear_refusals_and_warnings", explicit_flags::limits),
-    ("the_scheduler_and_the_controllers_run_alone", standalone::scheduler_and_controllers),
+    ("scheduler_and_controllers_run_standalone", standalone::scheduler_and_controllers),
     ("a_backup_restores_the_cluster_on_other_machines", backups::restore_from_directory),
     ("certificates_renew_themselves", certificates::renewal),
     ("the_released_data_opens_and_its_flags_exist", released::data_and_flags),

@@ -12,7 +12,7 @@ use crate::{
 };
 
 pub const TESTS: &[(&str, Test)] = &[
-    ("an_agent_follows_its_address_and_its_pod_cidr", changes),
+    ("agent_handles_address_and_pod_cidr_changes", changes),
     ("external_addresses_come_from_the_flag_or_the_cloud_provider", external),
 ];
 

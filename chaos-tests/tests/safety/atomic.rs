@@ -16,7 +16,7 @@ use crate::wait;
 
 pub const TESTS: &[(&str, Test)] = &[
     ("older_claims_and_volumes_keep_their_data", older_claims_and_volumes_keep_their_data),
-    ("namespace_and_crd_go_unless_another_client_uses_them", namespace_and_crd),
+    ("namespace_and_crd_are_deleted_unless_another_client_uses_them", namespace_and_crd),
     ("new_objects_that_another_client_has_used_stay", used_by_another_client),
     ("repeated_hangups_do_not_stop_the_undo", repeated_hangups),
 ];

@@ -10,11 +10,11 @@ use super::{
 use crate::wait;
 
 pub const TESTS: &[(&str, Test)] = &[
-    ("a_volume_goes_only_with_its_claim", a_volume_goes_only_with_its_claim),
+    ("volume_is_deleted_only_with_its_claim", volume_is_deleted_only_with_its_claim),
     ("diff_shows_what_apply_does", diff_shows_what_apply_does),
 ];
 
-fn a_volume_goes_only_with_its_claim(host: &Host) -> Result<()> {
+fn volume_is_deleted_only_with_its_claim(host: &Host) -> Result<()> {
     one_node(host)?;
     let mut set = database(&json!({}));
     set["spec"]["replicas"] = 2.into();

@@ -2,7 +2,7 @@
 
 use kontiki_proto::api;
 
-/// How far a change goes.
+/// The value of `--dry-run`.
 #[derive(clap::ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DryRun {
     /// Make the change

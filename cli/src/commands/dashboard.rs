@@ -6,7 +6,7 @@ use anyhow::Result;
 use kontiki_dashboard::{Dashboard, Options, browser};
 use kontiki_deploy::output;
 
-/// Flags.
+/// Flags of `kontiki dashboard`.
 #[derive(clap::Args)]
 pub struct Arguments {
     /// Port on 127.0.0.1; 0 picks a free one [default: 8642, or a free one if that is in use]

@@ -9,7 +9,7 @@ use kontiki_node::{
     install::DATA_DIR,
 };
 
-/// Flags.
+/// Flags of `kontiki doctor`.
 #[derive(clap::Args)]
 pub struct Arguments {
     /// Role to check the machine for

@@ -10,7 +10,7 @@ use kontiki_deploy::{
     output,
 };
 
-/// Flags.
+/// Flags of `kontiki down`.
 #[derive(clap::Args)]
 pub struct Arguments {
     /// Name of the cluster

@@ -24,7 +24,7 @@ use kontiki_node::{
 
 use super::cluster::{backup::size, print_table};
 
-/// Flags.
+/// Flags of `kontiki image`.
 #[derive(clap::Args)]
 pub struct Arguments {
     #[command(subcommand)]

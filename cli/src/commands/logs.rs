@@ -20,7 +20,7 @@ use crate::config_file::FlagValues;
 /// Interval at which `--follow` polls the log files.
 const POLL: Duration = Duration::from_millis(200);
 
-/// Flags.
+/// Flags of `kontiki logs`.
 #[derive(clap::Args)]
 pub struct Arguments {
     #[command(flatten)]

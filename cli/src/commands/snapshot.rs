@@ -7,7 +7,7 @@ use anyhow::{Context, Result, bail};
 use kontiki_deploy::output;
 use kontiki_store::{Options, backup};
 
-/// What to do.
+/// Arguments of `kontiki snapshot`.
 #[derive(clap::Args)]
 pub struct Arguments {
     #[command(subcommand)]

@@ -16,7 +16,7 @@ use kontiki_node::cluster::{
 use super::cluster::{member::print_members, printable};
 use crate::config_file::FlagValues;
 
-/// Flags.
+/// Flags of `kontiki status`.
 #[derive(clap::Args)]
 pub struct Arguments {
     /// Name of the cluster

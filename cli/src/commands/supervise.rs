@@ -4,7 +4,7 @@ use anyhow::Result;
 use kontiki_deploy::local::supervisor;
 use kontiki_node::cluster::operator::local::LocalOperator;
 
-/// Flags.
+/// Flags of `kontiki supervise`.
 #[derive(clap::Args)]
 pub struct Arguments {
     /// Name of the cluster

@@ -23,7 +23,7 @@ use kontiki_deploy::{
 };
 use kontiki_node::cluster::operator::local::LocalOperator;
 
-/// Flags. For an existing cluster, a flag that is not given has the value that the cluster was created with.
+/// Flags of `kontiki up`. For an existing cluster, an omitted flag has the value that the cluster was created with.
 #[derive(clap::Args)]
 pub struct Arguments {
     /// Name of the cluster; an existing one starts with its stored settings [default: kontiki]

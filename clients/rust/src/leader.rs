@@ -350,7 +350,7 @@ mod tests {
             }
             api.is_deaf.store(false, Ordering::Relaxed);
             assert_eq!(leader.get::<Value>(PODS, "n", "p").await.is_ok(), !is_taken);
-            assert!(is_taken || clients.try_recv().is_err(), "it began anew");
+            assert!(is_taken || clients.try_recv().is_err(), "a new leadership term started");
             cancel.cancel();
             running.await.unwrap();
         }

@@ -158,7 +158,7 @@ mod tests {
     fn existing_hints_are_kept_unless_a_zone_is_overloaded() {
         assert_eq!(served("aabbbbccc", "aaccbbccc").unwrap(), "aaccbbccc");
         assert_eq!(served("aabbcccc", "aabbbbbb").unwrap(), "aabbcccc");
-        assert_eq!(served("aaabbbcccccc", "aaabbbcccccd").unwrap(), "aaabbbcccccc", "nobody is left in d");
+        assert_eq!(served("aaabbbcccccc", "aaabbbcccccd").unwrap(), "aaabbbcccccc", "no node is left in zone d");
     }
 
     #[test]

@@ -395,6 +395,6 @@ mod tests {
         let states: Vec<_> = dependent.owner_references.iter().map(|owner| graph.owner(owner, &dependent)).collect();
         assert_eq!(states, [Owner::Gone, Owner::Unknown]);
         graph.remove("x");
-        assert!(graph.buried.is_empty(), "nobody names it any more");
+        assert!(graph.buried.is_empty(), "no owner reference to it remains");
     }
 }

@@ -201,7 +201,7 @@ mod tests {
         assert_eq!(one(&excluded), Eviction::Begins, "two of four are not much");
         let rates = Rates { node_eviction_rate: 0.0, ..Rates::default() };
         let nobody = EvictionLimiter::default().eviction(&rates, &some[4], || some.clone(), at(9));
-        assert_eq!(nobody, Eviction::Stays, "nobody is to be driven away");
+        assert_eq!(nobody, Eviction::Stays, "a rate of zero disables eviction");
     }
 
     #[test]

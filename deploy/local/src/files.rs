@@ -89,7 +89,7 @@ mod tests {
         write_atomically(&path, b"127.0.0.1 localhost\n", PUBLIC).unwrap();
         let mounted = File::open(&path).unwrap();
         write_atomically(&path, b"127.0.0.1 localhost\n", PUBLIC).unwrap();
-        assert_eq!(mounted.metadata().unwrap().nlink(), 1, "whoever has it mounted has no deleted file");
+        assert_eq!(mounted.metadata().unwrap().nlink(), 1, "a bind-mounted file is not unlinked");
     }
 
     #[test]

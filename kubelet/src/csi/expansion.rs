@@ -146,7 +146,7 @@ mod tests {
         let volume = serde_json::from_value(json!({"spec": {"capacity": {"storage": "2Gi"}}})).unwrap();
         let claim = json!({"metadata": {"name": "c", "namespace": "n"}, "status": status});
         let claim = serde_json::from_value(claim).unwrap();
-        assert_eq!(growth(&claim, &volume, true), None, "whoever only reads expands nothing");
+        assert_eq!(growth(&claim, &volume, true), None, "a read-only volume is not expanded");
         growth(&claim, &volume, false)
     }
 

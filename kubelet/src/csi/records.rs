@@ -123,7 +123,7 @@ mod tests {
         assert_eq!(all(root.path()), [record("h"), record("h")]);
         fs::create_dir(places[0].join("mount")).unwrap();
         fs::write(places[0].join("mount/file"), "").unwrap();
-        assert!(remove(&places[0], MOUNT).is_err(), "somebody's files are still there");
+        assert!(remove(&places[0], MOUNT).is_err(), "the mount directory is not empty");
         fs::remove_file(places[0].join("mount/file")).unwrap();
         remove(&places[0], MOUNT).unwrap();
         remove(&places[0], MOUNT).unwrap();

@@ -151,7 +151,7 @@ mod tests {
             |name: &str, second: u64| health.of(std::slice::from_ref(&driver), "p", name, began + Duration::from_secs(second));
         assert_eq!(state("a", 30), ("Unhealthy", Some("hot".to_owned())));
         assert_eq!((state("a", 31), state("b", 31).0), (("Unknown", None), "Healthy"));
-        assert_eq!(state("c", 0), ("Unknown", None), "nobody has spoken of it");
+        assert_eq!(state("c", 0), ("Unknown", None), "its health was never reported");
         health.forget(&driver);
         assert_eq!(state("b", 31), ("Unknown", None));
     }

@@ -175,6 +175,6 @@ mod tests {
         assert_eq!(due(150, 55), [true]);
         assert_eq!(due(240, 56), [true], "more must be left than the least");
         assert!(due(250, 57).is_empty());
-        assert_eq!(due(99, 58), [false], "nobody waits for a hard one");
+        assert_eq!(due(99, 58), [false], "a hard threshold has no grace period");
     }
 }

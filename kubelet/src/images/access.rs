@@ -188,7 +188,7 @@ mod tests {
     fn private_image_requires_matching_credentials() {
         let folder = tempfile::tempdir().unwrap();
         let access = open(&folder).unwrap();
-        assert!(access.is_for_all(NAME, "1"), "nobody pulled it with credentials");
+        assert!(access.is_for_all(NAME, "1"), "it was never pulled with credentials");
         access.is_coming(NAME, "1", credential("a", "x")).unwrap();
         let access = open(&folder).unwrap();
         assert!(!access.is_for_all(NAME, "1"));
@@ -198,7 +198,7 @@ mod tests {
         assert!(access.is_for_all("example.com/public", "1"), "the same image under a name that it had without credentials");
         assert!(!access.is_for_all("", "1"), "named by its identifier");
         access.is_for_anybody(NAME, "1").unwrap();
-        assert!(access.is_for_all(NAME, "1"), "the registry gives it to anybody now");
+        assert!(access.is_for_all(NAME, "1"), "the registry allows anonymous pulls");
         access.forget(&access.private(), |_| true).unwrap();
         access.forget(&access.private(), |_| false).unwrap();
         assert_eq!(*access.records.lock(), Records::default());

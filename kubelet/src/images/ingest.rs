@@ -182,7 +182,7 @@ mod tests {
         node.store.remove("2").unwrap();
         assert!(needs.has(&shared.0));
         drop(needs);
-        assert_eq!(node.left(), 0, "nobody has or needs it any more");
+        assert_eq!(node.left(), 0, "no image or pull references it");
     }
 
     #[test]

@@ -265,6 +265,6 @@ mod tests {
         for scheme in ["http", "https"] {
             assert_eq!(tell(&format!("{scheme}://127.0.0.1:{port}/"), &[]).await, Ok(()), "{scheme}");
         }
-        assert!(tell("http://127.0.0.1:1/", &[]).await.is_err(), "nobody listens");
+        assert!(tell("http://127.0.0.1:1/", &[]).await.is_err(), "the port is closed");
     }
 }

@@ -110,7 +110,7 @@ mod tests {
         assert_eq!(log(ended("b"), json!({}), false), path(3));
         assert_eq!(log(ended("b"), json!({}), true), None);
         assert_eq!(log(json!({"running": {}}), ended("a"), true), path(2));
-        assert_eq!(log(json!({"waiting": {}}), ended("b"), true), path(3), "it has not begun anew");
+        assert_eq!(log(json!({"waiting": {}}), ended("b"), true), path(3), "it has not restarted");
     }
 
     /// Asserts which containers are chosen for a status, without and with `previous`.

@@ -201,7 +201,10 @@ mod tests {
         assert_eq!(give("1", "5Mi", None).unwrap(), "0");
         assert_eq!(give("2", "5Mi", Some(0b100)).unwrap(), "2", "the node that was agreed upon");
         assert_eq!(give("3", "5Mi", Some(0b1)).unwrap(), "1", "the other has nothing left");
-        assert!(give("4", "12Mi", None).unwrap_err().message.contains("failed to find"), "every node is somebody's alone");
+        assert!(
+            give("4", "12Mi", None).unwrap_err().message.contains("failed to find"),
+            "every NUMA node has a single-node allocation"
+        );
         memory.release("3");
         memory.release("2");
         assert_eq!(give("4", "12Mi", None).unwrap(), "1-2");
@@ -211,6 +214,6 @@ mod tests {
         assert_eq!((next.of("4", "a").as_deref(), next.held_by("4", "a")[0].size), (Some("1-2"), 12 << 20));
         assert_eq!(next.allocatable()[0].size, 6 << 20);
         let (free, pod) = (MemoryManager::new(root.path(), &machine, None), pod("7", "1Mi"));
-        assert!(free.wanted(&pod, model::containers(&pod).iter()).is_empty(), "nobody asks for it");
+        assert!(free.wanted(&pod, model::containers(&pod).iter()).is_empty(), "the memory manager is disabled");
     }
 }

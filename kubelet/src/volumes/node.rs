@@ -144,7 +144,7 @@ mod tests {
             assert_eq!(place(&pod, "data", &volume(file_system), &volumes(uid), false).await.unwrap(), disk);
             file.metadata().unwrap().permissions().mode() & 0o777
         };
-        assert_eq!(shown("0", None).await, 0o600, "a path of the node is nobody's");
+        assert_eq!(shown("0", None).await, 0o600, "a hostPath keeps its permissions");
         assert_eq!(shown("1", Some("")).await, 0o660);
         assert_eq!(shown("1", Some("")).await, 0o600, "its own file, of a container that runs");
         assert_eq!(shown("2", Some("")).await, 0o600, "another pod uses it");

@@ -148,7 +148,7 @@ fn node_reaches_load_balancer_if_source_ranges_include_it() {
     };
     assert_eq!(guards("192.168.7.0/24"), ["ip saddr != { 192.0.2.1/32, 192.168.7.0/24 } drop"]);
     assert_eq!(guards("192.168.8.0/24"), ["ip saddr != { 192.168.8.0/24 } drop"]);
-    assert!(guards("0.0.0.0/0").is_empty(), "that is everybody");
+    assert!(guards("0.0.0.0/0").is_empty(), "the range allows every source");
 }
 
 #[test]

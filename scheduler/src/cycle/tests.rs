@@ -462,7 +462,7 @@ proptest! {
                     all.place(Arc::clone(&next), name);
                 }
                 (Decision::Refused(one), Decision::Refused(other)) => prop_assert_eq!(&one.message, &other.message),
-                (one, other) => prop_assert!(false, "remembered {one:?}, anew {other:?}"),
+                (one, other) => prop_assert!(false, "cached {one:?}, recomputed {other:?}"),
             }
             if gone.contains(&number) {
                 all.displace(&(number / 2).to_string());

@@ -118,7 +118,7 @@ async fn pods_waiting_for_volumes_do_not_block_other_bindings() {
     assert_eq!(api.told.lock().iter().filter(|(path, _)| path.ends_with("/binding")).count(), 1, "the others still wait");
     let is_told =
         |(path, told): &(String, Value)| path.ends_with("/pods/waits-0/status") && told["status"]["nominatedNodeName"] == "a";
-    assert!(api.told.lock().iter().any(is_told), "whoever adds nodes needs to know that it has one");
+    assert!(api.told.lock().iter().any(is_told), "the cluster autoscaler needs nominatedNodeName");
     cancel.cancel();
 }
 
@@ -274,7 +274,7 @@ async fn written_allocation_stays_assumed_until_a_newer_version_is_observed() {
         driver.end(&Ended { failed, claims, given, ..failure_of(pod("p", json!({}), json!({}))) }, Instant::now());
         assert_eq!(driver.cluster.devices.is_promised("c"), is_taken, "{failed} {seen}");
         tell_of_claim(&mut driver, "12");
-        assert!(!driver.cluster.devices.is_promised("c"), "they were given back before anybody looked");
+        assert!(!driver.cluster.devices.is_promised("c"), "the devices were released before the allocation was observed");
     }
 }
 

@@ -365,7 +365,7 @@ pub(crate) mod tests {
         let (mut first, mut second) = (wish(1, ""), wish(1, mistaken));
         (first["name"], second["name"]) = (json!("first"), json!("second"));
         claim(&mut all, "c", &json!({"requests": [{"name": "r", "firstAvailable": [first, second]}]}), &json!({}));
-        assert!(outcome(&all, &["c"]).ends_with(" 0"), "a device that nobody tries may be as it likes");
+        assert!(outcome(&all, &["c"]).ends_with(" 0"), "a device that is never evaluated causes no error");
     }
 
     /// A cluster in which node `a` has one device that allows unlimited allocations.

@@ -294,7 +294,7 @@ mod tests {
         let token = tokens.make("u", 1, 7, 0).unwrap();
         assert!(token.ends_with(".7"));
         assert!(tokens.is_ahead(&token, 6, 1) && !tokens.is_ahead(&token, 7, 1) && !tokens.is_ahead("letters", 0, 1));
-        assert_eq!(tokens.read(&token, now), Err(Error::InvalidAuthToken), "nobody heard of it");
+        assert_eq!(tokens.read(&token, now), Err(Error::InvalidAuthToken), "the token is not registered");
         tokens.remember("u", &token, now);
         let user = Caller::User { name: "u".into(), revision: None };
         assert_eq!(tokens.read(&token, now + TTL / 2), Ok(user.clone()));

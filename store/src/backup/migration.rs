@@ -192,7 +192,7 @@ mod tests {
         let nowhere = std::net::SocketAddr::from(([127, 0, 0, 1], 0));
         let mut options = Options::new("a", folder.path().to_owned(), nowhere, nowhere);
         WalMirror::open(folder.path(), Identity { cluster_id: 18, member_id: 17 }, true, 1).unwrap().unwrap();
-        assert!(!take_over(&options).unwrap(), "an earlier member's transcript lies at the same place, and is nobody's data");
+        assert!(!take_over(&options).unwrap(), "a previous member's WAL mirror has the same path, but is not etcd data");
         left(folder.path(), LEASE_ENDED);
         std::fs::remove_dir_all(folder.path().join("member/snap")).unwrap();
         assert!(take_over(&options).unwrap_err().to_string().contains("(member/snap/db) is missing"));

@@ -249,7 +249,7 @@ pub(super) mod tests {
         write("0000000000000002-0000000000000008.wal", &of_member(7, 8, &[8, 9, 7].map(entry), 6));
         let log = behind(folder.path(), 5).unwrap().unwrap();
         assert_eq!((log.member_id, log.cluster_id, log.committed), (7, 8, 6));
-        assert_eq!(log.entries, [entry(6), entry(7)], "what was written anew counts");
+        assert_eq!(log.entries, [entry(6), entry(7)], "rewritten entries take precedence");
         let mut damaged = of_member(7, 8, &[entry(8)], 5);
         damaged[12] ^= 1;
         write("0000000000000002-0000000000000008.wal", &damaged);

@@ -355,7 +355,7 @@ mod tests {
         let mut transcript = open();
         transcript.skip().unwrap();
         transcript.add(&[entry(9, &["f"])]).unwrap();
-        assert_eq!(found(folder.path()), ["a", "b", "c", "d", "e"], "nobody knows what stood before f");
+        assert_eq!(found(folder.path()), ["a", "b", "c", "d", "e"], "there is a gap before f");
         for _ in 0..3 {
             transcript.next_segment().unwrap();
         }

@@ -324,7 +324,7 @@ mod tests {
         let (long, bound) = (Duration::from_secs(1), Duration::from_millis(300));
         assert!(meter.method("/etcdserverpb.KV/Put").is_slow(long, bound));
         assert!(!meter.method("/etcdserverpb.KV/Put").is_slow(bound, bound));
-        assert!(!meter.method("/etcdserverpb.KV/Put").is_slow(long, Duration::ZERO), "nobody wants to know");
+        assert!(!meter.method("/etcdserverpb.KV/Put").is_slow(long, Duration::ZERO), "a threshold of zero disables the check");
         assert!(!meter.method("/etcdserverpb.Watch/Watch").is_slow(long, bound));
     }
 }

@@ -116,7 +116,7 @@ mod tests {
         let connector = Connector::new(None).unwrap();
         let members = |urls: &[&str]| urls.iter().map(|url| ((*url).to_owned(), connector.clone())).collect::<Vec<_>>();
         let endpoints = Endpoints::new(members(&["http://a:1"]));
-        assert!(!endpoints.replace(vec![]), "somebody has to be asked");
+        assert!(!endpoints.replace(vec![]), "at least one endpoint is required");
         assert!(!endpoints.replace(members(&["http://a:1"])));
         let first = endpoints.turn();
         assert!(endpoints.replace(members(&["http://a:1", "http://b:1"])));

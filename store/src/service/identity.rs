@@ -284,7 +284,7 @@ mod tests {
         let running = wire_pb::MembersResponse { cluster_id: 9, members: vec![member(1, "http://a"), member(2, "http://b")] };
         let begin = of_joining(&options("b", &[("a", "http://a"), ("b", "http://b")]), &running).unwrap();
         assert_eq!(begin, Begin { cluster_id: 9, member_id: 2, members: BTreeMap::new() });
-        assert!(of_joining(&options("c", &[("a", "http://a"), ("c", "http://c")]), &running).is_err(), "nobody knows c");
+        assert!(of_joining(&options("c", &[("a", "http://a"), ("c", "http://c")]), &running).is_err(), "c is not a member");
         assert!(of_joining(&options("b", &[("b", "http://b")]), &running).is_err(), "a is left out");
     }
 

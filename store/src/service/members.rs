@@ -166,7 +166,7 @@ mod tests {
     #[test]
     fn member_is_removed_only_if_quorum_remains() {
         assert_eq!(may_remove(&[known(1, true, LONG)], 1, true), Err(Error::MemberNotEnoughStarted));
-        assert_eq!(may_remove(&[known(1, true, LONG)], 1, false), Err(Error::MemberNotEnoughStarted), "nobody would be left");
+        assert_eq!(may_remove(&[known(1, true, LONG)], 1, false), Err(Error::MemberNotEnoughStarted), "no member would remain");
         assert_eq!(may_remove(&three(LONG), 3, true), Ok(()));
         assert_eq!(may_remove(&three(None), 3, true), Ok(()), "it is down");
         assert_eq!(may_remove(&three(None), 2, true), Err(Error::Unhealthy));

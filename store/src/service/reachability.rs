@@ -116,7 +116,7 @@ mod tests {
     fn leader_is_isolated_when_quorum_stops_connecting() {
         let (callers, begin) = (Callers::default(), Instant::now());
         let later = begin + SILENCE_MAX + CALL_INTERVAL;
-        assert!(!callers.are_lost(&[2, 3], 3, later), "nobody ever could");
+        assert!(!callers.are_lost(&[2, 3], 3, later), "no peer has ever connected");
         callers.note(2, begin);
         callers.note(3, begin);
         assert!(!callers.are_lost(&[2, 3], 3, begin + SILENCE_MAX));

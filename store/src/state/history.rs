@@ -270,7 +270,7 @@ mod tests {
         let mut recent = Recent::default();
         let range = KeyRange::new(&"b".into(), &"c".into());
         assert!(recent.is_unchanged(&range, 7, 7), "nothing has happened");
-        assert!(!recent.is_unchanged(&range, 7, 8), "nobody knows");
+        assert!(!recent.is_unchanged(&range, 7, 8), "the revision is not in the history");
         recent.extend([change(2, "a", 1, 0), change(3, "b", 1, 0), change(4, "c", 2, 0), change(5, "b", 0, 0)].map(Arc::new));
         let unchanged = |after, to| recent.is_unchanged(&range, after, to);
         assert!(unchanged(1, 2) && unchanged(3, 4) && unchanged(5, 5));

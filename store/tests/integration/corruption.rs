@@ -167,7 +167,7 @@ async fn missing_file_is_detected_and_no_sst_files_are_deleted() {
         let left = tables(&damaged);
         // If nothing is detected, the member has returned the correct value for every key.
         if notices(&damaged, ip).await {
-            assert!(notices(&damaged, ip).await, "{}: whoever watches over it starts it again", lost.display());
+            assert!(notices(&damaged, ip).await, "{}: a restart detects the damage again", lost.display());
             assert!(left.iter().all(|table| damaged.join(table).exists()), "{}", lost.display());
         } else {
             assert!(lost.starts_with("state"), "it has forgotten who it is, or its vote: {}", lost.display());
@@ -233,7 +233,7 @@ async fn snapshot_does_not_spread_corruption() {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(3 * DEADLINE, healing).await.expect("nobody sends a whole snapshot");
+    tokio::time::timeout(3 * DEADLINE, healing).await.expect("no complete snapshot arrived");
     for number in 0..keys {
         let found = healed.range(pb::RangeRequest { serializable: true, ..get(number) }).await.unwrap();
         assert_eq!(found.kvs[0].value, value(number));
@@ -296,7 +296,7 @@ async fn initial_corrupt_check_does_not_wait_for_absent_peers() {
     for other in ["second", "third"] {
         options.initial_cluster.push((other.to_owned(), format!("http://{}:2380", own_address())));
     }
-    Running(Service::start(options).await.expect("it waits for nobody"));
+    Running(Service::start(options).await.expect("it starts without waiting for peers"));
 }
 
 /// Retries until success, because the leader may change at any time.

@@ -212,7 +212,8 @@ async fn restored_member_that_lost_its_data_is_rejected_as_bootstrapped() {
     std::fs::remove_dir_all(folder.path().join("c")).unwrap();
     // Retry until the old member's ports are released.
     let begun = until(|| async {
-        let said = Service::start(c.clone()).await.map_or_else(|error| error.to_string(), |_| "it begins anew".to_owned());
+        let said =
+            Service::start(c.clone()).await.map_or_else(|error| error.to_string(), |_| "it started as a new member".to_owned());
         Some(said).filter(|said| !said.contains("cannot listen"))
     });
     let said = begun.await;

@@ -39,7 +39,7 @@ async fn a_lock_passes_to_the_next_in_its_queue() {
     };
     let held = within(lock(first)).await.unwrap().into_inner();
     assert_eq!(held.key, format!("jobs/{first:x}"), "the key is that of etcd's client library");
-    assert_eq!(within(lock(first)).await.unwrap().into_inner().key, held.key, "whoever holds it has it again");
+    assert_eq!(within(lock(first)).await.unwrap().into_inner().key, held.key, "the holder can acquire the lock again");
     let next = tokio::spawn(lock(second));
     // Wait until the second client is queued before unlocking.
     let waiting = format!("jobs/{second:x}");

@@ -111,7 +111,7 @@ async fn leader_that_cannot_be_dialed_transfers_leadership() {
 async fn member_that_cannot_dial_peers_still_serves_clients() {
     let cluster = Cluster::start(&[1]).await;
     cluster.write(1).await;
-    assert!(cluster.leader(1).is_some_and(|leader| leader != 1), "nobody hears it ask for votes");
+    assert!(cluster.leader(1).is_some_and(|leader| leader != 1), "its vote requests reach no peer");
     let read = pb::RangeRequest { key: "k".into(), ..Default::default() };
     let found = tokio::time::timeout(DEADLINE, cluster.members[1].range(read)).await.unwrap().unwrap();
     assert_eq!(found.count, 1);

@@ -412,5 +412,5 @@ async fn require_leader_requests_fail_on_member_without_quorum() {
     let read = pb::RangeRequest { key: "k".into(), serializable: true, ..Default::default() };
     is_no_leader(KvClient::new(way).range(with_leader(read)).await.unwrap_err());
     patient.ask(RequestUnion::CreateRequest(watch("k", "")));
-    assert!(patient.next().await.created, "whoever does not ask for one stays");
+    assert!(patient.next().await.created, "a stream that does not require a leader stays open");
 }

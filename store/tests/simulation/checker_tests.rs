@@ -12,12 +12,12 @@ use crate::history::Entry;
 
 /// Runs all checker tests.
 pub fn all() {
-    a_wrong_or_wrongly_refused_read_of_the_past_is_found();
-    a_hash_that_differs_is_partial_or_is_missing_is_found();
-    members_that_are_behind_or_down_do_not_agree();
+    wrong_or_wrongly_rejected_historical_read_is_detected();
+    different_partial_or_missing_hash_is_detected();
+    lagging_or_stopped_members_have_not_converged();
 }
 
-fn a_wrong_or_wrongly_refused_read_of_the_past_is_found() {
+fn wrong_or_wrongly_rejected_historical_read_is_detected() {
     let holding = |value| Some(BTreeMap::from([(0, Entry { value, created: 2, modified: 2, version: 1 })]));
     let states = States::from([(2, holding(7)), (3, holding(7))]);
     let passes = |revision, found| {
@@ -30,7 +30,7 @@ fn a_wrong_or_wrongly_refused_read_of_the_past_is_found() {
     assert!(!passes(3, None), "the compacted revision itself is still there");
 }
 
-fn a_hash_that_differs_is_partial_or_is_missing_is_found() {
+fn different_partial_or_missing_hash_is_detected() {
     let hashed = |hash, hash_revision| Some(pb::HashKvResponse { hash, hash_revision, ..Default::default() });
     let passes = |third| convergence::check_hashes(&[hashed(1, 9), hashed(1, 9), third], 9).is_ok();
     assert!(passes(hashed(1, 9)));
@@ -39,7 +39,7 @@ fn a_hash_that_differs_is_partial_or_is_missing_is_found() {
     assert!(!passes(None), "no answer");
 }
 
-fn members_that_are_behind_or_down_do_not_agree() {
+fn lagging_or_stopped_members_have_not_converged() {
     assert_eq!(convergence::agreed(&[Some(9), Some(9), Some(9)], 8), Some(9));
     assert_eq!(convergence::agreed(&[Some(9), Some(8), Some(9)], 8), None, "one is behind");
     assert_eq!(convergence::agreed(&[Some(9), None, Some(9)], 8), None, "one is down");

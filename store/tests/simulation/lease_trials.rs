@@ -22,13 +22,13 @@ const TTL: i64 = 3;
 const RENEWAL_PAUSE: Duration = Duration::from_millis(500);
 
 const TRIALS: [(&str, Trial); 7] = [
-    ("the leader's disk stalls", a_leader_whose_disk_stalls_keeps_its_office_and_the_leases),
+    ("the leader's disk stalls", leader_keeps_leadership_and_leases_during_disk_stall),
     ("a follower's disk stalls", a_follower_whose_disk_stalls_starts_no_election_and_renews_leases),
     ("all disks stall", leader_and_leases_outlast_a_stall_of_all_disks),
-    ("a lone member's disk stalls", a_lone_member_whose_disk_stalls_renews_leases),
-    ("the leader is deposed during a renewal", a_renewal_that_a_deposed_leader_answers_is_known_to_the_next),
-    ("the wall clock jumps", the_time_of_day_means_nothing_to_leases),
-    ("the leader changes", the_next_leader_goes_on_with_the_time_that_was_noted),
+    ("a lone member's disk stalls", single_member_renews_leases_during_disk_stall),
+    ("the leader is deposed during a renewal", renewal_acknowledged_by_deposed_leader_reaches_new_leader),
+    ("the wall clock jumps", wall_clock_jumps_do_not_affect_leases),
+    ("the leader changes", new_leader_resumes_from_checkpointed_ttl),
 ];
 
 /// Runs all lease trials.
@@ -36,7 +36,7 @@ pub fn all() -> ExitCode {
     trial::run("leases", &TRIALS)
 }
 
-fn a_leader_whose_disk_stalls_keeps_its_office_and_the_leases(root: &Path) -> Result<(), String> {
+fn leader_keeps_leadership_and_leases_during_disk_stall(root: &Path) -> Result<(), String> {
     // The followers form a quorum, while each write queues as a separate entry for the leader's disk.
     let written = stall(root, 3, &[0], Duration::from_millis(1))?;
     demand(written > 1024, format_args!("only {written} writes went on"))
@@ -52,7 +52,7 @@ fn leader_and_leases_outlast_a_stall_of_all_disks(root: &Path) -> Result<(), Str
     demand(written == 0, format_args!("{written} writes were acknowledged without a disk"))
 }
 
-fn a_lone_member_whose_disk_stalls_renews_leases(root: &Path) -> Result<(), String> {
+fn single_member_renews_leases_during_disk_stall(root: &Path) -> Result<(), String> {
     let written = stall(root, 1, &[0], Duration::from_millis(50))?;
     demand(written == 0, format_args!("{written} writes were acknowledged without a disk"))
 }
@@ -90,12 +90,12 @@ fn stall(root: &Path, members: usize, stalled: &[usize], pause: Duration) -> Res
     for (holder, id) in held.into_iter().enumerate() {
         demand(cluster.left(leader, id)? > 0, format_args!("the lease of holder {holder} has ended"))?;
     }
-    demand(cluster.left(leader, forsaken)? < 0, "a lease that nobody renews is still there")?;
+    demand(cluster.left(leader, forsaken)? < 0, "a lease that is not renewed has not expired")?;
     Ok(meanwhile)
 }
 
 /// The renewal is queued behind a hung leadership confirmation, during which its member discovers the new leader.
-fn a_renewal_that_a_deposed_leader_answers_is_known_to_the_next(root: &Path) -> Result<(), String> {
+fn renewal_acknowledged_by_deposed_leader_reaches_new_leader(root: &Path) -> Result<(), String> {
     let mut cluster = Cluster::start(root, 3, |_| {})?;
     let first = cluster.leader()?;
     let id = cluster.grant(first, 60)?;
@@ -122,7 +122,7 @@ fn a_renewal_that_a_deposed_leader_answers_is_known_to_the_next(root: &Path) -> 
     demand(left >= 58, format_args!("{left} of 60 seconds are left after a renewal"))
 }
 
-fn the_time_of_day_means_nothing_to_leases(root: &Path) -> Result<(), String> {
+fn wall_clock_jumps_do_not_affect_leases(root: &Path) -> Result<(), String> {
     let mut cluster = Cluster::start(root, 3, |_| {})?;
     let leader = cluster.leader()?;
     let terms = cluster.terms();
@@ -138,7 +138,7 @@ fn the_time_of_day_means_nothing_to_leases(root: &Path) -> Result<(), String> {
     demand(cluster.terms() == terms, "there was an election")
 }
 
-fn the_next_leader_goes_on_with_the_time_that_was_noted(root: &Path) -> Result<(), String> {
+fn new_leader_resumes_from_checkpointed_ttl(root: &Path) -> Result<(), String> {
     // Time advances in large steps here, which raises network latency by as much.
     let patient = |options: &mut Options| {
         options.heartbeat = Duration::from_millis(500);

@@ -21,13 +21,13 @@ use crate::trial::{self, Trial, demand};
 const STALL_MS: u64 = 10_000;
 
 const TRIALS: [(&str, Trial); 7] = [
-    ("the leader purges while its disk stalls", a_leader_that_purges_while_its_disk_stalls_keeps_its_office),
-    ("the power fails before a purge is synced", a_member_whose_purges_were_lost_comes_back_with_everything),
-    ("a single member is paused", a_member_that_stood_still_ends_no_lease_that_is_held),
-    ("a follower returns", a_member_that_returns_unseats_no_leader_unless_pre_vote_is_off),
-    ("the leader is partitioned", a_write_to_a_leader_that_is_cut_off_goes_to_the_next_or_ends_as_unknown),
-    ("many concurrent writers", proposals_that_wait_share_syncs),
-    ("automatic compaction by revision", a_member_compacts_all_but_so_many_revisions),
+    ("the leader purges while its disk stalls", leader_keeps_leadership_when_purging_during_disk_stall),
+    ("the power fails before a purge is synced", member_recovers_all_data_after_unsynced_purge),
+    ("a single member is paused", paused_member_does_not_expire_renewed_leases),
+    ("a follower returns", rejoining_member_disrupts_leader_only_without_pre_vote),
+    ("the leader is partitioned", write_to_partitioned_leader_is_forwarded_or_has_unknown_outcome),
+    ("many concurrent writers", queued_proposals_share_fsyncs),
+    ("automatic compaction by revision", auto_compaction_retains_configured_revisions),
 ];
 
 /// Runs all member trials.
@@ -35,7 +35,7 @@ pub fn all() -> ExitCode {
     trial::run("members", &TRIALS)
 }
 
-fn a_leader_that_purges_while_its_disk_stalls_keeps_its_office(root: &Path) -> Result<(), String> {
+fn leader_keeps_leadership_when_purging_during_disk_stall(root: &Path) -> Result<(), String> {
     let mut cluster = Cluster::start(root, 3, short_log)?;
     let (leader, terms) = (cluster.leader()?, cluster.terms());
     let answers = purge_in_a_stall(&mut cluster, leader)?;
@@ -45,7 +45,7 @@ fn a_leader_that_purges_while_its_disk_stalls_keeps_its_office(root: &Path) -> R
     all_have(&mut cluster, &answers)
 }
 
-fn a_member_whose_purges_were_lost_comes_back_with_everything(root: &Path) -> Result<(), String> {
+fn member_recovers_all_data_after_unsynced_purge(root: &Path) -> Result<(), String> {
     let mut cluster = Cluster::start(root, 3, short_log)?;
     let leader = cluster.leader()?;
     let answers = purge_in_a_stall(&mut cluster, leader)?;
@@ -74,7 +74,7 @@ fn purge_in_a_stall(cluster: &mut Cluster, leader: usize) -> Result<Answers, Str
 }
 
 /// This also models a stall of the state's disk during an apply, which blocks the lease expiry loop as a pause does.
-fn a_member_that_stood_still_ends_no_lease_that_is_held(root: &Path) -> Result<(), String> {
+fn paused_member_does_not_expire_renewed_leases(root: &Path) -> Result<(), String> {
     let mut cluster = Cluster::start(root, 1, |_| {})?;
     let (held, forsaken) = (cluster.grant(0, 3)?, cluster.grant(0, 3)?);
     cluster.members[0].spawn(hold(cluster.handle(0)?, held, false));
@@ -82,10 +82,10 @@ fn a_member_that_stood_still_ends_no_lease_that_is_held(root: &Path) -> Result<(
     cluster.members[0].spawn(tokio::time::advance(Duration::from_millis(STALL_MS)));
     cluster.pass(4000);
     demand(cluster.left(0, held)? > 0, "the lease that is held has ended")?;
-    demand(cluster.left(0, forsaken)? < 0, "a lease that nobody renews is still there")
+    demand(cluster.left(0, forsaken)? < 0, "a lease that is not renewed has not expired")
 }
 
-fn a_member_that_returns_unseats_no_leader_unless_pre_vote_is_off(root: &Path) -> Result<(), String> {
+fn rejoining_member_disrupts_leader_only_without_pre_vote(root: &Path) -> Result<(), String> {
     let unseats = |folder: &str, change: fn(&mut Options)| -> Result<bool, String> {
         let mut cluster = Cluster::start(&root.join(folder), 3, change)?;
         let leader = cluster.leader()?;
@@ -103,7 +103,7 @@ fn a_member_that_returns_unseats_no_leader_unless_pre_vote_is_off(root: &Path) -
     demand(unseats("without", |options| options.pre_vote = false)?, "without pre-vote there was no election either")
 }
 
-fn a_write_to_a_leader_that_is_cut_off_goes_to_the_next_or_ends_as_unknown(root: &Path) -> Result<(), String> {
+fn write_to_partitioned_leader_is_forwarded_or_has_unknown_outcome(root: &Path) -> Result<(), String> {
     let mut cluster = Cluster::start(root, 3, |_| {})?;
     // The first partition lasts many leader leases; the second exceeds the request timeout.
     for (away_ms, wanted) in [(2000, Ok(2)), (8000, Err(Error::Timeout))] {
@@ -120,7 +120,7 @@ fn a_write_to_a_leader_that_is_cut_off_goes_to_the_next_or_ends_as_unknown(root:
     demand(revision == 2, format_args!("one write has led to revision {revision}"))
 }
 
-fn proposals_that_wait_share_syncs(root: &Path) -> Result<(), String> {
+fn queued_proposals_share_fsyncs(root: &Path) -> Result<(), String> {
     let mut cluster = Cluster::start(root, 3, |_| {})?;
     let leader = cluster.leader()?;
     for member in &cluster.members {
@@ -134,7 +134,7 @@ fn proposals_that_wait_share_syncs(root: &Path) -> Result<(), String> {
     demand(syncs.iter().all(|syncs| (1..=30).contains(syncs)), format_args!("300 writes took {syncs:?} syncs"))
 }
 
-fn a_member_compacts_all_but_so_many_revisions(root: &Path) -> Result<(), String> {
+fn auto_compaction_retains_configured_revisions(root: &Path) -> Result<(), String> {
     let mut cluster = Cluster::start(root, 1, |options| options.auto_compaction = Some(AutoCompaction::Revision(10)))?;
     for oldest in [21, 51] {
         write(&mut cluster, 0, 30, 2)?;

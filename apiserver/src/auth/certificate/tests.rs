@@ -132,7 +132,7 @@ fn added_ca_applies_to_next_connection() {
     // The new CA is also published to aggregated API servers.
     assert_eq!(Trust::default().renewed(&followed.now()).client_authority, before.pem.clone() + &added.pem);
     write("-----BEGIN CERTIFICATE-----");
-    assert!(is_known(&added), "half a file ends nobody's access");
+    assert!(is_known(&added), "a partially written file revokes no access");
     write(&added.pem);
     assert_eq!((is_known(&before), is_known(&added)), (false, true));
 }
@@ -284,7 +284,7 @@ fn corrupted_certificate_never_authenticates_as_another_user() {
     let tls = server_config(Some(users.pem.as_bytes()), None, &serving(Arc::new(NoCertificate))).unwrap();
     let named = |leaf: Vec<u8>| {
         let peer = tls.clients.peer(&[CertificateDer::from(leaf)], UnixTime::now());
-        assert!(peer.user.is_some() || peer.is_stranger, "it would be taken for somebody who shows nothing");
+        assert!(peer.user.is_some() || peer.is_stranger, "it would be treated as a client without a certificate");
         peer.user.map(|user| (user.name.clone(), user.groups.clone()))
     };
     let valid = users.leaf("somebody-with-a-name-that-damage-often-hits").to_vec();

@@ -81,9 +81,9 @@ async fn cached_conversions_are_served_while_webhook_is_down() {
     webhook.is_down.store(true, Ordering::SeqCst);
     assert_eq!(list().await.0, 200);
     assert_eq!(code(&format!("{BETAS}/a?resourceVersion=0")).await, 200);
-    assert_eq!(code(&format!("{BETAS}/a")).await, 500, "the newest state of one object is converted anew");
+    assert_eq!(code(&format!("{BETAS}/a")).await, 500, "a consistent get converts the object again");
     assert_eq!(ask(&handle, Method::PATCH, &format!("{FOOS}/b"), json!({"spec": {"size": 2}})).await.0, 200);
-    assert_eq!(list().await.0, 500, "nobody knows what has changed in this version");
+    assert_eq!(list().await.0, 500, "the change cannot be converted to this version");
 
     webhook.is_down.store(false, Ordering::SeqCst);
     webhook.questions();

@@ -164,7 +164,7 @@ async fn first_status_apply_assigns_no_manager_to_existing_spec() {
     let answer = apply(&handle, &format!("{path}/status"), "fieldManager=controller", &status).await.json();
     assert_eq!(managers(&answer), ["controller Apply status"]);
     let applied = apply(&handle, path, "fieldManager=one", &deployment(Some(2))).await;
-    assert_eq!(applied.code, StatusCode::OK, "nobody owns the replicas: {}", applied.json());
+    assert_eq!(applied.code, StatusCode::OK, "no manager owns the replicas: {}", applied.json());
 }
 
 #[tokio::test]

@@ -112,7 +112,7 @@ async fn cluster_scoped_resources_are_not_served_under_a_namespace() {
         assert_eq!(made.code, StatusCode::NOT_FOUND, "{resource}");
     }
     let all = testing::send(&handle, Method::DELETE, "/api/v1/configmaps", &[], "").await;
-    assert_eq!(all.code, StatusCode::METHOD_NOT_ALLOWED, "nobody deletes in all namespaces at once");
+    assert_eq!(all.code, StatusCode::METHOD_NOT_ALLOWED, "deletecollection requires a namespace");
     assert_eq!(get(&handle, "/api/v1/namespaces/default").await.code, StatusCode::OK);
     assert_eq!(get(&handle, "/api/v1/namespaces/default/namespaces/kube-system").await.code, StatusCode::NOT_FOUND);
 }

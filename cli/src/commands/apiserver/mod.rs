@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use self::options::Choice;
 use crate::flags::{Settings, variables};
 
-/// Everything behind the subcommand: kube-apiserver's flags are read by a table of their own.
+/// Raw arguments of `kontiki apiserver`. kube-apiserver's flags are parsed with a separate table.
 #[derive(clap::Args)]
 #[command(disable_help_flag = true)]
 pub struct Arguments {

@@ -162,7 +162,7 @@ mod tests {
         assert_eq!(order(&[None, None, None], 4, now, delay), [1, 2, 0]);
         assert_eq!(order(&[None, Some(now), None], 4, now, delay), [2, 0, 1]);
         assert_eq!(order(&[None, Some(now), None], 4, now + delay, delay), [1, 2, 0], "it may be back");
-        assert_eq!(order(&[Some(now)], 7, now, delay), [0], "there is nobody else");
+        assert_eq!(order(&[Some(now)], 7, now, delay), [0], "there is no other endpoint");
     }
 
     #[tokio::test]

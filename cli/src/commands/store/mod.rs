@@ -26,7 +26,7 @@ use crate::flags::{Settings, variables};
 /// The `GODEBUG` setting that enables HTTP/2 frame logging in Go. Here it logs the `:authority` of requests, its usual purpose.
 const HTTP2_DEBUG: &str = "http2debug=2";
 
-/// Everything behind the subcommand: etcd's flags are read by a table of their own.
+/// Raw arguments of `kontiki store`. etcd's flags are parsed with a separate table.
 #[derive(clap::Args)]
 #[command(disable_help_flag = true)]
 pub struct Arguments {

@@ -48,7 +48,7 @@ fn volumes_in_use_stay_attached() {
     assert_eq!((plan.in_use.as_slice(), plan.detach.as_slice()), (&here[2..3], &here[3..4]));
     assert_eq!(plan.attached, [volume_name("d", "used"), volume_name("d", "wanted")]);
     let others = decide(Some(&node(&[])), &[], &[named("by-hand", "left", true)], &[]);
-    assert!(others.detach.is_empty(), "what somebody else attached is theirs");
+    assert!(others.detach.is_empty(), "foreign attachments are not detached");
     let gone = decide(None, &[], &here, &[]);
     assert_eq!(gone.detach.len(), 4, "a node that is gone uses nothing");
 }

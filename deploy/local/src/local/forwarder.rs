@@ -407,7 +407,7 @@ mod tests {
         let still = async |ending: &mut JoinHandle<()>| tokio::time::timeout(LOST_AFTER * 3 / 4, ending).await.is_err();
         assert!(still(&mut ending).await && still(&mut ending).await);
         sender.send_replace(Ready(vec![]));
-        assert!(still(&mut ending).await && still(&mut ending).await, "nobody else is there");
+        assert!(still(&mut ending).await && still(&mut ending).await, "no other server is ready");
         sender.send_replace(Ready(vec![SERVERS[1]]));
         assert!(still(&mut ending).await);
         sender.send_replace(Ready(SERVERS.to_vec()));

@@ -204,7 +204,7 @@ fn sidecar_backoff_does_not_block_init_once_a_later_container_has_started() {
     let pod = pod(json!({"spec": {"initContainers": [{"name": "s", "restartPolicy": "Always"}, {"name": "i"}]}}));
     let memory = WorkerState { restarts: BTreeMap::from([("s".into(), 3)]), ..WorkerState::default() };
     let tired = container("s", 3, ContainerState::Exited, 1);
-    assert_eq!(decide(&pod, &with(vec![tired.clone()]), &memory).actions, [], "nobody has begun after it");
+    assert_eq!(decide(&pod, &with(vec![tired.clone()]), &memory).actions, [], "no later container has started");
     let done = container("i", 0, ContainerState::Exited, 0);
     assert_eq!(decide(&pod, &with(vec![tired.clone(), done]), &memory).actions, [start("a", 0)]);
     let failed = container("i", 0, ContainerState::Exited, 1);

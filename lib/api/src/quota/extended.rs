@@ -118,7 +118,7 @@ mod tests {
                 .map(|name| used.0.get(name).map_or_else(String::new, ToString::to_string))
         };
         assert_eq!(used(&claims[0]), ["4", "2", "2"]);
-        assert_eq!(used(&claims[1]), ["4", "4", "4"], "a second claim is somebody else's");
+        assert_eq!(used(&claims[1]), ["4", "4", "4"], "a second claim is counted separately");
         assert_eq!(used(&claim("own", None, 1)), ["1", "1", "1"]);
         assert_eq!(used(&claim("a", Some("p"), 2)), ["2", "", ""]);
     }

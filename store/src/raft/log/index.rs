@@ -216,6 +216,6 @@ mod tests {
         index.record(Record::Purged(40, b"p".to_vec()));
         assert_eq!(index.last(), None);
         index.entry(place(41)).unwrap();
-        assert_eq!(found(&index, 0, 50), [(5, 41)], "what follows a snapshot begins anew");
+        assert_eq!(found(&index, 0, 50), [(5, 41)], "the index restarts after a snapshot");
     }
 }

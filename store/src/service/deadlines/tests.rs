@@ -16,7 +16,7 @@ fn deadlines_start_when_first_seen_and_reset_with_new_leader() {
     assert_eq!(deadlines.expired(&two, now + seconds(6)), vec![(1, 7)]);
     assert_eq!(deadlines.end(FIRST, two[1], true, now + seconds(6)), Some(now + seconds(66)));
     assert!(deadlines.begin(NEXT));
-    assert!(deadlines.expired(&two, now + seconds(6)).is_empty(), "a new leader begins anew");
+    assert!(deadlines.expired(&two, now + seconds(6)).is_empty(), "a new leader restarts the TTLs");
 }
 
 #[test]
@@ -91,7 +91,11 @@ fn new_leader_resumes_long_leases_from_checkpoints() {
     let leases = [((1, 7), 5, 5), ((2, 7), 1000, 1000)];
     deadlines.expired(&leases, now);
     let noted = deadlines.checkpoints(&leases, now + Duration::from_secs(300));
-    assert_eq!(noted, [LeaseCheckpoint { leases: vec![Remaining { id: 2, seconds: 701, granted: 7 }] }], "short ones begin anew");
+    assert_eq!(
+        noted,
+        [LeaseCheckpoint { leases: vec![Remaining { id: 2, seconds: 701, granted: 7 }] }],
+        "short leases are not checkpointed"
+    );
     let mut next = Deadlines::default();
     assert!(next.expired(&[((2, 7), 1000, 701)], now).is_empty());
     assert!(next.expired(&[((2, 7), 1000, 701)], now + Duration::from_secs(700)).is_empty(), "never early");

@@ -58,7 +58,7 @@ fn replaced_state_is_deleted_after_its_last_reader() {
     sender.state.as_ref().unwrap().database().checkpoint(received.path()).unwrap();
     state.install(received.path()).unwrap();
     assert_eq!(real.folders().len(), 2);
-    assert!(crate::state::view::digest(&reader, 2).is_ok(), "whoever reads the old one goes on");
+    assert!(crate::state::view::digest(&reader, 2).is_ok(), "a reader of the old state keeps working");
     drop(reader);
     assert_eq!(real.folders().len(), 1);
     drop(state);

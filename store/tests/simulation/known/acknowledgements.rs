@@ -15,7 +15,7 @@ const HELD_MS: u64 = 1000;
 
 /// The leader has synced one entry, a follower overtakes it with a second, and then a third voter receives both. A leader that
 /// does not keep its voters sorted by progress wrongly counts itself as having the second.
-pub fn two_of_five_voters_commit_nothing_in_whatever_order_they_overtake_a_third(root: &Path) -> Result<()> {
+pub fn two_of_five_voters_cannot_commit_in_any_ack_order(root: &Path) -> Result<()> {
     let (mut cluster, voters @ [leader, _, third, fourth, fifth]) = Cluster::led(root, patient)?;
     let before = cluster.synced(leader);
     let ahead = |cluster: &Cluster| voters.map(|voter| cluster.synced(voter) - before);
@@ -27,7 +27,7 @@ pub fn two_of_five_voters_commit_nothing_in_whatever_order_they_overtake_a_third
     *cluster.members[leader].disk.stall_ms.lock() = HELD_MS;
     let second = cluster.begin_put(leader, "second")?;
     cluster.pass(SETTLE_MS);
-    ensure!(ahead(&cluster) == [1, 2, 0, 0, 0], "nobody has overtaken the leader: {:?}", ahead(&cluster));
+    ensure!(ahead(&cluster) == [1, 2, 0, 0, 0], "no follower has overtaken the leader: {:?}", ahead(&cluster));
     ensure!(first.take().is_none(), "a write is answered before a third voter has anything");
 
     cluster.network.set_cut(leader, third, false);
@@ -46,7 +46,7 @@ pub fn two_of_five_voters_commit_nothing_in_whatever_order_they_overtake_a_third
 
 /// A follower whose disk ignores syncs acknowledges an entry, then loses it in a power cut. The acknowledgement arrives after the
 /// follower has restarted and reported its shorter log in a heartbeat response. The third member is down.
-pub fn what_a_follower_acknowledged_before_its_log_went_back_counts_for_nothing(root: &Path) -> Result<()> {
+pub fn ack_from_before_follower_log_reversion_is_ignored(root: &Path) -> Result<()> {
     let (mut cluster, [leader, follower, third]) = Cluster::led(root, patient)?;
     let (disk, terms) = (cluster.members[follower].disk.clone(), cluster.terms());
     cluster.stop(third)?;

@@ -17,7 +17,7 @@ const PARTS: u64 = 8;
 
 /// Cuts the power at each millisecond from a request until after its response. Every write that a client could have observed must
 /// survive.
-pub fn a_lone_member_keeps_what_it_has_told_whenever_its_power_goes(root: &Path) -> Result<()> {
+pub fn single_member_keeps_acknowledged_writes_after_power_loss(root: &Path) -> Result<()> {
     let (mut cluster, [lone]) = Cluster::led(root, |_| {})?;
     let (mut lost, mut answered) = (0, 0);
     for moment in 1..SYNC_MS + 4 {
@@ -40,7 +40,7 @@ pub fn a_lone_member_keeps_what_it_has_told_whenever_its_power_goes(root: &Path)
 
 /// Defragmentation flushes data that was only durable in the log. The new SST files take effect once RocksDB's MANIFEST lists
 /// them; the crash keeps none, part or all of that update.
-pub fn a_crash_within_defragmentation_applies_nothing_twice_and_loses_nothing(root: &Path) -> Result<()> {
+pub fn crash_during_defragmentation_applies_entries_exactly_once(root: &Path) -> Result<()> {
     let mut found = BTreeSet::new();
     for part in 0..=PARTS {
         let (mut cluster, [lone]) = Cluster::led(&root.join(part.to_string()), |_| {})?;

@@ -12,13 +12,13 @@ use std::process::ExitCode;
 use crate::trial::{self, Trial};
 
 const TRIALS: [(&str, Trial<anyhow::Error>); 7] = [
-    ("openraft 1802", acknowledgements::two_of_five_voters_commit_nothing_in_whatever_order_they_overtake_a_third),
-    ("openraft 1823", acknowledgements::what_a_follower_acknowledged_before_its_log_went_back_counts_for_nothing),
-    ("openraft 1930", snapshots::a_snapshot_that_contradicts_a_commit_stops_the_member_and_replaces_nothing),
-    ("openraft 1930 at a start", snapshots::a_member_whose_state_contradicts_its_last_entry_does_not_start),
-    ("etcd 14370", crashes::a_lone_member_keeps_what_it_has_told_whenever_its_power_goes),
-    ("etcd 14571", snapshots::a_member_decides_by_the_users_and_roles_that_a_snapshot_brings),
-    ("etcd 14685", crashes::a_crash_within_defragmentation_applies_nothing_twice_and_loses_nothing),
+    ("openraft 1802", acknowledgements::two_of_five_voters_cannot_commit_in_any_ack_order),
+    ("openraft 1823", acknowledgements::ack_from_before_follower_log_reversion_is_ignored),
+    ("openraft 1930", snapshots::conflicting_snapshot_stops_the_member_and_is_not_installed),
+    ("openraft 1930 at a start", snapshots::member_does_not_start_if_state_conflicts_with_last_entry),
+    ("etcd 14370", crashes::single_member_keeps_acknowledged_writes_after_power_loss),
+    ("etcd 14571", snapshots::member_authorizes_with_users_and_roles_from_snapshot),
+    ("etcd 14685", crashes::crash_during_defragmentation_applies_entries_exactly_once),
 ];
 
 /// Runs all trials of known bugs.

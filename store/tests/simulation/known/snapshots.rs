@@ -40,7 +40,7 @@ fn forge(data_dir: &Path, log_id: LogId) -> Result<State> {
 }
 
 /// The snapshot has a later term and ends exactly at the follower's commit index.
-pub fn a_snapshot_that_contradicts_a_commit_stops_the_member_and_replaces_nothing(root: &Path) -> Result<()> {
+pub fn conflicting_snapshot_stops_the_member_and_is_not_installed(root: &Path) -> Result<()> {
     let (mut cluster, [leader, follower, _]) = Cluster::led(root, patient)?;
     cluster.write(leader, "key", 3)?;
     let (revision, _) = cluster.contents(follower)?;
@@ -71,7 +71,7 @@ pub fn a_snapshot_that_contradicts_a_commit_stops_the_member_and_replaces_nothin
 }
 
 /// Simulates a crash just after a conflicting snapshot was installed.
-pub fn a_member_whose_state_contradicts_its_last_entry_does_not_start(root: &Path) -> Result<()> {
+pub fn member_does_not_start_if_state_conflicts_with_last_entry(root: &Path) -> Result<()> {
     let (mut cluster, [leader, follower, _]) = Cluster::led(root, patient)?;
     cluster.write(leader, "key", 3)?;
     cluster.agree()?;
@@ -85,7 +85,7 @@ pub fn a_member_whose_state_contradicts_its_last_entry_does_not_start(root: &Pat
 
 /// While a follower is partitioned, a user loses one role and gains another. Each member authorizes writes independently, so a
 /// member that kept the old role would diverge.
-pub fn a_member_decides_by_the_users_and_roles_that_a_snapshot_brings(root: &Path) -> Result<()> {
+pub fn member_authorizes_with_users_and_roles_from_snapshot(root: &Path) -> Result<()> {
     let forgetful = |options: &mut Options| {
         patient(options);
         (options.flush_entries, options.keep_entries) = (10, 0);
