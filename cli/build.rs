@@ -28,7 +28,7 @@ fn commit() -> Option<String> {
     };
     let branch = rev_parse(&["--symbolic-full-name", "HEAD"])?;
     for name in ["HEAD", "logs/HEAD", &branch] {
-        // A missing file would rerun this script in every build.
+        // Watch only existing files, because Cargo reruns the script on every build if a watched file is missing.
         if let Some(file) = rev_parse(&["--git-path", name]).filter(|file| Path::new(file).exists()) {
             println!("cargo::rerun-if-changed={file}");
         }
@@ -36,7 +36,8 @@ fn commit() -> Option<String> {
     rev_parse(&["--short=8", "HEAD"])
 }
 
-/// Builds the shim with a nested Cargo, which `cargo install` requires. Uses `target_dir` because the outer Cargo locks its own.
+/// Builds the shim with a nested Cargo invocation, so that `cargo install` works. Uses a separate `target_dir` because the outer
+/// Cargo holds the lock on its target directory.
 fn build_shim(target_dir: &Path) -> PathBuf {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     println!("cargo::rerun-if-changed={}", root.join("kubelet/shim").display());
@@ -52,8 +53,8 @@ fn build_shim(target_dir: &Path) -> PathBuf {
     target_dir.join(target).join("shim/kontiki-shim")
 }
 
-/// RocksDB's build script passes `-lstdc++`, on which `-static-libstdc++` has no effect. The linker searches `directory` before
-/// the system's, and finds a linker script there that selects the static library.
+/// RocksDB's build script passes `-lstdc++` explicitly, so `-static-libstdc++` has no effect. Instead, this writes a linker
+/// script that selects the static library into `directory`, which the linker searches before the system directories.
 fn link_libstdcxx_statically(directory: &Path) {
     fs::create_dir_all(directory).expect("create a directory in OUT_DIR");
     fs::write(directory.join("libstdc++.so"), "INPUT(-l:libstdc++.a)\n").expect("write a file in OUT_DIR");

@@ -23,7 +23,7 @@ pub struct Call {
     pub body: Bytes,
     /// The unread body. Proxied requests stream it to their backend.
     pub coming: Mutex<Option<Incoming>>,
-    /// The connection itself, for a request that takes it over.
+    /// The pending HTTP upgrade, for a request that takes over the connection.
     pub upgrade: Mutex<Option<hyper::upgrade::OnUpgrade>>,
     /// The client's address.
     pub peer: Option<IpAddr>,
@@ -33,7 +33,7 @@ pub struct Call {
     pub warnings: Warnings,
     /// The deadline; streaming sessions have none.
     pub until: Option<Instant>,
-    /// For the equivalent of a gRPC call, the encoding of the objects in its response.
+    /// Set if the request was translated from a gRPC call: the encoding of the objects in the response.
     pub grpc: Option<Encoding>,
 }
 
@@ -102,7 +102,7 @@ impl Call {
     /// Whether the request is a dry run.
     ///
     /// # Errors
-    /// 422 for the options of the request's verb if `dryRun` has a value other than `All`.
+    /// 422 if `dryRun` has a value other than `All`. The Status names the verb's options kind, such as `CreateOptions`.
     pub fn is_dry_run(&self) -> Result<bool, Status> {
         let kind = match self.info.verb.as_str() {
             "create" => "CreateOptions",

@@ -117,7 +117,7 @@ mod tests {
         let store = MemoryStore::new();
         let old = put(&store, "1").await;
         let first = compact(&store, Round::default()).await.unwrap();
-        assert!(is_readable(&store, old).await, "the first round only takes note");
+        assert!(is_readable(&store, old).await, "the first round only records the revision");
         // A server with a stale round count updates it and does not compact.
         let other = compact(&store, Round::default()).await.unwrap();
         assert_eq!(other.count, first.count);
@@ -125,7 +125,7 @@ mod tests {
         let second = compact(&store, first).await.unwrap();
         assert_eq!(second.count, 2);
         assert!(!is_readable(&store, old).await && is_readable(&store, kept).await);
-        assert_eq!(compact(&store, first).await.unwrap().count, 2, "who is late learns of it");
+        assert_eq!(compact(&store, first).await.unwrap().count, 2, "a server that lost the race reads the current round count");
     }
 
     #[tokio::test]
@@ -137,8 +137,8 @@ mod tests {
         store.is_full.store(true, Ordering::Relaxed);
         let second = compact(&store, first).await.unwrap();
         assert!(!is_readable(&store.whole, old).await && is_readable(&store.whole, kept).await);
-        assert_eq!(compact(&store, first).await, Ok(second), "another server may have done it");
+        assert_eq!(compact(&store, first).await, Ok(second), "an already compacted revision is not an error");
         store.is_full.store(false, Ordering::Relaxed);
-        assert_eq!(compact(&store, second).await.unwrap().count, 2, "it goes on as before");
+        assert_eq!(compact(&store, second).await.unwrap().count, 2, "normal rounds resume once the store has space");
     }
 }

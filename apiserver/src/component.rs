@@ -98,7 +98,7 @@ mod tests {
         assert_eq!(ask(&nobody, "/metrics").await.0, 403);
         let (code, page) = ask(&admin, "/metrics").await;
         assert!(code == 200 && page.contains("scheduler_pending_pods 0"), "{page}");
-        assert_eq!(ask_as(&admin, Some("ann"), "/metrics").await.0, 403, "it is ann who asks");
-        assert_eq!(ask(&admin, "/api/v1/pods").await.0, 404, "objects are elsewhere");
+        assert_eq!(ask_as(&admin, Some("ann"), "/metrics").await.0, 403, "the request is authorized as the impersonated user");
+        assert_eq!(ask(&admin, "/api/v1/pods").await.0, 404, "the component does not serve API objects");
     }
 }

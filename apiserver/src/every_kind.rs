@@ -187,7 +187,7 @@ impl Life<'_> {
 }
 
 #[tokio::test]
-async fn every_kind_is_created_read_changed_and_deleted() {
+async fn every_kind_supports_create_read_update_and_delete() {
     let handle = server().await;
     let accounts = Life::of(&handle, &resources::SERVICE_ACCOUNTS);
     let default = json!({ "metadata": { "name": "default" } });

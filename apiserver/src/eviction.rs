@@ -106,7 +106,7 @@ async fn evict_with_retries(
     Err(too_many(format!("The pod {} was modified during every eviction attempt.", request.name), PROCESSING_SECONDS))
 }
 
-/// Marks and deletes the pod.
+/// Sets the pod's `DisruptionTarget` condition and deletes the pod.
 async fn remove(server: &ApiServer, request: &Request<'_>, pods: &'static Resource, options: &mut Value) -> Result<(), Status> {
     if !request.dry_run {
         mark(server, request, pods, options).await?;

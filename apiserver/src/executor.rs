@@ -2,7 +2,7 @@
 //!
 //! Spawning a task is a large part of a request's CPU time: the task is allocated and woken, and must wake the connection's task
 //! to send the response. A request therefore starts on the task that read it, and moves to its own task only when it has to wait.
-//! If other requests of the connection are in flight, a slow one would block them, so it gets its own task from the start.
+//! If other requests are in flight on the connection, a new request is spawned immediately so that it cannot block them.
 
 use std::{
     pin::Pin,
@@ -151,27 +151,27 @@ mod tests {
         let ((go, waits), (done, mut ended)) = (oneshot::channel(), oneshot::channel());
         go.send(()).ok();
         turns.execute(answer(waits, done));
-        assert!(ended.try_recv().is_ok(), "nothing to wait for: it is answered on this task");
+        assert!(ended.try_recv().is_ok(), "a request that does not wait completes inline");
 
         let ((go, waits), (done, ended)) = (oneshot::channel(), oneshot::channel());
         turns.execute(answer(waits, done));
         let ((second_go, second_waits), (second_done, mut second_ended)) = (oneshot::channel(), oneshot::channel());
         second_go.send(()).ok();
         turns.execute(answer(second_waits, second_done));
-        assert!(second_ended.try_recv().is_err(), "another one is at work: this one has its own task");
+        assert!(second_ended.try_recv().is_err(), "a concurrent request is spawned on its own task");
         assert!(second_ended.await.is_ok());
         go.send(()).ok();
-        assert!(ended.await.is_ok(), "what had to wait goes on");
+        assert!(ended.await.is_ok(), "the suspended request resumes and completes");
     }
 
     #[tokio::test]
-    async fn a_connection_is_idle_only_between_calls() {
+    async fn connection_is_idle_only_after_response_is_sent() {
         let (turns, time) = (RequestExecutor::default(), Duration::from_millis(10));
         let idle = async |longest: u32| tokio::time::timeout(time * longest, turns.idle(time)).await.is_ok();
         let turn = turns.begin();
-        assert!(!idle(5).await, "it is at work");
+        assert!(!idle(5).await, "the connection is active while a request executes");
         let answer = TrackedBody::wrap(turn, Response::new(crate::response::full(Bytes::new())));
-        assert!(!idle(5).await, "its answer goes out");
+        assert!(!idle(5).await, "the connection is active while the response is sent");
         drop(answer);
         assert!(idle(1000).await);
     }

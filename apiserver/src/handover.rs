@@ -1,9 +1,9 @@
 //! Receives client connections that another process has accepted. A port forwarder passes the connection's file descriptor to the
-//! server, so that it does not have to proxy the traffic.
+//! server, so that the forwarder does not have to proxy the traffic.
 //!
-//! For each client the forwarder connects to a Unix socket and sends the client's descriptor. Invariant: that Unix connection
-//! stays open exactly as long as the client's connection is in use here. The forwarder keeps a copy of the descriptor, which it
-//! closes when the Unix connection ends and with which it can disconnect the client from a stalled server.
+//! For each client the forwarder connects to a Unix socket and sends the client's descriptor. Invariant: the Unix connection
+//! stays open exactly as long as the server uses the client's connection. The forwarder keeps a copy of the descriptor so that it
+//! can disconnect the client from a stalled server, and closes the copy when the Unix connection ends.
 
 use std::io::{Error, IoSlice, IoSliceMut, Result};
 use std::mem::MaybeUninit;

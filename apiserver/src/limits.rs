@@ -12,32 +12,33 @@ pub const BODY_DEADLINE: Duration = Duration::from_secs(60);
 pub const EXTENDED_TOKEN_LIFE: Duration = Duration::from_secs(365 * 24 * 3600);
 /// Default timeout of requests other than watches.
 pub const REQUEST_DEADLINE: Duration = Duration::from_secs(60);
-/// Events that a watch takes from the window at a time.
+/// Maximum number of events that a watch reads from the cache in one batch.
 pub const WATCH_BATCH: usize = 256;
 /// Response chunks buffered per watch.
 pub const WATCH_QUEUE: usize = 4;
-/// Buffered events are sent as a chunk at this size. Most chunks then fit in one HTTP/2 frame, including the last event.
+/// Buffered watch events are flushed once they reach this size. It leaves headroom for the event that crosses the threshold, so
+/// most chunks fit in one HTTP/2 frame.
 pub const WATCH_PIECE_BYTES: usize = 12 * 1024;
-/// Watches that all clients together may have open. A node with 30 pods in as many namespaces has about 40.
+/// Maximum number of open watches across all clients. A node that runs 30 pods in 30 namespaces opens about 40.
 pub const WATCHES_MAX: usize = 300_000;
-/// Watches that one user may have open: a controller manager has some hundreds.
+/// Maximum number of open watches per user. A controller manager opens a few hundred.
 pub const WATCHES_OF_USER_MAX: usize = 5_000;
-/// How long a member may be without a leader before it ends its watches: three election timeouts.
+/// How long the store member may be without a leader before the API server ends its watches: three election timeouts.
 pub const CUT_OFF_AFTER: Duration = Duration::from_millis(1800);
 /// Batching delay added per watcher of the same objects. See [`watch_rest`].
 const WATCH_REST_EACH: Duration = Duration::from_micros(100);
 /// Maximum batching delay.
 const WATCH_REST_MAX: Duration = Duration::from_millis(250);
-/// Shorter delays cost more than they save and are skipped.
+/// Minimum batching delay. Shorter delays cost more than they save and are skipped.
 const WATCH_REST_MIN: Duration = Duration::from_millis(2);
 /// Interval between bookmarks.
 pub const BOOKMARK_PERIOD: Duration = Duration::from_secs(60);
 /// Default minimum timeout of a watch without `timeoutSeconds`. The maximum is twice this.
 pub const WATCH_LIFE: Duration = Duration::from_secs(1800);
 
-/// How long a watch batches events after a send, when `company` watches receive the same events. Each send costs a connection
-/// write, so many watchers of a busy collection would otherwise starve writers of CPU. The first event after an idle period is
-/// sent immediately.
+/// How long a watch batches events after a send. `company` is the number of watches that receive the same events. Each send costs
+/// a connection write, so many watchers of a busy collection would otherwise starve writers of CPU. The first event after an idle
+/// period is sent immediately.
 #[must_use]
 pub fn watch_rest(company: usize) -> Duration {
     let rest = WATCH_REST_EACH.saturating_mul(u32::try_from(company).unwrap_or(u32::MAX)).min(WATCH_REST_MAX);

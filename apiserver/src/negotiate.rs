@@ -88,7 +88,7 @@ pub fn accept_stream(headers: &HeaderMap, resource: &Resource) -> Result<Accepte
     if accepted.encoding == Encoding::Yaml { Err(Status::not_acceptable(&OFFERED_STREAMS)) } else { Ok(accepted) }
 }
 
-/// The encoding of an error: one in which the client accepts whole objects, or JSON.
+/// Negotiates the encoding of an error response, ignoring Table and metadata-only `Accept` entries. Falls back to JSON.
 #[must_use]
 pub fn accept_status(headers: &HeaderMap) -> Accepted {
     accept_without_tables(headers).unwrap_or_default()

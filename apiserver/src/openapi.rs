@@ -43,7 +43,7 @@ fn bare(code: StatusCode) -> Response<Body> {
     answer
 }
 
-/// Responds with an OpenAPI v3 document, or redirects a request with a stale hash to the current one.
+/// Responds with an OpenAPI v3 document. A request with a stale hash is redirected to the URL with the current hash.
 fn current(call: &Call, path: &[&str], document: &Document) -> Response<Body> {
     let hash = call.info.parameter("hash");
     if hash.is_empty() || hash == document.hash() {
@@ -86,7 +86,7 @@ pub async fn answer(server: &ApiServer, call: &Call, rest: &[&str]) -> Result<Re
     Ok(answer)
 }
 
-/// A group and a version of it that the server serves itself.
+/// An API group and version that is served locally rather than by an aggregated API server.
 type GroupVersion = (&'static str, &'static str);
 
 fn named(served: &Served, group: &str, version: &str) -> Result<GroupVersion, Status> {

@@ -1,6 +1,6 @@
-//! Pretty-printed JSON, for `?pretty=true` and for user agents whose output people read.
+//! Pretty-printed JSON, for `?pretty=true` and for interactive clients such as curl and browsers.
 //!
-//! Handlers produce compact JSON. It is indented just before the response is sent, preserving the order of members.
+//! Handlers produce compact JSON. It is indented just before the response is sent, preserving the field order.
 
 use bytes::Bytes;
 use http::{HeaderMap, Response, header};

@@ -110,7 +110,7 @@ async fn server_with_remote_store_survives_endpoint_failure() {
     store.put(pb::PutRequest { key: key.into(), value, ..Default::default() }).await.unwrap();
     assert_eq!(ask(&handle, Method::GET, &format!("{MAPS}/a"), &Value::Null).await.1["data"]["k"], "3");
 
-    // Cut each endpoint in turn, since either may be the active one.
+    // Disconnect each endpoint in turn, since the client may be using either.
     for (number, way) in ways.iter_mut().enumerate() {
         way.cut().await;
         let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": format!("b{number}")}});

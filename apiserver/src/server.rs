@@ -48,7 +48,7 @@ pub struct ListenOptions {
     pub components: Vec<Component>,
 }
 
-/// Serves clients until `shutdown`.
+/// Serves clients until `shutdown` is cancelled.
 pub fn serve(
     handle: Handle,
     entrances: ListenOptions,
@@ -112,7 +112,8 @@ async fn accept(
     Ok(())
 }
 
-/// Serves a component's port. If it is in use, for example by an external scheduler, only logs a warning.
+/// Serves a component's health and metrics port. If the port is in use, for example by an external scheduler, logs a warning and
+/// returns.
 async fn accept_for_component(tls: Arc<ReloadingTls>, server: Server, shutdown: CancellationToken) {
     let Some(address) = server.component.as_ref().map(|component| component.address) else { return };
     let listener = match kontiki_store::socket::listen(address) {

@@ -1,6 +1,6 @@
 //! Assembles the API server: [`start`] takes [`Options`] and returns a [`Handle`].
 //!
-//! Every request takes the same path: authenticate -> authorize -> handler (admit, default, validate, commit). A request made
+//! Every request takes the same path: authenticate -> authorize -> handler (default, admit, validate, commit). A request made
 //! through [`Handle::call`] is already authenticated and skips only the first step.
 
 mod connection;

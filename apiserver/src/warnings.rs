@@ -40,7 +40,7 @@ impl Warnings {
         texts.into_iter().for_each(|text| self.add(text));
     }
 
-    /// Returns the warnings, to be added to another request's.
+    /// Returns the warning texts, so that they can be added to another request.
     #[must_use]
     pub fn into_texts(self) -> Vec<String> {
         self.0.into_inner().texts
@@ -70,8 +70,8 @@ fn beginning(text: &str) -> &str {
     text.char_indices().nth(BEGINNING_LETTERS).map_or(text, |(end, _)| &text[..end])
 }
 
-/// Returns the warnings unchanged if they fit within the limit. Otherwise truncates each, keeping all up to the one that exceeded
-/// the limit and as many later ones as fit.
+/// Returns the warnings unchanged if their total length is within the limit. Otherwise truncates every warning. Warnings after
+/// the first one to exceed the limit are dropped once the truncated total also reaches the limit.
 fn bounded(texts: &[String]) -> Vec<&str> {
     let sums = texts.iter().scan(0, |sum, text| {
         *sum += letters(text);

@@ -16,7 +16,7 @@ use serde_json::Value;
 
 use crate::{cluster::Cluster, history::Event};
 
-/// Timeout for the response headers, and again for the body.
+/// Timeout applied separately to receiving the response headers and the body.
 const DEADLINE: Duration = Duration::from_secs(5);
 /// A watch that receives nothing for this long is resumed from its last version.
 const WATCH_SILENCE: Duration = Duration::from_secs(12);
@@ -33,7 +33,7 @@ pub struct Api {
 pub struct Refused {
     /// HTTP status code.
     pub code: u16,
-    /// The Status message, or the raw body if there is none.
+    /// The Status message, or the raw body if the response has no Status message.
     pub message: String,
 }
 

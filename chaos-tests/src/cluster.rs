@@ -72,7 +72,7 @@ impl Records {
         noted.trim().parse().context("parse supervisor.pid")
     }
 
-    /// Processes of a node whose first argument is `word`, in the host's PID namespace.
+    /// Returns the host PIDs of the node's processes that have `word` as their first argument.
     pub fn processes(&self, node: &str, word: &str) -> Result<Vec<i32>> {
         let group = format!("/kontiki/{}/{node}/", self.name);
         let mut found = Vec::new();
@@ -202,7 +202,7 @@ impl Cluster {
     }
 
     /// Builds a `kontiki` command with SIGINT and SIGQUIT ignored, as in a shell's background job. Containers must not inherit
-    /// this.
+    /// these signal dispositions.
     fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new("sh");
         command
@@ -215,7 +215,7 @@ impl Cluster {
         command
     }
 
-    /// Processes of a node whose first argument is `word`, in the host's PID namespace.
+    /// Returns the host PIDs of the node's processes that have `word` as their first argument.
     pub fn processes(&self, node: &str, word: &str) -> Result<Vec<i32>> {
         self.records().processes(node, word)
     }

@@ -1,4 +1,4 @@
-//! Runs etcdctl against the store members, in the cluster's link namespace.
+//! Runs etcdctl against the store members, in the network namespace that connects the cluster's nodes.
 
 use std::{
     fs::File,

@@ -44,7 +44,7 @@ pub fn rules(cluster: &Records, node: &str) -> Result<String> {
     in_network(cluster, node, &["nft", "--json", "list", "ruleset"], "")
 }
 
-/// Whether a pod has a cgroup on a node. It is removed after the pod's last process exits.
+/// Whether a pod has a cgroup on a node. The cgroup is removed after the pod's last process exits.
 #[must_use]
 pub fn has_pod(cluster: &Records, node: &str, uid: &str) -> bool {
     fn below(folder: &Path, name: &str) -> bool {
@@ -60,8 +60,8 @@ fn mounts(table: &str) -> BTreeSet<&str> {
     table.lines().filter_map(|line| line.split(' ').nth(4)).collect()
 }
 
-/// Counts the elements of all sets and maps, which are per Service or pod. Chains are not counted: Services with the same number
-/// of endpoints share them, and they persist.
+/// Counts the elements of all nftables sets and maps; each element belongs to a Service or pod. Chains are not counted, because
+/// they are shared by Services with the same number of endpoints and outlive those Services.
 fn elements(ruleset: &Value) -> usize {
     let parts = ruleset["nftables"].as_array().into_iter().flatten();
     let tables = parts.flat_map(|part| ["set", "map"].map(|kind| &part[kind]["elem"]));

@@ -20,7 +20,7 @@ pub struct Write {
 /// A received watch event.
 #[derive(Clone, Debug)]
 pub struct Event {
-    /// `ADDED`, `MODIFIED`, `DELETED`, `ERROR`.
+    /// The event type: `ADDED`, `MODIFIED`, `DELETED` or `ERROR`.
     pub change: String,
     /// Name of the object.
     pub name: String,

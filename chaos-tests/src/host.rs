@@ -23,7 +23,7 @@ use crate::{
     tiny_image::TinyImage,
 };
 
-/// Deadline for anything that takes seconds on an idle machine.
+/// Generous timeout for operations that take a few seconds on an idle machine.
 pub const DEADLINE: Duration = Duration::from_secs(120);
 /// Name of the image that [`Host::import_tiny`] imports.
 pub const TINY: &str = "tiny:1";
@@ -39,9 +39,9 @@ pub fn ip(arguments: &str) -> Result<String> {
     text(&Command::new("ip").args(arguments.split(' ')).output().context("run ip")?).with_context(|| format!("ip {arguments}"))
 }
 
-/// The machine of one test. Its cluster is removed on drop.
+/// The simulated host machine of one test. Its cluster is removed on drop.
 pub struct Host {
-    /// Name of its cluster, unique on the real machine because cgroups are not isolated.
+    /// The cluster name. It must be unique on the real machine, because cgroups are not isolated.
     pub name: String,
     binary: PathBuf,
     directory: tempfile::TempDir,
@@ -88,7 +88,7 @@ impl Host {
         Ok(path)
     }
 
-    /// Mounts other contents over a file of the machine, for this test only. Returns the file that holds them.
+    /// Bind-mounts a file with `contents` over `path`, for this test only. Returns the path of the replacement file.
     pub fn replace_file(&self, path: &str, contents: &str) -> Result<PathBuf> {
         let source = self.write(&format!("replaced/{:08x}", rand::random::<u32>()), contents)?;
         mount(Some(&source), path, None::<&str>, MsFlags::MS_BIND, None::<&str>).with_context(|| format!("replace {path}"))?;
@@ -113,7 +113,7 @@ impl Host {
         text(&self.command(arguments).output().context("run kontiki")?)
     }
 
-    /// Starts one server and one agent, with further flags, and imports [`TINY`].
+    /// Starts one server and one agent, passing `flags` to `kontiki up`, and imports [`TINY`].
     pub fn up(&self, flags: &[&str]) -> Result<()> {
         self.kontiki(&[&["up", "--servers", "1", "--agents", "1"], flags].concat())?;
         self.import_tiny()
@@ -130,8 +130,8 @@ impl Host {
         Ok(Kubectl::new(&program()?, &self.directory().join("kubeconfig")))
     }
 
-    /// Runs a shell script in a pod of [`TINY`] and returns its log; fails if the script fails. The fields of `pod` and
-    /// `container` are added to the pod's spec and to its container.
+    /// Runs a shell script in a pod with the [`TINY`] image and returns its log; fails if the script fails. The fields of `pod`
+    /// and `container` are merged into the pod spec and the container spec.
     pub fn run_pod(&self, script: &str, pod: &Value, container: &Value) -> Result<String> {
         let name = format!("pod-{:08x}", rand::random::<u32>());
         let container = merged(json!({ "name": "main", "image": TINY, "command": ["sh", "-ec", script] }), container);

@@ -24,7 +24,7 @@ pub fn program() -> Result<PathBuf> {
     std::env::split_paths(&path).map(|directory| directory.join("kubectl")).find(|file| file.is_file()).context("no kubectl")
 }
 
-/// The versions for compatibility tests: [`program`], and the files that `KONTIKI_TEST_KUBECTLS` lists, separated by colons.
+/// The kubectl binaries for compatibility tests: [`program`] and the colon-separated paths in `KONTIKI_TEST_KUBECTLS`.
 pub fn versions() -> Result<Vec<PathBuf>> {
     let others = std::env::var_os("KONTIKI_TEST_KUBECTLS");
     Ok(others.iter().flat_map(std::env::split_paths).chain([program()?]).collect())
@@ -66,7 +66,7 @@ impl Kubectl {
             .spawn()
             .context("run kubectl")?;
         let mut stdin = child.stdin.take().context("kubectl's standard input")?;
-        // If kubectl has exited early, its own error is the cause.
+        // If kubectl exits early, report its error instead of the resulting write error.
         let written = stdin.write_all(input.as_bytes()).context("write to kubectl");
         drop(stdin);
         text(&child.wait_with_output().context("wait for kubectl")?).and_then(|output| written.map(|()| output))

@@ -23,7 +23,8 @@ use crate::{
 
 /// The test's own address, which is also the machines' default gateway.
 pub const GATEWAY: &str = "192.0.2.254";
-/// A machine's default KubeletConfiguration. Its disk is the host's, which may be more than 85% full.
+/// A machine's default KubeletConfiguration. Disables disk eviction and image GC, because the shared host disk may be more than
+/// 85% full.
 pub const NO_DISK_EVICTION: &str =
     "imageGCHighThresholdPercent: 100\nevictionHard: {nodefs.available: 0%, imagefs.available: 0%}\n";
 const BRIDGE: &str = "lan";
@@ -42,16 +43,16 @@ const INIT: &str = r#"
     touch "$1/booted"
     while :; do sleep 3600 & wait; done"#;
 
-/// One machine. Dropping it cuts its power.
+/// A simulated machine. Dropping it powers it off.
 pub struct Machine<'a> {
     host: &'a Host,
     /// The hostname.
     pub name: String,
     /// IPv4 address on the bridge.
     pub address: String,
-    /// The `kontiki` that it runs; the build under test by default.
+    /// The `kontiki` binary that the machine runs. Defaults to the build under test.
     pub binary: PathBuf,
-    /// Additional environment variables of the processes that start from now on.
+    /// Additional environment variables for subsequently started processes.
     pub environment: Vec<(&'static str, String)>,
     /// The `unshare` process and the PID of its child, the init.
     power: Option<(Running, i32)>,
@@ -100,7 +101,7 @@ impl<'a> Machine<'a> {
         Ok(Kubectl::new(&program()?, &self.kubeconfig()))
     }
 
-    /// Switches the machine on. It runs nothing yet.
+    /// Boots the machine without starting a server or agent.
     pub fn boot(&mut self) -> Result<()> {
         let (disk, booted) = (self.disk(), self.disk().join("booted"));
         fs::create_dir_all(&disk)?;
@@ -125,7 +126,7 @@ impl<'a> Machine<'a> {
         let Some((mut unshare, init)) = self.power.take() else { return Ok(()) };
         ip(&format!("link delete port{init}"))?;
         kill(Pid::from_raw(init), Signal::SIGKILL)?;
-        // The init is gone only once `nsenter` has reaped its child.
+        // The init process cannot finish exiting until `nsenter` has reaped its own child in the PID namespace.
         self.service.take().map(|mut service| service.0.wait()).transpose()?;
         unshare.0.wait()?;
         let hierarchies = fs::read_dir("/sys/fs/cgroup")?.flatten().map(|entry| entry.path());
@@ -142,7 +143,7 @@ impl<'a> Machine<'a> {
         Ok(fs::remove_dir_all(self.disk())?)
     }
 
-    /// cgroups are not isolated, so each machine's pods get their own.
+    /// The cgroup root for this machine's pods. It is unique per machine, because cgroups are not isolated.
     fn cgroup(&self) -> String {
         format!("kontiki-{}-{}", self.host.name, self.address)
     }

@@ -1,7 +1,8 @@
 //! Access to one node of a cluster: its processes, found through the cluster's state directory, and its network namespace.
 //!
-//! A process holds several components, and killing it kills all of them, as a crash would. A server is the store, API server,
-//! scheduler and controllers; an agent is the kubelet, proxy and DNS; the supervisor is the forwarder and the nodes' parent.
+//! Each process runs several components, so killing it kills all of them, as a crash would. The server process runs the store,
+//! API server, scheduler and controllers; the agent runs the kubelet, proxy and DNS; the supervisor runs the port forwarder and
+//! is the parent of all nodes.
 
 use std::{
     fs::File,
@@ -42,7 +43,7 @@ pub fn network(cluster: &Records, node: &str) -> Result<PathBuf> {
     Ok(PathBuf::from(format!("/proc/{}/ns/net", init(cluster, node)?)))
 }
 
-/// Moves this thread into a node's network namespace; meant for threads that stay there.
+/// Moves the calling thread into a node's network namespace. The previous namespace is not restored.
 pub fn enter_network(cluster: &Records, node: &str) -> Result<()> {
     let file = File::open(network(cluster, node)?).context("open a network namespace")?;
     setns(file, CloneFlags::CLONE_NEWNET).context("enter a network namespace")

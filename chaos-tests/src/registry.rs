@@ -1,4 +1,4 @@
-//! An image registry for the nodes, in its own network namespace on the cluster's link.
+//! An image registry for the nodes. It runs in its own network namespace, attached to the cluster's bridge.
 
 use std::{
     fs::File,
@@ -55,7 +55,8 @@ pub fn private_host() -> String {
 /// While this file exists in the cluster's directory, the credential provider returns credentials to nodes.
 pub const NODES_MAY: &str = "nodes-may";
 
-/// ServiceAccounts with this annotation get credentials, if nodes may request their tokens for the audience `registry`.
+/// The credential provider returns credentials for ServiceAccounts with this annotation. Nodes must be authorized to request
+/// ServiceAccount tokens for the audience `registry`.
 pub const PULLS: &str = "example.com/pulls";
 
 /// Writes two image credential providers: one gated by [`NODES_MAY`], one by the [`PULLS`] annotation. Returns the environment

@@ -16,22 +16,22 @@ pub const PORT: u16 = 8333;
 const ACCESS_KEY: &str = "test-access-key";
 const SECRET_KEY: &str = "test-secret-key";
 
-/// The directory that holds `weed`, if `KONTIKI_TEST_SEAWEEDFS` names one.
+/// The directory in `KONTIKI_TEST_SEAWEEDFS`, if it is absolute and contains the `weed` binary.
 #[must_use]
 pub fn seaweedfs() -> Option<PathBuf> {
     std::env::var_os("KONTIKI_TEST_SEAWEEDFS").map(PathBuf::from).filter(|path| path.is_absolute() && path.join("weed").is_file())
 }
 
-/// A running server, which verifies signatures.
+/// A running S3 server that verifies request signatures.
 pub struct S3 {
     endpoint: String,
     _process: Running,
 }
 
 impl S3 {
-    /// Starts a server without buckets at [`GATEWAY`], which exists once the host has a machine.
+    /// Starts an empty S3 server on [`GATEWAY`]. That address exists only after the first machine has been created.
     pub fn start(host: &Host) -> Result<Self> {
-        // Its sockets have fixed names in /tmp, so it gets its own. Its data is there too.
+        // SeaweedFS uses fixed socket names in /tmp, so mount a private /tmp, which also holds its data.
         let script = format!(
             "mount -t tmpfs tmpfs /tmp
             exec ./weed server -dir=/tmp -ip=127.0.0.1 -master.peers=none -master.telemetry=false -master.volumeSizeLimitMB=64 \
@@ -48,7 +48,7 @@ impl S3 {
         Ok(server)
     }
 
-    /// The variables with which a client finds the server and authenticates.
+    /// Environment variables with the endpoint and credentials for an S3 client.
     #[must_use]
     pub fn environment(&self) -> Vec<(&'static str, String)> {
         let credentials = [("AWS_ACCESS_KEY_ID", ACCESS_KEY), ("AWS_SECRET_ACCESS_KEY", SECRET_KEY)];

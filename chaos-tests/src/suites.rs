@@ -8,7 +8,7 @@ use nix::sched::{CloneFlags, unshare};
 
 use crate::{cluster::binary, host::Host, kubectl, registry::test_files};
 
-/// A test, which receives a new machine.
+/// A test function. Each test gets a fresh isolated host.
 pub type Test = fn(&Host) -> Result<()>;
 type Body = Box<dyn FnOnce(&Host) -> Result<()> + Send>;
 
@@ -25,7 +25,7 @@ impl Case {
         Self { name: name.into(), skip_reason: None, body: Box::new(body) }
     }
 
-    /// Skips the test if there is a reason.
+    /// Skips the test if `skip_reason` is `Some`.
     #[must_use]
     pub fn skip_if(self, skip_reason: Option<&'static str>) -> Self {
         Self { skip_reason, ..self }
@@ -41,7 +41,7 @@ pub fn from_modules(modules: &[(&str, &[(&str, Test)])]) -> Vec<Case> {
 
 /// Returns a skip reason if this machine cannot run cluster tests.
 fn missing_requirement() -> Option<&'static str> {
-    // On a thread, so that the caller keeps its namespaces.
+    // Probe on a separate thread, so that the caller's namespaces are unaffected.
     let probe = std::thread::spawn(|| unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS));
     if !nix::unistd::geteuid().is_root() || !matches!(probe.join(), Ok(Ok(()))) {
         Some("needs root with permission to create namespaces")
@@ -55,7 +55,7 @@ fn missing_requirement() -> Option<&'static str> {
 /// Runs the tests that the command line selects from the named suites.
 pub fn run(suites: impl IntoIterator<Item = (&'static str, Vec<Case>)>) -> ExitCode {
     let (arguments, missing) = (Arguments::from_args(), missing_requirement());
-    // nextest takes the skipped tests from the list, and would count a later skip as a pass.
+    // nextest determines skipped tests from the `--list` output, and would count a skip at run time as a pass.
     let must_run = arguments.list || arguments.ignored || std::env::var_os("NEXTEST").is_some();
     let trial = |suite: &str, case: Case| {
         let name = format!("{suite}::{}", case.name);

@@ -86,7 +86,7 @@ fn crates_depend_only_on_allowed_crates() {
         let manifest = fs::read_to_string(root().join(name).join("Cargo.toml")).unwrap();
         for line in manifest.lines() {
             let Some(other) = line.strip_prefix("kontiki-").and_then(|rest| rest.split('.').next()) else { continue };
-            assert!(allowed.contains(&other), "{name} may not use {other}");
+            assert!(allowed.contains(&other), "{name} may not depend on {other}");
         }
     }
 }
@@ -98,14 +98,14 @@ fn only_the_raft_module_uses_openraft() {
         let production = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
         // This log filter mentions an openraft module without using it.
         let code = production.replace("openraft::raft::raft_inner=off", "");
-        assert!(!code.contains("openraft::"), "{name} names openraft, which is for store/src/raft");
+        assert!(!code.contains("openraft::"), "{name} uses openraft, which is allowed only in store/src/raft");
     }
 }
 
 #[test]
 fn every_source_file_starts_with_module_documentation() {
     let without: Vec<_> = sources().into_iter().filter(|(_, text)| !text.starts_with("//!")).map(|(name, _)| name).collect();
-    assert!(without.is_empty(), "no head: {without:?}");
+    assert!(without.is_empty(), "files without module documentation: {without:?}");
 }
 
 #[test]

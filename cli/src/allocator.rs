@@ -65,8 +65,8 @@ pub fn purge_immediately() {
     set(&[(EAGER_COMMIT, 0), (PURGE_DELAY, 0)]);
 }
 
-/// Returns free pages to the kernel after 100 ms. For API servers, whose requests reuse them quickly: faulting them in again
-/// accounts for a sixth of a patch's cost. The store does not benefit.
+/// Returns free pages to the kernel after 100 ms. Intended for API servers, which reuse freed pages quickly: with immediate
+/// purging, page faults are a sixth of a PATCH request's cost. The store does not benefit.
 pub fn purge_after_delay() {
     set(&[(PURGE_DELAY, 100), (PURGE_EXTEND_DELAY, 0), (ARENA_PURGE_MULTIPLIER, 1)]);
 }

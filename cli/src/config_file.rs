@@ -12,10 +12,10 @@ use clap::parser::ValueSource;
 use kontiki_deploy::spec::Mount;
 use serde_json::Value;
 
-/// The subcommands whose `--config` is a file of flags; `kontiki up` has one of another kind.
+/// The subcommands whose `--config` is a file of flags. `kontiki up --config` takes a kind cluster configuration instead.
 const WITH_SETTINGS: [&str; 5] = ["server", "agent", "apiserver", "scheduler", "controllers"];
 
-// Lists `--config` in the help. `expand` has consumed the flag by the time clap runs, so clap sees only a second one.
+// Lists `--config` in the help. `expand` removes the first `--config` before clap runs, so clap only ever parses a duplicate.
 #[derive(clap::Args)]
 pub struct ConfigFlag {
     /// YAML file whose keys are the names of these flags. Precedence: command line, this file, environment
@@ -98,8 +98,8 @@ impl FlagValues {
         self.sources.get(flag).filter(|source| **source != ValueSource::DefaultValue).map(|_| value.clone())
     }
 
-    /// Fails if a flag of the group `G` is on the command line or in the file. The environment does not count: the server and
-    /// the agent of a local node share theirs.
+    /// Fails if a flag of group `G` is set on the command line or in the configuration file. Environment variables are exempt,
+    /// because a local node's server and agent share one environment.
     pub fn refuse<G: clap::Args>(&self, reason: &str) -> Result<()> {
         let group = G::augment_args(clap::Command::new("group"));
         let mut names = group.get_arguments().filter_map(clap::Arg::get_long);
@@ -139,7 +139,7 @@ pub fn mounts_for_environment(program: &clap::Command, variable: impl Fn(&OsStr)
     for list in ["SSL_CERT_FILE", "SSL_CERT_DIR"].iter().filter_map(|name| variable(name.as_ref())) {
         mounts.extend(std::env::split_paths(&list).map(|path| mount(&path, true)));
     }
-    // The server and the agent have flags in common.
+    // Deduplicate: the server and the agent have flags in common.
     let mut seen = std::collections::BTreeSet::new();
     mounts.retain(|mount| mount.from.is_absolute() && seen.insert(mount.from.clone()));
     mounts

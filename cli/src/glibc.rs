@@ -1,13 +1,13 @@
 //! Defines the functions that the static C++ runtime would import from a glibc newer than 2.34.
 //!
-//! The linker prefers these definitions to those of the shared library. `tools/dist.sh` rejects a binary that needs more.
+//! The linker prefers these definitions over glibc's. `tools/dist.sh` rejects a binary that still requires a newer glibc.
 
 #![allow(unsafe_code)]
 
 use nix::{errno::Errno, libc};
 
 /// Added in glibc 2.36 and used by `std::random_device`. It cannot return an error, so it aborts if `getrandom` fails.
-// SAFETY: the signature and the contract are those of the C function that this replaces.
+// SAFETY: this function has the same signature and contract as the C function that it replaces.
 #[unsafe(no_mangle)]
 extern "C" fn arc4random() -> u32 {
     let mut bytes = [0_u8; 4];

@@ -6,7 +6,7 @@ const CLUSTER: &str =
     "up down list status dashboard cluster-info version api-resources server agent install uninstall node cordon uncordon drain";
 const WORKLOADS: &str = "get describe apply create diff delete logs exec port-forward scale rollout wait events top image";
 
-/// Replaces the list of subcommands. Operations are all commands that are in no other group.
+/// Replaces the help's flat subcommand list with groups. Commands not in `CLUSTER` or `WORKLOADS` are listed under "Operations".
 pub fn group_commands(program: Command) -> Command {
     let visible = || program.get_subcommands().filter(|command| !command.is_hide_set());
     let named = |names: &str| -> Vec<&Command> { names.split(' ').filter_map(|name| program.find_subcommand(name)).collect() };

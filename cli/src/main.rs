@@ -121,7 +121,7 @@ impl Command {
     }
 }
 
-/// All subcommands: those of [`Cli`] and the client commands.
+/// The complete command-line parser: the [`Cli`] subcommands plus the client commands.
 fn program() -> clap::Command {
     help::group_commands(kontiki_ctl::add_commands(Cli::command()))
 }
@@ -150,7 +150,8 @@ fn main() -> ExitCode {
     let mut arguments: Vec<_> = std::env::args_os().collect();
     kontiki_ctl::arguments::move_subcommand_first(&mut arguments);
     match arguments.get(1).and_then(|name| name.to_str()) {
-        // A client command takes milliseconds, so it does not build the parser of the servers' flags.
+        // Dispatch client commands early: they run in milliseconds, so building the parser for the server flags would be
+        // noticeable.
         Some(name) if kontiki_ctl::is_command(name) => return kontiki_ctl::main(arguments),
         Some("logs") => arguments = kontiki_ctl::arguments::rewrite_booleans(&Cli::command(), arguments),
         _ => {}

@@ -81,7 +81,7 @@ fn command_sections(path: &str, command: &Command) -> String {
         "kontiki store" => Some(&store::flags::TABLE),
         _ => None,
     };
-    // The flags of `kontiki install ROLE` are those of `kontiki ROLE`.
+    // `kontiki install ROLE` takes the same flags as `kontiki ROLE`, so they are listed only once.
     let is_listed = |argument: &&Arg| !argument.is_hide_set() && !path.starts_with("kontiki install ");
     let rows: String = command.get_arguments().filter(is_listed).map(argument_row).collect();
     if !command.has_subcommands() || !rows.is_empty() {

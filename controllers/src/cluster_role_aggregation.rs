@@ -1,6 +1,6 @@
 //! The ClusterRole aggregation controller: fills an aggregated role with the rules of the roles that it selects.
 //!
-//! The stored rules are for people and clients to read. Authorization evaluates the selectors directly, without this delay.
+//! The stored rules are informational: the authorizer evaluates the selectors directly, and does not wait for this controller.
 
 use std::{sync::Arc, time::Duration};
 

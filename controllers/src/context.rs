@@ -18,14 +18,15 @@ use crate::{
     shared_informer::AnyInformer,
 };
 
-/// How long all controllers wait for all kinds. It is bounded because one unreadable stored object fails every list of its kind.
+/// How long startup waits for all informer caches to sync. The wait is bounded because a single unreadable stored object fails
+/// every list of its kind.
 const INITIAL_SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// State that all controllers share during one term of leadership. It gives access to no cache.
 ///
 /// It is also the context of a controller that reads no shared cache, and of helpers that only call the API.
 pub struct BaseContext {
-    /// The controller manager's configuration. Its client is the one for this term of leadership.
+    /// The controller manager's configuration. Its client is valid only during the current leadership term.
     pub options: Options,
     pub recorder: Recorder,
     /// Notifies subscribers of deleted objects.
@@ -121,10 +122,10 @@ impl Controller {
     }
 }
 
-/// Starts the informers and runs the controllers until `cancel`.
+/// Starts the informers and runs the controllers until `cancel` is cancelled.
 pub async fn lead(options: Options, controllers: Vec<Controller>, cancel: CancellationToken) {
     let base = Arc::new(BaseContext::new(options, &cancel));
-    // First, so that a pod's event satisfies its owner's expectation before it enqueues the owner.
+    // Register this handler first, so that a pod event satisfies its owner's expectation before the owner is enqueued.
     expectations::listen(&expectations::Context::create(&mut Dependencies::new(&base)));
     let works: Vec<_> = controllers.iter().map(|controller| controller.0(&base, cancel.clone())).collect();
     let mut lists = Vec::new();

@@ -28,7 +28,8 @@ use crate::{
 
 context!(Context reads device_slices, resource_claims, pods);
 
-/// Annotation on a claim generated for a pod's extended resources. Users cannot set tolerations on it, so it is exempt.
+/// Annotation on a claim generated for a pod's extended resources. Users cannot add tolerations to such a claim, so it never
+/// causes an eviction.
 const EXTENDED: &str = "resource.kubernetes.io/extended-resource-claim";
 
 /// The fields of a ResourceSlice that eviction needs.
@@ -65,7 +66,7 @@ struct Device {
 
 objects!(DeviceSlice);
 
-/// Keeps only the devices with `NoExecute` taints, so that thousands of others are not cached.
+/// Keeps only devices with `NoExecute` taints, to avoid caching thousands of irrelevant devices.
 fn with_eviction_taints<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Device>, D::Error> {
     let mut devices = Option::<Vec<Device>>::deserialize(deserializer)?.unwrap_or_default();
     devices.iter_mut().for_each(|device| device.taints.retain(|taint| taint.effect == NO_EXECUTE));
@@ -81,13 +82,13 @@ fn taints<'a>(device: &Allocated, slices: &'a [Arc<DeviceSlice>]) -> &'a [Taint]
     found.map_or(&[], |known| &known.taints)
 }
 
-/// When these taints evict the pods that use `device`; `None` if they are tolerated indefinitely.
+/// The time at which `taints` evict the pods that use `device`; `None` if all taints are tolerated indefinitely.
 fn due(device: &Allocated, taints: &[Taint], now: Timestamp) -> Option<Timestamp> {
     let of_taint = |taint: &Taint| {
         let added = taint.time_added.unwrap_or(now);
         let tolerating = device.tolerations.iter().filter(|one| one.effect == NO_EXECUTE && one.tolerates(taint));
         let times: Vec<Option<i64>> = tolerating.map(|one| one.toleration_seconds).collect();
-        // A toleration without `tolerationSeconds` overrides those with a limit.
+        // A toleration without `tolerationSeconds` takes precedence over time-limited tolerations.
         let seconds = times.into_iter().collect::<Option<Vec<i64>>>()?.into_iter().min().unwrap_or(0);
         Some(added.checked_add(SignedDuration::from_secs(seconds.max(0))).unwrap_or(Timestamp::MAX))
     };

@@ -1,4 +1,4 @@
-//! API discovery: the built-in resources, which are known statically, and those that CRDs and aggregated APIs add at run time.
+//! API discovery: built-in resources, which are known statically, and resources that CRDs and aggregated APIs add at run time.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -114,8 +114,8 @@ impl Added {
     }
 }
 
-/// Discovers the resources that are not built in, each in the preferred version if that serves it. An unavailable aggregated API
-/// server affects only its own group versions.
+/// Discovers custom and aggregated resources, using each resource's preferred version where it is served. An unavailable
+/// aggregated API server affects only its own group versions.
 pub async fn added(client: &Client) -> Result<Added, Error> {
     let built_in = || registry::all().iter().map(|resource| resource.key);
     let groups: Groups = get(client, "/apis".to_owned()).await?;

@@ -19,7 +19,7 @@ context!(Context reads pods);
 
 /// The condition is stale if the pod has not been deleted within this time.
 const STALE: SignedDuration = SignedDuration::from_mins(2);
-/// The kubelet's reason. It never goes stale, because that termination can be slow.
+/// The reason that the kubelet sets. A condition with this reason is never reset, because termination by the kubelet can be slow.
 const BY_NODE: &str = "TerminationByKubelet";
 
 /// Time until an active pod's `DisruptionTarget` condition goes stale; `None` if there is no condition to reset.
@@ -51,8 +51,8 @@ pub async fn mark(context: &BaseContext, pod: &Pod, reason: &str, message: &str)
     write(context, pod, Some(("True", reason, message)), false).await
 }
 
-/// Marks a pod as Failed when no kubelet will, which unblocks controllers that await its termination, such as the Job controller.
-/// `why` sets the condition's reason and message. A terminal pod is left unchanged.
+/// Sets a pod's phase to Failed when no kubelet is left to do so. This unblocks controllers that wait for the pod to terminate,
+/// such as the Job controller. `why` is the condition's reason and message. A terminal pod is left unchanged.
 pub async fn fail(context: &BaseContext, pod: &Pod, why: Option<(&str, &str)>) -> Result<(), Error> {
     if pod.has_ended() {
         return Ok(());

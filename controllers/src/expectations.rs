@@ -135,11 +135,11 @@ mod tests {
     async fn expectation_ends_on_failure_watch_event_or_timeout() {
         let (expectations, owner) = (Expectations::default(), Meta::default());
         drop(expectations.expect_create(&owner));
-        assert_eq!(expectations.wait_of(&owner), None, "it was refused");
+        assert_eq!(expectations.wait_of(&owner), None, "a failed create withdraws the expectation");
         let pending = expectations.expect_create(&owner);
         expectations.lower(&key_of(&owner));
         pending.confirm();
-        assert_eq!(expectations.wait_of(&owner), None, "the watch was faster than the answer");
+        assert_eq!(expectations.wait_of(&owner), None, "the watch event arrived before the create response");
         expectations.expect_create(&owner).confirm();
         assert_eq!(expectations.wait_of(&owner), Some(TIMEOUT));
         tokio::time::advance(TIMEOUT).await;

@@ -14,12 +14,13 @@ use crate::{
     volume::{DriverSource, Volume, attachment::Attachment},
 };
 
-/// For a cache without an index.
+/// Index function for a cache without an index.
 pub fn no_keys<T>(_: &T) -> Vec<String> {
     Vec::new()
 }
 
-/// Includes the namespace: an object can name any UID as its owner, but the reference is valid only in the owner's namespace.
+/// The key includes the namespace: an object can name any UID as its owner, but the reference is valid only in the owner's
+/// namespace.
 fn owner_key(namespace: &str, uid: &str) -> String {
     format!("owner/{namespace}/{uid}")
 }
@@ -28,19 +29,19 @@ fn orphan_key(namespace: &str) -> String {
     format!("orphan/{namespace}")
 }
 
-/// The controller of an object or, for an orphan, its namespace.
+/// Indexes an object by its controlling owner, or an orphan by its namespace.
 pub fn owner_keys<T: Object>(object: &T) -> Vec<String> {
     let meta = object.metadata();
     vec![meta.controller().map_or_else(|| orphan_key(&meta.namespace), |owner| owner_key(&meta.namespace, &owner.uid))]
 }
 
-/// The Service that an EndpointSlice is labelled with.
+/// Indexes an EndpointSlice by its Service name label.
 pub fn service_keys(slice: &Slice) -> Vec<String> {
     let service = slice.metadata.label(crate::endpoint_slice::SERVICE_NAME);
     vec![format!("service/{}/{service}", slice.metadata.namespace)]
 }
 
-/// A pod's controller, node and PersistentVolumeClaims.
+/// Indexes a pod by its controlling owner, node and PersistentVolumeClaims.
 pub fn pod_keys(pod: &Pod) -> Vec<String> {
     let mut keys = owner_keys(pod);
     if !pod.spec.node_name.is_empty() {
@@ -54,7 +55,7 @@ fn source_key(source: &DriverSource) -> String {
     format!("source/{}/{}", source.driver, source.volume_handle)
 }
 
-/// A PersistentVolume's claim and CSI volume handle.
+/// Indexes a PersistentVolume by its claim and CSI volume handle.
 pub fn volume_keys(volume: &Volume) -> Vec<String> {
     let claim = volume.spec.claim_ref.iter().map(|claim| format!("claim/{}/{}", claim.namespace, claim.name));
     claim.chain(volume.spec.csi.iter().map(source_key)).collect()
@@ -64,7 +65,7 @@ fn pool_key(driver: &str, pool: &str) -> String {
     format!("pool/{driver}/{pool}")
 }
 
-/// A ResourceClaim's controller and the pools of its allocated devices.
+/// Indexes a ResourceClaim by its controlling owner and the pools of its allocated devices.
 pub fn claim_keys(claim: &ResourceClaim) -> Vec<String> {
     let mut keys = owner_keys(claim);
     keys.extend(claim.devices().map(|device| pool_key(&device.driver, &device.pool)));
@@ -73,12 +74,12 @@ pub fn claim_keys(claim: &ResourceClaim) -> Vec<String> {
     keys
 }
 
-/// A ResourceSlice's pool.
+/// Indexes a ResourceSlice by its pool.
 pub fn device_slice_keys(slice: &DeviceSlice) -> Vec<String> {
     vec![pool_key(&slice.spec.driver, &slice.spec.pool.name)]
 }
 
-/// A VolumeAttachment's node and PersistentVolume.
+/// Indexes a VolumeAttachment by its node and PersistentVolume.
 pub fn attachment_keys(attachment: &Attachment) -> Vec<String> {
     let spec = &attachment.spec;
     vec![format!("node/{}", spec.node_name), format!("volume/{}", spec.source.persistent_volume_name)]

@@ -1,7 +1,7 @@
 //! The shared informers, one for each kind, and the only way to obtain them.
 //!
-//! Invariant: a cache is reachable only through [`Dependencies`], which adds its kind to those that the controller waits for.
-//! A controller therefore cannot mistake a cache that has not synced for an empty one.
+//! Invariant: a cache is reachable only through [`Dependencies`], which makes the controller wait until that cache has synced. A
+//! controller therefore cannot mistake a cache that has not synced for an empty one.
 
 use std::sync::Arc;
 
@@ -61,7 +61,8 @@ macro_rules! informers {
             }
         }
 
-        /// The object type of each informer under the informer's name, so that a declaration needs only the name.
+        /// A type alias for each informer's object type, named after the informer, so that a `context!` declaration needs only
+        /// that name.
         #[allow(non_camel_case_types)]
         pub mod object {
             use super::*;
@@ -131,7 +132,7 @@ fn named(name: &str) -> ReflectorOptions {
 }
 
 informers! {
-    /// Pods, by owner, by node, by claim; those without an owner by namespace.
+    /// Pods, indexed by owner, node and PersistentVolumeClaim. Orphaned pods are indexed by namespace instead of owner.
     pods: Pod = PODS, all(), indexers::pod_keys;
     /// ReplicaSets, by owner.
     replica_sets: Workload = REPLICA_SETS, all(), indexers::owner_keys;

@@ -64,7 +64,7 @@ pub struct Progress {
 #[derive(Debug, Default)]
 struct Left {
     objects: usize,
-    /// How many of them each finalizer holds.
+    /// Number of remaining objects, by finalizer.
     finalizers: BTreeMap<String, usize>,
 }
 
@@ -168,8 +168,8 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     gone(client.update_subresource::<Value>(NAMESPACES, "", name, "finalize", &object).await.map(drop)).map(|()| None)
 }
 
-/// Deletes a namespace's pods and, once they are gone, all other content. Returns whether it is known to be empty, and the
-/// progress to report.
+/// Deletes a namespace's pods and, once they are gone, all other content. Returns whether the namespace is confirmed empty, and
+/// the progress to report.
 async fn empty_all(client: &Client, namespace: &str) -> (bool, Progress) {
     let mut progress = Progress::default();
     let pods = empty(client, PODS, true, namespace).await;
@@ -286,7 +286,7 @@ mod tests {
         assert!(asked(versions, singles, "/apis/example.com/v1/namespaces/n/singles/a").await > 0);
     }
 
-    /// The fake API server does not implement `deletecollection`, so the pod remains like one that is slow to terminate.
+    /// The fake API server does not implement `deletecollection`, so the pod is never removed, which simulates slow termination.
     #[tokio::test(start_paused = true)]
     async fn other_content_is_not_deleted_while_pods_remain() {
         let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "a", "namespace": "n"},

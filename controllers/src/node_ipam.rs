@@ -93,8 +93,8 @@ pub fn networks(cidrs: &str, masks: Masks) -> Result<Vec<Network>, String> {
     }
 }
 
-/// Pod CIDRs that are reserved but not in the cache yet, by node. They stay reserved after a failed write, which may have been
-/// applied.
+/// Pod CIDRs that are reserved but not in the cache yet, by node. They stay reserved after a failed patch, because the API server
+/// may still have applied it.
 type Given = Mutex<HashMap<String, Vec<String>>>;
 
 /// Starts the controller.

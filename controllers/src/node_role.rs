@@ -25,7 +25,7 @@ const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
 const RENAMED: [(&str, &str); 2] =
     [("kubernetes.io/os", "beta.kubernetes.io/os"), ("kubernetes.io/arch", "beta.kubernetes.io/arch")];
 
-/// Labels that a node lacks.
+/// The labels that must be added to or updated on a node.
 pub fn missing(node: &Node) -> Map<String, Value> {
     let labels = &node.metadata.labels;
     let is_server = node.spec.taints.iter().any(|taint| taint.key == CONTROL_PLANE);

@@ -16,7 +16,8 @@ use crate::{
 context!(Context reads nodes);
 
 const TTL: &str = "node.alpha.kubernetes.io/ttl";
-/// Minimum nodes, maximum nodes, TTL in seconds. The ranges overlap so that the TTL does not flap at a boundary.
+/// Rows of (minimum node count, maximum node count, TTL in seconds). The ranges overlap so that the TTL does not flap at a
+/// boundary.
 const STEPS: [(usize, usize, u32); 5] = [(0, 100, 0), (90, 500, 15), (450, 1000, 30), (900, 2000, 60), (1800, usize::MAX, 300)];
 
 /// The TTL in seconds for a cluster of `nodes` nodes. `now` is the current TTL.

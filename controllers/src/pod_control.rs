@@ -108,8 +108,8 @@ pub fn claim<T: Object>(owner: &Meta, near: Vec<Arc<T>>, selects: impl Fn(&T) ->
     claim
 }
 
-/// Applies a claim, adding `finalizers` to adopted objects and removing them from released ones. Returns the objects owned
-/// afterwards.
+/// Adopts and releases the objects in `claim`. `finalizers` are added to adopted objects and removed from released objects.
+/// Returns the objects owned afterwards.
 pub async fn adopt_and_release<T: Object>(
     context: &BaseContext,
     owner: Owner<'_>,
@@ -133,7 +133,7 @@ pub async fn adopt_and_release<T: Object>(
     }
     // A deleted owner must not adopt.
     if !owner.is_live(context).await? {
-        // Fail, or the caller would create replacements for the orphans.
+        // Return an error, because otherwise the caller would create replacements for the orphans.
         let conflict = Status::conflict(owner.key.group, owner.key.plural, &owner.meta.name, "it has been deleted");
         return Err(Error::Status(Box::new(conflict)));
     }
@@ -146,7 +146,7 @@ pub async fn adopt_and_release<T: Object>(
         let patch = Patch::Strategic(json!({ "metadata": metadata }));
         match client.patch::<Value>(key, &meta.namespace, &meta.name, None, patch).await {
             Ok(_) => own.push(object),
-            // Deleted, or recreated with the same name.
+            // The orphan was deleted, or recreated with the same name.
             Err(error) if error.is_not_found() || error.status().is_some_and(|status| status.code == 422) => {}
             Err(error) => return Err(error),
         }
@@ -154,7 +154,7 @@ pub async fn adopt_and_release<T: Object>(
     Ok(own)
 }
 
-/// A pod from a template. Its labels, annotations and finalizers are the template's.
+/// Builds a pod from a template, copying the template's labels, annotations and finalizers.
 pub fn from_template(template: &Value, owner: Owner<'_>) -> Value {
     let mut pod = json!({
         "apiVersion": "v1",
@@ -171,7 +171,8 @@ pub fn from_template(template: &Value, owner: Owner<'_>) -> Value {
     pod
 }
 
-/// Creates a pod and waits briefly for it to appear in `cache`. Until it does, it counts as an expectation of its owner.
+/// Creates a pod and waits briefly for it to appear in `cache`. Until then, the creation is tracked as a pending expectation of
+/// the owner.
 pub async fn create(context: &BaseContext, cache: &SharedInformer<Pod>, owner: Owner<'_>, pod: &Value) -> Result<(), Error> {
     let namespace = &owner.meta.namespace;
     let pending = context.expectations.expect_create(owner.meta);

@@ -117,8 +117,8 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     })
 }
 
-/// Tracks since when each pod's node has been missing. Entries without pods are dropped, so a later node with the same name gets
-/// a full quarantine.
+/// Records when each node that pods are bound to was first found missing. Nodes without pods are dropped from the map, so a later
+/// node with the same name gets a full quarantine period.
 fn note<'a>(
     missing: &mut HashMap<String, Instant>,
     named: impl Iterator<Item = &'a str>,
@@ -135,7 +135,7 @@ async fn remove(context: &Context, pod: &Pod, reason: Reason) -> Result<(), Erro
     let meta = &pod.metadata;
     match reason {
         Reason::NodeGone => {
-            // The cache may be stale.
+            // Confirm with the API server that the node is gone, because the cache may be stale.
             match context.client().get::<Bare>(NODES, "", &pod.spec.node_name).await {
                 Ok(_) => return Ok(()),
                 Err(error) if error.is_not_found() => {}
@@ -205,7 +205,7 @@ mod tests {
         note(&mut missing, ["a", "b"].into_iter(), |name| name == "b", at(50));
         assert_eq!(missing, HashMap::from([("a".to_owned(), at(0))]));
         note(&mut missing, ["a"].into_iter(), |_| true, at(60));
-        assert!(missing.is_empty(), "it is back");
+        assert!(missing.is_empty(), "a node that reappears is not tracked as missing");
     }
 
     #[test]

@@ -69,8 +69,8 @@ pub fn status(set: &Workload, own: &[Arc<Pod>], failure: Option<(&str, String)>,
     let again = active.iter().filter_map(|pod| pod.available_in(seconds, now)).min().map(Duration::from_secs);
     let mut conditions = set.conditions();
     match failure {
-        // Keep the first message. Each attempt names a different pod, so updating it would trigger another sync and bypass the
-        // backoff.
+        // Keep the first error message. Each attempt names a different pod, so updating the message would trigger another sync
+        // and bypass the backoff.
         Some(_) if Condition::is_true(&conditions, "ReplicaFailure") => {}
         Some((reason, message)) => Condition::set(&mut conditions, "ReplicaFailure", "True", reason, message, now),
         None => conditions.retain(|condition| condition.r#type != "ReplicaFailure"),
@@ -89,7 +89,7 @@ pub fn status(set: &Workload, own: &[Arc<Pod>], failure: Option<(&str, String)>,
     (status, again)
 }
 
-/// Whether there is anything to write.
+/// Whether the desired status differs from the set's current status.
 fn differs(set: &Workload, want: &Value) -> bool {
     let names = COUNTS.into_iter().chain(["replicas", "observedGeneration"]);
     let mut numbers = names.map(|name| set.count(name) != want[name].as_i64().unwrap_or(0));
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_pods_are_created_and_the_right_ones_deleted() {
+    fn plan_creates_missing_pods_and_deletes_surplus_pods_in_deletion_order() {
         assert_eq!(plan(&set(3), &[pod("a", json!({}))], &[]).create, 2);
         let pods = [
             pod("ready", json!({"spec": {"nodeName": "x"}, "status": {"conditions": ready()}})),
@@ -243,7 +243,7 @@ mod tests {
         assert_eq!(names(&plan(&set(1), &pods, &[]).delete), ["unassigned", "unready"]);
         let on = |name: &str, node: &str| pod(name, json!({"spec": {"nodeName": node}, "status": {"conditions": ready()}}));
         let pods = [on("a", "x"), on("b", "y"), on("c", "y")];
-        assert_eq!(names(&plan(&set(2), &pods, &pods).delete), ["b"], "the crowded node loses one");
+        assert_eq!(names(&plan(&set(2), &pods, &pods).delete), ["b"], "the pod is deleted from the node with the most replicas");
     }
 
     #[test]
@@ -274,7 +274,7 @@ mod tests {
         (set.status, _) = status(&set, &ending, None, Timestamp::UNIX_EPOCH);
         assert_eq!(set.status["terminatingReplicas"], 1);
         let (gone, _) = status(&set, &[], None, Timestamp::UNIX_EPOCH);
-        assert_eq!(gone["terminatingReplicas"], 0, "who waits for none is told");
+        assert_eq!(gone["terminatingReplicas"], 0, "zero is reported explicitly, because clients may wait for it");
         assert!(differs(&set, &gone));
     }
 
@@ -284,7 +284,10 @@ mod tests {
         let refused = |name: &str| Some(("FailedCreate", format!("pods {name:?} is forbidden: exceeded quota")));
         (set.status, _) = status(&set, &[], refused("rs-a"), now);
         let (again, _) = status(&set, &[], refused("rs-b"), now);
-        assert!(!differs(&set, &again), "each attempt has a name of its own, and a change is news to the set: {again}");
+        assert!(
+            !differs(&set, &again),
+            "a different pod name in the error must not change the status, which would trigger another sync: {again}"
+        );
     }
 
     #[test]
@@ -296,7 +299,7 @@ mod tests {
         assert_eq!(failed["conditions"][1]["reason"], "FailedCreate");
         set.status = failed;
         let (well, _) = status(&set, &[], None, now);
-        assert_eq!(well["conditions"], json!([{"type": "Mine", "status": "True"}]), "others' conditions stay");
+        assert_eq!(well["conditions"], json!([{"type": "Mine", "status": "True"}]), "conditions of other types are preserved");
         assert!(differs(&set, &well));
     }
 

@@ -26,7 +26,7 @@ context!(Context reads resource_claims, pods);
 
 /// Protects an allocated claim from deletion.
 const FINALIZER: &str = "resource.kubernetes.io/delete-protection";
-/// Annotation on a generated claim: its name in the pod's `spec.resourceClaims`.
+/// Annotation on a generated claim that names its entry in the pod's `spec.resourceClaims`.
 const CLAIM_OF_POD: &str = "resource.kubernetes.io/pod-claim-name";
 /// Maximum length of the `generateName` prefix, to which five random characters are appended.
 const NAME_MAX: usize = 57;
@@ -208,7 +208,8 @@ pub fn start_templates(context: &Arc<Context>, cancel: CancellationToken) -> Box
     run::controller(context, &queue, "resource_claim_template", cancel, reconcile_pod)
 }
 
-/// The pods to enqueue when a claim changes: a deleted claim is recreated, and a newly allocated one is reserved.
+/// The pods to enqueue when a claim changes, so that a deleted claim is recreated and a newly allocated claim is reserved for its
+/// bound pods.
 fn pods_concerned(context: &Context, old: Option<&ResourceClaim>, new: Option<&ResourceClaim>) -> Vec<ObjectKey> {
     let has_devices = |claim: Option<&ResourceClaim>| claim.is_some_and(|claim| claim.status.allocation.is_some());
     let is_news = new.is_none() || (has_devices(new) && !has_devices(old));
@@ -391,7 +392,11 @@ mod tests {
         assert!(last.is_free && last.is_unprotected && !last.is_useless);
         assert!(settle(&claim(&["1"], Some("1"), false), &over(&["1"])).is_useless);
         let unused = settle(&claim(&[], None, false), &over(&[]));
-        assert_eq!(unused, Settled::default(), "a driver may have given it devices beforehand");
+        assert_eq!(
+            unused,
+            Settled::default(),
+            "a claim without consumers keeps its allocation, because a driver may have allocated it in advance"
+        );
         assert!(settle(&claim(&[], None, true), &over(&[])).is_unprotected, "no other component would remove the finalizer");
     }
 

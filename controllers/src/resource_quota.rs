@@ -32,14 +32,15 @@ use crate::{
     run::{self, Reconciled},
 };
 
-// The other kinds only trigger a recount, which lists from the API.
+// Pod, Service and PVC events only trigger a recount. The recount lists from the API server, so it does not need their caches.
 context!(Context reads quotas; events pods, services, claims);
 
 /// Interval between periodic recounts.
 const RESYNC: Duration = Duration::from_secs(300);
 /// Delay between a charge and the recount that verifies it.
 const CHARGED: Duration = Duration::from_secs(30);
-/// The cooldown after a recount, as a multiple of its duration. Recounts are expensive because they list whole collections.
+/// The cooldown after a recount, as a multiple of the time that the recount took. Recounts are expensive because they list whole
+/// collections.
 const REST: u32 = 20;
 /// Group and plural of the resources that have their own quota names, such as `requests.cpu` for pods.
 const NAMED: [(&str, &str); 4] =

@@ -146,7 +146,8 @@ pub async fn sync(
             (raised, collisions)
         }
         Choice::Make(number) => {
-            // A deleted owner's revision may just have been orphaned. A duplicate would make a recreated owner replace every pod.
+            // Do not create a revision for a deleted owner, whose existing revision may just have been orphaned. A duplicate
+            // revision would make a recreated owner replace every pod.
             if !owner.is_live(context).await? {
                 return Ok(None);
             }
@@ -191,7 +192,8 @@ async fn make(
             }
             Err(error) if error.is_already_exists() => {
                 let found: ControllerRevision = context.client().get(CONTROLLER_REVISIONS, &meta.namespace, &name).await?;
-                // An orphan was left, with its pods, by an earlier owner of this name. It is adopted once it is in the cache.
+                // A matching orphaned revision was left behind, with its pods, by an earlier owner of the same name. Reuse it: a
+                // later sync adopts it once it is in the cache.
                 let is_free = found.metadata.controller().is_none();
                 if (is_free || found.metadata.is_controlled_by(&meta.uid)) && is_same(&found.data, data) {
                     return Ok((Arc::new(found), collisions));

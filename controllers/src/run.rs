@@ -59,7 +59,8 @@ pub fn enqueue_changed<T: Object + DeserializeOwned>(informer: &SharedInformer<T
     informer.on_version(move |object| queue.add(object.metadata().key()));
 }
 
-/// Enqueues the controller of each changed object if it is of `kind`. For an orphan, enqueues the keys that `candidates` returns.
+/// Enqueues the controlling owner of each changed object if the owner is of `kind`. For an orphan, enqueues the keys that
+/// `candidates` returns.
 pub fn enqueue_owner<T: Object + DeserializeOwned>(
     informer: &SharedInformer<T>,
     queue: &Queue,
@@ -77,7 +78,7 @@ pub fn enqueue_owner<T: Object + DeserializeOwned>(
     });
 }
 
-/// Reconciles keys until `cancel`. A panic ends one reconciliation, never the process.
+/// Reconciles keys until `cancel` fires. A panic in a reconcile is caught and the key is retried.
 pub async fn run<F, Fut>(queue: Queue, name: &'static str, cancel: CancellationToken, reconcile: F)
 where
     F: Fn(ObjectKey) -> Fut + Clone + Send + Sync + 'static,
@@ -115,19 +116,19 @@ where
                     }
                 }
                 queue.done(&key);
-                // A no-op reconcile never yields, and there may be thousands of keys.
+                // Yield explicitly: a no-op reconcile never yields to the runtime, and the queue may hold thousands of keys.
                 tokio::task::yield_now().await;
             }
         }
     };
-    // Separate tasks can run on different CPUs. They are aborted when this future ends.
+    // Spawn each worker as a task so that the workers can run on different CPUs. The tasks are aborted when this future ends.
     let mut workers = JoinSet::new();
     (0..WORKERS).for_each(|_| drop(workers.spawn(worker())));
     cancel.cancelled().await;
     workers.shutdown().await;
 }
 
-/// A controller whose keys are reconciled by a function of the context and a key.
+/// Returns a future that runs a controller, calling `reconcile` with the context and each queued key.
 pub fn controller<C: Send + Sync + 'static, Fut>(
     context: &Arc<C>,
     queue: &Queue,

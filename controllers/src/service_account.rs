@@ -56,7 +56,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     if !active {
         return Ok(None);
     }
-    // Attempt both: a quota may reject one, and pods still need the other.
+    // Attempt both the ServiceAccount and the ConfigMap: if a quota rejects one, pods still need the other.
     let account = create_service_account(&context, name).await;
     publish_root_ca(&context, name).await.and(account).map(|()| None)
 }

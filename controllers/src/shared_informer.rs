@@ -68,7 +68,7 @@ impl<T: Object + DeserializeOwned> SharedInformer<T> {
 pub struct Events<T>(Arc<SharedInformer<T>>);
 
 impl<T> Events<T> {
-    /// Hides the cache of `informer`.
+    /// Wraps `informer`, exposing only its change events.
     pub fn new(informer: Arc<SharedInformer<T>>) -> Self {
         Self(informer)
     }

@@ -25,11 +25,13 @@ use crate::{
 
 context!(Context reads nodes, pods);
 
-/// The UID of each pod that awaits eviction, and when its countdown started. A taint's `timeAdded` is not used: it may belong to
-/// another taint, or predate an outage during which no node could report its recovery.
+/// The UID of each pod that awaits eviction, and when its toleration period started. The start is not taken from `timeAdded`:
+/// that timestamp may belong to a different taint, or predate a control plane outage during which no node could report its
+/// recovery.
 type Since = Arc<Mutex<HashMap<ObjectKey, (String, Instant)>>>;
 
-/// The time until a pod is evicted, after `passed` under these taints; `None` if it tolerates them indefinitely.
+/// The time left until a pod is evicted, given that it has already spent `passed` under these taints. `None` if the pod tolerates
+/// them indefinitely.
 pub fn left(taints: &[Taint], tolerations: &[Toleration], passed: Duration) -> Option<Duration> {
     match stay(taints, tolerations) {
         Stay::Forever => None,

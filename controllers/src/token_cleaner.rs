@@ -98,7 +98,7 @@ impl Clock {
     }
 }
 
-/// The Secret's ServiceAccount, unless its UID differs from the annotated one.
+/// The Secret's ServiceAccount. `None` if it does not exist or its UID differs from the UID in the Secret's annotation.
 fn account_of<'a>(secret: &Value, accounts: &'a BTreeMap<(String, String), Value>) -> Option<&'a Value> {
     let name = meta::annotation(secret, ACCOUNT_NAME).unwrap_or_default();
     let account = accounts.get(&(meta::namespace(secret).to_owned(), name.to_owned()))?;

@@ -51,7 +51,7 @@ pub struct Configuration {
     pub seccomp_default: bool,
     /// The socket of a CRI runtime; `None` for the embedded runtime.
     pub runtime_endpoint: Option<Endpoint>,
-    /// The cgroup driver of a CRI runtime that does not report its own.
+    /// The cgroup driver to use if the CRI runtime does not report one.
     pub cgroup_driver: Option<CgroupDriver>,
     /// Directory of static pod manifests.
     pub static_pods: Option<PathBuf>,

@@ -1,7 +1,7 @@
 //! Cached disk usage (bytes and inodes) of directories that containers write to.
 //!
-//! A caller gets the freshest value that is available promptly. A directory with millions of files only makes its own value
-//! stale: it neither delays the stats of others nor monopolizes the disk.
+//! A caller waits briefly for a new scan and otherwise gets the cached value. A directory with millions of files therefore has a
+//! stale size, but neither blocks the stats of other directories nor monopolizes the disk.
 
 use std::{
     collections::HashMap,
@@ -20,7 +20,7 @@ use crate::disk;
 
 /// How long a caller waits for a fresh size before it gets the cached one.
 const PATIENCE: Duration = Duration::from_millis(500);
-/// Cache TTL: the larger of this duration and this multiple of the scan time.
+/// Cache TTL as (minimum, factor): a size is cached for `max(minimum, factor * scan time)`.
 const REST: (Duration, u32) = (Duration::from_secs(5), 10);
 /// A cache entry is dropped after going unrequested for this long.
 const FORGOTTEN: Duration = Duration::from_secs(600);
@@ -88,7 +88,7 @@ mod tests {
         fs::write(folder.path().join("one"), "1").unwrap();
         assert_eq!(inodes().await, 1);
         fs::write(folder.path().join("two"), "2").unwrap();
-        assert_eq!(inodes().await, 1, "it was counted a moment ago");
+        assert_eq!(inodes().await, 1, "the cached size is returned before it expires");
         tokio::time::advance(REST.0 * 2).await;
         assert_eq!(inodes().await, 2);
     }

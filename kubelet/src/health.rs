@@ -42,7 +42,7 @@ pub struct Health {
     /// Why the node's network cannot serve pods. It makes the node NotReady.
     pub network_error: Option<String>,
     pub pressures: BTreeSet<Pressure>,
-    /// Attached volumes that must stay attached, by their names in the status.
+    /// Attached volumes that must stay attached, by their unique names in the Node's status.
     pub volumes_in_use: BTreeSet<String>,
     /// Total and healthy device counts, by device plugin resource.
     pub devices: BTreeMap<String, (usize, usize)>,

@@ -1,7 +1,7 @@
 //! Sets the kernel parameters that pods rely on, regardless of the machine's defaults.
 //!
-//! Writes the files below `/proc/sys`, or with `protectKernelDefaults` reports those that differ. A shared machine, such as the
-//! host of a local cluster, keeps its own settings.
+//! Writes the files below `/proc/sys`, or with `protectKernelDefaults` only reports the values that differ. A kubelet outside the
+//! initial PID namespace, such as a local cluster's node, leaves the host's settings unchanged.
 //!
 //! <https://kubernetes.io/docs/reference/config-api/kubelet-config.v1beta1/>
 
@@ -9,8 +9,8 @@ use std::{fs, path::Path};
 
 /// Sysctl names and values, as in Kubernetes.
 const SETTINGS: [(&str, &str); 6] = [
-    // Pod limits bound memory use. A large process, such as a database taking a snapshot, must be able to fork regardless of free
-    // memory.
+    // Always overcommit: pod limits already bound memory use, and a large process, such as a database taking a snapshot, must be
+    // able to fork regardless of free memory.
     ("vm/overcommit_memory", "1"),
     ("vm/panic_on_oom", "0"),
     // Reboot automatically after a kernel panic or oops.
@@ -20,7 +20,7 @@ const SETTINGS: [(&str, &str); 6] = [
     ("kernel/keys/root_maxkeys", "1000000"),
     ("kernel/keys/root_maxbytes", "25000000"),
 ];
-/// The initial PID namespace. A kubelet in any other one shares the machine.
+/// ID of the initial PID namespace. A kubelet in any other namespace is assumed not to own the machine.
 const FIRST_NAMESPACE: &str = "pid:[4026531836]";
 
 /// Sets the kernel parameters. With `is_protected`, changes nothing and fails if any differ.

@@ -46,7 +46,7 @@ pub struct Options {
     pub external_ips: Vec<IpAddr>,
     /// Whether a cloud controller manager initializes the Node and maintains its addresses.
     pub has_cloud_provider: bool,
-    /// The node's health, to which the agent adds that of its network.
+    /// The node's health state. The agent also reports network errors through it.
     pub health: crate::health::NodeHealth,
     /// Labels that the node gets when it registers.
     pub labels: BTreeMap<String, String>,

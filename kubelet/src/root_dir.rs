@@ -40,8 +40,8 @@ fn bind(folder: &Path, place: &Path) -> io::Result<()> {
             return Err(io::Error::other("the mount point is not empty"));
         }
         mount(Some(folder), place, nothing, MsFlags::MS_BIND | MsFlags::MS_REC, nothing)?;
-        // Keep submounts from propagating back to the source directory. Only on the first mount: running drivers share this mount
-        // with the node, and their mounts must still propagate after a kubelet restart.
+        // Keep submounts from propagating back to the source directory. Do this only on the first mount: running drivers share
+        // this mount with the node, and their mounts must still propagate after a kubelet restart.
         mount(nothing, place, nothing, MsFlags::MS_PRIVATE | MsFlags::MS_REC, nothing)?;
     }
     mount(nothing, place, nothing, MsFlags::MS_SHARED | MsFlags::MS_REC, nothing)?;
@@ -75,7 +75,7 @@ mod tests {
             bind(&folder, &place).unwrap();
             mount(Some("tmpfs"), &driver.join("volume"), Some("tmpfs"), MsFlags::empty(), None::<&str>).unwrap();
             fs::write(driver.join("volume/file"), "").unwrap();
-            assert!(place.join("volume/file").exists(), "what a driver mounts does not arrive");
+            assert!(place.join("volume/file").exists(), "the driver's mount did not propagate to the node");
             nix::mount::umount(&driver.join("volume")).unwrap();
             nix::mount::umount(&driver).unwrap();
             let taken = bind(&root.path().join("other"), &place).unwrap_err();

@@ -100,7 +100,8 @@ pub mod dra {
     }
 }
 
-/// The Kubernetes API over gRPC, package `kontiki.api.v1`. Its messages gain fields: build them with `..Default::default()`.
+/// The Kubernetes API over gRPC, package `kontiki.api.v1`. Later releases may add fields to its messages, so build them with
+/// `..Default::default()`.
 #[allow(clippy::all, clippy::large_futures)]
 pub mod api {
     include!(concat!(env!("OUT_DIR"), "/kontiki.api.v1.rs"));

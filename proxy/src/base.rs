@@ -13,8 +13,9 @@ const MASQUERADE: &str = "0x4000";
 const HIDE: &str = "masquerade fully-random";
 /// A static chain that always contains a rule.
 pub const NEVER_EMPTY: &str = "output";
-/// Holds the index of the chosen endpoint, because `nft` before 1.0.3 rejects a random number in a concatenated key. Only a
-/// connection's first packet is affected, and no routing rule reads this field, unlike the mark.
+/// The packet metadata field that temporarily stores the index of the chosen endpoint, because `nft` before 1.0.3 rejects a
+/// random number in a concatenated key. Only a connection's first packet is affected. Unlike the packet mark, this field is not
+/// read by any routing rule.
 pub const INDEX: &str = "meta priority";
 /// Service protocols, by their nftables names.
 pub const PROTOCOLS: [&str; 3] = ["tcp", "udp", "sctp"];
@@ -73,8 +74,8 @@ fn endpoint_maps(ip: &str) -> String {
     text
 }
 
-/// Maps and hooks of a family's table. With `routes_pods`, traffic that leaves `pod_cidr` is masqueraded and spoofed packets are
-/// dropped; otherwise both are up to the network's plugins.
+/// Returns the maps and hooks of an IP family's table. If `routes_pods` is set, traffic that leaves `pod_cidr` is masqueraded and
+/// spoofed packets are dropped. Otherwise the CNI plugins are responsible for both.
 #[must_use]
 pub fn base(family: Family, pod_cidr: &str, routes_pods: bool) -> String {
     let ip = word(family);
@@ -143,11 +144,11 @@ pub fn base(family: Family, pod_cidr: &str, routes_pods: bool) -> String {
     )
 }
 
-/// Chains that refuse connections to the ports of a loopback `range` that no Service endpoint serves.
+/// Returns chains that reject connections to the ports of a loopback `range` that no Service endpoint serves.
 ///
-/// The kernel silently drops a pod's packet for 127.0.0.0/8 and cannot route a reset from there, and on the node the packet would
-/// reach any wildcard listener. So whatever the Services' DNAT leaves is translated to `sink`, an address of the node, and rejected
-/// on arrival. ICMP passes, so `ping` succeeds as it does on the host.
+/// The kernel silently drops a pod's packet for 127.0.0.0/8 and cannot route a TCP reset from that range. A packet sent by the
+/// node itself would reach any wildcard listener. So packets that no Service DNAT rule translates are redirected to `sink`, an
+/// address of the node, and rejected in the input hook. ICMP is not rejected, so `ping` succeeds as it does on the host.
 #[must_use]
 pub fn refuse_unassigned(range: Cidr, sink: IpAddr) -> String {
     let divert = format!("priority -99; policy accept; ip daddr {range} dnat to {sink};");
@@ -164,7 +165,7 @@ mod tests {
     use super::*;
     use crate::{rules::tests::in_a_kernel, ruleset::State};
 
-    /// A pod sends a datagram to its node from a spoofed address, and then from its own.
+    /// A pod sends a datagram to its node from a spoofed address, and then from its real address.
     const SPEAK: &str = r#"
 unshare --net sleep 60 & pod=$!
 until [ "$(readlink /proc/$pod/ns/net)" != "$(readlink /proc/$$/ns/net)" ]; do :; done

@@ -71,8 +71,8 @@ impl Drop for Permit {
     }
 }
 
-/// Passes each connection to `converse` until `cancel` fires, then waits up to `drain` before closing the remaining ones. A
-/// connection over the limits is closed immediately.
+/// Passes each connection to `converse` until `cancel` fires, then waits up to `drain` before closing the remaining connections.
+/// A connection over the limits is closed immediately.
 pub async fn serve<Conversation: Future<Output = ()> + Send + 'static>(
     listener: TcpListener,
     limits: Limits,

@@ -1,4 +1,4 @@
-//! Selects the endpoints of a Service port for this node: those that can receive traffic, and those close to the node. Pure.
+//! Selects the endpoints of a Service port for this node, by readiness and topology hints. Pure.
 //!
 //! <https://kubernetes.io/docs/reference/networking/virtual-ips/>
 
@@ -53,8 +53,9 @@ pub struct Endpoints {
     pub serving: Vec<Target>,
 }
 
-/// Selects a port's ready endpoints, preferring those with hints for this node or zone, or else its serving terminating
-/// endpoints. Endpoints on `unreachable` nodes are omitted, unless no other can receive traffic.
+/// Selects a port's ready endpoints, preferring endpoints with topology hints for this node or zone. If none is ready, selects
+/// the terminating endpoints that are still serving. Endpoints on `unreachable` nodes are omitted, unless no other endpoint can
+/// receive traffic.
 pub fn of<'a>(
     slices: impl Iterator<Item = &'a Arc<Slice>>,
     port: &ServicePort,
@@ -88,7 +89,8 @@ fn sorted<'a>(list: impl Iterator<Item = &'a (&'a Endpoint, Target)>) -> Vec<Tar
     list.map(|(_, target)| *target).collect::<BTreeSet<_>>().into_iter().collect()
 }
 
-/// Returns the endpoints with hints for this node, or else for its zone. Returns all if some lack hints or none matches.
+/// Returns the endpoints with hints for this node, or else for its zone. Returns all endpoints if any of them lacks hints or no
+/// hint matches.
 fn near<'a>(ready: &[(&'a Endpoint, Target)], node: &Node) -> Vec<(&'a Endpoint, Target)> {
     let zone = node.zone();
     let names = |endpoint: &Endpoint, nodes: bool| -> Option<bool> {

@@ -1,4 +1,5 @@
-//! The parts of a node's networking that cannot apply their state. The agent publishes them as Node conditions.
+//! Tracks which networking components of a node are failing to apply their desired state. The agent publishes the failures as
+//! Node conditions.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -9,7 +10,7 @@ use crate::endpoints::Family;
 /// A networking component whose failures are tracked independently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Part {
-    /// The rules of one family that every Service needs.
+    /// The static base rules of one IP family, which every Service depends on.
     Base(Family),
     /// Individual Services that are skipped because the kernel rejects their rules.
     Rejected(Family),
@@ -30,7 +31,7 @@ pub enum Part {
 pub struct Failures(Arc<Mutex<BTreeMap<Part, String>>>);
 
 impl Failures {
-    /// Records the result of an attempt, and returns it.
+    /// Records the result of an attempt and returns the result unchanged.
     pub(crate) fn record<T, E: std::fmt::Display>(&self, part: Part, result: Result<T, E>) -> Result<T, E> {
         match &result {
             Ok(_) => self.clear(part),

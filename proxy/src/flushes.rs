@@ -8,12 +8,13 @@ use nix::{
 };
 use tokio::{net::UdpSocket, sync::watch};
 
-/// Limits how often the receivers check their tables.
+/// Minimum interval between notifications, which limits how often subscribers check their tables.
 const INTERVAL_MIN: Duration = Duration::from_millis(200);
 /// The length of the netlink and netfilter headers.
 const HEADERS: usize = 20;
 
-/// Changes whenever rules may be missing, so the receiver has to check. It is closed if the events are unavailable.
+/// Returns a channel that is notified whenever rules may have been removed. The subscriber must then check its tables. The
+/// channel is closed if nftables events are unavailable.
 #[must_use]
 pub fn watch() -> watch::Receiver<()> {
     let (sender, receiver) = watch::channel(());
@@ -33,7 +34,7 @@ fn subscribe() -> io::Result<UdpSocket> {
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
     let socket = socket(AddressFamily::Netlink, SockType::Raw, flags, SockProtocol::NetlinkNetFilter)?;
     bind(socket.as_raw_fd(), &NetlinkAddr::new(0, 1 << (libc::NFNLGRP_NFTABLES - 1)))?;
-    // A netlink socket receives datagrams with the same system call.
+    // Wrap the netlink socket in `UdpSocket`, because both receive datagrams with the same system call.
     UdpSocket::from_std(socket.into())
 }
 
@@ -45,7 +46,7 @@ async fn forward(socket: UdpSocket, sender: &watch::Sender<()>) -> io::Result<()
         loop {
             match socket.try_recv(&mut buffer) {
                 Ok(length) => is_flushed |= messages(&buffer[..length]).any(|message| is_flush(message) == Some(true)),
-                // Events were lost.
+                // The socket buffer overflowed and events were lost, so assume a flush.
                 Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => is_flushed = true,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                 Err(error) => return Err(error),
@@ -71,8 +72,8 @@ fn attribute<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     rest.split_off(..length.next_multiple_of(4))?.get(4..length)
 }
 
-/// Whether the event deletes a rule from a fixed chain of Kontiki's, which the deletion of a table does too. The names of generated
-/// chains contain a hyphen.
+/// Whether the event deletes a rule from one of Kontiki's static chains. Deleting a table also produces such events. Generated
+/// chains, whose names contain a hyphen, are ignored.
 fn is_flush(message: &[u8]) -> Option<bool> {
     let kind = i32::from(u16::from_ne_bytes(*message.get(4..)?.first_chunk()?)) & 0xff;
     let mut attributes = message.get(HEADERS..)?;

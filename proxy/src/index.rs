@@ -94,7 +94,7 @@ impl Index {
         }
     }
 
-    /// Returns the Services that have an endpoint whose reachability has changed.
+    /// Replaces the set of unreachable nodes. Returns the Services that have an endpoint whose reachability changed.
     pub fn set_unreachable(&mut self, unreachable: Arc<Unreachable>) -> Vec<Key> {
         let previous = std::mem::replace(&mut self.unreachable, unreachable);
         let has_changed = |endpoint: &Endpoint| previous.includes(endpoint) != self.unreachable.includes(endpoint);

@@ -1,8 +1,8 @@
 //! Cluster networking on a node: Service load balancing and network policies in the kernel, and the cluster DNS server.
 //!
-//! Reflectors supply Services, EndpointSlices and NetworkPolicies. From these come nftables maps that route to ready endpoints,
-//! chains that filter pod traffic, and DNS responses. The ruleset and the responses are pure functions of the observed state.
-//! Invariant: an update touches only the elements that changed, in one transaction.
+//! Reflectors supply Services, EndpointSlices and NetworkPolicies. The proxy uses them to generate nftables maps that route to
+//! ready endpoints, chains that filter pod traffic, and DNS responses. The ruleset and the responses are pure functions of the
+//! observed state. Invariant: an update touches only the elements that changed, in one transaction.
 
 mod affinity;
 pub mod base;
@@ -46,17 +46,19 @@ pub struct Options {
     pub node_addresses: Vec<IpAddr>,
     /// Pod CIDR, such as `10.244.0.0/16`. A dual-stack cluster has two, separated by a comma.
     pub pod_cidr: String,
-    /// Whether Services are implemented. `false` leaves them, and kube-proxy's ports, to another proxy.
+    /// Whether this proxy implements Services. If false, another proxy implements them, and kube-proxy's ports are left free for
+    /// that proxy.
     pub proxies_services: bool,
-    /// Whether Kontiki routes the pods' traffic, and therefore masquerades what leaves `pod_cidr` and drops spoofed packets.
+    /// Whether Kontiki routes pod traffic. If so, it masquerades traffic that leaves `pod_cidr` and drops spoofed packets.
     pub routes_pods: bool,
     /// Address of the cluster DNS.
     pub dns_address: Ipv4Addr,
-    /// Whether this node serves DNS at `dns_address`. Otherwise that is the address of an ordinary Service.
+    /// Whether this node serves DNS at `dns_address`. If false, `dns_address` is the ClusterIP of an ordinary Service.
     pub serves_dns: bool,
     /// DNS suffix, such as `cluster.local`.
     pub cluster_domain: String,
-    /// The node's resolvers, which receive all other names unless the DNS ConfigMap names other servers.
+    /// The node's resolvers. Queries for names outside the cluster are forwarded to them, unless the DNS ConfigMap specifies
+    /// other servers.
     pub upstream: Vec<SocketAddr>,
     /// File that keeps the last valid DNS ConfigMap across restarts.
     pub dns_state_file: PathBuf,
@@ -64,17 +66,17 @@ pub struct Options {
     pub loopback_load_balancers: Option<Cidr>,
     /// The node's network policies; `None` if they are not enforced.
     pub policies: Option<Arc<policies::Policies>>,
-    /// The ports that no Service may capture, and the server addresses that the API may not list.
+    /// The ports that no Service may intercept, and known server addresses, which may be missing from the API.
     pub reserved: reserved::Reserved,
     /// The addresses of all Nodes.
     pub all_node_addresses: tokio::sync::watch::Receiver<Arc<std::collections::BTreeSet<IpAddr>>>,
     /// The nodes that the failure detector cannot reach.
     pub unreachable: tokio::sync::watch::Receiver<Arc<detector::Unreachable>>,
-    /// The directory for checkpoints, which are used while no server responds.
+    /// Directory for the reflectors' checkpoints, which are used while no API server responds.
     pub checkpoints: PathBuf,
     /// Keeps the DNS server's sockets open across a restart.
     pub dns_sockets: dns::SocketHolder,
-    /// Receives the errors that persist.
+    /// Records the current error of each failing component.
     pub failures: failures::Failures,
 }
 

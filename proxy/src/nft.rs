@@ -37,7 +37,8 @@ pub async fn check(script: &str) -> Result<(), Error> {
     run(&["--check", "-f", "-"], script).await.map(drop)
 }
 
-/// Identifies the last transaction on a table, so that an older copy is noticed if a firewall saves and restores its ruleset.
+/// A random ID of the last transaction on a table. It detects a stale copy of the table, as left by a firewall that saves and
+/// later restores the ruleset.
 #[derive(Clone, Copy, Default)]
 pub struct Generation(u32);
 
@@ -50,10 +51,10 @@ impl Generation {
     }
 }
 
-/// A table's name and generation; `None` if it must not exist.
+/// A table's name and expected generation. The generation is `None` if the table must not exist.
 pub type Expected = (String, Option<Generation>);
 
-/// When to check that the kernel has the tables: after a flush, and periodically.
+/// Triggers for checking that the tables still exist in the kernel: flush events and a periodic timer.
 pub struct Checks {
     timer: Interval,
     flushes: watch::Receiver<()>,
@@ -67,9 +68,9 @@ impl Checks {
     }
 }
 
-/// Waits until `news` is notified or a check finds lost tables, and returns the lost ones. A flush of the whole ruleset, as
-/// distribution firewalls do at startup, removes them. `chain` must normally contain a rule in each table, so that a flushed
-/// table is detected too.
+/// Waits until `news` is notified or a check finds missing or outdated tables, and returns the names of these tables. Tables go
+/// missing when the whole ruleset is flushed, as distribution firewalls do at startup. `chain` names a chain that normally
+/// contains a rule in each table, so that a table that was only emptied is detected too.
 pub async fn wait(news: &Notify, tables: Vec<Expected>, chain: &str, checks: &mut Checks) -> Vec<String> {
     while !tables.is_empty() {
         tokio::select! {

@@ -1,5 +1,5 @@
-//! The proxier: syncs the kernel's rules with the Services in the API. Reflectors report which Services changed, and only those
-//! are recomputed.
+//! The proxier: syncs the kernel's rules with the Services in the API. Reflectors report which Services changed, and only the
+//! rules of these Services are recomputed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -350,12 +350,13 @@ impl Proxier {
 struct Table {
     family: Family,
     state: State,
-    /// Whether the kernel's table matches `state`. Initially false, since a previous process may have left anything.
+    /// Whether the kernel's table matches `state`. Initially false, because a previous process may have left the table in any
+    /// state.
     applied: bool,
     generation: nft::Generation,
     /// Frontends whose conntrack entries must be cleaned up once the rules are applied.
     stale: conntrack::Frontends,
-    /// The Services that are left out until they change, with the kernel's error.
+    /// Services whose rules the kernel rejected, with the error. Each is excluded from the table until it changes.
     rejected: BTreeMap<Key, String>,
 }
 
@@ -372,7 +373,7 @@ impl Table {
     }
 
     /// Applies changes to the state and returns the nftables script for them. If several Services claim an address, conntrack
-    /// cleanup uses the endpoints of the winning one.
+    /// cleanup uses the endpoints of the Service that takes precedence.
     fn change(&mut self, changes: Vec<(Key, Fragment)>) -> String {
         let mut touched = BTreeSet::new();
         for (key, fragment) in &changes {
@@ -385,8 +386,8 @@ impl Table {
         script
     }
 
-    /// Finds a Service whose rules the kernel rejects, by bisection, and removes them so that the others work. Fails if the kernel
-    /// rejects even `base`.
+    /// Uses bisection to find a Service whose rules the kernel rejects, and removes its rules so that the other Services work.
+    /// Fails if the kernel rejects even the `base` rules.
     async fn leave_out_rejected(&mut self, base: &str) -> Result<(), crate::Error> {
         let script = |keys: &[Key]| {
             let mut state = State::new(&base::table(self.family));
@@ -402,7 +403,8 @@ impl Table {
             }
         }
         if let (Err(error), Some(key)) = (nft::check(&script(&suspects)).await, suspects.pop()) {
-            // The failure may have begun during the search.
+            // Check the base rules again, so that the Service is not blamed for an unrelated failure that began during the
+            // bisection.
             nft::check(&script(&[])).await?;
             self.rejected.insert(key.clone(), format!("Service {}/{} is left out: {error}", key.0, key.1));
             self.change(vec![(key, Fragment::default())]);

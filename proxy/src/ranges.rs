@@ -8,7 +8,7 @@ pub fn outermost(mut ranges: Vec<Cidr>) -> Vec<Cidr> {
     ranges.sort_by_key(|range| (range.network(), range.prefix()));
     let mut kept: Vec<Cidr> = Vec::with_capacity(ranges.len());
     for range in ranges {
-        // In sorted order, only the last kept range can contain this one.
+        // Because the ranges are sorted, only the last kept range can contain the current range.
         if kept.last().is_none_or(|last| last.place(range.network()).is_none()) {
             kept.push(range);
         }

@@ -1,4 +1,4 @@
-//! The ports that Kontiki itself uses on the cluster's machines. A Service gets no rule for them. Pure.
+//! The ports that Kontiki itself uses on the cluster's machines. No Service rules are generated for these ports. Pure.
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
@@ -16,7 +16,7 @@ pub struct Reserved {
 }
 
 impl Reserved {
-    /// `address` is `None` for a node port.
+    /// Whether the port is reserved at `address`. Pass `None` as the address for a node port.
     #[must_use]
     pub fn includes(&self, address: Option<IpAddr>, protocol: &str, port: u16) -> bool {
         self.ports.contains(&(protocol, port))

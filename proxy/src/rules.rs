@@ -76,7 +76,8 @@ pub fn fragment<'a>(
                 continue;
             } else {
                 writer.named(address, Precedence::Balancer);
-                // A cloud translates the node's external address before the packet arrives.
+                // The cloud provider translates the node's external address to its internal address before the packet arrives, so
+                // add the rules for the internal address too.
                 let internal = around.node_addresses.iter().copied().find(is_led);
                 if let Some(internal) = internal.filter(|_| around.node.has_external_address(&ingress.ip)) {
                     writer.named(internal, Precedence::Balancer);
@@ -163,8 +164,9 @@ impl Writer<'_> {
         self.lead(Some(address), &chain);
     }
 
-    /// Adds the rules for a load balancer on the host's loopback, which pods cannot reach whatever its `ipMode`. Every client is
-    /// in the cluster, so it may use every endpoint and keeps its source address for NetworkPolicies.
+    /// Adds the rules for a load balancer address on the host's loopback. The rules are needed regardless of `ipMode`, because
+    /// pods cannot reach the host's loopback directly. All clients are inside the cluster, so they may use every endpoint, and
+    /// their source address is preserved for NetworkPolicies.
     fn loopback_load_balancer(&mut self, address: IpAddr) {
         let found = self.found;
         if !found.cluster.is_empty() {
@@ -203,7 +205,7 @@ impl Writer<'_> {
             return self.lead(address, &chain);
         }
         let ip = word(self.family);
-        // The cluster's own pods and the node itself reach every endpoint.
+        // Traffic from pods and from the node itself can use every endpoint, despite `externalTrafficPolicy: Local`.
         let mut rules = Vec::new();
         let pods = self.family.network_in(&self.around.pod_cidr);
         if !pods.is_empty() {
@@ -278,7 +280,8 @@ impl Writer<'_> {
         if self.is_reserved(Some(address)) || ranges.is_empty() || ranges.iter().any(|range| range.prefix() == 0) {
             return;
         }
-        // If the address is assigned to the node, the node's own connections use it as their source.
+        // If the ranges include the node, also allow the load balancer address as a source: when that address is assigned to the
+        // node, the node's own connections use it as their source address.
         if self.around.node_addresses.iter().any(|own| ranges.iter().any(|range| range.place(*own).is_some())) {
             ranges.extend(Cidr::parse(&format!("{address}/{}", if address.is_ipv4() { 32 } else { 128 })));
         }

@@ -97,9 +97,10 @@ pub struct State {
     fragments: HashMap<Key, Fragment>,
     chains: HashMap<String, Shared>,
     sets: HashMap<String, usize>,
-    /// All claims, with each element's strongest first. Most have one claim, and a tree for each would cost a kilobyte.
+    /// All claims on elements, sorted so that each element's strongest claim comes first. The map is flat because most elements
+    /// have only one claim, and a nested `BTreeMap` would cost a kilobyte per element.
     elements: BTreeMap<(Element, Precedence, Key), Option<String>>,
-    /// All claims on frontends, in the same order.
+    /// All claims on frontends, sorted so that each frontend's strongest claim comes first.
     frontends: BTreeSet<(Frontend, Precedence, Key)>,
 }
 
@@ -336,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn precedence_decides_a_contested_address_before_name_order() {
+    fn address_conflicts_are_resolved_by_precedence_then_by_name() {
         let mut state = State::new("ip kontiki");
         let named = |right| Fragment { rights: BTreeMap::from([("10.0.0.1".to_owned(), right)]), ..fragment("a", "accept") };
         state.change(vec![(key("a"), named(Precedence::Named))]);

@@ -182,7 +182,7 @@ mod tests {
         assert_eq!(codes(&status, after(59)), [200, 200]);
         assert_eq!(codes(&status, after(61)), [503, 503], "the rules are a minute behind");
         status.synced(false, after(62), Duration::ZERO);
-        assert_eq!(codes(&status, after(62)), [503, 503], "the kernel refused them");
+        assert_eq!(codes(&status, after(62)), [503, 503], "a failed sync leaves the proxy unhealthy");
         status.synced(true, after(63), Duration::ZERO);
         assert_eq!(codes(&status, after(200)), [200, 200]);
         status.set_eligible(false);

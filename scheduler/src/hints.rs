@@ -187,6 +187,9 @@ mod tests {
             let awaited = pod("awaited", json!({}), json!({"priority": priority}));
             check(&Event::PodUnawaited(awaited), node_resources_fit::NAME, wanted);
         }
-        assert!(helps(&small, &waiting, [].into_iter()), "there were no nodes at all");
+        assert!(
+            helps(&small, &waiting, [].into_iter()),
+            "any node event requeues a pod that was rejected because the cluster had no nodes"
+        );
     }
 }

@@ -1,7 +1,7 @@
 //! The scheduler: assigns pods to nodes.
 //!
-//! In: a client with the scheduler's identity; unscheduled pods, nodes and related objects. Out: bindings, conditions and events
-//! on unschedulable pods, and evictions of preemption victims. A decision is a pure function of a pod and the cluster
+//! It watches unscheduled pods, nodes and related objects through an API client. It writes bindings, records conditions and
+//! events on unschedulable pods, and evicts preemption victims. A decision is a pure function of a pod and the cluster
 //! ([`cycle`]); the plugins have their Kubernetes names ([`plugins`]).
 //! Invariant: only the holder of the `kube-scheduler` Lease binds pods, and no node is assigned more than its capacity.
 

@@ -1,4 +1,4 @@
-//! The scheduling queue, ordered by priority and then by waiting time. Time is an argument.
+//! The scheduling queue, ordered by priority and then by waiting time. The caller passes the current time.
 //!
 //! A pod is active, in backoff after a failure, unschedulable until a relevant event occurs, gated until its scheduling gates are
 //! removed, or in flight while it is scheduled and bound. Invariant: a pod is in exactly one of these states.
@@ -18,8 +18,9 @@ use crate::{
 
 /// Initial and maximum backoff.
 const BACK_OFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
-/// Shortened backoff for a requeued pod, and the backoff queue length below which it applies. An event may make a pod schedulable
-/// at once, but thousands of pods must not be retried whenever one pod terminates.
+/// The shortened backoff for a pod that an event requeues, and the backoff queue length below which the shortened backoff
+/// applies. A pod should be retried soon after a relevant event, but thousands of pods must not be retried every time one pod
+/// terminates.
 const EARLY: (Duration, usize) = (Duration::from_millis(100), 256);
 /// An unschedulable pod is retried after this long, even without an event.
 const UNSCHEDULABLE_FOR: Duration = Duration::from_secs(300);
@@ -226,7 +227,7 @@ impl Queue {
         self.put(uid, Place::BackingOff, now);
     }
 
-    /// Retries an unschedulable pod after a backoff, for when the event that it waits for will not occur.
+    /// Retries an unschedulable pod after a backoff. Used when the event that the pod is waiting for will not occur.
     pub fn retry(&mut self, uid: &str, now: Instant) {
         if self.unschedulable.contains(uid) {
             self.failed(uid, now);
@@ -326,7 +327,7 @@ mod tests {
         queue.event(&Event::Storage, now);
         assert_eq!(queue.counts()[2], ("unschedulable", 1));
         queue.event(&Event::Node(node("n", json!({"cpu": "4"}), json!({}))), now);
-        assert!(queue.pop(now).is_none(), "it backs off first");
+        assert!(queue.pop(now).is_none(), "the requeued pod is still in backoff");
         let mut due = queue.due().unwrap();
         assert_eq!(due, now + EARLY.0);
         assert_eq!(queue.pop(due).unwrap().attempts, 2);

@@ -35,16 +35,16 @@ impl Watcher {
         self.observed.synced().await;
     }
 
-    /// Applies the pending events. Returns the cache and all pods, including those that have no node.
+    /// Applies the pending events. Returns the cache and all pods, including unscheduled pods.
     pub fn update(&mut self) -> (&mut Cluster, Vec<Arc<Pod>>) {
-        // Without a scheduler name no pod is queued.
+        // Pass no scheduler names, so that no pod is queued.
         self.observed.apply(&mut self.cluster, &mut Queue::default(), &[], Instant::now());
         self.cluster.reorder();
         (&mut self.cluster, self.observed.pods().cloned().collect())
     }
 }
 
-/// Reverts one change.
+/// An undo log entry, which reverts one change.
 enum Undo {
     RemoveNode(String),
     RestoreNode(Arc<Node>),
@@ -64,7 +64,7 @@ pub struct Simulation<'a> {
 }
 
 impl<'a> Simulation<'a> {
-    /// Starts without changes.
+    /// Starts a simulation on `cluster` with an empty undo log.
     pub fn new(cluster: &'a mut Cluster) -> Self {
         Self { cluster, scheduler: Scheduler::default(), undo: Vec::new() }
     }
@@ -74,7 +74,7 @@ impl<'a> Simulation<'a> {
         self.cluster
     }
 
-    /// Adds an empty node, whose name must be new.
+    /// Adds a node without pods. No existing node may have the same name.
     pub fn add_node(&mut self, node: Node) {
         self.undo.push(Undo::RemoveNode(node.metadata.name.clone()));
         self.cluster.set_node(Arc::new(node));
@@ -105,7 +105,7 @@ impl<'a> Simulation<'a> {
         self.scheduler.filter(pod, self.cluster)
     }
 
-    /// The current state.
+    /// Returns a checkpoint of the current state, for use with `roll_back`.
     pub fn checkpoint(&self) -> Checkpoint {
         Checkpoint(self.undo.len())
     }

@@ -1,7 +1,7 @@
 //! Runs work that blocks on the disk.
 //!
-//! A multi-threaded runtime moves it to a separate thread, so that it delays no heartbeat. A single-threaded runtime runs it
-//! inline, which lets the simulation, which uses one thread, control the order of all events.
+//! On a multi-threaded runtime, the work runs on a separate thread so that it does not delay heartbeats. On a single-threaded
+//! runtime it runs inline, so that the single-threaded simulation controls the order of all events.
 
 use std::future::Future;
 
@@ -18,8 +18,8 @@ pub async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -
     if has_threads() { tokio::task::spawn_blocking(work).await } else { Ok(work()) }
 }
 
-/// Runs blocking work that is cheaper than two thread switches on the current thread. Other tasks move to another worker
-/// meanwhile.
+/// Runs blocking work on the current thread, for work that costs less than two thread switches. Other tasks move to another
+/// worker meanwhile.
 pub fn here<T>(work: impl FnOnce() -> T) -> T {
     if has_threads() { tokio::task::block_in_place(work) } else { work() }
 }
@@ -32,7 +32,8 @@ pub fn aside(work: impl FnOnce() + Send + 'static) {
     }
 }
 
-/// Runs a long-lived future that blocks repeatedly on a dedicated thread.
+/// Spawns a dedicated thread for a long-lived future that makes blocking calls. A single-threaded runtime runs the future as a
+/// task instead.
 pub fn apart(name: &str, work: impl Future<Output = ()> + Send + 'static) -> std::io::Result<()> {
     if has_threads() {
         let thread = std::thread::Builder::new().name(name.to_owned());

@@ -1,4 +1,4 @@
-//! A buffer pool for large responses. The kernel zeroes new memory, which took a quarter of the time of such a response.
+//! A buffer pool for large responses. Without pooling, the kernel spends a quarter of a large response's time zeroing new memory.
 //!
 //! The pool hands out buffers and wraps their contents as [`Bytes`]; a buffer returns to the pool when its last reference is
 //! dropped. [`tidy`] frees buffers that have been idle for a while.
@@ -48,8 +48,8 @@ pub fn reserve(written: &mut Vec<u8>, more: usize) {
     *written = piece;
 }
 
-/// Converts a buffer to `Bytes`. Only buffers of the pooled capacity return to the pool. A mostly empty one is copied and
-/// returned at once, because a slow client would otherwise hold on to it.
+/// Converts a buffer to `Bytes`. Only buffers of the pooled capacity return to the pool. A mostly empty buffer is copied and
+/// released immediately, so that a slow client does not hold on to it.
 #[must_use]
 pub fn written(bytes: Vec<u8>) -> Bytes {
     if bytes.capacity() != PIECE_BYTES {
@@ -101,8 +101,12 @@ mod tests {
         assert_eq!(bytes, vec![b'a'; length]);
         let rest = bytes.slice(2..);
         drop(bytes);
-        assert_eq!(rest, vec![b'a'; length - 2], "it is still needed");
-        assert_eq!(rest.as_ptr().addr() == place.addr() + 2, length > PIECE_BYTES / 4, "what is short needs no piece");
+        assert_eq!(rest, vec![b'a'; length - 2], "the buffer stays valid while a slice references it");
+        assert_eq!(
+            rest.as_ptr().addr() == place.addr() + 2,
+            length > PIECE_BYTES / 4,
+            "only short data is copied out of the pooled buffer"
+        );
         drop(rest);
         KEPT.lock().pieces.iter().any(|kept| kept.is_empty() && kept.as_ptr() == place)
     }

@@ -17,7 +17,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 #[doc(hidden)]
 pub use self::CoalescingIo as Gathering;
 
-/// Number of buffered bytes at which they are written before the turn ends.
+/// Buffered data is written before the turn ends once it reaches this many bytes.
 const GATHERED_BYTES_MAX: usize = 64 * 1024;
 /// Maximum buffer capacity that a connection keeps between turns.
 const KEPT_BYTES_MAX: usize = 4 * 1024;

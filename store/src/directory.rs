@@ -5,11 +5,11 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-/// Creates a directory and its ancestors with mode 0700, as etcd does, and syncs each one's parent. Under POSIX, `fsync` of a
-/// file and its directory does not persist the directory's own entry, without which everything below it is lost.
+/// Creates a directory and its missing ancestors with mode 0700, as etcd does, and syncs the parent of each. Under POSIX, `fsync`
+/// of a file and its directory does not persist the directory's entry in its parent, so a crash could lose the whole directory.
 ///
-/// The parent of an existing directory is synced too, because its creator may have crashed before doing so. In that case only, an
-/// unreadable parent is ignored.
+/// The parent of an existing directory is synced too, because the process that created the directory may have crashed before
+/// syncing. An unreadable parent is ignored only if the directory already existed.
 pub fn make(folder: &Path) -> io::Result<()> {
     let above = above(folder);
     let create = || DirBuilder::new().mode(0o700).create(folder);

@@ -1,10 +1,10 @@
 //! Fail points at which a member can be made to exit or sleep, for etcd's own test suites.
 //!
-//! etcd builds for the robustness suite contain such points (<https://github.com/etcd-io/gofail>). The suite sets them over HTTP
-//! and runs almost nothing without them. Those with a counterpart here are offered under etcd's names, but only by a member whose
-//! environment enables them at startup; otherwise none can be set. No fail point causes an incorrect response: injected bugs are
-//! in `fault`, which release builds exclude. A sleeping fail point blocks the same requests as in etcd, because the suites verify
-//! that clients wait or fail over.
+//! etcd's robustness suite sets gofail fail points (<https://github.com/etcd-io/gofail>) over HTTP, and skips most scenarios
+//! without them. The fail points that have a counterpart in this store keep etcd's names. They can be set only if the member's
+//! environment enables them at startup. No fail point causes an incorrect response: injected bugs are in `fault`, which release
+//! builds exclude. A sleeping fail point blocks the same requests as in etcd, because the suites verify that clients wait or fail
+//! over.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -112,7 +112,7 @@ static REASONS: [Mutex<String>; FALLIBLE.len()] = [const { Mutex::new(String::ne
 
 /// Number of threads sleeping at a fail point where etcd would hold its database lock.
 static LOCKED: AtomicUsize = AtomicUsize::new(0);
-/// Notified when such a sleep ends.
+/// Notified when a sleep counted in `LOCKED` ends.
 static UNLOCKED: Notify = Notify::const_new();
 
 /// The sleep duration set for a fail point, if any. Aborts the process if the fail point is set to `panic`.
@@ -200,7 +200,7 @@ pub fn set(name: &str, term: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// The text that a term returns.
+/// Extracts the text from a gofail term of the form `return("text")`.
 fn returned(term: &str) -> Option<&str> {
     term.trim().strip_prefix("return(\"")?.strip_suffix("\")")
 }

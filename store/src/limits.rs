@@ -9,8 +9,8 @@ pub const TXN_OPERATIONS_MAX: usize = 128;
 /// protocol's wrappers. No member could apply a deeper log entry.
 pub const TXN_DEPTH_MAX: usize = 40;
 
-/// Size of keys and values up to which a member hashes its history at each compaction, for later `HashKV` requests at that
-/// revision. Hashing more would take too long for the benefit.
+/// Maximum total size of keys and values for which a member hashes its history at each compaction, to serve later `HashKV`
+/// requests at the compact revision. Hashing a larger store would take too long.
 pub const HASHED_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
 /// Size of one request: etcd's default of 1.5 MiB, which clients expect.
@@ -39,14 +39,14 @@ pub const WATCH_BATCH_BYTES_MAX: usize = 64 * 1024;
 /// How long a proposal waits for its result: etcd's 5 s plus two elections.
 pub const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(7);
 
-/// Timeout for the headers of an HTTP/1 client's first or next request. etcd uses the same value for the first. Many clients keep
-/// a connection open to poll once a minute.
+/// Timeout for reading the headers of an HTTP/1 request, including the idle time before it. etcd uses the same value for a
+/// connection's first request. Many clients keep a connection open to poll once a minute.
 pub const CLIENT_HEADERS_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
-/// Bytes of the log's newest entries that stay in memory for followers and for apply.
+/// Maximum bytes of recent log entries cached in memory for replication and for the state machine.
 pub const LOG_CACHE_BYTES_MAX: usize = 2 * 1024 * 1024;
 
-/// Writes queued for the log thread: more than arrive in ten seconds.
+/// Maximum number of writes queued for the log thread. Enough for more than ten seconds of writes.
 pub const LOG_COMMANDS_MAX: usize = 256 * 1024;
 
 /// Bytes queued for the log thread. Beyond this or `LOG_COMMANDS_MAX`, Raft blocks, including heartbeats. The limit lets a busy
@@ -74,11 +74,12 @@ pub const PROPOSALS_WAITING_MAX: usize = 10_000;
 /// Bytes of recent events kept in memory to serve synced watches.
 pub const RECENT_EVENTS_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// Keys that may be written inline on the Raft thread. A small entry can delete any number of keys, which must not delay
-/// heartbeats.
+/// Maximum number of keys written inline on the Raft thread. A small entry can delete any number of keys, and applying it must
+/// not delay heartbeats.
 pub const IN_PLACE_KEYS_MAX: usize = 2000;
 
-/// Keys in each of the two generations of the latest-version lookup cache: more than many concurrent transactions compare.
+/// Maximum number of keys in each of the two generations of the latest-version lookup cache. Enough for the keys compared by many
+/// concurrent transactions.
 pub const LOOKUPS_MAX: usize = 512;
 
 /// Bytes in each of the two generations of the lookup cache. Each may exceed this by one value.
@@ -88,19 +89,20 @@ pub const LOOKUPS_BYTES_MAX: usize = 128 * 1024;
 /// page, and sums span counts for the rest.
 pub const SPAN_KEYS: usize = 512;
 
-/// Count changes that a span retains, one per revision, at 16 bytes each. Counting at an older revision scans the span once.
+/// Maximum number of key-count changes that a span retains, one per revision, at 16 bytes each. Counting at a revision older than
+/// the retained changes scans the span once.
 pub const SPAN_STEPS_MAX: usize = 128;
 
 /// Maximum length of the key at which a span begins.
 pub const SPAN_BOUND_BYTES_MAX: usize = 1024;
 
-/// Stored keys required per span. A span takes at most 3.3 KB, which is under 40 bytes per key.
+/// One span is allowed per this many stored keys. A span takes at most 3.3 KB, which is under 40 bytes per key.
 pub const KEYS_FOR_A_SPAN: usize = 128;
 
 /// Number of spans allowed regardless of the number of keys.
 pub const SPANS_ALWAYS: usize = 64;
 
-/// Bytes of one message between peers: a batch of large entries fits.
+/// Maximum size of a message between peers. Large enough for a batch of large entries.
 pub const PEER_MESSAGE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// Bytes of entries in one append, unless a single entry is larger; the same as in etcd. A lagging follower catches up in several

@@ -10,10 +10,11 @@
 pub struct LogVersion(u32);
 
 impl LogVersion {
-    /// The version of builds that do not report one.
+    /// The initial version, also assumed for builds that do not report a version.
     pub const FIRST: Self = Self(1);
-    /// A lease checkpoint applies only to the grant that it names, not to a later lease with the same ID. If some members kept a
-    /// checkpoint that the leader had dropped, no renewal would clear it and they would expire the lease early.
+    /// From this version on, a lease checkpoint applies only to the grant that it names, not to a later lease with the same ID.
+    /// All members must switch together: if a member kept a checkpoint that the leader had dropped, no renewal would clear the
+    /// checkpoint, and that member would expire the lease early.
     pub const BOUND_CHECKPOINTS: Self = Self(2);
     /// The newest version that this build supports.
     pub const NEWEST: Self = Self::BOUND_CHECKPOINTS;
@@ -74,8 +75,8 @@ impl Versions {
     }
 }
 
-/// The version that a cluster can upgrade to, given the newest that each member supports. A member that has not reported one is
-/// assumed to support only the first.
+/// The version that a cluster can upgrade to, given each member's newest supported version. A member that has not reported a
+/// version is assumed to support only `LogVersion::FIRST`.
 #[must_use]
 pub fn next(cluster: LogVersion, members: &[Option<LogVersion>]) -> Option<LogVersion> {
     members.iter().map(|known| known.unwrap_or(LogVersion::FIRST)).min().filter(|lowest| *lowest > cluster)

@@ -1,9 +1,10 @@
 //! Switches busy threads to the `SCHED_BATCH` scheduling policy.
 //!
-//! Linux lets a waking thread preempt the running one. When all CPUs are busy, a client on the same machine is then preempted by
-//! each of its own requests, and each is served alone, with its own context switch, replication round and disk write. Under
-//! `SCHED_BATCH` (sched(7)) a waking thread still takes an idle CPU but waits for a busy one, and then finds several requests.
-//! Next to CPU-bound programs this delays a lone request by some milliseconds, so only busy threads use the policy.
+//! By default, Linux lets a waking thread preempt the running thread. When all CPUs are busy, a client on the same machine is
+//! then preempted every time it sends a request, so each request is served alone, with its own context switch, replication round
+//! and disk write. Under `SCHED_BATCH` (sched(7)), a waking thread still runs immediately on an idle CPU but does not preempt, so
+//! requests accumulate and are batched. If CPU-bound programs share the machine, this delays a single request by some
+//! milliseconds, so only busy threads use the policy.
 
 #![allow(unsafe_code)]
 
@@ -27,8 +28,9 @@ const BUSY_ONE_IN: u32 = 12;
 /// In `sched_*` calls, PID 0 means the calling thread.
 const THIS_THREAD: pid_t = 0;
 
-/// Switches this thread to `SCHED_BATCH` if it has been busy recently, and back to `SCHED_OTHER` if not. Call it when the thread
-/// starts, because it inherits its parent's policy, and before it parks. Child processes inherit the policy too.
+/// Switches this thread to `SCHED_BATCH` if it has been busy recently, and back to `SCHED_OTHER` if not. Call this function
+/// before the thread parks, and when the thread starts, because a new thread inherits its parent's policy. Child processes
+/// inherit the policy too.
 pub fn reconsider() {
     thread_local!(static LAST: Cell<Option<(Instant, Duration)>> = const { Cell::new(None) });
     let (now, last) = (Instant::now(), LAST.get());

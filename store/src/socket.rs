@@ -1,8 +1,8 @@
 //! TCP and Unix socket listeners, and the lifecycle of socket files.
 //!
 //! Binds an [`Address`] and accepts connections.
-//! Invariant: a socket file exists exactly as long as its listener. A stale one left by a killed process does not block startup,
-//! and a file that belongs to something else is never touched.
+//! Invariant: a socket file is removed when its listener is dropped. A stale socket file left by a killed process does not block
+//! startup, and other files and sockets in use are never removed.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -239,8 +239,8 @@ impl Listener {
     }
 }
 
-/// Closes the connection and returns `EMFILE` if its file descriptor is near the process's limit: the log needs the remaining
-/// ones.
+/// Closes the connection and returns `EMFILE` if its file descriptor is near the process's limit. The remaining descriptors are
+/// reserved for the log.
 pub fn with_room<S: AsFd>(stream: S) -> io::Result<S> {
     let (most, _) = getrlimit(Resource::RLIMIT_NOFILE)?;
     // The kernel allocates the lowest free descriptor.
@@ -316,7 +316,7 @@ mod tests {
         drop(StdUnixListener::bind(&path).unwrap());
         assert!(path.exists());
         let listener = Bound::to(&Address::File(path.clone())).await.unwrap();
-        // The listener must not remove a file that has replaced its own.
+        // The listener must not remove another socket that has replaced its socket file.
         std::fs::remove_file(&path).unwrap();
         let other = StdUnixListener::bind(&path).unwrap();
         drop(listener);

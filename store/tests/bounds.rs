@@ -92,7 +92,8 @@ async fn stalled_watchers_use_bounded_memory_and_do_not_block_others() {
     for _ in 0..4 {
         idle.push(watches(&channel(&handle).await, 500, 0).await);
     }
-    // One connection each, with small windows: client buffers also count towards this process's memory.
+    // Give each watch its own connection with small flow-control windows, because client buffers also count towards this
+    // process's memory.
     for _ in 0..40 {
         let endpoint = Channel::from_shared(format!("http://{}", handle.client_address())).unwrap();
         let narrow = endpoint.initial_stream_window_size(65_535).initial_connection_window_size(65_535);
@@ -148,7 +149,7 @@ async fn ten_thousand_leases_use_bounded_memory_and_only_short_ones_expire() {
     let mut answers = client.clone().lease_keep_alive(stream::iter(asks)).await.unwrap().into_inner();
     for id in &long {
         let answer = within(answers.message()).await.unwrap().unwrap();
-        assert_eq!((answer.id, answer.ttl), (*id, 3600), "each is answered, in the order of the questions");
+        assert_eq!((answer.id, answer.ttl), (*id, 3600), "each keep-alive gets a response, in request order");
     }
     let revoked = [1, 77, 9999];
     for id in revoked {
@@ -253,7 +254,7 @@ async fn values_up_to_request_limit_round_trip_and_larger_ones_are_rejected() {
     assert_eq!(members[1].txn(txn).await, Err(Error::RequestTooLarge));
     for member in &members {
         let found = member.range(everything()).await.unwrap();
-        assert_eq!((found.kvs.len(), found.header.unwrap().revision), (1, before), "nothing of it is stored");
+        assert_eq!((found.kvs.len(), found.header.unwrap().revision), (1, before), "the rejected requests store nothing");
     }
 }
 

@@ -39,8 +39,8 @@ async fn fail_points_block_the_same_requests_as_in_etcd() {
     // checker to order.
     assert!(handle.range(get(false)).now_or_never().is_some(), "a single member reads without a round trip");
     fail_points::set("raftAfterSave", r#"sleep("1s")"#).unwrap();
-    assert!(handle.range(get(false)).now_or_never().is_none(), "its log stands still");
-    assert!(handle.range(get(true)).now_or_never().is_some(), "old answers need no log");
+    assert!(handle.range(get(false)).now_or_never().is_none(), "a linearizable read blocks while the log is paused");
+    assert!(handle.range(get(true)).now_or_never().is_some(), "a serializable read does not wait for the log");
     fail_points::set("raftAfterSave", "off").unwrap();
 
     fail_points::set("defragOpenFileError", r#"return("no space")"#).unwrap();

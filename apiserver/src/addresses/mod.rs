@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_gets_an_address_above_the_reserved_ones() {
+    fn cluster_ip_is_allocated_above_the_static_band() {
         let uids = uids();
         let mut service = service(json!({"type": "ClusterIP"}));
         let guard = allocate(&mut service, None, &choice("10.96.0.0/16", &uids)).unwrap();
@@ -242,7 +242,7 @@ mod tests {
         let guard = allocate(&mut one, Some(&two), &choice(DUAL, &uids)).unwrap();
         assert_eq!(guard, Guard { release: vec!["/registry/ipaddresses/fd00::101".to_owned()], ..Guard::default() });
         let guard = allocate(&mut two, Some(&one), &choice(DUAL, &uids)).unwrap();
-        assert_eq!(guard.take.len(), 1, "it is had again");
+        assert_eq!(guard.take.len(), 1, "the secondary address is allocated again");
     }
 
     #[test]

@@ -152,7 +152,8 @@ pub fn allocate(service: &mut Value, old: Option<&Value>, choice: &Choice<'_>) -
         if let Some(index) = clash(service)
             && old.and_then(clash).is_none()
         {
-            // Report the error against the use that was added last.
+            // The health check and a Service port use the same node port. Report the error against whichever field was added
+            // last.
             return Err(if old.is_some_and(needs_health_check) {
                 invalid(index, port, TAKEN)
             } else {
@@ -319,7 +320,7 @@ mod tests {
     fn service_keeps_its_ports_after_range_change() {
         let old = balancer(80, 81);
         assert_eq!(given(old.clone(), Some(&old)), Ok(vec![80, 81]));
-        assert!(given(balancer(82, 81), Some(&old)).is_err(), "it gets no further one");
+        assert!(given(balancer(82, 81), Some(&old)).is_err(), "a new port outside the range is rejected");
     }
 
     #[test]
@@ -329,7 +330,7 @@ mod tests {
         assert_eq!(given(both.clone(), None), Err(Refusal::Internal(words.to_owned())));
         let Err(Refusal::Field(error)) = given(both.clone(), Some(&balancer(30_002, 30_001))) else { panic!("it was given") };
         assert_eq!((error.field.as_str(), error.detail.as_str()), ("spec.ports[0].nodePort", TAKEN));
-        assert!(given(both.clone(), Some(&both)).is_ok(), "what is stored so can still be changed");
+        assert!(given(both.clone(), Some(&both)).is_ok(), "a stored Service that already has the conflict can be updated");
     }
 
     #[test]

@@ -87,7 +87,7 @@ impl Problem {
     }
 }
 
-/// Inconsistent ports, each with the index of its Service, and allocated ports that no Service uses.
+/// The result of [`compare`]: inconsistent ports, each with the index of its Service, and allocated ports that no Service uses.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Findings {
     problems: Vec<(usize, u16, Problem)>,

@@ -176,7 +176,7 @@ pub fn of_plugin<T: serde::de::DeserializeOwned>(name: &str, configuration: Valu
     serde_json::from_value(configuration).map_err(|error| ConfigurationError::Value(format!("{name}: {error}")))
 }
 
-/// `wanted` is `KIND of VERSION`.
+/// Checks a configuration's `kind` and `apiVersion` against `wanted`, which has the form `KIND of VERSION`.
 pub fn check_kind(wanted: &'static str, kind: &str, version: &str) -> Result<(), ConfigurationError> {
     if wanted == format!("{kind} of {version}") {
         return Ok(());

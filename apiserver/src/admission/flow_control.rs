@@ -1,6 +1,7 @@
 //! `MandatoryFlowControl`: rejects changes to the mandatory FlowSchemas and priority levels, `exempt` and `catch-all`.
 //!
-//! kube-apiserver checks this in the validation of these kinds, which here has no access to the default objects.
+//! kube-apiserver checks this when it validates these kinds. Kontiki uses a plugin because its validation code has no access to
+//! the default objects.
 //! <https://kubernetes.io/docs/concepts/cluster-administration/flow-control/#mandatory-configuration-objects>
 
 use async_trait::async_trait;

@@ -158,7 +158,11 @@ mod tests {
         };
         let labels = || (Method::PATCH, "", json!({"metadata": {"labels": {"l": "1"}}}));
         let deletion = || (Method::DELETE, "", Value::Null);
-        assert_eq!(create("a", "kept", vec![labels()]).await.0, StatusCode::CREATED, "a namespace may change otherwise");
+        assert_eq!(
+            create("a", "kept", vec![labels()]).await.0,
+            StatusCode::CREATED,
+            "a concurrent label update does not block the create"
+        );
         let (code, body) = create("a", "late", vec![deletion()]).await;
         assert_eq!((code, &body["details"]["causes"][0]["reason"]), (StatusCode::FORBIDDEN, &json!("NamespaceTerminating")));
         let finalized = json!({"metadata": {"name": "b"}, "spec": {"finalizers": []}});

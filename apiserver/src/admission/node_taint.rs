@@ -48,7 +48,7 @@ mod tests {
     }
 
     #[test]
-    fn not_ready_taint_is_added_despite_one_with_another_effect() {
+    fn not_ready_taint_is_added_if_existing_taint_has_another_effect() {
         let weak = json!({"key": NOT_READY, "effect": "PreferNoSchedule"});
         let mut node = json!({"spec": {"taints": [weak]}});
         taint(&mut node);

@@ -143,6 +143,6 @@ mod tests {
         let why = "priorityclasses.scheduling.k8s.io \"system-node-critical\" is forbidden: this is a system priority class and cannot be deleted";
         assert_eq!((code.as_u16(), &body["message"]), (403, &json!(why)));
         let (code, body) = crate::testing::call(&handle, &user, http::Method::DELETE, classes, &json!(null)).await;
-        assert_eq!(code, 200, "all of them may be deleted: {body}");
+        assert_eq!(code, 200, "deletecollection is allowed: {body}");
     }
 }

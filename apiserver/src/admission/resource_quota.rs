@@ -122,7 +122,7 @@ async fn extended_resources(context: &Context, namespace: &str, claim: &Value) -
     Ok(ExtendedResources::new(&lookup::list(&context.storage, &DEVICE_CLASSES, ""), &claims, pod))
 }
 
-/// Whether a request can increase usage. A pod update can only if it resizes the pod or changes its quota scope.
+/// Whether a request can increase usage. A pod update counts only if it resizes the pod or changes its quota scope.
 fn is_worth_counting(request: &Request<'_>, object: &Value, old: &Value) -> bool {
     let deadline = |pod: &Value| pod.at("/spec/activeDeadlineSeconds").is_some_and(|value| !value.is_null());
     let pod_update = request.operation == Operation::Update && request.resource.key.plural == "pods";
@@ -138,7 +138,7 @@ mod tests {
     use crate::{auth::UserInfo, testing};
 
     #[tokio::test]
-    async fn a_namespace_stays_within_its_quotas() {
+    async fn create_is_rejected_if_quota_is_exceeded_or_usage_is_unknown() {
         let handle = testing::server().await;
         let user = UserInfo::apiserver();
         let call = async |method: Method, path: &str, body: Value| {

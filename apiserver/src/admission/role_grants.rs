@@ -1,7 +1,7 @@
 //! `RoleGrants`: prevents privilege escalation, so that users cannot write roles or bindings that grant permissions they lack.
 //!
-//! kube-apiserver checks this in the storage layer of these kinds. Here it follows the standard built-in plugins, and it sees the
-//! object that will be stored.
+//! kube-apiserver checks this in the storage layer of these kinds. In Kontiki, this plugin runs after the standard built-in
+//! plugins and validates the object that will be stored.
 
 use async_trait::async_trait;
 use kontiki_api::status::Status;
@@ -53,7 +53,7 @@ mod tests {
     use crate::{auth::UserInfo, testing};
 
     #[tokio::test]
-    async fn a_role_that_was_just_made_can_be_bound() {
+    async fn role_can_be_bound_immediately_after_creation() {
         let handle = testing::server().await;
         let group = "/apis/rbac.authorization.k8s.io/v1";
         let post = async |user: &UserInfo, path: String, object: Value| {

@@ -1,4 +1,5 @@
-//! `DefaultTolerationSeconds`: adds default tolerations for not-ready and unreachable nodes to pods that have none for them.
+//! `DefaultTolerationSeconds`: adds default tolerations for the not-ready and unreachable taints to pods that do not tolerate
+//! them.
 
 use async_trait::async_trait;
 use kontiki_api::{object::Pointer, resources::PODS, status::Status};

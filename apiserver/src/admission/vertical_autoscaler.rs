@@ -36,7 +36,7 @@ impl Plugin for VerticalPodAutoscaler {
         VERTICAL_AUTOSCALER
     }
 
-    /// `kontiki server` enables it; a standalone API server has no recommender.
+    /// Disabled by default because a standalone API server has no recommender. `kontiki server` enables the plugin.
     fn is_optional(&self) -> bool {
         true
     }

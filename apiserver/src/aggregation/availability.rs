@@ -339,7 +339,7 @@ mod tests {
             let table = table(&services, watched);
             table.find("g", "v1").is_some_and(|one| matches!(&one.backend, Backend::Remote(remote) if remote.is_available))
         };
-        assert!(!is_open(&watched), "this server does not know yet what it serves");
+        assert!(!is_open(&watched), "the backend is not proxied before this server has probed it");
         let documents = Some(Documents { is_current: true, ..Documents::default() });
         let looked = CheckResult { name: "v1.g".to_owned(), spec, verdict: Verdict::passed(), documents };
         if let Some(known) = watched.get_mut("v1.g") {
@@ -347,6 +347,6 @@ mod tests {
         }
         assert!(is_open(&watched));
         let again = Watched::new(json!({}), Err(String::new()), None, now).after(watched.remove("v1.g"));
-        assert!(again.is_reached && again.documents.is_current, "another priority closes nothing");
+        assert!(again.is_reached && again.documents.is_current, "a spec change preserves the probe state and documents");
     }
 }

@@ -18,7 +18,7 @@ impl Table {
     }
 }
 
-/// `/apis` in its legacy form. Groups of equal priority are sorted by APIService name (`VERSION.GROUP`).
+/// Adds aggregated APIs to the legacy `/apis` document. Groups of equal priority are sorted by APIService name (`VERSION.GROUP`).
 #[must_use]
 pub fn group_list(mut document: Value, table: &Table) -> Value {
     if let Some(groups) = document["groups"].as_array_mut() {
@@ -32,7 +32,7 @@ pub fn group_list(mut document: Value, table: &Table) -> Value {
     document
 }
 
-/// `/apis/GROUP`, merged with `own`, the local document for the group.
+/// Builds the `/apis/GROUP` document by adding the group's aggregated versions to `own`, its local document.
 #[must_use]
 pub fn group(own: Option<Value>, name: &str, table: &Table) -> Option<Value> {
     if table.extensions.iter().all(|extension| extension.group != name) {
@@ -45,7 +45,7 @@ pub fn group(own: Option<Value>, name: &str, table: &Table) -> Option<Value> {
     Some(found)
 }
 
-/// `/apis` in its aggregated form.
+/// Adds aggregated APIs to the `/apis` document in the aggregated discovery format.
 #[must_use]
 pub fn aggregated(mut document: Value, table: &Table) -> Value {
     let items = document["items"].as_array_mut();

@@ -233,7 +233,10 @@ mod tests {
     fn only_read_only_requests_are_retried() {
         let may = |request: http::request::Builder| again(&request.body(passthrough::nothing()).unwrap()).is_some();
         assert!(may(Request::get("/a")) && !may(Request::post("/a")));
-        assert!(!may(Request::get("/a").header("upgrade", "websocket")), "it may be a command");
+        assert!(
+            !may(Request::get("/a").header("upgrade", "websocket")),
+            "an upgraded GET may run a command, so it is not retried"
+        );
     }
 
     #[tokio::test]

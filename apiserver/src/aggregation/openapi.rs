@@ -101,7 +101,8 @@ fn merge(own: &mut Value, part: &Value) {
     }
 }
 
-/// Inserts only if absent: the new copy may reference different types with the same names.
+/// Inserts `new` only if `place` is empty. An existing entry is kept because the references in `new` may have been renamed to
+/// point to an aggregated server's types.
 fn add(place: &mut Value, new: Value) {
     if place.is_null() {
         *place = new;

@@ -1,7 +1,7 @@
 //! Auto-registers an APIService for each local group version, because clients list APIServices to find the available APIs.
 //!
-//! Those of built-in groups are reconciled once, at startup; those of custom resources are created and deleted with their
-//! CRDs. An APIService that another client created or took over is left unchanged.
+//! APIServices of built-in groups are reconciled once, at startup. APIServices of custom resources are created and deleted with
+//! their CRDs. The spec of an APIService that another client created or took over is left unchanged.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -54,7 +54,7 @@ enum Action {
     Create(Value),
     /// Replaces the spec of the named APIService.
     Respecify(String, Value),
-    /// Name and UID.
+    /// Deletes the APIService with this name and UID.
     Delete(String, String),
     /// Marks a local APIService as available.
     Affirm(String),
@@ -200,7 +200,7 @@ mod tests {
         assert_eq!(wanted["v2.autoscaling"].1["metadata"]["labels"][LABEL], "onstart");
         assert!(!wanted.contains_key("v1.apiregistration.k8s.io"));
         assert_eq!(plan(&BTreeMap::new(), &wanted, true).len(), wanted.len());
-        assert!(plan(&BTreeMap::new(), &wanted, false).is_empty(), "what was deleted later stays so");
+        assert!(plan(&BTreeMap::new(), &wanted, false).is_empty(), "an APIService deleted after startup is not recreated");
         let mut found: BTreeMap<_, _> =
             wanted.iter().map(|(name, (_, object))| (name.clone(), affirmed(object.clone()))).collect();
         assert!(plan(&found, &wanted, true).is_empty());

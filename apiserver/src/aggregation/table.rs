@@ -65,7 +65,7 @@ pub struct Documents {
     pub resources: Option<Value>,
     /// Whether the last probe fetched `resources` successfully.
     pub is_current: bool,
-    /// The paths and definitions that it contributes to OpenAPI v2.
+    /// The paths and definitions that the group version contributes to OpenAPI v2.
     pub openapi_v2: Option<Value>,
     /// URL of the OpenAPI v3 document, from the backend's index. Its query string changes with the content.
     pub openapi_v3: Option<String>,

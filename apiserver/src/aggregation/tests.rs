@@ -136,7 +136,7 @@ async fn aggregated_api_is_proxied_with_user_identity_and_listed_in_discovery() 
     assert_eq!(redirected.code, StatusCode::BAD_GATEWAY);
     let nobody = UserInfo::authenticated("nobody", [""; 0]);
     let (code, _) = call(&handle, &nobody, Method::GET, FLUNDERS, &Value::Null).await;
-    assert_eq!(code, StatusCode::FORBIDDEN, "what a user may is this server's to say first");
+    assert_eq!(code, StatusCode::FORBIDDEN, "the request is authorized before it is proxied");
 
     let form = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
     let groups = eventually(async || {

@@ -70,7 +70,7 @@ fn canonical(name: &str) -> String {
     name.split('-').map(capital).collect::<Vec<_>>().join("-")
 }
 
-/// Adds missing CAs and names to an existing ConfigMap, keeping those of other servers. Returns `None` if nothing changes.
+/// Adds missing CAs and names to an existing ConfigMap, keeping the entries of other servers. Returns `None` if nothing changes.
 #[must_use]
 pub fn reconciled(found: &Value, wanted: &Value) -> Option<Value> {
     let mut object = found.clone();
@@ -134,6 +134,6 @@ mod tests {
         assert_eq!(mended["data"]["client-ca-file"], certificate("other") + &certificate("client"));
         assert_eq!(mended["data"]["requestheader-allowed-names"], "[\"mine\",\"front-proxy-client\"]");
         assert_eq!(mended["data"]["requestheader-group-headers"], "[\"X-Remote-Group\"]");
-        assert_eq!(reconciled(&mended, &wanted), None, "once is enough");
+        assert_eq!(reconciled(&mended, &wanted), None, "reconciliation is idempotent");
     }
 }

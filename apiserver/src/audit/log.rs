@@ -1,4 +1,5 @@
-//! The audit log: a policy and its backends. Each backend has a bounded queue; overflow is dropped and counted, never awaited.
+//! The audit log: a policy and its backends. Each backend has a bounded queue. If a queue is full, the event is dropped and
+//! counted instead of blocking the request.
 
 use std::sync::Arc;
 

@@ -320,7 +320,7 @@ rules:
     }
 
     #[test]
-    fn the_policy_is_yaml_1_1() {
+    fn policy_is_parsed_as_yaml_1_1() {
         let parse = |rest: &str| Policy::parse(format!("apiVersion: audit.k8s.io/v1\nkind: Policy\n{rest}").as_bytes());
         assert!(parse("omitManagedFields: yes\nrules: [{<<: {level: Metadata}}]\n---\n").unwrap().omit_managed_fields);
         let error = parse("rules: [{level: All}]").unwrap_err().to_string();

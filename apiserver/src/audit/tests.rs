@@ -61,7 +61,7 @@ async fn requests_are_logged_as_json_lines() {
     assert_eq!((&created["stage"], &created["level"]), (&json!("ResponseComplete"), &json!("RequestResponse")));
     assert_eq!((&created["user"]["username"], &created["verb"]), (&json!("jane"), &json!("create")));
     let told = json!({"resource": "configmaps", "namespace": "default", "name": "a", "apiVersion": "v1"});
-    assert_eq!(created["objectRef"], told, "the path of a creation has no name");
+    assert_eq!(created["objectRef"], told, "the name of a created object comes from the request body");
     assert_eq!(created["annotations"]["authorization.k8s.io/decision"], "allow");
     assert_eq!((&created["requestObject"]["data"]["k"], &created["responseStatus"]["code"]), (&json!("v"), &json!(201)));
     assert!(created["responseObject"]["metadata"]["uid"].is_string());
@@ -91,7 +91,7 @@ async fn patch_bodies_are_logged_and_whitespace_does_not_cause_truncation() {
     assert_eq!((&sent(0)["data"]["k"], &sent(1)["data"]["k"]), (&json!("v"), &json!("w")));
     assert_eq!((sent(2), &sent(3)["data"]["l"]), (&steps, &json!("x")));
     let truncated = |index: usize| events[index]["annotations"].get("audit.k8s.io/truncated").cloned();
-    assert_eq!((truncated(3), truncated(4)), (None, Some(json!("true"))), "what is left out is told");
+    assert_eq!((truncated(3), truncated(4)), (None, Some(json!("true"))), "only the oversized body is annotated as truncated");
 }
 
 #[tokio::test]
@@ -118,7 +118,7 @@ async fn denials_and_admission_annotations_are_logged() {
 }
 
 #[tokio::test]
-async fn a_watch_has_an_event_when_it_begins_and_one_when_it_ends() {
+async fn watch_is_logged_at_response_started_and_response_complete() {
     let log = recorded().await;
     let request = Request::get("/api/v1/namespaces/default/secrets?watch=true").body(bytes::Bytes::new()).unwrap();
     let watch = log.handle.call(master(), request).await;
@@ -218,7 +218,7 @@ async fn event_has_raw_uri_source_ips_and_truncated_user_agent() {
 }
 
 #[tokio::test]
-async fn managed_fields_are_left_out_of_lists_and_tables_too() {
+async fn omit_managed_fields_applies_to_lists_and_tables() {
     let policy = "{apiVersion: audit.k8s.io/v1, kind: Policy, omitStages: [RequestReceived], omitManagedFields: true, rules: [\
         {level: RequestResponse, users: [jane]}]}";
     let log = recorded_by(policy).await;

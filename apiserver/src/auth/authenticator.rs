@@ -90,7 +90,7 @@ pub struct Authenticator {
     anonymous: Anonymous,
     /// Whether bootstrap tokens are accepted.
     bootstrap_tokens: bool,
-    /// Extended lifetime of the hourly renewed pod tokens, if extension is enabled.
+    /// Extended lifetime of auto-mounted pod tokens, which kubelets renew hourly; `None` if extension is disabled.
     extended_token_life: Option<Duration>,
     /// Static tokens.
     token_file: TokenFile,
@@ -102,7 +102,7 @@ pub struct Authenticator {
 }
 
 impl Authenticator {
-    /// A token must have one of `audiences` to be accepted by this server. If empty, they default to the issuer.
+    /// Creates an authenticator that accepts ServiceAccount tokens for any of `audiences`. An empty list defaults to the issuer.
     #[must_use]
     pub fn new(keys: Arc<Keys>, issuer: String, audiences: Vec<String>, objects: Arc<dyn Objects>) -> Self {
         let audiences = if audiences.is_empty() { vec![issuer.clone()] } else { audiences };
@@ -170,7 +170,7 @@ impl Authenticator {
         &self.issuer
     }
 
-    /// Extended lifetime of the hourly renewed pod tokens, if extension is enabled.
+    /// Extended lifetime of auto-mounted pod tokens, which kubelets renew hourly; `None` if extension is disabled.
     #[must_use]
     pub fn extended_token_life(&self) -> Option<Duration> {
         self.extended_token_life

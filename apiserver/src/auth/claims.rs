@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::user::{self, UserInfo};
 
-/// Allowed clock skew: how far the issuing server's clock may be ahead of this one's.
+/// Allowed clock skew: how far the issuing server's clock may be ahead of the local clock.
 const AHEAD_SECONDS: i64 = 60;
 
 /// JWT claims, with the same names as in Kubernetes.

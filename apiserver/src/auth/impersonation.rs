@@ -152,8 +152,8 @@ impl Impersonation {
         self.name.strip_prefix("system:node:").filter(|name| names::dns_subdomain(name).is_empty())
     }
 
-    /// The permissions required to impersonate the target, the one for its name first. `group` is the API group of the `users`
-    /// and `groups` resources.
+    /// The permissions required to impersonate the target, starting with the permission for its user name. `group` is the API
+    /// group of the `users` and `groups` resources.
     fn needs(&self, verb: &str, group: &str) -> Vec<Attributes> {
         let need = |group: &str, resource: &str, name: &str| need(verb, group, resource, name);
         let node = self.node().filter(|_| !group.is_empty());
@@ -272,7 +272,7 @@ mod tests {
         let masters = of(&[("Impersonate-User", "x"), ("Impersonate-Group", "system:masters")]).unwrap().unwrap();
         let flawed = |wanted: &Impersonation| wanted.ways(&agent("a"), &request)[0].flaw.clone().map(|(_, why)| why);
         assert_eq!(flawed(&masters).unwrap(), "impersonating the system:masters group is not allowed");
-        assert_eq!(masters.ways(&agent("a"), &request)[1].flaw, None, "only who may do everything");
+        assert_eq!(masters.ways(&agent("a"), &request)[1].flaw, None, "unconstrained impersonation allows system:masters");
         for (key, is_flawed) in [("Impersonate-Extra-project", true), ("Impersonate-Extra-acme.com%2Fproject", false)] {
             let wanted = of(&[("Impersonate-User", "x"), (key, "a")]).unwrap().unwrap();
             assert_eq!(flawed(&wanted).is_some(), is_flawed, "{key}");

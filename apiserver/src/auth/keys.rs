@@ -302,7 +302,7 @@ mod tests {
         for pem in [other.public_key_pem(), other.serialize_pem(), certificate.pem()] {
             let keys = keys().trusting(pem.as_bytes()).unwrap().trusting(pem.as_bytes()).unwrap();
             assert_eq!(keys.verify(&token).as_deref(), Some(&Claims::default()));
-            assert_eq!(keys.web_keys()["keys"].as_array().map(Vec::len), Some(2), "each is published once");
+            assert_eq!(keys.web_keys()["keys"].as_array().map(Vec::len), Some(2), "duplicate keys are published once");
         }
         assert!(keys().trusting(b"no key").is_err());
     }
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn a_public_key_is_published() {
+    fn public_key_is_published_in_jwks_and_discovery() {
         let keys = keys();
         assert_eq!(keys.web_keys()["keys"][0]["alg"], "ES256");
         assert_eq!(discovery_document("https://a/", "", &keys)["jwks_uri"], "https://a/openid/v1/jwks");

@@ -128,7 +128,7 @@ pub fn used(secret: &Value, account: &Value, now: Timestamp) -> Usage {
     let named = |reference: &Value| reference["name"].as_str() == Some(name);
     let is_generated = account["secrets"].as_array().is_some_and(|secrets| secrets.iter().any(named));
     let today = now.to_zoned(TimeZone::UTC).date();
-    // Another server's clock may be ahead of this one's.
+    // Tomorrow's date also counts as current, because the server that set the label may have a clock that runs ahead.
     let known = [today.to_string(), today.tomorrow().map(|day| day.to_string()).unwrap_or_default()];
     let day = (!known.iter().any(|day| day == label(LAST_USED))).then(|| today.to_string());
     Usage { invalid, is_generated, day }

@@ -171,8 +171,8 @@ impl Signer {
         Ok(format!("{}.{claims}.{}", signed.header, signed.signature))
     }
 
-    /// Fetches the keys, or reuses the result of a concurrent fetch. Any client can send tokens with unknown key IDs, so only the
-    /// first attempt waits for an unavailable signer.
+    /// Fetches the keys, or reuses the result of a concurrent fetch. After a failure, later fetches do not wait for an
+    /// unavailable signer, because any client can trigger a fetch by sending a token with an unknown key ID.
     async fn fetch(&self, deadline: Duration) -> Result<(), String> {
         let wanted = Instant::now();
         let mut failed = self.fetching.lock().await;

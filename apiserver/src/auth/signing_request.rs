@@ -27,9 +27,10 @@ const RSA_BITS: RangeInclusive<usize> = 2048..=8192;
 /// The subject and subject alternative names (SANs) of a CSR.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SigningRequest {
-    /// CN: the user. If there are several, this is the last, as in Kubernetes' signers and servers.
+    /// The common name (CN), used as the user name. If there are several, the last is used, as in Kubernetes' signers and
+    /// servers.
     pub common_name: String,
-    /// O: the groups.
+    /// The organizations (O), used as the user's groups.
     pub organizations: Vec<String>,
     /// DNS SANs.
     pub dns_names: Vec<String>,

@@ -1,7 +1,7 @@
 //! TokenRequest (`serviceaccounts/NAME/token`): issues a token.
 //!
-//! Kubelets renew pod tokens every hour. For programs that read their token only once, such a token is valid for a year; any
-//! use after the first hour is recorded.
+//! Kubelets renew pod tokens every hour. Because some programs read their token only once, these tokens are extended to a year by
+//! default; any use after the first hour is recorded.
 
 use std::time::Duration;
 

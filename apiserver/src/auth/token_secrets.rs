@@ -1,8 +1,9 @@
-//! The token controller: populates ServiceAccount token Secrets. Every server runs it with optimistic updates; the first wins.
+//! The token controller: populates ServiceAccount token Secrets. Every server runs it with optimistic updates; the first write
+//! wins.
 //!
-//! In: Secrets that were written, those whose ServiceAccount was deleted or whose CA changed, and those that the previous pass
-//! could not populate. Invariant: a Secret is deleted only if its ServiceAccount is known to be gone; if that cannot be
-//! determined, the controller retries later.
+//! A Secret is synced when it is written, when its ServiceAccount is deleted, when the CA changes, and after a failed sync.
+//! Invariant: a Secret is deleted only if its ServiceAccount is known to be gone; if the lookup fails, the controller retries
+//! later.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -81,7 +82,7 @@ async fn follow(storage: &Storage, keys: &Keys) {
 /// Tracks the CA ConfigMap that each Secret was populated from. Polls, because a watch would add cost to every ConfigMap write.
 struct RootCas {
     maps: Arc<ResourceCache>,
-    /// Indexed by the Secret's store key.
+    /// The CA ConfigMap at each Secret's last sync, indexed by the Secret's store key.
     given: BTreeMap<String, Option<Arc<CachedObject>>>,
 }
 
@@ -257,7 +258,7 @@ mod tests {
         let path = "/api/v1/namespaces/default/serviceaccounts/leaver";
         testing::call(&handle, &UserInfo::apiserver(), Method::DELETE, path, &Value::Null).await;
         testing::eventually(async || find("leaver").is_none().then_some(())).await;
-        assert_eq!(has_token("builder").await, token, "its account was there all the time");
+        assert_eq!(has_token("builder").await, token, "the token is kept because its ServiceAccount was never deleted");
     }
 
     async fn send(handle: &Handle, method: Method, path: &str, body: Value) {

@@ -1,8 +1,8 @@
-//! Maintains the ConfigMap that records since when the use of legacy tokens has been tracked. Token cleanup must not rely on
-//! any earlier date.
+//! Maintains the ConfigMap that records the date on which tracking of legacy token use began. Token cleanup must not assume that
+//! a token was unused before that date.
 //!
-//! Every server runs this; the first write wins. A deleted ConfigMap is not recreated immediately, because a different kind of
-//! API server may be configured to remove it.
+//! Every server runs this controller; the first write wins. Recreating a deleted ConfigMap is rate limited, because another API
+//! server implementation in the cluster may be configured to remove it.
 
 use std::time::Duration;
 

@@ -134,6 +134,10 @@ mod tests {
         }
         assert_eq!(ASKED.load(Ordering::Relaxed), 2);
         let elsewhere = asks.user("good", &["vault".to_owned()], &own).await;
-        assert_eq!(elsewhere, Err("token audiences do not match".to_owned()), "what is good here says nothing of elsewhere");
+        assert_eq!(
+            elsewhere,
+            Err("token audiences do not match".to_owned()),
+            "a cached response does not apply to other audiences"
+        );
     }
 }

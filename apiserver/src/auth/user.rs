@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_service_account_is_a_user_with_three_groups() {
+    fn service_account_user_has_standard_name_and_groups() {
         let user = UserInfo::service_account("default", "builder", "1");
         assert_eq!(user.name, "system:serviceaccount:default:builder");
         assert_eq!(user.groups, ["system:serviceaccounts", "system:serviceaccounts:default", "system:authenticated"]);

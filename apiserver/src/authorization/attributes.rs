@@ -75,8 +75,8 @@ impl Attributes {
         Self { verb: verb.to_owned(), path: path.to_owned(), ..Self::default() }
     }
 
-    /// Whether this is a resource request. `resource` may be empty: token audience checks use that for the API server's own
-    /// audience.
+    /// Whether this is a resource request. `resource` may still be empty: in token audience checks, an empty resource stands for
+    /// the API server's own audience.
     #[must_use]
     pub fn is_resource(&self) -> bool {
         !self.resource.is_empty() || self.path.is_empty()

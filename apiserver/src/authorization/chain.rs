@@ -1,7 +1,7 @@
 //! The authorizer chain: the built-in authorizers (Node and RBAC) and webhooks, evaluated in order.
 //!
-//! In: the order, from flags or from a file. Out: the current chain. A changed file is reloaded; an invalid one changes
-//! nothing. The first authorizer decides, unless it has no opinion and defers to the next.
+//! In: the order, from flags or from a file. Out: the current chain. A changed file is reloaded; if it is invalid, the previous
+//! chain is kept. The first authorizer decides, unless it has no opinion and defers to the next.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
@@ -278,7 +278,11 @@ mod tests {
                 let path = format!("/api/v1/{resource}");
                 let (code, body) = testing::call(&handle, &ann, Method::GET, &path, &Value::Null).await;
                 assert_eq!(code, expected, "{body}");
-                assert_eq!(testing::call(&handle, &admin, Method::GET, &path, &Value::Null).await.0, 200, "masters may");
+                assert_eq!(
+                    testing::call(&handle, &admin, Method::GET, &path, &Value::Null).await.0,
+                    200,
+                    "system:masters bypasses the webhook"
+                );
             }
             let status = async |resource: &str| {
                 let review = json!({ "spec": { "resourceAttributes": { "verb": "list", "resource": resource } } });

@@ -336,7 +336,7 @@ authorizers:
     }
 
     #[test]
-    fn the_configuration_is_strict_yaml_1_1() {
+    fn configuration_is_parsed_as_strict_yaml_1_1() {
         assert_eq!(parse("authorizers: [{<<: {type: RBAC}, name: rbac}]\n---\n").map(|order| order.len()), Ok(1));
         let error = parse("authorizers: [{type: RBAC, type: AlwaysAllow, name: rbac}]").err().unwrap();
         assert!(error.contains("key \"type\" already set"), "{error}");

@@ -221,7 +221,7 @@ mod tests {
         };
         let refusal = check(&old, &labelled).unwrap_err();
         assert!(refusal.contains("attempting to grant RBAC permissions not currently held"), "{refusal}");
-        assert_eq!(check(&role(&["get"]), &labelled), Ok(()), "who holds them may");
+        assert_eq!(check(&role(&["get"]), &labelled), Ok(()), "a user who holds the role's permissions may label it");
         let mut aggregated = role(&["get"]);
         aggregated["aggregationRule"] = json!({"clusterRoleSelectors": [{"matchLabels": {"a": "b"}}]});
         let emptied = |new: &mut Value| new["aggregationRule"] = Value::Null;

@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn null_lists_are_empty() {
+    fn null_rule_lists_deserialize_as_empty() {
         let rule: PolicyRule = serde_json::from_str(r#"{"verbs":["get"],"resources":null}"#).unwrap_or_default();
         assert_eq!(rule, PolicyRule { verbs: owned(&["get"]), ..PolicyRule::default() });
     }

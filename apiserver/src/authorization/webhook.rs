@@ -233,7 +233,7 @@ mod tests {
         }
         assert_eq!(ask(Method::GET, "/api/v1/events", Value::Null).await.0, 403);
         let narrow = "/api/v1/events?fieldSelector=involvedObject.name%3Da&labelSelector=b!%3Dc";
-        assert_eq!(ask(Method::GET, narrow, Value::Null).await.0, 200, "these events she may see");
+        assert_eq!(ask(Method::GET, narrow, Value::Null).await.0, 200, "the webhook allows a list with these selectors");
         let mut narrow = review("events");
         narrow["spec"]["resourceAttributes"]["fieldSelector"] = json!({ "rawSelector": "involvedObject.name=a" });
         let labels = json!([{ "key": "b", "operator": "NotIn", "values": ["c"] }]);

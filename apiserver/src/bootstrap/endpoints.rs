@@ -106,7 +106,8 @@ fn slice(servers: &[IpAddr], port: u16) -> Value {
     })
 }
 
-/// For clients without EndpointSlice support. The label stops the mirroring controller from creating a second slice.
+/// Builds the Endpoints object, for clients without EndpointSlice support. Its label stops the mirroring controller from creating
+/// a second slice.
 fn endpoints(servers: &[IpAddr], port: u16) -> Value {
     let address = |address: &IpAddr| json!({ "ip": address });
     json!({

@@ -1,7 +1,8 @@
 //! The objects that every cluster starts with: the system namespaces, the default roles, and the API and DNS Services.
 //!
-//! In: a running API server. Out: objects, written through the same path as any client's. Every server attempts this; objects
-//! that another server already created are left unchanged, except that roles are reconciled to restore what they lack.
+//! In: a running API server. Out: objects, written through the same code path as client requests. Every server attempts to create
+//! them. Existing objects are left unchanged, except that roles, bindings, the default ServiceCIDR, the mandatory flow control
+//! objects and the aggregation layer's ConfigMap are reconciled.
 
 mod endpoints;
 mod identity;
@@ -50,7 +51,8 @@ pub fn run(handle: Handle, tls: Arc<ReloadingTls>, cancel: CancellationToken) ->
 async fn make_and_keep(handle: Handle, tls: Arc<ReloadingTls>, cancel: CancellationToken) {
     let options = &handle.server().options;
     let [namespaces, objects] = steps(options);
-    // Once the namespaces exist the store has a leader, so the deadline of the autoscaler's CRDs excludes an election.
+    // Create the namespaces first. That waits for the store to elect a leader, so the election does not count against the
+    // deadline for installing the autoscaler's CRDs.
     ensure_all(&handle, namespaces, &cancel).await;
     tokio::join!(ensure_all(&handle, objects, &cancel), vertical_autoscaler::start(&handle, &cancel));
     if cancel.is_cancelled() {
@@ -62,7 +64,7 @@ async fn make_and_keep(handle: Handle, tls: Arc<ReloadingTls>, cancel: Cancellat
     // Readiness does not wait for this ConfigMap: only aggregated API servers need it, and an unavailable webhook could block the
     // write.
     let (key, trust) = options.trust.config_map();
-    // Leave the endpoints as soon as shutdown starts, while still serving requests.
+    // Remove this server from the endpoints as soon as shutdown starts, while it still serves requests.
     let ending = cancel.child_token();
     let leave = async {
         ending.run_until_cancelled(options.settings.leaving.cancelled()).await;
@@ -263,7 +265,7 @@ mod tests {
     fn service_with_unavailable_address_does_not_block_bootstrap() {
         let refused = || (422, json!({ "message": "provided IP is already allocated" }));
         assert!(is_made(&SERVICES, refused()).is_ok() && is_made(&CONFIG_MAPS, refused()).is_err());
-        assert!(is_made(&SERVICES, (500, json!({}))).is_err(), "the store may have no leader for a moment");
+        assert!(is_made(&SERVICES, (500, json!({}))).is_err(), "a server error may be transient, so the create is retried");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The default roles and bindings: a table of those in Kubernetes v1.36, plus a few of Kontiki's own.
+//! The default roles and bindings: the Kubernetes v1.36 defaults, read from a table, plus a few that are specific to Kontiki.
 //! <https://kubernetes.io/docs/reference/access-authn-authz/rbac/#default-roles-and-role-bindings>
 
 use kontiki_api::{
@@ -134,11 +134,13 @@ fn parse_subject(word: &str) -> Option<Value> {
     })
 }
 
-/// The bindings for API discovery and for version and health only. Kubernetes split the second from the first.
+/// Names of the ClusterRoleBinding for API discovery and of the narrower binding for the version and health endpoints, which
+/// Kubernetes split off from it.
 pub const DISCOVERY: [&str; 2] = ["system:discovery", "system:public-info-viewer"];
 
-/// If autoupdate is disabled on `whole`, returns `missing`, which was split from it, with the same subjects. Users that an
-/// administrator excluded therefore do not regain access.
+/// Prepares the binding `missing`, which was split off from the binding `whole`, for creation. If autoupdate is disabled on
+/// `whole`, copies its subjects, labels and annotations, so that users whom an administrator excluded do not regain access.
+/// Otherwise returns `None`.
 pub fn split(missing: &Value, whole: &Value) -> Option<Value> {
     is_taken_over(whole).then(|| {
         let mut binding = missing.clone();

@@ -1,7 +1,7 @@
 //! Indexes watchers by the objects that they watch, so that a write touches only the watchers it concerns.
 //!
 //! In: each watcher's scope, and every event of one resource. Out: the event's position in the window, pushed to the queue of
-//! each interested watcher. A queue holds positions, never objects, and no more of them than the window has events.
+//! each interested watcher. A queue holds positions, never objects, and its length is limited to the window's capacity.
 
 use std::{
     collections::{HashMap, VecDeque},

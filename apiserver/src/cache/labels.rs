@@ -1,7 +1,8 @@
 //! Indexes object keys by label, so that a selector can skip non-matching objects without reading them.
 //!
-//! Objects are scanned in key order, which is cheapest when most of them match. After a few that lack a label, the scan seeks to
-//! the next key that has it. With several labels it seeks for each in turn (a leapfrog join), so the rarest determines the cost.
+//! Objects are scanned in key order, which is cheapest when most of them match. After a few consecutive objects without a
+//! required label, the scan seeks to the next key that has the label. With several labels it seeks for each in turn (a leapfrog
+//! join), so the rarest label determines the cost.
 
 use std::{
     hash::{DefaultHasher, Hash, Hasher},

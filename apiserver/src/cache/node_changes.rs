@@ -1,7 +1,9 @@
-//! A log of which key changed at which revision, by node. It reaches further back than the window because it holds no objects.
+//! A log of which key changed at which revision, by node. It holds no objects, so it can cover more history than the event
+//! window.
 //!
-//! A node's watch of its pods is quiet, so its last resource version is often older than the window. When a server dies, all of
-//! its nodes resume at once, and without this log each would read every pod's changes from the store to find its own few.
+//! A node's watch of its pods receives few events, so its last resource version is often older than the window. When an API
+//! server fails, all nodes connected to it resume their watches at once. Without this log, each watch would read the changes of
+//! all pods from the store to find the few for its node.
 
 use std::{
     collections::VecDeque,
@@ -11,9 +13,9 @@ use std::{
 
 use super::{interest::Interest, labels::fingerprint, resource::Event};
 
-/// Covers the bookmark period and a client's longest reconnection backoff.
+/// How long entries are kept. Covers the bookmark period and a client's longest reconnection backoff.
 const RETENTION: Duration = Duration::from_secs(150);
-/// About 30 MB, keys included.
+/// Maximum number of entries; they use about 30 MB, including their keys.
 const ENTRIES_MAX: usize = 250_000;
 
 /// A key that changed at a revision.
@@ -25,7 +27,7 @@ pub struct ChangedKey {
 }
 
 struct Entry {
-    /// Fingerprint of the node's name. A collision costs a read, because the watcher still applies its selectors.
+    /// Fingerprint of the node's name. A collision only causes an extra read, because the watcher still applies its selectors.
     node: u64,
     changed: ChangedKey,
     recorded: Instant,
@@ -45,12 +47,12 @@ impl NodeChanges {
         Self { field, entries: VecDeque::new(), since: 0 }
     }
 
-    /// Empties the log, which is complete again after `revision`.
+    /// Empties the log. It then covers only the changes after `revision`.
     pub(super) fn reset(&mut self, revision: i64) {
         (self.entries, self.since) = (VecDeque::new(), revision);
     }
 
-    /// Records an event for the object's node before and after it. Objects without a node are left out.
+    /// Records an event under the object's new node and, if that differs, its previous node. Objects without a node are skipped.
     pub(super) fn record(&mut self, event: &Event, now: Instant) {
         let (after, before) = event.change.states();
         let before =
@@ -75,7 +77,8 @@ impl NodeChanges {
         }
     }
 
-    /// The changes after `revision`, in order. `None` if `interest` is not one node, or the log does not reach back that far.
+    /// The changes after `revision`, in order. `None` if `interest` does not select a single node, or `revision` is older than
+    /// the log.
     pub(super) fn after(&self, interest: &Interest, revision: i64) -> Option<Vec<ChangedKey>> {
         let node = match interest {
             Interest::Field(field, node) if *field == self.field && !node.is_empty() => fingerprint(&[node]),

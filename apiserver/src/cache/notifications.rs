@@ -55,8 +55,8 @@ impl ChangeReceiver {
         }
     }
 
-    /// Like [`Self::changed`]. With `retry`, for callers with failed work, returns on a change of any kind or after that delay
-    /// with jitter.
+    /// Like [`Self::changed`] if `retry` is `None`. A caller with failed work passes a delay in `retry`; the wait then ends after
+    /// that delay, with jitter, or when an object of any kind changes.
     pub async fn changed_or_retry(&mut self, retry: Option<Duration>) {
         let Some(retry) = retry else { return self.changed().await };
         drop(tokio::time::timeout(retry.mul_f64(rand::random_range(0.5..1.5)), self.revision.changed()).await);

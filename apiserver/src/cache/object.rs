@@ -31,7 +31,7 @@ pub struct CachedObject {
     pub header: Header,
     /// Values of the kind's selectable fields, in the strategy's order.
     pub fields: Box<[Box<str>]>,
-    /// Revision of its last change.
+    /// Revision of the object's last change.
     pub revision: i64,
     is_namespaced: bool,
     /// Serial number of a CRD version that serves the stored bytes unchanged; 0 if none is known.
@@ -73,7 +73,7 @@ impl CachedObject {
         self.forms.get_or_init(Box::default)
     }
 
-    /// Memoized for hot paths: every create reads the UID of its namespace.
+    /// The object's UID, memoized because every create reads the UID of its namespace.
     #[must_use]
     pub fn uid(&self) -> &str {
         self.forms().uid.get_or_init(|| self.encoded.uid().into())
@@ -135,7 +135,8 @@ impl CachedObject {
         self.fields.get(position).map(|value| &**value)
     }
 
-    /// The selectable fields of a custom resource change with its CRD, so they are extracted on demand.
+    /// Matches a custom object against both selectors. Its selectable fields change with its CRD, so they are extracted on
+    /// demand.
     fn selected_custom(&self, served: &Served, labels: &LabelSelector, fields: &FieldSelector) -> bool {
         if !labels.matches(&self.header.labels) {
             return false;

@@ -79,7 +79,7 @@ mod tests {
         pages.keep(7, &Snapshot::default(), None, begin);
         pages.keep(7, &Snapshot::default(), None, begin + KEPT / 2);
         assert!(pages.of(7, begin + KEPT / 2).is_some() && pages.of(8, begin).is_none());
-        assert!(pages.of(7, begin + KEPT).is_none(), "it is as old as its list");
+        assert!(pages.of(7, begin + KEPT).is_none(), "later pages do not extend the lifetime of the snapshot");
         pages.let_go(begin + KEPT);
         assert!(pages.0.is_empty());
         (0..100).for_each(|revision| pages.keep(revision, &Snapshot::default(), None, begin));

@@ -100,7 +100,7 @@ struct State {
 /// The watch cache of one resource.
 pub struct ResourceCache {
     pub resource: &'static Resource,
-    /// Prefix of its keys in the store, with a slash at the end.
+    /// Prefix of the resource's keys in the store, with a trailing slash.
     pub prefix: String,
     /// Cancelled to end the current watches. Stays cancelled once the resource is removed.
     closed: Mutex<CancellationToken>,
@@ -131,8 +131,8 @@ impl Subscription {
         self.cache.interests.company(&self.interest)
     }
 
-    /// Takes up to `limit` events in order, plus the rest of the last one's revision, so that a watcher can resume from the
-    /// store's history at the next revision.
+    /// Takes up to `limit` events in order, exceeding the limit if necessary to complete the last revision. A watcher can then
+    /// resume from the store's history at the next revision.
     ///
     /// # Errors
     /// Some events were evicted from the window before they were taken.
@@ -170,7 +170,7 @@ impl ResourceCache {
         Self { resource, prefix, closed, state, interests, pages, decoded: Decoded::default() }
     }
 
-    /// The token that signals a new watch to end.
+    /// The cancellation token for a watch that is starting. The watch must end when the token is cancelled.
     #[must_use]
     pub fn closed(&self) -> CancellationToken {
         self.closed.lock().clone()
@@ -301,8 +301,8 @@ impl ResourceCache {
         Ok(self.subscribe_within(&state, interest, revision))
     }
 
-    /// The keys of one node that changed after `revision`, and the revision up to which that list is complete. `None` if
-    /// `interest` is not one node, or `revision` is too old.
+    /// The keys of a node's objects that changed after `revision`, and the revision up to which that list is complete. `None` if
+    /// `interest` does not select a single node, or `revision` is too old.
     #[must_use]
     pub fn node_changes(&self, interest: &Interest, revision: i64) -> Option<(Vec<ChangedKey>, i64)> {
         let state = self.state.read();
@@ -317,7 +317,8 @@ impl ResourceCache {
         (state.objects.clone(), state.last, subscription)
     }
 
-    /// The caller holds the state lock, so no event can arrive between replay and registration.
+    /// Queues the matching events after `revision` and registers the watcher. The caller holds the state lock, so no event can
+    /// arrive between the two steps.
     fn subscribe_within(self: &Arc<Self>, state: &State, interest: Interest, revision: i64) -> Subscription {
         let queue = Arc::new(Queue::default());
         let passed = state.events.partition_point(|event| event.revision <= revision);
@@ -393,7 +394,7 @@ impl ResourceCache {
         self.pages.lock().counted(revision, rest)
     }
 
-    /// Drops expired list snapshots and entries of the log of changes by node.
+    /// Drops expired list snapshots and expired entries of the per-node change log.
     pub(super) fn expire(&self, now: Instant) {
         self.pages.lock().let_go(now);
         if let Some(log) = &mut self.state.write().node_changes {
@@ -401,14 +402,14 @@ impl ResourceCache {
         }
     }
 
-    /// All objects and the position after their last change.
+    /// A snapshot of all objects, and the window position of the first event after the snapshot.
     #[must_use]
     pub fn snapshot_and_window(&self) -> (Snapshot, Window) {
         let state = self.state.read();
         (state.objects.clone(), Window { next: state.first + state.events.len() as u64 })
     }
 
-    /// The position after `revision`.
+    /// The window position of the first event after `revision`.
     pub fn window_after(&self, revision: i64) -> Result<Window, WindowError> {
         let state = self.state.read();
         if revision < state.since {

@@ -28,7 +28,7 @@ pub struct Snapshot {
     by_label: LabelIndex,
 }
 
-/// Keys by the value of a field. It changes only when that value does.
+/// An index of object keys by the value of a field. An object's entry is updated only when that value changes.
 #[derive(Clone)]
 struct Index {
     /// Position of the field among the selectable ones.
@@ -209,7 +209,7 @@ mod tests {
     }
 
     proptest! {
-        /// Seeks must never skip a match while mostly rare labels are added, changed and removed.
+        /// Index seeks must never skip a match while labels, most of them on few objects, are added, changed and removed.
         #[test]
         fn indexed_label_query_matches_full_scan(
             changes in prop::collection::vec((key(), prop::option::weighted(0.8, (0..12_u8, 0..3_u8))), 0..400),
@@ -236,7 +236,7 @@ mod tests {
 
         /// A query by node or name must visit only its results while pods are created, moved and deleted.
         #[test]
-        fn candidates_match_the_interest_exactly(
+        fn query_by_node_or_name_visits_only_matching_objects(
             changes in prop::collection::vec((key(), prop::option::weighted(0.7, 0..NODES.len())), 0..300),
             (one, start) in (key(), key()),
         ) {

@@ -74,8 +74,8 @@ struct Known {
 }
 
 impl Overview {
-    /// Updates the summaries and returns the CRDs to sync: changed or unfinished ones, and ones whose name conflict may be
-    /// resolved.
+    /// Updates the summaries and returns the CRDs to sync. A CRD needs a sync if it changed, is not fully reconciled, or has a
+    /// name conflict that a change in its group may have resolved.
     fn update(&mut self, now: &Snapshot) -> Vec<Value> {
         let names: BTreeSet<&str> = now.values().map(|object| object.name()).collect();
         let mut changed_groups = BTreeSet::new();

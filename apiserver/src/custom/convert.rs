@@ -110,7 +110,7 @@ impl Storage {
         }
     }
 
-    /// Converts cached objects to the served version, batching those without a cached conversion.
+    /// Converts cached objects to the served version. Objects without a cached conversion are converted in batches.
     pub async fn serve_all(
         &self,
         resource: &Resource,

@@ -14,19 +14,19 @@ const DELETIONS_MAX: usize = 500;
 /// Concurrent deletions, which can share a disk sync.
 const DELETIONS_AT_ONCE: usize = 16;
 
-/// Deletes a batch of a CRD's objects and returns whether none remain. Objects with finalizers remain until those are removed.
+/// Deletes a batch of a CRD's objects and returns whether none remain. An object remains until its finalizers are removed.
 ///
 /// # Errors
 /// An object cannot be read or deleted; 404 if the CRD does not exist.
 pub async fn delete_objects(storage: &Storage, definitions: &Resource, definition: &Value) -> Result<bool, Status> {
     let name = meta::name(definition);
-    // The CRD may have been served only briefly, so the table must be up to date.
+    // The CRD may have been established just before its deletion, so wait until the resource table is up to date.
     storage.catch_up().await?;
     let Some(resource) = storage.caches.custom.table().stored(name) else { return Ok(true) };
     storage.all_readable(resource, &resource.prefix)?;
     let objects = storage.caches.of(resource).map(|cache| cache.snapshot()).unwrap_or_default();
-    // Another server may have finished, and the CRD may have been recreated. Checking its UID after the snapshot proves that the
-    // objects belong to it.
+    // Another server may have finished the cleanup, and the CRD may have been recreated. Checking the UID after taking the
+    // snapshot proves that the objects belong to the terminating CRD.
     if storage.get(definitions, "", name).await?.uid() != meta::uid(definition) {
         return Err(Status::not_found(definitions.key.group, definitions.key.plural, name));
     }

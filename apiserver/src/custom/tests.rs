@@ -408,7 +408,7 @@ async fn cel_compilation_and_evaluation_durations_are_recorded() {
     // The metrics are process-wide, so other tests increase them too.
     let before = (counted("compilation").await, counted("evaluation").await);
     assert_eq!(ask(&handle, Method::POST, FOOS, foo(json!({"size": 1}))).await.0, 201);
-    assert!(counted("compilation").await > before.0, "rules are compiled when they are needed");
+    assert!(counted("compilation").await > before.0, "rules are compiled on first use");
     assert!(counted("evaluation").await > before.1);
 }
 

@@ -1,7 +1,7 @@
-//! Cache of discovery and OpenAPI documents: each is built once per state of its inputs and stored compressed.
+//! Cache of discovery and OpenAPI documents. Each is stored compressed and rebuilt only when its inputs change.
 //!
 //! In: the APIs currently served, and a function that builds the document. Out: the document. kubectl and Helm read several
-//! before doing anything else. With a thousand CRDs building them takes seconds, so it runs on threads that serve no requests.
+//! documents before doing anything else. With a thousand CRDs a build takes seconds, so builds run on dedicated threads.
 //! Invariant: a client never receives a document older than the APIs that were served when it sent the request.
 
 mod document;
@@ -29,9 +29,9 @@ use crate::{aggregation, custom, service::ApiServer};
 pub enum Name {
     /// `/apis` in the legacy form.
     Groups,
-    /// `/api` in a version of the aggregated form.
+    /// `/api` in the given version of the aggregated discovery format.
     AggregatedCore(&'static str),
-    /// `/apis` in a version of the aggregated form.
+    /// `/apis` in the given version of the aggregated discovery format.
     AggregatedGroups(&'static str),
     /// `/openapi/v2` in JSON.
     OpenApiV2,

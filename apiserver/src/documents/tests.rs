@@ -95,7 +95,10 @@ async fn documents_reflect_crd_creation_update_and_deletion() {
     write(&handle, Method::DELETE, &definition, Value::Null).await;
     eventually(async || (get(&handle, &definition, &[]).await.code == StatusCode::NOT_FOUND).then_some(())).await;
     assert_eq!(speak_of("one.example").await, [false; 6]);
-    assert!(!handle.server().documents.slots.lock().contains_key(&Name::OpenApiV3("one.example", "v1")), "it takes no room");
+    assert!(
+        !handle.server().documents.slots.lock().contains_key(&Name::OpenApiV3("one.example", "v1")),
+        "the document of the deleted CRD is evicted"
+    );
 }
 
 #[tokio::test]
@@ -112,7 +115,7 @@ async fn document_supports_gzip_and_if_none_match() {
     assert_eq!(plain.json(), kontiki_api::openapi::document(&[], "", "v1").unwrap());
     assert!(unpacked(&packed) == plain.body && packed.headers[header::ETAG] == plain.headers[header::ETAG]);
     assert!(unpacked(&get(&handle, &format!("{path}?pretty=true"), &[gzip]).await).starts_with("{\n  \""));
-    assert!(get(&handle, "/apis", &[gzip]).await.json().is_object(), "a short one is not compressed");
+    assert!(get(&handle, "/apis", &[gzip]).await.json().is_object(), "a small document is not compressed");
     let known = get(&handle, path, &[gzip, ("if-none-match", plain.headers[header::ETAG].to_str().unwrap())]).await;
     assert_eq!((known.code, known.body.len()), (StatusCode::NOT_MODIFIED, 0));
 }

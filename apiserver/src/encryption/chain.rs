@@ -1,6 +1,6 @@
-//! The ordered list of providers: the first one writes, and the one that matches a value's prefix reads.
+//! The ordered list of encryption providers. The first provider encrypts; the provider that matches a value's prefix decrypts it.
 //!
-//! A value read by any provider but the first is stale: the next write of its object rewrites it, even if the object is
+//! A value decrypted by any provider but the first is stale: the next write of its object rewrites it, even if the object is
 //! unchanged.
 
 use std::{sync::Arc, time::Instant};
@@ -86,8 +86,8 @@ impl Chain {
                 continue;
             }
             let opened = provider.open(&stored.slice(prefix.len()..), place);
-            // The identity provider's empty prefix also matches encrypted values. Skip it, so that both can coexist while
-            // encryption is turned on or off.
+            // The identity provider's empty prefix also matches encrypted values. Ignore its error, so that plaintext and
+            // encrypted values can coexist while encryption is turned on or off.
             if prefix.is_empty() && opened.is_err() {
                 continue;
             }

@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn tampered_or_moved_values_are_rejected_if_authenticated() {
+    fn authenticated_ciphers_reject_tampered_values_and_gcm_rejects_moved_values() {
         let other = b"/registry/secrets/default/other";
         for (algorithm, moved, changed) in [
             (Algorithm::AesGcm, Some("cipher: message authentication failed"), "cipher: message authentication failed"),

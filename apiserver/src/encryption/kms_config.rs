@@ -45,7 +45,7 @@ impl Kms {
     }
 }
 
-/// Validates a KMS provider. `others` holds the names of the preceding ones.
+/// Validates a KMS provider. `others` holds the names of the KMS providers that precede it in the file.
 pub fn check_kms(path: &str, kms: &Kms, others: &[&str]) -> Vec<FieldError> {
     let mut errors = Vec::new();
     let mut invalid = |field: &str, value: &str, detail: String| {

@@ -1,10 +1,11 @@
 //! Encryption at rest: objects are stored as the configuration specifies, transparently to the rest of the server.
 //!
 //! In: an EncryptionConfiguration; a resource, a store key and a value. Out: the stored form of the value, or its plaintext. The
-//! format is Kubernetes', so a cluster can migrate in either direction with its keys. Start reading at [`Encryption`].
+//! format is the same as in Kubernetes, so a cluster can migrate in either direction with its keys. Start reading at
+//! [`Encryption`].
 //!
-//! Invariant: the cache holds only plaintext objects, and the store holds no plaintext object of a resource whose first provider
-//! encrypts. Without a configuration, values pass through unchanged and without a copy.
+//! Invariant: the cache holds only plaintext objects, and no plaintext is written for a resource whose first provider encrypts.
+//! Without a configuration, values pass through unchanged and without a copy.
 
 mod chain;
 mod cipher;

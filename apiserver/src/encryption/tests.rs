@@ -144,7 +144,7 @@ async fn no_op_update_reencrypts_stale_value() {
         let version = unchanged(&handle).await;
         assert_ne!(version, last, "{prefix}");
         assert!(stored(&handle, KEY).await.starts_with(prefix.as_bytes()), "{prefix}");
-        assert_eq!(unchanged(&handle).await, version, "{prefix}: once is enough");
+        assert_eq!(unchanged(&handle).await, version, "{prefix}: a second no-op update does not rewrite the value");
         last = version;
     }
 }
@@ -244,7 +244,7 @@ async fn changed_file_is_reloaded_and_invalid_file_is_ignored() {
     let mut reload = Reload::new(path.clone(), hash, force);
     let knows = |plural: &str| receiver.borrow().of("", plural).is_some();
     reload.look(Timestamp::UNIX_EPOCH).await.unwrap();
-    assert!(!receiver.has_changed().unwrap(), "nothing has changed");
+    assert!(!receiver.has_changed().unwrap(), "an unchanged file is not reloaded");
     write(&[one(), rule(&["configmaps"], &[json!({"identity": {}})])]);
     reload.look(Timestamp::UNIX_EPOCH).await.unwrap();
     assert!(knows("secrets") && knows("configmaps"));

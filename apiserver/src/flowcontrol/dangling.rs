@@ -1,6 +1,6 @@
 //! Sets a FlowSchema's `Dangling` condition, which reports whether the priority level that it references exists.
 //!
-//! Every server runs this. They all compute the same condition, and none rewrites it once it is written.
+//! Every server runs this controller. All compute the same condition, and skip the write if it is already up to date.
 
 use std::{collections::BTreeSet, time::Duration};
 

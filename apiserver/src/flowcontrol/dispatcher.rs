@@ -233,7 +233,7 @@ mod tests {
     #[tokio::test]
     async fn full_level_queues_only_its_own_requests() {
         let gate = Arc::new(Dispatcher::new(49, &mut Registry::default()));
-        // 49 seats over 245 shares: leader-election has 2 and lends none.
+        // With 49 seats and 245 shares in total, the leader-election level gets 2 seats and lends none.
         let (one, other) = (gate.enter(&class("leader-election", "a"), 1).await.unwrap(), class("leader-election", "b"));
         let mut held = vec![one];
         while let Ok(Ok(permit)) = tokio::time::timeout(Duration::from_millis(20), gate.enter(&other, 1)).await {

@@ -68,7 +68,7 @@ mod tests {
         let held = gate.enter(&class, 1).await;
         assert!(held.is_ok());
         let waiting = gate.enter(&class, 1);
-        assert!(futures::FutureExt::now_or_never(waiting).is_none(), "there is one seat");
+        assert!(futures::FutureExt::now_or_never(waiting).is_none(), "the second request waits for the only seat");
         let shown = gate.dump();
         let lines: Vec<&str> = shown.lines().collect();
         assert!(lines[0].starts_with("PriorityLevelName, ActiveQueues, IsIdle, IsQuiescing, WaitingRequests, "));

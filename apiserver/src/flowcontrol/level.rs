@@ -76,7 +76,7 @@ impl Level {
         (self.nominal * self.spec.lendable / 100).min(self.nominal.saturating_sub(self.in_use))
     }
 
-    /// Whether `seats` more fit, given `lent` seats available from other levels.
+    /// Whether the level can occupy `seats` additional seats, given `lent` seats available from other levels.
     #[must_use]
     pub fn fits(&self, seats: u32, lent: u32) -> bool {
         // `borrowingLimitPercent` has no upper bound.
@@ -186,7 +186,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_hand_has_distinct_queues(flow: u64, queues in 1_usize..200, hand in 1_usize..12) {
+        fn shuffle_sharding_picks_distinct_queues(flow: u64, queues in 1_usize..200, hand in 1_usize..12) {
             let mut dealt = deal(flow, queues, hand);
             prop_assert!(dealt.iter().all(|card| *card < queues));
             dealt.sort_unstable();

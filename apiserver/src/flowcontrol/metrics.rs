@@ -59,7 +59,7 @@ impl Drop for Seats {
 /// Request counts of one priority level.
 #[derive(Debug, Default)]
 pub struct Tally {
-    /// Current count. The other fields are cumulative.
+    /// Number of requests currently executing. The other fields are cumulative.
     pub executing: i64,
     pub dispatched: u64,
     /// Rejected because of a full queue or the concurrency limit.

@@ -45,7 +45,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_list_of_one_name_takes_one_seat() {
+    async fn list_with_name_field_selector_takes_one_seat() {
         let (handle, path) = (testing::server().await, "/api/v1/namespaces/default/configmaps");
         for number in 0..=OBJECTS_A_SEAT {
             let map = serde_json::json!({"metadata": {"name": format!("m{number}")}});

@@ -1,6 +1,6 @@
 //! `ApplyMany`: applies a stream of objects concurrently, so that their writes share Raft batches, and responds in order.
 //!
-//! Each object is a request of its own. It waits for the earlier objects that can change its result ([`Scope::conflicts`]).
+//! Each object is applied as a separate request, after the earlier objects that can affect its result ([`Scope::conflicts`]).
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -44,7 +44,7 @@ struct Scope {
     group: String,
     /// Empty if the resource is not served yet.
     plural: String,
-    /// `None` if the object is cluster-scoped, or might be.
+    /// `None` if the object is cluster-scoped, or if its resource is not served yet and its scope is unknown.
     namespace: Option<String>,
     name: String,
 }
@@ -81,7 +81,7 @@ impl Scope {
         if self.extent().zip(other.extent()).is_some_and(|(own, others)| own != others) {
             return false;
         }
-        // Names are compared across resources, because one object can be served by several of them.
+        // Compare names even if the resources differ, because one object can be served through several resources.
         let is_same_resource = self.group == other.group && self.plural == other.plural;
         self.name == other.name || !is_same_resource && (self.is_prerequisite() || other.is_prerequisite())
     }
@@ -101,7 +101,7 @@ struct Pipeline {
     caller: Caller,
     credentials: Option<Credentials>,
     requests: Requests,
-    /// How the request stream has ended, once it has.
+    /// The final status of the request stream; `None` while it is open.
     end: Option<Result<(), Status>>,
     pending: VecDeque<Pending>,
     /// The index of the first pending object.
@@ -118,7 +118,7 @@ pub(super) fn start(caller: &Caller, requests: Requests, credentials: Option<Cre
 }
 
 impl Pipeline {
-    /// Reads and starts objects until the oldest one has a result.
+    /// Reads objects and starts applying them until the oldest pending apply completes, then returns its response.
     async fn next(&mut self) -> Result<Option<pb::ApplyManyResponse>, Status> {
         loop {
             let bytes: usize = self.pending.iter().map(|pending| pending.bytes).sum();
@@ -192,7 +192,8 @@ async fn run(
     }
     let response = apply.run(&caller).await?;
     if is_prerequisite && response.outcome() != Outcome::Unchanged {
-        // Admission reads the cache, which must show this write to later objects. If the store fails, they report that.
+        // Admission of later objects reads the cache, so wait until it includes this write. A store error is ignored here because
+        // the later applies report it.
         let _ = caller.server().storage.catch_up().await;
     }
     Ok(response)

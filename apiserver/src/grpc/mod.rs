@@ -57,7 +57,8 @@ pub struct Grpc {
     standard: Routes,
 }
 
-/// Whether a request is a gRPC call of this server. One on a REST path is for a pod, a Service or an aggregated API server.
+/// Whether a request is a gRPC call to this server. A gRPC request on a REST path is instead proxied to a pod, a Service or an
+/// aggregated API server.
 pub fn is_grpc<B>(request: &Request<B>) -> bool {
     let media = request.headers().get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
     media.is_some_and(|media| media.starts_with("application/grpc"))
@@ -104,7 +105,8 @@ impl Grpc {
     }
 }
 
-/// Runs a method. Streams are boxed because they would dominate the size of this future, which every call allocates.
+/// Runs a method. The futures of streaming methods are boxed, because they would dominate the size of this future, which every
+/// call allocates.
 async fn dispatch(method: &str, caller: &Caller, requests: Requests, credentials: Option<Credentials>) -> Result<Reply, Status> {
     match method {
         "Resources/Get" => read::get(caller, requests.only().await?).await.map(Reply::unary),

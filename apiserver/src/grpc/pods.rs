@@ -1,7 +1,7 @@
-//! `Logs`, `Exec` and `Attach`, and the connection to a kubelet that `PortForward` shares.
+//! `Logs`, `Exec` and `Attach`, and the kubelet connection helpers that `PortForward` also uses.
 //!
 //! The API server is the kubelet's client here. Exec and attach use the WebSocket protocol `v5.channel.k8s.io`, in which the
-//! first byte of a message is its channel. Nothing is queued: each side is read only as fast as the other one accepts data.
+//! first byte of a message is its channel. Nothing is queued: each side is read only as fast as the other side accepts data.
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
@@ -36,11 +36,11 @@ const STDOUT: u8 = 1;
 const STDERR: u8 = 2;
 const RESULT: u8 = 3;
 const RESIZE: u8 = 4;
-/// Closes the channel that the next byte names.
+/// Marks a close message; the next byte is the channel to close.
 const CLOSE: u8 = 255;
 /// Size of the chunks in which input is sent to a kubelet.
 pub(super) const CHUNK_BYTES: usize = 32 << 10;
-/// Largest message from a kubelet, which writes chunks of the same size.
+/// Maximum size of a message from a kubelet, which normally writes chunks of [`CHUNK_BYTES`].
 pub(super) const KUBELET_MESSAGE_BYTES_MAX: usize = 1 << 20;
 
 pub(super) type Connection = TokioIo<Upgraded>;
@@ -86,8 +86,8 @@ pub(super) fn disconnected(cause: impl std::fmt::Display) -> Status {
     Status::service_unavailable(format!("lost the connection to the kubelet: {cause}"))
 }
 
-/// Joins the two directions of a session. `input` runs in its own task, so that it proceeds while the client does not read, and
-/// its error ends the call. The session lasts as long as `output`.
+/// Relays both directions of a session until `output` ends. `input` runs in its own task, so that it makes progress even if the
+/// client is not reading. An error from `input` ends the call.
 pub(super) fn relay(
     caller: &Caller,
     audited: Body,
@@ -161,7 +161,8 @@ async fn send_input(mut requests: Requests, mut sink: SplitSink<Socket, Message>
             Some(Input::Start(_)) | None => return Err(Status::bad_request("expected stdin, close_stdin or resize")),
         };
         for chunk in data.chunks(CHUNK_BYTES) {
-            // The output side reports a lost connection, after the exit code if that has arrived.
+            // Ignore write errors: the output side returns the exit code if it has arrived, and otherwise reports the lost
+            // connection.
             if sink.send(Message::binary([&[channel][..], chunk].concat())).await.is_err() {
                 return Ok(());
             }
@@ -192,7 +193,7 @@ async fn next_output(source: &mut SplitStream<Socket>) -> Result<Output, Status>
     }
 }
 
-/// Reads the Status with which a kubelet ends a session.
+/// Extracts the exit code from the Status that the kubelet sends at the end of a session.
 fn exit_code(result: &[u8]) -> Result<i32, Status> {
     let result: Status = serde_json::from_slice(result).map_err(status::malformed)?;
     if result.status == "Success" {

@@ -47,7 +47,8 @@ pub(super) async fn start(caller: &Caller, mut requests: Requests) -> Result<Rep
     Ok(pods::relay(caller, audited, send_input(requests, writer), output))
 }
 
-/// A write error ends the input without an error: the output side reports a lost connection after the data that has arrived.
+/// Forwards the client's data to the kubelet. Stops silently on a write error: the output side reports the lost connection after
+/// it has delivered the data already received.
 async fn send_input(mut requests: Requests, mut writer: impl AsyncWrite + Unpin) -> Result<(), Status> {
     while let Some(request) = requests.next::<pb::PortForwardRequest>().await? {
         let Some(Input::Data(data)) = request.message else { return Err(Status::bad_request("expected data")) };
@@ -75,7 +76,8 @@ fn frame(first_word: u32, flags: u8, payload: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// The frames that open both streams. Their header blocks form one zlib stream, here of uncompressed blocks.
+/// Builds the frames that open the error and data streams. SPDY header blocks form a single zlib stream, which is written here
+/// with uncompressed blocks.
 fn open_streams(port: u32) -> Vec<u8> {
     let (port, mut frames) = (port.to_string(), Vec::new());
     for (id, stream_type, zlib_header) in [(ERROR_STREAM, "error", &[0x78, 0x01][..]), (DATA_STREAM, "data", &[][..])] {
@@ -105,7 +107,8 @@ fn open_streams(port: u32) -> Vec<u8> {
 /// Reads the kubelet's frames.
 struct Receiver<R> {
     reader: R,
-    /// The streams that the kubelet has not ended. An error can follow the end of the data.
+    /// IDs of the streams that the kubelet has not closed. Both are tracked because an error can arrive after the data stream
+    /// ends.
     open: Vec<u32>,
 }
 

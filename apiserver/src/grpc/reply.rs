@@ -99,7 +99,7 @@ pub(super) fn timeout(headers: &HeaderMap) -> Result<Option<Duration>, Status> {
 }
 
 struct ReplyBody {
-    /// `None` once the trailers were sent. A unary message is empty once it was sent.
+    /// `None` after the trailers have been sent. A unary reply's bytes are empty after its message has been sent.
     reply: Option<Reply>,
     deadline: Option<Pin<Box<Sleep>>>,
 }
@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_timeout_is_a_number_and_a_unit() {
+    fn grpc_timeout_header_is_parsed_as_number_and_unit() {
         let parsed = |text| timeout(&HeaderMap::from_iter([(TIMEOUT, HeaderValue::from_static(text))]));
         for (text, microseconds) in [("1H", 3_600_000_000), ("2M", 120_000_000), ("3S", 3_000_000), ("4m", 4000), ("5000n", 5)] {
             assert_eq!(parsed(text), Ok(Some(Duration::from_micros(microseconds))), "{text}");

@@ -19,7 +19,7 @@ use crate::{
     response::Body,
 };
 
-/// Largest message: gRPC's usual limit. The object in it is also subject to the limit of a REST body.
+/// Maximum message size, equal to the gRPC default. The object in a message is also subject to the REST body size limit.
 pub(super) const MESSAGE_BYTES_MAX: usize = 4 << 20;
 /// Messages up to this size do not count against a user's limit.
 const SMALL_BYTES_MAX: usize = 64 << 10;
@@ -76,7 +76,7 @@ impl AsRef<[u8]> for Reserved {
 enum State {
     Header,
     Message(usize, Option<Reservation>),
-    /// The rest of a rejected message.
+    /// Number of bytes of a rejected message that remain to be discarded.
     Skip(usize),
     /// The stream has failed and cannot be read further.
     Broken,
@@ -99,7 +99,7 @@ impl Requests {
         Self { body, chunk: Bytes::new(), partial: Vec::new(), state: State::Header, buffers, user }
     }
 
-    /// Reads the message of a method that takes exactly one.
+    /// Reads the request of a method without client streaming. Fails unless there is exactly one message.
     pub async fn only<M: Message + Default>(mut self) -> Result<M, Status> {
         let read = async {
             let message = self.next_bytes().await?.ok_or_else(missing)?;
@@ -150,7 +150,7 @@ impl Requests {
         }
     }
 
-    /// Consumes the current chunk up to the end of a message, or all of it.
+    /// Parses the current chunk until a message is complete. Returns `None` if the chunk runs out first.
     fn parse(&mut self) -> Result<Option<Bytes>, Status> {
         loop {
             match self.state {
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn messages_are_read_however_they_are_split() {
+    async fn messages_are_reassembled_across_frame_boundaries() {
         let lengths = [3, 0, 200, SMALL_BYTES_MAX, 1];
         for chunk in [1, 4, 7, 1000, 1 << 20] {
             let mut requests = requests(&lengths.map(message).concat(), chunk);
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_rejected_message_is_skipped_and_a_truncated_one_breaks_the_stream() {
+    async fn rejected_message_is_skipped_and_truncated_message_fails_the_stream() {
         let (compressed, garbage) = (Bytes::from_static(b"\x01\0\0\0\x01x"), Bytes::from_static(b"\0\0\0\0\x01\xff"));
         let stream = [message(MESSAGE_BYTES_MAX), compressed, garbage, message(1), message(9).slice(..8)].concat();
         let mut requests = requests(&stream, 16 << 10);
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn large_messages_count_against_their_user_until_they_are_dropped() {
+    async fn large_messages_count_against_user_memory_limit_until_dropped() {
         let buffers = Arc::<Buffers>::default();
         let read = async |user: UserInfo| {
             Requests::new(response::full(message(3 << 20)), Arc::clone(&buffers), user.into()).only::<Data>().await

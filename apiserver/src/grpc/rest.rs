@@ -26,7 +26,7 @@ use crate::{
     service::{ApiServer, Call, Handle},
 };
 
-/// Largest response that is not a stream.
+/// Maximum size of a non-streaming response.
 const RESPONSE_BYTES_MAX: usize = 256 << 20;
 /// Characters that are escaped in a path segment.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b':');
@@ -37,7 +37,7 @@ pub(super) struct RestRequest<'a> {
     method: Method,
     /// The path and, after a `?`, the query.
     uri: String,
-    /// The resource and the name that the path must be parsed as; `None` for a non-resource path.
+    /// The resource and name that parsing the path must yield; `None` for a non-resource path.
     subject: Option<(&'a pb::Resource, &'a str)>,
     headers: Vec<(HeaderName, HeaderValue)>,
     body: Bytes,
@@ -59,7 +59,7 @@ impl<'a> RestRequest<'a> {
         Ok(Self::new(method, path(resource, "")?, Some((resource, ""))))
     }
 
-    /// A request for one object or one of its subresources, except those that are streams.
+    /// A request for an object or one of its subresources. Rejects `proxy` and the streaming subresources.
     pub fn object(method: Method, resource: Option<&'a pb::Resource>, name: &'a str) -> Result<Self, Status> {
         let resource = required(resource)?;
         match (resource.group.as_str(), resource.subresource.as_str()) {
@@ -71,7 +71,7 @@ impl<'a> RestRequest<'a> {
         }
     }
 
-    /// A request for any subresource of one object.
+    /// A request for any subresource of an object, including the streaming subresources.
     pub fn stream(method: Method, resource: &'a pb::Resource, name: &'a str) -> Result<Self, Status> {
         if name.is_empty() {
             return Err(Status::bad_request("name is required"));
@@ -117,7 +117,7 @@ impl<'a> RestRequest<'a> {
         Self { body, ..self.header(header::CONTENT_TYPE, HeaderValue::from_static(media_type)) }
     }
 
-    /// Requests the objects of the response in the media type from which `encoding` is produced.
+    /// Sets the encoding of the objects in the response, and the corresponding `Accept` header.
     pub fn encoding(self, encoding: pb::Encoding) -> Self {
         Self { encoding, ..self.header(header::ACCEPT, object::accept(encoding)) }
     }
@@ -127,7 +127,8 @@ impl<'a> RestRequest<'a> {
         let uri = Uri::try_from(std::mem::take(&mut self.uri));
         let uri = uri.map_err(|error| Status::bad_request(format!("the request has no valid REST equivalent: {error}")))?;
         let info = RequestInfo::parse(&self.method, &uri);
-        // Some segments have a meaning of their own, such as `watch` as a resource or `pods` as a Namespace's subresource.
+        // The path parser treats some segments specially, such as `watch` in place of a resource, or `pods` in place of a
+        // Namespace's subresource.
         let is_addressed = self.subject.is_none_or(|(resource, name)| {
             info.resource == resource.resource
                 && info.name == name
@@ -165,10 +166,10 @@ pub(super) struct Caller {
     handle: Handle,
     pub user: Arc<UserInfo>,
     notes: EarlyAnnotations,
-    /// The metadata that has the same meaning in REST.
+    /// The gRPC metadata that is forwarded as REST request headers.
     headers: HeaderMap,
     peer: Option<IpAddr>,
-    /// Warnings of the requests so far that have not been returned yet.
+    /// Warnings from the REST requests that have not been returned to the client yet.
     warnings: Mutex<Vec<String>>,
 }
 
@@ -185,13 +186,13 @@ impl Caller {
         Self { handle, user, notes: head.extensions.remove().unwrap_or_default(), headers, peer, warnings: Mutex::default() }
     }
 
-    /// The same client with its own warnings.
+    /// Clones the caller with an empty list of warnings.
     pub fn duplicate(&self) -> Self {
         let (handle, user, notes) = (self.handle.clone(), Arc::clone(&self.user), self.notes.clone());
         Self { handle, user, notes, headers: self.headers.clone(), peer: self.peer, warnings: Mutex::default() }
     }
 
-    /// The client of one of several requests of a call. Its audit ID is the call's, followed by `-INDEX`.
+    /// Clones the caller for one of a call's several REST requests, appending `-INDEX` to the audit ID.
     pub fn numbered(&self, index: u64) -> Self {
         let mut caller = self.duplicate();
         if let Some(id) = caller.headers.remove(AUDIT_ID)
@@ -202,7 +203,7 @@ impl Caller {
         caller
     }
 
-    /// Authenticates the call of the method at `path` again. A failure is audited, as that of a new request is.
+    /// Reauthenticates the caller for the method at `path`. A failure is audited like any other authentication failure.
     pub async fn authenticate(&mut self, peer: &Peer, path: &'static str, headers: &HeaderMap) -> Result<(), Status> {
         let server = self.handle.server();
         let authenticated = server.authenticator.authenticate(peer, path, headers, Timestamp::now()).await.inspect_err(|_| {
@@ -252,7 +253,7 @@ pub(super) async fn next_chunk(body: &mut Body) -> Result<Option<Bytes>, Status>
     }
 }
 
-/// Reads a whole response. One that consists of a single chunk, as a cached object does, is not copied.
+/// Reads a whole response body. A single-chunk body, such as a cached object, is not copied.
 pub(super) async fn collect(mut body: Body) -> Result<Bytes, Status> {
     let too_large = || Status::failure(413, "RequestEntityTooLarge", "the response is too large: use pagination");
     let announced = usize::try_from(http_body::Body::size_hint(&body).lower()).unwrap_or(usize::MAX);

@@ -14,7 +14,7 @@ use tower::ServiceExt;
 
 use crate::{handlers::health, limits::BODY_DEADLINE, response::Body, service::Handle};
 
-/// Largest request. These services require no authorization.
+/// Maximum request size, kept small because these services require no authorization.
 const REQUEST_BYTES_MAX: usize = 64 << 10;
 const HEALTH_PERIOD: Duration = Duration::from_millis(200);
 
@@ -42,7 +42,7 @@ fn boxed(body: tonic::body::Body) -> Body {
     body.map_err(Into::into).boxed_unsync()
 }
 
-/// Adds both versions of reflection. They describe only the services on this port, not those of the store.
+/// Adds the v1 and v1alpha reflection services. They describe only the services on this port, not the store's services.
 fn with_reflection(routes: Routes) -> Result<Routes, Box<dyn std::error::Error>> {
     let mut set = prost_types::FileDescriptorSet::decode(FILE_DESCRIPTOR_SET)?;
     set.file.retain(|file| file.package().starts_with("kontiki.api") || file.name() == "google/protobuf/struct.proto");

@@ -21,7 +21,7 @@ const DETAIL: &str = "type.googleapis.com/kontiki.api.v1.KubernetesStatus";
 const ERROR_BYTES_MAX: usize = 6 << 10;
 /// Size limit of the warnings that accompany an error.
 const WARNING_BYTES_MAX: usize = 1 << 10;
-/// Length of the gRPC message of an error that exceeds the limit.
+/// Length to which the gRPC message is truncated when an error exceeds [`ERROR_BYTES_MAX`].
 const SUMMARY_BYTES: usize = 256;
 
 pub(super) fn deadline_exceeded() -> Status {
@@ -36,7 +36,7 @@ pub(super) fn unimplemented(message: impl Into<String>) -> Status {
     Status::failure(501, "NotImplemented", message)
 }
 
-/// The error for a response of a handler or backend that cannot be translated.
+/// The error returned when a handler's or backend's response cannot be decoded.
 pub(super) fn malformed(error: impl std::fmt::Display) -> Status {
     Status::internal_error(format!("cannot decode the response: {error}"))
 }
@@ -80,7 +80,8 @@ pub(super) fn details(status: &Status) -> pb::ErrorDetails {
     pb::ErrorDetails { code: code(status).into(), message: status.message.clone(), details: vec![detail] }
 }
 
-/// The trailers of an error. One that is too long loses its gRPC message first, then its causes, then the end of its message.
+/// Encodes an error as gRPC trailers. If they exceed the size limit, first shortens the gRPC message, then drops the Status's
+/// causes, then shortens its message, and finally drops its details.
 pub(super) fn trailers(status: &Status) -> HeaderMap {
     let (mut status, mut summary) = (status.clone(), None::<String>);
     loop {
@@ -123,7 +124,8 @@ pub(super) fn response_with_warnings(status: &Status, warnings: &[String]) -> Re
     response
 }
 
-/// Adds warnings in the format of REST, up to a total size. gRPC metadata is ASCII, so other characters are percent-encoded.
+/// Adds `Warning` headers, formatted as for REST, up to `bytes_left` in total. Non-ASCII characters are percent-encoded because
+/// gRPC metadata must be ASCII.
 pub(super) fn write_warnings(headers: &mut HeaderMap, texts: &[String], mut bytes_left: usize) {
     for text in texts {
         let text = utf8_percent_encode(text, CONTROLS).to_string();
@@ -165,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_carries_its_status() {
+    fn grpc_error_details_contain_the_kubernetes_status() {
         let status = Status::already_exists("", "pods", "x");
         let (error, inner) = received(&status);
         assert_eq!((error.code(), error.message(), &inner), (Code::AlreadyExists, status.message.as_str(), &status));
@@ -185,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn plain_text_becomes_a_status() {
+    fn plain_text_error_response_is_converted_to_status() {
         let status = from_rest(StatusCode::SERVICE_UNAVAILABLE, b"service unavailable\n");
         assert_eq!(status, Status::service_unavailable("service unavailable"));
     }

@@ -94,7 +94,8 @@ fn cell(value: Value) -> String {
     }
 }
 
-/// Go uses an exponent outside of 1e-4 to 1e6. kubectl receives whole numbers as integers, which have none.
+/// Formats a float as kubectl does: with an exponent if its magnitude is below 1e-4 or at least 1e6. Whole numbers that fit in an
+/// `i64` have no exponent, because kubectl decodes them as integers.
 fn float(number: f64) -> String {
     let is_integer = number.fract() == 0.0 && number.abs() < i64::MAX as f64;
     let scientific = format!("{number:e}");
@@ -111,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cells_are_printed_as_by_kubectl() {
+    fn cell_formatting_matches_kubectl() {
         let cells = [json!(null), json!("a"), json!(3), json!(2.0), json!(0.5), json!(true), json!(["a", 1]), json!({"k": "v"})];
         assert_eq!(cells.map(cell), ["", "a", "3", "2", "0.5", "true", "[a 1]", "map[k:v]"]);
         assert_eq!(

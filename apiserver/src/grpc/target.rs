@@ -25,7 +25,7 @@ pub(super) struct Target {
     pub resource: pb::Resource,
     pub name: String,
     kind: String,
-    /// The namespace in the object's metadata; not read if the request names one.
+    /// The namespace in the object's metadata; used only if the request specifies no namespace.
     object_namespace: String,
 }
 
@@ -74,7 +74,7 @@ impl Target {
         Ok(())
     }
 
-    /// The namespace that the request or, failing that, the object names.
+    /// The request's namespace, falling back to the object's `metadata.namespace`.
     pub fn namespace(&self) -> &str {
         if self.resource.namespace.is_empty() { &self.object_namespace } else { &self.resource.namespace }
     }
@@ -91,7 +91,7 @@ impl Target {
         }
     }
 
-    /// Looks the resource up among those that are served now: built-in, custom or aggregated.
+    /// Looks up the target among the currently served built-in, custom and aggregated resources.
     pub fn find(&self, server: &ApiServer) -> Option<Served> {
         let pb::Resource { group, version, resource: plural, .. } = &self.resource;
         let custom = || match plural.as_str() {
@@ -108,11 +108,11 @@ impl Target {
         Some(Served { plural: text(found, "/resource").to_owned(), namespaced: found["scope"] == "Namespaced" })
     }
 
-    /// Returns the complete resource and the name.
+    /// Resolves the target's plural and namespace, and returns the resource and the object's name.
     pub async fn resolve(mut self, caller: &Caller) -> Result<(pb::Resource, String), Status> {
         let server = caller.server();
         let (is_lookup, is_built_in) = (self.resource.resource.is_empty(), self.built_in().is_some());
-        // The result of a lookup reveals which APIs are installed.
+        // Require discovery permission, because looking up a kind reveals which APIs are installed.
         if is_lookup && !is_built_in {
             Box::pin(authorize_discovery(caller)).await?;
         }
@@ -150,7 +150,7 @@ impl Target {
                 changes.changed_or_retry(Some(ESTABLISH_POLL)).await;
             }
         };
-        // A CRD whose names conflict is never established.
+        // Bound the wait, because a CRD whose names conflict is never established.
         let _ = tokio::time::timeout(ESTABLISH_DEADLINE, established).await;
         Ok(self.find(server))
     }

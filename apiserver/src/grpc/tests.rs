@@ -1,4 +1,4 @@
-//! Calls to a server with an in-memory store. The end-to-end suite `grpc` compares every method with REST.
+//! Tests of gRPC calls against a server with an in-memory store. The end-to-end suite `grpc` compares every method with REST.
 
 use std::{convert::Infallible, time::Duration};
 
@@ -70,7 +70,7 @@ fn grpc_request_on_rest_path_is_not_handled_as_grpc() {
 }
 
 #[tokio::test]
-async fn a_message_that_never_arrives_times_out() {
+async fn call_times_out_if_request_message_never_arrives() {
     let grpc = Grpc::new(testing::server().await);
     tokio::time::pause();
     for path in ["/kontiki.api.v1.Resources/Get", "/kontiki.api.v1.Pods/Exec"] {
@@ -81,7 +81,7 @@ async fn a_message_that_never_arrives_times_out() {
 }
 
 #[tokio::test]
-async fn the_server_ends_a_watch_at_its_deadline() {
+async fn watch_ends_with_deadline_exceeded_at_grpc_timeout() {
     let grpc = Grpc::new(testing::server().await);
     let resource = Some(pb::Resource { version: "v1".into(), resource: "pods".into(), ..Default::default() });
     let message = reply::frame(&pb::WatchRequest { resource, ..Default::default() });

@@ -27,10 +27,11 @@ use super::{
 };
 use crate::{response::Body, service::ApiServer};
 
-/// Longest line of JSON. An aggregated API server might never end one.
+/// Maximum length of a JSON event line. Bounds memory use if an aggregated API server never sends a newline.
 const LINE_BYTES_MAX: usize = 16 << 20;
 
-/// Encodes a watch's events as framed `WatchEvent` messages. As a response extension, it marks a body of such messages.
+/// Encodes a watch's events as framed `WatchEvent` messages. When attached to a response as an extension, it indicates that the
+/// body already consists of these messages.
 #[derive(Clone)]
 pub(crate) struct EventWriter {
     encoding: Encoding,
@@ -48,12 +49,12 @@ impl EventWriter {
         let mut digits = itoa::Buffer::new();
         let version = digits.format(resource_version);
         if self.encoding == Encoding::Value {
-            // The cache holds only valid JSON.
+            // This conversion cannot fail, because the cache holds only valid JSON.
             let object = object::from_rest(Bytes::copy_from_slice(object), self.encoding).ok();
             let event = pb::WatchEvent { r#type: event_type.to_owned(), object, resource_version: version.to_owned() };
             return reply::put_frame(bytes, &event);
         }
-        // Written by hand, because the generated message would need three allocations for each event and watcher.
+        // Encode the fields directly, because the generated message type would need three allocations per event and watcher.
         let field_len = |length: usize| 1 + encoded_len_varint(length as u64) + length;
         reply::put_header(bytes, field_len(event_type.len()) + field_len(field_len(object.len())) + field_len(version.len()));
         put_field(bytes, 1, event_type.len(), event_type.as_bytes());
@@ -62,7 +63,7 @@ impl EventWriter {
         put_field(bytes, 3, version.len(), version.as_bytes());
     }
 
-    /// Sets the status with which the call ends after the events that were written.
+    /// Records the error that ends the call once the events already written have been sent.
     pub(crate) fn fail(&self, status: &Status) {
         self.error.get_or_init(|| status.clone());
     }
@@ -93,7 +94,7 @@ pub(super) async fn objects(caller: &Caller, request: pb::WatchRequest) -> Resul
 pub(super) async fn rows(caller: &Caller, request: pb::WatchRequest) -> Result<Reply, Status> {
     let encoding = object::encoding(request.encoding, Encoding::Json)?;
     let body = caller.send(watch_request(&request)?.header(header::ACCEPT, table::ACCEPT)).await?.into_body();
-    // REST sends the columns with its first event, which may be a bookmark.
+    // REST sends the columns with its first event, which may be a bookmark. Save them for the first non-bookmark event.
     let mut columns = Vec::new();
     let messages = json_events(Arc::clone(caller.server()), body).and_then(move |(event_type, json)| {
         future::ready(table::convert(&json, encoding).map(|mut table| {
@@ -206,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn events_are_written_as_the_generated_code_writes_them() {
+    fn event_writer_output_matches_generated_protobuf_encoding() {
         for bytes in [b"{}".to_vec(), vec![b' '; 126], vec![b' '; 20_000], b"k8s\0object".to_vec()] {
             let mut written = Vec::new();
             EventWriter::new(Encoding::Protobuf).write(&mut written, "ADDED", &bytes, 42);
@@ -216,7 +217,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn lines_are_translated_however_they_are_split() {
+    async fn json_events_are_parsed_across_chunk_boundaries() {
         let added = r#"{"type":"ADDED","object":{"metadata":{"name":"a","resourceVersion":"7"}}}"#;
         let error = r#"{"type":"ERROR","object":{"kind":"Status","code":410,"message":"too old"}}"#;
         let (mut body, mut buffer) = (chunked(format!("{added}\n{error}\n").as_bytes(), 7), BytesMut::new());

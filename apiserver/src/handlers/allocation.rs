@@ -1,4 +1,5 @@
-//! Allocates the cluster IPs and node ports for one write of a Service, and picks others if a concurrent write takes them first.
+//! Allocates the cluster IPs and node ports for one write of a Service. Retries with different values if a concurrent write
+//! claims them first.
 
 use std::{collections::BTreeSet, sync::LazyLock};
 
@@ -74,7 +75,8 @@ impl<'a> Allocation<'a> {
         if refusals.is_empty() { Ok(Guard { seen: Some(seen), ..guard }) } else { Err(to_status(meta::name(service), refusals)) }
     }
 
-    /// `ports` holds the store keys of the node ports known to be allocated.
+    /// Picks the Service's missing cluster IPs and node ports. `ports` holds the store keys of the node ports known to be
+    /// allocated.
     fn choose(&self, service: &mut Value, old: Option<&Value>, ports: &BTreeSet<String>) -> Result<Guard, Status> {
         let known = registry::of(&IP_ADDRESSES).and_then(|resource| self.server.storage.caches.of(resource));
         let taken = |key: &str| ports.contains(key) || known.as_ref().is_some_and(|cache| cache.get(key).is_some());
@@ -126,7 +128,7 @@ impl<'a> Allocation<'a> {
     }
 }
 
-/// Converts allocation failures to a 422, or to a 500 if one is internal.
+/// Converts allocation failures to a 422, or to a 500 if any of them is an internal error.
 fn to_status(name: &str, refusals: Vec<Refusal>) -> Status {
     let mut errors = Vec::new();
     for refusal in refusals {

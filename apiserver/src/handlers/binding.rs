@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pod_is_bound_once() {
+    fn binding_assigns_node_and_rejects_gated_or_already_bound_pod() {
         let pod = json!({"metadata": {"name": "a", "uid": "1"}, "spec": {}, "status": {"nominatedNodeName": "m"}});
         let binding = |node: &str| json!({"metadata": {"uid": "1", "labels": {"zone": "z"}}, "target": {"name": node}});
         let mut gated = pod.clone();

@@ -26,10 +26,10 @@ const DISCARD_BYTES_MAX: usize = 256 << 20;
 /// How long the response to an oversized body waits for the upload to end.
 const DISCARD_WAIT: Duration = Duration::from_secs(1);
 
-/// Reads a request body. One that arrives in a single chunk, as most do, is not copied.
+/// Reads a request body. A body that arrives in a single chunk, as most do, is not copied.
 ///
 /// # Errors
-/// 413 if it is too large, 504 on timeout, 400 if the stream fails.
+/// 413 if the body is too large, 504 on timeout, 400 if the stream fails.
 pub async fn receive<B>(mut body: B) -> Result<Bytes, Status>
 where
     B: http_body::Body<Data = Bytes> + Unpin + Send + 'static,
@@ -68,8 +68,8 @@ where
     tokio::time::timeout(DISCARD_WAIT, tokio::spawn(discard(body))).map(drop)
 }
 
-/// Reads the rest of a body. Dropping it resets the HTTP/2 stream or the HTTP/1.1 connection, and a client that is still sending
-/// then reports the reset instead of the response.
+/// Reads and discards the rest of a body. Dropping the body unread would reset the HTTP/2 stream or the HTTP/1.1 connection, and
+/// a client that is still sending would report the reset instead of the response.
 async fn discard(mut body: impl http_body::Body<Data = Bytes> + Unpin) {
     let reading = async {
         let mut discarded = 0;
@@ -235,8 +235,8 @@ mod tests {
             let piece = Bytes::from(vec![b'x'; length]);
             let frames = (0..pieces).map(move |_| Ok::<_, std::convert::Infallible>(Frame::data(piece.clone())));
             let read = receive(StreamBody::new(futures::stream::iter(frames))).await;
-            assert_eq!(read.as_ref().err().map(|status| status.code), code, "{pieces} of {length}");
-            assert!(read.is_err() || read.is_ok_and(|read| read.len() == pieces * length), "{pieces} of {length}");
+            assert_eq!(read.as_ref().err().map(|status| status.code), code, "{pieces} chunks of {length} bytes");
+            assert!(read.is_err() || read.is_ok_and(|read| read.len() == pieces * length), "{pieces} chunks of {length} bytes");
         }
     }
 

@@ -67,7 +67,8 @@ impl Change<'_> {
         errors.extend(self.resource.strategy.validate_version(&new, Some(old)));
         refuse(self.resource, &new, &errors)?;
         let strategy = self.resource.stored().strategy;
-        // Warnings of built-in kinds depend on the spec; those of custom resources depend on the metadata.
+        // Built-in kinds warn about the spec, so skip their warnings if the generation is unchanged. Custom resources warn about
+        // metadata, so always check them.
         let has_changed = !strategy.has_generation() || meta::generation(&new) != meta::generation(old);
         if self.part == Part::Main && (has_changed || strategy.custom().is_some()) {
             strategy.warnings(&new, Some(old)).into_iter().for_each(|warning| self.request.warn(warning));

@@ -211,7 +211,7 @@ fn json_pieces(resource: &Resource, page: &Page) -> Vec<Bytes> {
     chunks.collect()
 }
 
-/// `None` if the cached objects have no protobuf encoding in this form.
+/// Encodes a list page as protobuf chunks; `None` if the cached objects have no protobuf encoding in this form.
 fn protobuf_pieces(resource: &Resource, page: &Page, form: &Form, metadata: &Map<String, Value>) -> Option<Vec<Bytes>> {
     let objects = page.objects.iter();
     let (version, kind, messages): (_, _, Option<Vec<Bytes>>) = match form {

@@ -96,9 +96,10 @@ fn encryption(server: &ApiServer) -> Option<Check> {
 
 /// The Secrets that a server cannot decrypt or decode.
 pub struct UnreadableSecrets {
-    /// Whether they outnumber the readable ones. That points to this server's keys; a few damaged Secrets affect all servers.
+    /// Whether unreadable Secrets outnumber readable ones. A majority suggests that this server has the wrong keys, whereas a few
+    /// corrupted Secrets would affect all servers equally.
     pub is_majority: bool,
-    /// Their number, and the first one with the reason.
+    /// Reports the number of unreadable Secrets, and the name and error of the first.
     pub message: String,
 }
 
@@ -185,7 +186,7 @@ fn plain(code: StatusCode, text: String) -> Response<Body> {
 }
 
 /// Returns whether all checks pass, and the response text. Failure reasons are withheld because this endpoint is public, unlike
-/// those of individual checks.
+/// the endpoints of individual checks.
 fn told(name: &str, checks: &[Check], excluded: &[&str], is_verbose: bool) -> (bool, String) {
     let (mut text, mut is_well) = (String::new(), true);
     for (check, problem) in checks {
@@ -246,6 +247,6 @@ mod tests {
             assert_eq!(answer.code, StatusCode::OK, "{path}");
         }
         let none = send(&handle, Method::GET, "/livez/informer-sync", &[], "").await;
-        assert_eq!(none.code, StatusCode::NOT_FOUND, "it says nothing of life");
+        assert_eq!(none.code, StatusCode::NOT_FOUND, "informer-sync is not a liveness check");
     }
 }

@@ -1,7 +1,7 @@
 //! Per-resource write hooks, comparable to `BeginCreate`, `BeginUpdate` and `AfterDelete` of kube-apiserver's generic registry.
 //!
-//! A resource's strategy is pure. A resource that needs the server's state during a write, or writes further keys in the object's
-//! transaction, gets a variant of [`Hooks`]. The create and update handlers call the hooks for every resource.
+//! A resource's strategy is pure. A resource that needs the server's state during a write, or writes additional keys in the
+//! object's transaction, gets a variant of [`Hooks`]. The create and update handlers call the hooks for every resource.
 
 use kontiki_api::{
     object::meta,
@@ -19,14 +19,14 @@ use crate::{
     storage::Guard,
 };
 
-/// The hooks of one write, with the state that they keep between its attempts.
+/// The hooks of one write, and their state across retries.
 pub(super) enum Hooks<'a> {
     /// The resource has no hooks.
     None,
     /// Allocates the cluster IPs and node ports of a Service.
     Service {
         allocation: Allocation<'a>,
-        /// During a create, the Service before allocation: a retry starts from it.
+        /// For a create, a copy of the Service before allocation. Each retry starts from this copy.
         requested: Value,
     },
 }
@@ -50,8 +50,8 @@ impl<'a> Hooks<'a> {
         }
     }
 
-    /// Fills in the allocated fields of a new object and returns the further keys of its transaction. Runs after validation and
-    /// before validating admission.
+    /// Fills in the allocated fields of a new object and returns the additional keys that its transaction claims. Runs after
+    /// validation and before validating admission.
     pub async fn begin_create(&mut self, object: &mut Value) -> Result<Guard, Status> {
         match self {
             Self::None => Ok(Guard::default()),
@@ -62,7 +62,7 @@ impl<'a> Hooks<'a> {
         }
     }
 
-    /// Returns the object and the keys for the next attempt, after another write took a key first.
+    /// Allocates again after a concurrent write claimed one of the keys. Returns the object and the keys for the next attempt.
     pub async fn retry_create(&mut self, refusals: Vec<Refusal>) -> Result<(Value, Guard), Status> {
         match self {
             Self::None => Err(unexpected_conflict()),
@@ -83,7 +83,7 @@ impl<'a> Hooks<'a> {
         }
     }
 
-    /// Prepares the next attempt of an update, after another write took a key first.
+    /// Prepares to retry an update after a concurrent write claimed one of its allocation keys.
     pub async fn retry_update(&mut self, name: &str, refusals: Vec<Refusal>) -> Result<(), Status> {
         match self {
             Self::None => Err(unexpected_conflict()),
@@ -92,7 +92,7 @@ impl<'a> Hooks<'a> {
     }
 }
 
-/// The further keys that are deleted in the transaction that removes an object.
+/// The additional keys to delete in the transaction that removes an object.
 pub(super) fn on_remove(resource: &Resource, object: &Value) -> Guard {
     match resource.key {
         SERVICES => addresses::release(object),

@@ -138,7 +138,7 @@ fn aggregated_media(form: &str) -> String {
     format!("application/json;g=apidiscovery.k8s.io;v={form};as=APIGroupDiscoveryList")
 }
 
-/// Group and version lists are not served as protobuf, so anything but YAML is answered with JSON.
+/// Whether the client requested YAML. Otherwise JSON is used, because group and version lists are not served as protobuf.
 fn is_yaml(call: &Call) -> Result<bool, Status> {
     Ok(negotiate::accept_without_tables(&call.headers)?.encoding == Encoding::Yaml)
 }

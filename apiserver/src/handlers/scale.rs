@@ -220,8 +220,8 @@ fn read(call: &Call, resource: &Resource, expected: Expected<'static>) -> Result
     Ok((Change::Patch(write::patch_type(call, resource)?), options::of_write(call, "PatchOptions", false)?))
 }
 
-/// Runs admission and returns the workload to store. Validating admission receives a `Scale` derived from it, without the
-/// client's status or labels.
+/// Runs admission and returns the workload to store. Validating admission receives a `Scale` derived from the updated workload,
+/// without any status or labels that the client submitted.
 async fn admitted(
     server: &ApiServer,
     request: &Request<'_>,

@@ -72,7 +72,7 @@ impl Part {
 pub enum Owners<'a> {
     /// This field manager takes ownership of the changed fields.
     Written(&'a str),
-    /// Server-side apply has already computed them.
+    /// Server-side apply has already computed `managedFields`.
     Applied,
 }
 
@@ -184,7 +184,7 @@ async fn store_new(
         match created? {
             None => return Err(namespace::ended(server.admission.context(), request).await),
             Some(Written::Stored(encoded) | Written::Removed(encoded) | Written::Unchanged(encoded)) => return Ok(encoded),
-            // Admission is not rerun for the new allocation, because quota would be charged twice.
+            // A cluster IP or node port is already allocated. Retry without rerunning admission, which would charge quota twice.
             Some(Written::Taken(refusals)) => (object, guard) = Box::pin(hooks.retry_create(refusals)).await?,
         }
     }
@@ -374,7 +374,8 @@ pub async fn change_with(
     Ok(call.with_outcome(outcome, response))
 }
 
-/// What storing `object` would have done. It may call a conversion webhook, so it is determined only for gRPC, which returns it.
+/// Whether a dry-run write would have changed the stored object. The check may call a conversion webhook, so it runs only for
+/// gRPC requests, whose responses include the outcome.
 pub(super) async fn dry_run_outcome(call: &Call, transaction: &Transaction<'_>, object: &Value) -> Result<WriteOutcome, Status> {
     if call.grpc.is_none() {
         return Ok(WriteOutcome::Unspecified);

@@ -1,4 +1,4 @@
-//! YAML request and response bodies. The conversion is that of [`kontiki_yaml`], which the client commands share.
+//! YAML request and response bodies. Re-exports the conversion functions of [`kontiki_yaml`], which the client commands also use.
 
 pub use kontiki_yaml::{Document, decode, encode, to_utf8, unmarshal_error};
 

@@ -1,8 +1,8 @@
 //! The kubelet client: logs, exec, attach and port forwarding are served by the kubelet's API.
 //!
-//! In: requests for `pods/log`, `pods/exec`, `pods/attach` and `pods/portforward`. Out: the streamed response of the kubelet on
-//! the pod's node. An upgraded connection is relayed byte for byte to the kubelet; a log requested over WebSocket is sent as
-//! messages ([`log_socket`]).
+//! Forwards requests for `pods/log`, `pods/exec`, `pods/attach` and `pods/portforward` to the kubelet on the pod's node and
+//! streams the response back. An upgraded connection is relayed byte for byte to the kubelet; a log requested over WebSocket is
+//! sent as messages ([`log_socket`]).
 
 mod log_query;
 mod log_socket;
@@ -143,7 +143,7 @@ async fn target(server: &ApiServer, pod: &Value) -> Result<Target, Status> {
     Ok(Target { namespace: meta::namespace(pod).to_owned(), pod: meta::name(pod).to_owned(), address, port })
 }
 
-/// Address and port of a node's kubelet: the first address of the first of these types that the node has.
+/// Returns the address and port of a node's kubelet. `types` lists the acceptable address types in order of preference.
 #[must_use]
 pub fn address_of(node: &Value, types: &[String]) -> Option<(String, u16)> {
     let addresses = node.at("/status/addresses")?.as_array()?;
@@ -299,7 +299,8 @@ pub async fn port_forward(server: &ApiServer, call: &Call, options: &Value) -> R
     join(server, call, &target, &path, &query).await
 }
 
-/// Joins the client's connection to the kubelet's. A gRPC call receives the kubelet's connection as a response extension.
+/// Proxies the client's upgraded connection to the kubelet. For a gRPC call, returns the kubelet connection as a response
+/// extension instead.
 async fn join(
     server: &ApiServer,
     call: &Call,

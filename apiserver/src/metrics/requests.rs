@@ -22,7 +22,7 @@ use prometheus_client::{
 use super::InFlight;
 use crate::request::RequestInfo;
 
-/// kube-apiserver's latency buckets, in seconds. The SLI histogram starts at the third, 50 ms.
+/// kube-apiserver's latency buckets, in seconds. The SLI histogram starts at the third bucket, 50 ms.
 pub(super) const SECONDS: [f64; 23] = [
     0.005, 0.025, 0.05, 0.1, 0.2, 0.4, 0.6, 0.8, 1.0, 1.25, 1.5, 2.0, 3.0, 4.0, 5.0, 6.0, 8.0, 10.0, 15.0, 20.0, 30.0, 45.0, 60.0,
 ];

@@ -1,7 +1,7 @@
-//! Pool of idle connections: a handshake costs more than most responses.
+//! Pool of idle outbound connections, kept because a TLS handshake costs more than most requests.
 //!
-//! In: a server's endpoints and a request. Out: the response. If the server has closed an idle connection, the request is sent on
-//! a new one.
+//! Sends a request to one of a server's endpoints and returns the response. If the server has closed the pooled connection, the
+//! request is retried on a new connection.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -141,7 +141,8 @@ enum Failure {
 }
 
 impl Connections {
-    /// Sends a request to one of `addresses` over an idle or new connection. `config` builds the TLS configuration for a new one.
+    /// Sends a request to one of `addresses`, reusing an idle connection if possible. `config` builds the TLS configuration when
+    /// a new connection is needed.
     ///
     /// # Errors
     /// No address is reachable, or the response times out or cannot be read.
@@ -243,7 +244,7 @@ mod tests {
                 let answer = ask(&connections, vec![address.clone()], Duration::from_secs(60)).await.unwrap();
                 assert_eq!((answer.code, answer.body.as_ref()), (StatusCode::OK, b"yes".as_slice()));
             }
-            assert_eq!(count.load(Ordering::SeqCst), expected, "{answers} answers a connection");
+            assert_eq!(count.load(Ordering::SeqCst), expected, "{answers} responses per connection");
         }
     }
 

@@ -1,4 +1,5 @@
-//! Client credentials for webhooks that authenticate their callers: the users of a kubeconfig, each named after a server.
+//! Client credentials for webhooks that authenticate their callers. They come from a kubeconfig in which each user entry is named
+//! after the webhook server it applies to.
 //!
 //! <https://kubernetes.io/docs/reference/access-authn-authz/extensible-admission-controllers/#authenticate-apiservers>
 
@@ -38,10 +39,10 @@ impl PartialEq for Credentials {
 impl Eq for Credentials {}
 
 impl Credentials {
-    /// Parses a kubeconfig. `read` reads a file that it refers to, by the path as written there.
+    /// Parses a kubeconfig. `read` loads each referenced file and receives the path exactly as written in the kubeconfig.
     ///
     /// # Errors
-    /// The kubeconfig is invalid, or a file that it refers to cannot be read.
+    /// The kubeconfig is invalid, or a referenced file cannot be read.
     pub fn parse(text: &[u8], read: impl Fn(&Path) -> io::Result<Vec<u8>> + Send + Sync + 'static) -> Result<Self, String> {
         let text = text.to_vec();
         let known = Reloading::new(move || {

@@ -1,7 +1,7 @@
-//! Endpoint selection: any endpoint may be used, but those that were recently unresponsive are tried last.
+//! Endpoint selection: tries a server's addresses in random order and returns the first connection that succeeds.
 //!
-//! When a node disappears, Services keep listing its pods for most of a minute. In: addresses and a connect function.
-//! Out: a connection to the first address that accepts one.
+//! Recently unresponsive endpoints are tried last, because a Service keeps listing the pods of a failed node for most of a
+//! minute.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use rand::seq::SliceRandom;
 use tokio::time::Instant;
 
-/// How long an unresponsive endpoint is tried last.
+/// How long an unresponsive endpoint stays deprioritized.
 const DISTRUST: Duration = Duration::from_secs(60);
 /// Delay before the next endpoint is tried in parallel with a pending connection attempt.
 const HEAD_START: Duration = Duration::from_millis(500);

@@ -1,6 +1,6 @@
-//! A client for webhooks that the server's operator configures with a kubeconfig, as opposed to those registered through the API.
+//! A client for webhooks that the operator configures with a kubeconfig file instead of registering them through the API.
 //!
-//! It is built from the kubeconfig and a function that reads the files it refers to, and exchanges JSON within a deadline.
+//! The client is built from the kubeconfig and a function that reads referenced files. It sends JSON requests with a deadline.
 //! <https://kubernetes.io/docs/reference/access-authn-authz/webhook/#configuration-file-format>
 
 use std::{
@@ -22,7 +22,7 @@ use super::{Answer, Connections, Credential, Identity, Target, reload::Reloading
 
 /// Maximum number of attempts for a request that is retried.
 const ATTEMPTS: u32 = 5;
-/// Delay before the first retry; each further one is 1.5 times as long.
+/// Initial retry backoff. It grows by a factor of 1.5 per retry.
 const PAUSE: Duration = Duration::from_millis(500);
 
 /// A webhook server and its connection pool.
@@ -32,7 +32,7 @@ pub struct Server {
     connections: Arc<Connections>,
 }
 
-/// Address, TLS settings and credentials, from the current contents of the files.
+/// Address, TLS settings and credentials, loaded from the kubeconfig and its referenced files.
 struct Endpoint {
     target: Target,
     /// `None` for plain HTTP.
@@ -41,16 +41,16 @@ struct Endpoint {
 }
 
 impl Server {
-    /// Parses a kubeconfig. `read` reads a file that it refers to, by the path as written there.
+    /// Parses a kubeconfig. `read` loads each referenced file and receives the path exactly as written in the kubeconfig.
     ///
     /// # Errors
-    /// The kubeconfig is invalid, or a file that it refers to cannot be read.
+    /// The kubeconfig is invalid, or a referenced file cannot be read.
     pub fn parse(text: &[u8], read: impl Fn(&Path) -> io::Result<Vec<u8>> + Send + Sync + 'static) -> Result<Self, String> {
         let text = text.to_vec();
         Ok(Self { endpoint: Reloading::new(move || Endpoint::parse(&text, &read))?, connections: Arc::default() })
     }
 
-    /// Reads a kubeconfig file. Relative paths in it start at its directory.
+    /// Reads a kubeconfig file. Relative paths are resolved against the file's directory.
     ///
     /// # Errors
     /// The file cannot be read, or [`Self::parse`] fails.
@@ -60,7 +60,7 @@ impl Server {
         Self::parse(&text, move |file| std::fs::read(directory.join(file)))
     }
 
-    /// Posts JSON and returns the response body, or null if that is not JSON.
+    /// Posts JSON and returns the parsed response body, or null if the body is not JSON.
     ///
     /// # Errors
     /// The server is unreachable or returns an error status.

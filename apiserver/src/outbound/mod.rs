@@ -1,8 +1,8 @@
-//! Outbound requests to the servers that extend this one: webhooks and aggregated API servers.
+//! Outbound requests to extension servers: webhooks and aggregated API servers.
 //!
-//! In: a `clientConfig` (a URL, or a Service that is resolved from the cache) and a request. Out: the response, or an error
-//! worded as in kube-apiserver's client. Reaching a Service needs no service proxy or cluster DNS: the server picks one of its
-//! endpoints directly.
+//! The destination is a `clientConfig`: a URL, or a Service that is resolved from the cache. Error messages match
+//! kube-apiserver's client. Reaching a Service needs no service proxy or cluster DNS, because the API server connects directly to
+//! one of the Service's endpoints.
 
 pub mod connections;
 mod credentials;
@@ -84,7 +84,7 @@ pub struct Target {
     pub certificate_name: String,
     /// The port of the Service or URL, which may differ from the endpoint's port.
     pub port: u16,
-    /// Starts with a slash.
+    /// The request path, starting with a slash.
     pub path: String,
     /// Namespace and name, if the target is a Service.
     pub service: Option<(String, String)>,
@@ -142,7 +142,7 @@ impl Target {
         })
     }
 
-    /// Parses an APIService that is backed by a Service; `None` for a local one.
+    /// Returns the target of an APIService that is backed by a Service; `None` for a locally served APIService.
     #[must_use]
     pub fn of_api_service(object: &Value) -> Option<Result<Self, String>> {
         let spec = &object["spec"];
@@ -348,7 +348,7 @@ fn read(body: &[u8]) -> Result<Value, String> {
     if matches!(answer, Value::Object(_) | Value::Null) { Ok(answer) } else { Err(not_an_object(&answer)) }
 }
 
-/// The message for an error response: that of its Status body, or else a generic one for the code.
+/// Returns the message from an error response's Status body, falling back to a generic message for the status code.
 fn refusal(code: u16, body: &str) -> String {
     let said: Status = serde_json::from_str(body).unwrap_or_default();
     if said.kind == "Status" && said.status != "Success" && !said.message.is_empty() {

@@ -1,6 +1,6 @@
 //! Egress through a proxy, configured by the environment or by a kubeconfig, for networks without a direct route.
 //!
-//! In: a target. Out: a connection to it through the proxy. Services are inside the cluster and are reached directly.
+//! Opens a tunnel to the target through the proxy. Services are inside the cluster and are reached directly.
 //! <https://kubernetes.io/docs/concepts/configuration/organize-cluster-access-kubeconfig/#proxy>
 
 use std::{
@@ -149,7 +149,7 @@ mod tests {
     async fn lead_by_socks(mut near: TcpStream, asked: mpsc::Sender<String>) {
         let mut heard = [0; 32];
         near.read_exact(&mut heard[..3]).await.unwrap();
-        assert_eq!(heard[..3], [5, 1, 2], "one way to say who it is: by name and password");
+        assert_eq!(heard[..3], [5, 1, 2], "the client offers only username/password authentication");
         near.write_all(&[5, 2]).await.unwrap();
         near.read_exact(&mut heard[..11]).await.unwrap();
         assert_eq!(&heard[..11], b"\x01\x02me\x06secret");
@@ -214,6 +214,6 @@ mod tests {
         ] {
             assert_eq!(is_led(json!({ "url": url })), expected, "{url}");
         }
-        assert!(!is_led(json!({ "service": { "namespace": "a", "name": "b" } })), "it is in the cluster");
+        assert!(!is_led(json!({ "service": { "namespace": "a", "name": "b" } })), "in-cluster Services bypass the proxy");
     }
 }

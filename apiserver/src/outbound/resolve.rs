@@ -15,7 +15,7 @@ use crate::storage::{Storage, keys};
 /// The EndpointSlice label that holds the Service's name.
 const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 
-/// The addresses that serve a port of a Service: its ready endpoints.
+/// Returns the ready endpoint addresses for one port of a Service.
 pub fn endpoints(service: &Value, slices: &[Value], port: u16) -> Result<Vec<SocketAddr>, String> {
     let name = service["metadata"]["name"].as_str().unwrap_or_default();
     let none = || format!("no endpoints available for service {name:?}");

@@ -17,9 +17,9 @@ use rustls::{
 /// How a server's certificate is verified.
 #[derive(Clone, Copy, Debug)]
 pub enum Trust<'a> {
-    /// Against this PEM CA bundle.
+    /// Verify against this PEM CA bundle.
     Authorities(&'a [u8]),
-    /// Against the system's root CAs.
+    /// Verify against the system's root CAs.
     Machine,
     /// Any certificate is accepted, as explicitly configured. Handshake signatures are still checked.
     Anyone,
@@ -79,8 +79,8 @@ pub fn reason(error: &std::io::Error) -> String {
     }
 }
 
-/// Accepts certificates that chain to the CA bundle or are themselves in it. Many servers use a self-signed CA certificate, which
-/// webpki rejects as a server certificate.
+/// Accepts a certificate that chains to the CA bundle or is itself listed in the bundle. Many servers present a self-signed CA
+/// certificate, which webpki rejects as a server certificate.
 #[derive(Debug)]
 struct Authorities {
     known: Vec<CertificateDer<'static>>,

@@ -15,8 +15,9 @@ const VALUE_BYTES_MAX: usize = 10 * 1024;
 #[derive(Debug, Default)]
 pub struct Annotations(BTreeMap<String, Vec<String>>);
 
-/// Evaluates a policy's `auditAnnotations` for one parameter object. Returns the key-value pairs up to the first error, and that
-/// error. With `ignores`, evaluation errors are skipped but a result other than string or null still fails. Pure.
+/// Evaluates a policy's `auditAnnotations` for one parameter object. Stops at the first error and returns it with the key-value
+/// pairs collected so far. If `ignores` is set, evaluation errors are skipped, but a result other than string or null still
+/// fails. Has no side effects.
 pub fn texts(policy: &Value, scope: &Scope<'_>, ignores: bool) -> (Vec<(String, String)>, Option<String>) {
     let mut texts = Vec::new();
     for annotation in policy["spec"]["auditAnnotations"].as_array().into_iter().flatten() {

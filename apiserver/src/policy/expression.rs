@@ -42,7 +42,8 @@ impl<'a> Scope<'a> {
         }
     }
 
-    /// Evaluates an expression, charging its cost and that of newly evaluated variables to `budget`.
+    /// Evaluates an expression. `budget` is charged for the expression and for any variables that it evaluates for the first
+    /// time.
     ///
     /// # Errors
     /// Evaluation fails or exceeds the budget. Messages match Kubernetes.
@@ -106,13 +107,13 @@ mod tests {
     }
 
     #[test]
-    fn each_variable_may_cost_as_much_as_an_expression() {
+    fn each_variable_gets_its_own_per_expression_cost_limit() {
         let variable = |name: &str| json!({"name": name, "expression": "sets.intersects(params.ones, params.twos)"});
         let policy = json!({"spec": {"variables": [variable("a"), variable("b")]}});
         let (base, mut budget) = (BTreeMap::new(), Budget::new(Budget::PER_OBJECT));
         let scope = Scope::new(&base, &policy, &json!({"ones": vec![1; 850], "twos": vec![2; 850]}));
         let value = scope.evaluate("variables.a || variables.b", &mut budget).map(|value| value.to_string());
         assert_eq!(value, Ok("false".into()));
-        assert!(budget.spent() > Budget::PER_CALL, "who uses them pays");
+        assert!(budget.spent() > Budget::PER_CALL, "variable costs are charged to the referencing expression's budget");
     }
 }

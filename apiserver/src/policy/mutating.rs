@@ -53,7 +53,7 @@ fn applied(resource: &Resource, object: &Value, configuration: &Value) -> Result
     Ok(merged)
 }
 
-/// Applies one mutation to an object. Pure.
+/// Returns the object with one mutation applied. Has no side effects.
 fn mutated(resource: &Resource, object: &Value, mutation: &Value, scope: &Scope<'_>) -> Result<Value, String> {
     let mut budget = Budget::new(Budget::PER_OBJECT);
     match text(mutation, "/patchType") {
@@ -157,7 +157,7 @@ async fn apply(
 
 /// Rejects unknown fields that a mutation introduced, regardless of `failurePolicy`.
 fn refuse_unknown_fields(resource: &Resource, made: &Value, seen: &Value) -> Result<(), Status> {
-    // A subresource may have a kind of its own.
+    // Skip the check for a subresource whose kind differs from the resource's kind, such as Scale.
     let unknown = if seen["kind"] == resource.key.kind { resource.unknown_fields(made) } else { Vec::new() };
     if unknown.is_empty() || unknown == resource.unknown_fields(seen) {
         return Ok(());
@@ -165,8 +165,8 @@ fn refuse_unknown_fields(resource: &Resource, made: &Value, seen: &Value) -> Res
     Err(Status::internal_error(strict_error(&unknown)))
 }
 
-/// Runs a policy's mutations; `None` if it did not match. With `failurePolicy: Ignore`, failed mutations are skipped and the rest
-/// apply. Pure.
+/// Runs a policy's mutations and returns the mutated object, or `None` if the policy did not match. With `failurePolicy: Ignore`,
+/// failed mutations are skipped and the others still apply. Has no side effects.
 fn run(
     request: &Request<'_>,
     bound: &Bound,
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn configurations_are_merged_and_patches_applied() {
+    fn apply_configuration_and_json_patch_mutations_are_applied() {
         let apply =
             |expression: &str| json!({"patchType": "ApplyConfiguration", "applyConfiguration": {"expression": expression}});
         let patch = |expression: &str| json!({"patchType": "JSONPatch", "jsonPatch": {"expression": expression}});

@@ -22,7 +22,7 @@ pub struct Bound {
     pub binding: Arc<Value>,
     /// The resource, in the API version that the policy's rules matched. Objects are converted to it for evaluation.
     pub matched: &'static Resource,
-    /// The policy is evaluated once per parameter object. A single null if it takes no parameters.
+    /// The parameter objects. The policy is evaluated once for each. A policy without parameters gets a single null entry.
     pub parameters: Result<Vec<Value>, String>,
 }
 
@@ -93,7 +93,7 @@ fn matches(matcher: &Matcher<'_>, resources: &Value, object: &Value, old: &Value
     matcher.resource(&resources["resourceRules"], resources).filter(|_| lets_in(matcher, resources, object, old))
 }
 
-/// Like [`matches`], for a binding. A binding without resource rules inherits its policy's.
+/// Like [`matches`], for a binding. A binding without resource rules inherits the policy's rules.
 fn narrows(matcher: &Matcher<'_>, resources: &Value, object: &Value, old: &Value) -> bool {
     if resources["resourceRules"].as_array().is_some_and(|rules| !rules.is_empty()) {
         return matches(matcher, resources, object, old).is_some();

@@ -1,7 +1,7 @@
-//! Type-checks the expressions of each ValidatingAdmissionPolicy against the kinds it matches, and writes the result to its
-//! status.
+//! Type-checks the expressions of each ValidatingAdmissionPolicy against the kinds it matches, and writes the result to the
+//! policy's status.
 //!
-//! Every server runs this. All compute the same result, and a status that is up to date is not written again.
+//! Every API server runs this controller. They all compute the same result, and an up-to-date status is not written again.
 
 use std::time::Duration;
 

@@ -54,7 +54,7 @@ struct Verdict {
     mistake: Option<String>,
 }
 
-/// Evaluates a policy with one parameter object. Pure.
+/// Evaluates a policy with one parameter object. Has no side effects.
 fn say(policy: &Value, base: &BTreeMap<String, CelValue>, params: &Value, ignores: bool) -> Verdict {
     let scope = Scope::new(base, policy, params);
     match conditions::all_hold(&policy["spec"]["matchConditions"], &scope) {
@@ -71,7 +71,7 @@ fn text<'a>(value: &'a Value, field: &str) -> &'a str {
     value[field].as_str().unwrap_or_default()
 }
 
-/// Evaluates a policy's validations. Pure.
+/// Evaluates a policy's validations and returns the failures. Has no side effects.
 fn judge(policy: &Value, scope: &Scope<'_>, ignores: bool) -> Vec<Refusal> {
     let mut budget = Budget::new(Budget::PER_OBJECT);
     let mut refusals = Vec::new();
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn message_expression_must_yield_one_bounded_line_after_trimming() {
+    fn message_expression_result_is_ignored_if_multiline_or_too_long() {
         let longest = "x".repeat(5 * 1024);
         for (made, told) in [(format!("{longest}\\n"), longest.as_str()), (format!("{longest}x"), "no"), ("a\\nb".into(), "no")] {
             check(json!({"expression": "false", "message": "no", "messageExpression": format!("'{made}'")}), false, &[told]);

@@ -19,7 +19,7 @@ use crate::{
     tcp::prepare,
 };
 
-/// Timeout for the TCP connect, and again for the TLS handshake.
+/// Timeout applied separately to the TCP connect and to the TLS handshake.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
 
 /// Sends a request and returns once the response headers arrive.

@@ -1,4 +1,4 @@
-//! Finds the links in an HTML page. Pure.
+//! Finds and rewrites the links in an HTML page. Performs no I/O.
 //!
 //! A small scanner, not a parser: it recognizes tags, attributes and comments, and leaves every byte outside a link's value
 //! unchanged.

@@ -1,7 +1,7 @@
 //! The `proxy` subresources: requests to pods, Services and nodes that are proxied through the API server.
 //!
-//! In: a request below `.../proxy`. Out: the response of the pod, a Service endpoint or the node. Bodies stream in both
-//! directions; an upgraded connection is relayed byte for byte.
+//! A request under `.../proxy` is forwarded to the pod, a Service endpoint or the node. Bodies stream in both directions; an
+//! upgraded connection is relayed byte for byte.
 //! Only addresses taken from API objects are dialled: a request path cannot direct the server anywhere else.
 //! <https://kubernetes.io/docs/tasks/access-application-cluster/access-cluster-services/>
 

@@ -1,4 +1,4 @@
-//! Rewrites the links of a proxied page, so that those to the page's own host also go through the proxy. Pure.
+//! Rewrites the links of a proxied page, so that links to the backend also go through the proxy. Performs no I/O.
 
 use http::{HeaderMap, HeaderValue, header};
 use url::Url;
@@ -15,7 +15,7 @@ pub struct Split<'a> {
     pub rest: &'a str,
 }
 
-/// Splits the path of a request at its `proxy`: `/api/v1/[namespaces/NS/]RESOURCE/NAME/proxy/...`.
+/// Splits a request path after its `proxy` segment: `/api/v1/[namespaces/NS/]RESOURCE/NAME/proxy/...`.
 #[must_use]
 pub fn split(path: &str) -> Option<Split<'_>> {
     let namespaced = path.trim_start_matches('/').split('/').nth(2) == Some("namespaces");

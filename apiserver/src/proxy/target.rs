@@ -24,7 +24,7 @@ pub struct Target {
     pub kubelet: bool,
 }
 
-/// `name`, `name:port` or `scheme:name:port`.
+/// Splits `name`, `name:port` or `scheme:name:port` into scheme, name and port.
 fn split(id: &str) -> Option<(&str, &str, &str)> {
     let parts: Vec<&str> = id.split(':').collect();
     let (scheme, name, port) = match parts.as_slice() {
@@ -157,7 +157,7 @@ pub async fn node(server: &ApiServer, id: &str) -> Result<Target, Status> {
     of_kubelet(numbered(&node, &server.options.settings.kubelet_addresses), scheme, port)
 }
 
-/// Returns the kubelet's IP and port from the first of `types` that has an allowed IP. Hostnames are skipped.
+/// Returns the kubelet's IP and port, using the first address type in `types` that has an allowed IP. Hostnames are skipped.
 fn numbered(node: &Value, types: &[String]) -> Option<(String, u16)> {
     types.iter().filter_map(|one| kubelet::address_of(node, std::slice::from_ref(one))).find(|(address, _)| is_reachable(address))
 }

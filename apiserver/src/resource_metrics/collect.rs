@@ -34,7 +34,7 @@ const NODE_DEADLINE: Duration = Duration::from_secs(3);
 const ROUND_DEADLINE: Duration = Duration::from_secs(8);
 /// Maximum number of concurrent scrapes.
 const AT_ONCE: usize = 32;
-/// Size limit of a kubelet response, far above that of a full node.
+/// Size limit of a kubelet response, far above the response size of a fully loaded node.
 const ANSWER_BYTES_MAX: usize = 4 << 20;
 /// The kubelet endpoint to scrape.
 const PATH: &str = "/metrics/resource";
@@ -60,7 +60,8 @@ pub struct Collector {
 }
 
 impl Collector {
-    /// Spawns a task that scrapes on demand until `cancel`. `kubelets` holds the client and the preferred node address types.
+    /// Spawns a task that scrapes on demand until `cancel` is triggered. `kubelets` holds the client and the preferred node
+    /// address types.
     #[must_use]
     pub fn start(storage: Storage, kubelets: Option<(Arc<KubeletClient>, Vec<String>)>, cancel: CancellationToken) -> Self {
         let (wanted, mut questions) = mpsc::channel(1);

@@ -68,7 +68,7 @@ async fn list(server: &ApiServer, call: &Call, resource: &'static Resource, kind
     Ok(page?.objects.iter().filter_map(|object| metrics(kind, &object.encoded.value(), &snapshot, now)).collect())
 }
 
-/// Builds the NodeMetrics or PodMetrics of an object, or `None` if its usage is unknown. Pure.
+/// Builds the NodeMetrics or PodMetrics of an object, or `None` if its usage is unknown.
 fn metrics(kind: Kind, object: &Value, snapshot: &Snapshot, now: Timestamp) -> Option<Value> {
     let name = meta::name(object);
     let mut metadata = json!({ "name": name, "creationTimestamp": meta::time(now) });

@@ -1,4 +1,4 @@
-//! Computes resource usage between two readings. Pure.
+//! Computes resource usage between two readings. Performs no I/O.
 
 use std::collections::{BTreeMap, HashMap};
 

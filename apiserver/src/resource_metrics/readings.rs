@@ -1,4 +1,4 @@
-//! Parses one scrape of a kubelet's `/metrics/resource` into timestamped counters. Pure.
+//! Parses one scrape of a kubelet's `/metrics/resource` into timestamped counters. Performs no I/O.
 
 use std::collections::BTreeMap;
 
@@ -55,7 +55,7 @@ pub fn parse(text: &str) -> Reading {
 
 type Sample<'a> = (&'a str, Vec<(String, String)>, f64, i64);
 
-/// `name{label="value",...} value milliseconds`.
+/// Parses a sample line of the form `name{label="value",...} value milliseconds`.
 fn sample(line: &str) -> Option<Sample<'_>> {
     let (name, rest) = line.split_at(line.find(['{', ' '])?);
     let (labels, rest) = match rest.strip_prefix('{') {

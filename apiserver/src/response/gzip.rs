@@ -1,8 +1,9 @@
 //! Streaming gzip compression of responses. A list that is sent to several clients at the same time is compressed once.
 //!
-//! Only the head of such a list differs between clients: it holds the resourceVersion, which any change in the cluster advances.
-//! The head is therefore compressed separately, and the rest is shared by all clients that get the same objects, as long as one
-//! of their responses is still being sent. The checksum of the whole is combined from those of the parts (RFC 1952, RFC 1951).
+//! Only the first chunk of such a list differs between clients: it holds the resourceVersion, which any change in the cluster
+//! advances. That chunk is therefore compressed per response. The remaining chunks are shared by all responses with the same
+//! objects, as long as at least one is still being sent. The gzip checksum is computed by combining the checksums of the two
+//! parts (RFC 1952, RFC 1951).
 
 use std::{
     collections::HashMap,
@@ -33,7 +34,7 @@ const BEGINNING: [u8; 10] = [0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 4, 255];
 /// Chunks up to this size are compared by content, larger ones by address.
 const SHORT_BYTES: usize = 32;
 
-/// The uncompressed chunks of a response. The first is specific to it; the rest may be shared with other responses.
+/// The uncompressed chunks of a response. The first chunk is unique to the response; the rest may be shared with other responses.
 #[derive(Clone)]
 pub struct Plain(pub(super) Arc<Vec<Bytes>>);
 
@@ -131,7 +132,8 @@ fn end(first: &[u8], rest: &Crc) -> [u8; 8] {
     (u64::from(all.sum()) | u64::from(all.amount()) << 32).to_le_bytes()
 }
 
-/// The shared chunks after the first. Each part is compressed lazily by the first response that needs it.
+/// Shared compression state for every chunk except the first. Each chunk is compressed lazily by the first response that needs
+/// it.
 struct Rest {
     pieces: Arc<Vec<Bytes>>,
     made: RwLock<Made>,
@@ -184,7 +186,8 @@ impl Rest {
         rest
     }
 
-    /// Whether all chunks after the first are identical. Both sets are alive, so their addresses cannot have been reused.
+    /// Whether `pieces` matches these chunks, ignoring the first. Comparing addresses is safe because both sets of buffers are
+    /// still allocated.
     fn is_of(&self, pieces: &[Bytes]) -> bool {
         let same = |(one, other): (&Bytes, &Bytes)| identity(one) == identity(other);
         self.pieces.len() == pieces.len() && self.pieces.iter().zip(pieces).skip(1).all(same)
@@ -208,7 +211,8 @@ impl Rest {
     }
 }
 
-/// Identifies a live chunk: by content if it is short, otherwise by address.
+/// Returns a chunk's comparison key: its content if it is short, otherwise its address. The key is valid only while the chunk is
+/// allocated.
 fn identity(piece: &Bytes) -> (usize, usize, &[u8]) {
     if piece.len() <= SHORT_BYTES { (piece.len(), 0, piece) } else { (piece.len(), piece.as_ptr().addr(), &[]) }
 }
@@ -256,7 +260,7 @@ mod tests {
         let packed = body.collect().await.unwrap().to_bytes();
         let (mut file, mut unpacked) = (flate2::bufread::GzDecoder::new(&packed[..]), Vec::new());
         file.read_to_end(&mut unpacked).unwrap();
-        assert!(file.into_inner().is_empty(), "there is one file");
+        assert!(file.into_inner().is_empty(), "the body is a single gzip member");
         unpacked
     }
 
@@ -280,7 +284,10 @@ mod tests {
             }
             if let Some(object) = objects.last_mut() {
                 *object = Bytes::copy_from_slice(object);
-                assert!(!Arc::ptr_eq(&rests[0], &Rest::join(list(7, &objects))), "another object");
+                assert!(
+                    !Arc::ptr_eq(&rests[0], &Rest::join(list(7, &objects))),
+                    "a list with a different object buffer must not share compression"
+                );
             }
         }
     }

@@ -1,4 +1,5 @@
-//! Precompressed bodies: large ones are sent as they are to clients that accept gzip; otherwise they are decompressed on the fly.
+//! Precompressed response bodies. A large body is sent compressed if the client accepts gzip; otherwise it is decompressed on the
+//! fly.
 
 use std::{
     io::{Read, Write},

@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn corrupt_frames_terminate_and_yield_no_more_than_the_input() {
+    async fn corrupt_frames_do_not_hang_or_decode_to_more_bytes_than_received() {
         let frames = [frame(0x81, "grüß".as_bytes()), frame(0x02, &[7; 130]), frame(0x89, b"ping"), frame(0x80, b"end")];
         let valid = [frames.concat(), frame(0x88, b"\x03\xe8bye")].concat();
         assert_eq!(heard(&valid).await.0, [6, 133]);

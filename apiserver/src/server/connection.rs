@@ -1,7 +1,6 @@
 //! Serves one connection: TLS, then HTTP/1.1 or HTTP/2, until it is closed, upgraded, or idle for too long.
 //!
-//! In: the client's requests. Out: their authenticated users, and the responses. Request bodies are left unread for the later
-//! stage that admits them.
+//! Each request is authenticated here and passed to its handler. Request bodies are left unread for the handler.
 
 use std::{convert::Infallible, future::poll_fn, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -37,10 +36,11 @@ use crate::{
 const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(10);
 /// How long a client may take to send a request's headers.
 const HEADER_DEADLINE: Duration = Duration::from_secs(30);
-/// Idle connections are shut down gracefully after this, as in kube-apiserver. Clients normally close theirs by then.
+/// Idle time after which a connection is shut down gracefully, as in kube-apiserver. Clients normally close idle connections
+/// sooner.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
-/// Maximum number of HTTP/1.1 headers; space for them is allocated per request. A proxy sends one header per group, and a user
-/// may be in a thousand or so.
+/// Maximum number of HTTP/1.1 headers; space for them is allocated per request. An authenticating proxy sends one header per user
+/// group, and a user may belong to about a thousand groups.
 const HEADERS_MAX: usize = 2000;
 /// Total header size limit of a request, as in kube-apiserver.
 const HEADER_BYTES_MAX: u32 = 1 << 20;

@@ -1,6 +1,7 @@
-//! Routes below `/kontiki/` that the program around the API server supplies, such as the one through which nodes join.
+//! Routes under `/kontiki/` supplied by the program that embeds the API server, such as the node join endpoint.
 //!
-//! They pass authentication, flow control and auditing like any request, and are authorized as non-resource URLs unless public.
+//! These routes go through authentication, flow control and auditing like any request. Unless public, they are authorized as
+//! non-resource URLs.
 
 use futures::future::BoxFuture;
 use http::{Response, StatusCode};
@@ -10,7 +11,7 @@ use serde_json::Value;
 use super::{ApiServer, Call};
 use crate::response::{self, Body};
 
-/// All extra routes start with this.
+/// Path prefix of all extra routes.
 pub(super) const PREFIX: &str = "/kontiki/";
 
 /// The handler of the extra routes.

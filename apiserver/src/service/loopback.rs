@@ -1,5 +1,5 @@
-//! Requests that lower layers send to their own server, which they reach only through a weak reference: calls to webhooks behind
-//! the `kubernetes` Service, and the Namespaces that `NamespaceAutoProvision` creates.
+//! In-process requests from the storage and admission layers back to the API server, which they hold by weak reference. Used to
+//! call webhooks behind the `kubernetes` Service and to create Namespaces for `NamespaceAutoProvision`.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use crate::{
     outbound::{ANSWER_BYTES_MAX, Answer},
 };
 
-/// Routes the loopback requests of the server's storage to the server, for as long as it exists.
+/// Routes the storage layer's loopback requests to `server`. They fail once the server has been dropped.
 pub(super) fn connect(server: &Arc<ApiServer>) {
     let weak = Arc::downgrade(server);
     server.storage.loopback.lead_to(move |call| {

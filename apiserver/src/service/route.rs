@@ -1,4 +1,4 @@
-//! The path of every request: impersonation, flow control and authorization, then routing to the handler for its URL.
+//! The request pipeline: impersonation, flow control and authorization, then routing to a handler by URL.
 
 use futures::FutureExt;
 use http::Response;
@@ -99,7 +99,8 @@ impl ApiServer {
         let entered = self.gate.enter(class, flowcontrol::seats(&call.info, &self.storage)).await;
         let permit = entered.map_err(|status| self.given_up(call, status))?;
         let _in_flight = self.counters.in_flight(&call.info);
-        // A watch has no timeout and holds its seat until the response starts. A proxied watch releases it immediately.
+        // A watch has no timeout and holds its flow control seat until the response starts. A proxied watch releases the seat
+        // immediately.
         let permit = (call.info.verb != "watch" || !self.passes_on(&call.info)).then_some(permit);
         let answer = if call.info.verb == "watch" {
             self.authorized(call).await
@@ -122,9 +123,9 @@ impl ApiServer {
         status
     }
 
-    /// Reads the body unless the request is proxied. Runs after authorization, so unauthorized clients cannot consume memory and
-    /// flow control seats bound the buffered bodies. The body of a read is ignored, or a read-only or anonymous client could use
-    /// it to hold a seat.
+    /// Reads the body unless the request is proxied. Runs after authorization, so unauthorized clients cannot consume memory, and
+    /// flow control limits how many bodies are buffered. The body of a read request is ignored; otherwise a read-only or
+    /// anonymous client could hold a flow control seat by sending it slowly.
     pub(super) async fn receive(&self, call: &mut Call) -> Result<(), Status> {
         if !self.passes_on(&call.info)
             && let Some(coming) = call.coming.get_mut().take()
@@ -132,7 +133,7 @@ impl ApiServer {
         {
             call.body = body::receive(coming).await?;
         }
-        // The body of a gRPC call has arrived with its message.
+        // A gRPC call's body is already buffered, so only its size needs checking.
         if call.grpc.is_some() {
             body::within_limit(call.body.len())?;
         }
@@ -177,7 +178,7 @@ impl ApiServer {
             && info.namespace.is_empty()
             && !matches!(info.verb.as_str(), "list" | "watch")
         {
-            // For a custom resource, such a path is 404 for any method.
+            // For a custom resource, a path without a namespace returns 404 instead of 405.
             let is_served = info.name.is_empty() && resource.strategy.custom().is_none();
             return Err(if is_served { Status::method_not_allowed() } else { Status::no_such_path() });
         }
@@ -261,7 +262,7 @@ impl ApiServer {
                 token_request::set_defaults(&mut request);
                 let asked = admission::Request::of(call, resource, Operation::Create, &info.name)?;
                 self.admission.mutate(&asked, &mut request, &Value::Null).await?;
-                // Only after the mutating phase, which must see whether a node requested no audience.
+                // Default the audiences only after mutating admission, which must be able to detect that a node requested none.
                 token_request::complete(&self.authenticator, &info.name, &mut request);
                 self.admission.validate(&asked, &request, &Value::Null).await?;
                 call.warnings.extend(token_request::shorten(&mut request, self.options.settings.token_life_max));

@@ -1,8 +1,8 @@
 //! Continue tokens, with which a client requests the next page of a list.
 //!
 //! A token holds the list's revision and the key at which the next page starts. A token without a revision continues from the
-//! current state; it is offered when the history has been compacted. The format is kube-apiserver's, so a list that was started
-//! there can be continued here.
+//! current state; it is offered when the history has been compacted. The format matches kube-apiserver, so Kontiki can continue a
+//! list that kube-apiserver started.
 
 use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
 use kontiki_api::status::Status;
@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 const VERSION: &str = "meta.k8s.io/v1";
 /// Sentinel revision for the current state.
 const NOW: i64 = -1;
-/// A longer token cannot hold a valid key.
+/// Maximum token length. A longer token cannot hold a valid key.
 const TOKEN_BYTES_MAX: usize = 4096;
 
 #[derive(Serialize, Deserialize)]

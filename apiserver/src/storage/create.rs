@@ -85,7 +85,7 @@ impl Storage {
         }
     }
 
-    /// Commits a create. Resends it once if it was lost, for example in a leader change.
+    /// Commits a create transaction. Retries once if the first attempt was lost, for example during a leader change.
     async fn insert(&self, resource: &Resource, key: &str, uid: &str, request: pb::TxnRequest) -> Result<CreateOutcome, Status> {
         let before = self.caches.current_revision();
         let error = match timed("create", resource, self.kv.txn(request.clone())).await {
@@ -111,9 +111,9 @@ impl Storage {
         }
     }
 
-    /// Resolves a create with an unknown outcome. Returns its revision, `Some(None)` if it was not committed, or `None` if that
-    /// cannot be determined. Searches the history since `before` for the UID, because a blind retry could resurrect an object
-    /// that another client has since deleted.
+    /// Resolves a create with an unknown outcome. Returns its revision, `Some(None)` if it was not committed, or `None` if the
+    /// outcome is still unknown. Searches the key's history after revision `before` for the UID, because a blind retry could
+    /// resurrect an object that another client has since deleted.
     async fn created_at(&self, resource: &Resource, key: &str, uid: &str, before: i64) -> Option<Option<i64>> {
         if *self.cut_off.borrow() {
             return None;

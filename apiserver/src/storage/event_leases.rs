@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 /// Maximum time that a lease is reused for new Events. Reuse is also capped at 5% of the TTL.
 const SHARED_MAX: Duration = Duration::from_secs(60);
-/// Maximum number of Events per lease. They are all deleted in one write when it expires.
+/// Maximum number of Events per lease. They are all deleted in one write when the lease expires.
 const EVENTS_MAX: u32 = 1000;
 
 /// Grants and reuses store leases for Events.

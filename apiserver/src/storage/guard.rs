@@ -1,7 +1,8 @@
 //! Additional keys that a write claims or releases in the same transaction, such as the IP addresses and ports of a Service.
 //!
-//! A store allows 128 operations per list, including those of the enclosing lists (etcd's `--max-txn-ops`). A Service may have
-//! thousands of ports, so these are written in nested transactions and compared as one range.
+//! The store allows 128 operations per transaction branch, counting the operations of enclosing transactions (etcd's
+//! `--max-txn-ops`). A Service may have thousands of ports, so port keys are written in nested transactions and checked with a
+//! single range comparison.
 
 use bytes::Bytes;
 use kontiki_api::status::Status;
@@ -23,7 +24,7 @@ pub struct Guard {
     pub take: Vec<Claim>,
     /// Keys to delete.
     pub release: Vec<String>,
-    /// The range read that found the keys in `take` free. Required for more than [`Guard::UNSEEN_MAX`] keys.
+    /// The range read that showed the keys in `take` to be unallocated. Required for more than [`Guard::UNSEEN_MAX`] keys.
     pub seen: Option<Seen>,
 }
 
@@ -36,7 +37,7 @@ pub struct Claim {
     pub refusal: Option<Refusal>,
 }
 
-/// A prior read of all keys under a prefix. The write fails if a key has been created there since.
+/// A prior read of all keys under a prefix. The write fails if a key was created under the prefix after the read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Seen {
     pub prefix: &'static str,
@@ -67,14 +68,15 @@ impl Guard {
     /// Maximum number of keys that a write can claim without a prior range read.
     pub const UNSEEN_MAX: usize = 32;
 
-    /// The claims that are compared one by one.
+    /// The claims that `seen` does not cover. Each needs its own comparison.
     fn unseen(&self) -> impl Iterator<Item = &Claim> {
         self.take.iter().filter(|claim| !self.seen.is_some_and(|seen| claim.key.starts_with(seen.prefix)))
     }
 }
 
 impl Storage {
-    /// Adds the guard's comparisons and writes. A claim that is an API object is encrypted like others of its resource.
+    /// Adds the guard's comparisons and writes to a transaction. If a claim's value is an API object, it is encrypted as
+    /// configured for its resource.
     pub(super) fn add_guard(&self, request: &mut pb::TxnRequest, guard: &Guard) -> Result<(), Status> {
         request.compare.extend(guard.unseen().map(|claim| is_absent(&claim.key)).chain(guard.seen.map(Seen::is_still_so)));
         let mut writes = Vec::with_capacity(guard.take.len() + guard.release.len());
@@ -109,7 +111,7 @@ pub(super) fn ask_for_taken(request: &mut pb::TxnRequest, key: &str, guard: &Gua
     request.failure.extend(guard.unseen().map(|claim| get(&claim.key)).chain(guard.seen.map(Seen::ask_for_newcomer)));
 }
 
-/// Returns the errors for the keys that [`ask_for_taken`] found taken.
+/// Returns the errors for claimed keys that already exist, based on the reads that [`ask_for_taken`] added.
 pub(super) fn refusals(answer: &pb::TxnResponse, guard: &Guard) -> Vec<Refusal> {
     let answers = answer.responses.iter().skip(1);
     let taken = guard.unseen().zip(answers).filter(|(_, response)| pair(response).is_some());

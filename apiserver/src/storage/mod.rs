@@ -1,8 +1,8 @@
 //! The storage layer shared by REST and gRPC: consistent reads from the cache, and writes as optimistic store transactions.
 //!
-//! In: a resource, a name, and a change as a function of the current object. Out: the object's bytes with its new
-//! resourceVersion, or a Status. If the object changed after the change was computed, the change is recomputed from a fresh
-//! read, transparently to the caller.
+//! An update takes a resource, a name, and a function that computes the change from the current object. It returns the encoded
+//! object with its new resourceVersion, or a Status. If the object is modified concurrently, the change is recomputed from a
+//! fresh read, transparently to the caller.
 
 pub mod continue_token;
 mod create;
@@ -63,8 +63,8 @@ impl Storage {
     }
 }
 
-/// The error for a write with an unknown outcome, as in Kubernetes. It has no `Retry-After`, which would make clients resend the
-/// write automatically.
+/// The error for a write with an unknown outcome, as in Kubernetes. `Retry-After` is omitted because it would make clients resend
+/// the write automatically.
 #[must_use]
 pub fn unknown_outcome(error: &StoreError) -> Status {
     Status::failure(500, "", error.to_string())

@@ -178,7 +178,8 @@ impl Storage {
                     self.wait_for(revision).await?;
                 }
                 let cache = self.cache(resource)?;
-                // A token expires with compaction, even if nothing has changed since.
+                // A continue token must expire when its revision is compacted, even if no object has changed, so use only a
+                // retained snapshot.
                 let known = if options.continue_token.is_empty() {
                     cache.snapshot_at(revision, self.caches.current_revision())
                 } else {
@@ -252,7 +253,7 @@ impl Storage {
             };
             let answer = match timed("list", resource, self.kv.range(request)).await {
                 Ok(answer) => answer,
-                // The partial page is discarded, so the list must resume at its start.
+                // The partial page is discarded, so the list must resume at the start of the page.
                 Err(error) => return Err(history_failure(&error, options, prefix, start)),
             };
             let read = i64::try_from(answer.kvs.len()).unwrap_or(i64::MAX);

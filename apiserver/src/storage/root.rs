@@ -1,7 +1,7 @@
-//! Key prefixes other than `/registry`: `--etcd-prefix`, which lets several clusters share one store.
+//! Support for `--etcd-prefix`: key prefixes other than `/registry`, which let several clusters share one store.
 //!
-//! In: requests with the keys that the rest of this server uses. Out: the same requests with the store's keys; responses are
-//! translated back. Invariant: nothing stored under another prefix is visible, except for its revisions.
+//! The rest of the server always uses `/registry` keys. This module rewrites them to the configured prefix in requests, and back
+//! in responses. Invariant: data under another prefix is never visible, although writes to it still advance the revision.
 
 use std::{borrow::Cow, sync::Arc};
 
@@ -57,7 +57,7 @@ impl Root {
         }
     }
 
-    /// Translates a store key back. Clears it if it belongs to another cluster.
+    /// Translates a store key back to its `/registry` form. A key that belongs to another cluster is cleared.
     fn receive(&self, key: &mut Bytes) {
         match key.strip_prefix(self.0.as_bytes()).filter(|rest| rest.starts_with(b"/")) {
             Some(rest) => *key = [USUAL.as_bytes(), rest].concat().into(),

@@ -1,7 +1,7 @@
 //! Writes: one optimistic transaction each, retried from a fresh read on conflict.
 //!
-//! No decoded object is held while waiting for the store. Its hundreds of small allocations would be evicted from the CPU caches
-//! in the meantime, and would be loaded back one by one to be freed and reused.
+//! Decoded objects are dropped before waiting for the store. A decoded object consists of hundreds of small allocations, which
+//! would be evicted from the CPU caches during the wait, so freeing them afterwards would cost a cache miss each.
 
 use std::{borrow::Cow, sync::OnceLock, time::Duration};
 
@@ -59,7 +59,7 @@ pub enum Written {
     Removed(Encoded),
     /// The write was a no-op.
     Unchanged(Encoded),
-    /// Some of the guard's keys were already taken. Holds an error for each key that has no substitute.
+    /// Some of the guard's keys were already taken. Holds an error for each key that cannot be replaced by allocating another.
     Taken(Vec<Refusal>),
 }
 
@@ -99,11 +99,11 @@ impl Storage {
     pub async fn begin<'a>(&'a self, resource: &'a Resource, namespace: &str, name: &str) -> Result<Transaction<'a>, Status> {
         let key = keys::object(resource, namespace, name);
         let cached = self.caches.of(resource).and_then(|cache| cache.get(&key));
-        // A change based on a stale object fails its compare and is recomputed from the response. An error based on one must be
-        // confirmed by a fresh read before it is returned.
+        // The cached object may be stale. A write based on a stale object fails its compare and is recomputed from the response.
+        // An error based on the cached object must be confirmed by a fresh read before it is returned.
         let fresh = cached.is_none();
         let (current, served) = match cached {
-            // Whether it needs re-encryption is checked only if the write would otherwise be a no-op.
+            // Assume that the object needs no re-encryption. This is checked only if the write would otherwise be a no-op.
             Some(object) => {
                 let current = Current { object: object.encoded.clone(), stale: false };
                 (current, self.serve_anew(resource, object).await?.encoded.clone())
@@ -160,8 +160,9 @@ impl Storage {
         self.kv.txn(request).await.map(|answer| answer.succeeded).map_err(|error| store_failure(&error))
     }
 
-    /// Commits a compare-and-swap transaction. It can succeed only once, so it is resent if its outcome is unknown. After a
-    /// resend, also returns the error to report if the response does not reveal the first attempt's outcome.
+    /// Commits a compare-and-swap transaction, resending it if the outcome is unknown. Resending is safe because the transaction
+    /// can succeed only once. After a resend, the result includes an unknown-outcome error, for the caller to report if it cannot
+    /// determine whether the first attempt succeeded.
     async fn decide(
         &self,
         operation: &'static str,
@@ -204,12 +205,12 @@ impl Storage {
 /// An object in its storage version.
 pub(super) struct Current {
     pub(super) object: Encoded,
-    /// Whether its stored form is outdated, so that even a no-op update must rewrite it.
+    /// Whether the object's stored form is outdated, so that even a no-op update must rewrite it.
     stale: bool,
 }
 
 /// An optimistic read-modify-write of one object. Compute the change from [`Transaction::object`], call [`Transaction::commit`],
-/// and repeat while that returns `None`.
+/// and repeat while `commit` returns `None`.
 pub struct Transaction<'a> {
     storage: &'a Storage,
     resource: &'a Resource,
@@ -311,7 +312,7 @@ impl Transaction<'_> {
         Ok(is_current.then(|| Written::Unchanged(self.served.clone())))
     }
 
-    /// Whether committing `object` would write nothing. For a dry run, after [`Self::leave`].
+    /// Whether committing `object` would be a no-op. Used for dry runs, after [`Self::leave`].
     pub async fn is_unchanged_by(&self, object: Value) -> Result<bool, Status> {
         let (_, stored) = self.storage.both_bytes(self.resource, object).await?;
         Ok(self.current.object.is_stored_as(&stored) && !self.current.stale)
@@ -359,8 +360,8 @@ pub(super) fn first_pair(answer: &pb::TxnResponse) -> Option<mvccpb::KeyValue> {
     answer.responses.first().and_then(pair).cloned()
 }
 
-/// Returns the revision if a failed resend shows that the first attempt succeeded: the stored value equals `written`, or, for a
-/// delete, the object last modified at `revision` is gone.
+/// Checks whether a resent transaction failed because the first attempt succeeded, and if so returns the resulting revision. An
+/// update succeeded if the stored value equals `written`; a delete succeeded if the object last modified at `revision` is gone.
 fn done_before(answer: &pb::TxnResponse, written: Option<&Bytes>, revision: i64) -> Option<i64> {
     match (written, first_pair(answer)) {
         (Some(written), Some(pair)) => (pair.value == *written && pair.mod_revision != revision).then_some(pair.mod_revision),

@@ -1,4 +1,4 @@
-//! Corrupts valid input for fuzz tests: flips bits, removes chunks, inserts copied or random ones, and truncates.
+//! Corrupts valid input for fuzz tests: flips bits, removes chunks, inserts copied chunks or random bytes, and truncates.
 
 use proptest::{collection::vec, prelude::*, sample::Index, strategy::ValueTree, test_runner::TestRunner};
 

@@ -28,7 +28,7 @@ use crate::{
 
 /// A self-signed test CA.
 pub struct Authority {
-    /// PEM-encoded.
+    /// The CA certificate, as PEM.
     pub certificate: String,
     issuer: Issuer<'static, KeyPair>,
 }

@@ -34,7 +34,7 @@ pub struct FaultyStore {
     /// Pauses watch delivery while true. `None` if this store cannot lag.
     lags: Option<watch::Sender<bool>>,
     others: Mutex<Option<Others>>,
-    /// A key substring, and how many more transactions on matching keys lose a race to an identical one.
+    /// State of `forestall`: the key substring to match, and the remaining number of write conflicts to inject.
     forestalled: Mutex<(&'static str, usize)>,
 }
 

@@ -1,7 +1,7 @@
 //! Tests of behaviour that depends on each server's cache lag and on time.
 //!
-//! Method: three API servers share one in-memory store, with the clock paused. The test controls when a server's feed is delayed,
-//! so results depend neither on elections nor on the speed of the machine.
+//! Three API servers share one in-memory store, with the clock paused. Each test controls when a server's watch events are
+//! delayed, so results depend neither on elections nor on the speed of the machine.
 
 use std::{sync::Arc, time::Duration};
 
@@ -49,7 +49,7 @@ impl Server {
         [first, second, third]
     }
 
-    /// Catches up with the store, then pauses this server's feed.
+    /// Syncs this server's cache with the store, then pauses its watch event delivery.
     async fn fall_behind(&self) {
         self.handle.server().storage.catch_up().await.unwrap();
         self.member.set_lagging(true);
@@ -171,7 +171,7 @@ async fn watch_from_before_server_start_uses_history_until_compacted() {
 async fn one_server_compacts_every_five_minutes_and_another_takes_over() {
     let begun = Instant::now();
     let until = |seconds: u64| sleep_until(begun + Duration::from_secs(seconds));
-    // The first tries at 300 s, the second at 400 s, the third at 500 s, and each again every 300 s.
+    // The three servers first attempt compaction at 300 s, 400 s and 500 s respectively, then every 300 s.
     let servers = Server::three().await;
     let compactions = || servers.each_ref().map(|server| server.member.compactions.lock().clone());
     let counts = || compactions().map(|revisions| revisions.len());

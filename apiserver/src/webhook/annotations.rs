@@ -7,7 +7,7 @@ use crate::admission::Request;
 /// Identifies a webhook invocation in audit annotation keys.
 #[derive(Clone, Copy, Debug)]
 pub struct Place {
-    /// 0, or 1 for a reinvocation.
+    /// The admission round: 0 for the first call, 1 for a reinvocation.
     pub round: usize,
     /// Zero-based position among all mutating webhooks, or among the validating webhooks that match the request.
     pub index: usize,

@@ -1,8 +1,8 @@
 //! The `authorizer` variable of CEL expressions.
 //!
-//! Expressions are evaluated synchronously, but a decision may need an authorization webhook. Such a check aborts the evaluation;
-//! the webhook is called, and the expressions are evaluated again with its decision. They are pure, so the next evaluation
-//! reaches the same check and continues from there.
+//! Expressions are evaluated synchronously, but a check may require calling an authorization webhook. Such a check aborts the
+//! evaluation; the webhook is called, its decision is cached, and the expressions are evaluated again. Expressions have no side
+//! effects, so the next evaluation reaches the same check and continues with the cached decision.
 
 use std::sync::Arc;
 
@@ -65,7 +65,7 @@ impl CelAuthorizer {
         if let Some((_, known)) = answers.known.iter().find(|(known, _)| *known == question) {
             return Ok(known.clone());
         }
-        // Resolve one check at a time: its decision may short-circuit the next.
+        // Record only the first unresolved check, because its decision may short-circuit later checks.
         answers.open.get_or_insert(question);
         Err(EvalError::new("the authorization webhook has not responded yet"))
     }
@@ -102,7 +102,7 @@ impl std::fmt::Debug for Check {
 }
 
 impl Check {
-    /// `authorizer`, for a user.
+    /// Creates the `authorizer` variable for `user`.
     #[must_use]
     pub fn new(rights: &Arc<CelAuthorizer>, user: &UserInfo) -> Self {
         let empty = String::new;
@@ -121,7 +121,7 @@ impl Check {
         }
     }
 
-    /// `authorizer.requestResource`.
+    /// Creates the `authorizer.requestResource` variable: a check preconfigured with the request's resource.
     #[must_use]
     pub fn of_request(self, request: &Request<'_>) -> Self {
         Self {

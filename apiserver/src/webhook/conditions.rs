@@ -1,4 +1,4 @@
-//! CEL expressions about a request: the match conditions of webhooks and all expressions of policies.
+//! Evaluates admission CEL expressions: webhook match conditions and all policy expressions.
 //!
 //! Builds the variables `object`, `oldObject`, `request`, `namespaceObject` and `authorizer` from a request, its objects and its
 //! namespace. Compiled expressions are kept in a bounded cache.

@@ -56,7 +56,7 @@ impl ValidatingAdmissionWebhook {
     }
 }
 
-/// One webhook of a configuration, whose rules match a request.
+/// A webhook whose rules match the request, with the configuration that contains it.
 struct Webhook {
     configuration: Arc<Value>,
     /// Index within `configuration`.
@@ -143,7 +143,7 @@ struct Dispatch<'a> {
 enum Failure {
     /// The call failed or the response was invalid. Subject to `failurePolicy`.
     Calling(String),
-    /// The webhook denied the request, or it must be rejected regardless of `failurePolicy`.
+    /// The webhook denied the request, or the request must be rejected regardless of `failurePolicy`.
     Refused(Box<Status>),
 }
 
@@ -372,7 +372,7 @@ impl Plugin for ValidatingAdmissionWebhook {
 
     async fn validate(&self, context: &Context, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
         let Some(dispatch) = Dispatch::new(context, request, &VALIDATING_WEBHOOK_CONFIGURATIONS, &self.0) else { return Ok(()) };
-        // Match first: no webhook is called if any match condition fails the request.
+        // Evaluate all match conditions first, so that no webhook is called if an evaluation error rejects the request.
         let mut asked = Vec::new();
         for webhook in &dispatch.webhooks {
             asked.extend(dispatch.matches(webhook, object, old).await?.then_some(webhook));

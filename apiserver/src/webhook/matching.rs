@@ -36,8 +36,8 @@ impl<'a> Matcher<'a> {
         Self { request, equivalents, namespace: cached_namespace(context, request) }
     }
 
-    /// Returns the resource that `rules` match: the request's own, or an equivalent version if the `matchPolicy` of `owner`
-    /// allows it.
+    /// Returns the resource that `rules` match: the requested resource, or an equivalent API version if the `matchPolicy` of
+    /// `owner` allows it.
     #[must_use]
     pub fn resource(&self, rules: &Value, owner: &Value) -> Option<&'static Resource> {
         let request = self.request;
@@ -90,7 +90,7 @@ fn built_in_versions(own: &Resource) -> impl Iterator<Item = &'static Resource> 
 
 /// Whether any rule could match the request, ignoring its version, name and objects.
 pub(super) fn may_match(rules: &Value, request: &Request<'_>) -> bool {
-    // All versions of a custom resource have one group and one plural.
+    // All versions of a custom resource share the same group and plural, so only built-in resources have equivalents to check.
     let mut keys = built_in_versions(request.resource).chain([request.resource]).map(|resource| resource.key);
     let rules = || rules.as_array().into_iter().flatten();
     keys.any(|key| rules().any(|rule| is_about_kind(rule, &key, request.subresource, request.operation.name())))
@@ -115,7 +115,7 @@ fn has(list: &Value, word: &str) -> bool {
     list.as_array().into_iter().flatten().any(|entry| entry == "*" || entry == word)
 }
 
-/// Whether a rule (`RuleWithOperations`) matches a request about that resource.
+/// Whether a rule (`RuleWithOperations`) matches the given resource, subresource and operation.
 fn rule_matches(rule: &Value, key: &ResourceKey, subresource: &str, operation: &str) -> bool {
     let is_in_scope = || match rule["scope"].as_str() {
         Some("Namespaced") => key.namespaced,
@@ -132,7 +132,7 @@ fn is_about_kind(rule: &Value, key: &ResourceKey, subresource: &str, operation: 
         && has(&rule["operations"], operation)
 }
 
-/// `*`, `*/*`, `pods`, `pods/*`, `*/scale`, `pods/status`.
+/// Matches a resource and subresource against patterns such as `*`, `*/*`, `pods`, `pods/*`, `*/scale` and `pods/status`.
 fn resource_matches(resources: &Value, plural: &str, subresource: &str) -> bool {
     resources.as_array().into_iter().flatten().filter_map(Value::as_str).any(|entry| {
         let (resource, part) = entry.split_once('/').unwrap_or((entry, ""));
@@ -140,7 +140,7 @@ fn resource_matches(resources: &Value, plural: &str, subresource: &str) -> bool 
     })
 }
 
-/// Whether a `LabelSelector` matches an object. An absent selector matches everything, an invalid one nothing.
+/// Whether a `LabelSelector` matches an object. An absent selector matches everything; an invalid selector matches nothing.
 fn selector_matches(selector: &Value, object: &Value) -> bool {
     if selector.is_null() {
         return true;
@@ -149,7 +149,7 @@ fn selector_matches(selector: &Value, object: &Value) -> bool {
     LabelSelector::from_value(selector).matches(meta::get(object, "labels").unwrap_or(&none))
 }
 
-/// Whether the object selector matches the object or the old one.
+/// Whether the object selector matches either the new or the old object.
 fn object_matches(selector: &Value, object: &Value, old: &Value) -> bool {
     let is_empty = selector.as_object().is_none_or(serde_json::Map::is_empty);
     is_empty || [object, old].into_iter().any(|object| !object.is_null() && selector_matches(selector, object))

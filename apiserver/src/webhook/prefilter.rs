@@ -78,7 +78,7 @@ mod tests {
                 request.subresource = subresource;
                 prefilter.may_match(&all, |rules| vec![rules], &request)
             };
-            assert_eq!(kinds.map(ask), kinds.map(ask), "what is remembered is what was found");
+            assert_eq!(kinds.map(ask), kinds.map(ask), "cached results equal freshly computed results");
             kinds.map(ask)
         };
         assert_eq!(asked("", "pods"), [true, false, false, false, false]);

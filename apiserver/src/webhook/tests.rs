@@ -162,7 +162,7 @@ async fn validating_webhooks_deny_and_honour_failure_policy() {
     let (code, _) =
         ask(&handle, Method::PATCH, &format!("{MAPS}/unlabelled"), &json!({ "metadata": { "labels": { "hook": "deny" } } }))
             .await;
-    assert_eq!(code, 200, "its rules speak of creations alone");
+    assert_eq!(code, 200, "the webhook's rules match only CREATE");
     let wrong =
         hook("wrong.example.com", at("/deny"), json!({ "matchConditions": [{ "name": "x", "expression": "... [] bad" }] }));
     let body = json!({ "metadata": { "name": "wrong" }, "webhooks": [wrong] });
@@ -200,7 +200,7 @@ async fn bindings_and_reviews_are_admitted_with_their_name_and_resource() {
 }
 
 #[tokio::test]
-async fn each_change_is_reviewed_once() {
+async fn denied_update_or_delete_calls_the_webhook_exactly_once() {
     let handle = testing::server().await;
     let reviews = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&reviews);
@@ -300,14 +300,17 @@ async fn injected_container_is_defaulted_by_reinvoked_plugins() {
     let (code, pod) = ask(&handle, Method::POST, "/api/v1/namespaces/default/pods", &pod).await;
     assert_eq!(code, 201, "{pod}");
     let containers = pod["spec"]["containers"].as_array().unwrap();
-    assert_eq!(containers.len(), 2, "who does not want it is not asked again: {pod}");
+    assert_eq!(containers.len(), 2, "a webhook with reinvocationPolicy Never is not reinvoked: {pod}");
     let volumes = pod["spec"]["volumes"].as_array().unwrap();
     assert_eq!(volumes.len(), 1, "{pod}");
     for container in containers {
         assert_eq!(container["volumeMounts"][0]["name"], volumes[0]["name"], "{pod}");
         assert_eq!(container["resources"]["limits"]["cpu"], "500m", "{pod}");
     }
-    assert_eq!(pod["metadata"]["annotations"]["mounts"], "2", "who wants it sees what was added: {pod}");
+    assert_eq!(
+        pod["metadata"]["annotations"]["mounts"], "2",
+        "the IfNeeded webhook is reinvoked with the injected container: {pod}"
+    );
 }
 
 /// A conversion webhook that maps `host` in `v1` to `address` in `v2` and back.
@@ -372,7 +375,11 @@ async fn conversion_webhook_converts_between_versions() {
     assert_eq!(ask(&handle, Method::GET, &format!("{}/a", path("v1")), &Value::Null).await, stored, "a dry run stores nothing");
     let second = json!({ "apiVersion": "example.com/v2", "kind": "Link", "metadata": { "name": "b" }, "spec": { "address": "i", "lost": "x" } });
     let (code, body) = ask(&handle, Method::POST, &format!("{}?dryRun=All", path("v2")), &second).await;
-    assert_eq!((code, &body["spec"]), (201, &json!({ "address": "i" })), "what is not stored is not answered: {body}");
+    assert_eq!(
+        (code, &body["spec"]),
+        (201, &json!({ "address": "i" })),
+        "fields lost in conversion to the storage version are not returned: {body}"
+    );
     let (code, body) = ask(&handle, Method::POST, &path("v2"), &second).await;
     assert_eq!((code, &body["spec"]), (201, &json!({ "address": "i" })), "{body}");
     let (_, list) = ask(&handle, Method::GET, &path("v1"), &Value::Null).await;
@@ -381,7 +388,7 @@ async fn conversion_webhook_converts_between_versions() {
     let by_address = format!("{}?fieldSelector=spec.address%3Di", path("v2"));
     let (_, selected) = ask(&handle, Method::GET, &by_address, &Value::Null).await;
     assert_eq!(selected["items"].as_array().unwrap().len(), 1, "{selected}");
-    assert_eq!(selected["items"][0]["metadata"]["name"], "b", "a selector speaks of the version that is asked for");
+    assert_eq!(selected["items"][0]["metadata"]["name"], "b", "field selectors apply to the requested version");
     let (code, _) = ask(&handle, Method::DELETE, &by_address, &Value::Null).await;
     let (_, left) = ask(&handle, Method::GET, &path("v1"), &Value::Null).await;
     assert_eq!((code, left["items"].as_array().unwrap().len()), (200, 1), "{left}");

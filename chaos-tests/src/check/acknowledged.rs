@@ -13,7 +13,8 @@ pub fn lost(created: &[Write], there: &BTreeMap<String, u64>) -> Vec<String> {
         .collect()
 }
 
-/// Reports counters whose value in `there` is missing or lower than their last acknowledged update.
+/// Reports counters that are missing or lower than their last acknowledged update. `there` maps each counter to its current
+/// value.
 #[must_use]
 pub fn gone_back(updated: &[Write], there: &BTreeMap<String, u64>) -> Vec<String> {
     let mut last: BTreeMap<&str, u64> = BTreeMap::new();

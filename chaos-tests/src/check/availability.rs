@@ -10,7 +10,7 @@ fn is_excused(request: &Request, disturbances: &[Disturbance]) -> bool {
     })
 }
 
-/// Reports failed requests that no fault on their node accounts for.
+/// Reports failed requests, except those sent while their node was affected by an injected fault.
 #[must_use]
 pub fn failures(requests: &[Request], disturbances: &[Disturbance]) -> Vec<String> {
     let failed = requests.iter().filter_map(|request| request.failure.as_ref().map(|failure| (request, failure)));

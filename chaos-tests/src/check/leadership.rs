@@ -25,7 +25,7 @@ fn seconds_of_day_and_date(text: &str) -> Option<f64> {
     let date: Vec<i64> = date.split('-').filter_map(|part| part.parse().ok()).collect();
     let time: Vec<f64> = time.split(':').filter_map(|part| part.parse().ok()).collect();
     let ([year, month, day], [hours, minutes, seconds]) = (date.as_slice(), time.as_slice()) else { return None };
-    // Days of the proleptic Gregorian calendar, years beginning in March.
+    // Days since the epoch in the proleptic Gregorian calendar. Years start in March, so that the leap day comes last.
     let (year, month) = if *month > 2 { (*year, month - 3) } else { (year - 1, month + 9) };
     let days =
         365 * year + year.div_euclid(4) - year.div_euclid(100) + year.div_euclid(400) + (153 * month + 2) / 5 + day - 719_469;

@@ -1,4 +1,4 @@
-//! One file: its visible contents, its durable contents, and the unsynced writes between the two.
+//! A simulated file: its visible contents, its durable contents, and its unsynced writes.
 
 use rand::{Rng, rngs::StdRng};
 
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_grows_and_shrinks() {
+    fn write_past_end_zero_fills_and_resize_truncates() {
         let mut file = File::default();
         file.write(2, b"x");
         assert_eq!(file.seen(), b"\0\0x");

@@ -68,14 +68,14 @@ impl Disk {
         locked(&self.shared).is_off = true;
     }
 
-    /// Discards unsynced data, chosen by `seed`, and restores the power.
+    /// Discards unsynced data and restores the power. `seed` determines which unsynced writes survive.
     pub fn power_on(&self, seed: u64) {
         let mut state = locked(&self.shared);
         state.tree.lose(&mut StdRng::seed_from_u64(seed));
         state.is_off = false;
     }
 
-    /// Makes fsync a successful no-op, so the next power failure loses all subsequent writes.
+    /// Makes fsync a successful no-op, so the next power failure loses everything written after this call.
     pub fn lie(&self) {
         locked(&self.shared).tree.lie();
     }
@@ -155,7 +155,7 @@ fn attributes(tree: &Tree, number: u64) -> Answer<FileAttr> {
 }
 
 impl Answers {
-    /// Runs `act` on the tree after any stall. Fails with `EIO` if the power is off.
+    /// Waits until any injected stall ends, then runs `act` on the tree. Fails with `EIO` if the power is off.
     fn act<T>(&self, act: impl FnOnce(&mut Tree) -> Answer<T>) -> std::result::Result<T, Errno> {
         let mut state = locked(&self.0);
         while let Some(left) = state.stalled_until.map(|until| until.saturating_duration_since(Instant::now())) {

@@ -11,7 +11,7 @@ pub enum Part {
     Agent,
     /// A whole node, as if its power failed.
     Node,
-    /// The forwarder and parent of all nodes.
+    /// The process that forwards ports and is the parent of all nodes.
     Supervisor,
 }
 
@@ -46,7 +46,7 @@ pub enum Fault {
     Pause(Part),
     /// Packets dropped for [`CUT`].
     CutOff(From, Direction),
-    /// A server is added, this one is removed and joins again with an empty disk, and the added one is removed.
+    /// Adds a spare server, removes the target server, re-adds it with an empty disk, and removes the spare.
     Replace,
     /// Kills all processes and removes namespaces and mounts, then runs `kontiki up`.
     Reboot,

@@ -81,7 +81,7 @@ fn kill_all(records: &Records, part: Part) -> Result<()> {
     for node in records.nodes() {
         all.extend(pids(records, part, &node)?);
     }
-    ensure!(!all.is_empty(), "{part} runs nowhere");
+    ensure!(!all.is_empty(), "no process of {part} is running");
     all.into_iter().try_for_each(|pid| signal(pid, Signal::SIGKILL))
 }
 
@@ -142,7 +142,7 @@ fn replace(cluster: &Cluster, server: &str) -> Result<()> {
     };
     let spare = add()?;
     cluster.act("remove", server)?;
-    ensure!(add()? == server, "the new server does not have the free name {server}");
+    ensure!(add()? == server, "the new server did not reuse the freed name {server}");
     cluster.act("remove", &spare).map(drop)
 }
 
@@ -150,7 +150,7 @@ fn replace(cluster: &Cluster, server: &str) -> Result<()> {
 fn reboot(records: &Records) -> Result<()> {
     signal(records.supervisor()?, Signal::SIGKILL)?;
     let inits: Vec<i32> = records.nodes().iter().filter_map(|node| init(records, node).ok()).collect();
-    ensure!(!inits.is_empty(), "no node runs");
+    ensure!(!inits.is_empty(), "no node is running");
     inits.into_iter().try_for_each(|pid| signal(pid, Signal::SIGKILL))?;
     wait_until_empty(records, &records.nodes())?;
     let link = format!("kontiki-{}", records.name);

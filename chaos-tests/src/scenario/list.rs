@@ -32,7 +32,7 @@ pub struct Scenario {
 const BASE: Scenario =
     Scenario { name: "", writers: 4, replicas: 4, faults: &[], rounds: 1, silence_max: Duration::from_secs(12), disks: false };
 
-/// Run by `make test`.
+/// The short scenario that `make test` runs.
 pub const SHORT: Scenario = Scenario {
     name: "short",
     faults: &[
@@ -50,7 +50,7 @@ pub const SHORT: Scenario = Scenario {
     ..BASE
 };
 
-/// Run by `make test`, on a single server.
+/// The short disk-fault scenario that `make test` runs on a single server.
 pub const SHORT_POWER: Scenario = Scenario {
     name: "short-power",
     replicas: 0,
@@ -60,7 +60,7 @@ pub const SHORT_POWER: Scenario = Scenario {
     ..BASE
 };
 
-/// Run by `make chaos`.
+/// The long scenarios that `make chaos` runs.
 pub const LONG: [Scenario; 10] = [
     Scenario {
         name: "kills",

@@ -1,4 +1,4 @@
-//! Runs a scenario: load, faults, checkers; prints a timeline.
+//! Runs a scenario: starts the load, injects the faults, runs the checkers and prints a timeline.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,4 +1,4 @@
-//! Derives the time and target of each fault from a scenario, the cluster's nodes and a seed. Pure.
+//! Deterministically derives the time and target of each fault from a scenario, the cluster's nodes and a seed.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! gRPC clients, each bound to one member: key-value callers, a lease holder, and one that reads old revisions and compacts.
+//! gRPC test clients, each bound to one member. They issue key-value requests, hold leases, or read old revisions and compact.
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
@@ -19,7 +19,8 @@ use super::records::{Records, reach};
 
 /// First key used for leases. Key-value callers use lower keys.
 const FIRST_KEY: Key = 1 << 16;
-/// Range of request timeouts. Some expire before a new leader is elected, and those requests may still be applied.
+/// Range of request timeouts. The shorter timeouts expire before a new leader is elected, so a timed-out request may still be
+/// applied.
 const PATIENCE_MS: Range<u64> = 300..3000;
 /// This error guarantees that the request had no effect.
 const NO_LEADER: &str = "etcdserver: no leader";

@@ -1,4 +1,4 @@
-//! Derives the faults and their target members from a seed. Pure.
+//! Deterministically derives the faults and their target members from a seed.
 
 use std::time::Duration;
 
@@ -9,9 +9,9 @@ use super::MEMBERS;
 /// Which of a member's peer connections are blocked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cut {
-    /// Connections from its peers.
+    /// Connections from the member's peers.
     Inbound,
-    /// Connections to its peers.
+    /// Connections to the member's peers.
     Outbound,
     Both,
 }
@@ -56,7 +56,7 @@ pub struct Step {
     pub seed: u64,
 }
 
-/// Returns `rounds` shuffled rounds, each with every survivable fault. Most target the leader.
+/// Returns the steps of `rounds` rounds. Each round has every survivable fault in random order. Most faults target the leader.
 #[must_use]
 pub fn schedule(rounds: usize, seed: u64) -> Vec<Step> {
     let mut luck = StdRng::seed_from_u64(seed);

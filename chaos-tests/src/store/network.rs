@@ -1,4 +1,4 @@
-//! Network namespaces on one bridge. They are anonymous, so they disappear with the test however it ends.
+//! Network namespaces attached to one bridge. They are unnamed, so the kernel removes them even if the test crashes.
 
 use std::{ffi::OsStr, fs::File, os::fd::AsRawFd, process::Command};
 

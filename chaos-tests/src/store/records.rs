@@ -89,7 +89,7 @@ impl Records {
         self.enough.lock().is_some_and(|enough| self.answers[member].get() >= enough[member])
     }
 
-    /// Coverage counts. If one is zero, the corresponding check passes vacuously.
+    /// Coverage counts. A count of zero means that the corresponding check passes vacuously.
     pub fn counts(&self) -> [(&'static str, u64); 6] {
         let leases = self.leases.lock().clone();
         let events = |watchers: &[Mutex<Watched>]| -> Vec<_> {

@@ -30,7 +30,8 @@ const DEADLINE: Duration = Duration::from_secs(120);
 const PATIENCE: Duration = Duration::from_secs(5);
 /// Key-value clients per member.
 const CALLERS: usize = 2;
-/// The number of new revisions, and of responses per member, that proves progress: more than could have been in flight.
+/// Progress thresholds: new revisions (`REVISIONS`) and responses per member (`ANSWERS`). Both exceed what requests already in
+/// flight could produce.
 const REVISIONS: i64 = 30;
 const ANSWERS: u64 = 30;
 
@@ -42,7 +43,8 @@ pub struct Outcome {
     pub summary: String,
 }
 
-/// Runs the steps, and fails if the cluster does not recover from one. Writes the members' logs and the `trace` to `folder`.
+/// Injects each step's fault, and fails if the cluster does not recover. Writes the members' logs and the `trace` file to
+/// `folder`.
 pub fn run(binary: &Path, folder: &Path, steps: &[Step], seed: u64) -> Result<Outcome> {
     let records = Arc::new(Records::new());
     // Use a dedicated thread, because it stays in the clients' network namespace.
@@ -172,8 +174,8 @@ impl World {
 
     fn until_all_serve(&mut self) -> Result<()> {
         self.records.trace.note(format_args!("everything is whole"));
-        // Pause the clients of members that have responded. On a slow machine, a lagging member would otherwise need snapshot
-        // after snapshot.
+        // Pause each member's clients once it has served enough requests. Otherwise, on a slow machine, a lagging member would
+        // keep falling behind and needing another snapshot.
         *self.records.enough.lock() = Some(self.records.answers.each_ref().map(|answers| answers.get() + ANSWERS));
         for member in 0..MEMBERS {
             self.until(&format!("member {member} answers"), |world| Ok(world.records.has_enough(member)))?;

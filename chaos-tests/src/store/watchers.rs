@@ -31,7 +31,7 @@ pub async fn watch(records: Arc<Records>, number: usize, one_key: bool, members:
         let request = pb::WatchCreateRequest { start_revision: reach(watched) + 1, ..wanted.clone() };
         records.trace.note(format_args!("{} resumes at {} on member {member}", watched.lock().name, request.start_revision));
         let stay = Duration::from_millis(random.random_range(500..3000));
-        // However the watch ends, the next iteration resumes it on a random member.
+        // The result is ignored: the next iteration resumes the watch on a random member.
         drop(tokio::time::timeout(stay, Box::pin(listen(members[member].clone(), request, watched, &records.trace))).await);
         tokio::time::sleep(Duration::from_millis(random.random_range(0..100))).await;
     }
@@ -41,7 +41,8 @@ async fn listen(member: Channel, request: pb::WatchCreateRequest, watched: &Mute
     let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(request)) };
     let mut responses = WatchClient::new(member).watch(stream::iter([create]).chain(stream::pending())).await?.into_inner();
     while let Some(response) = responses.message().await? {
-        // The revision in a created or canceled response does not indicate progress. Skip those, unless they report a compaction.
+        // The revision in a `created` or `canceled` response does not indicate progress, so skip such responses unless they
+        // report a compaction.
         if !response.created && !response.canceled || response.compact_revision > 0 {
             watched.lock().messages.push(wire::message(&response, trace.now_ms()));
         }

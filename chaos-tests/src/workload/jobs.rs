@@ -1,4 +1,4 @@
-//! Keeps creating single-pod Jobs. A controller that acts twice creates a second pod.
+//! Keeps creating single-pod Jobs. A second pod for a Job reveals that the controller performed an action twice.
 
 use std::time::Duration;
 

@@ -35,8 +35,8 @@ pub fn kind_config_is_applied_and_status_is_reported(cluster: &Cluster) -> Resul
     let labelled = kubectl.run(&["get", "nodes", "-l", "tier=front", "-o", "name"])?;
     ensure!(labelled.trim() == "node/agent-1", "{labelled}");
     let seen = format!("/proc/{}/root{place}", init(&cluster.records(), "agent-1")?);
-    ensure!(std::fs::read_to_string(format!("{seen}/note"))? == "seen", "the node does not see the folder");
-    ensure!(std::fs::write(format!("{seen}/other"), "").is_err(), "the node may write into it");
+    ensure!(std::fs::read_to_string(format!("{seen}/note"))? == "seen", "the extra mount is not visible on the node");
+    ensure!(std::fs::write(format!("{seen}/other"), "").is_err(), "the read-only mount is writable");
     eventually(DEADLINE, "the port leads to the kubelet", || Ok(TcpStream::connect(("127.0.0.1", port)).ok()))?;
 
     let (is_well, told) = cluster.status()?;
@@ -51,10 +51,13 @@ pub fn kind_config_is_applied_and_status_is_reported(cluster: &Cluster) -> Resul
     ensure!(refused.as_ref().is_err_and(|error| error.to_string().contains("is not healthy")), "{refused:?}");
     let (is_well, told) = cluster.status()?;
     ensure!(!is_well && told.contains("agent-1 was stopped: `kontiki node start agent-1"), "{told}");
-    ensure!(cluster.run(&["logs", "server-1", "--name", &cluster.name])?.contains("==> server <=="), "no log of the server");
-    ensure!(cluster.run(&["completion", "bash"])?.contains("complete -F"), "no completion");
+    ensure!(
+        cluster.run(&["logs", "server-1", "--name", &cluster.name])?.contains("==> server <=="),
+        "the server's log is missing"
+    );
+    ensure!(cluster.run(&["completion", "bash"])?.contains("complete -F"), "no bash completion script was printed");
     cluster.down()?;
-    ensure!(!std::path::Path::new(&place).exists(), "{place} was left");
+    ensure!(!std::path::Path::new(&place).exists(), "{place} was not removed");
     Ok(())
 }
 

@@ -53,7 +53,7 @@ fn lines(kubectl: &Kubectl, object: &str, template: &str) -> Result<Vec<String>>
     Ok(said.lines().map(str::to_owned).collect())
 }
 
-/// A pod reaches one on another node over IPv6 by pod IP, NodePort and hostPort, and over both families by Service name. A
+/// A pod can reach a pod on another node over IPv6 by pod IP, NodePort and hostPort, and over both IP families by Service name. A
 /// NetworkPolicy applies to both families.
 pub fn pods_communicate_over_ipv4_and_ipv6(cluster: &Cluster) -> Result<()> {
     let kubectl = Kubectl::new(&program()?, &cluster.kubeconfig);

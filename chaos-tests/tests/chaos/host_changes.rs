@@ -1,4 +1,5 @@
-//! Changes on the host: the cluster's port is in use, or its binary is replaced while it runs, by the same or another version.
+//! Tests of changes on the host: the API port is already in use, or the binary of a running cluster is replaced with the same or
+//! a different version.
 
 use std::{fs::OpenOptions, io::Write, net::TcpListener, path::Path, time::Duration};
 
@@ -37,13 +38,13 @@ pub fn cluster_survives_replacement_of_its_binary(binary: &Path, place: &Place) 
     cluster.act("crash", "agent-1")?;
     let runs = || Ok((!cluster.processes("agent-1", "agent")?.is_empty()).then_some(()));
     eventually(DEADLINE, "the agent runs again", runs)?;
-    ensure!(init(&cluster.records(), "agent-1")? == before, "the node ended, and its containers with it");
+    ensure!(init(&cluster.records(), "agent-1")? == before, "the agent crash restarted the whole node, including its containers");
     cluster.act("kill", "agent-1")?;
     eventually(DEADLINE, "the node is started again", || {
         Ok(init(&cluster.records(), "agent-1").ok().filter(|now| *now != before))
     })?;
     eventually(DEADLINE, "the agent runs on it", runs)?;
-    ensure!(!up()?.contains(REPLACED), "a copy of the same version took the place of what ran");
+    ensure!(!up()?.contains(REPLACED), "an identical copy of the binary triggered an upgrade");
 
     let kubectl = Kubectl::new(&kubectl::program()?, &cluster.kubeconfig);
     kubectl.run(&["create", "namespace", "kept"])?;

@@ -95,7 +95,7 @@ fn seed() -> Result<u64> {
         .map_or_else(|| Ok(rand::random()), |text| text.parse().context("SEED"))
 }
 
-/// Runs a scenario on its own cluster, so that leftovers cannot affect the next one.
+/// Runs a scenario on its own cluster, so that leftovers cannot affect other scenarios.
 fn try_one(host: &Host, scenario: &Scenario) -> Result<()> {
     let seed = seed()?;
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;

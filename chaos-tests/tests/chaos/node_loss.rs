@@ -17,7 +17,8 @@ use serde_json::Value;
 
 /// One server is enough, because only an agent fails.
 pub const SIZE: Size = Size { servers: 1, agents: 2 };
-/// The Kubernetes default is 50 s. Heartbeats are sent every 10 s, and may be late on a busy machine.
+/// Shortens the node monitor grace period from the Kubernetes default of 50 s. Heartbeats are sent every 10 s, and may be late on
+/// a busy machine.
 pub const SETTINGS: [(&str, &str); 1] = [("KONTIKI_NODE_MONITOR_GRACE_PERIOD_SECONDS", "20")];
 const DEADLINE: Duration = Duration::from_secs(120);
 const SERVED: &str = r#"
@@ -72,8 +73,8 @@ fn endpoints(kubectl: &Kubectl) -> Result<Vec<String>> {
     Ok(ready.filter_map(|endpoint| endpoint["addresses"][0].as_str().map(str::to_owned)).collect())
 }
 
-/// Isolates one of two agents until its pod is replaced, then checks that it removes the evicted pod after rejoining. Requests
-/// from the other node may fail only until the lost endpoint is removed.
+/// Isolates one of two agents until its pod is replaced, then checks that the agent removes the evicted pod after rejoining.
+/// Requests from the other node may fail only until the lost endpoint is removed.
 pub fn a_lost_node_is_replaced_and_cleans_up(cluster: &Cluster) -> Result<()> {
     let kubectl = Kubectl::new(&program()?, &cluster.kubeconfig);
     let records = cluster.records();
@@ -137,15 +138,15 @@ pub fn a_lost_node_is_replaced_and_cleans_up(cluster: &Cluster) -> Result<()> {
     moments.push(("cleaned up", clock.now()));
     kubectl.run(&["scale", "deployment/spread", "--replicas=4"])?;
     kubectl.run(&["rollout", "status", "deployment/spread", "--timeout=120s"])?;
-    ensure!(!on(&pods(&kubectl)?, lost).is_empty(), "the node that is back takes no pods");
+    ensure!(!on(&pods(&kubectl)?, lost).is_empty(), "no pod was scheduled on the rejoined node");
     moments.push(("scaled", clock.now()));
     requests.stop();
     let all = requests.record.all();
     let late: Vec<_> = all.iter().filter(|request| request.began > gone && request.failure.is_some()).collect();
     let failed = all.iter().filter(|request| request.failure.is_some()).count();
     println!("{failed} of {} requests failed, all before the endpoint was gone", all.len());
-    ensure!(late.is_empty(), "requests failed after the endpoint was gone, which was {address}: {late:?} ({moments:?})");
-    // Runs after the requests have stopped, because pausing a node with endpoints would fail them.
+    ensure!(late.is_empty(), "requests failed after the endpoint {address} was removed: {late:?} ({moments:?})");
+    // Runs after the requests have stopped, because pausing a node that hosts endpoints would make requests fail.
     pause_stop_and_kill(cluster, lost)
 }
 

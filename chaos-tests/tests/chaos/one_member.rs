@@ -10,7 +10,7 @@ use kontiki_chaos_tests::{
     registry,
 };
 
-/// More than [`FLUSH`], so that some writes exist only in the log.
+/// Number of keys to write. It exceeds [`FLUSH`], so that some writes are flushed and others exist only in the log.
 const WRITES: usize = 25;
 /// Number of entries after which the member flushes its state and truncates its log.
 const FLUSH: &str = "10";

@@ -13,7 +13,7 @@ use serde_json::json;
 pub const SIZE: Size = Size { servers: 1, agents: 1 };
 const DEADLINE: Duration = Duration::from_secs(120);
 const MEMBER: &str = "10.89.0.11";
-/// Objects created after the snapshot, which puts the agent this many revisions ahead of it.
+/// Number of objects created after the snapshot. They put the agent's last observed revision ahead of the restored store.
 const FORGOTTEN: usize = 100;
 
 /// Creates a pod on the agent and waits until the kubelet reports its status.
@@ -27,8 +27,8 @@ fn looked_after(kubectl: &Kubectl, name: &str) -> Result<()> {
     })
 }
 
-/// A running node resyncs with a store restored by `kontiki snapshot restore`, although it has seen later revisions than the
-/// snapshot's.
+/// A running node resyncs with a store restored by `kontiki snapshot restore`, even though the node has already observed
+/// revisions newer than the snapshot.
 pub fn node_resyncs_after_store_restore(cluster: &Cluster) -> Result<()> {
     let kubectl = Kubectl::new(&program()?, &cluster.kubeconfig);
     eventually(DEADLINE, "a service account", || kubectl.run(&["get", "serviceaccount", "default"]).map(Some))?;

@@ -21,7 +21,8 @@ resources:
     providers: [{aesgcm: {keys: [{name: own, secret: MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=}]}}]
 ";
 
-/// The machines, and their files in the host's directory, such as `ca.crt`, `store-ca.crt`, `s1-store.crt` and `s1.kubeconfig`.
+/// The cluster's machines. Their files, such as `ca.crt`, `store-ca.crt`, `s1-store.crt` and `s1.kubeconfig`, are in the host's
+/// directory.
 pub struct Explicit<'a> {
     host: &'a Host,
     pub servers: [Machine<'a>; 3],
@@ -29,7 +30,7 @@ pub struct Explicit<'a> {
 }
 
 impl<'a> Explicit<'a> {
-    /// Boots the machines and writes their files. They run nothing yet.
+    /// Boots the machines and writes their certificates and configuration, without starting a server or agent.
     pub fn new(host: &'a Host, kubelet_configuration: &str) -> Result<Self> {
         let servers = [Machine::new(host, "s1", 1)?, Machine::new(host, "s2", 2)?, Machine::new(host, "s3", 3)?];
         let agent = Machine::new(host, "agent", 4)?;

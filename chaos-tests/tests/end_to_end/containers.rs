@@ -22,7 +22,7 @@ fn container(name: &str, script: &str) -> Value {
 /// user namespaces. A command killed by a real-time signal reports the right exit code.
 pub fn container_defaults_match_other_runtimes(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
-    // The test of user namespaces asserts the event of a runtime that lacks them.
+    // Skip `hostUsers: false` if the runtime lacks user namespaces. A separate test checks the event that reports this.
     for &host_users in if USER_NAMESPACES.is_missing(&kubectl)? { &[true][..] } else { &[true, false] } {
         let mut server = container("c", "pwd; exec busybox httpd -f -p 80 -h /etc");
         server["workingDir"] = json!("/volume/new/folder");

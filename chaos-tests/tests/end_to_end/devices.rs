@@ -94,7 +94,7 @@ pub fn device_plugin_and_dra_driver_allocate_devices(fixture: &Fixture) -> Resul
     devices.sort();
     ensure!(devices[0].starts_with("first\n") && devices[1].starts_with("second\n"), "{devices:?}");
     ensure!(devices[0].split_whitespace().skip(1).eq(["0"; 4]), "the device cannot be read: {devices:?}");
-    ensure!(names("Pending")?.len() == 1, "there is no third device");
+    ensure!(names("Pending")?.len() == 1, "exactly one pod should be Pending, because only two devices are healthy");
 
     if !CDI_DEVICES.is_refused(&kubectl, "claiming")? {
         kubectl.run(&["wait", "--for=condition=Ready", "pod/claiming", "--timeout=120s"])?;
@@ -182,7 +182,10 @@ pub fn dra_device_satisfies_extended_resource_request(fixture: &Fixture) -> Resu
     kubectl.run(&["wait", "--for=condition=Ready", "pod/asking", "--timeout=120s"])?;
 
     let seen = |container: &str| kubectl.run(&["exec", "asking", "-c", container, "--", "sh", "-c", "echo $CLAIMED"]);
-    ensure!((seen("with")?.as_str(), seen("without")?.as_str()) == ("one\n", "\n"), "a container has another's device");
+    ensure!(
+        (seen("with")?.as_str(), seen("without")?.as_str()) == ("one\n", "\n"),
+        "only the requesting container should have the device"
+    );
     let claim = kubectl.get(&["resourceclaims"])?["items"][0].clone();
     let name = claim["metadata"]["name"].as_str().unwrap_or_default().to_owned();
     ensure!(name.starts_with("asking-extended-resources-"), "{claim}");

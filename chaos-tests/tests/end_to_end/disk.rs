@@ -1,4 +1,4 @@
-//! Durability across power failures, which `kill -9` cannot test because the page cache survives it.
+//! Durability across power failures. `kill -9` cannot test this, because the page cache outlives the process.
 
 use std::{
     fs::File,
@@ -62,7 +62,7 @@ pub fn writes_are_acknowledged_after_quorum_fsync(fixture: &Fixture) -> Result<(
     let mut tracers = Vec::new();
     for node in SERVERS {
         let running = fixture.cluster.processes(node, "server")?;
-        ensure!(running.len() == 1, "{node} runs {running:?}");
+        ensure!(running.len() == 1, "expected one server process on {node}, found {running:?}");
         tracers.push(Tracer::start(&fixture.files, running[0], fixture.cluster.folder().join(format!("{node}.strace")))?);
     }
     eventually(DEADLINE, "every member is traced", || {
@@ -85,7 +85,7 @@ pub fn writes_are_acknowledged_after_quorum_fsync(fixture: &Fixture) -> Result<(
         for tracer in &tracers {
             synced += usize::from(tracer.syncs()?.iter().any(|(begin, end)| *begin >= began && *end <= answered));
         }
-        ensure!(synced >= 2, "{synced} of three members synced between {began} and the answer at {answered}");
+        ensure!(synced >= 2, "{synced} of three members synced between the request at {began} and the response at {answered}");
     }
     etcdctl.run(0, &["del", "test/traced"]).map(drop)
 }

@@ -100,7 +100,7 @@ fn custom_resources_own_and_are_owned(kubectl: &Kubectl) -> Result<()> {
             run(kubectl, &["delete", left[0], left[1]])?;
         }
     }
-    // Leave one for the namespace deletion to remove.
+    // Leave one Widget for the namespace deletion to remove.
     kubectl.run_with(&["create", "-f", "-"], &object("Widget", "last", None)).map(drop)
 }
 

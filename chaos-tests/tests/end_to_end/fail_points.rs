@@ -38,7 +38,7 @@ fn set(address: &str, point: &str, term: &str) -> Result<String> {
 }
 
 /// With `GOFAIL_HTTP` set, a member crashes at the requested failpoint and keeps its acknowledged writes. The failpoint is
-/// between the log and the state commit, where the most can be lost.
+/// between the log append and the state commit, where the risk of data loss is highest.
 pub fn member_crashes_at_failpoint_and_keeps_its_writes(fixture: &Fixture) -> Result<()> {
     let folder = tempfile::tempdir()?;
     let port = fixture.cluster.port() + 120;
@@ -55,7 +55,7 @@ pub fn member_crashes_at_failpoint_and_keeps_its_writes(fixture: &Fixture) -> Re
     ensure!(answer.contains("400"), "{answer}");
     let answer = set(&points, "beforeCommit", "panic")?;
     ensure!(answer.contains("204"), "{answer}");
-    ensure!(etcdctl(&["put", "b", "two"]).is_err(), "a member that ends acknowledges nothing");
+    ensure!(etcdctl(&["put", "b", "two"]).is_err(), "the write was acknowledged although the member should have crashed");
     let ended = eventually(DEADLINE, "the member ends", || Ok(member.0.try_wait()?))?;
     ensure!(ended.signal().is_some(), "{ended}");
 

@@ -1,11 +1,11 @@
-//! Features that an old containerd lacks. There, a test asserts the event that reports it.
+//! Features that older containerd versions lack. On those versions, tests check for the event that reports the missing feature.
 
 use anyhow::{Result, ensure};
 use kontiki_chaos_tests::{cluster::eventually, kubectl::Kubectl};
 
 use super::DEADLINE;
 
-/// A feature as events name it, and the first version of containerd that has it.
+/// A feature's name in event messages, and the first containerd version that supports it.
 pub struct Feature(&'static str, (u32, u32));
 
 pub const CDI_DEVICES: Feature = Feature("CDI devices", (1, 7));
@@ -21,7 +21,7 @@ impl Feature {
         Ok(numbers < vec![self.1.0, self.1.1])
     }
 
-    /// If the runtime lacks the feature, waits for the pod's event about it, and returns true.
+    /// Returns whether the runtime lacks the feature. If so, first waits for the pod event that reports it as unsupported.
     pub fn is_refused(&self, kubectl: &Kubectl, pod: &str) -> Result<bool> {
         if !self.is_missing(kubectl)? {
             return Ok(false);

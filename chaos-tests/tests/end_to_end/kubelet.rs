@@ -72,7 +72,7 @@ pub fn nodes_start_together(fixture: &Fixture) -> Result<()> {
     let records = fixture.cluster.records();
     for node in records.nodes() {
         let said = fs::read_to_string(records.node(&node).join("init.log")).context("read what a node's init said")?;
-        ensure!(!said.contains("create interface"), "{node} did not start at the first try: {said}");
+        ensure!(!said.contains("create interface"), "{node} did not start on the first attempt: {said}");
     }
     Ok(())
 }
@@ -154,7 +154,7 @@ pub fn log_rotation_loses_no_lines(fixture: &Fixture) -> Result<()> {
         followed.lines().filter_map(|line| line.strip_prefix("line-").and_then(|number| number.parse().ok())).collect();
     let gap = numbers.windows(2).find(|pair| pair[1] != pair[0] + 1);
     ensure!(gap.is_none() && !numbers.is_empty(), "lines are missing: {gap:?}");
-    ensure!(followed.contains(&newest), "the follower stopped before {newest}");
+    ensure!(followed.contains(&newest), "kubectl logs -f stopped before {newest}");
     Ok(())
 }
 
@@ -167,7 +167,7 @@ pub fn system_reserved_and_pod_pids_limit_apply(fixture: &Fixture) -> Result<()>
         let kibibytes = |what: &str| status[what]["memory"].as_str()?.strip_suffix("Ki")?.parse::<u64>().ok();
         let kept = kibibytes("capacity").zip(kibibytes("allocatable")).map(|(all, left)| all - left);
         // Includes the 100Mi hard eviction threshold.
-        ensure!(kept == Some(101 << 10), "{kept:?} Ki");
+        ensure!(kept == Some(101 << 10), "unexpected reserved memory: {kept:?} Ki");
         Ok(Some(()))
     })?;
     let many = "i=0; while [ $i -lt 300 ]; do sleep 600 & i=$((i+1)); done; echo all";
@@ -176,8 +176,8 @@ pub fn system_reserved_and_pod_pids_limit_apply(fixture: &Fixture) -> Result<()>
     kubectl.run(&["delete", "pod", "many"]).map(drop)
 }
 
-/// With the static CPU manager policy, a container that requests a whole CPU gets it exclusively. An already running pod loses
-/// that CPU until the container is deleted.
+/// With the static CPU manager policy, a container that requests a whole CPU gets it exclusively. That CPU is removed from an
+/// already running pod's cpuset until the exclusive container is deleted.
 pub fn static_cpu_policy_assigns_exclusive_cpu(fixture: &Fixture) -> Result<()> {
     set(fixture, "cpuManagerPolicy: static\nkubeReserved: {cpu: 1}\n")?;
     check_exclusive_cpu(&fixture.kubectl()?)
@@ -196,7 +196,10 @@ fn check_exclusive_cpu(kubectl: &Kubectl) -> Result<()> {
     apply(kubectl, &[alone])?;
     kubectl.run(&["wait", "--for=condition=Ready", "pod/alone", "--timeout=120s"])?;
     let (own, left) = (cpus("alone")?, cpus("shares")?);
-    ensure!(own.parse::<u32>().is_ok() && left != all && !left.split([',', '-']).any(|cpu| cpu == own), "{own} of {all}, {left}");
+    ensure!(
+        own.parse::<u32>().is_ok() && left != all && !left.split([',', '-']).any(|cpu| cpu == own),
+        "exclusive CPU: {own}, all CPUs: {all}, shared CPUs: {left}"
+    );
     kubectl.run(&["delete", "pod", "alone"])?;
     eventually(DEADLINE, "the CPU returns to the shared pool", || Ok((cpus("shares")? == all).then_some(())))?;
     kubectl.run(&["delete", "pod", "shares"]).map(drop)
@@ -239,10 +242,13 @@ pub fn seccomp_profiles_block_system_calls(fixture: &Fixture) -> Result<()> {
         ensure!(found.matches(wanted).count() == 2, "{name}: {found}");
         let bits: Vec<_> = found.lines().filter_map(|line| line.strip_prefix("CapEff:")).map(str::trim).collect();
         let admin = bits.iter().any(|bits| u64::from_str_radix(bits, 16).is_ok_and(|bits| bits & (1 << 21) != 0));
-        ensure!(admin == (*name == "seccomp-privileged"), "{name} has another capability: {found}");
+        ensure!(admin == (*name == "seccomp-privileged"), "only the privileged pod should have CAP_SYS_ADMIN; {name}: {found}");
         ensure!(found.contains("NoNewPrivs:\t1") == (*name == "seccomp-user"), "{name}: {found}");
     }
-    ensure!(sh("seccomp-default", "busybox unshare -U true").is_err(), "a namespace was made under the runtime's profile");
+    ensure!(
+        sh("seccomp-default", "busybox unshare -U true").is_err(),
+        "the RuntimeDefault profile allowed creating a user namespace"
+    );
     let refused = sh("seccomp-own", "busybox mkdir /new").err().context("the own profile refuses nothing")?.to_string();
     ensure!(refused.contains("No space left"), "{refused}");
     sh("seccomp-privileged", "busybox mkdir /new").context("a privileged container has no profile")?;
@@ -299,7 +305,8 @@ pub fn graceful_node_shutdown_terminates_pods(fixture: &Fixture) -> Result<()> {
     kubectl.run(&["delete", "pod", "leaves", "stays"]).map(drop)
 }
 
-/// A manifest file runs a static pod, and changing the file replaces it. Deleting the mirror pod does not restart it.
+/// A manifest file starts a static pod, and changing the file replaces the pod. Deleting the mirror pod does not restart the
+/// static pod.
 pub fn static_pods_run_and_have_mirror_pods(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     let file = fixture.cluster.node(NODE).join("etc/manifests/fixed.yaml");
@@ -331,9 +338,10 @@ pub fn static_pods_run_and_have_mirror_pods(fixture: &Fixture) -> Result<()> {
         let again = running("first")?;
         Ok((again["metadata"]["uid"] != first["metadata"]["uid"]).then_some(again))
     })?;
-    ensure!(container(&again) == container(&first), "deleting the mirror started another container");
+    ensure!(container(&again) == container(&first), "deleting the mirror pod restarted the container");
     write("second")?;
-    // The old mirror pod remains until its pod has terminated, so the new pod's logs can appear shortly before its status.
+    // The old mirror pod remains until the old static pod has terminated, so the new pod's logs can appear shortly before its
+    // status.
     eventually(DEADLINE, "another text is another pod", || {
         Ok((container(&running("second")?) != container(&first)).then_some(()))
     })?;

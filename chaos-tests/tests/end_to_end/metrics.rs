@@ -112,8 +112,8 @@ pub fn metrics_have_kubernetes_names(fixture: &Fixture) -> Result<()> {
         kubectl.run(&["exec", "measured", "--", "curl", "-sk", "-H", &authorization, &url])
     };
     for port in [10257, 10259] {
-        ensure!(ask(port, "/healthz")? == "ok", "port {port} does not say that it lives");
-        ensure!(ask(port, "/metrics")?.contains("Forbidden"), "the metrics at port {port} need no authorization");
+        ensure!(ask(port, "/healthz")? == "ok", "/healthz on port {port} did not return ok");
+        ensure!(ask(port, "/metrics")?.contains("Forbidden"), "the metrics on port {port} are readable without authorization");
     }
     let reader = ["clusterrolebinding", "measuring"];
     let rights = ["--clusterrole=system:monitoring", "--serviceaccount=default:default"];
@@ -122,13 +122,13 @@ pub fn metrics_have_kubernetes_names(fixture: &Fixture) -> Result<()> {
         [(10257, "cronjob_controller_job_creation_skew_duration_seconds"), (10259, "scheduler_pod_scheduling_attempts")]
     {
         let page = ask(port, "/metrics")?;
-        ensure!(page.contains(name), "port {port} says nothing of {name}: {page}");
+        ensure!(page.contains(name), "port {port} does not expose the metric {name}: {page}");
     }
     kubectl.run(&[&["delete"], &reader[..]].concat())?;
     // Tools that ignore fields owned by system components rely on these field manager names.
     let managers = "jsonpath={.metadata.managedFields[*].manager}";
     let managers = kubectl.run(&["get", "node", "agent-1", "--show-managed-fields", "-o", managers])?;
     let own = |name: &str| managers.split(' ').any(|manager| manager == name);
-    ensure!(own("kubelet") && own("kube-controller-manager"), "the node is managed by {managers}");
+    ensure!(own("kubelet") && own("kube-controller-manager"), "unexpected field managers of the node: {managers}");
     kubectl.run(&["delete", "pod", "measured"]).map(drop)
 }

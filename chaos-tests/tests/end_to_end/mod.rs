@@ -49,7 +49,8 @@ macro_rules! on_new_clusters {
 }
 
 pub fn cases() -> Vec<Case> {
-    // A server of the quick build costs more CPU time than most tests. `make test-release` sets the variable.
+    // Default to one server, because each server of the quick build uses more CPU time than most tests. `make test-release` sets
+    // this variable to use three.
     let small = if std::env::var_os("KONTIKI_TEST_FULL_SIZE").is_some() { FULL_SIZE } else { ONE_SERVER };
     let with_three_servers = on_new_clusters![FULL_SIZE;
         disk::writes_are_acknowledged_after_quorum_fsync,
@@ -154,10 +155,10 @@ fn down_leaves_nothing_behind(fixture: &Fixture) -> Result<()> {
     }
     let name = &fixture.cluster.name;
     for path in [format!("/run/netns/kontiki-{name}"), format!("/sys/fs/cgroup/memory/kontiki/{name}")] {
-        ensure!(!Path::new(&path).exists(), "{path} is left");
+        ensure!(!Path::new(&path).exists(), "{path} was not removed");
     }
-    ensure!(!fixture.cluster.state().join(name).exists(), "the state is left");
+    ensure!(!fixture.cluster.state().join(name).exists(), "the state directory was not removed");
     let config = std::fs::read_to_string(&fixture.cluster.kubeconfig)?;
-    ensure!(!config.contains(&format!("kontiki-{name}")), "the kubeconfig still names the cluster");
+    ensure!(!config.contains(&format!("kontiki-{name}")), "the kubeconfig still contains the cluster");
     Ok(())
 }

@@ -96,8 +96,8 @@ fn status(kubectl: &Kubectl, pod: &str) -> Result<Value> {
     Ok(serde_json::from_str::<Value>(&text).context("parse what kubectl printed")?["status"].clone())
 }
 
-/// Volumes have the same modes and owners as in Kubernetes, and are updated when their sources change. A pod that may not run
-/// reports the reason in its status.
+/// Volumes have the same modes and owners as in Kubernetes, and are updated when their sources change. A pod that the kubelet
+/// refuses to run reports the reason in its status.
 pub fn volumes_update_when_their_sources_change(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], PODS)?;
@@ -115,13 +115,13 @@ pub fn volumes_update_when_their_sources_change(fixture: &Fixture) -> Result<()>
     ensure!(modes == "2777 4000\n3777 4000\n440 4000\n", "{modes}");
     let found = sh("busybox hostname; busybox grep lighthouse /etc/hosts; busybox df -k /memory | busybox tail -1")?;
     ensure!(found.contains("harbour.bay.default.svc.cluster.local") && found.contains("10.1.2.3\tlighthouse"), "{found}");
-    ensure!(found.contains("8192"), "the limit of a volume in memory: {found}");
+    ensure!(found.contains("8192"), "the memory-backed emptyDir has the wrong size limit: {found}");
     sh(&format!("echo here > /own/note; cat /empty/volumes/x/note {image_file}")).and_then(|text| {
         ensure!(text.starts_with("here\n") && text.contains("root:x:0:0"), "{text}");
         Ok(())
     })?;
     for place in ["/image/etc/passwd", "/map/own", "/labels/own"] {
-        ensure!(sh(&format!("echo x > {place}")).is_err(), "a container writes to {place}");
+        ensure!(sh(&format!("echo x > {place}")).is_err(), "the container can write to the read-only path {place}");
     }
     let of_token = sh("busybox stat -f -c %T /var/run/secrets/kubernetes.io/serviceaccount/")?;
     ensure!(of_token == "tmpfs\n", "a token was written to the disk: {of_token}");
@@ -143,7 +143,7 @@ pub fn volumes_update_when_their_sources_change(fixture: &Fixture) -> Result<()>
     kubectl.run(&["delete", "pod", "volumes", "no-root", "forbidden"]).map(drop)
 }
 
-/// Pods must not reach the nodes' image pull proxy, because it can connect to the host's 127.0.0.1.
+/// Pods must not reach the nodes' image pull proxy, because the proxy can connect to the host's 127.0.0.1.
 pub fn pods_cannot_reach_the_image_pull_proxy(fixture: &Fixture) -> Result<()> {
     start_shared_pod(&fixture.kubectl()?)?;
     let connect = ["exec", "shared", "-c", "other", "--", "busybox", "nc", "-w", "5", "10.89.0.1", "3128"];
@@ -177,7 +177,7 @@ pub fn exec_attach_port_forward_cp_and_debug_work(fixture: &Fixture) -> Result<(
     let there = kubectl.run(&["exec", "shared", "-c", "other", "--", "cat", "/tmp/carried"])?;
     ensure!(there == "over there", "{there}");
     let processes = kubectl.run(&["exec", "shared", "-c", "other", "--", "busybox", "ps"])?;
-    ensure!(processes.contains("httpd"), "the other container's process is not seen: {processes}");
+    ensure!(processes.contains("httpd"), "the other container's process is not visible: {processes}");
     let debug = ["debug", "shared", "--image=nginx:1.21", "--container=look", "--target=web", "--", "sh", "-c", "echo looked"];
     kubectl.run(&debug)?;
     eventually(DEADLINE, "what an ephemeral container printed", || {
@@ -197,7 +197,7 @@ fn forwarded(kubectl: &Kubectl) -> Result<()> {
         // Keep the pipe open: kubectl prints a line per connection and would exit on a broken pipe.
         let mut output = BufReader::new(child.stdout.take().context("no output")?);
         output.read_line(&mut line)?;
-        // Forwarding from 127.0.0.1:40000 -> 8080
+        // Example line: `Forwarding from 127.0.0.1:40000 -> 8080`
         let port = line.split(':').nth(1).and_then(|rest| rest.split(' ').next()).and_then(|port| port.parse::<u16>().ok());
         let port = port.with_context(|| format!("no port in {line:?}"))?;
         for _ in 0..2 {
@@ -211,7 +211,7 @@ fn forwarded(kubectl: &Kubectl) -> Result<()> {
         drop(output);
         Ok(())
     })();
-    // The `timeout` that kubectl runs under passes the signal on.
+    // kubectl runs under `timeout`, which forwards the signal.
     nix::sys::signal::kill(nix::unistd::Pid::from_raw(i32::try_from(child.id())?), nix::sys::signal::Signal::SIGTERM)?;
     child.wait()?;
     asked

@@ -78,7 +78,7 @@ pub fn standalone_api_server_works_on_etcd(fixture: &Fixture) -> Result<()> {
         let step = format!("without-{number}");
         eventually(DEADLINE, "a change is made without a member", || Ok(apply(&step).ok()))?;
         let seen = kubectl.run(&["get", "configmap", "a", "-o", "jsonpath={.data.step}"])?;
-        ensure!(seen == step, "{seen} after {step}");
+        ensure!(seen == step, "read {seen} after writing {step}");
         members.insert(number, member(&fixture.files, folder.path(), &ports, number)?);
     }
     Ok(())

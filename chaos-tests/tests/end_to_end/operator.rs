@@ -20,7 +20,7 @@ use super::{DEADLINE, Fixture};
 const NAMESPACE: &str = "operator";
 const WISHES: &str = "role=wish";
 
-/// A kube-rs operator copies a ConfigMap into an owned one, recreates the copy when it is deleted, fails over to a second
+/// A kube-rs operator maintains an owned copy of a ConfigMap, recreates the copy when it is deleted, fails over to a second
 /// instance, and relies on garbage collection for cleanup.
 pub fn operator_reconciles_and_fails_over(fixture: &Fixture) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
@@ -49,7 +49,7 @@ async fn story(client: Client) -> Result<()> {
     operator.abort();
 
     maps.patch("wish", &PatchParams::default(), &Patch::Merge(json!({"data": {"text": "three"}}))).await?;
-    ensure!(!(*first.borrow() && *second.borrow()), "both lead");
+    ensure!(!(*first.borrow() && *second.borrow()), "both instances are leaders");
     drop(first);
     first_ended.await??;
     leads(&mut second).await.context("the second instance")?;

@@ -1,4 +1,4 @@
-//! Pods: real containers behind a Service, as a user's kubectl sees them.
+//! Tests of pods that run real containers behind a Service, driven through kubectl.
 
 use std::{
     collections::BTreeSet,
@@ -105,7 +105,7 @@ fn names_resolve(kubectl: &Kubectl) -> Result<()> {
     Ok(())
 }
 
-/// The host reaches a node port on 127.0.0.1, and a load balancer at the address that the Service is given.
+/// The host can reach a NodePort on 127.0.0.1, and a LoadBalancer Service at its ingress IP.
 fn reached_from_outside(kubectl: &Kubectl) -> Result<()> {
     kubectl.run(&["expose", "deployment", "nginx", "--name=nginx-outside", "--port=80", "--type=LoadBalancer"])?;
     let address = eventually(DEADLINE, "an address of the load balancer", || {
@@ -144,7 +144,7 @@ pub fn scaling_fills_the_workers(fixture: &Fixture) -> Result<()> {
     eventually(DEADLINE, "two pods that fit nowhere", || {
         let list = get(&kubectl, &["pods", "-l", "app=nginx", "--field-selector=status.phase=Pending"])?;
         let told = items(&list).filter(|pod| pod["status"]["conditions"][0]["message"] == wanted).count();
-        ensure!(told == 2, "{told} pods were told so: {list}");
+        ensure!(told == 2, "{told} pods have the expected unschedulable message: {list}");
         Ok(Some(()))
     })?;
     let events = kubectl.run(&["get", "events", "--field-selector=reason=FailedScheduling"])?;
@@ -282,7 +282,7 @@ pub fn pods_are_configured_probed_and_restarted(fixture: &Fixture) -> Result<()>
         Ok((log == "blue s3cret fed\nprepared\nfrom the map33\n").then_some(()))
             .map_err(|_: std::convert::Infallible| anyhow::anyhow!(log))
     })?;
-    ensure!(!is_ready(&get(&kubectl, &["pod", "fed"])?), "a pod whose probe fails is not ready");
+    ensure!(!is_ready(&get(&kubectl, &["pod", "fed"])?), "the pod is ready although its readiness probe fails");
     kubectl.run(&["exec", "fed", "--", "sh", "-c", "echo > /tmp/ready"])?;
     kubectl.run(&["wait", "--for=condition=Ready", "pod/fed", "--timeout=120s"])?;
     let state = |pod: &str| -> Result<Value> { Ok(get(&kubectl, &["pod", pod])?["status"]["containerStatuses"][0].clone()) };
@@ -362,7 +362,7 @@ pub fn an_imported_image_runs(fixture: &Fixture) -> Result<()> {
     kubectl.run(&["delete", "pod", "imported"]).map(drop)
 }
 
-/// Containers keep running when every agent is killed with SIGKILL, and new ones can be created afterwards.
+/// Containers keep running when every agent is killed with SIGKILL, and new containers can be created afterwards.
 pub fn containers_outlive_the_agent(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     deploy(&kubectl)?;
@@ -374,7 +374,7 @@ pub fn containers_outlive_the_agent(fixture: &Fixture) -> Result<()> {
     let before = identity(&ready(&kubectl, REPLICAS)?);
     for node in ["agent-1", "agent-2"] {
         let running = fixture.cluster.processes(node, "agent")?;
-        ensure!(running.len() == 1, "{node} runs {running:?}");
+        ensure!(running.len() == 1, "expected one agent process on {node}, found {running:?}");
         kill(Pid::from_raw(running[0]), Signal::SIGKILL)?;
         eventually(DEADLINE, "the agent comes back", || {
             let now = fixture.cluster.processes(node, "agent")?;
@@ -386,7 +386,7 @@ pub fn containers_outlive_the_agent(fixture: &Fixture) -> Result<()> {
     })?;
     ensure!(page.contains("Welcome to nginx!"), "{page}");
     let after = identity(&ready(&kubectl, REPLICAS)?);
-    ensure!(before == after, "other containers run: {before:?} {after:?}");
+    ensure!(before == after, "the containers were replaced: before {before:?}, after {after:?}");
     let pods = ready(&kubectl, REPLICAS)?;
     kubectl.run(&["delete", "pod", name(&pods[0])])?;
     ready(&kubectl, REPLICAS).map(drop)

@@ -82,8 +82,8 @@ fn becomes(kubectl: &Kubectl, who: &str, answered: bool) -> Result<()> {
     eventually(DEADLINE, &what, || Ok((is_answered(kubectl, who) == answered).then_some(())))
 }
 
-/// NetworkPolicies allow only the selected clients, and apply from the moment a pod starts. Tests two clients of a Service
-/// before, with and after the policies, and a pod that connects immediately on startup.
+/// NetworkPolicies allow only the selected clients, and apply from the moment a pod starts. Tests two clients of a Service as
+/// policies are added and removed, and a pod that connects immediately on startup.
 pub fn network_policies_allow_only_selected_clients(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], PODS)?;
@@ -94,7 +94,7 @@ pub fn network_policies_allow_only_selected_clients(fixture: &Fixture) -> Result
     becomes(&kubectl, "friend", false)?;
     kubectl.run_with(&["apply", "-f", "-"], FRIENDS)?;
     becomes(&kubectl, "friend", true)?;
-    ensure!(!is_answered(&kubectl, "stranger"), "a stranger is answered");
+    ensure!(!is_answered(&kubectl, "stranger"), "a client that no policy allows can reach the Service");
     kubectl.run_with(&["apply", "-f", "-"], SILENT)?;
     kubectl.run(&["wait", "-n", "fenced", "--for=condition=Ready", "pod/silent", "--timeout=120s"])?;
     let said = kubectl.run(&["logs", "-n", "fenced", "silent"])?;

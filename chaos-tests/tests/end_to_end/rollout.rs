@@ -95,8 +95,8 @@ fn failures(requests: &[Request]) -> Vec<&str> {
     requests.iter().filter_map(|request| request.failure.as_deref()).collect()
 }
 
-/// Sends 50 requests per second through the Service during a rolling update, each on a new connection and without retries. None
-/// may fail with a 2 s `preStop` sleep, and only a few without it.
+/// Sends 50 requests per second through the Service during a rolling update, each on a new connection and without retries. With a
+/// 2 s `preStop` sleep, no request may fail. Without the hook, a few failures are tolerated.
 pub fn rolling_update_drops_no_request(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     fixture.cluster.import(&fixture.files.join("nginx.tar"))?;

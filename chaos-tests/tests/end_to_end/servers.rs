@@ -1,4 +1,4 @@
-//! The servers: their etcd API, and what survives when they are killed or stopped.
+//! Tests of the servers' etcd API, and of recovery after a server is killed or stopped.
 
 use std::{
     collections::BTreeMap,
@@ -34,7 +34,7 @@ pub fn etcdctl_works_against_any_member(fixture: &Fixture) -> Result<()> {
         let time = etcdctl.run(other, &["lease", "timetolive", lease, "--keys"])?;
         ensure!(time.contains("test/leased"), "{time}");
         etcdctl.run(member, &["lease", "revoke", lease])?;
-        ensure!(etcdctl.run(other, &["get", "test/leased"])?.is_empty(), "a revoked lease leaves its key");
+        ensure!(etcdctl.run(other, &["get", "test/leased"])?.is_empty(), "the key still exists after its lease was revoked");
         let members = etcdctl.run(member, &["member", "list"])?;
         ensure!(members.lines().filter(|line| line.contains("started")).count() == 3, "{members}");
     }
@@ -44,9 +44,9 @@ pub fn etcdctl_works_against_any_member(fixture: &Fixture) -> Result<()> {
 
 pub fn up_is_idempotent(fixture: &Fixture) -> Result<()> {
     let before = fixture.cluster.processes("server-1", "server")?;
-    ensure!(before.len() == 1, "server-1 runs {before:?}");
+    ensure!(before.len() == 1, "expected one server process on server-1, found {before:?}");
     fixture.cluster.up()?;
-    ensure!(before == fixture.cluster.processes("server-1", "server")?, "the servers were started again");
+    ensure!(before == fixture.cluster.processes("server-1", "server")?, "the servers were restarted");
     Ok(())
 }
 
@@ -101,7 +101,7 @@ fn kill_leaders(fixture: &Fixture, etcdctl: &Etcdctl, acknowledged: impl Fn() ->
         eventually(DEADLINE, "writes before a kill", || Ok((acknowledged() >= before + 40).then_some(())))?;
         let node = SERVERS[etcdctl.leader()?];
         let running = fixture.cluster.processes(node, "server")?;
-        ensure!(running.len() == 1, "{node} runs {running:?}");
+        ensure!(running.len() == 1, "expected one server process on {node}, found {running:?}");
         kill(Pid::from_raw(running[0]), Signal::SIGKILL)?;
         eventually(DEADLINE, "the server comes back", || {
             let now = fixture.cluster.processes(node, "server")?;
@@ -119,7 +119,7 @@ pub fn server_shuts_down_on_sigterm(fixture: &Fixture) -> Result<()> {
         Ok(std::fs::read_to_string(&log)?.lines().filter(|line| line.starts_with("server exited: Exited")).count())
     };
     let (before, running) = (ends()?, fixture.cluster.processes(node, "server")?);
-    ensure!(running.len() == 1, "{node} runs {running:?}");
+    ensure!(running.len() == 1, "expected one server process on {node}, found {running:?}");
     kill(Pid::from_raw(running[0]), Signal::SIGTERM)?;
     eventually(DEADLINE, "the server ends by itself", || Ok((ends()? > before).then_some(())))?;
     fixture.cluster.up().context("it is started again").map(drop)

@@ -123,8 +123,8 @@ pub fn services_resolve_and_route_to_their_endpoints(fixture: &Fixture) -> Resul
         .map(drop)
 }
 
-/// With topology-aware routing, each of two zones is hinted one of two replicas, wherever they run. Removing the annotation
-/// removes the hints.
+/// With topology-aware routing, the EndpointSlice hints assign one of the two replicas to each of the two zones, regardless of
+/// where the replicas run. Removing the annotation removes the hints.
 fn zones_get_endpoints(kubectl: &Kubectl) -> Result<()> {
     const ZONE: &str = "topology.kubernetes.io/zone";
     const MODE: &str = "service.kubernetes.io/topology-mode";
@@ -153,7 +153,7 @@ fn pods_reach_themselves(kubectl: &Kubectl, pods: &Value) -> Result<()> {
             format!("n=0; while [ $n -lt 20 ]; do n=$((n+1)); wget -qO- http://echo:8080/?from-{pod} >/dev/null || exit 1; done");
         kubectl.run(&["exec", pod, "--", "sh", "-c", &ask])?;
         let log = kubectl.run(&["logs", pod])?;
-        ensure!(log.contains(&format!("?from-{pod}")), "no request came back to {pod}: {log}");
+        ensure!(log.contains(&format!("?from-{pod}")), "no hairpin request reached {pod}: {log}");
     }
     Ok(())
 }
@@ -204,7 +204,7 @@ pub fn anti_affinity_and_preemption_work(fixture: &Fixture) -> Result<()> {
     kubectl.run(&["wait", "--for=condition=PodScheduled", "pod/holder", "--timeout=120s"])?;
     kubectl.run_with(&["create", "-f", "-"], &port_holder("taker", &node, "greater"))?;
     kubectl.run(&["wait", "--for=condition=PodScheduled", "pod/taker", "--timeout=120s"])?;
-    ensure!(kubectl.run(&["get", "pod", "holder"]).is_err(), "the lesser pod is still there");
+    ensure!(kubectl.run(&["get", "pod", "holder"]).is_err(), "the lower-priority pod was not preempted");
     let events = kubectl.run(&["get", "events", "--field-selector=reason=Preempted"])?;
     ensure!(events.contains("Preempted by pod") && events.contains(&node), "{events}");
     kubectl.run(&["delete", "pod/taker", "priorityclass/lesser", "priorityclass/greater", "--wait=false"]).map(drop)

@@ -119,7 +119,7 @@ pub fn csi_volumes_are_set_up_and_torn_down_in_order(fixture: &Fixture) -> Resul
     std::fs::write(volumes.join("disk-1/end"), "")?;
     // A terminated pod's volumes are detached even while the Pod object exists.
     eventually(DEADLINE, "the volume is taken from the node", || Ok(attachment(&kubectl)?.is_none().then_some(())))?;
-    ensure!(kubectl.get(&["pod", "driven"])?["status"]["phase"] == "Succeeded", "who ended the pod?");
+    ensure!(kubectl.get(&["pod", "driven"])?["status"]["phase"] == "Succeeded", "the pod's phase is not Succeeded");
     kubectl.run(&["delete", "pod", "driven"])?;
     let asked = driver.asked();
     let of = |volume: &str| asked.iter().filter(|asked| asked.volume == volume).map(|asked| asked.what).collect::<Vec<_>>();

@@ -39,15 +39,18 @@ pub fn user_namespace_maps_root_to_unprivileged_uid(fixture: &Fixture) -> Result
     kubectl.run(&["wait", "--for=condition=Ready", "pod/nobody", "--timeout=120s"])?;
     let inside = |script: &str| kubectl.run(&["exec", "nobody", "-c", "main", "--", "sh", "-c", script]);
     let owners = inside("busybox stat -c %u /data/file /own /etc/passwd /map/ca.crt /data /map /")?;
-    ensure!(owners.split_whitespace().all(|owner| owner == "0"), "root does not own what it should: {owners:?}");
+    ensure!(owners.split_whitespace().all(|owner| owner == "0"), "root does not own all of the pod's files: {owners:?}");
     let map = inside("cat /proc/self/uid_map")?;
     let numbers: Vec<u32> = map.split_whitespace().filter_map(|number| number.parse().ok()).collect();
     let [0, first, 65_536] = numbers[..] else { anyhow::bail!("unexpected users: {map:?}") };
-    ensure!(first >= 65_536 && first % 65_536 == 0, "the pod has users of the node: {map:?}");
+    ensure!(first >= 65_536 && first % 65_536 == 0, "the pod's UID range is misaligned or overlaps the node's UIDs: {map:?}");
     let running = processes_of(first)?;
-    ensure!(running.iter().filter(|command| command.contains("sleep 100000")).count() >= 2, "{first} runs {running:?}");
+    ensure!(
+        running.iter().filter(|command| command.contains("sleep 100000")).count() >= 2,
+        "expected both containers to run as host UID {first}, found {running:?}"
+    );
     let limit = inside("cat /sys/fs/cgroup/memory.max /sys/fs/cgroup/memory/memory.limit_in_bytes 2>/dev/null || true")?;
-    ensure!(limit.trim() == (64 << 20).to_string(), "the container may use {limit:?}");
+    ensure!(limit.trim() == (64 << 20).to_string(), "unexpected container memory limit: {limit:?}");
     let class = kubectl.run(&["get", "pod", "nobody", "-o", "jsonpath={.status.qosClass} {.spec.resources.requests.memory}"])?;
     ensure!(class == "Guaranteed 64Mi", "{class}");
     for (node, folder) in [("agent-1", "agent"), ("server-2", "store")] {
@@ -135,7 +138,7 @@ pub fn pod_with_unknown_runtime_handler_stays_pending(fixture: &Fixture) -> Resu
         Ok(kubectl.run(&["events", "--for=pod/fenced"])?.contains(said).then_some(()))
     })?;
     let phase = kubectl.run(&["get", "pod", "fenced", "-o", "jsonpath={.status.phase}"])?;
-    ensure!(phase == "Pending", "it is {phase}");
+    ensure!(phase == "Pending", "the pod is {phase} instead of Pending");
     kubectl.run(&["delete", "pod/fenced", "runtimeclass/fenced"]).map(drop)
 }
 

@@ -39,12 +39,12 @@ pub fn every_workload_kind_is_reconciled(fixture: &Fixture) -> Result<()> {
     eventually(DEADLINE, "the folder of a claim that is gone goes too", || Ok((!kept.exists()).then_some(())))
 }
 
-/// A PVC without a StorageClass gets a local volume on its pod's node, whose data survives the pod's replacement. Returns the
+/// A PVC without a StorageClass gets a local volume on its pod's node, and the data survives the pod's replacement. Returns the
 /// volume's directory on the host.
 fn files_outlive_pods(fixture: &Fixture, kubectl: &Kubectl) -> Result<PathBuf> {
     run(kubectl, &["exec", "web-0", "--", "sh", "-c", "echo kept > /data/file"])?;
     let before = get(kubectl, &["pod", "web-0"])?;
-    // kubectl waits by name, forever if the successor appears between its first read and its list.
+    // Do not wait: kubectl waits by name, and hangs if the replacement pod is created between kubectl's get and list requests.
     run(kubectl, &["delete", "pod", "web-0", "--wait=false"])?;
     eventually(DEADLINE, "the next pod finds the file", || {
         let is_next = get(kubectl, &["pod", "web-0"]).is_ok_and(|now| now["metadata"]["uid"] != before["metadata"]["uid"]);

@@ -1,4 +1,4 @@
-//! A node without servers, a restarting agent and an orderly shutdown.
+//! Tests of a node that cannot reach any server, of agent restarts, and of orderly node shutdown.
 
 use anyhow::{Result, ensure};
 use kontiki_chaos_tests::{
@@ -51,7 +51,7 @@ fn last_known_state(host: &Host) -> Result<()> {
     fleet.machines[1].shell("nft flush ruleset; ip link delete kontiki-pods")?;
     fleet.machines[1].start(&fleet.commands[1])?;
     check(&fleet)?;
-    // A server's state replaces the saved one.
+    // Once a server is reachable again, its state replaces the node's saved state.
     fleet.power_on(0)?;
     wait("the server responds", || run(host, "delete networkpolicy/only-m2 service/web --ignore-not-found"))?;
     fleet.wait_for_backends(3, ON_M1, &[1])?;
@@ -93,9 +93,10 @@ fn dns(host: &Host) -> Result<()> {
     Ok(())
 }
 
-/// SIGPWR is what the systemd unit sends at a shutdown. The pods' packets then get no response at all.
+/// Shuts down a node under load with SIGPWR, which the systemd unit sends at system shutdown, then powers it off. From then on,
+/// packets to its pods are silently dropped.
 fn shut_down_under_load<'a>(host: &'a Host, flags: &str) -> Result<Fleet<'a>> {
-    // The failure detector must not hide a late withdrawal.
+    // Disable failure detection, which would otherwise mask endpoints that are withdrawn too late.
     let mut fleet = Fleet::start(host, (1, "--disable-failure-detection"), (1, flags))?;
     fleet.serve(&[0, 1])?;
     fleet.wait_for_backends(0, WEB, &[0, 1])?;

@@ -1,4 +1,5 @@
-//! Node failures on joined machines. Nodes stay Ready for an hour without a heartbeat, so Kubernetes' own timeouts explain no result.
+//! Tests of node failures in multi-machine clusters. The node monitor grace period is one hour, so no test can pass through
+//! Kubernetes' standard node timeouts.
 
 mod alone;
 mod pods;
@@ -28,9 +29,9 @@ use crate::{
     wait,
 };
 
-/// The Service `web`.
+/// Cluster IP and port of the Service `web`.
 const WEB: &str = "10.96.0.80:80";
-/// Serves the node's name over HTTP. Its UDP port is closed.
+/// A script that serves the node's name over HTTP. Nothing listens on the UDP port.
 const SERVE: &str = "mkdir /www; echo $NODE >/www/index.html; httpd -h /www; trap exit TERM; sleep 86400 & wait";
 /// Timeout for requests that may be dropped.
 const SHORT: Duration = Duration::from_secs(1);
@@ -39,7 +40,7 @@ pub fn cases() -> Vec<Case> {
     suites::from_modules(&[("alone", alone::TESTS), ("pods", pods::TESTS), ("traffic", traffic::TESTS)])
 }
 
-/// The machines `m0`, `m1` and so on, at 192.0.2.10 and up. The first ones are servers.
+/// The machines `m0`, `m1` and so on, at 192.0.2.10 and up. Servers come first, then agents.
 struct Fleet<'a> {
     host: &'a Host,
     machines: Vec<Machine<'a>>,
@@ -47,7 +48,7 @@ struct Fleet<'a> {
 }
 
 impl<'a> Fleet<'a> {
-    /// Returns once each node has had a response from all others.
+    /// Starts the cluster and waits until each node's failure detector has reached all its peers.
     fn start(host: &'a Host, (servers, flags): (u8, &str), (agents, agent_flags): (u8, &str)) -> Result<Self> {
         let flags = format!("--node-monitor-grace-period-seconds 3600 {flags}");
         let machines = (0..servers + agents).map(|number| Machine::new(host, &format!("m{number}"), 10 + number));
@@ -71,7 +72,7 @@ impl<'a> Fleet<'a> {
         Ok(Self { host, machines, commands })
     }
 
-    /// Starts a [`web_pod`] on each of these machines, behind [`WEB`].
+    /// Starts a [`web_pod`] on each of `machines`, as backends of the [`WEB`] Service.
     fn serve(&self, machines: &[usize]) -> Result<()> {
         let mut objects: Vec<_> = machines.iter().map(|machine| web_pod(&format!("m{machine}"))).collect();
         let ports = json!([{ "name": "tcp", "port": 80, "nodePort": 30080 }, { "name": "udp", "port": 80, "protocol": "UDP" }]);
@@ -90,13 +91,13 @@ impl<'a> Fleet<'a> {
         self.machines[machine].start(&self.commands[machine])
     }
 
-    /// Waits until a series of requests all succeed, and reach exactly the pods of these machines.
+    /// Waits until 40 consecutive requests from machine `client` succeed and reach exactly the pods on the `expected` machines.
     fn wait_for_backends(&self, client: usize, address: &str, expected: &[usize]) -> Result<()> {
         let expected: BTreeSet<_> = expected.iter().map(|machine| format!("m{machine}")).collect();
         inside(&self.machines[client].network()?, || {
             wait(&format!("{address} leads from m{client} to {expected:?}"), || {
                 let reached = (0..40).map(|_| get(address, SHORT)).collect::<Result<BTreeSet<_>>>()?;
-                ensure!(reached == expected, "it leads to {reached:?}");
+                ensure!(reached == expected, "the requests reached {reached:?}");
                 Ok(())
             })
         })
@@ -167,7 +168,7 @@ fn exchange(mut stream: TcpStream, timeout: Duration) -> Result<String> {
     Ok(response.lines().last().context("the response is empty")?.to_owned())
 }
 
-/// Sends one query for a Service's addresses, without a retry, and checks their number.
+/// Sends one DNS query for a Service, without retries, and checks the number of addresses returned.
 fn resolve(service: &str, expected: u8) -> Result<()> {
     let name = [&[service.len() as u8], service.as_bytes(), b"\x07default\x03svc\x07cluster\x05local\0"].concat();
     let (socket, mut header) = (std::net::UdpSocket::bind("0.0.0.0:0")?, [0; 12]);

@@ -1,4 +1,4 @@
-//! Which pods of a lost node are replaced.
+//! Tests of which pods are replaced when their node is lost.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +18,8 @@ pub const TESTS: &[(&str, Test)] = &[
     ("failover_stops_while_much_of_the_cluster_is_lost", many_nodes),
 ];
 
-/// `kind` may also be `Recreate`.
+/// Builds a workload with an optional `kontiki.io/failover-after` annotation. The pseudo-kind `Recreate` is a Deployment with
+/// that strategy.
 fn annotated(kind: &str, name: &str, delay: Option<&str>) -> Value {
     let mut made = workload(if kind == "Recreate" { "Deployment" } else { kind }, name, &json!({}));
     let mut template = made["spec"]["template"].clone();
@@ -35,13 +36,13 @@ fn annotated(kind: &str, name: &str, delay: Option<&str>) -> Value {
     made
 }
 
-/// Waits until exactly these space-separated apps have a pod that matches.
+/// Waits until the `app` labels of the pods that satisfy `matches` equal the space-separated set in `expected`.
 fn wait_for_apps(host: &Host, expected: &str, matches: impl Fn(&Value) -> bool) -> Result<()> {
     wait(&format!("the apps are {expected}"), || {
         let pods: Value = serde_json::from_str(&run(host, "get pods -o json")?)?;
         let pods = pods["items"].as_array().into_iter().flatten().filter(|pod| matches(pod));
         let apps: BTreeSet<_> = pods.filter_map(|pod| pod["metadata"]["labels"]["app"].as_str()).collect();
-        ensure!(apps == expected.split_whitespace().collect(), "they are {apps:?}");
+        ensure!(apps == expected.split_whitespace().collect(), "the matching apps are {apps:?}");
         Ok(())
     })
 }
@@ -122,7 +123,8 @@ fn annotation(host: &Host) -> Result<()> {
     })
 }
 
-/// Three of a zone's four nodes are lost. A node outside the zone fails later; its failover proves that their delay has expired.
+/// Three of a zone's four nodes are lost. A node outside the zone fails later, so its failover proves that the failover delay of
+/// the first three nodes has expired.
 fn many_nodes(host: &Host) -> Result<()> {
     let mut fleet = Fleet::start(host, (1, "--failover-after 4s"), (8, ""))?;
     let kubectl = fleet.machines[0].kubectl()?;

@@ -1,4 +1,4 @@
-//! New connections avoid unreachable nodes, and only those.
+//! Tests that new connections avoid unreachable nodes and keep using all other nodes.
 
 use std::{
     io::ErrorKind,
@@ -30,7 +30,7 @@ pub const TESTS: &[(&str, Test)] = &[
 
 const STICKY: &str = "10.96.0.81:80";
 
-/// The pods' UDP port is closed, so a refusal shows that the datagram has reached one.
+/// The pods' UDP port is closed, so a `ConnectionRefused` error proves that the datagram reached a pod.
 fn reaches_a_pod(socket: &UdpSocket) -> Result<()> {
     socket.set_read_timeout(Some(SHORT))?;
     let result = socket.connect(WEB).and_then(|()| socket.send(b"?")).and_then(|_| socket.recv(&mut [0]));
@@ -67,7 +67,10 @@ fn kinds_of_service(host: &Host) -> Result<()> {
         ensure!(addresses == "192.0.2.10 192.0.2.11", "{addresses}");
         Ok(())
     })?;
-    ensure!(run(host, "get node m2 -o jsonpath={.spec.taints}")?.is_empty(), "the node is tainted without an opt-in");
+    ensure!(
+        run(host, "get node m2 -o jsonpath={.spec.taints}")?.is_empty(),
+        "the node is tainted although failover is not enabled"
+    );
 
     drop_packets("ip saddr 192.0.2.99")?;
     contains(&exchange(established, DEADLINE).context("the established connection")?, "m2")?;
@@ -110,11 +113,14 @@ fn alive(host: &Host) -> Result<()> {
     fleet.machines[4].power_off()?;
     fleet.wait_unreachable(4)?;
     fleet.wait_for_backends(1, WEB, &[2, 3])?;
-    ensure!((fleet.condition(2, "Unreachable")? + &fleet.condition(3, "Unreachable")?).is_empty(), "a running node is marked");
+    ensure!(
+        (fleet.condition(2, "Unreachable")? + &fleet.condition(3, "Unreachable")?).is_empty(),
+        "a running node is marked Unreachable"
+    );
     Ok(())
 }
 
-/// Dropping only the detector's packets makes nodes suspected while their pods serve.
+/// Drops the failure detector's packets but not TCP, so that nodes are suspected while their pods keep serving.
 fn suspicion(host: &Host) -> Result<()> {
     let fleet = Fleet::start(host, (1, "--pod-network direct"), (2, ""))?;
     apply(host, &[service("last", json!({ "clusterIP": "10.96.0.81", "selector": { "node": "m2" } }))])?;
@@ -129,7 +135,7 @@ fn suspicion(host: &Host) -> Result<()> {
     }
     fleet.wait_for_backends(0, WEB, &[0, 1])?;
     fleet.wait_for_backends(0, WEB, &[0, 1, 2])?;
-    ensure!(!run(host, "get events")?.contains("NodeUnreachable"), "a node that the server reaches was marked");
+    ensure!(!run(host, "get events")?.contains("NodeUnreachable"), "a node that the server can reach was marked Unreachable");
     Ok(())
 }
 

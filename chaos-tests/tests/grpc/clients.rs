@@ -36,7 +36,7 @@ fn documented(heading: &str, language: &str) -> Result<Vec<String>> {
     Ok(blocks.filter_map(|block| block.strip_prefix(language)?.strip_prefix('\n')).map(str::to_owned).collect())
 }
 
-/// An example of kontiki-client, which Cargo builds beside the directory of this test.
+/// Returns the path of a kontiki-client example binary, in Cargo's `examples` output directory.
 fn rust_example(name: &str) -> Result<PathBuf> {
     let path = env::current_exe()?.ancestors().nth(2).context("no target directory")?.join("examples").join(name);
     ensure!(path.is_file(), "{} is missing: run `cargo build --workspace --examples`", path.display());
@@ -53,7 +53,7 @@ impl<'a> Workstation<'a> {
     fn new(host: &'a Host) -> Result<Self> {
         let tools = text(&Command::new(repository("tools/client-tools.sh")).output()?)?.trim().into();
         let workstation = Self { host, tools };
-        // From a copy, because the build writes generated files into the source tree.
+        // Install from a copy, because the build writes generated files into the source tree.
         let install = "mkdir clients && cp -r \"$0/clients/python\" clients && cp -r \"$0/proto\" . && \
                        rm -rf clients/python/src/kontiki/api && \
                        python3 -m pip install --no-index --no-deps --no-build-isolation --no-compile \
@@ -96,7 +96,7 @@ struct Background {
 }
 
 impl Background {
-    /// Waits until the output contains `expected`, and returns all of it.
+    /// Waits until the output contains `expected`, and returns the whole output.
     fn wait_for(&mut self, expected: &str) -> Result<String> {
         let read = || fs::read_to_string(&self.log).unwrap_or_default();
         let is_over = || Ok((read().contains(expected) || self.process.0.try_wait()?.is_some()).then_some(()));
@@ -145,7 +145,7 @@ fn grpcurl_example(workstation: &Workstation<'_>) -> Result<()> {
     watcher.wait_for(r#""type": "DELETED""#).map(drop)
 }
 
-/// The clients' kubeconfig names only the server that dies.
+/// Tests client failover. The clients' kubeconfig lists only one server, which is then powered off.
 fn failover(host: &Host) -> Result<()> {
     let workstation = Workstation::new(host)?;
     let mut servers = [Machine::new(host, "s1", 1)?, Machine::new(host, "s2", 2)?, Machine::new(host, "s3", 3)?];

@@ -26,7 +26,7 @@ use crate::Test;
 pub const TESTS: &[(&str, Test)] = &[("output_is_that_of_kubectl", reading), ("the_readme_needs_no_kubectl", first_session)];
 
 const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
-/// The user `nobody`.
+/// UID and GID of the standard unprivileged user.
 const UNPRIVILEGED: u32 = 65534;
 
 fn reading(host: &Host) -> Result<()> {
@@ -58,13 +58,13 @@ fn outcome(output: &Output) -> String {
 fn same_as_kubectl(host: &Host) -> Result<()> {
     let kubectl = host.kubectl()?;
     for line in include_str!("get/commands.txt").lines().filter(|line| !line.starts_with('#')) {
-        // Ages and statuses may change between the two commands.
+        // Retry, because ages and statuses may change between the two commands.
         eventually(Duration::from_secs(30), line, || {
             let expected = kubectl.command(&words(line)).current_dir(host.directory()).output()?;
             let actual = host.command(&words(line)).output()?;
             let (ours, theirs) = (outcome(&actual), outcome(&expected));
             let difference = ours.lines().zip(theirs.lines()).find(|(ours, theirs)| ours != theirs);
-            ensure!(actual == expected, "kontiki and kubectl differ first in {difference:#?}");
+            ensure!(actual == expected, "first difference between kontiki and kubectl: {difference:#?}");
             Ok(Some(()))
         })?;
     }
@@ -160,7 +160,7 @@ fn without_root(host: &Host) -> Result<()> {
     let kubeconfig = home.path().join(".kube/config");
     fs::copy(host.directory().join("kubeconfig"), &kubeconfig)?;
     std::os::unix::fs::chown(&kubeconfig, Some(UNPRIVILEGED), None)?;
-    // The build directory may be private.
+    // Bind-mount the binary, because the unprivileged user may not have access to the build directory.
     let program = home.path().join("kontiki");
     File::create(&program)?;
     mount(binary().as_deref(), &program, None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
@@ -244,7 +244,7 @@ fn usage(host: &Host) -> Result<()> {
     Ok(())
 }
 
-/// Runs the commands of the README's first session, and expects the lines that it shows.
+/// Runs the commands in the README's "A first session" section, and checks that they print the documented output.
 fn first_session(host: &Host) -> Result<()> {
     let readme = fs::read_to_string(Path::new(REPOSITORY).join("README.md"))?;
     let section = readme.split_once("## A first session").context("no first session")?.1;

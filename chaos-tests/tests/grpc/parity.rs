@@ -79,7 +79,7 @@ fn mask(value: &mut Value) {
         Value::Array(items) => {
             items.retain(|item| item.get("manager").is_none_or(|manager| manager == "test" || manager == "other"));
             items.iter_mut().for_each(mask);
-            // The server orders `managedFields` by their times, in whole seconds.
+            // Sort for a stable comparison, because the server orders `managedFields` by timestamp with one-second resolution.
             if items.iter().all(|item| item.get("manager").is_some()) {
                 items.sort_by_key(Value::to_string);
             }

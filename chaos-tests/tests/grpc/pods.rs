@@ -67,14 +67,15 @@ fn theirs(host: &Host, line: &str) -> Result<Outcome> {
     outcome(host.kubectl()?.command(&words(line)))
 }
 
-/// Checks that both programs print the same and exit with the same code. Error texts vary between versions of kubectl.
+/// Checks that `kontiki` and kubectl have the same standard output and exit code. Standard error is not compared, because it
+/// varies between kubectl versions.
 fn same(host: &Host, line: &str) -> Result<Outcome> {
     let (ours, theirs) = (ours(host, line)?, theirs(host, line)?);
     ensure!((ours.code, &ours.stdout) == (theirs.code, &theirs.stdout), "{line}\nkontiki: {ours:?}\nkubectl: {theirs:?}");
     Ok(ours)
 }
 
-/// Checks that `kontiki` exits with 1 and names the cause.
+/// Checks that `kontiki` exits with code 1 and that its standard error contains `cause`.
 fn fails(host: &Host, line: &str, cause: &str) -> Result<Outcome> {
     let outcome = ours(host, line)?;
     ensure!(outcome.code == Some(1) && outcome.stderr.contains(cause), "{line}: expected {cause:?}: {outcome:?}");

@@ -135,7 +135,8 @@ impl Server {
     }
 }
 
-/// The headers of a user: `NAME`, `NAME as OTHER` to impersonate, or nothing for the anonymous user.
+/// Returns the authentication headers for `user`: `NAME`, `NAME as OTHER` to impersonate, or an empty string for the anonymous
+/// user.
 fn credentials(user: &str) -> Vec<(&'static str, String)> {
     match user.split_once(" as ") {
         Some((user, other)) => vec![("authorization", format!("Bearer {user}")), ("impersonate-user", other.to_owned())],
@@ -173,7 +174,7 @@ pub fn json_object(object: &Value) -> pb::Object {
     pb::Object { json: object.to_string().into(), ..Default::default() }
 }
 
-/// An apply request without a resource, which the server infers from the object.
+/// Builds an apply request without a `resource` field, so that the server infers the resource from the object.
 pub fn apply_request(object: &Value) -> pb::ApplyRequest {
     let options = pb::WriteOptions { field_manager: "test".into(), ..Default::default() };
     pb::ApplyRequest { object: Some(json_object(object)), options: Some(options), ..Default::default() }

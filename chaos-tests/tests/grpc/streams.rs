@@ -23,7 +23,7 @@ use crate::{
 pub const TESTS: &[(&str, Test)] = &[("logs_exec_attach_and_port_forward", streams)];
 
 const NAMESPACE: &str = "streams";
-/// The pod must run however full the host's disk is.
+/// Disables disk eviction and image GC, so that the pod runs even if the host's disk is nearly full.
 const KUBELET_CONFIG: &str = "{apiVersion: kubelet.config.k8s.io/v1beta1, kind: KubeletConfiguration, \
     imageGCHighThresholdPercent: 100, evictionHard: {nodefs.available: 0%, imagefs.available: 0%}}";
 /// `main` echoes its input, and `net` echoes TCP connections to port 7000 once they are half-closed.
@@ -174,7 +174,7 @@ async fn logs_and_attach(server: &Server) -> Result<()> {
     while followed != b"one\ntwo\ngot three\n" {
         followed.extend(log.message().await?.context("the log has ended")?.data);
     }
-    // An audit event completes when the server has released the stream.
+    // A stream's final audit event is logged only after the server closes the stream.
     drop((log, attached));
     ensure!(server.audit_event("follow").await?["objectRef"]["subresource"] == "log");
     ensure!(server.audit_event("attach").await?["objectRef"]["subresource"] == "attach");

@@ -53,7 +53,7 @@ fn load_adds_pods_and_nodes(host: &Host) -> Result<()> {
         wait_for(&format!("group    agents: {pods} Ready (min 1, max 4)"), || host.kontiki(&["status"]))
     };
 
-    // The HPA is created once there is load, because it evaluates at once and then only every 15 seconds.
+    // Create the HPA only after the load has started, because it syncs immediately and then only every 15 seconds.
     let horizontal = example("horizontal.yaml")?;
     let (workload, autoscaler) = horizontal.rsplit_once("---\n").context("no HPA")?;
     apply(workload)?;
@@ -84,7 +84,7 @@ fn load_adds_pods_and_nodes(host: &Host) -> Result<()> {
     kubectl.run(&["delete", "pod", "extra"])?;
     wait_for("but is kept: pod default/web-", events)?;
 
-    // Each change of its spec makes the HPA evaluate again.
+    // Keep changing the HPA's spec, because each change triggers an immediate sync.
     let mut window = 0;
     eventually(DEADLINE, "the HPA scales down", || {
         window = 1 - window;

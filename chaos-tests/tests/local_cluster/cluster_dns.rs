@@ -1,4 +1,5 @@
-//! The cluster DNS's ConfigMap, LoadBalancer addresses from pods, and what agents report around a node's start and failure.
+//! Tests of the cluster DNS ConfigMap, access to LoadBalancer addresses from pods, agent startup logs, and container status after
+//! a node failure.
 
 use std::{
     fs::{self, File},
@@ -19,7 +20,7 @@ pub const TESTS: &[(&str, crate::Test)] = &[("load_balancers_dns_settings_and_no
 
 const SERVER: &str = "server-1";
 const AGENT: &str = "agent-1";
-/// Pods that act as clients: the Service's own endpoint, a pod with a host port beside it, one on the other node, and a
+/// Pods that act as clients: the Service's own endpoint, a hostPort pod on the same node, a pod on the other node, and a
 /// `hostNetwork` pod on each node.
 const CLIENTS: [&str; 5] = ["web", "host-port", "remote", "near-node", "far-node"];
 
@@ -80,7 +81,8 @@ impl Cluster<'_> {
         self.serve_dns(5353, [192, 0, 2, 2])
     }
 
-    /// Answers every query to a UDP port of the pod `web` with one A record. The thread ends when the port stays idle.
+    /// Runs a fake DNS server on a UDP port of the pod `web`. It responds to every query with one A record, and exits after an
+    /// idle timeout.
     fn serve_dns(&self, port: u16, address: [u8; 4]) -> Result<()> {
         let marker = format!("{}-web", self.host.name);
         let mut processes = fs::read_dir("/proc")?.flatten().map(|entry| entry.path());
@@ -124,7 +126,8 @@ impl Cluster<'_> {
         for pod in CLIENTS {
             self.expect(pod, &format!("timeout 2 wget -qO- {address}"), "I am web")?;
             self.expect(pod, &format!("nslookup -type=a udp.example. {address}"), "192.0.2.1")?;
-            // The kubelet and the `hostNetwork` pods listen on these ports at every address of the node.
+            // These ports must be closed on the LoadBalancer address, although the kubelet and the `hostNetwork` pods listen on
+            // them on all node addresses.
             self.expect(pod, &format!("timeout 2 wget -qO- {address}:8080"), "refused")?;
             self.expect(pod, &format!("timeout 2 wget -qO- {address}:10250"), "refused")?;
         }
@@ -189,7 +192,7 @@ impl Cluster<'_> {
         Ok(())
     }
 
-    /// Expects the invalid ConfigMap that the previous step leaves.
+    /// Relies on the invalid ConfigMap left by the previous step.
     fn killed_node_reports_finish_times_and_keeps_dns_settings(&self) -> Result<()> {
         self.host.kontiki(&["node", "kill", AGENT])?;
         let end = eventually(DEADLINE, "the container restarts", || {

@@ -1,4 +1,5 @@
-//! CNI plugins in the embedded runtime, and the switches for the built-in proxy, policies and DNS.
+//! Tests of CNI plugins in the embedded runtime, and of the flags that disable the built-in Service proxy, NetworkPolicy
+//! enforcement and DNS.
 
 use std::{
     fs,
@@ -26,11 +27,11 @@ apiVersion: kind.x-k8s.io/v1alpha4
 networking: {disableDefaultCNI: true}
 nodes: [{role: control-plane}, {role: worker}]
 ";
-/// The node with a bridge, on which the faults are injected, and the node with `ptp`.
+/// `BRIDGED` is the node that uses the `bridge` plugin and receives the injected faults. `ROUTED` uses the `ptp` plugin.
 const BRIDGED: &str = "agent-1";
 const ROUTED: &str = "server-1";
 const CONFIGURATION: &str = "etc/cni/net.d/10-test.conflist";
-/// `portmap` with the faults that the file `/tmp/fault` selects.
+/// A wrapper around the `portmap` plugin that injects the fault named in `/tmp/fault`.
 const FAULTY: &str = r#"#!/bin/sh
 echo "$CNI_COMMAND $CNI_ARGS" >> /tmp/calls
 case "$(cat /tmp/fault 2> /dev/null) $CNI_COMMAND" in
@@ -119,7 +120,8 @@ fn pods_reach_each_other_and_services(cluster: &Cluster) -> Result<()> {
     for client in ["far", "near", "web"] {
         cluster.wait_for_reply(client, "web.default.svc.cluster.local:8000", "web")?;
     }
-    // `portmap` forwards the first host port. No plugin declares the capability on the other node.
+    // On the bridged node, `portmap` forwards the hostPort. On the other node no plugin declares the `portMappings` capability,
+    // so Kontiki forwards it.
     cluster.wait_for_reply("far", "10.89.0.101:8080", "web")?;
     cluster.wait_for_reply("web", "10.89.0.11:8080", "far")?;
     ensure!(!cluster.run(BRIDGED, &["nft", "list", "tables"])?.contains("kontiki-host-ports"), "the host port is mapped twice");
@@ -133,7 +135,8 @@ fn a_failing_plugin_leaks_nothing(cluster: &Cluster) -> Result<()> {
     cluster.create_pod("failing", BRIDGED)?;
     cluster.wait_for_event("failing", r#"plugin type="faulty" failed (add): injected fault"#)?;
     cluster.wait_for_event("failing", "clean up after the previous attempt")?;
-    // The address and the namespace are free although DEL fails too, and there is one attachment to retry.
+    // The pod's IP and network namespace are released even though DEL also fails. Its attachment record remains, so that DEL can
+    // be retried.
     cluster.wait_for_resources(2, 3)?;
     fs::remove_file(cluster.path(BRIDGED, "tmp/fault")?)?;
     cluster.kubectl.run(&["wait", "--for=condition=Ready", "--timeout=120s", "pod", "failing"])?;
@@ -153,7 +156,7 @@ fn a_hanging_plugin_leaks_nothing(cluster: &Cluster) -> Result<()> {
     eventually(DEADLINE, "the first plugin is killed and the next one runs", || {
         Ok(matches!(hanging()?.as_slice(), [false, .., true]).then_some(()))
     })?;
-    // The agent crashes during ADD, and the pod is deleted while it restarts.
+    // The agent crashes during ADD, and the pod is deleted while the agent restarts.
     let address = cluster.address("web")?;
     cluster.restart_agent(BRIDGED)?;
     cluster.kubectl.run(&["delete", "pod", "hanging", "--force"])?;
@@ -172,7 +175,7 @@ fn the_proxy_policies_and_dns_are_switched_off(cluster: &Cluster) -> Result<()> 
     cluster.kubectl.run_with(&["create", "--validate=false", "-f", "-"], &policy.to_string())?;
     let web = cluster.address("web")?;
     cluster.configure(BRIDGED, &json!({ "disable-network-policy": false }))?;
-    // With the DNS server off, its address is an ordinary Service.
+    // With the built-in DNS server disabled, the cluster DNS IP is proxied like any other Service IP.
     cluster.configure(ROUTED, &json!({ "disable-cluster-dns": true }))?;
     let slice = json!({
         "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "addressType": "IPv4",
@@ -239,7 +242,7 @@ impl Cluster<'_> {
         self.kubectl.run(&["get", "pod", pod, "-o", "jsonpath={.status.podIP}"])
     }
 
-    /// Kills a node's agent, which its init restarts.
+    /// Kills a node's agent, so that the node's init restarts it.
     fn restart_agent(&self, node: &str) -> Result<()> {
         let pid = eventually(DEADLINE, "the agent runs", || Ok(self.records.processes(node, "agent")?.into_iter().min()))?;
         node::signal(pid, Signal::SIGKILL)
@@ -279,7 +282,8 @@ impl Cluster<'_> {
         })
     }
 
-    /// Waits until the bridged node has `pods` addresses, namespaces and interfaces, and `attachments` stored attachments.
+    /// Waits until the bridged node has one IP, network namespace and interface for each of `pods` pods, and `attachments` stored
+    /// CNI attachment records.
     fn wait_for_resources(&self, pods: usize, attachments: usize) -> Result<()> {
         let count = |directory: PathBuf, prefix: &str| -> Result<usize> {
             let entries = fs::read_dir(&directory).with_context(|| directory.display().to_string())?.flatten();

@@ -59,7 +59,7 @@ nodes:
 fn refused(host: &Host, arguments: &[&str], parts: &[&str]) -> Result<()> {
     let Err(error) = host.kontiki(arguments) else { bail!("{arguments:?} succeeded") };
     let error = format!("{error:#}");
-    ensure!(parts.iter().all(|part| error.contains(part)), "{arguments:?} should name {parts:?}: {error}");
+    ensure!(parts.iter().all(|part| error.contains(part)), "the error of {arguments:?} should contain {parts:?}: {error}");
     Ok(())
 }
 
@@ -73,7 +73,7 @@ fn invalid_files_are_refused_before_anything_is_written(host: &Host) -> Result<(
     refused(host, &["up", "--config", "ipv6.yaml"], &["ipv6.yaml", "ipFamily"])?;
     refused(host, &["up", "--config", "flag.yaml"], &["flag.yaml", "event-ttl"])?;
     refused(host, &["up", "--config", "absent.yaml"], &["absent.yaml"])?;
-    ensure!(!host.state().exists() && !host.directory().join("created").exists(), "a refused `up` wrote something");
+    ensure!(!host.state().exists() && !host.directory().join("created").exists(), "a rejected `up` created files");
     Ok(())
 }
 
@@ -103,7 +103,7 @@ fn a_kind_file_configures_a_single_node_that_restarts_without_it(host: &Host) ->
     check_node(host)?;
     let registries = node.join("etc/registries.yaml");
     ensure!(fs::read_to_string(&registries)?.contains("localhost:5001"), "the mirror is lost");
-    ensure!(fs::metadata(&registries)?.mode() & 0o777 == 0o600, "others can read registries.yaml");
+    ensure!(fs::metadata(&registries)?.mode() & 0o777 == 0o600, "registries.yaml does not have mode 0600");
     Ok(())
 }
 

@@ -23,7 +23,7 @@ use super::registries::Registry;
 pub const TESTS: &[(&str, crate::Test)] = &[("pods_run_and_survive_restarts_of_containerd", all)];
 
 const NODE: &str = "agent-1";
-/// Counts its starts in a directory of the node, and serves the count.
+/// A script that appends a line to a hostPath file on each start, and serves the file over HTTP.
 const SERVER: &str = "echo started | tee -a /node/$HOSTNAME; exec httpd -f -p 80 -h /node";
 
 fn all(host: &Host) -> Result<()> {
@@ -31,7 +31,7 @@ fn all(host: &Host) -> Result<()> {
     let kubectl = host.kubectl()?;
     let runtime = kubectl.get(&["node", NODE])?["status"]["nodeInfo"]["containerRuntimeVersion"].to_string();
     ensure!(runtime.starts_with("\"containerd://"), "{runtime}");
-    // crun refuses a host that has cgroup v1 and v2 side by side.
+    // crun does not support hosts with a hybrid cgroup v1/v2 hierarchy.
     let handler = if Path::new("/sys/fs/cgroup/unified").exists() { "runc" } else { "crun" };
     let class =
         json!({ "apiVersion": "node.k8s.io/v1", "kind": "RuntimeClass", "metadata": { "name": "other" }, "handler": handler });
@@ -105,7 +105,8 @@ fn records(host: &Host) -> Records {
     Records { name: host.name.clone(), root: host.state(), size: Size { servers: 1, agents: 1 } }
 }
 
-/// A pod that is never restarted. The fields of `spec` and `container` are added to its spec and its container.
+/// Builds a pod with `restartPolicy: Never`. The fields of `spec` and `container` are merged into the pod spec and the container
+/// spec.
 pub(super) fn pod(name: &str, script: &str, spec: &Value, container: &Value) -> Value {
     let mut pod = json!({
         "apiVersion": "v1", "kind": "Pod", "metadata": { "name": name, "labels": { "app": name } },
@@ -181,7 +182,7 @@ fn outage(host: &Host, kubectl: &Kubectl) -> Result<()> {
     let valid = fs::read(&settings)?;
     fs::write(&settings, "[")?;
     let running = records.processes(NODE, "--config")?;
-    ensure!(running.len() == 1, "{NODE} runs {running:?}");
+    ensure!(running.len() == 1, "expected one containerd process on {NODE}, found {running:?}");
     node::signal(running[0], Signal::SIGKILL)?;
     let wait_for_report = |runtime: &str| {
         eventually(DEADLINE, "the node reports the outage", || {

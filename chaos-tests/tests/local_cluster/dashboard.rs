@@ -86,7 +86,7 @@ fn check_refusals(url: &str, launch_url: &str) -> Result<()> {
 
     // The browser's command line contains a single-use code instead of the token.
     let launch = &format!("GET {}", split(launch_url)?.1);
-    ensure!(expect(303, launch, &[host])?.contains(url), "{launch} does not lead to the page");
+    ensure!(expect(303, launch, &[host])?.contains(url), "{launch} does not redirect to the page");
     expect(401, launch, &[host]).map(drop)
 }
 
@@ -100,7 +100,8 @@ fn a_browser_shows_and_changes_the_cluster(host: &Host) -> Result<()> {
     let opened = eventually(DEADLINE, "a browser opens", || Ok(fs::read_to_string(host.directory().join("opened")).ok()))?;
     check_refusals(&admin.url, &opened)?;
 
-    // A user who may read the pods of one namespace and nothing else. The default port is in use.
+    // Start a second dashboard as a user who may only read pods in one namespace. The first dashboard already occupies the
+    // default port.
     let kubectl = host.kubectl()?;
     kubectl.run(&["create", "role", "pods", "--verb=get,list,watch", "--resource=pods"])?;
     kubectl.run(&["create", "rolebinding", "pods", "--role=pods", "--serviceaccount=default:default"])?;

@@ -26,7 +26,8 @@ pub const TESTS: &[(&str, crate::Test)] = &[
 /// Addresses of the host. The last one is also in the cluster's Service CIDR.
 const ADDRESSES: [&str; 4] = ["192.0.2.1", "192.0.2.2", "2001:db8::1", "10.96.77.1"];
 const HOST_ALIAS: &str = "10.89.0.254";
-/// Ports of echo servers on all addresses, on 192.0.2.2 only and on loopback only, and a port without a server.
+/// Echo server ports: `EVERYWHERE` listens on all addresses, `ONE_ADDRESS` on 192.0.2.2, and `LOOPBACK` on loopback. Nothing
+/// listens on `CLOSED`.
 const EVERYWHERE: u16 = 7001;
 const ONE_ADDRESS: u16 = 7002;
 const LOOPBACK: u16 = 7003;
@@ -100,7 +101,7 @@ fn relays_tcp_and_udp() -> Result<()> {
     echoes((HOST_ALIAS, ONE_ADDRESS))
 }
 
-/// Datagrams for the host's loopback or for a Service address do not arrive on the host.
+/// Checks that a node's datagrams do not reach the host if they target a loopback-only port or a Service address.
 fn nothing_leaks(host: &Host) -> Result<()> {
     let (on_loopback, everywhere) = (UdpSocket::bind("127.0.0.1:7005")?, UdpSocket::bind("0.0.0.0:7006")?);
     in_node(host, || {
@@ -157,7 +158,7 @@ fn in_node(host: &Host, check: impl FnOnce() -> Result<()> + Send + 'static) -> 
     thread.join().map_err(|_| anyhow!("the check panicked"))?
 }
 
-/// Sends a stream that is echoed after its half-close, and a datagram that needs fragmentation.
+/// Checks an echo server with a 1 MiB TCP stream followed by a half-close, and with a UDP datagram large enough to be fragmented.
 fn echoes(server: (&str, u16)) -> Result<()> {
     let data: Vec<u8> = (0..=250).cycle().take(1 << 20).collect();
     let mut stream = TcpStream::connect(server).with_context(|| format!("connect to {server:?}"))?;
@@ -167,11 +168,11 @@ fn echoes(server: (&str, u16)) -> Result<()> {
     let mut echo = Vec::new();
     stream.read_to_end(&mut echo).with_context(|| format!("read from {server:?}"))?;
     ensure!(echo == data, "{server:?} returned other data, {} bytes", echo.len());
-    ensure!(exchange_datagram(server, &data[..5000])? == data[..5000], "{server:?} returned another datagram");
+    ensure!(exchange_datagram(server, &data[..5000])? == data[..5000], "{server:?} did not echo the datagram unchanged");
     Ok(())
 }
 
-/// The socket is connected, so it accepts a reply only from the address that it sent to.
+/// Sends a datagram and returns the reply. The socket is connected, so only a reply from the server's address is accepted.
 fn exchange_datagram(server: (&str, u16), datagram: &[u8]) -> Result<Vec<u8>> {
     let socket = UdpSocket::bind(if server.0.contains(':') { "[::]:0" } else { "0.0.0.0:0" })?;
     socket.connect(server)?;

@@ -29,7 +29,7 @@ fn refused(host: &Host, arguments: &[&str], expected: &str) -> Result<()> {
     Ok(())
 }
 
-/// Connects from the cluster's link namespace.
+/// Connects from the network namespace that holds the cluster's bridge.
 fn connect(host: &Host, address: SocketAddr) -> Result<TcpStream> {
     let link = File::open(format!("/run/netns/kontiki-{}", host.name))?;
     let thread = std::thread::spawn(move || -> Result<TcpStream> {
@@ -103,6 +103,6 @@ fn scenario_file(host: &Host) -> Result<()> {
     let status = run.wait()?;
     cut?;
     ensure!(status.code() == Some(1) && report("junit.xml")?.contains("interrupted"), "{status}");
-    ensure!(!marker.exists(), "the node stays down");
+    ensure!(!marker.exists(), "the node is still stopped after the scenario was interrupted");
     Ok(())
 }

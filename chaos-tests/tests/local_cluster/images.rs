@@ -47,7 +47,7 @@ fn an_imported_image_runs_as_under_containerd(host: &Host) -> Result<()> {
         let pod = json!({ "nodeName": name, "hostUsers": nodes == 0, "volumes": [{ "name": "empty", "emptyDir": {} }] });
         let log = host.run_pod("", &pod, &container)?;
         ensure!(log.trim() == "1000\n2000 33\n1000 700\n0 755\nseed\nlinked", "on {name}: {log}");
-        ensure!(copies_of_busybox(&node.path().join("agent/images"))? == 0, "{name} has its own layers");
+        ensure!(copies_of_busybox(&node.path().join("agent/images"))? == 0, "{name} has its own copy of the shared layers");
         nodes += 1;
     }
     ensure!(nodes == 2 && copies_of_busybox(&host.state().join("layers"))? == 1);
@@ -58,7 +58,8 @@ fn copies_of_busybox(store: &Path) -> Result<usize> {
     Ok(fs::read_dir(store.join("layers"))?.flatten().filter(|layer| layer.path().join("bin/busybox").exists()).count())
 }
 
-/// A gzipped Docker archive: the layer of the tiny image, and one with a user, volumes and special files.
+/// Builds a gzipped Docker archive with two layers: the tiny image's layer, and a layer with a user, volume contents and special
+/// files.
 fn archive() -> Result<Vec<u8>> {
     let base = TinyImage::new(&Value::Null)?.layer;
     let mut layer = Builder::new(Vec::new());

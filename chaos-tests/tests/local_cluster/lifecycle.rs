@@ -52,9 +52,9 @@ fn up_prints_the_error_of_a_process_that_keeps_exiting(host: &Host) -> Result<()
     let up_with = |variable: &str, value: &str| failure(text(&host.command(&UP).env(variable, value).output()?));
     let error = up_with("KONTIKI_TOKEN_AUTH_FILE", "/missing/tokens.csv")?;
     ensure!(error.contains("the server of node server-1 keeps exiting") && error.contains("/missing/tokens.csv"), "{error}");
-    ensure!(!host.state().exists(), "a new cluster that never worked is left");
+    ensure!(!host.state().exists(), "the state of a new cluster that failed to start was not removed");
 
-    // The Nodes of a stopped cluster are still Ready in its store.
+    // `up` must also detect a failing agent when it restarts a stopped cluster, whose stored Node objects are still Ready.
     host.kontiki(&UP)?;
     host.kontiki(&["down", "--keep-data"])?;
     let state = host.state().join("nodes/agent-1/agent/node.json");

@@ -79,7 +79,7 @@ fn every_node_is_replaced_and_the_data_stays(host: &Host) -> Result<()> {
     check_secret(host)
 }
 
-/// The procedure of docs/backup-restore.md for a cluster whose directory is gone.
+/// Follows the procedure in docs/backup-restore.md to restore a cluster whose state directory was lost.
 fn a_cluster_is_restored_from_its_keys_and_a_snapshot(host: &Host) -> Result<()> {
     host.up(&[])?;
     create_secret(host)?;

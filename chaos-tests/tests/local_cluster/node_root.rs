@@ -12,7 +12,7 @@ pub const TESTS: &[(&str, crate::Test)] = &[
     ("a_cluster_of_the_first_release_keeps_its_host_paths", a_cluster_of_the_first_release_keeps_its_host_paths),
 ];
 
-/// Runs a script in a pod on `node` that has the node's `path` at `/node`.
+/// Runs a script in a pod on `node`, with the node's `path` mounted at `/node`.
 fn on_node(host: &Host, node: &str, path: &Path, script: &str) -> Result<String> {
     let pod = json!({ "nodeName": node, "volumes": [{ "name": "node", "hostPath": { "path": path } }] });
     host.run_pod(script, &pod, &json!({ "volumeMounts": [{ "name": "node", "mountPath": "/node" }] }))

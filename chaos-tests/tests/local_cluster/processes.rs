@@ -85,7 +85,7 @@ fn the_node_is_visible_and_unchanged(host: &Host) -> Result<()> {
     output.map(drop).context("a user namespace")
 }
 
-/// The class is not named `process`, and is used right after it was created.
+/// Pod Security must check the RuntimeClass's handler rather than its name, even if the class was only just created.
 fn pod_security_checks_the_handler(kubectl: &Kubectl) -> Result<()> {
     let create =
         |object: &Value| kubectl.run_with(&["create", "-n", "strict", "--warnings-as-errors", "-f", "-"], &object.to_string());

@@ -43,7 +43,7 @@ fn pods_run_images_from_registries_on_the_host(host: &Host) -> Result<()> {
 /// A mock registry that serves one image, with `REPOSITORY` set in the image's environment.
 pub struct Registry {
     repository: &'static str,
-    /// `username:password`
+    /// The required basic auth credentials, as `username:password`.
     login: Option<&'static str>,
     image: TinyImage,
 }
@@ -54,7 +54,7 @@ impl Registry {
         Ok(Self { repository, login, image })
     }
 
-    /// Returns `localhost:PORT` and the file of its private CA.
+    /// Starts the registry with TLS. Returns `localhost:PORT` and the path of its CA certificate.
     pub fn start_with_tls(self, host: &Host) -> Result<(String, PathBuf)> {
         let identity = rcgen::generate_simple_self_signed(["localhost".to_owned()])?;
         let key = PrivateKeyDer::Pkcs8(identity.signing_key.serialize_der().into());

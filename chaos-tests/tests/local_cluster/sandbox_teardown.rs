@@ -20,7 +20,7 @@ pub const TESTS: &[(&str, crate::Test)] = &[("failing_cni_plugin_leaks_no_addres
 
 const NODE: &str = "agent-1";
 const PODS: [&str; 5] = ["succeeded", "failed", "deleted", "forced", "pending"];
-/// Replaces the last plugin of the chain. While `/run/failing` exists, it logs each call and fails.
+/// A wrapper that replaces the last CNI plugin of the chain. While `/run/failing` exists, it logs each call and fails.
 const PLUGIN: &str = r#"#!/bin/sh
 [ -e /run/failing ] || exec /opt/cni/bin/portmap-real
 echo "$CNI_COMMAND $CNI_ARGS" >>/run/failed-calls
@@ -52,7 +52,7 @@ fn failing_plugin(host: &Host) -> Result<()> {
         Ok(kubectl.run(&["events", "--for=pod/deleted"])?.contains("FailedKillPod").then_some(()))
     })?;
 
-    // The restarted agent finds the sandbox of the force-deleted pod only in the runtime.
+    // The force-deleted pod is gone from the API, so the restarted agent can discover its sandbox only through the runtime.
     host.kontiki(&["node", "crash", NODE])?;
     fs::remove_file(root.join("run/failed-calls"))?;
     wait_for_teardowns(&root, 1)?;

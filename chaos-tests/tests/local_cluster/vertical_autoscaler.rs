@@ -50,7 +50,7 @@ fn create(kubectl: &Kubectl, objects: &[Value]) -> Result<String> {
     kubectl.run_with(&["create", "-f", "-"], &json!({ "apiVersion": "v1", "kind": "List", "items": objects }).to_string())
 }
 
-/// Each workload has a namespace of its own, in which its objects are named `app`.
+/// Builds an object named `app`. Each workload has its own namespace, so names do not collide.
 fn object(api_version: &str, kind: &str, namespace: &str, spec: &Value) -> Value {
     json!({ "apiVersion": api_version, "kind": kind, "metadata": { "name": "app", "namespace": namespace }, "spec": spec })
 }
@@ -92,7 +92,7 @@ fn create_workloads(kubectl: &Kubectl) -> Result<()> {
         object("v1", "LimitRange", "evicted", &json!({ "limits": [{ "type": "Container", "max": { "cpu": "160m" } }] })),
         object("policy/v1", "PodDisruptionBudget", "evicted", &budget),
         object("v1", "ResourceQuota", "quota", &json!({ "hard": { "requests.cpu": "90m" } })),
-        // dd blocks on the pipe, with its buffer filled.
+        // dd blocks writing to the pipe, which keeps its 40 MiB buffer in memory.
         deployment("growing", 1, "dd if=/dev/zero bs=40M count=1 | sleep 9999", &memory("10Mi", "100Mi")),
         deployment(
             "killed",
@@ -240,7 +240,7 @@ fn an_oom_killed_container_gets_more_memory(kubectl: &Kubectl) -> Result<()> {
 
 fn history_survives_a_new_leader(host: &Host, kubectl: &Kubectl) -> Result<()> {
     let checkpoint = || anyhow::Ok(kubectl.get(&["vpacheckpoint", "app-main", "-n", "killed"])?["status"].take());
-    // The history is then the only trace of the OOM kill.
+    // Remove the pod, so that only the VPA's history records the OOM kill.
     kubectl.run(&["scale", "deployment", "app", "-n", "killed", "--replicas=0"])?;
     wait_for_output(kubectl, "get vpa app -n killed -o yaml", "NoPodsMatched")?;
     let before = checkpoint()?;
@@ -259,7 +259,10 @@ fn history_survives_a_new_leader(host: &Host, kubectl: &Kubectl) -> Result<()> {
 }
 
 fn upstream_takes_precedence(kubectl: &Kubectl) -> Result<()> {
-    ensure!(kubectl.get(&["vpa", "app", "-n", "foreign"])?["status"].is_null(), "the status belongs to another recommender");
+    ensure!(
+        kubectl.get(&["vpa", "app", "-n", "foreign"])?["status"].is_null(),
+        "the status was written although the VPA names another recommender"
+    );
     let recommendation = json!({ "containerRecommendations": [{ "containerName": "main", "target": { "cpu": "70m" } }] });
     let patch = json!({ "status": { "recommendation": recommendation } }).to_string();
     kubectl.run(&["patch", "vpa", "app", "-n", "foreign", "--subresource=status", "--type=merge", "-p", &patch])?;

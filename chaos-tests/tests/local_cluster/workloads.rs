@@ -1,4 +1,4 @@
-//! Automatic rollback and request bodies.
+//! Tests of automatic rollback, request body decoding and deeply nested CEL rules.
 
 use std::process::Command;
 
@@ -102,7 +102,7 @@ fn wait_for_rollback(kubectl: &Kubectl, name: &str, reason: &str) -> Result<()> 
     Ok(())
 }
 
-/// The expected statuses are those of kube-apiserver v1.34.
+/// The expected responses match kube-apiserver v1.34.
 fn bodies_are_read_as_by_kube_apiserver(host: &Host, kubectl: &Kubectl) -> Result<()> {
     let server = kubectl.run(&["config", "view", "--minify", "--output=jsonpath={.clusters[0].cluster.server}"])?;
     let closed = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: a}\ndata: {key: !!binary aGk=}\n---\n";

@@ -71,7 +71,8 @@ fn create_pod(kubectl: &Kubectl, name: &str, label: &str, value: &str) -> Result
     wait("the pod is created", || kubectl.run_with(&["apply", "--validate=false", "-f", "-"], &pod.to_string())).map(drop)
 }
 
-/// Returns the `kontiki status` report, and checks that its only problem is the pod of [`create_pod`], which can never run.
+/// Returns the `kontiki status` report, and checks that the only reported problem is the pod from [`create_pod`], which can never
+/// run.
 fn status_with_failing_pod(server: &Machine<'_>) -> Result<String> {
     let report = format!("{:#}", server.kontiki("status").err().context("the pod is not reported")?);
     ensure!(report.matches("  * ").count() == 1 && report.contains("  * pod default/"), "{report}");
@@ -86,7 +87,7 @@ fn wait_until_no_node(kubectl: &Kubectl) -> Result<()> {
     wait_for("nodes: .", || kubectl.run(&["get", "nodes", "-o", "jsonpath=nodes: {.items[*].metadata.name}."])).map(drop)
 }
 
-/// Runs examples/autoscaling/node-groups.yaml and its program.
+/// Tests the command provider with examples/autoscaling/node-groups.yaml and the script that it references.
 pub fn command(host: &Host) -> Result<()> {
     let (mut server, mut agent) = (Machine::new(host, "server", 1)?, Machine::new(host, "agent", 2)?);
     let other = Machine::new(host, "other", 3)?;
@@ -133,7 +134,7 @@ pub fn command(host: &Host) -> Result<()> {
     agent.power_off()?;
     wait_for("node group workers: 0 Ready (min", || server.kontiki("status"))?;
 
-    // Machines that never join, a program that fails, and one that hangs.
+    // Test three scale-up failures: the provider command fails, it hangs, or it succeeds but the machine never joins.
     server.stop(Signal::SIGTERM)?;
     server.start(&format!("server --cluster-init {flags} --max-node-provision-time 1500ms"))?;
     host.write("outcome", "fails")?;

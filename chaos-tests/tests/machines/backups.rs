@@ -16,7 +16,8 @@ use crate::wait;
 const VIP: &str = "192.0.2.100";
 const DIRECTORY: &str = "/var/lib/kontiki/backups";
 const BUCKET: &str = "s3://bucket/prod";
-/// The oldest backup, taken by a server of the same name in another cluster.
+/// Name of a backup from another cluster whose server has the same name. It is the oldest backup, but retention must not delete
+/// it.
 const OTHER_CLUSTER: &str = "kontiki-00000000-s2-20200101T000000Z-scheduled.backup";
 const ENCRYPTION: &str = "\
 apiVersion: apiserver.config.k8s.io/v1
@@ -36,7 +37,7 @@ fn create(machine: &Machine<'_>) -> Result<String> {
     output.split_whitespace().find(|word| word.ends_with("-manual.backup")).map(str::to_owned).with_context(|| output.clone())
 }
 
-/// Waits until retention has deleted the first scheduled backup of s2 and left `retention` newer ones.
+/// Waits until retention has deleted the first scheduled backup of server s2 and exactly `retention` newer backups remain.
 fn wait_for_retention(machine: &Machine<'_>, retention: usize) -> Result<()> {
     let scheduled = || anyhow::Ok(listed(machine, "", "s2")?.into_iter().filter(|path| path.contains("-scheduled")).collect());
     let first = wait("a backup is taken", || scheduled().and_then(|all: Vec<String>| all.into_iter().next().context("none")))?;
@@ -97,10 +98,10 @@ pub fn restore_from_directory(host: &Host) -> Result<()> {
     // The old kubeconfig and the agent find the new server at the VIP.
     has_the_secret(&kubectl)?;
     ensure!(!kubectl.run(&["get", "configmaps"])?.contains("lost"));
-    ensure!(write(&kubectl, "after")? > lost_revision, "revisions went back");
+    ensure!(write(&kubectl, "after")? > lost_revision, "the resourceVersion decreased after the restore");
     let watch = format!("/api/v1/configmaps?watch=1&timeoutSeconds=5&resourceVersion={lost_revision}");
     let events = kubectl.run(&["get", "--raw", &watch]).unwrap_or_else(|error| error.to_string());
-    ensure!(events.contains("Expired"), "an old watcher is not told to list again: {events}");
+    ensure!(events.contains("Expired"), "a watch from before the restore did not get an Expired error: {events}");
     ensure!(fs::read(new.data("server/backup-secret"))? == fs::read(&secret)?, "the secret has changed");
 
     first.boot()?;
@@ -149,7 +150,8 @@ pub fn s3(host: &Host) -> Result<()> {
         server.fails(&format!("server --cluster-init {flags} {flag}"), expected)?;
     }
 
-    // The backup must contain this configuration instead of the generated one: the restored server starts without the flag.
+    // The backup must contain this custom encryption configuration instead of the generated default, because the restored server
+    // starts without the flag.
     let encryption = host.write("encryption.yaml", ENCRYPTION)?;
     let (restored_flags, flags) = (flags.clone(), format!("{flags} --encryption-provider-config {}", encryption.display()));
 
@@ -180,7 +182,7 @@ pub fn s3(host: &Host) -> Result<()> {
     foreign.iter().try_for_each(|path| s3.request("GET", path, "").map(drop))?;
     server.stop(Signal::SIGKILL)?;
 
-    // The schedule persists across restarts, so no backup is due after this one.
+    // The schedule persists across restarts, so restarting the server must not trigger another backup.
     let before = listed(&server, &in_bucket, "s2")?;
     ensure!(before.contains(&manual), "{before:?}");
     server.start(&format!("server --cluster-init {flags}"))?;

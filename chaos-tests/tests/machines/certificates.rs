@@ -41,7 +41,7 @@ pub fn renewal(host: &Host) -> Result<()> {
     for machine in [&mut first, &mut second, &mut agent] {
         machine.stop(Signal::SIGKILL)?;
     }
-    // A machine may have renewed once more after the listing.
+    // A machine may have renewed its certificate after `last_expiry` was read, so wait at least one full lifetime.
     wait_past(expiry.max(Timestamp::now() + jiff::SignedDuration::from_secs(9)))?;
     agent.start(&join_agent)?;
     first.start("server --cluster-init --disable-agent")?;
@@ -49,7 +49,7 @@ pub fn renewal(host: &Host) -> Result<()> {
     wait_healthy(&first, 2, 1)?;
     runs_a_pod(&second, "restarted")?;
     let days = last_expiry(&first)?.duration_since(Timestamp::now()).as_hours() / 24;
-    ensure!(days == 364, "the default lifetime leaves {days} days");
+    ensure!(days == 364, "a certificate with the default lifetime expires in {days} days");
 
     let files = [first.data("server/pki/store.pem"), second.kubeconfig(), agent.data("agent/pki/kubelet.pem")];
     let read = |path: &Path| fs::read(path).unwrap_or_default();
@@ -75,7 +75,7 @@ fn wait_past(expiry: Timestamp) -> Result<()> {
     wait("the certificates expire", || (Timestamp::now().as_second() > expiry.as_second() + 1).then_some(()).context("not yet"))
 }
 
-/// A pod's log needs every certificate: the admin's, the API's, the store's, and the kubelet's as a client and as a server.
+/// Runs a pod and reads its log. This exercises the admin, API server, store, kubelet client and kubelet serving certificates.
 fn runs_a_pod(server: &Machine<'_>, name: &str) -> Result<()> {
     let kubectl = server.kubectl()?;
     let create = ["run", name, &format!("--image={TINY}"), "--restart=Never", "--command", "--", "echo", "hello"];

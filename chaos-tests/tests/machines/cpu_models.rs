@@ -9,17 +9,18 @@ use nix::sys::signal::Signal;
 use crate::wait;
 
 const QEMU: &str = "/usr/bin/qemu-x86_64";
-/// The baseline instruction set; SSE 4.2 without PCLMULQDQ, as in Proxmox's default; and both.
+/// QEMU CPU models: baseline x86-64; SSE 4.2 without PCLMULQDQ, as in Proxmox's default; and SSE 4.2 with PCLMULQDQ.
 const MODELS: [&str; 3] = ["qemu64,-pni,-cx16,-lahf-lm", "Nehalem,+aes", "Westmere"];
 
-/// Only `make test-release` has this test, because an unoptimized binary is too slow under emulation.
+/// Only `make test-release` runs this test, because an unoptimized binary is too slow under emulation.
 pub fn case() -> Option<Case> {
     std::env::var_os("KONTIKI_TEST_FULL_SIZE")?;
     let can_run = cfg!(target_arch = "x86_64") && Path::new(QEMU).exists();
     Some(Case::new("a_server_runs_on_baseline_x86_64_cpus", restarts).skip_if((!can_run).then_some("needs qemu-user on x86-64")))
 }
 
-/// Each model selects a different CRC32C implementation, and reads the data that the previous models wrote.
+/// Restarts the server on each CPU model. Each model selects a different CRC32C implementation, which must read the data from the
+/// earlier runs.
 fn restarts(host: &Host) -> Result<()> {
     let mut machine = Machine::new(host, "server", 1)?;
     let binary = std::mem::replace(&mut machine.binary, "/run/emulated".into());

@@ -14,7 +14,7 @@ use super::{init, rows, wait_healthy};
 use crate::wait;
 
 const VIP: &str = "192.0.2.100";
-/// Bounds the load.
+/// Maximum number of writes that the background writer attempts.
 const WRITES_MAX: usize = 5000;
 
 /// Starts three servers without agents. Also returns the arguments for joining another server.
@@ -33,7 +33,7 @@ fn column(asked: &Machine<'_>, name: &str, column: usize) -> Result<String> {
     Ok(row.with_context(|| format!("{name} is not listed"))?.swap_remove(column))
 }
 
-/// Creates ConfigMaps until `stop`, and returns the names of those that were acknowledged.
+/// Creates ConfigMaps until `stop` is set, and returns the names of the acknowledged ones.
 fn write(kubectl: &Kubectl, stop: &AtomicBool) -> Vec<String> {
     let names = (0..WRITES_MAX).take_while(|_| !stop.load(Ordering::Relaxed)).map(|number| format!("write-{number}"));
     names.filter(|name| kubectl.run(&["create", "configmap", name, "--request-timeout=2s"]).is_ok()).collect()
@@ -105,7 +105,7 @@ pub fn reset(host: &Host) -> Result<()> {
     wait_healthy(&survivor, 1, 0)?;
     ensure!(kubectl.get(&["secret", "kept"])?["data"]["key"] == "dmFsdWU=");
 
-    // Together the former members have a quorum of the old cluster. At first they cannot reach the survivor.
+    // The two former members still form a quorum of the old cluster. Initially, block them from reaching the survivor.
     survivor.shell("iptables -A INPUT -m iprange --src-range 192.0.2.1-192.0.2.2 -j DROP")?;
     first.boot()?;
     first.start("server --cluster-init --disable-agent")?;

@@ -72,7 +72,7 @@ pub fn wait_healthy(server: &Machine<'_>, voters: usize, nodes: usize) -> Result
     })
 }
 
-/// The columns of each row of a table that `kontiki` prints, without its header.
+/// Runs a `kontiki` command that prints a table, and returns the rows split into columns, without the header.
 fn rows(machine: &Machine<'_>, command: &str) -> Result<Vec<Vec<String>>> {
     Ok(machine.kontiki(command)?.lines().skip(1).map(|line| line.split_whitespace().map(str::to_owned).collect()).collect())
 }

@@ -50,7 +50,7 @@ pub fn refused_joins(host: &Host) -> Result<()> {
     ] {
         newcomer.fails(&command, cause)?;
     }
-    ensure!(!newcomer.data("server/pki").exists() && !newcomer.data("agent/pki").exists(), "a refused machine has keys");
+    ensure!(!newcomer.data("server/pki").exists() && !newcomer.data("agent/pki").exists(), "a rejected machine received keys");
     server.fails("server --cluster-init", "another kontiki process is using /var/lib/kontiki/server")?;
     server.fails("server --cluster-init --data-dir /run/other", "cannot listen on:\n  - 0.0.0.0:6443 (API)")?;
 
@@ -64,7 +64,7 @@ pub fn refused_joins(host: &Host) -> Result<()> {
     newcomer.start(&format!("{join_server} --disable-agent"))?;
     wait_healthy(&server, 2, 2)?;
 
-    // A client that trusts the cluster's CA must not accept a node's certificate as a server's.
+    // A client that trusts the cluster's CA must not accept a node's certificate as an API server certificate.
     let as_server = format!("--server=https://{}:10250", agent.address);
     let error =
         server.kubectl()?.run(&["get", "--raw", "/healthz", &as_server]).err().context("a node's certificate is trusted")?;

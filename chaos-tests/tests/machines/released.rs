@@ -1,8 +1,10 @@
 //! Backward compatibility with the stored data and the flags of released versions.
 //!
-//! In `released/0.1.0`, `store.tar.xz` has the data directory of a killed `kontiki store` and a snapshot of it, `expected.json`
-//! the keys below `/k/` at the head and at revision 250, and `flags.txt` each subcommand with each of its flags.
-//! In `released/0.2.0`, `server.tar.xz` has the directory of a killed server and a backup, with the keys of a throwaway cluster.
+//! Fixtures in `released/`:
+//! - `0.1.0/store.tar.xz`: the data directory of a killed `kontiki store`, and a snapshot of that store.
+//! - `0.1.0/expected.json`: the keys under `/k/` at the latest revision and at revision 250.
+//! - `0.1.0/flags.txt`: every flag of every subcommand.
+//! - `0.2.0/server.tar.xz`: the directory of a killed server and a backup. The private keys belong to a throwaway cluster.
 
 use std::{
     collections::BTreeMap,
@@ -29,7 +31,7 @@ pub fn data_and_flags(host: &Host) -> Result<()> {
     for directory in ["data", "restored"] {
         let _store = Running::start_quietly(&mut host.command(&["store", "--name=released", "--data-dir", directory]))?;
         for (name, revision) in [("head", 0), ("revision_250", 250)] {
-            // The keys from `/k/` to `/k0`.
+            // The key range from `/k/` to `/k0`, base64-encoded.
             let range = wait("the store responds", || {
                 post("kv/range", &json!({ "key": "L2sv", "range_end": "L2sw", "revision": revision }))
             })?;

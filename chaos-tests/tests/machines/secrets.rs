@@ -18,7 +18,7 @@ use crate::wait;
 
 const FILE: &str = "server/pki/encryption.yaml";
 const ROTATE: &str = "secrets rotate-key";
-/// More Secrets than the leader re-encrypts at a time.
+/// Number of test Secrets: more than the leader re-encrypts in one batch.
 const SECRETS: usize = 40;
 const DAMAGED: &str = "/registry/secrets/default/damaged";
 
@@ -36,7 +36,7 @@ pub fn rotation(host: &Host) -> Result<()> {
     servers[0].kubectl()?.run_with(&["create", "--validate=false", "-f", "-"], &list.to_string())?;
     status_shows_lag_and_expiry(&servers[0])?;
 
-    // This machine receives the first key, and its start fails before it becomes a member.
+    // This machine receives the initial encryption key, but fails to start before it becomes a member.
     let mut late = Machine::new(host, "late", 4)?;
     late.fails(&format!("{join} --service-account-key-file /run/none"), "/run/none")?;
     ensure!(key_names(&late)? == ["key1"]);
@@ -161,7 +161,10 @@ fn a_rotation_waits_for_a_server_and_for_a_damaged_secret(servers: &mut [Machine
     second.kubectl()?.run(&["create", "secret", "generic", "meanwhile"])?;
     let names = key_names(second)?;
     ensure!(names.len() == 2 && names[0] == old, "{names:?}");
-    ensure!(stored_key_names(first)?.iter().all(|name| *name == old), "a key is in use that one server lacks");
+    ensure!(
+        stored_key_names(first)?.iter().all(|name| *name == old),
+        "a Secret is encrypted with a key that one server does not have yet"
+    );
 
     etcdctl(first, &["put", DAMAGED, &format!("k8s:enc:aesgcm:v1:{old}:this is not a valid ciphertext")])?;
     absent.start(join)?;
@@ -177,7 +180,8 @@ fn a_rotation_waits_for_a_server_and_for_a_damaged_secret(servers: &mut [Machine
     Ok(())
 }
 
-/// Checks that the servers have the same single key, that every stored Secret uses it, and that they read the Secrets.
+/// Checks that all servers have the same single encryption key, that every stored Secret uses it, and that each server can read
+/// the Secrets. Returns the key's name.
 fn has_one_key(servers: &[&Machine<'_>]) -> Result<String> {
     let first = keys(servers[0])?;
     let [(name, _)] = first.as_slice() else { anyhow::bail!("{} has {:?}", servers[0].name, key_names(servers[0])?) };
@@ -191,7 +195,7 @@ fn has_one_key(servers: &[&Machine<'_>]) -> Result<String> {
     Ok(name.clone())
 }
 
-/// The name and the secret of each key in a server's file.
+/// Returns the name and secret of each key in a server's encryption configuration.
 fn keys(server: &Machine<'_>) -> Result<Vec<(String, String)>> {
     let file: Value = serde_norway::from_slice(&fs::read(server.data(FILE))?)?;
     let keys = file["resources"][0]["providers"][0]["aesgcm"]["keys"].as_array().context("no keys")?;
@@ -203,7 +207,7 @@ fn key_names(server: &Machine<'_>) -> Result<Vec<String>> {
     Ok(keys(server)?.into_iter().map(|(name, _)| name).collect())
 }
 
-/// For each Secret in the store, the name of its key.
+/// Returns the name of the encryption key used for each stored Secret.
 fn stored_key_names(server: &Machine<'_>) -> Result<Vec<String>> {
     let range: Value = serde_json::from_str(&etcdctl(server, &["get", "/registry/secrets/", "--prefix", "-w", "json"])?)?;
     let name = |pair: &Value| {

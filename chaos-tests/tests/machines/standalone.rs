@@ -11,7 +11,7 @@ use crate::wait;
 
 const EXAMPLE: &str = include_str!("../../../examples/process.yaml");
 const SERVER: &str = "--disable-scheduler --disable-controllers --enable-process-runtime --process-hidden-paths /etc/private";
-/// Gives the server what a machine with systemd has: a linked resolv.conf and a separate /opt.
+/// Makes the server resemble a systemd machine, with a symlinked resolv.conf and a separate /opt mount.
 const PREPARE: &str =
     "mkdir -p /run/resolve /etc/private; mv /etc/resolv.conf /run/resolve; ln -s ../run/resolve/resolv.conf /etc
     mount -t tmpfs tmpfs /opt; echo mounted > /opt/note";
@@ -29,7 +29,8 @@ pub fn scheduler_and_controllers(host: &Host) -> Result<()> {
     let kubectl = server.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], EXAMPLE)?;
 
-    // The controllers sign other users' certificates, so they are bootstrapped with the admin's kubeconfig.
+    // Start the controllers with the admin kubeconfig, because their own client certificate can only be signed once they are
+    // running.
     let kubeconfig = host.write("controllers.kubeconfig", fs::read(server.kubeconfig())?)?;
     let pki = server.data("server/pki").display().to_string();
     let signing = format!("--cluster-signing-cert-file {pki}/ca.crt --cluster-signing-key-file {pki}/ca.key");
@@ -102,7 +103,7 @@ fn holder(kubectl: &Kubectl, lease: &str) -> Result<String> {
 fn wait_for_holder(kubectl: &Kubectl, lease: &str, machine: &str) -> Result<()> {
     wait(&format!("{machine} holds the Lease {lease}"), || {
         let holder = holder(kubectl, lease)?;
-        ensure!(holder.starts_with(&format!("{machine}_")), "it is held by {holder:?}");
+        ensure!(holder.starts_with(&format!("{machine}_")), "the Lease is held by {holder:?}");
         Ok(())
     })
 }

@@ -23,7 +23,7 @@ use crate::{
     wait,
 };
 
-/// Serves the two files of [`Pair::fetch`], and creates a marker file on its node on SIGTERM.
+/// A script that serves the two files that [`Pair::fetch`] downloads, and creates a marker file on the node on SIGTERM.
 const WEB: &str = "mkdir /www; echo >/www/small; dd if=/dev/zero of=/www/large bs=1000 count=200; httpd -h /www; \
                    trap 'touch /node/terminated; exit' TERM; sleep 86400 & wait";
 
@@ -96,7 +96,8 @@ impl<'a> Pair<'a> {
         Ok(())
     }
 
-    /// Waits for small and large traffic between the pods, from each node, and from outside through the other node.
+    /// Waits until small and large transfers succeed from pods and nodes to the other node's pod, and from outside through the
+    /// LoadBalancer.
     fn check_traffic(&self) -> Result<()> {
         for (from, to) in [(&self.server, "agent"), (&self.agent, "server")] {
             wait(&format!("a pod reaches pod {to}"), || self.fetch(&from.name, &self.pod_address(to)?))?;
@@ -116,7 +117,7 @@ impl<'a> Pair<'a> {
     }
 }
 
-/// A command whose request and response both span several packets.
+/// Returns a curl command whose request and response both span several packets.
 fn curl(target: &str) -> String {
     let headers = format!("-H 'a: {:0900}' ", 0).repeat(4);
     format!("curl --noproxy '*' --fail --silent --show-error --max-time 3 -o /dev/null {headers} http://{target}/large")

@@ -20,7 +20,8 @@ fn failed_paths(host: &Host) -> Result<()> {
     let pair = Pair::boot(host)?.start("", "")?;
     drop_packets("udp dport 4790")?;
     pair.wait_for_problem("between agent and server no packet passes; if both machines are running, open UDP port 4790")?;
-    // Longer packets pass: virtual links do not segment them, so each represents several smaller ones.
+    // Drop only this length range. Virtual links do not segment large packets, so a longer packet stands for several smaller ones
+    // and must pass.
     drop_packets("udp length 1400-1500")?;
     pair.wait_for_problem("packets of 1444 bytes are lost; lower the interfaces' MTU")?;
     pair.agent.shell("ip link set eth0 mtu 1400")?;

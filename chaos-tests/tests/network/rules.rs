@@ -16,7 +16,7 @@ pub const TESTS: &[(&str, Test)] = &[
     ("rules_return_after_a_flush_despite_an_old_nft_and_a_rejected_service", flush),
 ];
 
-/// Wraps `nft` to reject port 6666 and, as version 1.0.2 does, `numgen` in a concatenation.
+/// A script that wraps `nft` so that it rejects port 6666, and rejects `numgen` in a concatenation as nft 1.0.2 does.
 const LIMITED_NFT: &str = r#"cp $(command -v nft) /run/nft-real
 cat >/run/nft <<'END'
 #!/bin/sh

@@ -55,7 +55,7 @@ fn older_claims_and_volumes_keep_their_data(host: &Host) -> Result<()> {
     start_database(host, &set(2, json!({})))?;
     run(host, "delete statefulset db --cascade=foreground")?;
 
-    // The new set adopts both claims, and creates a third.
+    // The new StatefulSet adopts both existing PVCs and creates a third.
     let stuck = Stuck::start(host, "", &[set(3, json!({ "whenDeleted": "Delete" }))])?;
     run(host, "rollout status statefulset/db --timeout=2m")?;
     let report = stuck.interrupt()?;
@@ -63,7 +63,7 @@ fn older_claims_and_volumes_keep_their_data(host: &Host) -> Result<()> {
     let left = run(host, "get statefulsets,pods,controllerrevisions,pvc -o jsonpath={.items[*].metadata.name}")?;
     ensure!(left == "data-db-0 data-db-1", "{left}\n{report}");
 
-    // Scaling back would delete the second claim.
+    // Undoing the scale-up would delete the second PVC, so the undo must keep the new replica count.
     apply(host, &[set(1, json!({ "whenScaled": "Delete" }))])?;
     has_data(host, "db-0")?;
     let stuck = Stuck::start(host, "", &[set(2, json!({ "whenScaled": "Delete" }))])?;

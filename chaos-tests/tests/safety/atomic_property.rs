@@ -27,7 +27,7 @@ enum Rights {
     Admin,
     /// The `edit` role, which cannot list every kind.
     Edit,
-    /// May not list claims or ConfigMaps.
+    /// A role that cannot list PVCs, ConfigMaps or Services.
     Blind,
     NoDelete,
 }
@@ -64,7 +64,7 @@ fn all_seeds(host: &Host) -> Result<()> {
     Ok(())
 }
 
-/// The application's objects. Its pods are unschedulable, which keeps a case short.
+/// The application's objects. Its pods are unschedulable, which keeps each test case fast.
 fn application(release: &str) -> Vec<Value> {
     let nowhere = json!({ "no": "node" });
     let mut set = database(&nowhere);
@@ -136,7 +136,8 @@ impl Trial<'_> {
         Ok(state)
     }
 
-    /// Returns each object that the second writer has labelled or created, with the label that it has set to `hotfix`.
+    /// Acts as a second writer that labels some objects and creates dependents of others. Returns each written object's name and
+    /// the label that was set to `hotfix`.
     fn interfere(&mut self) -> Result<Vec<(String, &'static str)>> {
         let (state, mut written) = (self.state()?, Vec::new());
         for name in application("2").iter().map(key) {
@@ -153,7 +154,7 @@ impl Trial<'_> {
                     ])?;
                     written.push((name, label));
                 }
-                // The dependents of a Service that the user cannot list are the documented exception.
+                // Skip Services: as documented, deleting a Service may cascade to dependents that the user cannot list.
                 2 if !name.starts_with("service/") => {
                     let (owner, metadata) = (&state[&name], &state[&name]["metadata"]);
                     let owner = json!({ "apiVersion": owner["apiVersion"], "kind": owner["kind"], "name": metadata["name"], "uid": metadata["uid"] });
@@ -182,7 +183,10 @@ impl Trial<'_> {
         let report = report.replace(".apps/", "/");
         for name in application("2").iter().map(key) {
             let is_restored = state.get(&name).map(content) == earlier.get(&name).map(content);
-            ensure!(is_restored != report.contains(&format!("{name} not undone")), "{name}: restored is {is_restored}");
+            ensure!(
+                is_restored != report.contains(&format!("{name} not undone")),
+                "the report for {name} does not match its state (restored: {is_restored})"
+            );
         }
         wait("no pod is left without its workload", || {
             let state = self.state()?;

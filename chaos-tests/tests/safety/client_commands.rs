@@ -78,7 +78,7 @@ fn diff_shows_what_apply_does(host: &Host) -> Result<()> {
         .iter()
         .try_for_each(|text| contains(&diff, text))?;
 
-    // A server-side apply takes over from kubectl's client-side apply, and removes what the manifest has dropped.
+    // A server-side apply takes over the fields of kubectl's client-side apply, and removes the fields that the manifest omits.
     let reduced = manifest(host, &[web.clone()])?;
     web["spec"]["revisionHistoryLimit"] = 3.into();
     web["spec"]["template"]["spec"]["containers"][0]["env"] = json!([{ "name": "DROPPED" }]);

@@ -114,7 +114,7 @@ pub fn start_database(host: &Host, set: &Value) -> Result<()> {
     Ok(())
 }
 
-/// Checks that a pod finds the file of [`start_database`].
+/// Checks that a pod can read the file that [`start_database`] wrote.
 pub fn has_data(host: &Host, pod: &str) -> Result<()> {
     contains(&wait("the pod runs", || host.kontiki(&["exec", pod, "--", "sh", "-c", "cat /data/table || true"]))?, "rows")
 }

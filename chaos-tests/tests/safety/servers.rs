@@ -122,7 +122,7 @@ fn foreign_vip(host: &Host) -> Result<()> {
 fn undecryptable_leader(host: &Host) -> Result<()> {
     let (mut broken, mut intact) = (Machine::new(host, "s1", 1)?, Machine::new(host, "s2", 2)?);
     let join = init(&mut broken, WITH_VIP)?.0;
-    // With this timeout, the other server wins the election after its restart.
+    // The long election timeout ensures that the `broken` server wins the election after it restarts.
     intact.start(&format!("{join} --disable-agent --election-timeout 20000"))?;
     wait_healthy(&broken, 2, 0)?;
     broken.stop(Signal::SIGKILL)?;

@@ -31,7 +31,7 @@ struct Cluster<'a> {
 struct Row {
     name: &'static str,
     inject: fn(&mut Cluster<'_>) -> Result<()>,
-    /// The kinds of all problems, and a part of the first one's message.
+    /// The kinds of all expected problems, and a substring of the first problem's message.
     expected: (&'static [&'static str], &'static str),
     /// Applies the first problem's remedy: the commands passed in, and any manual steps.
     repair: fn(&mut Cluster<'_>, &[String]) -> Result<()>,
@@ -244,7 +244,8 @@ impl<'a> Cluster<'a> {
         Ok(Self { host, server, second, agent, join })
     }
 
-    /// Waits for exactly these problems, and returns the `kontiki` commands in the remedy of the first.
+    /// Waits until `kontiki status` reports exactly the given problem kinds, and returns the `kontiki` commands in the first
+    /// problem's remedy.
     fn remedy(&self, (kinds, message): (&[&str], &str)) -> Result<Vec<String>> {
         wait("status names the problem", || {
             let output = self.host.command(&["status", "--kubeconfig", "kubeconfig", "-o", "json"]).output()?;
@@ -271,7 +272,7 @@ fn drain_and_fix(cluster: &mut Cluster<'_>, commands: &[String], fix: &str) -> R
     follow(cluster, &commands)
 }
 
-/// Leaves only `free_kib` on the small file system at `directory`.
+/// Fills the small file system at `directory` until only `free_kib` KiB are free.
 fn fill(machine: &Machine<'_>, directory: &str, free_kib: u32) -> Result<()> {
     let size = format!("$(($(df -k --output=avail . | tail -1) - {free_kib}))KiB");
     machine.shell(&format!("cd {directory}; mountpoint -q .; fallocate -l {size} filler")).map(drop)

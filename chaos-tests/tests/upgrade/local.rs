@@ -1,4 +1,4 @@
-//! `kontiki up` takes over a local cluster that the released build created and is running.
+//! `kontiki up` upgrades a running local cluster that was created by a released build.
 
 use std::{fs, path::Path, process::Command};
 

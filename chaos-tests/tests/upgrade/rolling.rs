@@ -41,7 +41,8 @@ fn no_write_is_lost_and_no_pod_restarts(host: &Host) -> Result<()> {
     Ok(())
 }
 
-/// Runs a workload, calls `upgrade` while Secrets are written, checks that none is lost, and deletes the workload.
+/// Starts a workload, calls `upgrade` while Secrets are being written, checks that no acknowledged write is lost, and deletes the
+/// workload.
 pub fn under_writes(host: &Host, kubectls: &[Kubectl; 3], upgrade: impl FnOnce(&Observer<'_>) -> Result<()>) -> Result<()> {
     kubectls[0].run_with(&["create", "--validate=false", "-f", "-"], include_str!("workload.yaml"))?;
     kubectls[0].run(&["rollout", "status", "deployment/web", "--timeout=120s"])?;
@@ -59,7 +60,7 @@ pub fn under_writes(host: &Host, kubectls: &[Kubectl; 3], upgrade: impl FnOnce(&
         let lost: Vec<_> = acknowledged.iter().filter(|name| !stored.contains(&format!("secret/{name}\n"))).collect();
         ensure!(lost.is_empty(), "of {} acknowledged writes, these are lost: {lost:?}", acknowledged.len());
     }
-    // The upgraded agent must be able to stop containers that run under the release's shim.
+    // The upgraded agent must be able to stop containers that still run under the released build's shim.
     kubectls[0].run(&["delete", "deployment", "web", "--cascade=foreground", "--timeout=120s"])?;
     Ok(())
 }
@@ -73,8 +74,8 @@ fn upgrade(cluster: &mut Explicit<'_>, observer: &Observer<'_>) -> Result<()> {
         cluster.servers[index].binary.clone_from(&current);
         cluster.start_server(index)?;
         cluster.wait_ready(index)?;
-        // The first server runs the new build, and the last runs the release until the final step, so both builds are tested as
-        // leader.
+        // The first server runs the new build, and the last server runs the released build until the final step, so both builds
+        // are tested as leader.
         for leader in [&cluster.servers[2], &cluster.servers[0]] {
             observer.move_leadership(&cluster.servers, leader)?;
             let step = format!("{}-upgraded-{}-leads", cluster.servers[index].name, leader.name);
@@ -90,7 +91,7 @@ fn upgrade(cluster: &mut Explicit<'_>, observer: &Observer<'_>) -> Result<()> {
 
 pub struct Observer<'a> {
     host: &'a Host,
-    /// One for each server.
+    /// One kubectl per server.
     kubectls: &'a [Kubectl; 3],
     /// The result of [`pods`] before the upgrade.
     pods: String,
@@ -99,7 +100,7 @@ pub struct Observer<'a> {
 }
 
 impl Observer<'_> {
-    /// Creates Secrets through each server in turn until `stop`, and returns the names of those that were acknowledged.
+    /// Creates Secrets through each server in turn until `stop` is set, and returns the names of the acknowledged Secrets.
     fn write(&self, stop: &AtomicBool) -> Vec<String> {
         let create = |number: usize| {
             let name = format!("write-{number}");
@@ -158,7 +159,7 @@ impl Observer<'_> {
     }
 }
 
-/// A line for each pod of the Deployment, which changes if the pod or its container is restarted or is ever unready.
+/// Returns one status line per pod of the Deployment. A line changes if the pod or its container restarts or becomes unready.
 fn pods(kubectl: &Kubectl) -> Result<String> {
     let fields = "{.metadata.uid} {.status.podIP} {.status.containerStatuses[0]['containerID','restartCount','state']}";
     let ready = r#"{.status.conditions[?(@.type=="ContainersReady")]['status','lastTransitionTime']}"#;

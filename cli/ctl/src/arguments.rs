@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn switches_accept_a_boolean() {
+    fn boolean_flags_accept_explicit_true_or_false() {
         let program = crate::add_commands(Command::new("k"));
         let rewritten = rewrite_booleans(&program, words("k get --watch --watch=false -A=true --selector=true -- --watch=true"));
         assert_eq!(rewritten, words("k get -A --selector=true -- --watch=true"));

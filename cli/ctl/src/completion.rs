@@ -1,4 +1,4 @@
-//! Shell completion. The script calls the program back, which completes resource and object names from the cluster.
+//! Shell completion. The completion script invokes this program, which fetches resource and object names from the cluster.
 
 use std::{
     ffi::{OsStr, OsString},
@@ -81,7 +81,8 @@ pub fn respond(program: impl Fn() -> Command) -> bool {
     true
 }
 
-/// For an empty word, clap would offer every flag beside the names. It offers hidden flags only if there is nothing else.
+/// Hides all flags, so that completing an empty word offers only names. clap offers hidden flags only if there is no other
+/// candidate.
 fn hide_flags(command: Command) -> Command {
     let hide = |argument: Arg| if argument.is_positional() { argument } else { argument.hide(true) };
     command.disable_help_flag(true).disable_version_flag(true).mut_args(hide).mut_subcommands(hide_flags)
@@ -143,7 +144,7 @@ async fn type_names(session: &Session, prefix: &str, suffix: &str) -> Result<Vec
 
 async fn object_names(session: &Session, kind: &str, prefix: &str) -> Result<Vec<String>> {
     let target = Target::all(&session.resolve(kind).await?, &session.namespace);
-    // A table carries only metadata.
+    // Request a table, whose rows include only object metadata.
     let list = Some(api::ListRequest { limit: NAMES_MAX, ..target.list_request() });
     let table = session.client.get_table(api::TableRequest { list, ..Default::default() }).await?;
     let name =

@@ -7,7 +7,7 @@ use kontiki_api::{registry, resources::ResourceKey};
 use kontiki_client::grpc::Client;
 use kontiki_proto::api;
 
-/// A resource in one version. Clones share its description.
+/// One API version of a resource. Cheap to clone.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ResourceType(Arc<api::ResourceInfo>);
 

@@ -141,7 +141,7 @@ fn exit_code(result: Result<ExitCode>, failure: ExitCode) -> ExitCode {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn no_flags_conflict() {
+    fn command_line_flags_do_not_conflict() {
         super::add_commands(clap::Command::new("kontiki")).debug_assert();
     }
 }

@@ -76,7 +76,7 @@ impl Files {
         self.filename.is_empty()
     }
 
-    /// Reads all objects, in the order of the flags and, within a directory, of the file names.
+    /// Reads all objects in `-f` order. The files of a directory are read in name order.
     pub fn read(&self) -> Result<Vec<Manifest>> {
         let is_stdin = |path: &Path| path == Path::new("-");
         ensure!(self.filename.iter().filter(|path| is_stdin(path)).count() <= 1, "standard input cannot be used more than once");

@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn a_character_may_span_chunks() {
+    fn utf8_character_split_across_chunks_is_decoded() {
         let mut incomplete = Vec::new();
         assert_eq!(decode_chunk(&mut incomplete, b"a\xe2\x82"), "a");
         assert_eq!(decode_chunk(&mut incomplete, b"\xac\xff"), "€\u{fffd}");

@@ -26,7 +26,7 @@ pub struct Session {
     pub namespace: String,
     /// Whether `--namespace` was given.
     pub explicit_namespace: bool,
-    /// Whether `--namespace` was given without a name.
+    /// Whether `--namespace` was given with an empty or whitespace-only value.
     pub blank_namespace: bool,
     request_timeout: Option<Duration>,
     discovery: OnceCell<Discovery>,
@@ -37,7 +37,7 @@ pub struct Session {
 pub struct List {
     /// In the server's order.
     pub items: Vec<Object>,
-    /// The version from which a watch reports the changes after this list.
+    /// The resource version at which to start a watch that follows this list.
     pub resource_version: String,
 }
 
@@ -56,12 +56,12 @@ impl Session {
         })
     }
 
-    /// The server's resources as of the first call.
+    /// The server's discovery data, fetched on the first call and then cached.
     pub async fn discovery(&self) -> Result<&Discovery> {
         self.discovery.get_or_try_init(|| Discovery::fetch(&self.client)).await
     }
 
-    /// Resolves a type as [`Discovery::resolve`] does; for the core group, without a request.
+    /// Resolves a type like [`Discovery::resolve`]. Core group types need no discovery request.
     pub async fn resolve(&self, text: &str) -> Result<ResourceType> {
         match ResourceType::core(text) {
             Some(resource) => Ok(resource),
@@ -123,7 +123,7 @@ impl Session {
         }
     }
 
-    /// Reads several targets concurrently. Returns their objects in order, and the errors of those that failed.
+    /// Reads several targets concurrently. Returns the objects in target order, and one error per failed target.
     pub async fn fetch_all(&self, targets: &[Target]) -> (Vec<Object>, Vec<anyhow::Error>) {
         let (mut objects, mut errors) = (Vec::new(), Vec::new());
         let mut results = stream::iter(targets).map(|target| self.fetch(target)).buffered(CONCURRENT_READS);
@@ -141,7 +141,7 @@ impl Session {
         Ok(self.fetch_all(&self.targets(query).await?).await)
     }
 
-    /// Runs a watch until `--request-timeout` has passed, if that flag was given. As in kubectl, that is not a failure.
+    /// Runs a watch until `--request-timeout`, if set, expires. As in kubectl, the timeout is not an error.
     pub async fn until_request_timeout(&self, watch: impl Future<Output = Result<()>>) -> Result<()> {
         match self.request_timeout {
             Some(timeout) => tokio::time::timeout(timeout, watch).await.unwrap_or(Ok(())),

@@ -67,7 +67,7 @@ impl Query {
     }
 }
 
-/// Rejects a selector without a term, as from unset shell variables, which would otherwise select everything.
+/// Rejects a blank selector, such as the result of an unset shell variable, because it would select every object.
 pub fn refuse_blank(flag: &str, selector: Option<&str>) -> Result<()> {
     let is_blank = selector.is_some_and(|selector| selector.split(',').all(|term| term.trim().is_empty()));
     ensure!(!is_blank, "{flag} is blank, which would select everything");
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn every_form_yields_types_and_names() {
+    fn each_argument_form_parses_into_types_and_names() {
         assert_eq!(query("po,svc,po").parse().unwrap(), [("po", None), ("svc", None)]);
         assert_eq!(query("po,svc a").parse().unwrap(), [("po", Some("a")), ("svc", Some("a"))]);
         assert_eq!(query("po/a svc/b").parse().unwrap(), [("po", Some("a")), ("svc", Some("b"))]);

@@ -66,7 +66,7 @@ impl Workload {
 }
 
 impl Action {
-    /// The arguments, separated by spaces, which no [`Name`] contains.
+    /// The space-separated command arguments. Splitting on spaces is safe because a [`Name`] contains none.
     fn arguments(&self) -> String {
         match self {
             Self::Scale { workload, replicas } => format!("scale {} --replicas={replicas}", workload.arguments()),
@@ -94,7 +94,7 @@ impl Action {
     }
 }
 
-/// Sends whole lines, so that standard output and standard error do not mix within one.
+/// Forwards a pipe line by line, so that standard output and standard error never interleave within a line.
 async fn forward(pipe: Option<impl AsyncRead + Unpin>, output: &Output) -> Result<()> {
     let mut lines = BufReader::new(pipe.context("no pipe")?).lines();
     while let Some(line) = lines.next_line().await? {
@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_cannot_add_an_argument() {
+    fn names_that_could_inject_arguments_are_rejected() {
         let cordon = |node: &str| Action::deserialize(json!({ "verb": "cordon", "node": node })).map(|action| action.arguments());
         assert_eq!(cordon("agent-1.example").unwrap(), "cordon agent-1.example");
         for name in ["", "--selector=a", "a b", "pods/a", "a,b", "a\n"] {

@@ -33,7 +33,7 @@ pub struct Cluster {
     /// Name of the context. It stays the same when the kubeconfig's current context changes.
     pub context: String,
     pub namespace: String,
-    /// Set if the context is that of a local cluster and this process may control its nodes.
+    /// Set if the context refers to a local cluster and this process may control its nodes.
     pub local: Option<LocalCluster>,
     pub client: Client,
     transport: Arc<Authorized>,
@@ -135,7 +135,7 @@ impl Cluster {
         self.read(protocol::MEMBERS).await
     }
 
-    /// Keeps the other servers as fallbacks for the kubeconfig's, if the user may list them.
+    /// Periodically refreshes the list of API servers to fail over to, if the user is allowed to list cluster members.
     pub async fn discover_servers(&self) {
         let Some(configured) = &self.remote_server else { return };
         loop {

@@ -25,7 +25,7 @@ use tokio::net::TcpListener;
 
 use crate::{access::Access, cluster::Cluster};
 
-/// A stable port keeps bookmarks valid.
+/// The default listening port. It is fixed so that bookmarks stay valid.
 pub const DEFAULT_PORT: u16 = 8642;
 
 /// The settings of a [`Dashboard`].
@@ -69,7 +69,8 @@ impl Dashboard {
         self.access.url()
     }
 
-    /// An address that redirects to [`Self::url`] once. It is for a browser's command line, which other users can read.
+    /// A single-use URL that redirects to [`Self::url`]. Keeps the token off the browser's command line, which other users can
+    /// read.
     #[must_use]
     pub fn launch_url(&self) -> String {
         self.access.launch_url()

@@ -24,7 +24,7 @@ pub enum Request {
         #[serde(default)]
         table: bool,
     },
-    /// An object as YAML; a Secret has its values only with `reveal`.
+    /// An object as YAML. A Secret's values are hidden unless `reveal` is set.
     Yaml {
         path: ApiPath,
         #[serde(default)]
@@ -36,7 +36,7 @@ pub enum Request {
     Status,
     /// Streams the output of a client command.
     Action { action: Action },
-    /// Injects a fault into a node of a local cluster, or ends one.
+    /// Injects or clears a fault on a node of a local cluster.
     Fault { node: String, fault: Fault },
 }
 

@@ -1,6 +1,6 @@
 //! The HTTP server: static files, and the upgrade to the WebSocket.
 //!
-//! Invariant: every response has the security headers, and only an error response is sent unless [`Access::check`] has passed.
+//! Invariant: every response has the security headers, and a request that fails [`Access::check`] gets only an error response.
 
 use std::{
     sync::Arc,
@@ -23,12 +23,12 @@ use crate::{
 
 /// Maximum number of concurrent HTTP connections, excluding WebSockets.
 const CONNECTIONS_MAX: usize = 256;
-/// Also closes idle connections.
+/// Timeout for reading request headers. It also closes idle connections.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 const TEXT: &str = "text/plain; charset=utf-8";
 
-/// Without a Trusted Types policy, the browser rejects every assignment of markup to the DOM.
+/// Requires Trusted Types but allows no policy, so the browser rejects every assignment of markup to the DOM.
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
     connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; \
     trusted-types 'none'";
@@ -59,7 +59,7 @@ pub async fn run(listener: &TcpListener, access: &Arc<Access>, cluster: &Arc<Clu
         builder.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
         let connection = builder.serve_connection(TokioIo::new(stream), service).with_upgrades();
         tokio::spawn(async move {
-            // A broken connection concerns only its client.
+            // Ignore connection errors, which affect only this client.
             drop(connection.await);
             drop(slot);
         });

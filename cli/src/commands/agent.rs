@@ -1,4 +1,4 @@
-//! `kontiki agent`: a worker node that joins with a token, or whose flags name its servers and certificates.
+//! `kontiki agent`: runs a worker node. It either joins with a token or takes its servers and certificates from flags.
 
 use std::{net::Ipv4Addr, path::PathBuf};
 
@@ -112,7 +112,7 @@ pub fn check_for_service(arguments: &Arguments) -> Result<Join> {
 fn explicit_identity(arguments: &Arguments) -> Result<Identity> {
     let addresses = arguments.node.addresses()?;
     ensure!(!addresses.is_empty(), "--node-ip is required without --join");
-    // clap requires the other flags.
+    // Without `--join`, clap guarantees that the remaining flags are set.
     let path = |path: &Option<PathBuf>| path.clone().unwrap_or_default();
     Ok(Identity {
         name: arguments.node_name.clone().unwrap_or_default(),

@@ -42,7 +42,7 @@ pub fn run(Arguments { port, no_open, kubeconfig, context }: Arguments) -> Resul
         cancel.run_until_cancelled(Box::pin(dashboard.serve())).await;
         Ok(())
     });
-    // A diagnosis in progress must not delay the exit.
+    // Do not wait for a blocking status check that is still running.
     runtime.shutdown_background();
     result
 }

@@ -80,8 +80,8 @@ fn subcommand<'a>(program: &'a clap::Command, matches: &'a ArgMatches) -> Result
     matches.subcommand().and_then(|(name, matches)| Some((program.find_subcommand(name)?, matches))).context("no subcommand")
 }
 
-/// The flags that the command line, `--config` or the environment sets. A service has neither this process's environment nor
-/// its working directory.
+/// Collects the flags set by the command line, `--config` or the environment, making paths absolute. The service inherits neither
+/// this process's environment nor its working directory.
 fn settings(command: &clap::Command, matches: &ArgMatches) -> Result<Settings> {
     let mut settings = Settings::new();
     for flag in command.get_arguments() {
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flag_of_a_service_fits_into_its_configuration_file() {
+    fn every_service_flag_can_be_stored_in_the_configuration_file() {
         let program = Cli::command();
         for flag in ["server", "agent"].into_iter().flat_map(|role| program.find_subcommand(role).unwrap().get_arguments()) {
             let is_list = matches!(flag.get_action(), clap::ArgAction::Append);

@@ -1,4 +1,4 @@
-//! `kontiki logs`: prints the logs of a node of a local cluster if the argument names one, and otherwise those of pods.
+//! `kontiki logs`: prints node logs if the argument names a node of a local cluster, and pod logs otherwise.
 
 use std::{
     fs::File,
@@ -66,7 +66,8 @@ pub fn run(arguments: &Arguments, given: &FlagValues) -> Result<ExitCode> {
             }
         }
         Err(error) if node_flags.is_err() => Err(error),
-        // Without root, the state directory may be unreadable. That matters only if a node was meant.
+        // The node lookup can fail because only root can read the state directory. Report that error only if the pod lookup fails
+        // too and the name looks like a node's.
         Err(error) => match print_pods() {
             code if code != ExitCode::SUCCESS && looks_like_node(name) => {
                 Err(error.context(format!("cannot read node {name} either")))

@@ -166,7 +166,8 @@ pub fn until_sigpwr() -> Result<CancellationToken> {
     Ok(stops)
 }
 
-/// Returns a `String` because a local node mounts every path that an environment variable passes to a `PathBuf` flag.
+/// Validates one value of `--process-hidden-paths`. Returns a `String`, because the path in a `PathBuf` flag's environment
+/// variable is mounted into the nodes of a local cluster.
 fn hidden_path(text: &str) -> Result<String, &'static str> {
     let is_valid = text.starts_with('/') && std::path::Path::new(text).file_name().is_some();
     if is_valid { Ok(text.to_owned()) } else { Err("expected an absolute path other than /") }

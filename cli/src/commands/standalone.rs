@@ -1,4 +1,4 @@
-//! `kontiki scheduler` and `kontiki controllers`: one control-plane component in a process of its own.
+//! `kontiki scheduler` and `kontiki controllers`: run one control-plane component as a separate process.
 
 use std::{net::IpAddr, path::PathBuf};
 

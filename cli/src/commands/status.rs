@@ -1,4 +1,4 @@
-//! `kontiki status`: the health of a local cluster or of one on real machines, with a remedy for each problem.
+//! `kontiki status`: reports the health of a local cluster or a cluster on real machines, with a remedy for each problem.
 
 use std::{path::PathBuf, process::ExitCode};
 
@@ -63,7 +63,7 @@ fn diagnose(arguments: &Arguments, flags: &FlagValues) -> Result<Report> {
     super::runtime()?.block_on(status::report(&Target { url, servers, connect: &connect }))
 }
 
-/// Scripts match the summary's labels, which are aligned for a local cluster and end with a colon for any other.
+/// Prints the report as text. Scripts depend on the label format: padded for a local cluster, followed by a colon otherwise.
 fn print(report: &Report) -> Result<()> {
     let is_local = !report.processes.is_empty();
     let line = |text: String| output::line(printable(&text));

@@ -133,7 +133,7 @@ fn read_config(path: &Path, registries: &mut RegistrySources) -> Result<KindClus
     Ok(wanted)
 }
 
-/// A flag overrides the file.
+/// Merges the flags with the kind configuration. Flags take precedence.
 fn request(arguments: &Arguments, file: Option<&KindCluster>) -> Request {
     let file = file.map(KindCluster::request).unwrap_or_default();
     Request {

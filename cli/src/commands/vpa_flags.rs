@@ -1,4 +1,4 @@
-//! The flags of the Vertical Pod Autoscaler. Those of the recommender and the updater are upstream's, prefixed with `vpa-`.
+//! The Vertical Pod Autoscaler's flags. Recommender and updater flags use the upstream names with a `vpa-` prefix.
 
 use std::time::Duration;
 

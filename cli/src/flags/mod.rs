@@ -1,7 +1,8 @@
-//! Flag tables for the commands that accept another program's flags: etcd's and kube-apiserver's.
+//! Flag tables for the commands that accept etcd's or kube-apiserver's flags.
 //!
-//! A program's [`Table`], arguments and environment yield [`Settings`] or a list of all errors. A flag is honoured, satisfied by
-//! what Kontiki always does, or refused with a reason; no flag is silently ignored.
+//! Parsing arguments and environment variables with a [`Table`] yields [`Settings`] or a list of all errors. Each flag is either
+//! implemented, accepted because Kontiki's fixed behaviour makes it unnecessary, or rejected with a reason. No flag is silently
+//! ignored.
 
 mod settings;
 

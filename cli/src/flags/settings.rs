@@ -261,7 +261,7 @@ mod tests {
     fn file_sets_flags_and_unknown_keys_are_ignored() {
         let pair = |name: &str, value: &str| vec![(name.to_owned(), value.to_owned())];
         assert_eq!(Settings::from_file(&TABLE, pair("name", "f")).unwrap().text("name"), "f");
-        assert!(Settings::from_file(&TABLE, pair("nothing", "1")).is_ok(), "etcd ignores it too");
+        assert!(Settings::from_file(&TABLE, pair("nothing", "1")).is_ok(), "unknown keys are ignored, as in etcd");
     }
 
     #[test]

@@ -59,7 +59,7 @@ async fn reconcile(client: &Client, deployment: &Deployment) -> Result<()> {
     let port: u16 = label.and_then(|port| port.parse().ok()).context("the label `expose` is not a port number")?;
     let selector = deployment.spec.as_ref().and_then(|spec| spec.selector.match_labels.as_ref());
     let owner = json!({ "apiVersion": "apps/v1", "kind": "Deployment", "name": metadata.name, "uid": metadata.uid });
-    // Without a `resource`, the server finds it by the object's apiVersion and kind.
+    // If the request omits `resource`, the server infers it from the object's apiVersion and kind.
     let object = Some(grpc::to_object(&json!({
         "apiVersion": "v1",
         "kind": "Service",

@@ -323,7 +323,7 @@ mod tests {
         };
         assert_eq!(ask().await, StatusCode::OK);
         *good.lock() = Arc::clone(&second);
-        assert_eq!(ask().await, StatusCode::UNAUTHORIZED, "it has no other one");
+        assert_eq!(ask().await, StatusCode::UNAUTHORIZED, "the client still has only the old certificate");
         *own.lock() = second;
         assert_eq!(ask().await, StatusCode::OK);
     }

@@ -1,11 +1,13 @@
 //! Leader election with a `Lease`: one of several processes is active, and another takes over when it stops.
 //!
-//! A candidate respects another's Lease until it has stayed unchanged for its stated duration, measured on the candidate's own
-//! monotonic clock; clocks of different machines are never compared. The holder stops acting when renewals have failed for a
-//! shorter time than that, so two never act at once: its client sends no requests from then on, even for tasks still running.
-//! If it later renews and no other candidate has led in between, as on a machine that stalled for seconds, it resumes with its
-//! state intact. After a slow renewal the next one claims a longer duration; otherwise the Lease would expire before its holder
-//! learned that the renewal had succeeded.
+//! A candidate takes over a held Lease only after observing no change for the Lease's duration, measured on its own monotonic
+//! clock. Clocks of different machines are never compared. If renewals fail, the leader stops acting before the Lease expires, so
+//! two leaders never act at once: its client stops sending requests, even for tasks that are still running. If a later renewal
+//! succeeds and no other candidate has led in between, for example after a stall of a few seconds, the leader resumes with its
+//! state intact.
+//!
+//! After a slow renewal, the leader requests a longer Lease duration. Otherwise the Lease could expire before the next renewal's
+//! response arrives.
 //! <https://kubernetes.io/docs/concepts/architecture/leases/>
 
 mod options;
@@ -28,12 +30,14 @@ use crate::{client::Client, error::Error};
 struct Seen {
     resource_version: String,
     holder: String,
-    /// The Lease's own duration: another implementation's leader may use a longer one than this candidate.
+    /// The duration recorded in the Lease. It may exceed this candidate's setting, for example if another implementation is the
+    /// leader.
     lasts: Duration,
     at: Instant,
 }
 
-/// A Lease to write, and the deadline until which its holder may act. Other candidates start their timers only after it is sent.
+/// A Lease to write, and the deadline until which its holder may act. The deadline is computed before the write, so it precedes
+/// the expiry that other candidates compute.
 struct Claim {
     lease: Value,
     until: Instant,
@@ -137,7 +141,8 @@ impl Candidate {
             return Ok(false);
         }
         let claim = self.claim(lease, false, began);
-        // Other candidates may observe a shorter duration before the response arrives.
+        // Apply an earlier deadline before writing: other candidates may observe the shorter duration before the response
+        // arrives.
         tenure.shorten(claim.until);
         let until = claim.until;
         // A conflict may come from this candidate's own delayed write. The next attempt checks the holder.
@@ -331,7 +336,7 @@ mod tests {
         let leader = clients.recv().await.unwrap();
         api.has_newer.store(true, Ordering::Relaxed);
         tokio::time::sleep(Duration::from_secs(6)).await;
-        assert!(!api.has_newer.load(Ordering::Relaxed), "it was not renewed");
+        assert!(!api.has_newer.load(Ordering::Relaxed), "the leader never attempted a renewal");
         assert!(leader.get::<Value>(PODS, "n", "p").await.is_ok());
         cancel.cancel();
         running.await.unwrap();
@@ -365,7 +370,7 @@ mod tests {
         tokio::time::sleep(Duration::from_secs(10)).await;
         for _ in 0..60 {
             let answer = tokio::time::timeout(Duration::from_millis(1), leader.get::<Value>(PODS, "n", "p")).await;
-            assert!(answer.is_ok_and(|answer| answer.is_ok()), "it stands still");
+            assert!(answer.is_ok_and(|answer| answer.is_ok()), "the leader's request was blocked or failed");
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
         cancel.cancel();
@@ -407,14 +412,14 @@ mod tests {
         assert!(leader.get::<Value>(PODS, "n", "p").await.is_ok());
         api.is_deaf.store(true, Ordering::Relaxed);
         while leader.get::<Value>(PODS, "n", "p").await.is_ok() {
-            assert!(began.elapsed() <= deadline, "it still acts");
+            assert!(began.elapsed() <= deadline, "the leader still sends requests after the renew deadline");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         tokio::time::sleep(SUSPENDED_MAX + 2 * deadline).await;
         api.is_deaf.store(false, Ordering::Relaxed);
         let next = clients.recv().await.unwrap();
-        assert!(next.get::<Value>(PODS, "n", "p").await.is_ok(), "it leads again");
-        assert!(leader.get::<Value>(PODS, "n", "p").await.is_err(), "but not the work of the first time");
+        assert!(next.get::<Value>(PODS, "n", "p").await.is_ok(), "the new term's client sends requests");
+        assert!(leader.get::<Value>(PODS, "n", "p").await.is_err(), "the previous term's client stays fenced");
         cancel.cancel();
         running.await.unwrap();
     }

@@ -4,10 +4,10 @@
 //! [`transport::Transport`] hides whether the API server is remote or in this process.
 //!
 //! Invariant: a [`reflector::Reflector`] never goes back to an older state and never permanently misses a change; each callback
-//! reports the change relative to the previous one.
+//! reports the difference from the previously reported state.
 //!
-//! Start at [`client`], then read [`reflector`] and [`queue`], which every controller combines. [`grpc`] is a separate client of
-//! the gRPC API, for programs outside the cluster's own components.
+//! Start at [`client`], then read [`reflector`] and [`queue`], which every controller uses. [`grpc`] is a separate client of the
+//! gRPC API, for external programs.
 #![warn(missing_docs)]
 
 pub mod client;

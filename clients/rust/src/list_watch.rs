@@ -25,8 +25,8 @@ use crate::{
 const PAGE: u32 = 500;
 /// Initial and maximum backoff.
 const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(5));
-/// A watch that lasts this long resets the backoff. A successful list does not, or a client without watch permission would relist
-/// in a tight loop.
+/// Minimum watch duration that resets the backoff. A successful list does not reset it, because a client without watch permission
+/// would then relist in a tight loop.
 const WORKED: Duration = Duration::from_secs(1);
 /// Timeout after which a watch is restarted; jittered up to twice this.
 const WATCH_SECONDS: u32 = 300;
@@ -132,7 +132,7 @@ impl<S: Sink> ListWatcher<S> {
                 // The watch ended or the connection broke: resume from the last resource version.
                 Ok(()) | Err(Error::Transport { .. } | Error::Timeout { .. }) => {}
                 Err(Error::Status(status)) if matches!(status.code, 429 | 500 | 503 | 504) => {}
-                // Includes an undecodable event: a resumed watch would repeat it, so only a relist gets past it.
+                // Relist after any other error, including an undecodable event, which a resumed watch would deliver again.
                 Err(error) => return Err(error),
             }
             tokio::time::sleep(delay.mul_f64(rand::random_range(0.5..1.0))).await;
@@ -255,11 +255,11 @@ mod tests {
         let heard = async { while changes.recv().await.is_some_and(|name| name != "c") {} };
         tokio::time::timeout(Duration::from_secs(60), heard).await.unwrap();
         let known: Vec<_> = numbers.entries().into_iter().map(|(key, number)| (key.name, number.is)).collect();
-        assert_eq!(known, [("a".to_owned(), 1), ("b".to_owned(), 2), ("c".to_owned(), 3)], "b as it was when it could be read");
+        assert_eq!(known, [("a".to_owned(), 1), ("b".to_owned(), 2), ("c".to_owned(), 3)], "b keeps its last decodable state");
         cancel.cancel();
     }
 
-    /// Lists `a` with the number of lists so far, and returns the same response to every watch.
+    /// Each list returns one object, `a`, whose value is the number of lists so far. Every watch gets the same fixed response.
     struct Stuck {
         lists: AtomicU32,
         watch: (http::StatusCode, &'static str),

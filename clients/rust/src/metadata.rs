@@ -1,4 +1,5 @@
-//! Decodes only the metadata of an object's JSON and stops there: API servers write it first, and the rest is most of a pod.
+//! Decodes an object's metadata without parsing the JSON after it. API servers write the metadata first, so this skips most of a
+//! pod.
 
 use std::fmt;
 

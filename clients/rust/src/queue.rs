@@ -214,7 +214,7 @@ mod tests {
         assert_eq!(queue.next().await, "a");
         queue.add("a");
         queue.add("a");
-        assert!(queue.is_empty(), "not while it is worked on");
+        assert!(queue.is_empty(), "the key is not requeued while it is being processed");
         queue.done(&"a");
         assert_eq!(queue.next().await, "a");
         queue.done(&"a");
@@ -266,7 +266,7 @@ mod tests {
         assert_eq!(start.elapsed().as_secs(), 3);
         queue.done(&"late");
         let again = tokio::time::timeout(Duration::from_secs(20), queue.next()).await;
-        assert!(again.is_err(), "the later time was dropped");
+        assert!(again.is_err(), "the later due time was superseded by the earlier one");
     }
 
     #[tokio::test(start_paused = true)]

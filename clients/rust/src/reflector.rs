@@ -75,7 +75,7 @@ pub struct ReflectorOptions {
 pub struct Reflector<T> {
     picture: Arc<RwLock<Cache<T>>>,
     synced: watch::Receiver<bool>,
-    /// The same as `synced`, unless a checkpoint has filled the cache.
+    /// Whether a list from a server has completed. Unlike `synced`, it is not set by restoring a checkpoint.
     listed: watch::Receiver<bool>,
 }
 
@@ -287,7 +287,8 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Sink for CacheWriter<T> {
         Ok(resource_version)
     }
 
-    /// Applies a complete list: deletes the objects that it lacks, and updates those whose resource version differs.
+    /// Applies a complete list: deletes cached objects that are not in the list, and stores objects that are new or have a
+    /// different resource version.
     fn end_list(&mut self) {
         let listed = self.listed.take().unwrap_or_default();
         let known: Vec<_> = self.picture.read().objects.keys().cloned().collect();
@@ -347,7 +348,10 @@ mod tests {
         // The list fails and restarts.
         writer.begin_list();
         assert_eq!(writer.put(&object("a", "1", 1)).unwrap(), "1");
-        assert!(told.lock().is_empty() && !*ready.borrow(), "half a list is no news");
+        assert!(
+            told.lock().is_empty() && !*ready.borrow(),
+            "an incomplete list triggers no callbacks and does not sync the cache"
+        );
         writer.end_list();
         assert!(*ready.borrow());
         writer.put(&object("b", "2", 2)).unwrap();

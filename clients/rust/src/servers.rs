@@ -51,7 +51,7 @@ impl Servers {
         Ok(Self { addresses: RwLock::new(addresses.into()), current: AtomicUsize::new(0) })
     }
 
-    /// Takes over the addresses of `other`. The current server stays current if it is among them.
+    /// Replaces the address list with `other`'s. Keeps the current server if it is in the new list.
     pub fn replace(&self, other: Self) {
         let (mut addresses, new) = (self.addresses.write(), other.addresses.into_inner());
         if *addresses != new {
@@ -61,7 +61,7 @@ impl Servers {
         }
     }
 
-    /// Moves on from the current server while `is_dead` holds for its host. Returns whether some servers are dead and others are not.
+    /// Advances to the first server whose host is not dead. Returns true if there is at least one dead and one live server.
     pub fn skip(&self, is_dead: impl Fn(&str) -> bool) -> bool {
         let (addresses, current) = (self.addresses.read(), self.current.load(Ordering::Relaxed));
         let is_dead = |server: &Uri| server.host().is_some_and(&is_dead);
@@ -190,9 +190,9 @@ mod tests {
 
     #[tokio::test]
     async fn status_503_triggers_failover() {
-        assert_eq!(ask(&servers(&["lost", "well"]), Method::GET).await.unwrap(), 200, "a read goes on to the next one");
+        assert_eq!(ask(&servers(&["lost", "well"]), Method::GET).await.unwrap(), 200, "a read is retried on the next server");
         let servers = servers(&["lost", "well"]);
-        assert_eq!(ask(&servers, Method::PATCH).await.unwrap(), 503, "what is written is told");
+        assert_eq!(ask(&servers, Method::PATCH).await.unwrap(), 503, "a write returns the 503 without a retry");
         assert_eq!(ask(&servers, Method::PATCH).await.unwrap(), 200);
     }
 

@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_error_event_is_an_error_with_its_status() {
+    async fn watch_error_event_is_returned_as_status_error() {
         let mut watch = stream(&["{\"type\":\"ERROR\",\"object\":{\"kind\":\"Status\",\"code\":410,\"reason\":\"Expired\"}}\n"]);
         assert!(watch.next().await.unwrap_err().is_gone());
     }

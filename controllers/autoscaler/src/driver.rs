@@ -56,7 +56,7 @@ async fn run(options: &Options, leading: &CancellationToken) -> Result<()> {
         let (mut state, daemon_sets) = (stored.state.clone(), daemon_sets.list());
         let (groups, results, running) = (executor.groups(), executor.take_results(), executor.running());
         let are_groups_outdated = executor.are_groups_outdated;
-        // A simulation of thousands of pods must not occupy a thread of the API server.
+        // Plan on a blocking thread: simulating thousands of pods must not stall a runtime worker shared with the API server.
         let planned = tokio::task::spawn_blocking(move || {
             let (watcher, planner) = &mut *engine;
             let (cluster, pods) = watcher.update();

@@ -1,6 +1,7 @@
-//! Carries out the actions of a plan in background tasks, and polls the provider. A provider that hangs never blocks the loop.
+//! Executes a plan's actions in background tasks and polls the provider, so that a hung provider never blocks the main loop.
 //!
-//! A provider's call outlives the leadership that started it, up to its deadline: interrupting it could leave half a machine.
+//! A provider call keeps running until its deadline even if leadership is lost, because cancelling it could leave a machine
+//! partially created or deleted.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -30,7 +31,7 @@ use crate::{
 
 /// Deadline for listing the groups.
 const POLL_DEADLINE: Duration = Duration::from_secs(60);
-/// Deadline of an eviction, whose request the client repeats while a PodDisruptionBudget forbids it.
+/// Deadline of an eviction, including the client's retries while a PodDisruptionBudget blocks it.
 const EVICTION_DEADLINE: Duration = Duration::from_secs(5);
 /// Pause before the same API request is sent again.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(1);
@@ -56,7 +57,7 @@ pub struct Executor {
     /// Whether a call has finished since the poll of `groups` began.
     pub are_groups_outdated: bool,
     is_polling: bool,
-    /// When the last poll began, and the fingerprint of the nodes then. Absent if a call has finished since.
+    /// Start time and node fingerprint of the last poll. Reset to `None` when a provider call finishes, to force a new poll.
     last_poll: Option<(Instant, u64)>,
 }
 
@@ -172,7 +173,8 @@ impl Executor {
         self.tasks.push(call.map(finished).boxed());
     }
 
-    /// Sends an API request unless the same one is under way. Each plan repeats it until the watch shows its effect.
+    /// Sends an API request unless an identical request is in flight or was just sent. Plans repeat an action until its effect
+    /// appears in the cache.
     fn request(&mut self, verb: &'static str, object: String, request: impl Future<Output = Result<()>> + Send + 'static) {
         self.requests.retain(|_, task| !task.is_finished());
         self.requests.entry((verb, object.clone())).or_insert_with(|| {
@@ -187,7 +189,7 @@ impl Executor {
     }
 }
 
-/// Runs a provider's call in a task of its own, with a deadline.
+/// Runs a provider call in a separate task, with a deadline.
 fn spawn<T: Send + 'static>(
     deadline: Duration,
     call: impl Future<Output = Result<T>> + Send + 'static,

@@ -29,7 +29,8 @@ pub use self::{
     storage::status,
 };
 
-/// Name of the Lease and source of the events. It is upstream's, so the two autoscalers are never active together.
+/// Name of the Lease and event source. It matches the upstream cluster autoscaler's, so the two are never active at the same
+/// time.
 const COMPONENT: &str = "cluster-autoscaler";
 
 /// Configuration of the autoscaler.
@@ -45,7 +46,7 @@ pub struct Options {
     pub settings: Settings,
 }
 
-/// Campaigns for the Lease, and scales the cluster while it holds it. Returns after `cancel`.
+/// Runs leader election, and autoscales the cluster while leading. Returns when `cancel` is cancelled.
 pub fn run(options: Options, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let lease = leader::LeaderOptions::new(COMPONENT, &options.identity);

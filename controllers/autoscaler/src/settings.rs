@@ -1,4 +1,4 @@
-//! Timings and thresholds. The defaults are those of the Kubernetes cluster autoscaler.
+//! Timings and thresholds. The defaults match the Kubernetes cluster autoscaler's.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ pub struct Settings {
     pub delay_after_add: Duration,
     /// How long a drain may take before the node is uncordoned again.
     pub drain_timeout: Duration,
-    /// Backoff after the first failure of a provider; it doubles with each further one.
+    /// Backoff after a provider's first failure. It doubles with each consecutive failure.
     pub initial_backoff: Duration,
     /// The longest backoff.
     pub max_backoff: Duration,
@@ -24,7 +24,7 @@ pub struct Settings {
 pub struct GroupSettings {
     /// Requests divided by allocatable, from 0 to 1, below which a node may be removed.
     pub utilization_threshold: f64,
-    /// Replaces `utilization_threshold` on a node with GPUs, where only they count.
+    /// Replaces `utilization_threshold` on nodes with GPUs, whose utilization is computed from GPU requests only.
     pub gpu_utilization_threshold: f64,
     /// Whether DaemonSet pods are left out of the utilization.
     pub ignore_daemon_sets_utilization: bool,
@@ -32,7 +32,7 @@ pub struct GroupSettings {
     pub unneeded_time: Duration,
     /// Like `unneeded_time`, for a node that is not Ready.
     pub unready_time: Duration,
-    /// How long a new machine may take to become a Ready node. Also the deadline of a call that creates or deletes one.
+    /// How long a new machine may take to become a Ready node. Also the deadline of the provider's create and delete calls.
     pub provision_time: Duration,
 }
 

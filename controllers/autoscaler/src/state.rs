@@ -28,7 +28,7 @@ pub struct GroupState {
     pub nodes: BTreeSet<String>,
     /// The number of Ready nodes in `nodes`.
     pub ready: usize,
-    /// Oldest first.
+    /// Machines that are being added or removed, oldest first.
     pub machines: Vec<Machine>,
     pub last_scale_up: Option<Timestamp>,
     /// Delays the next scale-up.
@@ -61,7 +61,7 @@ pub enum Phase {
     Draining {
         /// When the node was first seen with the deletion taint.
         tainted: Option<Timestamp>,
-        /// Whether the node was already cordoned, and stays so if the drain fails.
+        /// Whether the node was cordoned before the drain. If so, it stays cordoned when the drain is reverted.
         was_cordoned: bool,
         reason: RemovalReason,
     },
@@ -98,7 +98,7 @@ impl Backoff {
         self.until.is_some_and(|until| now < until)
     }
 
-    /// Records a failure. Further ones during the backoff belong to the same attempt, and do not extend it.
+    /// Records a failure and starts a backoff. Failures during an active backoff count as the same attempt, and do not extend it.
     pub fn fail(&mut self, error: &str, settings: &Settings, now: Timestamp, jitter: f64) {
         error.clone_into(&mut self.error);
         if !self.is_active(now) {
@@ -134,12 +134,12 @@ impl Machine {
 }
 
 impl GroupState {
-    /// The machines that exist or may exist. The maximum applies to this number.
+    /// The number of machines that exist or may exist. `max_size` is compared with this number.
     pub fn size(&self) -> usize {
         self.nodes.len() + self.machines.iter().filter(|machine| !self.nodes.contains(machine.name())).count()
     }
 
-    /// The size once all removals have finished. The minimum applies to this number.
+    /// The group's size once all removals have finished. `min_size` is compared with this number.
     pub fn remaining_size(&self) -> usize {
         self.size() - self.machines.iter().filter(|machine| machine.is_leaving()).count()
     }

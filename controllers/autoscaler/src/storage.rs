@@ -11,7 +11,7 @@ use crate::{COMPONENT, state::State};
 const NAMESPACE: &str = "kube-system";
 const NAME: &str = "kontiki-autoscaler";
 
-/// The ConfigMap, which is also the object of the events about node groups.
+/// A reference to the state ConfigMap. Events about node groups are recorded on this object.
 pub fn reference() -> ObjectReference {
     ObjectReference {
         api_version: "v1".to_owned(),
@@ -42,8 +42,8 @@ impl Stored {
         Ok(Self { state, version: version(&object) })
     }
 
-    /// Stores `state`. If another writer has changed the ConfigMap, loads that state and returns false. After an error the write
-    /// may or may not have happened; repeating the call resolves that.
+    /// Stores `state`. If another writer has changed the ConfigMap, reloads it and returns false. After an error, the write may
+    /// or may not have taken effect, and the call is safe to retry.
     pub async fn save(&mut self, client: &Client, state: &State) -> Result<bool> {
         if *state == self.state {
             return Ok(true);
@@ -63,7 +63,7 @@ impl Stored {
             Err(error) if error.is_conflict() || error.is_already_exists() => *self = Self::load(client).await?,
             Err(error) => {
                 if error.is_not_found() {
-                    // The ConfigMap was deleted. The next call creates it, with the machines that are still known.
+                    // The ConfigMap was deleted. The next call recreates it from the in-memory state.
                     self.version = None;
                 }
                 return Err(error.into());

@@ -274,7 +274,11 @@ mod tests {
         let mut past = History::default();
         assert_eq!(decide(&mut past, two.clone(), 10, 3, 0), (8, "ScaleDownLimit"));
         past.changed(-2, at(0));
-        assert_eq!(decide(&mut past, two.clone(), 8, 3, 30), (8, "ScaleDownLimit"), "two within a minute");
+        assert_eq!(
+            decide(&mut past, two.clone(), 8, 3, 30),
+            (8, "ScaleDownLimit"),
+            "the policy allows removing only two pods per minute"
+        );
         assert_eq!(decide(&mut past, two, 8, 3, 61), (6, "ScaleDownLimit"));
         let tenth = at_once(json!({"type": "Percent", "value": 10, "periodSeconds": 60}));
         assert_eq!(decide(&mut History::default(), tenth, 15, 3, 0), (13, "ScaleDownLimit"));
@@ -293,7 +297,11 @@ mod tests {
         let mut past = History::default();
         assert_eq!(decide(&mut past, Value::Null, 2, 15, 0), (4, "ScaleUpLimit"));
         assert_eq!(decide(&mut past, Value::Null, 4, 4, 15), (8, "ScaleUpLimit"));
-        assert_eq!(decide(&mut past, json!({}), 8, 8, 30), (8, ""), "but not by rules");
+        assert_eq!(
+            decide(&mut past, json!({}), 8, 8, 30),
+            (8, ""),
+            "with a behavior set, an earlier higher recommendation causes no scale-up"
+        );
     }
 
     #[test]

@@ -63,9 +63,9 @@ pub struct TargetReference {
 pub struct Metric {
     /// Selects the source field: `Resource`, `ContainerResource`, `Pods`, `Object` or `External`.
     pub r#type: String,
-    /// A resource of whole pods.
+    /// Resource usage summed over all containers of each pod.
     pub resource: Option<ResourceMetric>,
-    /// A resource of one container of each pod.
+    /// Resource usage of one named container in each pod.
     pub container_resource: Option<ResourceMetric>,
     /// A metric of each pod.
     pub pods: Option<CustomMetric>,

@@ -42,7 +42,7 @@ type Memory = Arc<Mutex<HashMap<ObjectKey, Remembered>>>;
 #[derive(Default)]
 struct Remembered {
     past: History,
-    /// Selects the pods of its target.
+    /// The label selector of the scale target's pods.
     selector: Option<LabelSelector>,
 }
 

@@ -309,6 +309,6 @@ mod tests {
         let ask = |name, container| request(&pod, Resource { name, container });
         assert_eq!(ask("cpu", None), Ok(2000));
         assert_eq!(ask("cpu", Some("d")), Ok(500));
-        assert_eq!(ask("memory", None), Ok(1_024_000), "what the pod does not say its containers do");
+        assert_eq!(ask("memory", None), Ok(1_024_000), "container requests are summed if the pod-level request is missing");
     }
 }

@@ -21,7 +21,7 @@ pub fn from_pem(pem: &str) -> Result<KeyPair, Error> {
     let key = PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|_| Error::CouldNotParseKeyPair)?;
     let (kinds, bare): (&[&[u8]], _) = match &key {
         PrivateKeyDer::Pkcs1(bare) => (&[RSA], bare.secret_pkcs1_der()),
-        // Try both curves; the library rejects the wrong one.
+        // Try both curves; the library rejects the key if the curve does not match.
         PrivateKeyDer::Sec1(bare) => (&[P256, P384], bare.secret_sec1_der()),
         _ => return KeyPair::try_from(&key),
     };

@@ -46,8 +46,8 @@ impl ParsedRequest {
     }
 }
 
-/// The request's DER, used for both validation and signing. Returns `None` unless there is exactly one PEM block, because another
-/// parser might pick a different one.
+/// The request's DER, used for both validation and signing. Returns `None` unless there is exactly one PEM block, because parsers
+/// could disagree on which block to use.
 pub fn der(object: &Value) -> Option<CertificateSigningRequestDer<'static>> {
     let pem = BASE64_STANDARD.decode(object["spec"]["request"].as_str()?).ok()?;
     let blocks = std::str::from_utf8(&pem).ok()?.matches("-----BEGIN ").count();
@@ -59,7 +59,8 @@ pub fn read(der: &CertificateSigningRequestDer<'_>) -> Result<ParsedRequest, &'s
     let (_, parsed) = X509CertificationRequest::from_der(der).map_err(|_| "asn1: structure error")?;
     parsed.verify_signature().map_err(|_| "unable to verify certificate request signature")?;
     let subject = &parsed.certification_request_info.subject;
-    // A verifier that read a different common name than the one validated here would authenticate another user.
+    // With several common names, an authenticator could use one that was not validated here, and so authenticate a different
+    // user.
     if subject.iter_common_name().count() > 1 {
         return Err("the subject must not have more than one common name");
     }
@@ -149,7 +150,8 @@ pub fn refuse(object: &Value, asked: &ParsedRequest) -> Option<String> {
     }
 }
 
-/// Returns an error unless `usages` is a kubelet's set for `purpose`. Key encipherment is optional: only RSA keys support it.
+/// Returns an error unless `usages` are exactly digital signature and `purpose`, plus optionally key encipherment, which only RSA
+/// keys support.
 fn mismatch(usages: &[&str], purpose: &str) -> Option<String> {
     let mut allowed = [OF_KEYS[0], OF_KEYS[1], purpose];
     allowed.sort_unstable();
@@ -157,8 +159,8 @@ fn mismatch(usages: &[&str], purpose: &str) -> Option<String> {
     (!fits).then(|| format!("usages did not match [{}]", allowed.join(" ")))
 }
 
-/// The subresources, any of which authorizes auto-approval of a kubelet's client CSR, each with its approval message. `None` if
-/// the CSR needs manual approval.
+/// Returns the (subresource, approval message) pairs for auto-approving a kubelet's client CSR. The requester needs permission to
+/// create any one of the subresources. `None` if the CSR needs manual approval.
 pub fn kubelet_permissions(object: &Value) -> Option<Vec<(&'static str, &'static str)>> {
     if object["spec"]["signerName"] != KUBELET_CLIENT {
         return None;

@@ -15,7 +15,7 @@ const SECONDS_MAX: i64 = 365 * 24 * 3600;
 const SECONDS_MIN: i64 = 600;
 /// Seconds by which `notBefore` is backdated, to tolerate clock skew.
 const BACKDATE: i64 = 300;
-/// From this lifetime on, the backdating counts towards the lifetime.
+/// For lifetimes of at least this many seconds, `BACKDATE` is also subtracted from `notAfter`.
 const SECONDS_LONG: i64 = 8 * 3600;
 
 #[derive(Debug, thiserror::Error)]
@@ -43,7 +43,7 @@ pub enum SignerError {
 /// The signing CA.
 pub struct Signer {
     issuer: Issuer<'static, KeyPair>,
-    /// The CA's expiry, which caps that of every issued certificate.
+    /// The CA's expiry. No issued certificate is valid beyond it.
     end: Timestamp,
 }
 

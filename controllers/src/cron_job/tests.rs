@@ -49,7 +49,7 @@ fn job_is_started_once_per_scheduled_time() {
     let started = cron_job(json!({}), json!({"lastScheduleTime": "2026-01-01T00:05:00Z"}));
     assert_eq!(decide(&started, "", "2026-01-01T00:05:01Z").0, None);
     let (start, ..) = decide(&started, "", "2026-01-01T00:17:00Z");
-    assert_eq!(start.as_deref(), Some("2026-01-01T00:15:00Z"), "of several missed times the last counts");
+    assert_eq!(start.as_deref(), Some("2026-01-01T00:15:00Z"), "only the most recent missed run is started");
     assert_eq!(job_name("c", "2026-01-01T00:05:00Z".parse().unwrap()), "c-29453765");
     assert_eq!(decide(&cron_job(json!({"suspend": true}), json!({})), "", "2026-01-01T00:06:00Z").0, None);
 }

@@ -179,7 +179,7 @@ async fn reconcile(context: Arc<Context>, failures: Arc<Failures>, key: ObjectKe
     Ok(sooner(plan.again, later))
 }
 
-/// The rolling update proceeds only when there are no missing or surplus pods to handle.
+/// Plans missing and surplus pods first. The rolling update proceeds only if there are none.
 fn decide(seen: &Observed<'_>, failures: &Failures, now: Timestamp) -> Plan {
     let plan = plan::manage(seen, now, |node| failures.backoff(&seen.set.metadata.uid, node, now));
     if plan.create.is_empty() && plan.delete.is_empty() { Plan { again: plan.again, ..plan::roll(seen, now) } } else { plan }

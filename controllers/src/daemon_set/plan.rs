@@ -126,8 +126,8 @@ pub fn manage(seen: &Observed<'_>, now: Timestamp, backoff: impl Fn(&str) -> Opt
     plan
 }
 
-/// Returns a node's surplus pods under surge. It keeps its oldest new pod and, until that is available, its oldest old pod if
-/// ready.
+/// Returns a node's surplus pods when `maxSurge` is enabled. Keeps the oldest up-to-date pod and the oldest outdated pod. If both
+/// exist, the outdated pod is also surplus once it is unready or its replacement is available.
 fn superfluous(seen: &Observed<'_>, living: Vec<Arc<Pod>>, now: Timestamp) -> Vec<Arc<Pod>> {
     if living.len() <= 1 {
         return Vec::new();

@@ -43,7 +43,7 @@ pub fn status(seen: &Observed<'_>, collisions: i64, now: Timestamp) -> (Value, O
     let counts = [current, misplaced, desired, ready, updated, available, desired - available];
     let mut status = json!({ "observedGeneration": seen.set.metadata.generation });
     for (name, count) in COUNTS.into_iter().zip(counts) {
-        // The first four are required fields; the others are omitted when zero.
+        // These four fields are required; the other counters are omitted when zero.
         let always = ["currentNumberScheduled", "numberMisscheduled", "desiredNumberScheduled", "numberReady"].contains(&name);
         status[name] = if always || count > 0 { json!(count) } else { Value::Null };
     }

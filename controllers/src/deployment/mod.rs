@@ -113,7 +113,7 @@ mod tests {
     use super::{REVISION, start, template};
     use crate::testing;
 
-    /// A Deployment and two of its ReplicaSets, of which the older matches its template.
+    /// A Deployment with two ReplicaSets. The older ReplicaSet matches the Deployment's template, as after a rollback.
     fn rolled_back(extra: &Value) -> Vec<Value> {
         let labels = json!({"app": "web"});
         let template = |name: &str| json!({"metadata": {"labels": labels}, "spec": {"nodeName": name}});

@@ -1,11 +1,12 @@
-//! Automatic rollback, for a Deployment that enables it by annotation. This file makes the decisions and does no I/O.
+//! Automatic rollback, which a Deployment enables by annotation. This file makes the decisions and does no I/O.
 //!
-//! The current revision is on probation until it has stayed healthy for the stabilization time; then it is good. A revision that
-//! fails on probation is replaced by the newest good revision or, if there is none, by the newest that was fully available and
-//! has not crashed since.
+//! A revision is marked good once it has stayed healthy for the stabilization time. If the current revision fails before that
+//! (while "on probation"), the Deployment is rolled back to the newest good revision. If there is no good revision, the target is
+//! the newest revision that was fully available and has not crashed since.
 //!
-//! Invariants: a good revision is never rolled back. A failed one is never a target and is not rolled back a second time, so the
-//! controller cannot flap, alone or against a tool that applies the template again. All state is in the API objects.
+//! Invariants: a good revision is never rolled back. A failed revision is not a rollback target unless it later becomes good, and
+//! is never rolled back twice, so the controller cannot flap, even if a tool reapplies the template. All state is stored in the
+//! API objects.
 
 mod health;
 mod marks;
@@ -25,7 +26,7 @@ pub use self::{
 use super::revision;
 use crate::model::{Pod, Workload};
 
-/// Type of the condition, and reason of the event, of a Deployment that was rolled back.
+/// The condition type and event reason that report an automatic rollback.
 pub const CONDITION: &str = "RolledBack";
 
 /// The revision to roll back to.
@@ -64,7 +65,8 @@ fn failure(
     })
 }
 
-/// Old ReplicaSets that are exempt from `revisionHistoryLimit`: the target while it may be needed, and the last one that failed.
+/// Old ReplicaSets that are exempt from `revisionHistoryLimit`: the rollback target, until the current revision is good, and the
+/// most recent failed revision.
 pub fn retained<'a>(deployment: &Workload, new: Option<&Workload>, old: &'a [Arc<Workload>]) -> Vec<&'a Arc<Workload>> {
     if Settings::parse(&deployment.metadata).0.is_none() {
         return Vec::new();

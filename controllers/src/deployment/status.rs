@@ -11,7 +11,7 @@ use crate::model::{Condition, Workload, second};
 /// Condition and event reason for a failure to create the new ReplicaSet.
 pub const REFUSED: &str = "ReplicaSetCreateError";
 
-/// Builds a condition with its timestamps. An unchanged condition keeps them, except that `moved` refreshes `lastUpdateTime`.
+/// Builds a condition. An unchanged condition keeps its timestamps, unless `moved` is set, which refreshes `lastUpdateTime`.
 fn dated(
     before: &[Condition],
     kind: &str,
@@ -206,7 +206,7 @@ mod tests {
         assert_eq!(status["conditions"][1]["message"], "ReplicaSet \"web-x\" has successfully progressed.");
         assert_eq!(status["observedGeneration"], 2);
         let (again, _) = build(&deployment(status.clone()), Some(&new), &[&new], BOUNDS, at(99));
-        assert!(!crate::conditional_write::differs(&status, &again), "nothing changes by itself");
+        assert!(!crate::conditional_write::differs(&status, &again), "the status is stable when only time passes");
     }
 
     #[test]
@@ -238,7 +238,11 @@ mod tests {
         let (status, _) = build(&deployment(Value::Null), Some(&new), &[&new], BOUNDS, at(0));
         let mut over = deployment(status);
         let (status, again) = build(&over, None, &[&set(0, 0)], BOUNDS, at(9));
-        assert_eq!((&status["conditions"][1]["reason"], again), (&json!("NewReplicaSetAvailable"), None), "it is recreated");
+        assert_eq!(
+            (&status["conditions"][1]["reason"], again),
+            (&json!("NewReplicaSetAvailable"), None),
+            "a Recreate rollout without a new ReplicaSet keeps the condition"
+        );
         over.spec.paused = true;
         let (status, _) = build(&over, Some(&new), &[&new], BOUNDS, at(9));
         assert_eq!(status["conditions"][1]["reason"], "DeploymentPaused");
@@ -268,7 +272,7 @@ mod tests {
         let (status, again) = build(&deployment(failed.clone()), Some(&new), &[&old, &new], BOUNDS, at(700));
         assert_eq!((reason(&status).as_str(), again), ("NewReplicaSetCreated", Some(Duration::from_secs(600))));
         let (status, _) = build(&deployment(failed), None, &[&old], BOUNDS, at(700));
-        assert_eq!(reason(&status), "ReplicaSetUpdated", "who recreates has no new set yet");
+        assert_eq!(reason(&status), "ReplicaSetUpdated", "a Recreate rollout has no new ReplicaSet yet");
     }
 
     #[test]
@@ -285,7 +289,11 @@ mod tests {
         let (status, _) = build(&deployment, Some(&new), &[&new], BOUNDS, at(2));
         assert_eq!(status["conditions"][1]["reason"], "NewReplicaSetCreated");
         deployment.spec.progress_deadline_seconds = None;
-        assert_eq!(refused(&deployment, "web-y", words("exceeded quota"), at(0)), None, "it does not tell of progress");
+        assert_eq!(
+            refused(&deployment, "web-y", words("exceeded quota"), at(0)),
+            None,
+            "there is no Progressing condition without a progress deadline"
+        );
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Compares and hashes pod templates, and builds the ReplicaSet for one. No I/O.
+//! Compares and hashes pod templates, and builds the ReplicaSet for a template. No I/O.
 
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};

@@ -84,7 +84,7 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
             all.recorder.by("controllermanager").event(&object, EventType::Warning, "MultiplePodDisruptionBudgets", words);
         }
     });
-    // Scaling a workload also affects PDBs. A namespace has few, so requeue them all.
+    // Scaling a workload also affects PDBs. Requeue every PDB in the namespace, since there are usually few.
     let wake = |context: &Arc<Context>| {
         let (all, add) = (Arc::clone(context), Arc::clone(&queue));
         move |namespace: &str| all.budgets.in_namespace(namespace).iter().for_each(|budget| add.add(budget.metadata.key()))

@@ -61,7 +61,7 @@ fn granted_evictions_count_as_disruptions_until_they_time_out() {
 }
 
 #[test]
-fn unknown_workload_scale_is_an_error_and_unmanaged_pods_are_not_expected() {
+fn unknown_scale_is_an_error_and_expected_pods_excludes_unmanaged_pods() {
     let spec = budget(json!({"maxUnavailable": 1}), json!({})).spec;
     assert!(wanted(&spec, &pods(1, 0), &|_| Err("no".to_owned())).is_err());
     assert_eq!(wanted(&spec, &pods(1, 0), &|_| Ok(None)).unwrap().expected, 0, "the pod has no controller");

@@ -63,7 +63,7 @@ pub fn arrange(existing: &[Arc<Slice>], groups: Vec<Group>) -> Arrangement {
             .collect();
         arrangement.removed += filled.iter().map(|(slice, kept)| list(&slice.endpoints).len() - kept.len()).sum::<usize>();
         arrangement.added += wanted.len();
-        // Fill the slices that need an update anyway first.
+        // Add new endpoints first to slices that already need an update.
         filled.sort_by_key(|(slice, kept)| (list(&slice.endpoints) == kept, std::cmp::Reverse(kept.len())));
         let mut rest: Vec<Value> = wanted.into_values().collect();
         for (_, kept) in &mut filled {
@@ -151,7 +151,7 @@ mod tests {
         assert_eq!(show(&found), " +1 -a");
     }
     #[test]
-    fn endpoints_that_share_an_object_or_an_address_are_all_kept() {
+    fn endpoints_sharing_a_target_ref_or_address_are_not_deduplicated() {
         let endpoint = |address: &str, name: &str| json!({"addresses": [address], "hostname": name, "targetRef": {"uid": "u"}});
         let endpoints = vec![endpoint("10.0.0.1", "a"), endpoint("10.0.0.1", "b"), endpoint("10.0.0.2", "a")];
         let found = arrange(&[], vec![Group { endpoints: endpoints.clone(), ..group(0..0) }]);

@@ -41,7 +41,7 @@ pub const TRIGGERED: &str = "endpoints.kubernetes.io/last-change-trigger-time";
 /// Label on the Endpoints and EndpointSlices of a headless Service.
 pub const HEADLESS: &str = "service.kubernetes.io/headless";
 const MANAGER: &str = "endpointslice-controller.k8s.io";
-/// Clusters with fewer nodes write every change at once.
+/// Minimum node count at which EndpointSlice updates are batched. Smaller clusters write each change immediately.
 const BATCHED_FROM_NODES: u32 = 100;
 const BATCH_PERIOD_PER_NODE: Duration = Duration::from_micros(200);
 const BATCH_PERIOD_MAX: Duration = Duration::from_secs(1);
@@ -199,7 +199,8 @@ fn has_endpoints(service: &Service) -> bool {
     !spec.selector.is_empty() && spec.r#type != "ExternalName"
 }
 
-/// Splits slices into those owned by this UID and the rest, which are left over from an earlier owner with the same name.
+/// Partitions slices by whether they reference the UID of `owner`. The second list is left over from a deleted owner with the
+/// same name.
 pub fn of_owner(slices: Vec<Arc<Slice>>, owner: &Meta) -> (Vec<Arc<Slice>>, Vec<Arc<Slice>>) {
     slices.into_iter().partition(|slice| slice.metadata.owner_references.iter().any(|known| known.uid == owner.uid))
 }
@@ -289,7 +290,7 @@ fn same(have: &Value, want: &[Value]) -> bool {
     have.as_array().map_or(&[][..], Vec::as_slice) == want
 }
 
-/// A merge patch that replaces the entries of `have` with those of `want`.
+/// Builds the merge patch that turns the map `have` into `want`.
 fn replacing(have: &Labels, want: &Labels) -> Value {
     let gone = have.keys().filter(|name| !want.contains_key(*name)).map(|name| (name.clone(), Value::Null));
     gone.chain(want.iter().map(|(name, value)| (name.clone(), json!(value)))).collect::<serde_json::Map<_, _>>().into()

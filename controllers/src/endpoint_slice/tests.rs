@@ -43,7 +43,11 @@ fn endpoint_conditions_reflect_pod_state() {
     assert_eq!(shown, [(true, true, false), (false, false, false), (false, true, true)]);
     let published = wanted(&service(json!({"publishNotReadyAddresses": true})), &pods, &node);
     let shown: Vec<_> = published[0].endpoints.iter().map(show).collect();
-    assert_eq!(shown, [(true, true, false), (true, false, false), (true, true, true)], "only readiness is made up");
+    assert_eq!(
+        shown,
+        [(true, true, false), (true, false, false), (true, true, true)],
+        "publishNotReadyAddresses overrides only the ready condition"
+    );
 }
 
 #[test]
@@ -112,7 +116,10 @@ async fn metrics_count_slices_and_endpoints() {
         "endpoint_slice_controller_desired_endpoint_slices 2",
     ];
     let after = testing::work_until_counted(&[start], objects, &lines).await;
-    assert!(after.contains("\nendpoint_slice_controller_num_endpoint_slices 0\n"), "who leads next tells of them: {after}");
+    assert!(
+        after.contains("\nendpoint_slice_controller_num_endpoint_slices 0\n"),
+        "the gauges are reset when leadership ends: {after}"
+    );
 }
 
 #[tokio::test(start_paused = true)]

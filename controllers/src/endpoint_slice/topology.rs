@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{model::Meta, node_lifecycle::Node};
 
-/// Annotations that enable topology aware routing. The pre-1.27 one is first because it takes precedence.
+/// Annotations that enable topology aware routing. The legacy (pre-1.27) annotation is first because it takes precedence.
 const MODES: [&str; 2] = ["service.kubernetes.io/topology-aware-hints", "service.kubernetes.io/topology-mode"];
 /// Nodes with any of these labels do not count towards their zone's CPU.
 const EXCLUDED: [&str; 2] = ["node-role.kubernetes.io/control-plane", "node-role.kubernetes.io/master"];
@@ -148,10 +148,10 @@ mod tests {
     #[test]
     fn zones_get_endpoints_in_proportion_to_cpu() {
         assert_eq!(served("abcc", "").unwrap(), "abcc");
-        assert_eq!(served("aabbbbcc", "").unwrap(), "aaccbbcc", "b lends two to c");
+        assert_eq!(served("aabbbbcc", "").unwrap(), "aaccbbcc", "two endpoints of zone b are reassigned to zone c");
         let mut spread: Vec<char> = served("aaaaaaaa", "").unwrap().chars().collect();
         spread.sort_unstable();
-        assert_eq!(spread.into_iter().collect::<String>(), "aabbcccc", "all are in one zone");
+        assert_eq!(spread.into_iter().collect::<String>(), "aabbcccc", "endpoints in a single zone are spread over all zones");
     }
 
     #[test]
@@ -180,9 +180,9 @@ mod tests {
         assert_eq!(shares(&two).unwrap(), Shares::from([("a".to_owned(), 0.25), ("b".to_owned(), 0.75)]));
         let with = |other| shares(&[two.clone(), vec![other]].concat());
         assert_eq!(with(node("", "1", "False", "x")), shares(&two), "not ready");
-        assert_eq!(with(node("", "1", "True", EXCLUDED[0])), shares(&two), "a server");
+        assert_eq!(with(node("", "1", "True", EXCLUDED[0])), shares(&two), "control-plane nodes are excluded");
         assert_eq!(with(node("", "1", "True", "x")), None, "no zone");
-        assert_eq!(with(node("c", "0", "True", "x")), None, "no processors");
+        assert_eq!(with(node("c", "0", "True", "x")), None, "a node has no allocatable CPU");
         assert_eq!(shares(&two[..1]), None, "one zone");
     }
 }

@@ -1,4 +1,4 @@
-//! Decides which nodes are lost, from their peers' reports, this server's probes and their Leases. Pure.
+//! Decides which nodes are lost, based on peer reports, this server's probes and the node Leases. No I/O.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,16 +14,17 @@ use crate::node_lifecycle::Node;
 
 /// Consecutive unanswered probes after which this server considers a node unreachable.
 const MISSES_MIN: u32 = 3;
-/// The number of peers that must agree, if the cluster has that many.
+/// Number of peers (witnesses) that must report a node as unreachable. Lowered to one if only one peer is available.
 const WITNESSES: usize = 2;
-/// How long a renewal proves that a reported node is alive. Kubelets renew every ten seconds.
+/// How long a node counts as alive after renewing its Lease, despite peer reports and failed probes. Kubelets renew every ten
+/// seconds.
 const RENEWAL_TTL: Duration = Duration::from_secs(20);
 
 /// The result of connecting to a kubelet's port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Probe {
     Connected,
-    /// The node's kernel refused, or the error is local.
+    /// The connection was refused, or failed with a local error. Neither indicates that the node is down.
     Failed,
     Silent,
 }
@@ -31,9 +32,9 @@ pub enum Probe {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     Alive,
-    /// This server gets no response, which alone is not enough to declare the node lost.
+    /// This server's probes get no response, but there are too few missed probes or peer reports to declare the node lost.
     Silent,
-    /// Its peers agree, and it has been silent for at least this long.
+    /// Both this server and enough peers cannot reach the node. It has been unreachable for at least this duration.
     Lost(Duration),
 }
 
@@ -43,21 +44,23 @@ struct Suspect {
     responded_at: Option<Instant>,
     renewed: Option<Timestamp>,
     renewed_at: Option<Instant>,
-    /// The silence that each witness reports, and when that value was first seen.
+    /// By reporting peer: the seconds for which the node has been unreachable, and when that value was first observed.
     reports: BTreeMap<String, (u32, Instant)>,
 }
 
-/// The state of each node that is reported or marked.
+/// Failure detection state of each suspect: a node that a peer reports as unreachable, or that has the failover taint or
+/// condition.
 #[derive(Default)]
 pub struct Evidence(BTreeMap<String, Suspect>);
 
-/// `None` for a node that does not detect failures, or whose report may be outdated.
+/// Parses a node's report of unreachable peers. `None` if the node has failure detection disabled, or if its Ready condition is
+/// Unknown or missing, so that the report may be stale.
 pub fn report(node: &Node) -> Option<Report> {
     node.condition("Ready").filter(|ready| ready.status != "Unknown")?;
     serde_json::from_str(node.metadata.annotations.get(REPORT)?).ok()
 }
 
-/// The nodes to probe: the suspects and their witnesses.
+/// The nodes to probe: every node that is reported or marked as unreachable, and the peers that report them.
 pub fn targets(nodes: &[Arc<Node>]) -> Vec<Arc<Node>> {
     let pairs = |node: &Arc<Node>| {
         let witness = node.metadata.name.clone();
@@ -111,7 +114,7 @@ impl Suspect {
         } else {
             (self.misses, self.responded_at) = (0, Some(now));
         }
-        // A witness reports a longer silence later, but that is a lower bound too, and may have been delayed.
+        // Each report is only a lower bound and may arrive late, so keep a peer's earlier report if it implies a longer outage.
         let longest = |witness: &String, seconds: u32| {
             let is_better = |known: &(u32, Instant)| known.0 <= seconds && silence(*known, now) >= silence((seconds, now), now);
             self.reports.get(witness).copied().filter(is_better).unwrap_or((seconds, now))
@@ -120,7 +123,8 @@ impl Suspect {
     }
 
     fn verdict(&self, probes: &BTreeMap<String, Probe>, witnesses: usize, now: Instant) -> Verdict {
-        // Reaching a witness shows that its agent can retract the report, and that this server's own network works.
+        // Count only reports from peers that this server can reach. That shows that the peer's agent is running and able to
+        // retract its report, and that this server's own network works.
         let current = self.reports.iter().filter(|(witness, _)| probes.get(*witness) == Some(&Probe::Connected));
         let mut silences: Vec<_> = current.map(|(_, report)| silence(*report, now)).collect();
         silences.sort_unstable();
@@ -167,14 +171,18 @@ mod tests {
         let (none, doubt, short, long) = (&json!({}), &json!({ "0": null }), &json!({ "0": 1 }), &json!({ "0": 64, "2": 64 }));
         let (lost, both) = (|seconds| Verdict::Lost(Duration::from_secs(seconds)), [(long, Connected), (short, Connected)]);
         assert_eq!(verdict([Silent; 4], &both, false), lost(4));
-        assert_eq!(verdict([Silent; 4], &both[1..], false), lost(4), "the only peer");
+        assert_eq!(verdict([Silent; 4], &both[1..], false), lost(4), "one report suffices if there is only one peer");
         assert_eq!(verdict([Connected, Silent, Silent, Silent], &both, false), lost(3));
         assert_eq!(verdict([Silent, Connected, Silent, Silent], &both, false), Verdict::Silent);
-        assert_eq!(verdict([Failed; 4], &both, false), Verdict::Alive, "its kernel responds");
-        assert_eq!(verdict([Silent; 4], &both, true), Verdict::Alive, "it renews its Lease");
+        assert_eq!(verdict([Failed; 4], &both, false), Verdict::Alive, "a node that refuses connections is alive");
+        assert_eq!(verdict([Silent; 4], &both, true), Verdict::Alive, "a node that renews its Lease is alive");
         for second in [(none, Connected), (doubt, Connected), (short, Failed)] {
             assert_eq!(verdict([Silent; 4], &[(long, Connected), second], false), Verdict::Silent, "{second:?}");
         }
-        assert_eq!(verdict([Silent; 4], &[(short, Silent), (short, Silent)], false), Verdict::Silent, "the server is cut off");
+        assert_eq!(
+            verdict([Silent; 4], &[(short, Silent), (short, Silent)], false),
+            Verdict::Silent,
+            "a partitioned server does not declare a node lost"
+        );
     }
 }

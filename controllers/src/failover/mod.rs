@@ -1,8 +1,9 @@
-//! The failover controller: marks a node that both its peers and this server have lost, and deletes those of its pods that have
-//! opted in, so that their controllers replace them.
+//! The failover controller: marks a node as unreachable when neither its peers nor this server can reach it. It then deletes the
+//! node's pods that have failover enabled, so that their controllers replace them.
 //!
-//! Agents report silent peers in an annotation of their own Node. This controller then probes the kubelet's port, which the node's
-//! kernel answers even if its agent is down. `evidence` decides which nodes are lost and `policy` which pods fail over.
+//! Each agent reports unresponsive peers in an annotation on its own Node. This controller then probes the reported node's
+//! kubelet port, where the kernel responds even if the agent is down. `evidence` decides which nodes are lost, and `policy`
+//! decides which pods fail over.
 
 mod evidence;
 mod policy;
@@ -44,15 +45,16 @@ context!(Context reads nodes, leases, pods, replica_sets, replication_controller
 
 /// The Node annotation with an agent's [`Report`], as JSON. A node without it does not detect failures.
 pub const REPORT: &str = "kontiki.io/silent-peers";
-/// The condition of a lost Node. It exists only while it is true.
+/// Type of the condition set on a lost Node. On recovery, the condition is removed rather than set to False.
 pub const CONDITION: &str = "Unreachable";
-/// Keeps replacements away from a lost node, which is still Ready until its Lease expires.
+/// Taint that keeps replacement pods off a lost node, which remains Ready until its Lease expires.
 const TAINT: &str = "kontiki.io/unreachable";
 
-/// A lower bound of each peer's silence, in seconds; `None` if the reporting node suspects itself.
+/// Maps each unresponsive peer to the minimum number of seconds for which it has not responded. The value is `None` if the
+/// reporting node suspects that its own network is at fault.
 pub type Report = BTreeMap<String, Option<u32>>;
 
-/// The length of a round while a node is reported, and the deadline of a probe.
+/// Interval between probe rounds while any node is suspected, and the timeout of each probe.
 const ROUND: Duration = Duration::from_millis(350);
 const PROBES_MAX: usize = 256;
 
@@ -93,14 +95,14 @@ struct Failover {
     context: Arc<Context>,
     evidence: Evidence,
     limiter: EvictionLimiter,
-    /// The lost nodes that the rate limit has let through.
+    /// Lost nodes whose pod deletions the eviction rate limiter has permitted.
     admitted: BTreeSet<String>,
-    /// The UIDs of the pods that stay because of a volume.
+    /// UIDs of pods whose failover is blocked by a writable shared volume.
     kept: BTreeSet<String>,
 }
 
 impl Failover {
-    /// Returns whether another round is needed.
+    /// Probes the suspected nodes and acts on the verdicts. Returns whether another round is needed.
     async fn round(&mut self) -> bool {
         let context = Arc::clone(&self.context);
         let nodes = context.nodes.list();
@@ -112,7 +114,7 @@ impl Failover {
         if self.admitted.is_empty() {
             self.kept.clear();
         }
-        // A silent node counts towards the health of its zone, although it is still Ready.
+        // Count unresponsive nodes as unhealthy in their zone, even though they are still Ready.
         let silent = verdicts.iter().filter(|(_, verdict)| **verdict != Verdict::Alive);
         self.limiter.count(&nodes, &silent.map(|(name, _)| name.clone()).collect(), Timestamp::now());
         for (name, verdict) in &verdicts {
@@ -151,7 +153,8 @@ impl Failover {
             self.patch_condition(node, condition).await?;
             warn(&context, &reference(&node.metadata, NODES), reason, format!("Node {name}: {message}"));
         }
-        // A taint from this round is not in `node`, which gives the scheduler a round to see it.
+        // Delete pods only once the cached Node has the taint. A taint added above is not cached yet, so the scheduler has one
+        // round to observe it.
         pods.retain(|(delay, _)| *delay <= silence && is_tainted(node));
         if pods.is_empty() {
             return Ok(());
@@ -188,7 +191,8 @@ fn warn(context: &Context, object: &ObjectReference, reason: &str, message: Stri
     context.recorder.by("failover-controller").event(object, EventType::Warning, reason, message);
 }
 
-/// Returns false if the pod has to stay. The deletion is graceful, so the pod remains until its node has stopped it.
+/// Deletes a pod, or returns false if a writable shared volume blocks its failover. The deletion is graceful, so the Pod object
+/// remains until its kubelet has stopped it.
 async fn delete(context: &Context, pod: &Pod) -> Result<bool, Error> {
     let (meta, node) = (&pod.metadata, &pod.spec.node_name);
     let whole: Value = context.client().get(PODS, &meta.namespace, &meta.name).await?;

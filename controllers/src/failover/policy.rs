@@ -1,4 +1,4 @@
-//! Decides whether and when a pod on a lost node is deleted. Pure.
+//! Decides whether and when a pod on a lost node is deleted. No I/O.
 
 use std::{fmt, str::FromStr, time::Duration};
 
@@ -14,14 +14,16 @@ use crate::{
 
 /// The annotation of a pod or a workload that holds a [`Delay`].
 pub const ANNOTATION: &str = "kontiki.io/failover-after";
-/// The controllers whose pods have an identity or belong to their node.
+/// Controller kinds whose pods never fail over, because they have a stable identity or are tied to their node.
 pub const EXCLUDED_KINDS: [&str; 3] = ["StatefulSet", "DaemonSet", "Node"];
-/// The toleration that admission adds to every pod. A longer one is the user's choice.
+/// Duration of the default unreachable toleration that admission adds to pods. A pod with a longer toleration is exempt from the
+/// cluster's default failover delay.
 const DEFAULT_TOLERATION: Duration = Duration::from_mins(5);
-/// The volume sources that a replacement does not share with the pod that it replaces.
+/// Volume sources that are private to a pod, and therefore not shared with its replacement.
 const PRIVATE_SOURCES: [&str; 7] = ["configMap", "downwardAPI", "emptyDir", "ephemeral", "image", "projected", "secret"];
 
-/// How long a node must be unreachable before a pod fails over. `None` is written `never`, and leaves the pod to its tolerations.
+/// How long a node must be unreachable before a pod fails over. `None`, written as `never`, disables failover, so only
+/// taint-based eviction applies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Delay(pub Option<Duration>);
 
@@ -45,7 +47,7 @@ impl fmt::Display for Delay {
     }
 }
 
-/// An invalid annotation counts as `never`.
+/// Parses an object's failover annotation, if present. An invalid value counts as `never`.
 pub fn annotated(meta: &Meta) -> Option<Delay> {
     meta.annotations.get(ANNOTATION).map(|text| text.parse().unwrap_or_default())
 }
@@ -53,16 +55,18 @@ pub fn annotated(meta: &Meta) -> Option<Delay> {
 /// Failover settings inherited from a pod's controller and that controller's owner.
 #[derive(Default)]
 pub struct Owners {
-    /// The annotation that is closest to the pod.
+    /// The annotation of the pod's controller, or else of that controller's owner.
     pub annotation: Option<Delay>,
-    /// Whether they let a new pod start while an old one runs, so that the cluster's default applies.
+    /// Whether the workload allows a replacement to start while the old pod still runs. The cluster's default delay applies only
+    /// in that case.
     pub allow_overlap: bool,
 }
 
-/// `None` if the pod stays. Its volumes are checked separately, by [`written_volume`].
+/// The pod's failover delay, or `None` if it does not fail over. [`written_volume`] checks its volumes separately.
 pub fn delay(pod: &Pod, owners: &Owners, default: Delay) -> Option<Duration> {
     let tolerations = &pod.spec.tolerations;
-    // Deleting a replacement that is on the lost node in spite of its taint would only produce another one.
+    // Skip a pod that has not started and either bypassed the scheduler or tolerates the failover taint: its replacement could be
+    // placed on the lost node again, in a loop.
     let avoids_node = pod.condition("PodScheduled").is_some() && !tolerations.iter().any(|one| one.tolerates(&super::taint()));
     let is_excluded = pod.metadata.controller().is_some_and(|owner| EXCLUDED_KINDS.contains(&owner.kind.as_str()));
     if !pod.is_active() || is_excluded || (pod.status.start_time.is_none() && !avoids_node) {
@@ -73,7 +77,8 @@ pub fn delay(pod: &Pod, owners: &Owners, default: Delay) -> Option<Duration> {
     annotated(&pod.metadata).or(owners.annotation).or(has_default.then_some(default))?.0
 }
 
-/// The name of a volume in a pod's spec that a replacement would be a second writer of. An unknown source counts as shared.
+/// Returns the name of a shared volume that the pod can write to, where a replacement pod would be a concurrent writer. Unknown
+/// volume sources count as shared.
 pub fn written_volume(spec: &Value) -> Option<&str> {
     fn items(list: &Value) -> impl Iterator<Item = &Value> {
         list.as_array().into_iter().flatten()
@@ -103,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn an_annotation_overrides_the_default_which_respects_tolerations() {
+    fn annotation_overrides_default_delay_and_long_toleration_disables_default() {
         let (started, all) = (json!({ "startTime": "2027-01-01T00:00:00Z" }), json!([{ "operator": "Exists" }]));
         let (bound, none) = (json!({ "conditions": [{ "type": "PodScheduled" }] }), json!([]));
         for (annotations, tolerations, status, seconds) in [

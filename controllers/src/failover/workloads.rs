@@ -1,4 +1,5 @@
-//! Reads the failover annotation of a pod's controllers from the caches, and warns of one that has no effect.
+//! Reads the failover annotation of a pod's controllers from the caches, and records warning events for invalid or ineffective
+//! annotations.
 
 use std::{sync::Arc, time::Duration};
 

@@ -27,7 +27,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// Whether it waits for its dependents to be deleted.
+    /// Whether the object is in foreground deletion, waiting for its dependents to be deleted.
     pub fn waits(&self) -> bool {
         self.meta.is_deleted() && self.meta.has_finalizer(FOREGROUND)
     }
@@ -39,7 +39,7 @@ impl Node {
     }
 }
 
-/// Whether a reference names an object of that kind.
+/// Whether an owner reference has the group and kind of `key`.
 fn is_of(key: &ResourceKey, reference: &OwnerReference) -> bool {
     let group = reference.api_version.split_once('/').map_or("", |(group, _)| group);
     key.kind == reference.kind && key.group == group
@@ -109,7 +109,8 @@ impl Graph {
         let mut touched = Vec::new();
         self.buried.remove(&meta.uid);
         if let Some(old) = self.nodes.remove(&meta.uid) {
-            // Owners that it has stopped referencing or blocking may be able to finish their deletion.
+            // Enqueue the previous owners: if the object stopped referencing or blocking them, their deletion may be able to
+            // finish.
             touched.extend(old.meta.owner_references.iter().map(|owner| owner.uid.clone()));
             let is_left = |uid: &&String| meta.owner_references.iter().all(|owner| owner.uid != **uid);
             self.unlink(&meta.uid, touched.iter().filter(is_left));
@@ -348,7 +349,7 @@ mod tests {
         assert_eq!(graph.owner(&reference, &far), Owner::Unknown);
         graph.put(&Arc::new(NODES), &serde_json::from_value(json!({"name": "a", "uid": "node"})).unwrap());
         let node = OwnerReference { kind: "Node".into(), uid: "node".into(), ..reference };
-        assert_eq!(graph.owner(&node, &far), Owner::Solid, "what has no namespace may own everywhere");
+        assert_eq!(graph.owner(&node, &far), Owner::Solid, "a cluster-scoped object can own objects in any namespace");
     }
     #[test]
     fn object_without_owners_or_finalizers_resolves_as_owner() {
@@ -358,13 +359,13 @@ mod tests {
         let reference = json!({"apiVersion": "v1", "kind": "ConfigMap", "name": "a", "uid": uid});
         let dependent = meta(json!({"name": "x", "namespace": "n", "uid": "x", "ownerReferences": [reference]}));
         let mut graph = Graph::default();
-        assert!(graph.put(&key, &owner).is_empty(), "nothing can be due for it");
+        assert!(graph.put(&key, &owner).is_empty(), "an object without owners or finalizers is not enqueued");
         graph.put(&key, &dependent);
         let state = |graph: &Graph, dependent: &Meta| graph.owner(&dependent.owner_references[0], dependent);
         assert_eq!(state(&graph, &dependent), Owner::Solid);
         let mut other = dependent.clone();
         other.owner_references[0].name = "b".into();
-        assert_eq!(state(&graph, &other), Owner::Unknown, "another name is another object");
+        assert_eq!(state(&graph, &other), Owner::Unknown, "a reference with a different name does not match");
         assert_eq!(state(&graph, &Meta { namespace: "m".into(), ..dependent.clone() }), Owner::Unknown);
 
         // The owner enters foreground deletion, and is later removed.
@@ -373,7 +374,7 @@ mod tests {
         assert_eq!(state(&graph, &dependent), Owner::Waiting);
         graph.put(&key, &owner);
         assert_eq!(state(&graph, &dependent), Owner::Solid);
-        assert_eq!(graph.keep_only(&key, &HashSet::from(["x".to_owned()])), ["x"], "its dependent is looked at");
+        assert_eq!(graph.keep_only(&key, &HashSet::from(["x".to_owned()])), ["x"], "the removed owner's dependent is enqueued");
         assert_eq!(state(&graph, &dependent), Owner::Unknown);
     }
 
@@ -395,6 +396,6 @@ mod tests {
         let states: Vec<_> = dependent.owner_references.iter().map(|owner| graph.owner(owner, &dependent)).collect();
         assert_eq!(states, [Owner::Gone, Owner::Unknown]);
         graph.remove("x");
-        assert!(graph.buried.is_empty(), "no owner reference to it remains");
+        assert!(graph.buried.is_empty(), "the tombstone is dropped with its last dependent");
     }
 }

@@ -75,7 +75,7 @@ fn is_collected(served: &Served) -> bool {
     served.can("delete") && served.can("list") && served.can("watch") && !is_event
 }
 
-/// Starts the garbage collector. It declares no kinds, because it must keep working when one of them cannot be listed.
+/// Starts the garbage collector. It declares no informer dependencies, because it must keep working when a kind cannot be listed.
 pub fn start(context: &Arc<BaseContext>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let collector = Arc::new(Collector {
         context: Arc::clone(context),
@@ -146,7 +146,7 @@ impl Collector {
     fn follow(self: &Arc<Self>, served: &[Served], known: &[ResourceKey], cancel: &CancellationToken) -> bool {
         let mut any = false;
         for kind in served.iter().map(|served| served.key).filter(|key| !known.contains(key)) {
-            // A kind that is served in two versions is one kind.
+            // Watch each kind only once, even if it is served in several versions.
             if self.kinds.lock().contains_key(&(kind.group.to_owned(), kind.kind.to_owned())) {
                 continue;
             }
@@ -161,8 +161,8 @@ impl Collector {
         any
     }
 
-    /// Waits for all kinds to sync, including custom resources. Otherwise an owner could be finalized before all its dependents
-    /// are orphaned, and they would be deleted.
+    /// Waits, with a timeout, for all kinds to sync, including custom resources. Otherwise an owner's orphan finalizer could be
+    /// removed before all its dependents are known, and the missed dependents would be deleted.
     async fn synced(&self) {
         if tokio::time::timeout(LISTED, self.discovered.notified()).await.is_err() {
             tracing::warn!("starting garbage collection although discovery of custom resources has not succeeded");
@@ -185,7 +185,8 @@ impl Collector {
                     let found: Vec<_> = added.served.iter().filter(|served| is_collected(served)).cloned().collect();
                     let mut now: Vec<_> = found.iter().map(|served| served.key).collect();
                     for key in before.into_iter().filter(|key| !now.contains(key)).collect::<Vec<_>>() {
-                        // An unavailable aggregated API server still has its objects.
+                        // Keep watching a kind whose discovery failed: its objects still exist while the aggregated API server is
+                        // unavailable.
                         if added.may_have(&key) { now.push(key) } else { self.forget(key) }
                     }
                     before = now;
@@ -271,7 +272,8 @@ impl Collector {
         }
         let group = owner.api_version.split_once('/').map_or("", |(group, _)| group);
         let kind = self.kinds.lock().get(&(group.to_owned(), owner.kind.clone())).copied();
-        // A kind that is not served may return, so keep its dependents unless the owner's deletion was observed.
+        // The owner's kind is not served, but may be served again later. Keep the dependent unless the owner's deletion was
+        // observed.
         let Some(kind) = kind else { return Ok(known) };
         if kind.namespaced && dependent.meta.namespace.is_empty() {
             let words = format!(

@@ -1,4 +1,5 @@
-//! Feeds the ownership graph from a watch of a kind that no shared informer covers in full. Only the graph stores anything.
+//! Updates the ownership graph from a watch of a kind that no shared informer fully covers. Objects are not cached outside the
+//! graph.
 
 use std::{collections::HashSet, sync::Weak};
 

@@ -48,13 +48,13 @@ fn left(count: i64, last: Timestamp, now: Timestamp) -> Option<Duration> {
     Duration::try_from(wait - now.duration_since(last)).ok().filter(|left| !left.is_zero())
 }
 
-/// The counted and ignored failures of a pod's index before this pod.
+/// The number of earlier failures of the pod's completion index, as `(counted, ignored)`.
 pub fn index_failures(pod: &Pod) -> (i64, i64) {
     let number = |name: &str| pod.metadata.annotation(name).parse::<i64>().ok().filter(|number| *number >= 0).unwrap_or(0);
     (number(INDEX_FAILURES), number(INDEX_IGNORED_FAILURES))
 }
 
-/// The total failures of a pod's index before this pod.
+/// The total number of earlier failures of the pod's completion index.
 pub fn all_index_failures(pod: &Pod) -> i64 {
     let (counted, ignored) = index_failures(pod);
     counted + ignored

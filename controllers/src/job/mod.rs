@@ -57,7 +57,7 @@ pub struct JobSpec {
     /// Measured from `status.startTime`.
     pub active_deadline_seconds: Option<i64>,
     pub pod_failure_policy: Option<FailurePolicy>,
-    /// Lets the Job succeed before all indexes have.
+    /// Lets the Job succeed before all its indexes have succeeded.
     pub success_policy: Option<SuccessPolicy>,
     /// Number of retries before the Job fails.
     pub backoff_limit: i64,

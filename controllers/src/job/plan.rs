@@ -85,7 +85,8 @@ fn is_tracked(pod: &Pod) -> bool {
     pod.metadata.has_finalizer(TRACKING)
 }
 
-/// Whether a pod counts as failed. A terminating pod does, unless the Job replaces only fully terminated pods.
+/// Whether a pod counts as failed. A terminating pod that has not succeeded counts as failed, unless the Job replaces only fully
+/// terminated pods.
 fn has_failed(job: &Job, pod: &Pod) -> bool {
     let deleted = pod.metadata.is_deleted() && pod.status.phase != "Succeeded";
     pod.status.phase == "Failed" || (deleted && !job.spec.replaces_only_failed())
@@ -101,7 +102,7 @@ struct Observed<'a> {
     failed: i64,
     done: Indexes,
     given_up: Option<Indexes>,
-    /// The last failed pod of each index that awaits a replacement, which inherits its failure count.
+    /// The last failed pod of each index that awaits a replacement pod. The replacement inherits the failed pod's failure count.
     predecessors: BTreeMap<i64, Arc<Pod>>,
     now: Timestamp,
 }
@@ -337,7 +338,7 @@ fn vacant(observed: &Observed<'_>) -> impl Iterator<Item = i64> {
     absent.into_iter()
 }
 
-/// Selects at least `least` active pods to remove. For an indexed Job, this includes all with a duplicate or invalid index.
+/// Selects at least `least` active pods to remove. For an indexed Job, every pod with a duplicate or invalid index is selected.
 fn superfluous(observed: &Observed<'_>, least: usize) -> Vec<Arc<Pod>> {
     let completions = observed.job.spec.completions.unwrap_or(0);
     let mut left = observed.active.clone();
@@ -345,7 +346,7 @@ fn superfluous(observed: &Observed<'_>, least: usize) -> Vec<Arc<Pod>> {
     let mut gone = Vec::new();
     if observed.job.spec.is_indexed() {
         let mut kept = Indexes::default();
-        // The pod that is last in deletion order keeps the index.
+        // If several pods have the same index, keep the pod that is last in deletion order.
         let (mut keep, mut drop) = (Vec::new(), Vec::new());
         for pod in left.into_iter().rev() {
             match index(&pod).filter(|index| *index < completions && !kept.has(*index)) {
@@ -404,7 +405,7 @@ fn track(observed: &Observed<'_>, plan: &Plan, status: &mut JobStatus, before: &
         {
             uncounted.failed.push(uid.clone());
         }
-        // Completed indexes add no UIDs, but count towards the limit so that a large Job does not starve the others.
+        // Completed indexes add no UIDs, but count towards the limit so that a large Job does not starve other Jobs.
         let indexes = usize::try_from(done.len() - before.len()).unwrap_or(0);
         if indexes + uncounted.succeeded.len() + uncounted.failed.len() >= UNCOUNTED_MAX {
             more = true;

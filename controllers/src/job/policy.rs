@@ -41,7 +41,7 @@ pub struct ConditionPattern {
     pub status: String,
 }
 
-/// Lets an indexed Job succeed before all its indexes have.
+/// Lets an indexed Job succeed before all its indexes have succeeded.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct SuccessPolicy {
@@ -54,7 +54,7 @@ pub struct SuccessPolicy {
 pub struct SuccessRule {
     /// The indexes to consider; all if absent.
     pub succeeded_indexes: Option<String>,
-    /// How many of those indexes must succeed; all if absent.
+    /// How many of `succeeded_indexes` must succeed; all if absent.
     pub succeeded_count: Option<i64>,
 }
 

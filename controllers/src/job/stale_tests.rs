@@ -38,7 +38,7 @@ fn refusal() -> Value {
     json!({"kind": "Status", "code": 500, "reason": "InternalError"})
 }
 
-/// Replaces the Job with one of the same name in a single change, once it has counted a failure or after a timeout.
+/// Waits until the Job has counted a failure, or times out. Then replaces it with a new Job of the same name in a single update.
 fn make_anew(context: &Arc<Context>, _: CancellationToken) -> BoxFuture<'static, ()> {
     let context = Arc::clone(context);
     Box::pin(async move {

@@ -18,7 +18,7 @@ struct JobState {
     failures: Failures,
     /// The resourceVersion of the last status write.
     version: u64,
-    /// Deadline for the cache to reflect that write.
+    /// Deadline for the cache to reflect the last status write.
     until: Option<Instant>,
 }
 

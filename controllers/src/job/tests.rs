@@ -21,7 +21,8 @@ fn job(spec: Value, status: Value) -> Job {
         .unwrap()
 }
 
-/// `name` or `name@index`, then marks: `+` succeeded, `!` failed, `-` being deleted, `.` counted already; `xN` exit code.
+/// Parses a pod from `name` or `name@index` with optional suffixes: `+` succeeded, `!` failed, `-` terminating, `.` already
+/// counted, `xN` exit code N.
 fn pod(text: &str) -> Arc<Pod> {
     let (head, code) = text.split_once('x').map_or((text, None), |(head, code)| (head, Some(code.parse::<i64>().unwrap())));
     let body = head.trim_end_matches(['+', '!', '-', '.']);
@@ -120,7 +121,7 @@ fn maximum_active_deadline_does_not_overflow() {
 }
 
 #[test]
-fn indexes_are_filled_in_order_and_only_once() {
+fn indexed_job_runs_one_pod_per_index_in_ascending_order() {
     let indexed = json!({"completions": 4, "parallelism": 2, "completionMode": "Indexed"});
     let cases = [
         (json!({}), "", "+0,1 - ~ = "),
@@ -143,7 +144,7 @@ fn backoff_limit_applies_per_index() {
     let spec =
         json!({"completions": 2, "parallelism": 2, "completionMode": "Indexed", "backoffLimit": 99, "backoffLimitPerIndex": 1});
     let first = decide(&job(spec.clone(), json!({})), "a@0! b@1+");
-    assert_eq!(show(&first), "+0 - ~ =b ", "the failed pod stays until its successor carries the count");
+    assert_eq!(show(&first), "+0 - ~ =b ", "the failed pod keeps its finalizer until a replacement inherits its failure count");
     assert_eq!(first.create[0].failures, Some((1, 0)));
     let mut second = (*pod("c@0!")).clone();
     second.metadata.annotations.insert(backoff::INDEX_FAILURES.to_owned(), "1".to_owned());
@@ -203,33 +204,33 @@ fn success_policy_completes_job_early() {
 }
 
 #[test]
-fn a_pod_counts_once_and_a_job_ends_when_all_are_counted() {
+fn pods_are_counted_once_and_job_finishes_after_all_are_counted() {
     let job = job(json!({"completions": 1, "parallelism": 1}), json!({}));
     let found = decide(&job, "a+");
     let mut status = found.status.clone();
     assert_eq!((status.succeeded, &status.uncounted_terminated_pods.succeeded), (0, &vec!["a".to_owned()]));
-    assert!(!finish(&mut status, &found, at(61)), "not while a pod is uncounted");
+    assert!(!finish(&mut status, &found, at(61)), "the Job must not finish while a pod is uncounted");
     settle(&mut status, |_| false);
     assert_eq!(status.succeeded, 1);
     let mut ending = status.clone();
     ending.terminating = Some(1);
-    assert!(!finish(&mut ending, &found, at(61)), "not while a pod is ending");
+    assert!(!finish(&mut ending, &found, at(61)), "the Job must not finish while a pod is terminating");
     assert!(finish(&mut status, &found, at(61)));
     let kinds: Vec<_> = status.conditions.iter().map(|condition| condition.r#type.as_str()).collect();
     assert_eq!((kinds, status.completion_time), (vec!["SuccessCriteriaMet", "Complete"], Some(at(61))));
     let again = Job { status: JobStatus { conditions: vec![], ..status }, ..job };
-    assert_eq!(decide(&again, "a+.").status.succeeded, 1, "what was counted is not counted again");
+    assert_eq!(decide(&again, "a+.").status.succeeded, 1, "a pod must not be counted twice");
 }
 
 #[test]
-fn a_job_does_not_end_before_the_last_of_many_pods_is_counted() {
+fn large_job_does_not_finish_until_all_pods_are_counted() {
     let job = job(json!({"completions": 600, "parallelism": 600}), json!({}));
     let names: Vec<_> = (0..600).map(|number| format!("p{number}+")).collect();
     let first = decide(&job, &names.join(" "));
     let mut status = first.status.clone();
     settle(&mut status, |_| false);
     assert_eq!((first.release.len(), status.succeeded), (500, 500));
-    assert!(!finish(&mut status, &first, at(61)), "a hundred have not been counted");
+    assert!(!finish(&mut status, &first, at(61)), "100 pods are still uncounted");
     let last = decide(&Job { status, ..job }, &names[500..].join(" "));
     let mut status = last.status.clone();
     settle(&mut status, |_| false);
@@ -244,7 +245,7 @@ fn indexed_job_counts_at_most_500_pods_per_sync() {
     let first = decide(&job, &names.join(" "));
     let mut status = first.status.clone();
     assert_eq!((first.release.len(), status.completed_indexes.as_str()), (500, "0-499"));
-    assert!(!finish(&mut status, &first, at(61)), "a hundred have not been counted");
+    assert!(!finish(&mut status, &first, at(61)), "100 pods are still uncounted");
     let last = decide(&Job { status, ..job }, &names[500..].join(" "));
     assert!(finish(&mut last.status.clone(), &last, at(62)));
 }

@@ -118,7 +118,7 @@ impl Meta {
         }
     }
 
-    /// Namespace and name.
+    /// The object's cache key: its namespace and name.
     pub fn key(&self) -> ObjectKey {
         ObjectKey::new(self.namespace.clone(), self.name.clone())
     }

@@ -220,7 +220,7 @@ impl Pod {
         matches!(self.status.phase.as_str(), "Succeeded" | "Failed")
     }
 
-    /// Whether it counts as a replica.
+    /// Whether the pod counts as a replica: it is neither in a terminal phase nor terminating.
     pub fn is_active(&self) -> bool {
         !self.has_ended() && !self.metadata.is_deleted()
     }
@@ -236,7 +236,8 @@ impl Pod {
         u64::try_from(left).ok().filter(|left| *left > 0)
     }
 
-    /// The node that it runs on, or that its DaemonSet chose for it.
+    /// The node that the pod is bound to or, for an unscheduled DaemonSet pod, the node named by its node affinity. Empty if
+    /// there is neither.
     pub fn target_node(&self) -> &str {
         if !self.spec.node_name.is_empty() {
             return &self.spec.node_name;
@@ -248,7 +249,7 @@ impl Pod {
         names.next().map_or("", |field| &field.values[0])
     }
 
-    /// The PVCs that the pod uses, including those of ephemeral volumes.
+    /// The PVCs that the pod uses, including the PVCs generated for its ephemeral volumes.
     pub fn claims(&self) -> impl Iterator<Item = ObjectKey> {
         let name = |volume: &Volume| match (&volume.persistent_volume_claim, &volume.ephemeral) {
             (Some(claim), _) => Some(claim.claim_name.clone()),
@@ -258,7 +259,7 @@ impl Pod {
         self.spec.volumes.iter().filter_map(name).map(|name| ObjectKey::new(self.metadata.namespace.clone(), name))
     }
 
-    /// The ResourceClaims that the pod uses, including the one for extended resources. Omits claims that are not generated yet.
+    /// The ResourceClaims that the pod uses, including the claim for extended resources. Omits claims that are not generated yet.
     pub fn device_claims(&self) -> impl Iterator<Item = ObjectKey> {
         let made = &self.status.resource_claim_statuses;
         let own = |claim: &PodResourceClaim| match &claim.resource_claim_name {
@@ -274,7 +275,8 @@ impl Pod {
             .map(|name| ObjectKey::new(self.metadata.namespace.clone(), name))
     }
 
-    /// When the last container terminated. Falls back to the Ready condition, then the deletion request, then the creation time.
+    /// When the last container terminated. Falls back to when the pod became unready, then to when its deletion was requested,
+    /// then to its creation time.
     pub fn finished_at(&self) -> Timestamp {
         let beside = self.spec.init_containers.iter().filter(|container| container.restart_policy == "Always");
         let beside: Vec<_> = beside.map(|container| &container.name).collect();

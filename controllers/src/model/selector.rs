@@ -40,7 +40,7 @@ impl Requirement {
 }
 
 impl Selector {
-    /// Whether it selects an object with these labels.
+    /// Whether the selector matches an object with these labels.
     pub fn matches(&self, labels: &Labels) -> bool {
         self.match_labels.iter().all(|(key, value)| labels.get(key) == Some(value))
             && self
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn selectors_match_as_documented() {
+    fn selector_evaluates_match_labels_and_match_expressions() {
         let labels = Labels::from([("app".to_owned(), "web".to_owned())]);
         let cases = [
             (json!({"matchLabels": {"app": "web"}}), true),

@@ -6,7 +6,8 @@ use serde_json::{Value, json};
 
 use super::{Condition, Meta, Object, Selector};
 
-/// A workload. Its pod template is kept in full, because it is copied into the objects that it creates.
+/// A ReplicaSet, ReplicationController or Deployment. The pod template is kept in full, because the controller copies it into the
+/// objects that it creates.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct Workload {

@@ -51,7 +51,7 @@ impl Heartbeat {
     }
 }
 
-/// The node's conditions with the kubelet's set to `Unknown`; `None` if they already are.
+/// Returns the node's conditions with every kubelet-maintained condition set to `Unknown`, or `None` if nothing changes.
 pub fn unknown(node: &Node, now: Timestamp) -> Option<Vec<Condition>> {
     let mut conditions = node.status.conditions.clone();
     for kind in KEPT_BY_KUBELET {
@@ -94,7 +94,7 @@ pub enum Eviction {
     Ends,
 }
 
-/// The node's desired taints, preserving those that this controller does not manage; `None` if nothing changes.
+/// The node's desired taints, or `None` if nothing changes. Taints that this controller does not manage are preserved.
 pub fn taints(node: &Node, eviction: Eviction, now: Timestamp) -> Option<Vec<Taint>> {
     // A node that has never posted a Ready condition is not treated as unready until its grace period expires.
     let unready = match node.condition("Ready").map(|ready| ready.status.as_str()) {
@@ -159,7 +159,11 @@ mod tests {
         let node = node("True", json!({}));
         let grace = Duration::from_secs(50);
         let first = Heartbeat::after(None, &node, Some(&lease(5)), began);
-        assert_eq!(first.grace_left(grace, after(10)), Some(Duration::from_secs(40)), "its clock may be wrong");
+        assert_eq!(
+            first.grace_left(grace, after(10)),
+            Some(Duration::from_secs(40)),
+            "the grace period uses the local clock, because the node's clock may be skewed"
+        );
         let same = Heartbeat::after(Some(first), &node, Some(&lease(5)), after(40));
         assert_eq!(same.grace_left(grace, after(50)), None);
         assert!(Heartbeat::after(Some(same), &node, Some(&lease(15)), after(50)).grace_left(grace, after(50)).is_some());
@@ -187,7 +191,11 @@ mod tests {
         assert_eq!(keys(taints(&full, Eviction::Begins, at(1))), ["node.kubernetes.io/disk-pressure:NoSchedule"]);
         let mut mute = node("True", json!({"taints": [{"key": NOT_READY, "effect": "NoSchedule"}]}));
         mute.status.conditions.clear();
-        assert_eq!(keys(taints(&mute, Eviction::Begins, at(1))), Vec::<String>::new(), "its Lease may be all that it keeps up");
+        assert_eq!(
+            keys(taints(&mute, Eviction::Begins, at(1))),
+            Vec::<String>::new(),
+            "a node without a Ready condition is not tainted, because it may only be renewing its Lease"
+        );
     }
 
     #[test]

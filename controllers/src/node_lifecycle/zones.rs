@@ -1,7 +1,7 @@
 //! Per-zone rate limits for evicting pods from nodes that are not ready. No I/O.
 //!
-//! Eviction slows down when much of a zone is not ready, and stops when every node is, because a network failure is then more
-//! likely.
+//! If a large fraction of a zone's nodes is not ready, eviction slows down in a large zone and stops in a small zone. It also
+//! stops if no node in the cluster is ready. In these cases a network failure is the more likely cause.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -45,7 +45,7 @@ fn pause(rate: f64) -> Option<SignedDuration> {
     Duration::try_from_secs_f64(1.0 / rate).ok().and_then(|pause| SignedDuration::try_from(pause).ok())
 }
 
-/// Label that excludes a node from its zone's health.
+/// Label that excludes a node from the calculation of its zone's health.
 const EXCLUDED: &str = "node.kubernetes.io/exclude-disruption";
 /// How long node counts are cached.
 const COUNT: SignedDuration = SignedDuration::from_secs(1);
@@ -139,7 +139,8 @@ impl EvictionLimiter {
         }
     }
 
-    /// Counts `nodes` for [`Self::permit`]. The `silent` ones count as not ready, regardless of their conditions.
+    /// Recomputes the per-zone counts that [`Self::permit`] uses. Nodes named in `silent` count as not ready, regardless of their
+    /// conditions.
     pub fn count(&mut self, nodes: &[Arc<Node>], silent: &HashSet<String>, now: Timestamp) {
         self.counts = Counts::of(nodes, silent, now);
     }
@@ -177,7 +178,7 @@ mod tests {
         Timestamp::from_second(second).unwrap()
     }
 
-    /// The decision for the last of `nodes`.
+    /// Returns the eviction decision for the last node in `nodes`.
     fn eviction(limiter: &mut EvictionLimiter, nodes: &[Arc<Node>], second: i64) -> Eviction {
         limiter.eviction(&Rates::default(), nodes.last().unwrap(), || nodes.to_vec(), at(second))
     }
@@ -189,16 +190,16 @@ mod tests {
         let some = nodes("a", 3, 2);
         let found = [9, 18, 19].map(|second| eviction(&mut limiter, &some, second));
         assert_eq!(found, [Eviction::Begins, Eviction::Stays, Eviction::Begins]);
-        assert_eq!(one(&nodes("a", 2, 3)), Eviction::Stays, "much of a small zone");
+        assert_eq!(one(&nodes("a", 2, 3)), Eviction::Stays, "eviction stops in a small unhealthy zone");
         let large = nodes("a", 20, 40);
         let mut limiter = EvictionLimiter::default();
         let found = [9, 108, 109].map(|second| eviction(&mut limiter, &large, second));
         assert_eq!(found, [Eviction::Begins, Eviction::Stays, Eviction::Begins]);
         let lost: Vec<_> = nodes("b", 1, 0).into_iter().chain(nodes("a", 0, 3)).collect();
-        assert_eq!(one(&lost), Eviction::Begins, "another zone works");
+        assert_eq!(one(&lost), Eviction::Begins, "a fully unready zone is evicted if another zone is healthy");
         let mut excluded = nodes("a", 2, 3);
         Arc::make_mut(&mut excluded[2]).metadata.labels.insert(EXCLUDED.to_owned(), String::new());
-        assert_eq!(one(&excluded), Eviction::Begins, "two of four are not much");
+        assert_eq!(one(&excluded), Eviction::Begins, "two unready nodes out of four do not make the zone unhealthy");
         let rates = Rates { node_eviction_rate: 0.0, ..Rates::default() };
         let nobody = EvictionLimiter::default().eviction(&rates, &some[4], || some.clone(), at(9));
         assert_eq!(nobody, Eviction::Stays, "a rate of zero disables eviction");
@@ -210,7 +211,7 @@ mod tests {
         assert_eq!(eviction(&mut limiter, &nodes("a", 1, 1), 9), Eviction::Begins);
         let both = nodes("a", 0, 2);
         let first = limiter.eviction(&Rates::default(), &both[0], || both.clone(), at(9));
-        assert_eq!(first, Eviction::Ends, "it is news that this one is not ready");
+        assert_eq!(first, Eviction::Ends, "a newly unready node invalidates the cached counts");
         assert_eq!(eviction(&mut limiter, &both, 10), Eviction::Ends);
     }
 

@@ -1,6 +1,6 @@
 //! The ServiceCIDR controller and the IPAddress repair loop.
 //!
-//! Reads ServiceCIDRs, IPAddresses and Services. Marks each ServiceCIDR ready, and holds a deleted one with a finalizer while
+//! Reads ServiceCIDRs, IPAddresses and Services. Marks each ServiceCIDR ready, and uses a finalizer to block its deletion while
 //! its addresses are in use. `repair.rs` keeps Services and IPAddresses consistent.
 //! <https://kubernetes.io/docs/reference/networking/virtual-ips/#ip-address-objects>
 
@@ -77,7 +77,7 @@ pub struct Parent {
 
 objects!(ServiceCidr, IpAddress);
 
-/// Whether an address is allocatable in a CIDR. The network address and the IPv4 broadcast address are not.
+/// Whether an address is allocatable in a CIDR, which excludes the network address and the IPv4 broadcast address.
 fn contains(network: &str, address: IpAddr) -> bool {
     let Some((base, length)) = network.split_once('/') else { return false };
     let (Ok(base), Ok(length)) = (base.parse::<IpAddr>(), length.parse::<u32>()) else { return false };
@@ -199,11 +199,17 @@ mod tests {
         let used = [address("10.96.0.1", "s")];
         assert!(!is_free(&going, &[Arc::clone(&going)], &used));
         assert!(is_free(&going, &[Arc::clone(&going), cidr("b", &["10.0.0.0/8"], false)], &used));
-        assert!(!is_free(&going, &[Arc::clone(&going), cidr("b", &["10.0.0.0/8"], true)], &used), "it is going too");
+        assert!(
+            !is_free(&going, &[Arc::clone(&going), cidr("b", &["10.0.0.0/8"], true)], &used),
+            "a terminating ServiceCIDR does not count as covering the address"
+        );
         assert!(is_free(&going, &[Arc::clone(&going)], &[address("10.97.0.1", "s")]));
         let mut gateway = IpAddress::clone(&used[0]);
         gateway.metadata.labels.insert(MANAGED_BY.to_owned(), "example.com".to_owned());
-        assert!(is_free(&going, &[Arc::clone(&going)], &[Arc::new(gateway)]), "no Service has it");
+        assert!(
+            is_free(&going, &[Arc::clone(&going)], &[Arc::new(gateway)]),
+            "an IPAddress of another allocator does not block deletion"
+        );
     }
 
     #[test]

@@ -1,7 +1,8 @@
-//! Compares Services with their IPAddress objects and repairs inconsistencies. An event reports those that the user must fix.
+//! Compares Services with their IPAddress objects and repairs inconsistencies. An inconsistency that only the user can fix is
+//! reported in an event.
 //!
-//! A Service and its IPAddress are written together, so they differ only after an unusual change: an object was edited or
-//! deleted directly, or the store was restored.
+//! A Service and its IPAddress are written together, so they differ only after an unusual change: an object was edited or deleted
+//! directly, or the store was restored.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -24,7 +25,7 @@ use crate::{endpoint_slice::Service, model::Meta, pod_control::reference, run::g
 const FAMILY: &str = "ipaddress.kubernetes.io/ip-family";
 /// Interval between repair passes.
 const PERIOD: Duration = Duration::from_secs(30);
-/// Younger objects are skipped, because a Service and its IPAddress reach the caches at different times.
+/// Objects younger than this are skipped, because a Service and its IPAddress reach the caches at different times.
 const YOUNG_SECONDS: i64 = 10;
 /// Grace period for an IPAddress without a Service. Another API server implementation may still be creating the Service.
 const ORPHAN_SECONDS: i64 = 60;
@@ -32,7 +33,7 @@ const ORPHAN_SECONDS: i64 = 60;
 /// The action that fixes an inconsistency.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Repair {
-    /// Only the user can fix it.
+    /// No action: only the user can fix the inconsistency.
     Nothing,
     /// Create the IPAddress.
     Create,
@@ -46,7 +47,7 @@ enum Repair {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Finding {
     address: String,
-    /// Namespace and name of the Service that the address refers to, or should.
+    /// Namespace and name of the Service that the IPAddress refers to or should refer to.
     service: (String, String),
     /// The object that the event is recorded on.
     about: ObjectReference,
@@ -153,7 +154,7 @@ impl<'a> Snapshot<'a> {
             return None;
         }
         if meta.name.parse().is_ok_and(|address| self.in_use.contains(&address)) {
-            // `of_service` checks that it refers to the right Service.
+            // A Service uses the address. `of_service` checks that the IPAddress refers to the right Service.
             return None;
         }
         let (name, age) = (&meta.name, seconds(meta, self.now));

@@ -14,7 +14,7 @@ use crate::{
 /// Looks up a PVC by name.
 pub type Claims<'a> = &'a (dyn Fn(&str) -> Option<Arc<Claim>> + Sync);
 
-/// Names of the claims of an ordinal, each with the name of its template.
+/// The PVC names of an ordinal, each paired with the name of its volume claim template.
 pub fn names(set: &StatefulSet, number: i64) -> impl Iterator<Item = (String, &str)> {
     let templates = set.spec.volume_claim_templates.iter();
     templates
@@ -60,7 +60,7 @@ pub fn are_missing(set: &StatefulSet, number: i64, claims: Claims<'_>) -> bool {
 pub enum Obstacle {
     /// Owned by an earlier pod with the same name, so it will be garbage-collected.
     Stale,
-    /// Terminating.
+    /// The PVC is terminating.
     Leaving {
         claim: String,
         /// Time since the deletion timestamp.
@@ -122,7 +122,7 @@ pub fn owners(set: &StatefulSet, pod: &Pod, claim: &Meta) -> Option<Vec<OwnerRef
     let (own, mut others): (Vec<_>, Vec<_>) = claim.owner_references.iter().cloned().partition(ours);
     let stale = |owner: &OwnerReference| owner.uid != set_meta.uid && owner.uid != pod_meta.uid;
     if own.iter().any(stale) {
-        // It belongs to an earlier set or pod with the same name, and is garbage-collected with it.
+        // The PVC belongs to an earlier set or pod with the same name, and will be garbage-collected with that owner.
         return None;
     }
     let (deleted, scaled) = (set.spec.retention("whenDeleted") == "Delete", set.spec.retention("whenScaled") == "Delete");

@@ -189,7 +189,8 @@ async fn step(context: &Context, set: &StatefulSet, owner: Owner<'_>, history: &
         }
         Action::Repair(pod) => {
             let repaired = repair(context, set, owner, &pod).await;
-            // No event for pods that are being scaled down: they are repaired only for their PVCs' owners.
+            // Record no event for a pod that is being scaled down: it is repaired only to update the owner references of its
+            // PVCs.
             if plan::ordinal(&set.metadata.name, &pod.metadata.name).is_some_and(|number| set.spec.has(number)) {
                 let failure = repaired.as_ref().err().map(|error| error as &dyn Display);
                 record_event(context, owner, "Update", &format!("Pod {}", pod.metadata.name), failure);

@@ -1,7 +1,7 @@
 //! Decides which of a StatefulSet's pods to create and delete, and in which order. No I/O.
 //!
-//! Invariant: with `OrderedReady` pod management, a pod is not changed until all lower ordinals are available, and is deleted
-//! only after all higher ordinals are gone.
+//! Invariant: with `OrderedReady` pod management, a pod is created or updated only once all lower ordinals are available, and is
+//! scaled down only after all higher ordinals are gone.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -115,7 +115,8 @@ pub fn plan(seen: &Observed<'_>) -> Plan {
     // `replicas` may be in the billions, so consider only the existing pods and one burst of missing ordinals.
     let vacant: Vec<i64> = range.filter(|number| !kept.contains_key(number)).take(BURST_MAX).collect();
     let mut wanted: BTreeMap<i64, Option<Arc<Pod>>> = kept.into_iter().map(|(number, pod)| (number, Some(pod))).collect();
-    // An update has to see every missing pod above the one that it replaces.
+    // Skip the rolling update if `vacant` may be truncated: the update must account for every missing pod with a higher ordinal
+    // than the pod that it replaces.
     let is_complete = vacant.len() < BURST_MAX;
     wanted.extend(vacant.into_iter().map(|number| (number, None)));
     plan.again =
@@ -204,8 +205,9 @@ fn reduce(
 
 /// Deletes outdated pods, from the highest ordinal down to the partition.
 ///
-/// As in Kubernetes 1.36, the highest outdated pod is replaced once all pods above it are available, whatever the state of those
-/// below. A `maxUnavailable` above 1, which Kubernetes ignores by default, adds further pods while the whole set stays within it.
+/// As in Kubernetes 1.36, the highest outdated pod is replaced once all higher ordinals are available, regardless of the state of
+/// lower ordinals. With a `maxUnavailable` above 1, which Kubernetes ignores by default, more pods are replaced at once as long
+/// as the number of unavailable pods in the whole set stays within that limit.
 fn update(seen: &Observed<'_>, plan: &mut Plan, wanted: &BTreeMap<i64, Option<Arc<Pod>>>) {
     let spec = &seen.set.spec;
     let rolling = &spec.update_strategy["rollingUpdate"];
@@ -240,7 +242,8 @@ pub fn batches(actions: Vec<Action>, parallel: bool) -> Vec<Vec<Action>> {
             batch.push(action);
             continue;
         }
-        // Slow start, so that an error that affects every pod, such as an exhausted quota, is not repeated for each.
+        // Double the batch size (slow start), so that an error that affects every pod, such as an exhausted quota, does not cost
+        // one failed request per pod.
         if parallel && !all.is_empty() {
             size = BURST_MAX.min(size * 2);
         }

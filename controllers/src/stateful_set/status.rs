@@ -45,7 +45,7 @@ pub fn status<'a>(
     })
 }
 
-/// Whether there is anything to write.
+/// Whether the desired status differs from the current status. Null, zero and empty strings compare equal.
 pub fn differs(have: &Value, want: &Value) -> bool {
     let Some(fields) = want.as_object() else { return true };
     let absent = |value: &Value| value.is_null() || *value == 0 || *value == "";

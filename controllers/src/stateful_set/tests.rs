@@ -17,7 +17,7 @@ fn set(replicas: i64, extra: Value) -> StatefulSet {
     serde_json::from_value(json!({"metadata": {"name": "web", "namespace": "n", "uid": "set"}, "spec": spec})).unwrap()
 }
 
-/// `ordinal:revision` and marks: `+` ready, `!` failed, `-` being deleted, `?` pending.
+/// Parses a pod from `ordinal:revision` with optional suffixes: `+` ready, `!` failed, `-` terminating, `?` pending.
 fn pod(text: &str) -> Arc<Pod> {
     let body = text.trim_end_matches(['+', '!', '-', '?']);
     let (number, revision) = body.split_once(':').unwrap();
@@ -84,7 +84,7 @@ fn ordered_scaling_halts_at_an_unhealthy_pod() {
 }
 
 #[test]
-fn parallel_sets_do_not_wait() {
+fn parallel_set_scales_without_waiting_for_pod_readiness() {
     let parallel = json!({"podManagementPolicy": "Parallel"});
     let cases = [
         (3, "", "+0:b +1:b +2:b"),
@@ -130,7 +130,7 @@ fn huge_replica_count_is_created_in_bursts() {
 }
 
 #[test]
-fn updates_go_from_the_highest_down_to_the_partition() {
+fn rolling_update_proceeds_from_highest_ordinal_down_to_partition() {
     let rolling = |partition: i64, unavailable: Value| {
         let rolling = json!({"partition": partition, "maxUnavailable": unavailable});
         json!({"updateStrategy": {"type": "RollingUpdate", "rollingUpdate": rolling}})
@@ -209,7 +209,11 @@ fn claim_owners_match_retention_policy() {
     }
     let old: Meta =
         serde_json::from_value(json!({"ownerReferences": [{"kind": "StatefulSet", "name": "web", "uid": "earlier"}]})).unwrap();
-    assert_eq!(claims::owners(&policy("Delete", "Retain"), &kept, &old), None, "an earlier set's claim is not ours");
+    assert_eq!(
+        claims::owners(&policy("Delete", "Retain"), &kept, &old),
+        None,
+        "a PVC owned by an earlier set with the same name is not adopted"
+    );
     let set = policy("Retain", "Delete");
     let stale =
         json!({"metadata": {"name": "data-web-0", "ownerReferences": [{"kind": "Pod", "name": "web-0", "uid": "earlier"}]}});
@@ -253,7 +257,7 @@ fn pod_gets_stable_identity_and_claim_volumes() {
 }
 
 #[test]
-fn a_complete_update_becomes_the_current_revision() {
+fn update_revision_becomes_current_revision_when_rollout_completes() {
     let set = set(2, json!({}));
     let of = |texts: &str| {
         let pods = pods(texts);

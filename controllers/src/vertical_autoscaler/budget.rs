@@ -15,7 +15,7 @@ pub struct Budget {
 }
 
 impl Budget {
-    /// Counts a controller's active pods. Without `replicas`, their number is the desired one.
+    /// Counts a controller's active pods. If `replicas` is `None`, the desired replica count is the number of active pods.
     pub fn new<'a>(pods: impl Iterator<Item = &'a Pod>, replicas: Option<i64>) -> Self {
         let mut budget = Self::default();
         for pod in pods {
@@ -26,7 +26,8 @@ impl Budget {
         Self { replicas: replicas.unwrap_or(budget.live), ..budget }
     }
 
-    /// Whether a pod may be disrupted. `tolerance` is the fraction of replicas that may be down, but one always may.
+    /// Whether a pod may be disrupted. `tolerance` is the fraction of replicas that may be down at once, with a minimum of one
+    /// replica.
     pub fn allows(&self, pod: &Pod, tolerance: f64) -> bool {
         let tolerated = ((self.replicas as f64 * tolerance) as i64).max(1);
         // Pods that are not ready, perhaps for lack of memory, must not block each other's update.

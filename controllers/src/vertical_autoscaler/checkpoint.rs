@@ -1,6 +1,7 @@
-//! Converts a container's history from and to the status of a VerticalPodAutoscalerCheckpoint, in upstream's format.
+//! Converts a container's history from and to the status of a VerticalPodAutoscalerCheckpoint, in the upstream VPA's format.
 //!
-//! Unlike upstream's, a checkpoint includes the memory peaks of the current intervals, so a new leader keeps an OOM bump.
+//! Unlike upstream, checkpoints also include the memory peaks of the current aggregation intervals, so that a memory increase
+//! after an OOM kill survives a leader change.
 
 use jiff::Timestamp;
 use kontiki_vpa::amounts::Resource;
@@ -28,7 +29,7 @@ struct Status {
     memory_histogram: Stored,
 }
 
-/// The status of a checkpoint.
+/// Serializes a container's usage history as the status of a checkpoint.
 pub fn store(usage: &Usage, settings: &Settings) -> Value {
     json!(Status {
         version: VERSION.to_owned(),
@@ -41,7 +42,7 @@ pub fn store(usage: &Usage, settings: &Settings) -> Value {
     })
 }
 
-/// The history in the status of a checkpoint, or why it is unusable.
+/// Restores a usage history from the status of a checkpoint. The error describes why the checkpoint is unusable.
 pub fn restore(status: &Value, now: Timestamp) -> Result<Usage, String> {
     let status = Status::deserialize(status).map_err(|error| error.to_string())?;
     if status.version != VERSION {

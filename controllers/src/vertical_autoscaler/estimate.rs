@@ -12,7 +12,7 @@ use super::{
 
 const MEBIBYTE: f64 = 1_048_576.0;
 
-/// The recommendations for the containers of the current pods or, while there are none, for all that have a history.
+/// Computes recommendations for the containers of the current pods or, if there are no pods, for every container in the history.
 /// A resource without any sample gets no recommendation.
 pub fn recommend(history: &History, spec: &Spec, settings: &Settings) -> Vec<Recommendation> {
     let has_pods = history.values().any(|usage| !usage.instances.is_empty());
@@ -32,7 +32,8 @@ pub fn recommend(history: &History, spec: &Spec, settings: &Settings) -> Vec<Rec
     containers.iter().filter_map(recommend).collect()
 }
 
-/// The lower bound, the target and the upper bound for one of a pod's `containers`.
+/// Estimates a container's lower bound, target and upper bound. `containers` is the number of containers that share the per-pod
+/// minimum.
 fn estimate(usage: &Usage, resource: Resource, containers: usize, settings: &Settings) -> Option<[i64; 3]> {
     let (own, histogram) = (settings.of(resource), usage.histogram(resource, settings));
     let confidence = confidence(usage, own);
@@ -42,7 +43,8 @@ fn estimate(usage: &Usage, resource: Resource, containers: usize, settings: &Set
         let rounded = if resource == Resource::Memory { (amount / MEBIBYTE).ceil() * MEBIBYTE } else { amount };
         Some((rounded as i64).clamp(1, AMOUNT_MAX))
     };
-    // At zero confidence the factors are 0 and infinity, so a new autoscaler disrupts no pod that has plausible requests.
+    // At zero confidence the lower bound's factor is 0 and the upper bound's is infinite, so a new autoscaler does not disrupt
+    // pods that have plausible requests.
     Some([
         estimate(own.lower_bound_percentile, (1.0 + 0.001 / confidence).powi(-2))?,
         estimate(own.target_percentile, 1.0)?,
@@ -50,7 +52,7 @@ fn estimate(usage: &Usage, resource: Resource, containers: usize, settings: &Set
     ])
 }
 
-/// The length of the history in confidence intervals. A sample accounts for at most a minute.
+/// The length of the history as a multiple of `confidence_interval`. Each sample contributes at most one minute.
 fn confidence(usage: &Usage, settings: &ResourceSettings) -> f64 {
     let span = usage.span.map_or(0.0, |(first, last)| last.duration_since(first).as_secs_f64());
     span.min(usage.samples as f64 * 60.0).max(0.0) / settings.confidence_interval.as_secs_f64()
@@ -93,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn the_target_covers_the_usage_and_the_bounds_narrow() {
+    fn target_covers_usage_and_bounds_narrow_as_history_grows() {
         let mut history = History::new();
         run(&mut history, 0..1, 500, 200 * MI);
         let first = recommended(&history);
@@ -102,7 +104,7 @@ mod tests {
         run(&mut history, 1..DAY + 1, 500, 100 * MI);
         let later = recommended(&history);
         assert_eq!([&later["lowerBound"]["cpu"], &later["upperBound"]["cpu"]], ["586m", "1175m"]);
-        assert_eq!(later["target"], first["target"], "the peak of the first day counts");
+        assert_eq!(later["target"], first["target"], "the first day's memory peak still determines the target");
         run(&mut history, DAY + 1..6 * DAY, 50, 100 * MI);
         assert_eq!(recommended(&history)["target"], json!({"cpu": "63m", "memory": "121Mi"}));
     }
@@ -127,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn policies_cap_and_an_unused_history_expires() {
+    fn max_allowed_caps_target_and_unused_history_expires() {
         let mut history = History::new();
         run(&mut history, 0..1, 500, 200 * MI);
         let policy = json!({"containerName": "*", "controlledResources": ["cpu"], "maxAllowed": {"cpu": "300m"}});
@@ -140,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn a_checkpoint_in_upstreams_format_is_restored_or_rejected() {
+    fn upstream_checkpoint_is_restored_and_invalid_checkpoint_is_rejected() {
         let histogram = |bucket: &str| {
             let weights = json!({"0": 7, bucket: 10_000});
             json!({"referenceTimestamp": "2027-01-01T00:00:00Z", "totalWeight": 3e9, "bucketWeights": weights})

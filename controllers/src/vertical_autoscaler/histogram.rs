@@ -1,15 +1,15 @@
-//! A histogram with exponentially growing buckets, whose samples lose half of their weight in each half-life.
+//! A histogram with exponentially growing buckets, in which sample weights decay with a half-life.
 //!
-//! The buckets are upstream's, because checkpoints refer to them by index.
+//! The bucket boundaries match the upstream VPA, because checkpoints refer to buckets by index.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-/// Ratio of a bucket's width to that of the previous one.
+/// Each bucket is wider than the previous bucket by this factor.
 const GROWTH: f64 = 1.05;
-/// With a first bucket of 10 millicores or 10 MB, this one starts above 1000 cores or 1 TB.
+/// Index of the last bucket. With a first bucket of 10 millicores or 10 MB, the last bucket starts above 1000 cores or 1 TB.
 const LAST_BUCKET: i32 = 175;
 /// A bucket with less than this share of the total weight is dropped.
 const NEGLIGIBLE: f64 = 1e-9;
@@ -20,7 +20,7 @@ const CHECKPOINT_WEIGHT_MAX: f64 = 10_000.0;
 #[derive(Clone, Debug, Default)]
 pub struct Histogram {
     weights: BTreeMap<i32, f64>,
-    /// The time at which the weights are exact: that of the newest sample, in whole seconds.
+    /// The time to which the weights have been decayed: the newest sample's timestamp, truncated to seconds.
     reference: Timestamp,
 }
 
@@ -53,7 +53,7 @@ impl Histogram {
         self.weights.values().sum()
     }
 
-    /// The end of the bucket that holds a percentile, from 0 to 1. `None` without samples.
+    /// The upper boundary of the bucket that contains `percentile`, a fraction from 0 to 1. `None` if the histogram is empty.
     pub fn percentile(&self, percentile: f64) -> Option<f64> {
         let (threshold, mut sum) = (self.total() * percentile, 0.0);
         let (bucket, _) = self.weights.iter().find(|(_, weight)| {
@@ -63,7 +63,7 @@ impl Histogram {
         Some((GROWTH.powi((bucket + 1).min(LAST_BUCKET)) - 1.0) / (GROWTH - 1.0))
     }
 
-    /// The form for a checkpoint, which omits buckets that are 20,000 times lighter than the heaviest.
+    /// Converts to the checkpoint format, omitting buckets with less than 1/20,000 of the largest bucket weight.
     pub fn store(&self) -> Stored {
         let heaviest = self.weights.values().copied().fold(0.0, f64::max);
         let scaled =

@@ -12,7 +12,7 @@ use kontiki_vpa::{amounts::Resource, api::Spec};
 
 use super::{Settings, histogram::Histogram};
 
-/// Upstream's weight of a CPU sample, which checkpoints preserve. A memory peak weighs 1.
+/// The weight of a CPU sample. It matches the upstream VPA because checkpoints store weights. A memory peak has weight 1.
 const CPU_WEIGHT: f64 = 0.1;
 
 /// Usage by container name.
@@ -29,7 +29,7 @@ pub struct Observation {
     pub memory_request: i64,
     /// The time of the last OOM kill in the pod's status.
     pub oom_kill: Option<Timestamp>,
-    /// The latest usage; it may repeat that of the previous round.
+    /// The latest usage sample, which may be the same sample as in the previous round.
     pub sample: Option<Sample>,
 }
 
@@ -44,7 +44,7 @@ pub struct Sample {
     pub memory: i64,
 }
 
-/// The history of all containers of one name.
+/// The combined usage history of all containers with the same name across the target's pods.
 #[derive(Clone, Debug, Default)]
 pub struct Usage {
     /// All CPU samples.
@@ -55,11 +55,12 @@ pub struct Usage {
     pub span: Option<(Timestamp, Timestamp)>,
     /// The number of CPU samples.
     pub samples: i64,
-    /// When a pod last had the container.
+    /// When a container with this name was last observed in a pod.
     pub last_seen: Timestamp,
-    /// The time of the checkpoint that this was restored from. It includes all earlier samples and OOM kills.
+    /// The time of the checkpoint from which this history was restored. Earlier samples and OOM kills are already included in the
+    /// checkpoint.
     pub restored: Timestamp,
-    /// By pod UID.
+    /// Per-pod state of the container, keyed by pod UID.
     pub instances: HashMap<String, Instance>,
 }
 
@@ -138,7 +139,7 @@ impl Usage {
             let peak = instance.peak_at(at, &mut self.memory, settings);
             peak.used = peak.used.max(sample.memory);
         }
-        // If the container has grown since the previous round, the kill may have happened at the smaller size.
+        // If the memory request has increased since the previous round, the OOM kill may have happened under the smaller request.
         let previous_request = instance.memory_request.replace(observation.memory_request);
         let request = observation.memory_request.min(previous_request.unwrap_or(i64::MAX));
         let is_new = |at: &Timestamp| *at > instance.last_oom_kill.max(self.restored);
@@ -152,7 +153,7 @@ impl Usage {
         }
     }
 
-    /// The histogram of a resource. That of memory includes the peaks of the current intervals.
+    /// Returns the histogram of a resource. The memory histogram includes the peaks of the current aggregation intervals.
     pub fn histogram(&self, resource: Resource, settings: &Settings) -> Histogram {
         if resource == Resource::Cpu {
             return self.cpu.clone();

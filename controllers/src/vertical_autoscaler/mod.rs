@@ -1,8 +1,8 @@
 //! The recommender and the updater of the Vertical Pod Autoscaler. The API server's admission plugin sizes new pods.
 //!
-//! The recommender adds usage from `metrics.k8s.io` to a `history`, `estimate`s requests from it, and writes the autoscaler's
-//! status and checkpoints. The updater `plan`s which running pods to resize or evict. Both are on `standby` while upstream's
-//! components are installed. Without a VerticalPodAutoscaler, the only cost is one watch.
+//! The recommender records usage from `metrics.k8s.io` (`history`), estimates requests from it (`estimate`), and writes the
+//! autoscaler's status and checkpoints. The updater decides which running pods to resize or evict (`plan`). Both are inactive
+//! while the upstream VPA components are installed (`standby`). Without a VerticalPodAutoscaler, the only cost is one watch.
 //! <https://kubernetes.io/docs/concepts/workloads/autoscaling/vertical-pod-autoscale/>
 
 mod budget;
@@ -48,7 +48,7 @@ const WARNING_INTERVAL: Duration = Duration::from_mins(30);
 struct Controller {
     context: Arc<Context>,
     settings: Settings,
-    /// Not a shared informer: the CRD can be absent, and all controllers would wait for it.
+    /// Not a shared informer: the CRD can be absent, in which case controllers that wait for the cache to sync would never start.
     autoscalers: Reflector<Autoscaler>,
     standby: Arc<Standby>,
     /// Usage by autoscaler, with the autoscaler's UID.
@@ -87,13 +87,13 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
             if change.old.as_ref().map(version) != change.new.as_ref().map(version) {
                 recommendations.add(change.key.clone());
             }
-            // From then on the updater requeues the key at its interval, which paces evictions.
+            // Enqueue only new autoscalers. Afterwards the updater requeues the key at its own interval, which paces evictions.
             if change.old.is_none() {
                 updates.add(change.key.clone());
             }
         };
         prepared.start(enqueue, cancel.clone());
-        // A partial list could lack the autoscaler that controls a pod.
+        // Wait for the cache to sync: a partial list could lack the autoscaler that controls a pod.
         if cancel.run_until_cancelled(controller.autoscalers.synced()).await.is_some() {
             join_all(workers).await;
         }
@@ -101,7 +101,8 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
 }
 
 impl Controller {
-    /// Records a warning, unless the same one is recent. Repeats would use up the event rate limit of the autoscaler.
+    /// Records a warning event, unless an identical warning was recorded within `WARNING_INTERVAL`. Repeats would use up the
+    /// autoscaler's event rate limit.
     fn warn(&self, autoscaler: &Autoscaler, reason: &'static str, message: String) {
         let mut all = self.warnings.lock();
         let warnings = all.entry(key(autoscaler)).or_default();

@@ -19,11 +19,11 @@ const DEFERRED_TIMEOUT: Duration = Duration::from_mins(5);
 /// How long the kubelet may take to apply a resize before the pod is evicted.
 const IN_PROGRESS_TIMEOUT: Duration = Duration::from_hours(1);
 
-/// The fields of a pod that the updater reads. The shared informer omits limits, to save memory for all other pods.
+/// The fields of a pod that the updater reads. This is a separate type because the shared pod informer omits resource limits to
+/// save memory.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Pod {
-    /// Identity and controller.
     pub metadata: Meta,
     /// The current resources.
     pub spec: PodSpec,
@@ -65,11 +65,11 @@ struct Exit {
 /// How a pod gets its new resources.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Method {
-    /// In place, without disruption.
+    /// Resize in place, without disruption.
     Resize,
-    /// In place, but the resize policy of a container restarts it.
+    /// Resize in place, with a container restart that the container's resize policy requires.
     ResizeWithRestart,
-    /// Through the admission of its replacement.
+    /// Evict the pod. Admission then sets the resources of its replacement.
     Evict,
 }
 
@@ -79,11 +79,12 @@ pub struct Update<'a> {
     pub pod: &'a Pod,
     /// The pod's new resources.
     pub sizes: Vec<Size>,
-    /// How to apply them.
+    /// How to apply the new resources.
     pub method: Method,
 }
 
-/// The updates that are due: first those that grow a pod, and the largest changes first.
+/// Returns the updates that are due. Updates that increase a request come first, and within each group the largest relative
+/// change comes first.
 pub fn updates<'a>(
     autoscaler: &Autoscaler,
     pods: &'a [Pod],
@@ -160,12 +161,12 @@ impl Pod {
         !self.metadata.is_deleted() && !matches!(self.status.phase.as_str(), "Succeeded" | "Failed")
     }
 
-    /// Whether its containers have started.
+    /// Whether the pod is in the `Running` phase.
     pub fn is_running(&self) -> bool {
         self.status.phase == "Running"
     }
 
-    /// Whether it serves requests.
+    /// Whether the pod's Ready condition is true.
     pub fn is_ready(&self) -> bool {
         Condition::is_true(&self.status.conditions, "Ready")
     }
@@ -200,7 +201,8 @@ impl Pod {
         })
     }
 
-    /// Whether one container meets all requirements. After a failed resize, only the status has the requests in force.
+    /// Whether at least one container meets all eviction requirements. Requests are read from the container status if present,
+    /// because after a failed resize the spec does not show the requests in effect.
     fn meets(&self, requirements: &[EvictionRequirement], sizes: &[Size]) -> bool {
         let holds = |requirement: &EvictionRequirement, size: &Size| {
             let actual = self.status_of(size).and_then(|status| status.resources.requests[size.resource]).or(size.current);
@@ -226,7 +228,7 @@ mod tests {
 
     const NOW: &str = "2027-01-02T00:00:00Z";
 
-    /// The update of a pod that requests `memory` when 200Mi is recommended, within bounds of 100Mi and 400Mi.
+    /// The update method chosen for a pod that requests `memory`, given a recommendation of 200Mi with bounds of 100Mi and 400Mi.
     fn method(update_policy: &Value, memory: &str, restart: &str, status: &Value) -> Option<Method> {
         let [lower, target, upper] = ["100Mi", "200Mi", "400Mi"].map(|memory| json!({"memory": memory}));
         let recommendation = json!({"containerName": "a", "lowerBound": lower, "target": target, "upperBound": upper});
@@ -239,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_is_updated_outside_the_bounds_when_old_or_after_an_early_oom_kill() {
+    fn pod_is_updated_if_out_of_bounds_or_old_and_drifted_or_oom_killed_early() {
         let (new, old) = (json!({"startTime": NOW}), json!({"startTime": "2027-01-01T00:00:00Z"}));
         let killed = |start: &str| {
             let exit = json!({"reason": "OOMKilled", "startedAt": start, "finishedAt": NOW});
@@ -261,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn the_mode_and_the_requirements_select_the_method() {
+    fn update_mode_and_eviction_requirements_select_resize_or_eviction() {
         let mode = |mode: &str| json!({"updateMode": mode});
         let pending = |reason: &str, since: &str| {
             let condition = json!({"type": "PodResizePending", "status": "True", "reason": reason, "lastTransitionTime": since});
@@ -286,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn low_memory_does_not_cut_a_cpu_request_that_is_within_its_bounds() {
+    fn memory_update_does_not_lower_cpu_request_that_is_within_bounds() {
         let (target, upper) = (json!({"cpu": "25m", "memory": "250Mi"}), json!({"cpu": "9", "memory": "9Gi"}));
         let recommendation = json!({"containerName": "a", "lowerBound": target, "target": target, "upperBound": upper});
         let status = json!({"recommendation": {"containerRecommendations": [recommendation]}});

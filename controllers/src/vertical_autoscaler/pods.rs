@@ -28,7 +28,7 @@ pub fn owners(context: &Context, pod: &Meta) -> Vec<Reference> {
     std::iter::successors(controller(pod), next).take(OWNERS_MAX).collect()
 }
 
-/// The number of replicas that the pod's controller maintains, if it is a built-in workload that has one.
+/// The desired replica count of the pod's controller. `None` unless the controller is a built-in workload with a replica count.
 pub fn replicas(context: &Context, pod: &Meta) -> Option<i64> {
     workload(context, &pod.namespace, &controller(pod)?)?.replicas
 }

@@ -212,7 +212,7 @@ async fn read_checkpoints(controller: &Controller, autoscaler: &Autoscaler) -> R
             }
         }
     };
-    // Not found means that the CRD of checkpoints is absent, which every write reports.
+    // NotFound means that the checkpoint CRD is absent. Ignore it here, because a failed checkpoint write records a warning.
     gone(pagination::each(controller.context.client(), CHECKPOINTS, &metadata.namespace, "", restore).await)?;
     Ok(history)
 }

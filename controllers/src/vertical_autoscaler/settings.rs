@@ -20,7 +20,7 @@ pub struct Settings {
     pub margin_fraction: f64,
     /// A container contributes one memory sample for each interval of this length: its peak.
     pub memory_aggregation_interval: Duration,
-    /// The history of a container that no pod has is dropped after this many intervals.
+    /// A container's history is dropped once the container has not appeared in any pod for this many aggregation intervals.
     pub memory_aggregation_interval_count: u32,
     /// Factor by which memory grows after an OOM kill.
     pub oom_bump_up_ratio: f64,
@@ -28,13 +28,13 @@ pub struct Settings {
     pub oom_min_bump_up_bytes: i64,
     /// Time between two rounds of updates.
     pub updater_interval: Duration,
-    /// No pod is evicted from a workload that has fewer live pods.
+    /// Pods are not evicted from a workload that has fewer live pods than this.
     pub min_replicas: i64,
     /// Fraction of a workload's replicas that updates may disrupt at once.
     pub eviction_tolerance: f64,
-    /// Age from which a pod is updated although its requests are within the bounds; may be zero.
+    /// Minimum pod age for an update of requests that are within the recommended bounds; may be zero.
     pub pod_lifetime_threshold: Duration,
-    /// Minimum relative change for such an update.
+    /// Minimum relative change for an update of requests that are within the recommended bounds.
     pub pod_update_threshold: f64,
     /// An OOM kill this soon after a container's start triggers an update; may be zero.
     pub evict_after_oom_threshold: Duration,
@@ -53,7 +53,7 @@ pub struct ResourceSettings {
     pub pod_minimum: i64,
     /// Time in which a sample loses half of its weight.
     pub half_life: Duration,
-    /// Length of history at which the upper bound has narrowed to twice its percentile.
+    /// The history length at which the upper bound has narrowed to twice the estimate at `upper_bound_percentile`.
     pub confidence_interval: Duration,
 }
 
@@ -65,7 +65,7 @@ impl Settings {
         }
     }
 
-    /// These settings with the overrides in a container's policy.
+    /// Returns a copy of the settings with the overrides from a container's policy applied.
     pub(super) fn with(&self, policy: &ContainerPolicy) -> Self {
         let interval = policy.memory_aggregation_interval_seconds.map(|seconds| Duration::from_secs(seconds.max(1).into()));
         let count = policy.memory_aggregation_interval_count.map(|count| u32::try_from(count).unwrap_or(u32::MAX));
@@ -79,7 +79,7 @@ impl Settings {
         }
     }
 
-    /// Upstream's defaults, but with minimums that hide no estimate.
+    /// The upstream VPA's defaults, except that the per-pod minimums are too low to affect any estimate.
     #[cfg(test)]
     pub(super) fn for_tests() -> Self {
         let day = Duration::from_hours(24);

@@ -1,6 +1,7 @@
-//! Suspends the built-in autoscaler while a Deployment runs one of upstream's components.
+//! Suspends the built-in autoscaler while a Deployment runs a component of the upstream VPA.
 //!
-//! The controllers read the state from here. The admission plugin reads it from a ConfigMap, which this module maintains.
+//! The recommender and the updater read the standby state from this module. The admission plugin reads it from a ConfigMap, which
+//! this module maintains.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -19,12 +20,13 @@ use crate::{
 const RECOMMENDER: &str = "vpa-recommender";
 const IMAGES: [&str; 3] = [RECOMMENDER, "vpa-updater", "vpa-admission-controller"];
 
-/// The Deployments that run upstream's components.
+/// The Deployments that run upstream VPA components.
 #[derive(Default)]
 pub struct Standby(Mutex<BTreeSet<ObjectKey>>);
 
 impl Standby {
-    /// Tracks the Deployments, and enqueues a sync of the ConfigMap at the start and after each change.
+    /// Tracks the upstream VPA Deployments, and enqueues a sync of the standby ConfigMap at startup and whenever that set
+    /// changes.
     pub fn watch(context: &Context, queue: &Queue) -> Arc<Self> {
         let standby = Arc::new(Self::default());
         queue.add(ObjectKey::default());
@@ -40,14 +42,15 @@ impl Standby {
         standby
     }
 
-    /// Why the built-in autoscaler is suspended, if it is.
+    /// The reason why the built-in autoscaler is suspended; `None` if it is active.
     pub fn reason(&self) -> Option<String> {
         let deployment = self.0.lock().first()?.to_string();
         Some(format!("The built-in Vertical Pod Autoscaler is suspended, because Deployment {deployment} runs upstream's"))
     }
 }
 
-/// A recommender with a name of its own does not count: it serves only the autoscalers that select it.
+/// Whether a Deployment runs an upstream VPA component. A recommender with a non-default `--recommender-name` does not count,
+/// because it serves only the autoscalers that select it.
 fn is_upstream_component(deployment: &Workload) -> bool {
     let mut containers = deployment.spec.template["spec"]["containers"].as_array().into_iter().flatten();
     let is_component = |container: &Value| {
@@ -64,7 +67,7 @@ fn recommender_name(container: &Value) -> Option<&str> {
     words.flat_map(|word| word.splitn(2, '=')).skip_while(|word| word.trim_start_matches('-') != "recommender-name").nth(1)
 }
 
-/// Creates or deletes the ConfigMap.
+/// Creates, updates or deletes the standby ConfigMap.
 pub(super) async fn reconcile(controller: Arc<Controller>, _: ObjectKey) -> Reconciled {
     let (client, (namespace, name)) = (controller.context.client(), STANDBY_CONFIG_MAP);
     let current = match client.get::<Value>(CONFIG_MAPS, namespace, name).await {

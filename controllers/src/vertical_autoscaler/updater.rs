@@ -30,15 +30,17 @@ use super::{
 };
 use crate::run::Reconciled;
 
-/// How long evictions pause when a replacement did not get the recommendation, unless that changes sooner.
+/// How long evictions pause after a replacement pod did not get the recommended resources. The pause ends early if the
+/// recommendation or the autoscaler's spec changes.
 const EVICTION_PAUSE: Duration = Duration::from_hours(1);
 
-/// The last eviction for an autoscaler, by which the updater detects that evictions have no effect.
+/// An autoscaler's most recent eviction. The updater uses it to detect that replacement pods do not get the recommended
+/// resources.
 pub struct LastEviction {
     at: Instant,
-    /// The generation of the autoscaler, and its targets.
+    /// The autoscaler's generation and recommended targets at the time of the eviction.
     recommendation: (i64, Vec<Amounts>),
-    /// UIDs of the pods at that time. Any other pod was admitted later.
+    /// UIDs of the pods that existed at the time of the eviction. Any other pod was admitted later.
     pods: HashSet<String>,
 }
 
@@ -80,8 +82,8 @@ pub(super) async fn reconcile(controller: Arc<Controller>, key: ObjectKey) -> Re
     Ok(Some(settings.updater_interval))
 }
 
-/// The active pods that this autoscaler and no older one controls. Bypasses the cache, so that the previous round's evictions are
-/// reflected.
+/// The active pods of this autoscaler's target, excluding pods that an older autoscaler controls. Bypasses the cache, so that the
+/// previous round's evictions are reflected.
 async fn controlled_pods(controller: &Controller, autoscaler: &Autoscaler) -> Result<Vec<Pod>, Error> {
     let (context, metadata) = (&controller.context, &autoscaler.metadata);
     let cached = pods::of_target(context, autoscaler);
@@ -104,7 +106,8 @@ async fn controlled_pods(controller: &Controller, autoscaler: &Autoscaler) -> Re
     Ok(listed)
 }
 
-/// A pod that was admitted since the last eviction and is due again, although the recommendation is the same.
+/// The name of a pod that was admitted after the last eviction and already needs an update, although the recommendation has not
+/// changed.
 fn unsized_replacement(controller: &Controller, autoscaler: &Autoscaler, updates: &[Update<'_>]) -> Option<String> {
     let evictions = controller.evictions.lock();
     let last = evictions.get(&super::key(autoscaler))?;
@@ -119,9 +122,10 @@ struct Round<'a> {
     controller: &'a Controller,
     autoscaler: &'a Autoscaler,
     pods: &'a [Pod],
-    /// By the UID of the pods' controller.
+    /// Disruption budgets, keyed by the UID of the pods' controller.
     budgets: HashMap<String, Budget>,
-    /// Read at the first eviction, and charged for the replacement of each evicted pod.
+    /// The namespace's ResourceQuotas, loaded on first use and charged for the replacement of each evicted pod whose requests
+    /// grow.
     quotas: Option<Vec<Value>>,
     has_restarted: bool,
     unsized_replacement: Option<String>,
@@ -137,7 +141,7 @@ impl Round<'_> {
         }
         let restarts = update.method == Method::ResizeWithRestart;
         if restarts {
-            // A dry run checks the PodDisruptionBudget but does not charge it, so it covers only one restart.
+            // A dry-run eviction checks the PodDisruptionBudget without consuming it, so only one restart is allowed per round.
             if self.has_restarted || !self.may_disrupt(pod) {
                 return Ok(());
             }
@@ -202,7 +206,8 @@ impl Round<'_> {
         client.create_subresource::<Value>(PODS, &metadata.namespace, &metadata.name, "eviction", &eviction).await.map(drop)
     }
 
-    /// Charges the quotas for the whole replacement, because the evicted pod counts until it has terminated.
+    /// Charges the quotas for the replacement pod's full resources, because the evicted pod still counts towards quota until it
+    /// has terminated.
     async fn charge_replacement(&mut self, update: &Update<'_>) -> Result<Result<(), String>, Error> {
         let (client, metadata) = (self.controller.context.client(), &update.pod.metadata);
         if self.quotas.is_none() {
@@ -211,7 +216,7 @@ impl Round<'_> {
         let Some(quotas) = self.quotas.as_mut().filter(|quotas| !quotas.is_empty()) else { return Ok(Ok(())) };
         let mut pod: Value = client.get(PODS, &metadata.namespace, &metadata.name).await?;
         if pod["metadata"]["uid"] != metadata.uid {
-            // The eviction fails on its precondition.
+            // The pod was recreated, so the eviction will fail its UID precondition.
             return Ok(Ok(()));
         }
         let mut replacement = json!({ "spec": pod["spec"].take() });
@@ -249,7 +254,8 @@ impl Round<'_> {
     }
 }
 
-/// Whether a resize was rejected for a reason that a new pod avoids, such as a change of QoS class or the node's capacity.
+/// Whether a resize was rejected for a reason that does not apply to a recreated pod, such as a change of QoS class or
+/// insufficient node capacity.
 fn is_infeasible(error: &Error) -> bool {
     let Some(status) = error.status().filter(|_| !error.is_replaced()) else { return false };
     let mut causes = status.details.iter().flat_map(|details| &details.causes);

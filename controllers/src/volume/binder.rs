@@ -27,7 +27,7 @@ use crate::{
 context!(Context reads claims, volumes, storage_classes, pods);
 context!(VolumeContext reads volumes, claims);
 
-/// Annotations that hand a claim to an external provisioner.
+/// Annotations that assign a claim to an external provisioner.
 pub const PROVISIONER: [&str; 2] = ["volume.kubernetes.io/storage-provisioner", "volume.beta.kubernetes.io/storage-provisioner"];
 
 /// Requeue delay for a pending claim that may have lost a volume to a concurrent bind.
@@ -38,12 +38,12 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     let queue = run::queue("persistentvolume_binder");
     run::enqueue_changed(&context.claims, &queue);
     let (all, add) = (Arc::clone(context), Arc::clone(&queue));
-    // Enqueue only the claims that this volume could satisfy: thousands of others may be pending.
+    // Enqueue only the claims that this volume could satisfy, because thousands of unrelated claims may be pending.
     context.volumes.on_version(move |volume| match &volume.spec.claim_ref {
         Some(claim) => add.add(ObjectKey::new(claim.namespace.clone(), claim.name.clone())),
         None => {
             let (claims, classes) = (all.claims.list(), all.storage_classes.list());
-            // This includes a Lost claim, which is bound again if its volume reappears.
+            // Matching on `volumeName` also selects a Lost claim, which is bound again if its volume reappears.
             let waits = |claim: &&Arc<Claim>| {
                 claim.spec.volume_name == volume.metadata.name || !claim.metadata.annotations.contains_key(BIND_COMPLETED)
             };
@@ -54,7 +54,7 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     let (all, add) = (Arc::clone(context), Arc::clone(&queue));
     context.storage_classes.on_version(move |class| {
         let claims = all.claims.list();
-        // A claim without a class may get this one as its default.
+        // Also enqueue claims without a class, because the changed class may be their default.
         let concerns =
             |claim: &&Arc<Claim>| claim.spec.storage_class_name.as_ref().is_none_or(|name| *name == class.metadata.name);
         let concerned = claims.iter().filter(concerns);
@@ -388,7 +388,7 @@ mod tests {
             serde_json::from_value::<Claim>(claim).unwrap_or_default()
         };
         assert!(wants_more(&claim("2Gi", "1Gi"), Some(&claim("1Gi", "1Gi"))));
-        assert!(!wants_more(&claim("2Gi", "1Gi"), Some(&claim("2Gi", "1Gi"))), "he was told");
+        assert!(!wants_more(&claim("2Gi", "1Gi"), Some(&claim("2Gi", "1Gi"))), "an unchanged request is not reported again");
         assert!(!wants_more(&claim("1Gi", "2Gi"), None));
     }
 

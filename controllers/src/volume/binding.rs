@@ -12,7 +12,7 @@ use crate::model::Meta;
 
 /// Annotation on a claim whose binding is complete.
 pub const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
-/// Annotation on a volume or claim that the controller bound, as opposed to one pre-bound by the user.
+/// Annotation on a volume or claim that was bound by the controller rather than pre-bound by the user.
 pub const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
 /// Annotation on a claim with the node that the scheduler chose for its pod.
 pub const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
@@ -99,7 +99,7 @@ impl Mismatch {
     }
 }
 
-/// An object's StorageClass. The deprecated annotation takes precedence over the field `named`.
+/// An object's StorageClass name. The deprecated annotation takes precedence over `named`, the value of `storageClassName`.
 fn class<'a>(meta: &'a Meta, named: &'a str) -> &'a str {
     meta.annotations.get(CLASS).map_or(named, String::as_str)
 }
@@ -147,7 +147,8 @@ fn is_late(claim: &Claim, classes: &[Arc<StorageClass>]) -> bool {
     classes.iter().any(|class| class.metadata.name == name && class.volume_binding_mode == "WaitForFirstConsumer")
 }
 
-/// The best match: a volume pre-bound to the claim, or else the one with the fewest access modes and then the smallest capacity.
+/// The best volume for a claim. Prefers a volume pre-bound to the claim, then the fewest access modes, then the smallest
+/// capacity.
 fn best<'a>(claim: &Claim, volumes: impl Iterator<Item = &'a Volume>) -> Option<&'a Volume> {
     let fits = |volume: &&Volume| match volume.spec.claim_ref {
         // Pre-binding is an explicit choice, so the class need not match.
@@ -316,8 +317,11 @@ mod tests {
         assert!(affects_claim(&free, &waiting, &now));
         assert!(!affects_claim(&small, &waiting, &now), "too small");
         assert!(!affects_claim(&free, &claim(json!({"storageClassName": "slow"}), json!({})), &now));
-        assert!(!affects_claim(&free, &waiting, &late), "the scheduler chooses");
-        assert!(affects_claim(&small, &claim(json!({"volumeName": "v"}), json!({})), &late), "it is told why not");
+        assert!(!affects_claim(&free, &waiting, &late), "with delayed binding, the scheduler chooses the volume");
+        assert!(
+            affects_claim(&small, &claim(json!({"volumeName": "v"}), json!({})), &late),
+            "a claim that names the volume is synced to report the mismatch"
+        );
         assert!(!affects_claim(&free, &claim(json!({"volumeName": "w"}), json!({})), &now));
     }
 
@@ -337,10 +341,14 @@ mod tests {
         );
         assert_eq!(step(&claim(json!({"volumeName": "big"}), json!({})), &volumes), bind("big"));
         let kept = [volume("fit", "2Gi", Value::Null), volume("kept", "9Gi", reference(""))];
-        assert_eq!(step(&plain, &kept), bind("kept"), "what is kept for it comes first");
+        assert_eq!(step(&plain, &kept), bind("kept"), "a pre-bound volume is preferred");
         let mut foreign = (*kept[1]).clone();
         foreign.spec.storage_class_name = "other".to_owned();
-        assert_eq!(step(&plain, &[Arc::clone(&kept[0]), Arc::new(foreign)]), bind("kept"), "whatever its class");
+        assert_eq!(
+            step(&plain, &[Arc::clone(&kept[0]), Arc::new(foreign)]),
+            bind("kept"),
+            "a pre-bound volume is preferred even if its class differs"
+        );
         assert_eq!(step(&plain, &[volume("other", "2Gi", reference("x"))]), ClaimStep::Provision("example.com/disk".to_owned()));
     }
 
@@ -393,13 +401,19 @@ mod tests {
         assert_eq!(claim_step(&unclassed, &[], &classes), ClaimStep::Classify("new-a".to_owned()));
         assert!(matches!(claim_step(&unclassed, &[], &classes[..1]), ClaimStep::Pending("FailedBinding", _)));
         let without = claim(json!({"storageClassName": ""}), json!({}));
-        assert!(matches!(claim_step(&without, &[], &classes), ClaimStep::Pending("FailedBinding", _)), "it wants none");
+        assert!(
+            matches!(claim_step(&without, &[], &classes), ClaimStep::Pending("FailedBinding", _)),
+            "an empty storageClassName opts out of the default class"
+        );
         let annotated = claim(json!({"storageClassName": null}), json!({CLASS: "x"}));
-        assert!(!matches!(claim_step(&annotated, &[], &classes), ClaimStep::Classify(_)), "it names one in the old way");
+        assert!(
+            !matches!(claim_step(&annotated, &[], &classes), ClaimStep::Classify(_)),
+            "the deprecated annotation counts as an explicit class"
+        );
     }
 
     #[test]
-    fn a_bound_claim_that_loses_its_volume_is_lost() {
+    fn bound_claim_becomes_lost_when_its_volume_is_missing_or_misbound() {
         let bound = claim(json!({"volumeName": "v"}), json!({BIND_COMPLETED: "yes"}));
         assert!(matches!(claim_step(&bound, &[], &[]), ClaimStep::Lost("ClaimLost", _)));
         assert_eq!(claim_step(&bound, &[volume("v", "2Gi", reference("u"))], &[]), ClaimStep::Bind("v".to_owned()));
@@ -423,9 +437,17 @@ mod tests {
         assert_eq!(volume_step(&ours, Some(&elsewhere)), VolumeStep::Unbind);
         let mut made = (*taken).clone();
         made.metadata.annotations.insert(PROVISIONED_BY.to_owned(), "x.org/y".to_owned());
-        assert_eq!(volume_step(&made, Some(&elsewhere)), VolumeStep::Unbind, "it is to be retained");
+        assert_eq!(
+            volume_step(&made, Some(&elsewhere)),
+            VolumeStep::Unbind,
+            "a provisioned volume with the Retain policy is unbound"
+        );
         made.spec.persistent_volume_reclaim_policy = "Delete".to_owned();
-        assert_eq!(volume_step(&made, Some(&elsewhere)), phase("Released"), "who made it deletes it");
+        assert_eq!(
+            volume_step(&made, Some(&elsewhere)),
+            phase("Released"),
+            "the volume is released so that its provisioner deletes it"
+        );
         let mut released = (*taken).clone();
         released.status = json!({"phase": "Released"});
         assert_eq!(volume_step(&released, None), VolumeStep::Keep);
@@ -435,6 +457,10 @@ mod tests {
         migrated.metadata.annotations.insert(MIGRATED_TO.to_owned(), "x.org".to_owned());
         released.spec.csi = Some(DriverSource::default());
         let left = [released, migrated].map(|volume| volume_step(&volume, None));
-        assert_eq!(left, [VolumeStep::Keep, VolumeStep::Keep], "a driver deletes it that looks for released ones");
+        assert_eq!(
+            left,
+            [VolumeStep::Keep, VolumeStep::Keep],
+            "released CSI and migrated volumes are left for the driver to delete"
+        );
     }
 }

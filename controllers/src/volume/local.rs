@@ -36,7 +36,7 @@ context!(VolumeContext reads volumes, claims, nodes);
 
 /// The provisioner name to use in a StorageClass.
 pub const NAME: &str = "kontiki.io/local";
-/// Holds a PV until its directory is deleted.
+/// Finalizer that blocks the removal of a PV until its directory is deleted.
 const FINALIZER: &str = "kontiki.io/local-volume";
 /// The node label used in a volume's node affinity.
 const HOST: &str = "kubernetes.io/hostname";
@@ -168,7 +168,7 @@ async fn reconcile_claim(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         }
         _ => {}
     }
-    // Wait for the cache, or the next reconcile would provision it again.
+    // Wait for the PV to reach the cache, or the next reconcile would provision the volume again.
     seen(|| context.volumes.get("", &name).is_some()).await;
     tell(EventType::Normal, "ProvisioningSucceeded", format!("Successfully provisioned volume {name}"));
     Ok(None)
@@ -359,7 +359,7 @@ mod tests {
         assert_eq!(step(&volume("Released", "Delete", false)), Step::Delete);
         assert_eq!(step(&volume("Released", "Retain", false)), Step::Keep);
         assert_eq!(step(&volume("Bound", "Delete", false)), Step::Keep);
-        assert_eq!(step(&volume("Bound", "Delete", true)), Step::Keep, "its claim still has it");
+        assert_eq!(step(&volume("Bound", "Delete", true)), Step::Keep, "a volume that is still bound keeps its directory");
         assert_eq!(step(&volume("Released", "Delete", true)), Step::TakeAway { directory_url: true });
         assert_eq!(step(&volume("Released", "Retain", true)), Step::TakeAway { directory_url: false });
         let mut others = volume("Released", "Delete", false);

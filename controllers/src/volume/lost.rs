@@ -28,9 +28,10 @@ use crate::{
 
 context!(Context reads claims, volumes, nodes);
 
-/// How often a directory is checked: a disk can be replaced without any change of its Node.
+/// How often a volume's directory is checked. Polling is needed because a disk can be replaced without any change to the Node
+/// object.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// Retry delay for a Ready node that does not respond, for example after a restore, until its kubelet has started.
+/// Retry delay when a Ready node does not respond, for example after a restore while its kubelet is still starting.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -44,7 +45,7 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
             return;
         }
         let Some(node) = change.new.as_ref().or(change.old.as_ref()) else { return };
-        // Other provisioners' volumes are left to the periodic check, which keeps this scan cheap.
+        // Enqueue only the local provisioner's volumes, which keeps this scan cheap. The periodic check covers all other volumes.
         let is_on_node = |volume: &Arc<Volume>| volume.metadata.annotation(NODE_ANNOTATION) == node.metadata.name;
         shared.volumes.list().into_iter().filter(is_on_node).for_each(|volume| add.add(volume.metadata.key()));
     });
@@ -80,7 +81,8 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     set_condition(&context, &claim, loss).await.map(|()| again)
 }
 
-/// Returns `None` if the kubelet does not respond, or is too old to have the route.
+/// Queries the kubelet for a volume's directory. Returns `None` if the node is not ready, or the kubelet does not respond or is
+/// too old to serve the endpoint.
 async fn directory_exists(context: &Context, node: &Node, volume: &str) -> Option<bool> {
     if !is_ready(node) {
         return None;
@@ -89,7 +91,7 @@ async fn directory_exists(context: &Context, node: &Node, volume: &str) -> Optio
     serde_json::from_slice::<Value>(&tokio::time::timeout(CHECK_TIMEOUT, request).await.ok()?.ok()?).ok()?["exists"].as_bool()
 }
 
-/// `loss` is the condition's reason and message; `None` removes it.
+/// Sets the `VolumeLost` condition to the reason and message in `loss`, or removes the condition if `loss` is `None`.
 async fn set_condition(context: &Context, claim: &Claim, loss: Option<(&'static str, String)>) -> Result<(), Error> {
     let mut conditions = claim.status["conditions"].as_array().cloned().unwrap_or_default();
     let previous = conditions.extract_if(.., |condition| condition["type"] == LOST_CONDITION).last().unwrap_or_default();

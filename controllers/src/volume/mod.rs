@@ -82,7 +82,7 @@ pub struct ClaimSpec {
     pub resources: Value,
     /// The bound or requested volume; empty if there is none.
     pub volume_name: String,
-    /// `None` selects the default class, and an empty string no class.
+    /// `None` selects the default class. An empty string means no class.
     pub storage_class_name: Option<String>,
     /// `Filesystem` or `Block`.
     pub volume_mode: String,

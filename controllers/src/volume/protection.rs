@@ -29,8 +29,8 @@ const VOLUME: &str = "kubernetes.io/pv-protection";
 const CLASS: &str = "kubernetes.io/vac-protection";
 /// Maximum number of concurrent claim updates.
 const WRITES_MAX: usize = 32;
-/// Requeue delay for a claim used by a pod that is not in the cache. Such a pod may be deleted without the informer ever seeing
-/// it.
+/// Requeue delay for a claim used by a pod that is not in the cache. The informer may never deliver an event for such a pod's
+/// deletion.
 const AGAIN: Duration = Duration::from_secs(10);
 
 /// An object's desired finalizers; `None` if they need no change.
@@ -75,10 +75,11 @@ impl From<User> for Pod {
 fn holds(pod: &Pod, claim: &Meta) -> bool {
     let is_shut_down = pod.metadata.is_deleted() && pod.metadata.deletion_grace_period_seconds == Some(0);
     let needs_it = if claim.is_controlled_by(&pod.metadata.uid) {
-        // Otherwise foreground deletion of the pod would deadlock on its ephemeral claim.
+        // A pod that is shut down does not protect its own ephemeral claim, or foreground deletion of the pod would deadlock.
         !is_shut_down
     } else {
-        // Ignore ephemeral volumes: a recreated pod is waiting for its predecessor's claim to be deleted.
+        // Count only explicit PVC references. A recreated pod with an ephemeral volume is waiting for its predecessor's claim to
+        // be deleted, and must not block that.
         let mut named = pod.spec.volumes.iter().filter_map(|volume| volume.persistent_volume_claim.as_ref());
         named.any(|source| source.claim_name == claim.name)
     };
@@ -116,7 +117,7 @@ async fn reconcile_claims(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         changes.extend(protect(meta, CLAIM, in_use).map(|finalizers| (claim, finalizers)));
     }
     if changes.iter().any(|(claim, _)| claim.metadata.is_deleted()) {
-        // Bypass the cache: missing a pod that was just scheduled would lose its data.
+        // Bypass the cache: overlooking a newly scheduled pod would allow its claim, and so its data, to be deleted.
         let pods = context.client().list::<User>(PODS, &key.namespace, &ListParams::default()).await?.items;
         let pods: Vec<Pod> = pods.into_iter().map(Pod::from).collect();
         let mut users: HashMap<ObjectKey, Vec<&Pod>> = HashMap::new();
@@ -301,7 +302,7 @@ mod tests {
         }
         let spec = json!({"nodeName": "x", "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "p-data"}}]});
         let guest = serde_json::from_value::<Pod>(json!({"metadata": ending(0), "spec": spec})).unwrap_or_default();
-        assert!(holds(&guest, &claim("other")), "it names another pod's claim");
+        assert!(holds(&guest, &claim("other")), "a pod that references another pod's claim by name protects that claim");
     }
 
     /// A pod with an ephemeral volume, and the claim of an earlier pod with the same name.
@@ -336,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn a_class_is_in_use_while_a_claim_or_a_volume_names_it() {
+    fn attributes_class_is_in_use_while_a_claim_or_volume_references_it() {
         let claim = |value| vec![Arc::new(serde_json::from_value::<Claim>(value).unwrap_or_default())];
         let volume = |class| {
             vec![Arc::new(

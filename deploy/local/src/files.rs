@@ -10,7 +10,8 @@ use std::{
 use anyhow::{Context, Result};
 
 /// Writes `contents` to `path` with `mode` by syncing and renaming a temporary file, creating missing directories. An unchanged
-/// file is left alone: a running node may have it bind-mounted, and a pod cannot mount it from there once it has been replaced.
+/// file is not replaced: a running node may have it bind-mounted, and once the source file is unlinked, that mount cannot be
+/// bind-mounted into pods.
 pub fn write_atomically(path: &Path, contents: &[u8], mode: u32) -> Result<()> {
     write(path, contents, mode, None)
 }

@@ -1,7 +1,11 @@
 //! Translates kind's configuration (`kind.x-k8s.io/v1alpha4`) into the settings of a local cluster.
 //!
-//! Every setting has one of four outcomes: it is translated; it already holds; it has no effect on what the cluster does, and
-//! gets a note; or it would change behaviour and cannot be honoured, and is refused. All refusals are reported together.
+//! Every setting has one of four outcomes:
+//! - It is translated.
+//! - It matches the built-in behaviour and is accepted.
+//! - It does not affect the cluster's behaviour and is ignored with a note.
+//! - It would change behaviour but is unsupported, and is rejected. All rejections are reported together.
+//!
 //! <https://kind.sigs.k8s.io/docs/user/configuration/>
 
 mod cluster_configuration;
@@ -35,7 +39,7 @@ use crate::spec::{AGENTS_MAX, Extras, IpFamily, Request, Role, SERVERS_MAX, Sett
 
 const API_VERSION: &str = "kind.x-k8s.io/v1alpha4";
 
-/// The cluster that a file describes.
+/// The cluster that a kind configuration file describes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KindCluster {
     /// Name of the cluster, if the file has one.
@@ -79,16 +83,17 @@ impl KindCluster {
     }
 }
 
-/// A node of the file while it is translated.
+/// The intermediate state of one node during translation.
 struct Translated {
     name: String,
     role: Role,
     extras: Extras,
-    /// The kubeadm documents after the cluster's patches and the node's own.
+    /// The kubeadm documents with the cluster-wide and per-node patches applied.
     documents: Documents,
 }
 
-/// Translates a file. Without nodes it is one server, as in kind. Reads the registry files that `extraMounts` provide.
+/// Translates a kind configuration file. As in kind, a file without `nodes` describes a single server. Also reads the registry
+/// files that `extraMounts` provide.
 pub fn parse(text: &str) -> Result<KindCluster> {
     let mut file: File = yaml::single_document(text)?;
     let (kind, api_version) = (file.kind.take().unwrap_or_default(), file.api_version.take().unwrap_or_default());
@@ -147,7 +152,7 @@ fn nodes(file: &mut File, wanted: &mut KindCluster, report: &mut Report) -> Vec<
     if wanted.servers == 0 {
         report.refuse("nodes", "at least one needs the role control-plane");
     }
-    // Stable, so the first server comes first.
+    // The sort is stable, so the file's first control-plane node ends up at index 0.
     nodes.sort_by_key(|node| node.role != Role::Server);
     nodes
 }

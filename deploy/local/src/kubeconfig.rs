@@ -38,7 +38,7 @@ pub struct Access<'a> {
     pub user: &'a Pair,
 }
 
-/// The file that kubectl would write to: the first of `$KUBECONFIG`, else `~/.kube/config`.
+/// The file that kubectl would write to: the first entry of `$KUBECONFIG`, or else `~/.kube/config`.
 pub fn default_path() -> Result<PathBuf> {
     let listed = std::env::var_os("KUBECONFIG").unwrap_or_default();
     if let Some(first) = std::env::split_paths(&listed).find(|path| !path.as_os_str().is_empty()) {

@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::Result;
 
-/// A failed write to standard output, as opposed to the same error on a socket.
+/// A failed write to standard output. The wrapper type distinguishes it from the same I/O error on a socket.
 #[derive(Debug, thiserror::Error)]
 #[error("write to standard output")]
 struct StdoutError(#[source] io::Error);
@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_broken_pipe_on_standard_output_is_not_a_failure() {
+    fn is_closed_matches_only_broken_pipe_on_stdout() {
         let on_stdout = |kind: ErrorKind| anyhow::Error::new(StdoutError(kind.into())).context("print the status");
         assert!(is_closed(&on_stdout(ErrorKind::BrokenPipe)));
         assert!(!is_closed(&on_stdout(ErrorKind::StorageFull)));

@@ -56,9 +56,10 @@ pub const SERVICE_CIDR_V6: &str = "fd00:10:96::/112";
 pub const POD_CIDR_V6: &str = "fd00:10:244::/56";
 /// Address of the cluster DNS in the default Service CIDR; see [`ClusterSpec::cluster_dns`].
 pub const CLUSTER_DNS: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 10);
-/// A node's directory for the network configuration, with `disableDefaultCNI`.
+/// The CNI configuration directory on a node, used with containerd or `disableDefaultCNI`.
 pub const CNI_CONF_DIR: &str = "/etc/cni/net.d";
-/// A node's own directory for CNI plugins, and that of Debian's package, which nodes see if the host has it.
+/// CNI plugin directories: the node's own directory, then the directory of Debian's plugin package, which is visible in nodes if
+/// it exists on the host.
 pub const CNI_BIN_DIRS: [&str; 2] = ["/opt/cni/bin", "/usr/lib/cni"];
 /// Port of the kubelet on every node.
 pub const KUBELET_PORT: u16 = 10250;
@@ -110,7 +111,8 @@ impl FromStr for IpFamily {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// Store, API server, controllers, scheduler, and a node that has the control-plane taint unless it is the only one.
+    /// A control-plane node, which runs the store, API server, controllers, scheduler and an agent. By default it has the
+    /// control-plane taint, except in a single-node cluster.
     Server,
     /// A worker node.
     Agent,
@@ -153,12 +155,12 @@ pub struct Mount {
     /// Mount point in the node.
     pub to: PathBuf,
     pub read_only: bool,
-    /// Whether file systems that the host mounts below it later appear in the node (kind's `HostToContainer`).
+    /// Whether later host mounts below the source path propagate into the node (kind's `HostToContainer`).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub receives_mounts: bool,
 }
 
-/// The host path that a node with these mounts sees as `path`, if a mount provides it. The innermost mount wins.
+/// Maps `path` in a node to the host path that backs it, using the innermost matching mount. `None` if no mount contains `path`.
 #[must_use]
 pub fn host_path(mounts: &[Mount], path: &Path) -> Option<PathBuf> {
     let mount = mounts.iter().filter(|mount| path.starts_with(&mount.to)).max_by_key(|mount| mount.to.components().count())?;
@@ -180,10 +182,11 @@ pub enum NodeRoot {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Formation {
-    /// `kontiki up` signs their certificates and lists the members. For clusters created by 0.1.0 or from restored stores.
+    /// `kontiki up` signs the nodes' certificates and configures a static member list. Used for clusters created by 0.1.0 or from
+    /// restored stores.
     #[default]
     Explicit,
-    /// As real machines do, with `--cluster-init` and `--join`.
+    /// Nodes use `--cluster-init` and `--join`, as real machines do.
     Join,
 }
 
@@ -204,13 +207,13 @@ pub struct PortMapping {
     pub any_host_port: bool,
 }
 
-/// Settings of one node, in addition to those of its role.
+/// Per-node settings that apply on top of the defaults for the node's role.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Extras {
     /// Labels of the Node object.
     pub labels: BTreeMap<String, String>,
-    /// Directories and files of the host that the node sees.
+    /// Host directories and files that are mounted into the node.
     pub mounts: Vec<Mount>,
     /// Ports of the host that are forwarded to the node.
     pub ports: Vec<PortMapping>,
@@ -244,12 +247,12 @@ pub struct ClusterSpec {
     /// Maximum number of agents for the cluster autoscaler. `None` disables the autoscaler.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_agents: Option<u8>,
-    /// Names of the agents that the autoscaler added. It removes no others.
+    /// Names of the agents that the autoscaler added. The autoscaler removes only these agents.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub autoscaled: BTreeSet<String>,
     #[serde(default)]
     pub formation: Formation,
-    /// The agents' `--enable-process-runtime`. If `None`, their settings omit it.
+    /// The agents' `--enable-process-runtime`. If `None`, the flag is omitted from `agent.yaml`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub process_runtime: Option<bool>,
     /// The servers' `--failover-after`.
@@ -279,7 +282,7 @@ pub struct ClusterSpec {
     pub settings: Settings,
 }
 
-/// Name of a role's node; numbers begin at 1.
+/// The name of the node with this role and 1-based number, such as `agent-2`.
 #[must_use]
 pub fn node_name(role: Role, number: u8) -> String {
     match role {
@@ -336,13 +339,13 @@ impl ClusterSpec {
         self.ip_family.networks(&self.settings.service_cidr, &self.settings.service_cidr_v6)
     }
 
-    /// Address of the `kubernetes` Service: the first of the Service CIDR.
+    /// The cluster IP of the `kubernetes` Service: the first address in the Service CIDR.
     #[must_use]
     pub fn kubernetes_service(&self) -> Ipv4Addr {
         self.settings.service_address(1).unwrap_or(KUBERNETES_SERVICE)
     }
 
-    /// Address of the cluster DNS: the tenth of the Service CIDR, as with kubeadm.
+    /// The cluster DNS address: the tenth address in the Service CIDR, as with kubeadm.
     #[must_use]
     pub fn cluster_dns(&self) -> Ipv4Addr {
         self.settings.service_address(10).unwrap_or(CLUSTER_DNS)
@@ -378,7 +381,7 @@ impl ClusterSpec {
         taints
     }
 
-    /// Labels that a node has in addition to those that its kubelet derives from the machine.
+    /// A node's configured labels and role labels. Excludes the labels that its kubelet derives from the machine.
     #[must_use]
     pub fn labels(&self, node: &Node) -> BTreeMap<String, String> {
         let mut labels = self.extras(&node.name).labels;
@@ -453,7 +456,7 @@ mod tests {
     }
 
     #[test]
-    fn a_single_node_runs_pods_and_keeps_its_role() {
+    fn single_node_has_control_plane_label_but_no_taint() {
         let (single, pair) = (spec(1, 0), spec(1, 1));
         let server = &single.nodes()[0];
         assert!(single.taints(server).is_empty());
@@ -463,7 +466,7 @@ mod tests {
     }
 
     #[test]
-    fn names_may_be_long_and_have_dots() {
+    fn cluster_name_may_contain_dots_but_not_start_with_one_or_be_too_long() {
         assert_eq!(check_name("integration-tests-for-k8s-v1.36.0"), Ok(()));
         assert!([".hidden", &"a".repeat(NAME_MAX + 1)].iter().all(|name| check_name(name).is_err()));
     }

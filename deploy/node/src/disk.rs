@@ -13,7 +13,8 @@ pub(crate) fn shortage(directory: &Path) -> Option<String> {
     Some(format!("the disk of {} is nearly full ({free})", directory.display()))
 }
 
-/// Each argument is the free and the total amount. Whole percentages keep a Node's condition from changing with every write.
+/// Describes a shortage of space or inodes. Each argument is `[free, total]`. Percentages are whole numbers, so that the Node's
+/// condition does not change with every write.
 fn describe(bytes: [u64; 2], inodes: [u64; 2]) -> Option<String> {
     let percent = |[free, total]: [u64; 2]| (u128::from(free) * 100).checked_div(total.into());
     match (percent(bytes), percent(inodes)) {

@@ -1,4 +1,4 @@
-//! Reads the files that options name. Every error includes the path.
+//! Helpers for reading configured files. Every error includes the path.
 
 use std::{
     fs,

@@ -23,7 +23,7 @@ use crate::{
 };
 
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Digits of an ID that `kontiki image list` shows, and that suffice to name an image.
+/// Number of hexadecimal digits in a short image ID, which `kontiki image list` shows and which is accepted in place of a name.
 const SHORT_ID: usize = 12;
 
 /// The image stores to operate on.
@@ -41,7 +41,7 @@ pub fn short_id(image: &ImageRecord) -> String {
 }
 
 impl Images {
-    /// The agent of `data_dir` if that is given, and otherwise the local cluster.
+    /// Selects the image store of the agent in `data_dir` if it is given, and otherwise the stores of the local cluster.
     pub fn open(cluster: &str, data_dir: Option<PathBuf>) -> Result<Self> {
         if let Some(directory) = data_dir {
             ensure!(image_directory(&directory).try_exists()?, "{} has no image store", directory.display());
@@ -59,7 +59,7 @@ impl Images {
         directories.iter().map(|directory| ImageStore::open(directory).context("open the image store")).collect()
     }
 
-    /// Each image once, with the names that it has on any node. For containerd, only the imported ones.
+    /// Lists each image once, with the tags from all nodes merged. With containerd, only imported images are listed.
     pub fn list(&self) -> Result<Vec<ImageRecord>> {
         let mut images = match self {
             Self::Local(paths, spec) if spec.runtime == Runtime::Containerd => containerd::images::list(paths)?,
@@ -79,7 +79,8 @@ impl Images {
         Ok(images)
     }
 
-    /// Removes the named images and returns them. Removes none if one is unknown, has a further tag or, unless `force`, is in use.
+    /// Removes the named images and returns them. Nothing is removed if any name is unknown, if an image selected by tag has
+    /// another tag that is not in `names`, or if an image is in use and `force` is not set.
     pub fn remove(&self, names: &[String], force: bool) -> Result<Vec<ImageRecord>> {
         let images = select(self.list()?, names)?;
         if !force {
@@ -120,7 +121,8 @@ impl Images {
     }
 }
 
-/// A client with the node's own certificate, and the node's name. A server keeps both beside its agent's directory.
+/// Returns a client that uses the node's own certificate, and the node's name. On a server, both are read from the `server`
+/// directory next to the agent's directory.
 fn node_client(data_dir: &Path) -> Result<(Client, String)> {
     let directory = if State::read(data_dir)?.is_some() { data_dir.to_owned() } else { data_dir.join("../server") };
     let (state, pki) = (State::read(&directory)?.context("the agent has not joined with a token")?, directory.join("pki"));
@@ -150,7 +152,8 @@ fn select(mut images: Vec<ImageRecord>, names: &[String]) -> Result<Vec<ImageRec
     Ok(images)
 }
 
-/// The status matters too: an import may have moved a running container's tag to another image.
+/// Whether a pod that has not terminated uses an image. The image IDs in the status are checked too, because an import may have
+/// moved a running container's tag to another image.
 fn uses(pod: &Value, image: &ImageRecord) -> bool {
     let places = [
         ("/spec/containers", "/image"),

@@ -107,6 +107,6 @@ mod tests {
             assert!(root.join(found).is_dir(), "{path}");
         }
         assert!(make("/broken/a").is_err());
-        assert_eq!(fs::read_dir(place.path()).unwrap().count(), 1, "something was made outside");
+        assert_eq!(fs::read_dir(place.path()).unwrap().count(), 1, "an entry was created outside the root");
     }
 }

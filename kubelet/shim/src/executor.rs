@@ -85,8 +85,8 @@ fn runnable(path: &Path) -> Result<PathBuf, Errno> {
 }
 
 /// Resets the signal mask and dispositions. The shim blocks SIGCHLD for its signalfd, Rust ignores SIGPIPE, and a shell's
-/// background jobs ignore SIGINT and SIGQUIT. The container would inherit these, and a shell cannot trap a signal ignored at its
-/// start.
+/// background jobs ignore SIGINT and SIGQUIT. The container would inherit that state, and a shell cannot trap a signal that was
+/// ignored when it started.
 #[allow(unsafe_code)]
 fn inherit_default_signals() {
     // No call can fail with these arguments.

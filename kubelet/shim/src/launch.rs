@@ -108,7 +108,8 @@ pub fn set_nonblocking(descriptor: &OwnedFd) -> nix::Result<()> {
     fcntl(descriptor, FcntlArg::F_SETFL(OFlag::O_NONBLOCK)).map(drop)
 }
 
-/// Formats an error with its causes, plus the detail that the cloned child logged after `mark`, which the error lacks.
+/// Formats an error with its causes. Appends the first line that the cloned child logged after offset `mark`, because the error
+/// lacks that detail.
 pub fn explain(error: &(dyn Error + 'static), mark: u64) -> String {
     let mut message = error.to_string();
     let mut cause = error.source();

@@ -171,7 +171,7 @@ mod tests {
 
     fn wait(output: &Output) -> PollFlags {
         let (descriptor, flags) = output.awaited();
-        assert_eq!(poll(&mut [PollFd::new(descriptor, flags)], PollTimeout::from(30_000_u16)), Ok(1), "nothing happens");
+        assert_eq!(poll(&mut [PollFd::new(descriptor, flags)], PollTimeout::from(30_000_u16)), Ok(1), "poll timed out");
         flags
     }
 
@@ -197,7 +197,7 @@ mod tests {
         }
         output.finish(&mut log);
         writer.join().unwrap();
-        assert!(reader.join().unwrap() == sent, "something is missing");
+        assert!(reader.join().unwrap() == sent, "the received output differs from the sent output");
     }
 
     #[test]

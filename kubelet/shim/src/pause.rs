@@ -1,7 +1,7 @@
 //! The pause process: PID 1 of a pod with a shared process namespace. It reaps orphaned processes.
 //!
 //! It starts in the requested new namespaces and lives as long as the shim.
-//! Invariant: a container that may trace other processes gains neither files nor privileges of the node through it.
+//! Invariant: a container that can ptrace the pause process gains no access to the node's files or privileges.
 
 use std::{fs::File, io::Read};
 

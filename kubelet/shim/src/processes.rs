@@ -1,5 +1,5 @@
-//! Sends signals and reaps processes using raw signal numbers. nix does not support real-time signals: for a process killed by
-//! one, it returns an error after the process has already been reaped.
+//! Sends signals and reaps processes using raw signal numbers. nix does not support real-time signals: if a process is killed by
+//! such a signal, its `waitpid` reaps the process but returns an error.
 
 use nix::{errno::Errno, libc, unistd::Pid};
 
@@ -60,7 +60,7 @@ mod tests {
             signal(pid, number).unwrap();
             let deadline = Instant::now() + Duration::from_secs(30);
             let end = loop {
-                assert!(Instant::now() < deadline, "the end of signal {number} is never told");
+                assert!(Instant::now() < deadline, "no exit was reported after signal {number}");
                 match reap() {
                     Some(end) => break end,
                     None => std::thread::sleep(Duration::from_millis(1)),

@@ -1,7 +1,7 @@
 //! Captures libcontainer's error logs for the user.
 //!
-//! Most come from the cloned child, whose returned errors lose their causes. They are appended to `shim.log`, and those of the
-//! current operation supply the details for its reply.
+//! Most are logged by the cloned child, whose returned errors lose their causes. The lines are appended to `shim.log`, and the
+//! first line logged during a failed operation is added to its error reply.
 
 use std::{
     fmt::{Debug, Write as _},

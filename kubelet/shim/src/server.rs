@@ -1,6 +1,6 @@
 //! The shim's event loop: the socket, process exits and container output.
 //!
-//! It serves connections from root. Nothing here blocks except `poll`.
+//! It accepts connections only from root. Socket and pipe I/O is non-blocking; containers and commands are started synchronously.
 
 use std::{
     collections::BTreeMap,

@@ -1,6 +1,7 @@
 //! Holds the DNS server's sockets while the agent restarts, so that the kernel queues queries instead of rejecting them.
 //!
-//! Standard input is a listening Unix socket. Each client receives standard output and standard error, which are the held sockets.
+//! This process inherits a listening Unix socket as stdin, and the two DNS sockets as stdout and stderr. It sends both DNS
+//! sockets to each client.
 
 use std::{
     io::{self, IoSlice, Read},
@@ -18,14 +19,14 @@ use nix::{
 /// After this long without an agent the sockets are closed, so that queries fail fast.
 const HOLD_MILLISECONDS: u16 = 30_000;
 
-/// Returns when a client sends a byte, or none has connected in time.
+/// Serves clients until one sends a byte, or until no client connects within `HOLD_MILLISECONDS`.
 pub fn run() -> io::Result<()> {
     nix::sys::prctl::set_name(c"kontiki-sockets")?;
     let listener = UnixListener::from(io::stdin().as_fd().try_clone_to_owned()?);
     let sockets = [io::stdout().as_raw_fd(), io::stderr().as_raw_fd()];
     while poll(&mut [PollFd::new(listener.as_fd(), PollFlags::POLLIN)], HOLD_MILLISECONDS) != Ok(0) {
         let (mut agent, _) = listener.accept()?;
-        // If the agent has died, the next one connects.
+        // A send error means that the agent has died; the restarted agent will connect again.
         let _ = sendmsg::<()>(
             agent.as_raw_fd(),
             &[IoSlice::new(&[0])],

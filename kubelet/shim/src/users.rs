@@ -2,7 +2,7 @@
 //!
 //! Given the pod's first host UID, creates namespaces owned by a user namespace that maps only the pod's range. The shim joins
 //! them but remains root on the node, because it performs privileged operations. libcontainer moves containers into the user
-//! namespace but omits this for commands executed in them; those enter it here, just before `exec`.
+//! namespace, but not exec commands; this module moves each command just before `exec`.
 //!
 //! <https://kubernetes.io/docs/concepts/workloads/pods/user-namespaces/>
 

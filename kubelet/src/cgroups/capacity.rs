@@ -173,6 +173,6 @@ mod tests {
         assert_eq!(memory_left(folder.path()), None);
         write("memory.usage_in_bytes", "1073741824\n");
         write("memory.stat", "inactive_file 1\ntotal_inactive_file 1000\n");
-        assert_eq!(memory_left(folder.path()), Some(1000), "what can be dropped is free");
+        assert_eq!(memory_left(folder.path()), Some(1000), "inactive file cache counts as free memory");
     }
 }

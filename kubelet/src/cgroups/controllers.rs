@@ -11,9 +11,9 @@ const REQUIRED: [&str; 3] = ["cpu", "memory", "pids"];
 /// A required cgroup controller that is not available.
 #[derive(Debug)]
 pub struct MissingController {
-    /// The kernel's name for it, such as `memory`.
+    /// The controller's kernel name, such as `memory`.
     pub name: &'static str,
-    /// How to enable it.
+    /// Instructions for enabling the controller.
     pub remedy: String,
 }
 

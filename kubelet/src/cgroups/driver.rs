@@ -1,7 +1,7 @@
-//! The two cgroup drivers: `cgroupfs` creates directories, and `systemd` creates slices so that systemd keeps their limits.
+//! The two cgroup drivers: `cgroupfs` creates directories, and `systemd` creates slices so that systemd preserves their limits.
 //!
-//! A cgroup's name is the same under both, such as `kubepods/burstable/podUID`; its path differs. All functions but
-//! [`CgroupDriver::path`] block.
+//! A cgroup has the same name under both drivers, such as `kubepods/burstable/podUID`, but a different path. All functions except
+//! `name` and [`CgroupDriver::path`] block.
 //!
 //! <https://kubernetes.io/docs/setup/production-environment/container-runtimes/#cgroup-drivers>
 
@@ -18,10 +18,10 @@ const TRACKING_HIERARCHIES: [&str; 2] = ["/sys/fs/cgroup/systemd", "/sys/fs/cgro
 /// How cgroups are created. The kubelet and the runtime must use the same driver.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum CgroupDriver {
-    /// As directories of the cgroup file system.
+    /// Creates directories in the cgroup file system.
     #[default]
     Cgroupfs,
-    /// As systemd slices.
+    /// Creates systemd slices.
     Systemd,
 }
 
@@ -51,12 +51,13 @@ impl CgroupDriver {
         }
     }
 
-    /// Creates a cgroup, unless it exists, and sets the limits that `resources` has.
+    /// Creates a cgroup if it does not exist, and applies the limits that are set in `resources`.
     pub(crate) fn create(self, hierarchies: &Hierarchies, name: &str, resources: &Resources) -> Result<()> {
         if self == Self::Systemd {
             slices::start(name, hierarchies.version(), resources)?;
         }
-        // systemd applies properties asynchronously, reports no errors, and does not manage every controller.
+        // Write the files directly under both drivers: systemd applies properties asynchronously, reports no errors, and does not
+        // manage every controller.
         Ok(hierarchies.create(&self.path(name), &table::limits(hierarchies.version(), resources))?)
     }
 
@@ -71,7 +72,7 @@ impl CgroupDriver {
 
     /// Like [`Self::create`], but fails after setting the other limits if more memory is in use than the new limit allows.
     pub(crate) fn limit_parent(self, hierarchies: &Hierarchies, name: &str, resources: Resources) -> Result<()> {
-        // cgroup v1 rejects such a limit, and v2 kills pods until the others are within it.
+        // Skip a memory limit below current usage: cgroup v1 would reject it, and v2 would OOM-kill pods until usage fits.
         let in_use = i64::try_from(hierarchies.usage(&self.path(name)).memory_working_set).unwrap_or(i64::MAX);
         let memory_limit = resources.memory_limit.filter(|limit| *limit >= in_use);
         let is_complete = memory_limit == resources.memory_limit;
@@ -88,13 +89,13 @@ impl CgroupDriver {
         let path = self.path(name);
         hierarchies.remove(&path)?;
         for hierarchy in TRACKING_HIERARCHIES {
-            // Most machines do not have these.
+            // Ignore errors: most machines do not mount these hierarchies.
             let _ = fs::remove_dir(format!("{hierarchy}{}", hierarchies.absolute(&path).display()));
         }
         Ok(())
     }
 
-    /// The stats of the node, without those of its images.
+    /// The node's stats, excluding image stats.
     pub(crate) fn node_stats(self, hierarchies: &Hierarchies) -> NodeStats {
         let pods = self.path("kubepods");
         NodeStats {

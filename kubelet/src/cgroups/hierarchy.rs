@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_controllers_are_found_in_both_versions() {
+    fn missing_controllers_are_detected_in_cgroup_v1_and_v2() {
         let missing = |mountinfo: &str| -> Vec<&'static str> {
             let (version, mounted) = parse_mounts(mountinfo);
             let hierarchies = Hierarchies { version, mounted, root: "node".into() };

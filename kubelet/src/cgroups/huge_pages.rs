@@ -73,6 +73,10 @@ mod tests {
         let found: Vec<_> = read(folder.path()).into_iter().map(|(size, bytes)| (resource(size), bytes)).collect();
         let wanted = [("hugepages-64Ki", 64 << 10), ("hugepages-2Mi", 6 << 20), ("hugepages-1Gi", 0)];
         assert_eq!(found, wanted.map(|(name, bytes)| (name.to_owned(), bytes)));
-        assert_eq!([2 << 20, 1 << 30].map(|size| in_words(size, "B")), ["2MB", "1GB"], "as files of groups have it");
+        assert_eq!(
+            [2 << 20, 1 << 30].map(|size| in_words(size, "B")),
+            ["2MB", "1GB"],
+            "sizes as they appear in hugetlb cgroup file names"
+        );
     }
 }

@@ -19,7 +19,8 @@ pub(super) fn is_booted() -> bool {
     Path::new("/run/systemd/system").is_dir()
 }
 
-/// `kubepods/burstable` is `kubepods-burstable.slice`. A dash separates the levels, so those of a UID become underscores.
+/// The slice name of a cgroup: `kubepods/burstable` becomes `kubepods-burstable.slice`. systemd uses dashes to separate levels,
+/// so dashes in a pod UID become underscores.
 fn unit(name: &str) -> String {
     format!("{}.slice", name.replace('-', "_").replace('/', "-"))
 }
@@ -34,13 +35,13 @@ pub(super) fn path(name: &str) -> String {
 pub(super) fn start(name: &str, version: Version, resources: &Resources) -> Result<()> {
     let arguments = [vec![unit(name), "replace".to_owned()], properties(version, resources), vec!["0".to_owned()]].concat();
     call("StartTransientUnit", "ssa(sv)a(sa(sv))", &arguments).or_else(|error| {
-        // systemd also loads a slice implicitly, as the parent of another unit.
+        // The slice may already be loaded, even implicitly as another unit's parent. Update and start the existing unit instead.
         set_limits(name, version, resources).with_context(|| format!("{error:#}"))?;
         call("StartUnit", "ss", &[unit(name), "replace".to_owned()])
     })
 }
 
-/// Sets the limits that `resources` has, until the next boot.
+/// Applies the limits that are set in `resources` as runtime properties, which last until the next boot.
 pub(super) fn set_limits(name: &str, version: Version, resources: &Resources) -> Result<()> {
     call("SetUnitProperties", "sba(sv)", &[vec![unit(name), "true".to_owned()], properties(version, resources)].concat())
 }
@@ -97,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_become_properties() {
+    fn resource_limits_map_to_systemd_unit_properties() {
         let resources =
             Resources { cpu_shares: Some(1024), cpu_quota: Some(2500), memory_limit: Some(-1), ..Resources::default() };
         let text = properties(Version::V2, &resources).join(" ");

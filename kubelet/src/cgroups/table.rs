@@ -101,7 +101,7 @@ pub fn update(version: Version, resources: &Resources) -> Vec<Setting> {
     limits(version, &replacing(resources))
 }
 
-/// The resources of an update, in which -1 removes a limit.
+/// Prepares `resources` for an update: absent CPU and memory limits become -1 (unlimited), and the PID limit is omitted.
 pub(super) fn replacing(resources: &Resources) -> Resources {
     Resources {
         cpu_quota: Some(resources.cpu_quota.unwrap_or(-1)),
@@ -133,7 +133,7 @@ pub fn devices(own: &[String]) -> impl Iterator<Item = &str> {
     DEVICES.into_iter().chain(own.iter().map(String::as_str))
 }
 
-/// v1's shares (2 to 262144) on v2's scale (1 to 10000).
+/// Converts cgroup v1 CPU shares (2 to 262144) to a v2 weight (1 to 10000).
 pub(super) fn weight(shares: u64) -> u64 {
     1 + (shares.clamp(2, 262_144) - 2) * 9999 / 262_142
 }
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn no_limits_no_settings() {
+    fn empty_resources_produce_no_settings() {
         check(Version::V1, &Resources::default(), &[]);
         check(Version::V2, &Resources::default(), &[]);
     }
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn shares_keep_their_order_as_weights() {
+    fn cpu_shares_convert_to_v2_weights() {
         assert_eq!([2, 1024, 262_144].map(weight), [1, 39, 10_000]);
     }
 
@@ -230,7 +230,7 @@ mod tests {
         assert_eq!((settings[0].value.as_str(), settings[settings.len() - 1].value.as_str()), ("a", "b 8:0 rwm"));
         assert!(container(Version::V1, true, &[], &Resources::default()).is_empty());
         let values = |resources: &Resources| container(Version::V2, false, &[], resources).into_iter().map(|one| one.value);
-        assert!(values(&Resources::default()).eq(["1", "0"]), "it dies as a whole, and swaps nothing");
+        assert!(values(&Resources::default()).eq(["1", "0"]), "group OOM kill is on and swap is off by default");
         let other = Resources { swap_limit: 4096, is_killed_singly: true, ..Resources::default() };
         assert!(values(&other).eq(["0", "4096"]));
     }

@@ -30,7 +30,7 @@ fn first(read: impl Fn(&str, &str) -> String) -> Usage {
         .map(|text| ["Read", "Write"].map(|way| of_disks(&text, &format!("{way} "))));
     Usage {
         cpu_nanoseconds: number(&read("cpuacct", "cpuacct.usage")),
-        // Hundredths of a second.
+        // `cpuacct.stat` counts in hundredths of a second.
         cpu_parts: (field(&times, "user") * 10_000_000, field(&times, "system") * 10_000_000),
         cpu_rate: None,
         memory_working_set: all.saturating_sub(field(&memory, "total_inactive_file")),
@@ -60,7 +60,7 @@ fn first(read: impl Fn(&str, &str) -> String) -> Usage {
 
 fn second(read: impl Fn(&str, &str) -> String) -> Usage {
     let (memory, cpu, disks) = (read("memory", "memory.stat"), read("cpu", "cpu.stat"), read("io", "io.stat"));
-    // The root cgroup, which is a whole machine's, has no `memory.current`. cAdvisor uses the same sum.
+    // The root cgroup has no `memory.current`, so fall back to `anon + file`, as cAdvisor does.
     let all = known(&read("memory", "memory.current")).unwrap_or_else(|| field(&memory, "anon") + field(&memory, "file"));
     let pressure = |controller, file| pressure::read(&read(controller, file));
     Usage {
@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_memory_of_the_v2_root_comes_from_its_stats() {
+    fn v2_root_cgroup_memory_usage_is_derived_from_memory_stat() {
         let usage = second(|_, file| if file == "memory.stat" { "anon 5\nfile 7\ninactive_file 2\n" } else { "" }.to_owned());
         assert_eq!((usage.memory_usage, usage.memory_working_set), (12, 10));
     }
@@ -163,6 +163,6 @@ mod tests {
         assert_eq!(usage, same);
         assert_eq!((usage.memory_working_set, usage.read.bytes, usage.written.operations), (10, 11, 3));
         assert_eq!((usage.oom_kills, usage.memory_limit, usage.limit_hits), (6, Some(40960), 4));
-        assert_eq!((known("max\n"), known("9223372036854771712\n")), (None, None), "there is no end");
+        assert_eq!((known("max\n"), known("9223372036854771712\n")), (None, None), "unlimited values parse as None");
     }
 }

@@ -78,7 +78,7 @@ const SETTLED: &[(&str, &[&str])] = &[
     ("registerWithTaints", &[]),
     ("registryBurst", &["10", "0"]),
     ("registryPullQPS", &["5"]),
-    // kubeadm always sets it. Renewal depends on how the node obtained its certificate, not on this field.
+    // kubeadm always sets this field. It has no effect: renewal depends on how the node obtained its certificate.
     ("rotateCertificates", &["false", "true"]),
     ("runOnce", &["false"]),
     ("runtimeRequestTimeout", &["2m0s"]),

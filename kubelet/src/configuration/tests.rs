@@ -60,7 +60,7 @@ fn reserved_resources_and_pod_limits_are_parsed() {
     assert_eq!((read.pods_max, read.pod_pids_max), (20, Some(100)));
     assert_eq!(read.reserved.map(|reserved| (reserved.cpu_millis, reserved.memory_bytes)), [(100, 0), (0, 1024)]);
     assert!(mistakes("systemReserved: {pid: 1}").contains("systemReserved[pid]"));
-    assert!(mistakes("cpuManagerPolicy: static").contains("greater than zero"), "the system needs processors too");
+    assert!(mistakes("cpuManagerPolicy: static").contains("greater than zero"), "the static policy requires a CPU reservation");
     assert!(
         Configuration::parse("cpuManagerPolicy: static\nkubeReserved: {cpu: 1}").is_ok_and(|read| read.cpu_policy.is_exclusive)
     );
@@ -78,7 +78,7 @@ fn cpu_memory_and_topology_manager_settings_are_parsed() {
     let read = read.unwrap_or_default();
     let reserved = Some([0, 4, 5].into());
     assert_eq!(read.cpu_policy, cpu_manager::Policy { is_exclusive: true, has_whole_cores: true, is_strict: false, reserved });
-    assert_eq!(read.reserved[0].cpu_millis, 3000, "those that are named count");
+    assert_eq!(read.reserved[0].cpu_millis, 3000, "reservedSystemCPUs overrides kubeReserved.cpu");
     assert_eq!((read.placement.policy.name(), read.placement.is_per_pod, read.placement.nodes_max), ("restricted", true, 16));
     assert_eq!(read.memory_of_nodes, Some([(1, [("memory".to_owned(), 1000 << 20)].into())].into()));
     assert!(mistakes("cpuManagerPolicyOptions: {align-by-socket: \"true\"}").contains("supports only full-pcpus-only"));
@@ -220,7 +220,7 @@ fn feature_gates_are_accepted_only_with_their_fixed_values() {
 }
 
 #[test]
-fn the_file_is_yaml_1_1() {
+fn configuration_is_parsed_as_yaml_1_1() {
     let read = Configuration::parse("seccompDefault: yes\nfailSwapOn: off\n<<: {maxPods: 1_000}\n---\n").unwrap();
     assert_eq!((read.seccomp_default, read.pods_max), (true, 1000));
     let error = anyhow::Error::from(Configuration::parse("maxPods: many").unwrap_err());

@@ -73,7 +73,7 @@ impl CpuManager {
 
     /// The total number of exclusive CPUs that `containers` need.
     pub fn wanted<'a>(&self, pod: &Pod, containers: impl Iterator<Item = &'a ContainerSpec>) -> usize {
-        // Ordinary init containers exit before these start.
+        // Count only app containers and sidecars; ordinary init containers exit before the app containers start.
         let lasting = containers.filter(|spec| model::list_of(pod, &spec.name) == "containers" || model::is_sidecar(spec));
         if self.all.is_empty() { 0 } else { lasting.filter_map(|spec| wanted(pod, spec)).sum() }
     }
@@ -246,7 +246,7 @@ mod tests {
         };
         let wants = |pod: &Pod| wanted(pod, &model::containers(pod)[0]);
         assert_eq!(wants(&pod("2", "1Mi")), Some(2));
-        assert_eq!(wants(&pod("1500m", "1Mi")), None, "half a processor is shared");
+        assert_eq!(wants(&pod("1500m", "1Mi")), None, "a fractional CPU request uses the shared pool");
         assert_eq!(wants(&pod("2", "2Mi")), None, "the pod is Burstable");
     }
 }

@@ -114,13 +114,17 @@ mod tests {
 
     #[test]
     fn allocation_prefers_whole_sockets_and_cores() {
-        // Two sockets of two cores of two threads: 0 and 4 are one core.
+        // Two sockets, each with two cores of two threads. CPUs 0 and 4 are sibling threads.
         let all: Vec<Cpu> = (0..8).map(|id| Cpu { id, core: (id % 4 / 2, id % 2), node: id % 4 / 2 }).collect();
         let choose = |free: &str, count| choose(&all, &parse(free), count).map(|set| list(&set));
-        assert_eq!(choose("0-7", 4).as_deref(), Some("0-1,4-5"), "a socket");
-        assert_eq!(choose("1-7", 2).as_deref(), Some("1,5"), "a core, and not half of one");
-        assert_eq!(choose("1-7", 1).as_deref(), Some("4"), "the rest of a core that is used");
-        assert_eq!(choose("1-7", 5).as_deref(), Some("2-4,6-7"), "a socket, and the rest of a core");
+        assert_eq!(choose("0-7", 4).as_deref(), Some("0-1,4-5"), "takes a whole socket");
+        assert_eq!(choose("1-7", 2).as_deref(), Some("1,5"), "prefers a whole core to a partly used core");
+        assert_eq!(choose("1-7", 1).as_deref(), Some("4"), "takes the free thread of a partly used core");
+        assert_eq!(
+            choose("1-7", 5).as_deref(),
+            Some("2-4,6-7"),
+            "takes a whole socket plus the free thread of a partly used core"
+        );
         assert_eq!(choose("1-3", 4), None);
         assert_eq!((threads(&all), list(&whole_cores(&all, &parse("1-6")))), (2, "1-2,5-6".to_owned()));
     }

@@ -177,7 +177,7 @@ mod tests {
         assert_eq!(kinds(&failed), [PENDING, "Other", FAILED]);
         assert_eq!(failed.get("allocatedResourceStatuses"), None);
         growth.conditions = failed["conditions"].as_array().unwrap().clone();
-        assert_eq!(growth.failed("no", false, Timestamp::UNIX_EPOCH), None, "it is told once");
+        assert_eq!(growth.failed("no", false, Timestamp::UNIX_EPOCH), None, "an unchanged failure is not reported again");
         let never = growth.failed("no", true, Timestamp::UNIX_EPOCH).unwrap();
         assert_eq!(never["allocatedResourceStatuses"]["storage"], "NodeResizeInfeasible");
     }

@@ -163,8 +163,8 @@ impl Csi {
         Ok(serde_json::Value::Object(tokens).to_string())
     }
 
-    /// Unpublishes a pod's volumes and unstages the unused ones. Retries unpublishing indefinitely, because another node may need
-    /// them.
+    /// Unpublishes a pod's volumes and unstages any that no other pod uses. Retries unpublishing indefinitely, because another
+    /// node may be waiting for the volumes.
     pub async fn give_back(&self, volumes: &Path) {
         let own = records::of_pod(volumes);
         let mut pause = RETRY.0;
@@ -193,8 +193,8 @@ impl Csi {
         futures::future::join_all(records::of_pod(volumes).into_iter().map(one)).await.into_iter().collect()
     }
 
-    /// Unstages the volumes that match `is_meant` and that no pod on the node uses. On failure a volume stays attached, blocks
-    /// nothing, and is retried later.
+    /// Unstages the volumes that match `is_meant` and that no pod on the node uses. Failures are only logged: the volume stays
+    /// attached and is retried later.
     async fn unstage_unused(&self, is_meant: impl Fn(&Record) -> bool) {
         for (place, record) in records::staged(&self.root).into_iter().filter(|(_, record)| is_meant(record)) {
             if let Err(error) = self.unstage(&place, &record).await {

@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn the_annotation_keeps_other_drivers() {
+    fn node_id_annotation_update_preserves_other_drivers() {
         let node = |ids: &str| json!({"metadata": {"annotations": {NODE_IDS: ids}}});
         assert_eq!(node_ids(&json!({}), "d", Some("1")), json!(r#"{"d":"1"}"#));
         assert_eq!(node_ids(&node(r#"{"e":"2"}"#), "d", Some("1")), json!(r#"{"d":"1","e":"2"}"#));

@@ -31,7 +31,8 @@ pub async fn run(csi: Arc<Csi>, cancel: CancellationToken) {
     }
 }
 
-/// Creates the CSINode even without drivers, so that clients can see that there are none.
+/// Creates the CSINode, retrying until it succeeds. Even a node without drivers has one, so that clients can see the empty driver
+/// list.
 async fn announce(csi: &Csi) {
     // The Node is being registered concurrently and may not exist yet.
     let mut pause = RETRY.0;

@@ -102,7 +102,7 @@ mod tests {
         };
         let room = FileSystem { capacity_bytes: 100, available_bytes: 30, inodes: 10, inodes_free: 4 };
         assert_eq!(told(&said, true), VolumeStats { room: Some(room), is_abnormal: Some(true) });
-        assert_eq!(told(&said, false).is_abnormal, None, "who cannot know says nothing");
+        assert_eq!(told(&said, false).is_abnormal, None, "the condition is ignored without the VOLUME_CONDITION capability");
         assert_eq!(told(&NodeGetVolumeStatsResponse::default(), true), VolumeStats::default());
     }
 }

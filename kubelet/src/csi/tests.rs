@@ -174,7 +174,10 @@ async fn republish_applies_fs_group_and_keeps_the_mount_on_failure() {
     }
     driver.is_broken.store(true, Ordering::Relaxed);
     assert!(mount(true).await.unwrap_err().to_string().contains("broken"));
-    assert!(mount(false).await.unwrap().join("file").exists(), "a container that starts again needs no driver");
+    assert!(
+        mount(false).await.unwrap().join("file").exists(),
+        "a restarting container reuses the mount despite the driver error"
+    );
 }
 
 #[tokio::test]
@@ -209,7 +212,7 @@ async fn volume_is_staged_once_and_unstaged_except_after_a_final_error() {
     mount("a").await.unwrap();
     mount("b").await.unwrap();
     csi.give_back(&volumes("a")).await;
-    assert_eq!(asked(), ["stage"], "another pod has it");
+    assert_eq!(asked(), ["stage"], "the volume stays staged while another pod uses it");
     csi.give_back(&volumes("b")).await;
     assert_eq!(asked(), ["unstage"]);
     for (refusal, expected) in

@@ -245,7 +245,7 @@ mod tests {
         let (one, other) = (pod("1", 1, 2), pod("2", 0, 1));
         let (init, main) = (&model::init_containers(&one)[0], &model::containers(&one)[0]);
         assert_eq!(all.wants(&one, main), [(GPU.to_owned(), 2)]);
-        assert!(all.wants(&other, &model::init_containers(&other)[0]).is_empty(), "none is nothing to ask for");
+        assert!(all.wants(&other, &model::init_containers(&other)[0]).is_empty(), "a limit of zero requests no devices");
         assert_eq!(take(&mut all, &one, init, 1).unwrap(), ["a"]);
         assert_eq!(take(&mut all, &one, main, 2).unwrap(), ["a", "b"]);
         assert!(all.wants(&one, main).is_empty());
@@ -271,7 +271,7 @@ mod tests {
         let mut all = inventory(&[("a", HEALTHY), ("b", HEALTHY), ("c", HEALTHY), ("d", "Unhealthy")]);
         let one = pod("1", 0, 2);
         let main = &model::containers(&one)[0];
-        assert!(all.topology_hints(&one, &[main]).is_empty(), "they lie anywhere");
+        assert!(all.topology_hints(&one, &[main]).is_empty(), "devices without NUMA affinity produce no hints");
         for (device, id) in all.resources.get_mut(GPU).unwrap().iter_mut().zip([0, 1, 1, 0]) {
             device.topology = Some(TopologyInfo { nodes: vec![NumaNode { id }] });
         }
@@ -279,7 +279,7 @@ mod tests {
         let choose = |near| all.choose(&one, main, GPU, 2, Some(near)).unwrap();
         assert_eq!(choose(0b10), Choice { free: ["b", "c"].map(str::to_owned).into(), ..Choice::default() });
         let far = Choice { kept: ["a".to_owned()].into(), free: ["b", "c"].map(str::to_owned).into() };
-        assert_eq!(choose(0b1), far, "one of them is near");
+        assert_eq!(choose(0b1), far, "the only healthy device on the preferred NUMA node must be included");
     }
 
     #[test]

@@ -1,10 +1,10 @@
 //! Device plugins: GPUs, network cards and other vendor devices for containers.
 //!
 //! Plugins register at a socket in `device-plugins`, and containers request their resources, such as `nvidia.com/gpu`. This
-//! module reports the node's device capacity and returns what a container needs to use its devices. [`inventory`] allocates
-//! devices, [`records`] holds the state on disk, [`registration`] watches plugins, and [`pod_resources`] serves the PodResources
-//! API.
-//! Invariant: a device is allocated to one container at a time, also across kubelet restarts.
+//! module reports the node's device capacity and returns the container settings needed to use the devices. [`inventory`]
+//! allocates devices, [`records`] holds the state on disk, [`registration`] watches plugins, and [`pod_resources`] serves the
+//! PodResources API.
+//! Invariant: a device is allocated to one container at a time, even across kubelet restarts.
 //!
 //! <https://kubernetes.io/docs/concepts/extend-kubernetes/compute-storage-net/device-plugins/>
 

@@ -45,9 +45,9 @@ pub struct Claims {
     client: Client,
     node: String,
     folder: PathBuf,
-    /// By driver name. During a rolling update there are two instances, and the newer one is used.
+    /// Registered instances by driver name. During a rolling update a driver has two instances, and the newer one is used.
     drivers: Mutex<BTreeMap<String, Vec<Driver>>>,
-    /// By the claims' UIDs.
+    /// Prepared claims by claim UID.
     prepared: Mutex<BTreeMap<String, Prepared>>,
     health: Health,
     /// Serializes operations per claim: a terminating pod and a starting pod may share one.
@@ -123,7 +123,7 @@ impl Claims {
         self.prepared.lock().get(uid).into_iter().flat_map(Prepared::left).cloned().collect()
     }
 
-    /// Checks that the pod may use the claim, and checkpoints it as a user.
+    /// Checks that the pod may use the claim, and records the pod as a consumer of the claim in the checkpoint.
     async fn note(&self, pod: &Pod, name: &str) -> Result<ClaimName, String> {
         let namespace = model::namespace(pod);
         let fetched: Result<Value, _> = self.client.get(RESOURCE_CLAIMS, namespace, name).await;

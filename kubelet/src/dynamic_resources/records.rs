@@ -1,4 +1,4 @@
-//! The checkpoint on disk of which ResourceClaims are prepared for which pods.
+//! On-disk checkpoint of the prepared ResourceClaims and the pods that use them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,7 +17,7 @@ const FILE: &str = "dra_manager_state";
 pub struct Prepared {
     pub namespace: String,
     pub name: String,
-    /// UIDs of pods that use it.
+    /// UIDs of the pods that use the claim.
     pub pods: BTreeSet<String>,
     /// Devices by driver. `None` until the driver has prepared the claim.
     pub drivers: BTreeMap<String, Option<Vec<Device>>>,
@@ -97,7 +97,7 @@ mod tests {
         claim.drivers.insert("a".to_owned(), Some(vec![Device { cdi: vec!["a/b=c".into()], ..Device::default() }]));
         claim.drivers.insert("b".to_owned(), None);
         write(folder.path(), &BTreeMap::from([("u".to_owned(), claim.clone())])).unwrap();
-        assert!(claim.left().eq(["b"]), "the other driver has done its part");
+        assert!(claim.left().eq(["b"]), "driver a has already prepared the claim");
         claim.to_ask = ["a", "b"].map(str::to_owned).into();
         assert_eq!(read(folder.path()).unwrap(), BTreeMap::from([("u".to_owned(), claim)]));
     }

@@ -137,7 +137,7 @@ mod tests {
         let wanted = [(Signal::Memory, false, 100, 99), (Signal::Memory, true, 200, 99), (Signal::NodeFs, false, 100, 99)];
         assert_eq!(told(&measures(99, 99)), wanted);
         let unmeasured = Measures::from([(Signal::Memory, Measure { available: 0, capacity: 0 })]);
-        assert!(told(&unmeasured).is_empty(), "what cannot be measured costs no pod");
+        assert!(told(&unmeasured).is_empty(), "an unmeasured signal causes no shortage");
     }
 
     #[test]
@@ -165,15 +165,15 @@ mod tests {
         let mut seen = Seen::default();
         let mut due = |memory, second| -> Vec<_> {
             let (pressures, due) = seen.evaluate(&policy(), &measures(memory, 900), at(second));
-            assert_eq!(pressures, BTreeSet::from([Pressure::Memory]), "the node says at once that it is short");
+            assert_eq!(pressures, BTreeSet::from([Pressure::Memory]), "the pressure condition is set without a grace period");
             due.iter().map(|shortage| shortage.is_soft).collect()
         };
         assert!(due(150, 0).is_empty());
         assert!(due(210, 20).is_empty());
-        assert!(due(150, 25).is_empty(), "it was over in between");
+        assert!(due(150, 25).is_empty(), "the grace period restarts after a recovery");
         assert!(due(150, 54).is_empty());
         assert_eq!(due(150, 55), [true]);
-        assert_eq!(due(240, 56), [true], "more must be left than the least");
+        assert_eq!(due(240, 56), [true], "eviction continues until the minimum reclaim is reached");
         assert!(due(250, 57).is_empty());
         assert_eq!(due(99, 58), [false], "a hard threshold has no grace period");
     }

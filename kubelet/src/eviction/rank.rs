@@ -155,8 +155,11 @@ mod tests {
         let is_critical =
             |metadata: serde_json::Value| is_critical(&serde_json::from_value(json!({"metadata": metadata})).unwrap());
         let annotations = json!({"kubernetes.io/config.hash": "1", "kubernetes.io/config.source": "file"});
-        assert!(is_critical(json!({"annotations": annotations})), "it comes from a file of the node");
-        assert!(!is_critical(json!({"annotations": annotations, "resourceVersion": "7"})), "it comes from the API");
+        assert!(is_critical(json!({"annotations": annotations})), "a static pod is critical");
+        assert!(
+            !is_critical(json!({"annotations": annotations, "resourceVersion": "7"})),
+            "an API pod with static pod annotations is not critical"
+        );
     }
 
     #[test]

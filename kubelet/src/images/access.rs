@@ -33,7 +33,7 @@ impl Credential {
     pub fn new(secret: &str, auth: &RegistryAuth) -> Self {
         // The length prefix makes the boundary between username and password unambiguous.
         let mut text = format!("{}:{}{}", auth.username.len(), auth.username, auth.password);
-        // Hashes are stored, so those of credentials without tokens must not change.
+        // Hashes are persisted, so the hash input must stay the same for credentials that have no token.
         if !auth.identity_token.is_empty() || !auth.registry_token.is_empty() {
             text = format!("tokens {:?} {:?} {text}", auth.identity_token, auth.registry_token);
         }
@@ -64,8 +64,9 @@ struct Records {
 }
 
 impl Records {
-    /// Whether a pod with `credentials` for the image's registry may use it. A name without a record is open to all pods, except
-    /// for the empty name (a reference by ID) of a recorded image. With `proof`, a matching pull record is always required.
+    /// Whether a pod with `credentials` for the image's registry may use the image. A name without a pull record is open to all
+    /// pods, unless the name is empty (a reference by ID) and the image has records under other names. If `proof` is set or the
+    /// records were lost, a matching pull record is always required.
     fn allow(&self, name: &str, id: &str, credentials: &[Credential], proof: bool) -> bool {
         let proof = proof || self.are_lost;
         let Some(names) = self.pulled.get(id) else { return !proof };
@@ -195,8 +196,8 @@ mod tests {
         for (own, may) in [(credential("a", "renewed"), true), (credential("b", "x"), true), (credential("b", "y"), false)] {
             assert_eq!(access.allow(NAME, "1", std::slice::from_ref(&own)), may, "{own:?}");
         }
-        assert!(access.is_for_all("example.com/public", "1"), "the same image under a name that it had without credentials");
-        assert!(!access.is_for_all("", "1"), "named by its identifier");
+        assert!(access.is_for_all("example.com/public", "1"), "a name that was never pulled with credentials stays public");
+        assert!(!access.is_for_all("", "1"), "a reference by image ID does not bypass the check");
         access.is_for_anybody(NAME, "1").unwrap();
         assert!(access.is_for_all(NAME, "1"), "the registry allows anonymous pulls");
         access.forget(&access.private(), |_| true).unwrap();
@@ -242,7 +243,10 @@ mod tests {
             assert!(!access.is_for_all(NAME, "1"));
             access.is_for_anybody(NAME, "1").unwrap();
             let access = open(&folder).unwrap();
-            assert!(access.is_for_all(NAME, "1") && !access.is_for_all(NAME, "2"), "it is remembered");
+            assert!(
+                access.is_for_all(NAME, "1") && !access.is_for_all(NAME, "2"),
+                "the anonymous pull and the loss of the records are both persisted"
+            );
         }
     }
 
@@ -250,7 +254,7 @@ mod tests {
     fn verification_policy_decides_whether_a_pull_record_is_required() {
         let folder = tempfile::tempdir().unwrap();
         let access = ImageAccess::open(folder.path(), Verification::All).unwrap();
-        assert!(!access.is_for_all(NAME, "1"), "who has brought it is not known");
+        assert!(!access.is_for_all(NAME, "1"), "an image without a pull record must be verified");
         access.is_for_anybody(NAME, "1").unwrap();
         assert!(access.is_for_all(NAME, "1") && !access.is_for_all("example.com/other", "1"));
         let access = ImageAccess::open(folder.path(), Verification::Never).unwrap();

@@ -1,6 +1,6 @@
 //! Random access to the files of an image archive: a tar file or a directory.
 //!
-//! A tar file is read in place; nothing is extracted by the names in it.
+//! A tar file is read in place, so its entry names are never used as paths on disk.
 
 use std::{
     collections::BTreeMap,
@@ -14,9 +14,9 @@ use super::{
     tree::{self, at, invalid},
 };
 
-/// Limit on the entries of a tar file.
+/// Maximum number of entries in a tar file.
 const ENTRIES_MAX: usize = 1_000_000;
-/// Limit on an index, manifest or configuration, bytes.
+/// Maximum size of an index, manifest or configuration, in bytes.
 const DOCUMENT_BYTES_MAX: u64 = 32 << 20;
 
 /// Whether `block` is a tar header with a correct checksum.
@@ -52,11 +52,11 @@ pub enum Archive {
     Directory(PathBuf),
     /// An uncompressed tar file.
     Tar {
-        /// Regular files and hard links.
+        /// Regular files by path.
         files: BTreeMap<PathBuf, Member>,
-        /// Symbolic links: `docker save` and podman use them for repeated layers.
+        /// Targets of symbolic and hard links by path. `docker save` and podman use links for repeated layers.
         links: BTreeMap<PathBuf, PathBuf>,
-        /// The only top-level directory, as in the result of `tar cf image.tar layout`; otherwise empty.
+        /// The top-level directory if all files share one, as after `tar cf image.tar layout`; otherwise empty.
         prefix: PathBuf,
     },
 }
@@ -66,7 +66,7 @@ impl Archive {
     pub fn tar(path: &Path) -> io::Result<Self> {
         let file = File::open(path).map_err(at(path))?;
         let length = file.metadata().map_err(at(path))?.len();
-        // The tar crate's messages quote raw header bytes.
+        // Replace the tar crate's error messages, which contain raw header bytes.
         let damaged = |error: io::Error| match error.raw_os_error() {
             Some(_) => at(path)(error),
             None => invalid("the tar archive is truncated or corrupt"),
@@ -96,11 +96,11 @@ impl Archive {
         Ok(Self::Tar { files, links, prefix })
     }
 
-    /// Finds a file. Symbolic links resolve within the archive.
+    /// Finds a file by name. In a tar file, links resolve within the archive; in a directory, they may point outside it.
     pub fn member(&self, name: &str) -> Option<Member> {
         match self {
             Self::Directory(root) => {
-                // Links in a directory are the user's own: Bazel and Nix point them at blobs elsewhere.
+                // Symlinks in a user-supplied directory are trusted: Bazel and Nix link to blobs outside the layout.
                 let file = root.join(tree::clean(Path::new(name)));
                 let size = file.metadata().ok().filter(std::fs::Metadata::is_file)?.len();
                 Some(Member { file, offset: 0, size })
@@ -123,7 +123,7 @@ impl Archive {
         Ok(bytes)
     }
 
-    /// Whether it looks like a container's root file system.
+    /// Whether the archive appears to be an exported container file system instead of an image.
     pub fn is_root_file_system(&self) -> bool {
         let Self::Tar { files, .. } = self else { return false };
         files.keys().any(|name| [".dockerenv", "bin", "etc", "usr"].iter().any(|top| name.starts_with(top)))

@@ -30,10 +30,10 @@ pub fn decompress<'a>(mut source: impl Read + 'a) -> io::Result<Box<dyn Read + '
         // A tar stream begins with a file name, which may look like a magic number.
         _ if is_tar_header(&head) => Box::new(source),
         [0x1f, 0x8b, ..] => Box::new(flate2::bufread::MultiGzDecoder::new(source)),
-        // A regular or a skippable frame.
+        // A regular or skippable Zstandard frame.
         [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => Box::new(Frames::new(source)),
         [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => Box::new(lzma_rust2::XzReader::new(source, true)),
-        // The maintained decoder has a licence that `deny.toml` does not allow.
+        // bzip2 is unsupported because `deny.toml` does not allow the licence of its maintained decoder.
         [b'B', b'Z', b'h', b'1'..=b'9', ..] => {
             return Err(invalid("bzip2 is not supported: decompress the file with bunzip2 first"));
         }
@@ -49,7 +49,7 @@ pub fn unpack(packed: impl Read, wanted: &str, into: &Path) -> io::Result<Unpack
     let mut hasher = Sha256::new();
     let mut source = observe(decompress(packed)?, |bytes| hasher.update(bytes));
     let unpacked = layer::unpack(&mut source, into)?;
-    // The digest also covers what follows the end of the archive.
+    // The digest also covers any bytes after the tar end marker.
     io::copy(&mut source, &mut io::sink())?;
     drop(source);
     let digest = format!("sha256:{}", hex::encode(hasher.finalize()));

@@ -1,6 +1,6 @@
 //! Image garbage collection: removes unused images when the disk fills up, least recently used first.
 //!
-//! [`choose`] (pure) selects them from the list of images, those in use and the file system's usage.
+//! [`choose`] (pure) selects the images to remove, given their usage timestamps and the number of bytes to free.
 //!
 //! <https://kubernetes.io/docs/concepts/architecture/garbage-collection/#container-image-garbage-collection>
 
@@ -30,7 +30,7 @@ pub struct Policy {
     pub high: u8,
     /// Disk usage percentage at which collection stops.
     pub low: u8,
-    /// Younger images are kept, because their containers may be about to start.
+    /// Minimum age for removal. Newer images are kept, because their containers may be about to start.
     pub age_min: Duration,
     /// Images unused for this long are removed regardless of disk usage.
     pub age_max: Option<Duration>,
@@ -238,8 +238,12 @@ mod tests {
         assert_eq!(chosen(11), ["never", "long-ago"]);
         assert!(chosen(0).is_empty());
         let expired = |seconds| expired(&images, &known, Duration::from_secs(seconds), at(200)).into_iter().map(|(id, _)| id);
-        assert_eq!(expired(150).collect::<Vec<_>>(), ["long-ago", "never"], "since it was used, or came");
+        assert_eq!(
+            expired(150).collect::<Vec<_>>(),
+            ["long-ago", "never"],
+            "age counts from the last use or the first detection"
+        );
         note(&mut known, &images[1..], &used(&[]), at(300));
-        assert!(!known.contains_key("used"), "what is gone is forgotten");
+        assert!(!known.contains_key("used"), "a removed image is no longer tracked");
     }
 }

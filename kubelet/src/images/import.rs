@@ -35,21 +35,21 @@ pub enum Source<'a> {
     Stream(&'a mut dyn Read),
 }
 
-/// The state of an import, in bytes.
+/// The progress of an import, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Progress {
     /// A compressed or streamed archive is being copied to a temporary file.
     Reading {
-        /// Read from the source.
+        /// Bytes read from the source.
         done: u64,
-        /// Unknown for a stream.
+        /// Size of the source; `None` for a stream.
         total: Option<u64>,
     },
     /// Layers are being unpacked.
     Unpacking {
-        /// Read from the archive.
+        /// Layer bytes read from the archive.
         done: u64,
-        /// Size of the layers that the stores lack.
+        /// Total size of the layers to unpack or convert.
         total: u64,
     },
 }
@@ -69,7 +69,7 @@ pub struct Import<'a> {
     pub stores: &'a [Arc<ImageStore>],
     /// An additional name; requires an archive with one image.
     pub tag: Option<&'a str>,
-    /// Called often, from several threads.
+    /// Progress callback. It is called frequently and from several threads.
     pub progress: &'a (dyn Fn(Progress) + Sync),
 }
 
@@ -95,8 +95,8 @@ impl Import<'_> {
         Ok(imported)
     }
 
-    /// Converts every image to a Docker archive, the format that containerd imports, instead of storing it. The archive of the
-    /// n-th image of the result is `n.tar` in `directory`, which the caller removes.
+    /// Converts every image to a Docker archive, the format that containerd imports, instead of storing it. The image at index n
+    /// of the result is written to `n.tar` in `directory`. The caller removes the directory.
     ///
     /// # Errors
     /// The source is not a valid image archive, or `directory` cannot be written.
@@ -134,7 +134,8 @@ impl Import<'_> {
         Ok(import.read(Source::Path(archive), Path::new(""))?.1.images)
     }
 
-    /// Finds and names the images of an archive. Their layers may be in `spool`.
+    /// Lists an archive's images and builds their records. A compressed or streamed archive is first copied to `spool`, which the
+    /// returned layers then refer to.
     fn read(&self, source: Source<'_>, spool: &Path) -> io::Result<(Vec<Image>, Imported)> {
         if let Some(tag) = self.tag.filter(|tag| name::parse(tag).is_err()) {
             return Err(invalid(format!("--tag {tag:?} is not a valid image name")));
@@ -207,7 +208,7 @@ impl Import<'_> {
         for (ingest, layer) in needed {
             jobs.push((ingest, &layer.digest, layer.member.as_ref().ok_or_else(|| missing(&layer.name))?));
         }
-        // The largest is last, and so starts first.
+        // `in_parallel` takes jobs from the end, so the largest layer starts first.
         jobs.sort_by_key(|(_, _, member)| member.size);
         let (done, total) = (AtomicU64::new(0), jobs.iter().map(|(_, _, member)| member.size).sum());
         let count = |bytes: &[u8]| {
@@ -253,7 +254,7 @@ fn record(image: &Image, warnings: &mut Vec<String>) -> io::Result<ImageRecord> 
         ..ImageRecord::default()
     };
     let bare_tag = image.bare_tag.as_ref().filter(|_| image.names.is_empty());
-    // A Docker archive has no manifest, so the image's identifier stands in for its digest.
+    // A Docker archive has no manifest digest, so use the image ID instead.
     let digests = if image.digests.is_empty() { std::slice::from_ref(&image.id) } else { &image.digests[..] };
     let add = |list: &mut Vec<String>, item: String| {
         if !list.contains(&item) {

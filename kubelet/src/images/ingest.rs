@@ -1,4 +1,4 @@
-//! An image being pulled or imported: a lease on its layers, which ends with the image's record.
+//! An image being pulled or imported. A lease protects its layers from garbage collection while the image has no record yet.
 //!
 //! Invariant: a record is written only after all of its layers are on disk.
 
@@ -152,7 +152,7 @@ mod tests {
         let (first, second) = (node.layer("first"), node.layer("second"));
         let ingest = Ingest::new(&node.store, vec![first.0.clone(), second.0.clone()]);
         ingest.unpack(&first.0, &first.1).unwrap();
-        assert!(ingest.unpack(&second.0, &first.1).is_err(), "it is not what the configuration says");
+        assert!(ingest.unpack(&second.0, &first.1).is_err(), "the contents do not match the layer digest");
         assert!(ingest.has(&first.0) && !ingest.has(&second.0));
         assert!(ingest.finish(record("i")).is_err() && node.store.list().is_empty());
         let later = Arc::new(ImageStore::open(node.store.root()).unwrap());
@@ -182,7 +182,7 @@ mod tests {
         node.store.remove("2").unwrap();
         assert!(needs.has(&shared.0));
         drop(needs);
-        assert_eq!(node.left(), 0, "no image or pull references it");
+        assert_eq!(node.left(), 0, "unreferenced layers are deleted");
     }
 
     #[test]
@@ -191,7 +191,7 @@ mod tests {
         let node = Node::new();
         let (first, second) = (node.layer("first"), node.layer("second"));
         let before = node.image("1", &[&first, &second, &first]);
-        assert_eq!(before.layers, [&*second.0, &*first.0], "the kernel takes no layer twice");
+        assert_eq!(before.layers, [&*second.0, &*first.0], "repeated layers are deduplicated for overlayfs");
         let named = ImageRecord { tags: vec!["docker.io/library/x:1".to_owned()], ..record("1") };
         let again = Ingest::new(&node.store, vec![second.0]).finish(named.clone()).unwrap();
         assert_eq!((&again.layers, &again.tags), (&before.layers, &named.tags));

@@ -29,7 +29,7 @@ use super::{
 const WHITEOUT: &[u8] = b".wh.";
 /// Name of an entry that hides the lower layers' contents of its directory.
 const OPAQUE: &str = ".wh..wh..opq";
-/// Limit on the headers of one entry, which are held in memory; the same as in Go.
+/// Maximum total size of one entry's headers, which are buffered in memory. Go uses the same limit.
 const HEADER_BYTES_MAX: usize = 1 << 20;
 
 /// Metadata of an unpacked layer, stored in a file next to its directory.
@@ -37,7 +37,7 @@ const HEADER_BYTES_MAX: usize = 1 << 20;
 pub struct Unpacked {
     /// Total size of the layer's files, in bytes.
     pub size: u64,
-    /// Parent directories that have no entry of their own.
+    /// Implied directories: parent directories that have no tar entry of their own.
     pub implied: Vec<PathBuf>,
     /// Hard links whose target is not in this layer, as path and target.
     pub links: Vec<(PathBuf, PathBuf)>,
@@ -78,7 +78,7 @@ impl Unpacked {
     }
 }
 
-/// Records what is read while `headers` is `Some`, up to [`HEADER_BYTES_MAX`].
+/// A reader that copies the bytes it reads into `headers` while that is `Some`. Fails above [`HEADER_BYTES_MAX`].
 struct HeaderRecorder<'a, R> {
     source: R,
     headers: &'a RefCell<Option<Vec<u8>>>,
@@ -212,7 +212,7 @@ impl Writer {
         Ok(was_whiteout)
     }
 
-    /// Removes what earlier entries created at `path`.
+    /// Removes any file or directory that earlier entries created at `path`.
     fn remove(&mut self, path: &Path) -> io::Result<()> {
         self.links.remove(path);
         let file = self.root.join(path);
@@ -228,7 +228,7 @@ impl Writer {
         }
     }
 
-    /// A whiteout applies to the lower layers only, never to an entry of its own layer.
+    /// Hides `name` in the lower layers. A whiteout never removes an entry of its own layer.
     fn add_whiteout(&self, parent: &Path, name: &OsStr) -> io::Result<()> {
         if name.is_empty() || name == "." || name == ".." {
             return Err(invalid("invalid whiteout name"));
@@ -267,7 +267,7 @@ impl Writer {
     }
 }
 
-/// Blank numeric fields count as zero, as in Go.
+/// Reads an entry's owner, mode, xattrs and mtime. Blank numeric fields count as zero, as in Go.
 fn attributes(header: &tar::Header, records: &Records) -> io::Result<Attributes> {
     let id = |key: &str, field: io::Result<u64>| {
         let id = records.number(key).or(field.ok()).unwrap_or(0);
@@ -282,7 +282,7 @@ fn attributes(header: &tar::Header, records: &Records) -> io::Result<Attributes>
     })
 }
 
-/// `path` below `target`, provided that none of its components is `..` or a symbolic link.
+/// Joins `path` to `target`. Fails if any component is `..` or a symbolic link.
 pub fn inside(target: &Path, path: &Path) -> io::Result<PathBuf> {
     let mut whole = target.to_owned();
     for name in path.iter().filter(|name| *name != "/" && *name != ".") {
@@ -370,7 +370,11 @@ mod tests {
             fs::remove_dir_all(&target).unwrap();
         }
         let unpacked = unpack(&linked("/../x")[..], &target).unwrap();
-        assert_eq!(unpacked.links, [("bin/c".into(), "x".into()), ("usr/b".into(), "x".into())], "left to the lower layers");
+        assert_eq!(
+            unpacked.links,
+            [("bin/c".into(), "x".into()), ("usr/b".into(), "x".into())],
+            "the links are recorded for resolution in the lower layers"
+        );
         assert!(!target.join("bin/c").exists() && !target.join("usr/b").exists());
     }
 
@@ -386,12 +390,12 @@ mod tests {
         assert!(error.contains("exceed"), "{error}");
         let big = "x".repeat(3 << 20);
         let unpacked = unpack(&layer(&[("big", Some(&big)), ("small", Some(""))])[..], folder.path()).unwrap();
-        assert_eq!(unpacked.size, 3 << 20, "files may be as long as they like");
+        assert_eq!(unpacked.size, 3 << 20, "the limit does not apply to file contents");
     }
 
     #[test]
     #[ignore = "needs root"]
-    fn paths_and_symbolic_links_stop_at_the_root() {
+    fn paths_and_symlinks_cannot_escape_the_layer_root() {
         let directory = tempfile::tempdir().unwrap();
         let target = directory.path().join("layer");
         let layer = Tar::new().file("../above", b"x").symlink("lib", "/usr/lib").file("lib/a", b"a").symlink("up", "../..");
@@ -423,7 +427,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let stat = |name: &str| directory.path().join(name).symlink_metadata().unwrap();
         let xattr = |path: &str, name: &str| xattr::get(directory.path().join(path), name).unwrap();
-        // CAP_DAC_OVERRIDE and CAP_FOWNER: the mask is a newline.
+        // The bit mask of CAP_DAC_OVERRIDE and CAP_FOWNER is 0x0a, so this PAX value contains a newline.
         let capability = [&[1, 0, 0, 2, b'\n'][..], &[0; 15]].concat();
         let sparse = [&b"1\n4\n2\n"[..], &[0; 506], b"hi"].concat();
         let layer = Tar::new()

@@ -1,9 +1,9 @@
-//! Adapts a layer whose meaning depends on the layers below it.
+//! Adapts a layer whose contents depend on the layers below it.
 //!
-//! Each layer is unpacked on its own. A parent directory without an entry stands for the lower layers' directory: on Debian
-//! `bin/tool` belongs in `usr/bin`, and `tmp/file` leaves `/tmp` world-writable. A hard link may name a lower layer's file. Such
-//! a layer gets a variant: a second directory with hard links to the same files, in the right places.
-//! Invariant: no symbolic link of an image is followed on the node.
+//! Each layer is unpacked independently. A parent directory without a tar entry refers to the same path in the lower layers: on
+//! Debian, `bin/tool` must go to `usr/bin`, and `tmp/file` must leave `/tmp` world-writable. A hard link may also target a lower
+//! layer's file. Such a layer gets a variant: a second directory that hard-links the same files at their resolved paths.
+//! Invariant: an image's symbolic links are never resolved against the node's file system.
 
 use std::{
     collections::BTreeSet,
@@ -28,8 +28,8 @@ pub fn origin(name: &str) -> &str {
     name.split_once(CHANGED).map_or(name, |(digest, _)| digest)
 }
 
-/// Returns the names of the directories to stack for an image's layers, lowest first, and creates the variants among them. The
-/// caller holds a lease on the layers.
+/// Returns the names of the directories to stack for an image's layers, lowest first, creating layer variants where needed. The
+/// caller must hold a lease on the layers.
 pub fn places(pool: &Pool, digests: &[String]) -> io::Result<Vec<String>> {
     let (mut names, mut below) = (Vec::new(), Vec::new());
     for digest in digests {
@@ -49,7 +49,7 @@ pub fn places(pool: &Pool, digests: &[String]) -> io::Result<Vec<String>> {
     Ok(names)
 }
 
-/// Replaces the target of each hard link with the lower layer's file on the node.
+/// Resolves the target of each hard link to the host path of the file in a lower layer.
 fn link_sources(below: &[PathBuf], links: &[(PathBuf, PathBuf)]) -> io::Result<Vec<(PathBuf, PathBuf)>> {
     let source = |(path, target): &(PathBuf, PathBuf)| {
         let parent = find(below, target.parent().unwrap_or(target))?.path;
@@ -70,7 +70,7 @@ struct Found {
     folder: Option<PathBuf>,
 }
 
-/// The file that overlayfs would show at `path`, whose parents are not symbolic links.
+/// The file that overlayfs would show at `path`. The parent components of `path` must not be symbolic links.
 fn look(below: &[PathBuf], path: &Path) -> Option<(PathBuf, fs::Metadata)> {
     for layer in below.iter().rev() {
         let (mut file, mut is_opaque) = (layer.clone(), false);
@@ -107,7 +107,7 @@ struct Changes {
     moved: Vec<(PathBuf, PathBuf)>,
     /// Directories with the owner, group and mode that they inherit from a lower layer.
     alike: Vec<(PathBuf, (u32, u32, u32))>,
-    /// Hard links to create, each with a lower layer's file on the node.
+    /// Hard links to create, as the link's path and the host path of its target in a lower layer.
     links: Vec<(PathBuf, PathBuf)>,
 }
 
@@ -210,7 +210,7 @@ mod tests {
         let read = |path: &str| fs::read_to_string(fitted.join(path)).unwrap();
         assert_eq!([read("usr/bin/tool"), read("usr/bin/deep/other")], ["tool", "other"]);
         assert!(!fitted.join("bin").exists() && !fitted.join("sbin").exists());
-        assert!(layer.join("bin/tool").exists(), "other images have it as it is");
+        assert!(layer.join("bin/tool").exists(), "the original layer is unchanged");
     }
 
     #[test]

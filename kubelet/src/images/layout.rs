@@ -17,24 +17,24 @@ use super::{
     tree::invalid,
 };
 
-/// Limit on the descriptors visited in one archive; nested indexes can multiply them.
+/// Maximum number of descriptors visited in one archive. Nested indexes can make the count grow exponentially.
 const DESCRIPTORS_MAX: usize = 10_000;
-/// Limit on the nesting of indexes.
+/// Maximum nesting depth of indexes.
 const DEPTH_MAX: usize = 8;
 
 /// An image in an archive.
 pub struct Image {
     /// The configuration's digest.
     pub id: String,
-    /// The configuration, JSON.
+    /// The image configuration as JSON.
     pub config: Vec<u8>,
-    /// Names as the archive spells them.
+    /// Image names as written in the archive, not normalized.
     pub names: Vec<String>,
     /// An `org.opencontainers.image.ref.name` without a repository, such as `latest`.
     pub bare_tag: Option<String>,
     /// Digests of the enclosing indexes, outermost first, and of the manifest.
     pub digests: Vec<String>,
-    /// Lowest first.
+    /// The layers, lowest first.
     pub layers: Vec<Layer>,
     /// The platform declared in the image's configuration.
     pub platform: Platform,
@@ -46,7 +46,7 @@ pub struct Layer {
     pub digest: String,
     /// Name in the archive.
     pub name: String,
-    /// None if the archive omits it.
+    /// The layer's file, or `None` if the archive omits it.
     pub member: Option<Member>,
 }
 
@@ -59,13 +59,14 @@ impl Platform {
         go_architecture(std::env::consts::ARCH)
     }
 
-    /// Whether this machine runs it without emulation.
+    /// Whether this machine can run the platform without emulation.
     pub fn is_native(&self) -> bool {
         let [os, architecture, _] = &self.0;
         matches!(os.as_str(), "" | "linux") && ["", Self::native_architecture()].contains(&go_architecture(architecture))
     }
 
-    /// Lower is better: the baseline variant runs on every CPU of the architecture.
+    /// Sort key for platform selection; lower is better. The baseline variant is preferred because it runs on every CPU of the
+    /// architecture.
     fn rank(&self) -> (bool, bool, bool) {
         (!self.is_native(), self.0[0] != "linux", !matches!(self.0[2].as_str(), "" | "v1" | "v8"))
     }
@@ -119,7 +120,8 @@ fn unknown_format(archive: &Archive) -> &'static str {
     }
 }
 
-/// Keeps the best candidate of each name. Unnamed candidates compete if they come from the same index, or differ in platform.
+/// Keeps the best candidate for each name. An unnamed candidate is dropped in favour of a better image with the same bare tag
+/// that comes from the same index, or that is unnamed and has a preferred platform.
 fn select(mut candidates: Vec<Image>) -> Vec<Image> {
     let is_complete = |image: &Image| image.layers.iter().all(|layer| layer.member.is_some());
     candidates.sort_by_key(|image| (!is_complete(image), image.platform.rank()));
@@ -142,12 +144,13 @@ fn select(mut candidates: Vec<Image>) -> Vec<Image> {
 struct Reader<'a> {
     archive: &'a Archive,
     visited: usize,
-    /// The first absent manifest or configuration. Exports of one platform keep the index of all platforms.
+    /// The error for the first missing manifest or configuration. It is deferred because a single-platform export keeps the index
+    /// that lists all platforms.
     absent: Option<io::Error>,
 }
 
 impl Reader<'_> {
-    /// The candidates of each entry of `index.json`.
+    /// Returns the candidate images, grouped by `index.json` entry.
     fn layout(&mut self, index: &Value) -> io::Result<Vec<Vec<Image>>> {
         let (mut groups, mut incomplete) = (Vec::<Vec<Image>>::new(), Vec::new());
         for entry in items(&index["manifests"]) {
@@ -194,7 +197,7 @@ impl Reader<'_> {
         Ok(images)
     }
 
-    /// The candidates in an index or manifest, whose own digest is the last of `digests`.
+    /// Returns the candidate images in an index or manifest. The last element of `digests` is the digest of `document`.
     fn document(&mut self, document: &Value, digests: &[String]) -> io::Result<Vec<Image>> {
         if document["schemaVersion"] == 1 {
             return Err(invalid("Docker schema 1 manifests are not supported"));
@@ -257,7 +260,7 @@ impl Reader<'_> {
         found.unwrap_or_else(|| format!("blobs/{algorithm}/{hex}"))
     }
 
-    /// Reads and verifies a small blob; none if it is absent.
+    /// Reads a small blob and verifies its digest. Returns `None` if it is missing.
     fn blob(&mut self, descriptor: &Value) -> io::Result<Option<Vec<u8>>> {
         let (name, expected) = (self.blob_name(descriptor), text(&descriptor["digest"]));
         match self.archive.read(&name) {

@@ -20,7 +20,7 @@ pub fn parse(image: &str) -> Result<Reference, RuntimeError> {
     reference.ok_or_else(|| invalid("invalid reference format".to_owned()))
 }
 
-/// `Reference` does not parse a registry such as `[::1]:5000`.
+/// Parses a reference with an IPv6 registry such as `[::1]:5000`, which `Reference`'s parser rejects.
 fn parse_with_ipv6_registry(image: &str) -> Option<Reference> {
     let (address, rest) = image.strip_prefix('[')?.split_once(']')?;
     address.parse::<std::net::Ipv6Addr>().ok().filter(|_| rest.starts_with([':', '/']))?;

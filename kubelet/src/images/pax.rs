@@ -16,7 +16,7 @@ use super::tree::invalid;
 
 /// The size of a tar block, in bytes.
 pub const BLOCK: usize = 512;
-/// Limit on the data regions of one sparse file.
+/// Maximum number of data regions in one sparse file.
 const REGIONS_MAX: u64 = 1 << 20;
 
 /// The records of one entry, as keys and values.
@@ -24,7 +24,8 @@ const REGIONS_MAX: u64 = 1 << 20;
 pub struct Records(Vec<(Vec<u8>, Vec<u8>)>);
 
 impl Records {
-    /// Parses the bytes between the contents of the previous entry and those of this one.
+    /// Parses an entry's PAX records. `headers` holds all bytes from the end of the previous entry's data to the start of this
+    /// entry's data.
     pub fn parse(headers: &[u8]) -> Self {
         let mut rest = &headers[headers.len() % BLOCK..];
         while let Some((block, data)) = rest.split_at_checked(BLOCK) {

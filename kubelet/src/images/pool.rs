@@ -3,13 +3,14 @@
 //! | Path | Contents |
 //! |--|--|
 //! | `layers/<name>/`, `layers/<name>.size` | A layer and its metadata |
-//! | `references/<store>` | The layers that the images of a sharing store use |
+//! | `references/<store>` | The layers used by the images of one member store |
 //! | `downloads/<process>/` | A process's staging directory, with its leases |
 //! | `locks/<name>` | Locked while the layer is being unpacked |
 //!
-//! A layer is deleted once neither a reference nor a running process's lease names it. Processes coordinate only through
-//! `flock`, which works across PID namespaces and ends with the process. A layer is usable as soon as it is unpacked, but is
-//! referenced only after [`Pool::sync`]; the sweep that precedes any use removes what a power failure left incomplete.
+//! A layer is deleted once it is neither referenced nor leased by a running process. Processes coordinate only through `flock`,
+//! which works across PID namespaces and is released on exit. A layer is usable as soon as it is unpacked, but is referenced only
+//! after [`Pool::sync`]. A layer left incomplete by a power failure is therefore unreferenced, and the sweep before the pool's
+//! first use removes it.
 
 use std::{
     collections::BTreeSet,
@@ -31,7 +32,7 @@ use super::{
 
 /// Extension of lease files.
 const LEASE: &str = "lease";
-/// A process that unpacks a layer without progress for this long is not waited for: its node may be paused.
+/// How long to wait for another process that makes no progress unpacking a layer, for example because its node is paused.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// One process's handle to a pool.
@@ -110,7 +111,8 @@ impl Pool {
         let mut position = 0_u64;
         let packed = compression::observe(packed, |bytes| {
             position += bytes.len() as u64;
-            // If this fails, a waiter unpacks the layer too, which is harmless.
+            // Publish progress to waiting processes. If the write fails, a waiter times out and unpacks the layer too, which is
+            // harmless.
             let _ = lock.write_at(&position.to_le_bytes(), 0);
         });
         let [directory, metadata] = [(); 2].map(|()| self.staging.place());
@@ -123,7 +125,8 @@ impl Pool {
         self.publish(layer, &directory)
     }
 
-    /// Returns when the lock is taken, the layer exists, or the position that the holder writes to `lock` stops changing.
+    /// Waits until the lock is acquired, the layer exists, or the progress counter that the lock holder writes to `lock` is
+    /// unchanged for `stall_timeout`.
     fn wait_for_turn(&self, layer: &str, lock: &File, stall_timeout: Duration) -> io::Result<()> {
         let (mut last, mut since) = ([0; 8], Instant::now());
         while !staging::try_lock(lock)? && !self.has(layer) && since.elapsed() < stall_timeout {
@@ -140,7 +143,7 @@ impl Pool {
     /// Moves a complete directory from the staging directory into the pool, unless the name exists.
     pub fn publish(&self, name: &str, staged: &Path) -> io::Result<()> {
         let layer = self.layer(name);
-        // A rename would replace an empty layer, which may be mounted.
+        // Check for an existing layer under the lock: `rename` would replace an empty layer directory, which may be mounted.
         let _lock = self.lock()?;
         if layer.is_dir() { Ok(()) } else { fs::rename(staged, &layer).map_err(at(&layer)) }
     }

@@ -260,15 +260,21 @@ echo '{"kind": "CredentialProviderResponse", "apiVersion": "credentialprovider.k
 ";
         let providers = Providers::parse(&format!("{CONFIGURATION}{attributes}"), folder.path()).unwrap();
         let image = "r.example.com/a";
-        assert!(providers.credentials(image, true).await.is_empty(), "it is not for the whole node");
-        assert!(providers.credentials_of(image, &Builder("1", &[])).await.is_empty(), "the account has not asked for it");
+        assert!(
+            providers.credentials(image, true).await.is_empty(),
+            "a ServiceAccount provider returns no node-level credentials"
+        );
+        assert!(
+            providers.credentials_of(image, &Builder("1", &[])).await.is_empty(),
+            "the ServiceAccount lacks the required annotation"
+        );
         let annotated: &[_] = &[("example.com/role", "reader"), ("other", "secret")];
         for uid in ["1", "1", "2"] {
             let found = providers.credentials_of(image, &Builder(uid, annotated)).await;
             assert_eq!((found.len(), found[0].1.as_str()), (1, uid));
         }
         let asked = asked(&folder);
-        assert_eq!(asked.len(), 2, "once for each account");
+        assert_eq!(asked.len(), 2, "the provider runs once per ServiceAccount");
         assert_eq!(asked[0]["serviceAccountToken"], "token of 1 for registry");
         assert_eq!(asked[0]["serviceAccountAnnotations"], json!({"example.com/role": "reader"}));
     }
@@ -284,7 +290,7 @@ echo '{"kind": "CredentialProviderResponse", "apiVersion": "credentialprovider.k
         }
         assert!(providers.credentials("docker.io/library/nginx", true).await.is_empty());
         let questions = asked(&folder);
-        assert_eq!(questions.len(), 1, "the answer was for the whole registry");
+        assert_eq!(questions.len(), 1, "the response is cached for the whole registry");
         assert_eq!(questions[0]["image"], "r.example.com/a");
     }
 

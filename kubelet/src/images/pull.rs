@@ -28,9 +28,10 @@ use crate::runtime::{RegistryAuth, RuntimeError};
 
 /// Default number of concurrent image pulls, matching the kubelet's default `registryPullQPS`.
 pub const PULLS_AT_ONCE: usize = 5;
-/// Concurrent downloads of one pull; containerd's default `max_concurrent_downloads`.
+/// Maximum number of concurrent downloads per pull; containerd's default `max_concurrent_downloads`.
 const DOWNLOADS_MAX: usize = 3;
-/// Layers of one pull that are being downloaded or unpacked. Bounds the threads, and the disk space for compressed layers.
+/// Maximum number of layers that one pull downloads or unpacks concurrently. Bounds the thread count and the disk space used by
+/// compressed layers.
 const LAYERS_IN_PROGRESS_MAX: usize = 5;
 const CONFIG_BYTES_MAX: u64 = 4 << 20;
 
@@ -78,7 +79,8 @@ impl Puller {
         }
     }
 
-    /// Resolves the reference even if the store has the image: its tag may have moved, and the credentials may be invalid.
+    /// Pulls an image. Contacts the registry even if the store has the image, because the tag may have moved or the credentials
+    /// may be invalid.
     pub async fn pull(
         &self,
         image: &str,
@@ -132,7 +134,7 @@ impl Puller {
         }
         let file = self.store.staging().place();
         let permit = pull.downloads.acquire().await.map_err(io::Error::other)?;
-        // Created synchronously: a cancelled pull must not create the file after its removal.
+        // Create the file synchronously: an async create could complete after a cancelled pull has cleaned up, leaking the file.
         let create = || std::fs::File::create(&*file).map(tokio::fs::File::from_std);
         pull.sources.download(blob, create).await.map_err(|error| match error {
             PullError::Io(error) => PullError::Failed(format!("cannot write {}: {error}", file.display())),

@@ -32,9 +32,9 @@ const WILDCARD: &str = "*";
 /// A validated `registries.yaml`, with the contents of the TLS files that it references.
 #[derive(Clone, Debug, Default)]
 pub struct Registries {
-    /// By the registry in image names.
+    /// Mirrors, keyed by the registry host in image names.
     mirrors: BTreeMap<String, Mirror>,
-    /// By the host of an endpoint.
+    /// Credentials and TLS settings, keyed by endpoint host.
     configs: BTreeMap<String, HostConfig>,
     warnings: Vec<String>,
 }
@@ -52,7 +52,7 @@ pub(super) struct HostConfig {
 }
 
 impl HostConfig {
-    /// Takes each section that is missing here from `other`.
+    /// Fills in a missing `auth` or `tls` from `other`.
     fn or(self, other: Self) -> Self {
         Self { auth: self.auth.or(other.auth), tls: self.tls.or(other.tls) }
     }
@@ -105,7 +105,8 @@ impl Registries {
         file::parse(&yaml::documents(text).map_err(RegistriesError::Syntax)?, directory)
     }
 
-    /// Adds the entries of `other`, which replace a registry's mirror entry, a host's `auth` and a host's `tls`.
+    /// Merges `other` into this configuration. On conflict, `other` replaces a registry's whole mirror entry; a host's `auth` and
+    /// `tls` are replaced independently.
     pub fn merge(&mut self, other: Self) {
         self.mirrors.extend(other.mirrors);
         for (host, config) in other.configs {
@@ -158,7 +159,7 @@ impl Registries {
     }
 }
 
-/// Configurations are equal if their bundles are.
+/// Compares configurations by the output of `bundle`, so TLS files are compared by contents and warnings are ignored.
 impl PartialEq for Registries {
     fn eq(&self, other: &Self) -> bool {
         self.bundle(Path::new("")) == other.bundle(Path::new(""))

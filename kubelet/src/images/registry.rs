@@ -1,7 +1,8 @@
-//! Client for one endpoint of a registry: builds requests, answers authentication challenges and follows redirects.
+//! Client for one endpoint of a registry: builds requests, handles authentication challenges and follows redirects.
 //!
-//! Any user who can create pods can name a registry, and all pods share the node's memory and disk, so every response is
-//! read up to a limit. Credentials are kept per origin and never follow a redirect to another one.
+//! Any user who can create pods can choose the registry, and all pods share the node's memory and disk, so every response has a
+//! size limit. Credentials are stored per origin and are not forwarded on a cross-origin redirect, except for an endpoint's
+//! upgrade to HTTPS or a loopback registry's alternate scheme.
 //! <https://github.com/opencontainers/distribution-spec/blob/main/spec.md>
 
 mod auth;
@@ -42,8 +43,8 @@ pub use self::{
 use super::registries::{Endpoint, Registries};
 use crate::runtime::RegistryAuth;
 
-/// Maximum number of authentication challenges per request. There is more than one only if a token that a concurrent request
-/// fetched is rejected.
+/// Maximum number of authentication challenges handled per request. A second challenge is handled only if the registry rejects a
+/// token reused from a concurrent request.
 const CHALLENGES_MAX: usize = 4;
 
 /// A repository at one endpoint, for the duration of one pull.
@@ -74,7 +75,8 @@ impl<'a> Registry<'a> {
         self.root.get().unwrap_or(&self.endpoint.root)
     }
 
-    /// Retries server errors and failed connections from here on. Without this, falling back to the next endpoint is faster.
+    /// Enables retries of server errors and failed connections. They are off by default, because falling back to the next
+    /// endpoint is faster.
     pub fn prefer_retries(&self) {
         self.transport.prefer_retries();
     }
@@ -120,7 +122,8 @@ impl<'a> Registry<'a> {
         Err(RegistryError::too_many_redirects(&request.url))
     }
 
-    /// Sends a request with its origin's authorization, and again if the response is a challenge that can be answered.
+    /// Sends a request with the `Authorization` header for its origin. On a challenge, authenticates if possible and resends the
+    /// request.
     async fn send_authorized(&self, request: &Request) -> Result<Response, RegistryError> {
         let authorizer = self.authorizer(&request.url);
         let mut sent = authorizer.header(&self.transport).await?;
@@ -141,7 +144,8 @@ impl<'a> Registry<'a> {
         Ok(response)
     }
 
-    /// Some registries hide private repositories from anonymous clients, and send a challenge only at the API root.
+    /// Fetches a challenge from the API root and resends the request with credentials. Some registries return 403 or 404 to
+    /// anonymous clients for private repositories, and send a challenge only at the root.
     async fn send_after_probe(&self, request: &Request, authorizer: &Authorizer) -> Option<Response> {
         let probe = Request::get(request.url.join(&format!("{}/", self.endpoint.root.path())).ok()?);
         let challenge = Challenge::of(&self.transport.send(&probe).await.ok()?)?;
@@ -157,7 +161,8 @@ impl<'a> Registry<'a> {
         })
     }
 
-    /// The target of a redirect gets only the credentials that are configured for its host by name.
+    /// Returns the authorizer for a URL's origin. A redirect target outside the endpoint gets only credentials configured for its
+    /// exact host, not the wildcard entry.
     fn authorizer(&self, url: &Url) -> Arc<Authorizer> {
         let create = || {
             let configured = || self.registries.host_config(url)?.auth;

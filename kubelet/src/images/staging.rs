@@ -47,7 +47,7 @@ impl StagingDir {
     /// Creates a staging directory in `all`.
     pub fn open(all: &Path) -> io::Result<Self> {
         fs::create_dir_all(all).map_err(at(all))?;
-        // Until the new directory is locked, it looks abandoned.
+        // Lock the parent directory, so that a sweep cannot delete the new directory as abandoned before it is locked.
         let _all = lock(all)?;
         let folder = all.join(uuid::Uuid::new_v4().to_string());
         fs::create_dir(&folder).map_err(at(&folder))?;

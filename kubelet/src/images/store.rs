@@ -22,7 +22,7 @@ use super::{
 };
 use crate::disk;
 
-/// File of a store that holds its [`Sharing`].
+/// Name of the file in the store's root that holds its [`Sharing`] settings.
 const SHARING: &str = "shared-layers.json";
 
 /// A store's membership in a shared layer pool.
@@ -52,7 +52,7 @@ pub struct ImageRecord {
     pub origin: Origin,
 }
 
-/// The source of an image. If there are several, the one declared last wins.
+/// The source of an image. For an image with several sources, later variants take precedence.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Origin {
@@ -71,7 +71,7 @@ impl ImageRecord {
         self.origin != Origin::Pulled
     }
 
-    /// Whether `image` is its ID, or one of its names as a pod may spell it.
+    /// Whether `image` is this image's ID, or normalizes to one of its names.
     pub fn is_named(&self, image: &str) -> bool {
         self.id == image || name_matcher(image).is_some_and(|matches| matches(self))
     }
@@ -90,7 +90,7 @@ fn name_matcher(image: &str) -> Option<impl Fn(&ImageRecord) -> bool> {
 /// The images of one node. Another process may add to the same directory (`kontiki image import`).
 pub struct ImageStore {
     root: PathBuf,
-    /// The layers in `root`. In a store that shares layers, only those added before sharing was enabled.
+    /// The store's private layer pool in `root`. With sharing enabled, it holds only the layers added before sharing began.
     own: Arc<Pool>,
     /// The shared pool, and this store's name in it.
     shared: OnceLock<(Arc<Pool>, String)>,
@@ -105,7 +105,7 @@ struct Known {
 }
 
 impl ImageStore {
-    /// Opens or creates a store, and removes what interrupted pulls and imports left in it.
+    /// Opens or creates a store, and removes the leftovers of interrupted pulls and imports.
     pub fn open(root: &Path) -> io::Result<Self> {
         let images = root.join("images");
         fs::create_dir_all(&images).map_err(at(&images))?;
@@ -119,18 +119,18 @@ impl ImageStore {
     /// is in use: its existing layers stay where they are until their images are removed.
     pub fn share_layers(root: &Path, shared: &Path) -> io::Result<()> {
         fs::create_dir_all(root).map_err(at(root))?;
-        // Layers contain setuid programs.
+        // Restrict access to the owner, because layers contain setuid programs.
         fs::DirBuilder::new().recursive(true).mode(0o700).create(shared).map_err(at(shared))?;
         let file = root.join(SHARING);
         let current: Option<Sharing> = disk::read(&file).map_err(at(&file))?;
-        // Derived from the path, so that a store that is deleted and recreated replaces its predecessor's references.
+        // Derive the member name from the path, so that a recreated store overwrites the deleted store's references.
         let derived = hex::encode(&Sha256::digest(std::path::absolute(root)?.as_os_str().as_encoded_bytes())[..16]);
         let member = current.as_ref().map_or(derived, |current| current.member.clone());
         let sharing = Sharing { path: std::path::absolute(shared)?, member };
         if current.as_ref() == Some(&sharing) { Ok(()) } else { disk::replace(&file, &sharing).map_err(at(&file)) }
     }
 
-    /// The shared pool. [`Self::share_layers`] may be called while the store is open.
+    /// The shared pool, if any. It is opened lazily, because [`Self::share_layers`] may be called while the store is open.
     fn shared(&self) -> io::Result<Option<&(Arc<Pool>, String)>> {
         let file = self.root.join(SHARING);
         if self.shared.get().is_none()
@@ -193,7 +193,7 @@ impl ImageStore {
         self.own.staging()
     }
 
-    /// The directory of a layer that an image of this store has.
+    /// The directory of a layer, in the private pool if it exists there and otherwise in the shared pool.
     pub fn layer(&self, name: &str) -> PathBuf {
         let own = self.own.layer(name);
         match self.shared() {
@@ -227,7 +227,7 @@ impl ImageStore {
     /// caller must hold the [`alone`](Self::alone) lock.
     pub(super) fn name(&self, image: &ImageRecord) -> io::Result<Option<Arc<ImageRecord>>> {
         let Some(there) = self.whole(&image.id) else { return Ok(None) };
-        // A stored record may lack configuration fields.
+        // Use the new configuration, because the stored record may lack some of its fields.
         let mut named = ImageRecord { config: image.config.clone(), ..ImageRecord::clone(&there) };
         merge(&mut named.tags, &image.tags);
         merge(&mut named.digests, &image.digests);
@@ -239,7 +239,7 @@ impl ImageStore {
     /// [`alone`](Self::alone) lock.
     pub(super) fn insert(&self, mut record: ImageRecord) -> io::Result<Arc<ImageRecord>> {
         let images = self.records()?;
-        // Before the record, so that no other store frees a layer of a recorded image.
+        // Write the references before the record, so that another store cannot delete a recorded image's layers.
         self.write_references(images.values().map(Arc::as_ref).chain([&record]))?;
         if let Some(before) = images.get(&record.id) {
             merge(&mut record.tags, &before.tags);
@@ -261,7 +261,7 @@ impl ImageStore {
         Ok(record)
     }
 
-    /// Adds an image of another store that shares this one's layers. Returns false if its layers are gone.
+    /// Adds an image from another store in the same layer pool. Returns false if any of its layers is missing.
     pub fn adopt(&self, image: &ImageRecord) -> io::Result<bool> {
         let layers: Vec<String> = with_origins(image.layers.iter()).into_iter().collect();
         let _lease = self.pool()?.lease(&layers)?;
@@ -278,7 +278,7 @@ impl ImageStore {
         let Some(record) = self.find(image) else { return Ok(()) };
         let (file, directory) = (self.path(&record.id), self.root.join("images"));
         if_there(fs::remove_file(&file)).map_err(at(&file))?;
-        // The record must not reappear after a power failure, when its layers are gone.
+        // Sync the removal before deleting layers, so that a power failure cannot restore a record without its layers.
         File::open(&directory).and_then(|directory| directory.sync_all()).map_err(at(&directory))?;
         drop(alone);
         self.collect_layers()
@@ -290,13 +290,13 @@ impl ImageStore {
         let images = self.records()?;
         self.write_references(images.values().map(Arc::as_ref))?;
         let own = self.own.sweep(&with_origins(images.values().flat_map(|image| &image.layers)))?;
-        // Deleting the files takes long and needs no lock.
+        // Release the lock first: dropping `own` deletes the swept files, which is slow.
         drop(alone);
         drop(own);
         self.shared()?.map_or(Ok(()), |(pool, _)| pool.sweep(&BTreeSet::new()).map(drop))
     }
 
-    /// All records, or an error: layers must not be freed on the basis of an incomplete list.
+    /// Rereads all records. Read errors are returned, because an incomplete list would cause layers in use to be deleted.
     fn records(&self) -> io::Result<BTreeMap<String, Arc<ImageRecord>>> {
         let mut known = self.known.lock();
         known.as_of = None;

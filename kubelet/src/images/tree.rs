@@ -14,7 +14,7 @@ use std::{
 use nix::sys::stat::{Mode, SFlag, mknod};
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, utimensat};
 
-/// Symbolic links followed in one path: the kernel's limit.
+/// Maximum number of symbolic links followed in one path, as in the kernel.
 const LINKS_MAX: usize = 40;
 /// Extended attribute that makes overlayfs hide the same directory of lower layers.
 pub const OPAQUE_XATTR: &str = "trusted.overlay.opaque";
@@ -29,7 +29,7 @@ pub fn invalid(message: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, message.into())
 }
 
-/// Normalises a path lexically and makes it relative to the root, at which `..` stops.
+/// Normalises a path lexically and makes it relative to the root. `..` cannot go above the root.
 pub fn clean(path: &Path) -> PathBuf {
     let mut cleaned = PathBuf::new();
     for component in path.components() {
@@ -112,7 +112,7 @@ impl Attributes {
 
     /// Applies the attributes to a file. Skips extended attributes that the file or its file system does not support.
     pub fn apply(&self, path: &Path) -> io::Result<()> {
-        // First, because it clears the setuid bit and file capabilities.
+        // Change the owner first, because `chown` clears the setuid bit and file capabilities.
         lchown(path, Some(self.owner.0), Some(self.owner.1))?;
         for (name, value) in &self.xattrs {
             let Err(error) = xattr::set(path, name, value) else { continue };
@@ -138,9 +138,9 @@ pub fn set_modified(path: &Path, time: Timespec) -> io::Result<()> {
 /// How [`duplicate`] treats files other than directories.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Files {
-    /// Copies them. Files that are hard links to each other remain so.
+    /// Copies the files, preserving hard links between them.
     Copy,
-    /// Creates hard links to them.
+    /// Creates hard links to the original files.
     Link,
 }
 
@@ -169,7 +169,7 @@ pub fn duplicate(from: &Path, to: &Path, files: Files) -> io::Result<()> {
             }
         }
     }
-    // Last, because creating an entry changes its directory's time.
+    // Apply directory attributes last, because creating an entry changes its directory's mtime.
     directories.iter().try_for_each(|(path, attributes)| attributes.apply(path).map_err(at(path)))
 }
 

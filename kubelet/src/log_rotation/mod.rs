@@ -1,8 +1,9 @@
 //! Container log rotation: continues a large log in a new file, and compresses and deletes old files.
 //!
-//! Running containers are checked every ten seconds. `0.log` is renamed to `0.log.<time>` and the shim opens a new `0.log`. Older
-//! files are compressed to `0.log.<time>.gz`, and files beyond the configured number are removed ([`retention`], pure).
-//! Invariant: no line is lost. A shim keeps writing to its open file, whatever its name, until it has opened the next one.
+//! Running containers are checked every ten seconds by default. `0.log` is renamed to `0.log.<time>` and the shim opens a new
+//! `0.log`. Older files are compressed to `0.log.<time>.gz`, and files beyond the configured number are removed ([`retention`],
+//! pure).
+//! Invariant: no line is lost. The shim keeps writing to the renamed file until it has opened the new one.
 //!
 //! <https://kubernetes.io/docs/concepts/cluster-administration/logging/#log-rotation>
 

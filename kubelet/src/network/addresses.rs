@@ -1,7 +1,7 @@
 //! Allocates pod IP addresses from the node's pod CIDR. Pure.
 //!
-//! The next free address follows from the range, the addresses in use and the last one allocated. The addresses in use are those
-//! of the sandboxes on disk, so none leaks if the kubelet crashes.
+//! Allocation is round-robin, starting after the last allocated address. The set of used addresses is rebuilt from the sandboxes
+//! on disk, so no address leaks if the kubelet crashes.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -108,7 +108,7 @@ mod tests {
             assert_eq!(addresses.take(&range, "next"), Some(vec![second]));
             // The previous owner releases the address again when it is removed.
             addresses.give_back([second].into_iter(), "s1");
-            assert_eq!(addresses.take(&range, "third"), None, "it has an owner");
+            assert_eq!(addresses.take(&range, "third"), None, "the address still belongs to its new owner");
         }
     }
 

@@ -64,6 +64,6 @@ mod tests {
         allow(settings.path(), &["10.0.0.1".parse().unwrap()]).unwrap();
         assert_eq!(now(), ["1", "0", "1", "0", "1", "1"]);
         allow(settings.path(), &["10.0.0.1".parse().unwrap(), "fd00::1".parse().unwrap()]).unwrap();
-        assert_eq!(now(), ["1", "1", "2", "0", "1", "1"], "no pod is heard that says it is a router");
+        assert_eq!(now(), ["1", "1", "2", "0", "1", "1"], "accept_ra is raised only on uplinks, not on pod interfaces");
     }
 }

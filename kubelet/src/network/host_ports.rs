@@ -119,26 +119,28 @@ pub fn apply(ruleset: &str) -> Result<()> {
     Ok(())
 }
 
-/// Whether the rules are installed and have not been flushed. Checks the IPv4 table, which exists with any host port. Blocks.
+/// Whether the rules are installed and have not been flushed. Checks the IPv4 table, which exists whenever any host port is
+/// mapped. Blocks.
 pub fn is_there() -> Result<bool> {
     has_rule(["ip", TABLE, "incoming"], "jump ports")
 }
 
-/// Whether the table of [`protect_loopback`] is in force. Blocks.
+/// Whether the rule from [`protect_loopback`] is installed. Blocks.
 pub fn is_loopback_protected() -> Result<bool> {
     has_rule(["ip", TABLE, "foreign"], "drop")
 }
 
-/// The family and name of the table that exists with any host port.
+/// Family and name of the IPv4 table, which exists whenever any host port is mapped.
 pub const IPV4_TABLE: [&str; 2] = ["ip", TABLE];
 
-/// Applies `ruleset` and records its digest in `table`, which it creates. Blocks.
+/// Applies `ruleset` and stores its digest in `table`. The ruleset must create that table. Blocks.
 pub fn apply_with_digest(table: [&str; 2], ruleset: &str) -> Result<()> {
     let (table, digest) = (table.join(" "), hex::encode(Sha256::digest(ruleset)));
     apply(&format!("{ruleset}add chain {table} digest\nadd rule {table} digest return comment \"{digest}\"\n"))
 }
 
-/// Whether `table` comes from `ruleset`, and not from an older copy that a firewall has saved and restored. Blocks.
+/// Whether the digest stored in `table` matches `ruleset`. Detects a stale copy that a firewall manager saved and restored.
+/// Blocks.
 pub fn is_current([family, name]: [&str; 2], ruleset: &str) -> Result<bool> {
     has_rule([family, name, "digest"], &hex::encode(Sha256::digest(ruleset)))
 }

@@ -1,8 +1,8 @@
-//! Routes for LoadBalancer addresses in 127.0.0.0/8, as a local cluster assigns them.
+//! Routes for the LoadBalancer addresses that a local cluster assigns from 127.0.0.0/8.
 //!
-//! Without a route such an address is the sender's own loopback. These routes deliver the packets to the service proxy, whose
-//! DNAT runs before the node's routing decision. The node's interfaces therefore need no `route_localnet`, and the node's
-//! loopback stays closed to pods.
+//! Without a route, packets to such an address go to the sender's own loopback interface. These routes deliver them to the
+//! service proxy, whose DNAT runs before the node's routing decision. The node's interfaces therefore need no `route_localnet`,
+//! and pods cannot reach the node's loopback services.
 
 use std::{
     fmt, fs,
@@ -23,9 +23,10 @@ use super::{
     pod::INTERFACE,
 };
 
-/// The routing table that holds the route for 127.0.0.0/8. The kernel consults it first, so a longer prefix must be here too.
+/// The `local` routing table, which holds the route for 127.0.0.0/8. The kernel consults it first, so a more specific route must
+/// be in the same table.
 const LOCAL_TABLE: u32 = 255;
-/// How often the node's route is set again. The kernel deletes it together with the node's address.
+/// Interval for reinstalling the node's route, which the kernel deletes if the node's address is removed.
 const RESYNC_PERIOD: Duration = Duration::from_secs(30);
 
 /// A range inside 127.0.0.0/8 that leaves out 127.0.0.0/24, where localhost and local resolvers listen.
@@ -85,8 +86,8 @@ impl LoopbackRange {
         inside(namespace.as_ref(), async move |handle| self.route_from_pod(&handle, INTERFACE, gateway).await)
     }
 
-    /// Makes the node and its `hostNetwork` pods send to the range from the node's address. The default source, 127.0.0.1,
-    /// could not leave the loopback interface after DNAT. Never returns.
+    /// Maintains a route that uses the node's address as the source of traffic from the node and its `hostNetwork` pods to the
+    /// range. Packets with the default source, 127.0.0.1, could not leave the loopback interface after DNAT. Never returns.
     pub async fn route_from_node(self, node_address: Ipv4Addr) {
         let mut last_error = None;
         loop {
@@ -112,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_range_is_loopback_but_never_localhost() {
+    fn range_must_be_within_loopback_and_exclude_localhost_subnet() {
         for text in ["127.25.43.0/24", "127.0.80.0/24", "127.128.0.0/9"] {
             assert_eq!(text.parse::<LoopbackRange>().unwrap().to_string(), text);
         }

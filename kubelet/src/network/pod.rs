@@ -32,7 +32,7 @@ pub struct Connection {
     pub addresses: Vec<IpAddr>,
     /// The node's addresses, used as the source of traffic from the node to the pod.
     pub node_addresses: Vec<IpAddr>,
-    /// The pod's MTU; `None` for that of the node's interface.
+    /// The pod's MTU. `None` uses the MTU of the node's interface.
     pub mtu: Option<u32>,
     /// The loopback range of LoadBalancer addresses that the pod routes to the node.
     pub load_balancers: Option<LoopbackRange>,

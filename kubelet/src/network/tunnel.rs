@@ -1,9 +1,9 @@
 //! A VXLAN tunnel to the pods of other nodes, and the firewall rules of all tunnels.
 //!
-//! One interface serves all nodes, because each route names its remote endpoint. It uses VXLAN-GPE, which carries packets without
-//! Ethernet headers. Any host that can send such datagrams can spoof any pod.
-//! Invariant: before the interface exists, the kernel accepts these datagrams only from nodes, and forwards those of other nodes
-//! but none from a pod.
+//! One interface serves all nodes, because each route specifies its remote endpoint. It uses VXLAN-GPE, which carries packets
+//! without Ethernet headers. Any host that can send such datagrams can spoof any pod.
+//! Invariant: the firewall rules are installed before the interface is created. They accept and forward tunnel datagrams only
+//! from nodes, never from pods.
 //!
 //! <https://docs.kernel.org/networking/vxlan.html>
 
@@ -23,7 +23,7 @@ use rtnetlink::{
 
 use super::wireguard;
 
-/// Name of the interface, and of the table that guards it.
+/// Name of the VXLAN interface and of its nftables table.
 pub const NAME: &str = "kontiki-pods";
 /// The tunnel's UDP port.
 pub const PORT: u16 = 4790;

@@ -25,20 +25,20 @@ use tokio_util::task::AbortOnDropHandle;
 use super::addresses::PodRange;
 
 pub const NAME: &str = "kontiki-wg";
-/// Not WireGuard's default, which a VPN on the machine may use.
+/// The UDP listen port. It differs from WireGuard's default port, which a VPN on the machine may use.
 pub const PORT: u16 = 51871;
 /// Keeps a message's list of peers below netlink's limit of 64 KiB.
 const PEERS_PER_MESSAGE: usize = 100;
 
 type Key = [u8; 32];
-/// Each peer's pod CIDRs, with its addresses. The first address is its endpoint.
+/// Pairs of pod CIDR and node address, keyed by the peer's public key. The first address is the peer's endpoint.
 pub type Peers = BTreeMap<Key, Vec<(PodRange, IpAddr)>>;
 
 pub fn parse_key(text: &str) -> Option<Key> {
     BASE64_STANDARD.decode(text).ok()?.try_into().ok()
 }
 
-/// Gives the interface its port and a key unless it has them, and returns the public key.
+/// Generates a private key and sets the listen port, unless the interface already has a key. Returns the public key.
 pub async fn initialize() -> Result<String> {
     let public_key = async || {
         let key = |attribute| if let Attribute::PublicKey(key) = attribute { Some(BASE64_STANDARD.encode(key)) } else { None };
@@ -47,12 +47,12 @@ pub async fn initialize() -> Result<String> {
     if let Some(key) = public_key().await? {
         return Ok(key);
     }
-    // The kernel clamps the key.
+    // Any 32 random bytes are valid, because the kernel clamps the Curve25519 key.
     set(vec![Attribute::PrivateKey(rand::random()), Attribute::ListenPort(PORT)]).await?;
     public_key().await?.context("the interface has no key")
 }
 
-/// Makes `peers` the interface's peers. Those that `applied` has unchanged are left alone.
+/// Replaces the interface's peers with `peers`. Skips peers whose settings are the same in `applied`.
 pub async fn set_peers(peers: &Peers, applied: &Peers) -> Result<()> {
     let listed =
         get().await?.into_iter().flat_map(|attribute| if let Attribute::Peers(peers) = attribute { peers } else { vec![] });
@@ -107,7 +107,7 @@ where
     let _connection = AbortOnDropHandle::new(tokio::spawn(connection));
     let mut message = NetlinkMessage::from(message);
     message.header.flags = NLM_F_REQUEST | flags;
-    // The error would quote the message, which may hold the private key.
+    // Discard the original error: it includes the request, which may contain the private key.
     let mut responses = handle.request(message, SocketAddr::new(0, 0)).ok().context("the netlink connection is closed")?;
     let mut payloads = Vec::new();
     while let Some(response) = responses.next().await {

@@ -1,6 +1,6 @@
-//! Decides which failures of a retried API request deserve a warning. Time is an argument.
+//! Chooses the log level for failures of a retried API request.
 //!
-//! An agent starts together with the API servers, so its first requests fail in a healthy cluster too.
+//! An agent may start at the same time as the API servers, so its first requests can fail even in a healthy cluster.
 
 use std::time::{Duration, Instant};
 
@@ -31,7 +31,8 @@ impl Failures {
         Self { message, grace, first_failure: None, last_warning: None }
     }
 
-    /// Logs a failure: the first at info level, and one that persists or that waiting cannot fix as a warning.
+    /// Logs a failure. Rejected requests and failures beyond the grace period produce rate-limited warnings. Otherwise the first
+    /// failure is logged at info level and later failures at debug level.
     pub fn log(&mut self, error: &Error) {
         let is_rejected = error.status().is_some_and(|status| matches!(status.code, 400 | 401 | 403 | 422));
         match self.record(is_rejected, Instant::now()) {

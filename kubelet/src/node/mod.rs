@@ -33,7 +33,7 @@ use crate::{Options, health::NodeHealth};
 
 /// Longest time between two patches of the status.
 const REPORT_PERIOD: Duration = Duration::from_secs(300);
-/// How often the status is compared with what was sent.
+/// Interval for comparing the current status with the last reported status.
 const LOOK_PERIOD: Duration = Duration::from_secs(10);
 /// Timeout for listing images, after which the status reuses the previous list.
 const IMAGES_TIMEOUT: Duration = Duration::from_secs(2);
@@ -152,7 +152,7 @@ async fn report(events: &NodeEvents<'_>, node_health: &NodeHealth, mut own: OwnN
     let mut images = Vec::new();
     let mut failures = Failures::new("cannot report the node's status", HEARTBEAT_GRACE);
     loop {
-        // A runtime that is down or hangs must not delay the status that reports it.
+        // A runtime that is down or hung must not block the status update that reports its failure.
         if let Ok(Ok(listed)) = tokio::time::timeout(IMAGES_TIMEOUT, options.images.list_images()).await {
             images = listed;
         }

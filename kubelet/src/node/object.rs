@@ -1,4 +1,4 @@
-//! Builds the Node object from the machine's properties. Pure, except that it reads /proc and /etc once.
+//! Builds the Node object from the machine's properties. Pure, except that it reads /proc, /sys and /etc.
 
 use std::{collections::BTreeMap, fs, net::IpAddr};
 
@@ -21,7 +21,7 @@ const IMAGES_MAX: usize = 50;
 /// Kubernetes' attach/detach controller attaches volumes only to nodes with this annotation.
 const ATTACHED_BY_CONTROLLER: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
 
-/// Marks a Node whose external addresses come from the kubelet's flag, so that they are removed when the flag is.
+/// Marks a Node whose external addresses were set by a kubelet flag, so that removing the flag also removes the addresses.
 pub(super) const EXTERNAL_IP_ANNOTATION: &str = "kontiki.io/external-ip";
 /// The addresses that a cloud controller manager should prefer.
 const PROVIDED_IP_ANNOTATION: &str = "alpha.kubernetes.io/provided-node-ip";

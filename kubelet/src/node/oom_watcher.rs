@@ -1,5 +1,6 @@
 //! System OOM watcher: reads new kernel log messages and produces an event message for each process killed because the whole
-//! machine ran out of memory. A kill at a pod's own limit appears in the pod's status; these would otherwise go unreported.
+//! machine ran out of memory. Kills at a pod's own limit appear in the pod's status, but system-wide kills would otherwise go
+//! unreported.
 
 use std::{
     fs::File,

@@ -202,7 +202,7 @@ impl Worker {
         }
     }
 
-    /// Deletes the log of a removed container, which clients cannot request.
+    /// Deletes the log of a removed container, because clients cannot request it after the removal.
     async fn remove_log(&self, pod: &Pod, observed: &Observed, id: &str) {
         let Some(container) = observed.containers.iter().find(|container| container.id == id) else { return };
         let (log, links) = (container.log_path.clone(), log_links::folder(&self.options.logs));

@@ -39,8 +39,8 @@ const SAFE_SYSCTLS: [&str; 12] = [
 /// The prefix of rejection reasons for insufficient resources, as in `OutOfcpu`.
 pub const NO_ROOM: &str = "OutOf";
 
-/// UIDs of pods that have entered admission and were not rejected. Pods that arrive together are checked only against earlier
-/// ones: if each counted all others, one excess pod would get them all rejected.
+/// UIDs of pods that have entered admission and were not rejected. Each pod is checked only against pods that entered before it.
+/// Otherwise, a batch of pods that together exceed the node's capacity would all be rejected.
 #[derive(Default)]
 pub struct Entered(HashSet<String>);
 

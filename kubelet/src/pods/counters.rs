@@ -119,6 +119,6 @@ mod tests {
         started.count_end(&pod, "c", 139, i64::MAX);
         started.count_end(&pod, "c", 139, 1);
         let key = Key { metric: "terminated_containers_total", kind: "container", exit_code: Some(139) };
-        assert!(started.list().contains(&(key, 1)), "what ended before the kubelet began is not counted");
+        assert!(started.list().contains(&(key, 1)), "terminations before the kubelet started are not counted");
     }
 }

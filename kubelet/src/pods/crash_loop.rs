@@ -34,8 +34,7 @@ fn is_changed(pod: &Pod, spec: &ContainerSpec, newest: &Container, memory: &Work
 pub fn wait(pod: &Pod, spec: &ContainerSpec, newest: &Container, observed: &Observed, memory: &WorkerState) -> Duration {
     let longest = memory.restart_wait_max.unwrap_or(back_off::LONGEST);
     let wait = back_off::after(memory.restarts.get(&spec.name).copied().unwrap_or(0), longest);
-    // If the kubelet stopped the container to restart it, skip the delay if it has already elapsed since the previous instance
-    // exited.
+    // For a kubelet-initiated restart, skip the backoff if that much time has already passed since the previous instance exited.
     let has_waited = |before: &Container| between(before.finished_at, newest.finished_at) >= wait;
     let is_free = if memory.replaced.contains(&newest.id) {
         observed.before_newest(&spec.name).is_none_or(has_waited)
@@ -92,7 +91,7 @@ mod tests {
         let soon = [(1, 2), (3, 4), (15, 16), (40, 41)];
         assert_eq!(waits(&soon, false), [0, 10, 20, 40]);
         let late = [(1, 2), (3, 4), (15, 616), (617, 618), (700, 701)];
-        assert_eq!(waits(&late, false), [0, 10, 0, 10, 20], "it does not wait after an hour for what was before");
+        assert_eq!(waits(&late, false), [0, 10, 0, 10, 20], "a run longer than ten minutes resets the backoff");
         assert_eq!(
             waits(&[(0, 1_700_000_000), (0, 1_700_000_001)], false),
             [0, 10],

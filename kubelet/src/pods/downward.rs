@@ -137,7 +137,11 @@ mod tests {
         assert_eq!(value("requests.cpu", "1", &node), "0");
         assert_eq!(value("limits.memory", "1Mi", &node), "1024");
         assert_eq!(value("limits.ephemeral-storage", "1Gi", &node), "5");
-        assert_eq!(value("limits.memory", "1Mi", &node.of(&pod)), "256", "the pod as a whole may have no more");
+        assert_eq!(
+            value("limits.memory", "1Mi", &node.of(&pod)),
+            "256",
+            "the pod-level limit overrides the node's allocatable memory"
+        );
     }
 
     #[test]

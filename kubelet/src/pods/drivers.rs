@@ -36,7 +36,7 @@ pub struct Drivers {
 /// Additions to a container's configuration from device plugins and DRA drivers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Given {
-    /// Variables in the pod spec take precedence.
+    /// Environment variables. Variables in the pod spec take precedence.
     pub environment: Vec<(String, String)>,
     pub mounts: Vec<Mount>,
     pub devices: Vec<Device>,

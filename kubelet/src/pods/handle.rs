@@ -20,7 +20,7 @@ pub struct Handle {
     pods: Pods,
     /// Termination requests, by pod UID.
     ended: Arc<Mutex<HashMap<String, Ended>>>,
-    /// The UIDs of the pods that report not being ready, because the machine is shutting down.
+    /// UIDs of pods that are reported as not ready because the node is shutting down.
     withdrawn: Arc<Mutex<HashSet<String>>>,
     changed: Arc<Notify>,
 }

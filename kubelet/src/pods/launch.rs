@@ -39,7 +39,7 @@ use crate::{
 struct Dependencies {
     /// The pod's IP addresses.
     addresses: Vec<IpAddr>,
-    /// The data that its environment references.
+    /// The data that the container's environment variables reference.
     sources: Sources,
     /// Host directories of the pod's volumes.
     folders: Folders,
@@ -115,7 +115,8 @@ impl Worker {
         Ok(Dependencies { addresses, sources, folders, image_volumes })
     }
 
-    /// Builds the container's configuration, or fails with the Kubernetes error message. A plain process has no `image`.
+    /// Builds the container's configuration, or fails with the Kubernetes error message. `image` is `None` if the sandbox runs
+    /// plain processes instead of containers.
     async fn settle(
         &self,
         pod: &Pod,
@@ -181,7 +182,7 @@ impl Worker {
         config: ContainerConfig,
     ) -> Result<String, NotStarted> {
         let (runtime, place) = (Arc::clone(&self.options.runtime), sandbox.to_owned());
-        // The attempt and handler are placeholders: the runtime already stores the sandbox's.
+        // The attempt and handler are placeholders: the runtime already has the real values for this sandbox.
         let sandbox = config::sandbox(&self.options, pod, 0, String::new());
         let sandbox = sandbox.map_err(|message| NotStarted::new("CreateContainerConfigError", message))?;
         let made = self.make(async move { runtime.create_container(&place, config, sandbox).await }).await;
@@ -219,7 +220,8 @@ impl Worker {
         }
     }
 
-    /// Pulls the images that are volumes, and mounts them. Returns those that the runtime mounts itself.
+    /// Pulls and mounts the pod's image volumes. Returns the image IDs, by volume name, of the volumes that the runtime mounts
+    /// itself.
     async fn image_volumes(
         &self,
         pod: &Pod,

@@ -42,8 +42,8 @@ impl Worker {
         self.memory.lock().actuated.insert(id.to_owned(), resize::effective(pod, &own));
     }
 
-    /// Updates the pod's cgroup to the allocated limits if they differ. They cannot be lower than those of its running
-    /// containers.
+    /// Updates the pod's cgroup to the allocated limits if they differ. The pod's limits cannot be lower than the limits of its
+    /// running containers.
     pub(super) async fn raise_pod_limits(&self, pod: &Pod, sandbox: &str) -> Result<(), RuntimeError> {
         let limits = config::pod_resources(pod);
         if self.memory.lock().group_limits.as_ref() != Some(&limits) {
@@ -142,9 +142,9 @@ mod tests {
         };
         let asks = json!({"requests": {"memory": "2Gi"}});
         assert_eq!(allowed(asks.clone(), 0), 1 << 30);
-        assert_eq!(allowed(asks, 2_000_000_000), 0, "the node cannot do without it");
+        assert_eq!(allowed(asks, 2_000_000_000), 0, "critical pods get no swap");
         assert_eq!(allowed(json!({}), 0), 0);
         let whole = json!({"requests": {"memory": "2Gi"}, "limits": {"memory": "2Gi"}});
-        assert_eq!(allowed(whole, 0), 0, "it has all that it may use");
+        assert_eq!(allowed(whole, 0), 0, "a container whose request equals its limit gets no swap");
     }
 }

@@ -130,9 +130,9 @@ mod tests {
         remove(&folder, &pod, "c", "123").unwrap();
         sweep(&folder).unwrap();
         let left: Vec<_> = fs::read_dir(&folder).unwrap().map(|entry| entry.unwrap().file_name()).collect();
-        assert_eq!(left, ["web_shop_a-123.log"], "it may be rotated just now");
+        assert_eq!(left, ["web_shop_a-123.log"], "the link is kept because its log may be rotating");
         remove_to(&folder, &BTreeSet::from([log("a")])).unwrap();
-        assert_eq!(fs::read_dir(&folder).unwrap().count(), 0, "its run is over for good");
+        assert_eq!(fs::read_dir(&folder).unwrap().count(), 0, "the link to a deleted log is removed");
         let long = link(&folder, &pod, &"x".repeat(250), "123");
         assert_eq!(long.file_name().unwrap().len(), 255);
     }

@@ -33,7 +33,8 @@ impl Observed {
 }
 
 impl WorkerState {
-    /// Records when each lost container was first found missing. Its real end is unknown, so this is reported as `finishedAt`.
+    /// Records when each lost container was first found missing. Its actual exit time is unknown, so this time is reported as
+    /// `finishedAt`.
     pub fn note_losses(&mut self, pod: &Pod, observed: &Observed, now: Timestamp) {
         let lists = pod.status.iter().flat_map(|status| {
             [&status.container_statuses, &status.init_container_statuses, &status.ephemeral_container_statuses]

@@ -42,7 +42,8 @@ use crate::{
 const ORPHAN_GRACE: Duration = Duration::from_secs(2);
 /// Interval between checks for sandboxes that belong to no pod.
 const ORPHAN_PERIOD: Duration = Duration::from_secs(5);
-/// How long static pods wait for a server, which has their earlier status and the Services for their environment.
+/// How long static pods wait at startup for the API server, which provides their previous status and the Services for their
+/// environment variables.
 const STATIC_POD_DELAY: Duration = Duration::from_secs(3);
 
 /// Keeps a worker for each pod.
@@ -146,7 +147,8 @@ impl Manager {
         if cancel.run_until_cancelled(tokio::time::timeout(STATIC_POD_DELAY, synced())).await.is_none() {
             return;
         }
-        // `None` until a server has listed the pods, because each of them would look like an orphan.
+        // Stays `None` until the initial pod list arrives from the API server. Before that, every existing sandbox would appear
+        // orphaned.
         let mut orphan_removal = None;
         let mut orphan_check = tokio::time::interval(ORPHAN_PERIOD);
         let mut sweep = tokio::time::interval(Duration::from_secs(1));
@@ -177,7 +179,8 @@ impl Manager {
                     workers.keys().filter(have).for_each(|uid| workers[uid].wake.notify_one());
                 }
                 _ = orphan_check.tick() => if orphan_removal.as_ref().is_some_and(|task| task.is_finished()) {
-                    // A removal can fail, and a runtime can finish creating a sandbox after the call was cancelled.
+                    // Orphans can remain after a failed removal, or appear if the runtime finishes creating a sandbox after the
+                    // call was cancelled.
                     let mut orphans = self.options.runtime.list_sandboxes().await.unwrap_or_default();
                     orphans.retain(|sandbox| !workers.contains_key(&sandbox.pod_uid));
                     if !orphans.is_empty() {
@@ -332,7 +335,7 @@ mod tests {
         let desired = watch::channel(Desired { pod: Arc::clone(&pod), removed: false, ended: None }).0;
         let is_gone = Arc::new(AtomicBool::new(false));
         let worker = Running { desired, wake: Arc::default(), task: tokio::spawn(async {}), is_gone: Arc::clone(&is_gone) };
-        assert!(!worker.is_done_with(&pod), "a worker that ended in the middle has a successor");
+        assert!(!worker.is_done_with(&pod), "a worker that exits before cleanup completes must be replaced");
         is_gone.store(true, Ordering::Release);
         assert!(worker.is_done_with(&pod) && !worker.is_done_with(&other));
     }

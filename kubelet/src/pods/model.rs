@@ -22,7 +22,7 @@ use crate::{
 /// A pod's state in the container runtime.
 #[derive(Clone, Debug, Default)]
 pub struct Observed {
-    /// Oldest first.
+    /// The pod's sandboxes, oldest first.
     pub sandboxes: Vec<Sandbox>,
     pub containers: Vec<Container>,
 }

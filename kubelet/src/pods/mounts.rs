@@ -62,8 +62,8 @@ pub fn is_recursive_read_only(mount: &VolumeMount, is_supported: bool) -> bool {
     }
 }
 
-/// Adapts a container's volume mounts to the runtime. Returns the container with the mounts that the kubelet provides, and the
-/// mounts of `image_volumes`: the IDs of the images that the runtime mounts itself, by volume name.
+/// Splits a container's volume mounts between the kubelet and the runtime. `image_volumes` maps volume names to the IDs of images
+/// that the runtime mounts itself. Returns the container spec without those mounts, and the image mounts.
 pub fn split(
     spec: &ContainerSpec,
     image_volumes: &BTreeMap<String, String>,
@@ -188,7 +188,11 @@ mod tests {
         let mount = |expression: &str| VolumeMount { sub_path_expr: Some(expression.to_owned()), ..VolumeMount::default() };
         assert_eq!(part(&mount("$(POD)/logs"), &environment).unwrap().as_deref(), Some("web/logs"));
         let why = "missing value for NONE, OTHER".to_owned();
-        assert_eq!(part(&mount("$(OTHER)$(POD)$(NONE)"), &environment), Err(why), "it would be the whole volume");
+        assert_eq!(
+            part(&mount("$(OTHER)$(POD)$(NONE)"), &environment),
+            Err(why),
+            "an empty variable could expose the whole volume"
+        );
     }
 
     #[test]

@@ -130,7 +130,7 @@ fn grace(pod: &Pod) -> Duration {
     Duration::from_secs(u64::try_from(model::grace_seconds(pod)).unwrap_or(0))
 }
 
-/// The pod's grace period, capped by that of a node-initiated termination.
+/// The pod's grace period, capped by the grace period of a node-initiated termination.
 fn last_grace(pod: &Pod, memory: &WorkerState) -> Duration {
     let given = memory.ended.as_ref().and_then(|ended| ended.grace);
     given.map_or_else(|| grace(pod), |given| given.min(grace(pod)))
@@ -230,7 +230,7 @@ fn replace_sandbox(newest: Option<&Sandbox>, observed: &Observed, memory: &Worke
         plan.wake_at(failure.retry_at);
         return;
     }
-    // A new sandbox waits for the teardown of the others. Otherwise each attempt would take another address.
+    // Tear down the old sandboxes before creating a new one. Otherwise each attempt would consume another IP address.
     stop_sandboxes(observed.sandboxes.iter(), memory, plan);
     if !plan.actions.is_empty() {
         return;
@@ -255,8 +255,8 @@ fn remove_old(pod: &Pod, observed: &Observed, plan: &mut Plan) {
 fn start_init(pod: &Pod, sandbox: &Sandbox, observed: &Observed, memory: &WorkerState, now: Timestamp, plan: &mut Plan) -> bool {
     let round = Round::of(pod, observed, memory, now);
     let here = |name: &str| observed.newest(name).filter(|newest| newest.sandbox_id == sandbox.id && round.has(newest));
-    // Init containers may have been removed, and sidecars may be in backoff. If a later container has started, they have already
-    // completed or started.
+    // If a later container has started, treat earlier init containers as completed and earlier sidecars as started, even if they
+    // have since been removed or are in backoff.
     let is_initialized = model::containers(pod).iter().any(|container| here(&container.name).is_some());
     let specs = model::init_containers(pod);
     let latest = specs.iter().rposition(|spec| here(&spec.name).is_some());

@@ -178,9 +178,9 @@ mod tests {
         let found = mirror_of(&[Arc::clone(&mirror)], &own);
         let first = show(&mut shown, &own, found.clone());
         assert_eq!((model::uid(&first), model::phase(&first)), ("1", "Running"));
-        assert!(Arc::ptr_eq(&first, &show(&mut shown, &own, found)), "without news it is the same one");
+        assert!(Arc::ptr_eq(&first, &show(&mut shown, &own, found)), "an unchanged pod keeps the same Arc");
         assert_eq!(model::phase(&show(&mut shown, &own, None)), "Pending");
         let over = show(&mut shown, &own, Some(pod(MIRROR, "u", "Failed")));
-        assert_eq!(model::phase(&over), "Pending", "it is not over because it once was");
+        assert_eq!(model::phase(&over), "Pending", "the mirror pod's terminal phase is ignored");
     }
 }

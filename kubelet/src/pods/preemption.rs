@@ -201,7 +201,7 @@ mod tests {
             |names: &[&str]| -> Result<Vec<String>, Shortfall> { Ok(names.iter().map(|name| (*name).to_owned()).collect()) };
         assert_eq!(names(Shortfall([250, 0, 0])), words(&["fitting"]));
         assert_eq!(names(Shortfall([1200, 0, 0])), words(&["large", "fitting"]));
-        assert_eq!(names(Shortfall([1500, 0, 0])), words(&["large", "small", "promised"]), "who was promised all goes last");
+        assert_eq!(names(Shortfall([1500, 0, 0])), words(&["large", "small", "promised"]), "Guaranteed pods are preempted last");
         assert_eq!(names(Shortfall([0, 0, 1])), words(&["idle"]));
         assert_eq!(names(Shortfall([2000, 0, 0])).map_err(Shortfall::describe), Err("[(res: cpu, q: 200), ]".to_owned()));
     }
@@ -210,7 +210,7 @@ mod tests {
     fn shortfall_counts_only_requested_resources() {
         let amount = |cpu, memory| resize::Amount { cpu, memory };
         let room = NodeResources { allocatable: amount(1000, 100), used: amount(900, 200), ..NodeResources::default() };
-        assert_eq!(Shortfall::of(&cpu("a", 0, "300m"), &room, 110, 110), Shortfall([200, 0, 1]), "it asks for no memory");
+        assert_eq!(Shortfall::of(&cpu("a", 0, "300m"), &room, 110, 110), Shortfall([200, 0, 1]), "the pod requests no memory");
     }
 
     #[tokio::test(start_paused = true)]

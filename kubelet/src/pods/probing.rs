@@ -42,8 +42,8 @@ impl Worker {
         let mut probers = self.probers.lock();
         probers.retain(|id, _| running.iter().any(|container| container.id == *id));
         if model::is_deleted(pod) || self.memory.lock().ended.is_some() {
-            // A restart would only disrupt a terminating pod. Readiness probes continue, so that it can still signal that traffic
-            // should stop.
+            // Stop liveness and startup probes, because a restart would only disrupt a terminating pod. Readiness probes
+            // continue, so that the pod can still signal that traffic should stop.
             probers.values().for_each(|prober| prober.is_ending.cancel());
             return;
         }
@@ -166,6 +166,6 @@ mod tests {
         let pod: Pod = serde_json::from_value(json!({"metadata": {}, "status": status})).unwrap();
         let told = Verdicts { started: Some(true), ready: Some(true), live: None };
         assert_eq!(known(&pod, "x"), told);
-        assert_eq!(known(&pod, "y"), Verdicts::default(), "another one has to say so itself");
+        assert_eq!(known(&pod, "y"), Verdicts::default(), "a different container ID inherits no probe results");
     }
 }

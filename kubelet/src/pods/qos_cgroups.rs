@@ -1,7 +1,7 @@
 //! Sets the weights and limits of the QoS cgroups, the parents of the pods' cgroups.
 //!
-//! A cgroup's weight follows from its pods' requests. Pods without requests share what the others leave unused, however many they
-//! are.
+//! The Burstable cgroup's CPU weight is the sum of its pods' requests. The BestEffort cgroup has the minimum weight regardless of
+//! its pod count, so its pods share only otherwise unused CPU.
 //!
 //! <https://kubernetes.io/docs/concepts/workloads/pods/pod-qos/>
 

@@ -25,9 +25,9 @@ pub struct Target {
     pub client: Client,
     pub namespace: String,
     pub name: String,
-    /// Prevents updates to a different pod with the same name.
+    /// The pod's UID, which prevents updates to a different pod with the same name.
     pub uid: String,
-    /// Maps a static pod's UID to its mirror pod's.
+    /// Used to map a static pod's UID to the UID of its mirror pod.
     pub pods: Pods,
     /// Set when the status in the API differs from the one last sent.
     pub again: Arc<AtomicBool>,
@@ -160,7 +160,10 @@ mod tests {
             kinds.sort_unstable();
             assert_eq!(patched["status"]["podIPs"], json!([{"ip": "10.0.0.2"}]));
             let scheduled = conditions.iter().find(|one| one["type"] == "PodScheduled").unwrap();
-            assert!(scheduled["reason"].is_null() && scheduled["message"].is_null(), "it is true now: {scheduled}");
+            assert!(
+                scheduled["reason"].is_null() && scheduled["message"].is_null(),
+                "the stale reason and message must be cleared: {scheduled}"
+            );
             kinds
         };
         assert_eq!(patched(false), ["DisruptionTarget", "PodScheduled", "Ready", "example.com/gate"]);

@@ -23,7 +23,7 @@ use super::model;
 /// The resources allocated to a pod.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Allocation {
-    /// By container name. A container without an entry uses its spec. Pod-level resources are under [`WHOLE`].
+    /// Resources by container name. A container without an entry uses its spec. Pod-level resources are under [`WHOLE`].
     pub containers: BTreeMap<String, ResourceRequirements>,
     /// Set while a requested resize cannot be allocated.
     pub pending: Option<Pending>,
@@ -313,9 +313,9 @@ mod tests {
             assert_eq!(next.containers == first.containers, reason.is_some(), "{cpu}");
         }
         let fixed = first.grant(&pod("100m", "NotRequired"), || NodeResources { cpu_is_fixed: true, ..room(1000, 0) });
-        assert_eq!(fixed.pending.map(|pending| pending.reason), Some("Infeasible"), "the container has processors of its own");
+        assert_eq!(fixed.pending.map(|pending| pending.reason), Some("Infeasible"), "the container has exclusive CPUs");
         let less = first.grant(&pod("100m", "NotRequired"), || room(1000, 5000));
-        assert_eq!(less.pending, None, "what shrinks always fits");
+        assert_eq!(less.pending, None, "a decrease always fits");
         assert_eq!(requested(&less.apply(&pod("9", "NotRequired"))).cpu, 100);
     }
 
@@ -345,11 +345,15 @@ mod tests {
         assert_eq!(requested(&given).cpu, 500);
         let own = own(&model::containers(&given)[0]);
         let has = effective(&given, &own);
-        assert_eq!(amount(&has.limits, "cpu").map(Quantity::milli), Some(500), "the container has no limit of its own");
+        assert_eq!(
+            amount(&has.limits, "cpu").map(Quantity::milli),
+            Some(500),
+            "a container without a limit inherits the pod-level limit"
+        );
         assert_eq!(own_part(&has, &own), own);
         given.status = serde_json::from_value(json!({"resources": told(&given)})).unwrap();
         given.spec.as_mut().unwrap().resources = with("800m").spec.unwrap().resources;
-        assert_eq!(requested(&Allocation::known(&given).apply(&given)).cpu, 500, "the status tells what was given");
+        assert_eq!(requested(&Allocation::known(&given).apply(&given)).cpu, 500, "the allocation is restored from the status");
     }
 
     #[test]

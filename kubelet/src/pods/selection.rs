@@ -86,7 +86,11 @@ mod tests {
         let tolerating = |toleration: Value| json!({"containers": [], "tolerations": [toleration]});
         let refused = Some("TaintToleration".to_owned());
         assert_eq!(reason(json!({"containers": []}), &taint("NoExecute")), refused);
-        assert_eq!(reason(json!({"containers": []}), &taint("NoSchedule")), None, "that is only the scheduler's business");
+        assert_eq!(
+            reason(json!({"containers": []}), &taint("NoSchedule")),
+            None,
+            "only the scheduler enforces NoSchedule taints"
+        );
         for (toleration, is_taken) in [
             (json!({"operator": "Exists"}), true),
             (json!({"key": "k", "value": "v", "effect": "NoExecute"}), true),

@@ -88,7 +88,8 @@ impl Input<'_> {
         self.observed.containers.iter().any(|container| container.state == ContainerState::Running)
     }
 
-    /// Whether the pod is terminating and has no running containers. None restarts then, regardless of the restart policy.
+    /// Whether a non-static pod is terminating and has no running containers. No container restarts in that state, regardless of
+    /// the restart policy.
     fn is_last(&self) -> bool {
         let is_ended = model::is_deleted(self.pod) || self.memory.ended.is_some();
         is_ended && !model::is_static(self.pod) && !self.is_running()
@@ -190,7 +191,8 @@ impl Input<'_> {
         status
     }
 
-    /// The previous instance's termination state from the API status, for when the runtime has lost it, as after a power loss.
+    /// The previous container instance's termination state, taken from the API status. Used if the runtime has lost that
+    /// instance, for example after a power loss.
     fn told_before(&self, newest: &Container) -> Option<Value> {
         let status = self.pod.status.as_ref()?;
         let all = [&status.container_statuses, &status.init_container_statuses].into_iter().flatten().flatten();
@@ -201,7 +203,8 @@ impl Input<'_> {
         match lost_containers::last_seen(known) {
             Some(mut before) if before.id != newest.id => {
                 if before.state == ContainerState::Unknown {
-                    // An upper bound for the finish time, in case a kubelet restart discarded the time of the loss.
+                    // Use the new instance's creation time as an upper bound for the finish time, in case a kubelet restart
+                    // discarded the recorded time of the loss.
                     before.finished_at = before.finished_at.max(newest.created_at);
                 }
                 Some(self.terminated(&before))

@@ -132,7 +132,7 @@ mod tests {
             let observed = Observed { containers: vec![newest.clone()], ..Observed::default() };
             unstarted(&observed, memory, "a").map(|(reason, _)| reason)
         };
-        assert_eq!(reason(&newest, &memory), None, "it has crashed");
+        assert_eq!(reason(&newest, &memory), None, "an ordinary exit sets no waiting reason");
         memory.failed_hooks.insert(newest.id.clone(), "no".to_owned());
         assert_eq!(reason(&newest, &memory).as_deref(), Some("PostStartHookError"));
         newest.reason = "StartError".to_owned();
@@ -147,7 +147,7 @@ mod tests {
         };
         let (reason, message) = ("CreateContainerConfigError", "secret \"nope\" not found");
         assert_eq!(told(json!({"reason": reason, "message": message})), Some((reason.to_owned(), message.to_owned())));
-        assert_eq!(told(json!({"reason": "ContainerCreating"})), None, "it was not tried yet");
+        assert_eq!(told(json!({"reason": "ContainerCreating"})), None, "the initial reason does not indicate a failed attempt");
         assert_eq!(told_reason(&json!({"containerStatuses": [{"name": "a", "state": {"running": {}}}]}), "a"), None);
         assert_eq!(told_reason(&Value::Null, "a"), None);
     }

@@ -17,7 +17,8 @@ use super::{
 
 /// Minimum time a container gets after its stop signal, even if the grace period is used up.
 const LEAST: Duration = Duration::from_secs(2);
-/// A hook normally exits with its container. One still hanging this long after the grace period is abandoned.
+/// A `preStop` hook normally exits with its container. A hook that is still running this long after the grace period is
+/// abandoned.
 const HOOK_END: Duration = Duration::from_secs(60);
 
 /// Delay after a failed stop.
@@ -60,7 +61,7 @@ impl Worker {
             let left = grace.saturating_sub(began.elapsed()).max(LEAST);
             if let Err(error) = self.options.runtime.stop_container(id, left).await {
                 tracing::warn!(pod = model::describe(pod), container = name, %error, "cannot stop a container");
-                // The worker plans the same stop again at once.
+                // Wait before returning, because the worker retries the stop immediately.
                 tokio::time::sleep(RETRY).await;
             }
         };
@@ -132,6 +133,6 @@ mod tests {
         end_after(hook(100), second * 30, async { tokio::time::sleep(second * 5 / 2).await }).await;
         assert_eq!((ticks.get(), began.elapsed().as_secs()), (32, 32));
         end_after(hook(33), second * 30, async { tokio::time::sleep(second).await }).await;
-        assert_eq!(began.elapsed().as_secs(), 34, "one that is done is not waited for");
+        assert_eq!(began.elapsed().as_secs(), 34, "a completed hook does not delay the stop");
     }
 }

@@ -170,7 +170,7 @@ impl Worker {
         let is_over = model::is_over(&now.pod);
         if is_over && !std::mem::replace(&mut volumes.are_back, true) {
             volumes.refresh.shutdown().await;
-            // In the background, so that a slow driver does not block the handling of a deletion.
+            // Release in the background, so that a slow driver does not block the handling of a deletion.
             let (worker, pod) = (Arc::clone(self), Arc::clone(&now.pod));
             tokio::spawn(async move { worker.give_back_volumes(&pod).await });
         }

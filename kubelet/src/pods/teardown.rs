@@ -43,7 +43,7 @@ impl Teardown {
         self.failures
     }
 
-    /// Drops the records of all other sandboxes.
+    /// Drops the records of sandboxes that are not in `sandboxes`.
     pub fn retain(&mut self, sandboxes: &[Sandbox]) {
         self.stopped.retain(|id| sandboxes.iter().any(|sandbox| sandbox.id == *id));
     }

@@ -17,7 +17,7 @@ use super::{
 };
 use crate::runtime::{Container, ContainerState};
 
-/// Longer messages are truncated.
+/// Maximum size of a termination message; longer messages are truncated.
 const BYTES_MAX: u64 = 4096;
 /// Maximum lines and bytes of the log used for `FallbackToLogsOnError`.
 const OF_LOGS: (usize, usize) = (80, 2048);

@@ -218,7 +218,7 @@ impl Worker {
         Observed { sandboxes, containers }
     }
 
-    /// Such as `containerd`.
+    /// The runtime's name, such as `containerd`.
     pub(super) fn runtime_name(&self) -> String {
         self.options.runtime.version().split("://").next().unwrap_or_default().to_owned()
     }

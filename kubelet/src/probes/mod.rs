@@ -215,6 +215,6 @@ mod tests {
         };
         assert_eq!(early(listens_after(100)).await, Some((Outcome::Success, Duration::from_millis(5))));
         assert!(began.elapsed() < Duration::from_secs(1));
-        assert_eq!(early(listens_after(60_000)).await, None, "its probe says so from now on");
+        assert_eq!(early(listens_after(60_000)).await, None, "the regular probe takes over after the early attempts fail");
     }
 }

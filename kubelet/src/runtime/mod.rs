@@ -189,7 +189,7 @@ pub struct ContainerConfig {
     pub command: Vec<String>,
     /// Overrides the image's arguments if not empty.
     pub args: Vec<String>,
-    /// Defaults to the image's if empty.
+    /// Defaults to the image's working directory if empty.
     pub working_dir: String,
     /// Merged into the image's environment, overriding it.
     pub env: Vec<(String, String)>,
@@ -205,9 +205,9 @@ pub struct ContainerConfig {
     /// Log file, relative to the sandbox's log directory, such as `nginx/0.log`; CRI format.
     pub log_path: PathBuf,
     pub resources: Resources,
-    /// UID; defaults to the image's.
+    /// UID; defaults to the image's user.
     pub run_as_user: Option<i64>,
-    /// GID; defaults to the image's.
+    /// GID; defaults to the group configured in the image.
     pub run_as_group: Option<i64>,
     pub supplemental_groups: Vec<i64>,
     /// Grants all capabilities and devices.
@@ -235,9 +235,9 @@ pub struct ContainerConfig {
     pub seccomp: Seccomp,
     /// Name of an AppArmor profile loaded on the node; empty for none.
     pub apparmor: String,
-    /// Whether it opts out of the default AppArmor profile that a CRI runtime applies.
+    /// Whether the container opts out of the default AppArmor profile that a CRI runtime applies.
     pub apparmor_unconfined: bool,
-    /// Signal for graceful termination; defaults to the image's if empty.
+    /// Signal for graceful termination; defaults to the image's stop signal if empty.
     pub stop_signal: String,
 }
 
@@ -274,7 +274,7 @@ pub enum ContainerState {
     /// Created but not started.
     Created,
     Running,
-    /// The exit fields are set.
+    /// Terminated; `exit_code`, `reason` and `finished_at` are set.
     Exited,
     /// The shim died, so the container's status is lost.
     Unknown,

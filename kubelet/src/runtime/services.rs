@@ -21,12 +21,12 @@ use crate::{cgroups::CgroupDriver, images::Found};
 pub trait PortStream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> PortStream for T {}
 
-/// How the files of an image volume reach a container.
+/// How an image volume is mounted into a container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ImageVolume {
-    /// They are mounted at the requested directory, which is then a volume like any other.
+    /// The image is mounted at the requested host directory, which the kubelet bind-mounts like any other volume.
     MountedOnNode,
-    /// The container's configuration must have an [`ImageMount`].
+    /// The runtime mounts the image itself, so the container's configuration must include an [`ImageMount`].
     MountedByRuntime,
 }
 
@@ -45,7 +45,8 @@ pub struct ImageMount {
 pub trait RuntimeService: Send + Sync + 'static {
     /// Name and version, as a node reports it: `kontiki://0.1.0`.
     fn version(&self) -> String;
-    /// Readiness and features. The kubelet polls this many times a second while it is not ready, so it must be cheap.
+    /// Returns readiness and features. Must be cheap: at startup, the kubelet polls it many times a second until the runtime is
+    /// ready.
     async fn status(&self) -> RuntimeStatus;
     /// Creates and starts a sandbox, and returns its ID.
     async fn run_sandbox(&self, config: SandboxConfig) -> Result<String, RuntimeError>;
@@ -57,7 +58,8 @@ pub trait RuntimeService: Send + Sync + 'static {
     async fn pod_state(&self, uid: &str) -> Result<(Vec<Sandbox>, Vec<Container>), RuntimeError>;
     /// All sandboxes of the node.
     async fn list_sandboxes(&self) -> Result<Vec<Sandbox>, RuntimeError>;
-    /// Whether a sandbox's containers are plain processes, which need no image. Only the embedded runtime has them.
+    /// Whether a sandbox's containers are plain processes, which need no image. Only the embedded runtime supports plain
+    /// processes.
     fn runs_processes(&self, _sandbox_id: &str) -> bool {
         false
     }

@@ -50,7 +50,7 @@ pub struct Usage {
 pub struct Throttling {
     /// Enforcement periods in which the cgroup was runnable.
     pub periods: u64,
-    /// Periods in which it exhausted its quota.
+    /// Periods in which the cgroup exhausted its quota.
     pub throttled: u64,
     /// Total throttled time.
     pub nanoseconds: u64,
@@ -128,7 +128,7 @@ pub struct DiskUsage {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SandboxStats {
-    /// CPU time and memory of all its containers.
+    /// CPU time and memory of all the pod's containers.
     pub usage: Usage,
     /// Counters of the pod's network interface.
     pub network: Option<Network>,

@@ -24,7 +24,7 @@ pub struct NotReady {
 }
 
 impl NotReady {
-    /// A network that cannot connect pods yet, in containerd's wording.
+    /// Builds the `NetworkPluginNotReady` reason, with the same message as containerd.
     pub fn network(cause: impl std::fmt::Display) -> Self {
         Self { reason: "NetworkPluginNotReady".to_owned(), message: format!("Network plugin returns error: {cause}") }
     }
@@ -35,9 +35,9 @@ impl NotReady {
 pub struct RuntimeHandler {
     /// Empty for the default handler.
     pub name: String,
-    /// Whether it supports `recursiveReadOnly` volume mounts.
+    /// Whether the handler supports `recursiveReadOnly` volume mounts.
     pub recursive_read_only_mounts: bool,
-    /// Whether it supports `hostUsers: false`.
+    /// Whether the handler supports `hostUsers: false`.
     pub user_namespaces: bool,
 }
 
@@ -50,7 +50,7 @@ pub struct RuntimeStatus {
     pub network_not_ready: Option<NotReady>,
     /// The handlers that the node's status lists.
     pub handlers: Vec<RuntimeHandler>,
-    /// Whether it supports `supplementalGroupsPolicy`.
+    /// Whether the runtime supports `supplementalGroupsPolicy`.
     pub supplemental_groups_policy: bool,
 }
 
@@ -60,13 +60,13 @@ impl RuntimeStatus {
         self.handlers.iter().any(|handler| handler.name.is_empty() && handler.recursive_read_only_mounts)
     }
 
-    /// Why only `hostNetwork` pods can start, in Kubernetes' wording.
+    /// Returns the upstream kubelet's error message if the network is not ready. Only `hostNetwork` pods can start in that state.
     pub fn network_error(&self) -> Option<String> {
         let NotReady { reason, message } = self.network_not_ready.as_ref()?;
         Some(format!("container runtime network not ready: NetworkReady=false reason:{reason} message:{message}"))
     }
 
-    /// Why the node is not ready, in Kubernetes' wording.
+    /// Returns the upstream kubelet's error message if the runtime or its network is not ready.
     pub fn error(&self) -> Option<String> {
         let Some(NotReady { reason, message }) = &self.runtime_not_ready else { return self.network_error() };
         Some(format!("container runtime is down: RuntimeReady=false reason:{reason} message:{message}"))

@@ -13,8 +13,8 @@ use crate::{
     runtime::{Container, ContainerState},
 };
 
-/// The newest started container with this name or, with `previous`, the one in the status's `lastState`. During restart backoff
-/// these are the same.
+/// Returns the newest started container with this name or, if `previous` is set, the container in the status's `lastState`.
+/// During restart backoff both are the same container.
 pub fn choose(pod: &Pod, name: &str, previous: bool, containers: Vec<Container>) -> Option<Container> {
     let is_ours = |container: &Container| {
         container.name == name && container.labels.get("io.kubernetes.pod.uid").is_some_and(|own| own == model::uid(pod))
@@ -110,7 +110,7 @@ mod tests {
         assert_eq!(log(ended("b"), json!({}), false), path(3));
         assert_eq!(log(ended("b"), json!({}), true), None);
         assert_eq!(log(json!({"running": {}}), ended("a"), true), path(2));
-        assert_eq!(log(json!({"waiting": {}}), ended("b"), true), path(3), "it has not restarted");
+        assert_eq!(log(json!({"waiting": {}}), ended("b"), true), path(3), "the container has not restarted yet");
     }
 
     /// Asserts which containers are chosen for a status, without and with `previous`.
@@ -131,8 +131,12 @@ mod tests {
             words(json!([{"name": "c", "image": "", "imageID": "", "ready": false, "restartCount": 0, "state": state}]))
         };
         let container = "container \"c\" in pod \"p\" is";
-        assert_eq!(words(json!([])), format!("{container} not available"), "the node refused the pod");
-        assert_eq!(in_state(json!({"terminated": {"exitCode": 137}})), format!("{container} terminated"), "it never ran");
+        assert_eq!(words(json!([])), format!("{container} not available"), "pod rejected by kubelet admission");
+        assert_eq!(
+            in_state(json!({"terminated": {"exitCode": 137}})),
+            format!("{container} terminated"),
+            "container terminated without running"
+        );
         for (reason, told) in [
             ("PodInitializing", "PodInitializing"),
             ("ErrImagePull", "image can't be pulled"),

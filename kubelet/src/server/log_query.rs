@@ -244,7 +244,7 @@ mod tests {
         let both = [("query", "kontiki-a"), ("query", "kontiki-b"), ("query", "kontiki-c")];
         assert_eq!(ask(&both).await.unwrap(), (200, "a said\nb said\n\nlog not found for kontiki-c\n".to_owned()));
         assert_eq!(ask(&[("query", "/kontiki-a.log")]).await.unwrap(), (200, "a said\n".to_owned()));
-        assert_eq!(ask(&[]).await, None, "a path is no query");
+        assert_eq!(ask(&[]).await, None, "a request without parameters is not a log query");
         let (code, told) = ask(&[("query", "kontiki-a"), ("tailLines", "1")]).await.unwrap();
         assert!(code == 200 && told.contains("try without specifying options"), "{told}");
     }

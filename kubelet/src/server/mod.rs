@@ -122,7 +122,7 @@ impl Server {
         Ok(Self { listener, acceptor, shared })
     }
 
-    /// Serves until `cancel`.
+    /// Serves requests until `cancel` is triggered.
     pub async fn serve(self, cancel: CancellationToken) {
         let listener = match TcpListener::from_std(self.listener) {
             Ok(listener) => listener,

@@ -1,9 +1,9 @@
 //! Graceful node shutdown: terminates pods in order before the machine stops.
 //!
 //! It is triggered by SIGPWR to the agent, which `kontiki node stop` sends. The node reports that it is shutting down and admits
-//! no more pods. Pods leave their Services and are then terminated by priority ([`plan`], pure), each with a grace period, and become
-//! Failed. Without grace periods they only leave their Services, and start again after the boot. A kubelet that only exits (SIGTERM)
-//! does neither.
+//! no more pods. Pods are removed from their Services' endpoints, terminated in priority order ([`plan`], pure) with a grace
+//! period, and marked Failed. If no grace periods are configured, pods are only removed from the endpoints, and restart after the
+//! next boot. SIGTERM only stops the kubelet and does not affect pods.
 //!
 //! <https://kubernetes.io/docs/concepts/cluster-administration/node-shutdown/#graceful-node-shutdown>
 

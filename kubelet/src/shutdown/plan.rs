@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::Pod;
 
 use crate::pods::model;
 
-/// The lowest priority of a critical pod: that of `system-cluster-critical`.
+/// The priority of `system-cluster-critical`, which is the minimum for a critical pod.
 const CRITICAL_PRIORITY: i32 = 2_000_000_000;
 
 /// The grace period for pods from `priority` up to the next period's priority.
@@ -35,9 +35,9 @@ pub fn total(periods: &[Period]) -> Duration {
 /// Pods that are terminated concurrently.
 #[derive(Clone, Debug)]
 pub struct Group {
-    /// How long later groups wait for this one.
+    /// The group's grace period, which bounds how long it delays later groups.
     pub grace: Duration,
-    /// Each pod with its grace period, capped at the group's.
+    /// Each pod with its grace period, capped at the group's grace period.
     pub pods: Vec<(Arc<Pod>, Duration)>,
 }
 

@@ -9,11 +9,11 @@ use serde_json::Value;
 
 use crate::pods::{Handle, model};
 
-/// How long the EndpointSlices may take to change. It covers a failover of the controllers.
+/// Timeout for the EndpointSlices to be updated. Long enough for a controller failover.
 const SLICES_TIMEOUT: Duration = Duration::from_secs(7);
-/// The time for all proxies to apply that change, and for requests in progress.
+/// Delay after the EndpointSlice update, so that all proxies can apply it and in-flight requests can finish.
 const SETTLE: Duration = Duration::from_secs(2);
-/// The longest time that withdrawing one group of pods takes.
+/// The maximum time needed to remove one group of pods from their Services.
 pub const WITHDRAWAL_MAX: Duration = SLICES_TIMEOUT.saturating_add(SETTLE);
 
 pub async fn run(client: &Client, handle: &Handle, pods: Vec<Arc<Pod>>) {
@@ -29,7 +29,7 @@ pub async fn run(client: &Client, handle: &Handle, pods: Vec<Arc<Pod>>) {
                     let own: Vec<_> =
                         slices.items.iter().filter_map(|slice| slice["endpoints"].as_array()).flatten().filter(is_own).collect();
                     has_endpoints |= !own.is_empty();
-                    // Unlike `ready`, this also changes in a Service that publishes unready addresses.
+                    // Check `serving`, because `ready` stays true in a Service with `publishNotReadyAddresses`.
                     if own.iter().all(|endpoint| endpoint["conditions"]["serving"] == false) {
                         break;
                     }

@@ -33,8 +33,8 @@ pub fn is_mirror_of(pod: &Pod, of: &Pod) -> bool {
     annotation(pod, MIRROR).is_some_and(|hash| annotation(of, HASH) == Some(hash))
 }
 
-/// Plans the creations and deletions. `is_there` reports whether the pod with a UID still has a sandbox; its mirror is kept while
-/// it does.
+/// Plans the creation and deletion of mirror pods. `is_there` reports whether the static pod with a given UID still has a
+/// sandbox. An outdated mirror pod is kept until that sandbox is gone, unless it is marked for deletion.
 fn plan(statics: &[Arc<Pod>], api: &[Arc<Pod>], is_there: impl Fn(&str) -> bool) -> Vec<Step> {
     let name = |pod: &Pod| (model::namespace(pod).to_owned(), model::name(pod).to_owned());
     let stale = |pod: &&Arc<Pod>| {
@@ -49,7 +49,7 @@ fn plan(statics: &[Arc<Pod>], api: &[Arc<Pod>], is_there: impl Fn(&str) -> bool)
     gone.chain(statics.iter().filter(is_free).map(|of| Step::Create(Arc::clone(of)))).collect()
 }
 
-/// Reconciles mirror pods until `cancel`.
+/// Reconciles mirror pods until `cancel` is triggered.
 pub async fn run(options: &Options, pods: &Pods, cancel: CancellationToken) {
     let work = async {
         pods.synced().await;
@@ -154,6 +154,6 @@ mod tests {
         let mirror = mirror(&pod("a", json!({HASH: "1"}), false), &node);
         assert_eq!(mirror["metadata"]["annotations"][MIRROR], "1");
         assert_eq!(mirror["metadata"]["ownerReferences"][0]["uid"], "node-uid");
-        assert!(mirror["metadata"].get("uid").is_none(), "the API gives it its own");
+        assert!(mirror["metadata"].get("uid").is_none(), "the API server assigns the mirror pod's UID");
     }
 }

@@ -16,7 +16,8 @@ use super::{HASH, SEEN, SOURCE};
 pub fn read(text: &[u8], path: &Path, node_name: &str, seen: Timestamp) -> Result<Pod, String> {
     let complete = |pod| complete(pod, path, node_name, seen);
     let pod = kontiki_yaml::from_slice(text).map_err(|error| format!("couldn't parse as pod({error})")).and_then(complete);
-    // Released versions read YAML 1.2, where `yes` is a string. Their pods must survive an upgrade.
+    // Fall back to YAML 1.2, where `yes` is a string. Earlier Kontiki releases parse manifests that way, and their static pods
+    // must survive an upgrade.
     pod.or_else(|error| serde_norway::from_slice(text).ok().and_then(|pod| complete(pod).ok()).ok_or(error))
 }
 
@@ -157,7 +158,7 @@ mod tests {
         assert_ne!(uid(TEXT), uid(&TEXT.replace("nginx", "nginx:2")));
         assert_eq!(uid(TEXT).len(), 32);
         let copied = of(&TEXT.replace("{name: web", "{resourceVersion: \"7\", name: web")).unwrap();
-        assert!(crate::pods::model::is_static(&copied), "it was copied from the API");
+        assert!(crate::pods::model::is_static(&copied), "a manifest with a resourceVersion is still a static pod");
     }
 
     #[test]
@@ -182,13 +183,13 @@ mod tests {
         let error = of(&projected("{serviceAccountToken: {path: p}}")).unwrap_err();
         assert!(error.ends_with("serviceaccounts (via projected volumes)"), "{error}");
         let own = "{downwardAPI: {items: [{path: p, fieldRef: {fieldPath: metadata.name}}]}}";
-        assert!(of(&projected(own)).is_ok(), "the pod's own fields need no API");
+        assert!(of(&projected(own)).is_ok(), "downward API volumes are allowed");
         let environment = TEXT.replace("image: nginx", "image: nginx, envFrom: [{configMapRef: {name: m}}]");
         assert!(of(&environment).unwrap_err().ends_with("configmaps"));
     }
 
     #[test]
-    fn manifests_are_yaml_1_1() {
+    fn manifests_are_parsed_as_yaml_1_1() {
         let fields = "  <<: {hostNetwork: yes}\n  volumes: [{name: v, downwardAPI: {defaultMode: 0600}}]\n---\n";
         let spec = json!(of(&format!("{TEXT}{fields}")).unwrap().spec);
         assert_eq!(spec["hostNetwork"], true);

@@ -71,7 +71,7 @@ impl MemoryManager {
         if self.nodes.is_empty() || qos_class(pod) != "Guaranteed" {
             return wanted;
         }
-        // Regular init containers exit before these start, so they are not counted.
+        // Regular init containers are not counted, because they exit before the app containers start.
         for spec in containers.filter(|spec| model::list_of(pod, &spec.name) == "containers" || model::is_sidecar(spec)) {
             let resources = spec.resources.as_ref();
             let all = [resources.and_then(|own| own.limits.as_ref()), resources.and_then(|own| own.requests.as_ref())];
@@ -199,8 +199,8 @@ mod tests {
             memory.give(&pod, &model::containers(&pod)[0], near).map(|()| memory.of(uid, "a").unwrap())
         };
         assert_eq!(give("1", "5Mi", None).unwrap(), "0");
-        assert_eq!(give("2", "5Mi", Some(0b100)).unwrap(), "2", "the node that was agreed upon");
-        assert_eq!(give("3", "5Mi", Some(0b1)).unwrap(), "1", "the other has nothing left");
+        assert_eq!(give("2", "5Mi", Some(0b100)).unwrap(), "2", "the topology manager's NUMA node is preferred");
+        assert_eq!(give("3", "5Mi", Some(0b1)).unwrap(), "1", "the preferred NUMA node has too little free memory");
         assert!(
             give("4", "12Mi", None).unwrap_err().message.contains("failed to find"),
             "every NUMA node has a single-node allocation"
@@ -208,7 +208,7 @@ mod tests {
         memory.release("3");
         memory.release("2");
         assert_eq!(give("4", "12Mi", None).unwrap(), "1-2");
-        assert_eq!(give("5", "6Mi", None).unwrap(), "1-2", "neither is to be had without the other");
+        assert_eq!(give("5", "6Mi", None).unwrap(), "1-2", "NUMA nodes in use as a set cannot be assigned individually");
         assert!(give("6", "3Mi", None).is_err());
         let next = MemoryManager::new(root.path(), &machine, Some(&reserved));
         assert_eq!((next.of("4", "a").as_deref(), next.held_by("4", "a")[0].size), (Some("1-2"), 12 << 20));

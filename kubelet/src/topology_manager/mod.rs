@@ -19,7 +19,8 @@ use self::numa::Node;
 /// A bitmask of NUMA nodes.
 pub type Nodes = u64;
 
-/// The sets of NUMA nodes that have enough of a resource, each with whether it is of minimal size (preferred). Empty if none has.
+/// The sets of NUMA nodes that have enough of a resource, each with a flag that marks it as preferred (of minimal size). Empty if
+/// no set has enough.
 pub type Hints = Vec<(Nodes, bool)>;
 
 /// The bitmask of a single NUMA node.
@@ -64,7 +65,7 @@ pub enum Policy {
     None,
     /// Aligns as well as possible, and always admits the pod.
     BestEffort,
-    /// Requires as few NUMA nodes as would suffice on an idle machine.
+    /// Admits the pod only if it fits on the minimum number of NUMA nodes that it would need on an idle machine.
     Restricted,
     /// Requires a single NUMA node.
     SingleNode,
@@ -130,8 +131,8 @@ impl TopologyManager {
         }
     }
 
-    /// The best-effort fallback when no preferred set is common to all hints. Picks a set close in size to the minimum of the
-    /// most demanding resource.
+    /// The best-effort fallback when no preferred set is common to all hints. Picks a set whose size is close to the number of
+    /// NUMA nodes that the most demanding resource needs.
     fn compromise(&self, wishes: &[Hints]) -> Option<Nodes> {
         let wishes = || wishes.iter().filter(|hints| !hints.is_empty());
         let least = |hints: &Hints| hints.iter().map(|(nodes, _)| nodes.count_ones()).min();
@@ -182,7 +183,7 @@ mod tests {
         TopologyManager::new(Rules { policy, prefers_near, ..Rules::default() }, (0..4).map(node).collect()).unwrap()
     }
 
-    /// Hints for `amount`, where each NUMA node has the capacity `all` and its entry of `free` available.
+    /// Builds hints for `amount`, where every NUMA node has capacity `all` and node `i` has `free[i]` available.
     fn of(amount: u64, all: u64, free: [u64; 4]) -> Hints {
         let count = |nodes: Nodes, has: [u64; 4]| -> u64 {
             (0..).zip(has).filter(|(node, _)| nodes & bit(*node) != 0).map(|(_, amount)| amount).sum()
@@ -197,7 +198,7 @@ mod tests {
             assert_eq!(placement(policy, false).agree(&[processors.clone(), devices.clone()]), Ok(Some(0b100)), "{policy:?}");
         }
         assert_eq!(placement(Policy::None, false).agree(&[processors]), Ok(None));
-        assert_eq!(placement(Policy::SingleNode, false).agree(&[]), Ok(None), "who wishes nothing lies anywhere");
+        assert_eq!(placement(Policy::SingleNode, false).agree(&[]), Ok(None), "without hints there is no NUMA affinity");
     }
 
     #[test]
@@ -207,11 +208,15 @@ mod tests {
             assert_eq!(placement(policy, false).agree(&apart).unwrap_err().reason, "TopologyAffinityError", "{policy:?}");
         }
         let chosen = placement(Policy::BestEffort, false).agree(&apart).unwrap().unwrap();
-        assert_eq!(chosen.count_ones(), 1, "each comes from as near as it can");
+        assert_eq!(chosen.count_ones(), 1, "best-effort falls back to a single NUMA node");
         let wide = [of(6, 4, [4; 4])];
-        assert_eq!(placement(Policy::Restricted, false).agree(&wide), Ok(Some(0b11)), "no node has so much");
+        assert_eq!(
+            placement(Policy::Restricted, false).agree(&wide),
+            Ok(Some(0b11)),
+            "the request exceeds one NUMA node's capacity"
+        );
         assert!(placement(Policy::SingleNode, false).agree(&wide).is_err());
-        assert_eq!(placement(Policy::Restricted, true).agree(&wide), Ok(Some(0b110)), "those lie side by side");
+        assert_eq!(placement(Policy::Restricted, true).agree(&wide), Ok(Some(0b110)), "adjacent NUMA nodes are preferred");
     }
 
     #[test]

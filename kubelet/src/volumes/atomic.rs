@@ -32,7 +32,8 @@ pub fn write(folder: &Path, entries: &Entries, group: Option<u32>) -> io::Result
     let entries = &entries.collect::<io::Result<Entries>>()?;
     fs::create_dir_all(folder)?;
     fs::set_permissions(folder, fs::Permissions::from_mode(0o755))?;
-    // The link may have been tampered with, so trust and later delete its target only if this writer could have created it.
+    // The `..data` link may have been tampered with. Use its target, and later delete it, only if this writer could have created
+    // it.
     let old = fs::read_link(folder.join(DATA)).ok().filter(|old| is_own(old));
     if old.is_some() && is_current(folder, entries, group) {
         // The kubelet may have crashed between swapping `..data` and creating the user-visible links.
@@ -141,7 +142,7 @@ mod tests {
         assert_eq!(fs::read_to_string(path.join("d/b")).unwrap(), "2");
         let before = fs::read_link(path.join(DATA)).unwrap();
         write(path, &entries(&[("a", "1"), ("d/b", "2")]), None).unwrap();
-        assert_eq!(fs::read_link(path.join(DATA)).unwrap(), before, "nothing to do");
+        assert_eq!(fs::read_link(path.join(DATA)).unwrap(), before, "unchanged contents are not rewritten");
         write(path, &entries(&[("c", "3")]), None).unwrap();
         assert!(!path.join("a").exists() && !path.join(&before).exists());
         assert_eq!(fs::read_to_string(path.join("c")).unwrap(), "3");

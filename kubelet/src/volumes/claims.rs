@@ -1,4 +1,4 @@
-//! Resolves a PersistentVolumeClaim to its PersistentVolume, and that to a path on the node, an NFS server or a CSI driver.
+//! Resolves a PersistentVolumeClaim to the source of its PersistentVolume: a path on the node, an NFS server or a CSI driver.
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod, Volume};
 use kontiki_api::resources::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES};
@@ -166,7 +166,7 @@ mod tests {
         assert_eq!(refused(true, owned("2")).unwrap(), "PVC n/p-v was not created for pod n/p (pod is not owner)");
         let going =
             |finalizers: &[&str]| json!({"name": "c", "deletionTimestamp": "2026-01-01T00:00:00Z", "finalizers": finalizers});
-        assert_eq!(refused(false, going(&[PROTECTION])), None, "it waits for the pod");
+        assert_eq!(refused(false, going(&[PROTECTION])), None, "a deleted PVC is usable while it has the protection finalizer");
         assert_eq!(refused(false, going(&[])).unwrap(), "error processing PVC n/c: PVC is being deleted");
     }
 

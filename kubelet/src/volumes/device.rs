@@ -111,7 +111,7 @@ mod tests {
         };
         assert_eq!(found(&output(2, "")), Ok(None));
         assert_eq!(found(&output(0, "DEVNAME=/dev/x\nTYPE=xfs\n")), Ok(Some("xfs".to_owned())));
-        assert!(found(&output(0, "PTTYPE=gpt\n")).is_err(), "its partitions may hold data");
+        assert!(found(&output(0, "PTTYPE=gpt\n")).is_err(), "a partitioned device may hold data");
         assert!(found(&output(4, "")).is_err(), "the device's contents are unknown");
     }
 }

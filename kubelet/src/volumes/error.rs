@@ -28,7 +28,7 @@ pub struct Fault {
     message: String,
     /// Name of the PersistentVolume, if known.
     volume: Option<String>,
-    /// Whether it is a raw block volume.
+    /// Whether the volume is a raw block volume.
     is_block: bool,
 }
 

@@ -71,7 +71,11 @@ mod tests {
         fs::set_permissions(&path, fs::Permissions::from_mode(0o770)).unwrap();
         fs::write(path.join("file"), "x").unwrap();
         assert_eq!(make(root.path(), "pvc-1").unwrap(), path);
-        assert_eq!(path.metadata().unwrap().permissions().mode() & 0o7777, 0o770, "its owner changed it");
+        assert_eq!(
+            path.metadata().unwrap().permissions().mode() & 0o7777,
+            0o770,
+            "the mode of an existing directory is preserved"
+        );
         let other = make(root.path(), "pvc-2").unwrap();
         forget(root.path(), "pvc-1").unwrap();
         assert!(!path.exists() && other.exists());

@@ -28,7 +28,7 @@ pub struct Folder {
     pub inner: BTreeSet<PathBuf>,
 }
 
-/// Replaces the directory's files with `entries`. Blocks.
+/// Replaces the directory's files with `entries`. Performs blocking I/O.
 pub fn fill(folder: &Folder, entries: &Entries) -> io::Result<()> {
     let path = &folder.path;
     let outer = path.parent().unwrap_or(path);
@@ -46,7 +46,7 @@ pub fn fill(folder: &Folder, entries: &Entries) -> io::Result<()> {
     atomic::write(path, entries, folder.group)
 }
 
-/// The mount points of other volumes nested in this one, relative to it.
+/// Returns the mount points of other volumes nested in `volume`, relative to its mount path.
 pub fn inner(pod: &Pod, volume: &str) -> BTreeSet<PathBuf> {
     let mut found = BTreeSet::new();
     let containers = model::containers(pod).iter().chain(model::init_containers(pod));

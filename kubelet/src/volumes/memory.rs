@@ -15,7 +15,7 @@ use nix::{
 
 use crate::pods::{config, environment::Sources};
 
-/// Whether `at` is a mount point, detected by a device different from its parent's.
+/// Whether `at` is a mount point, detected by comparing its device ID with its parent directory's.
 pub fn is_mounted(at: &Path) -> bool {
     let device = |path: &Path| fs::metadata(path).map(|metadata| metadata.dev()).ok();
     at.parent().is_some_and(|outer| device(at).is_some_and(|own| device(outer) != Some(own)))
@@ -93,7 +93,7 @@ mod tests {
         assert_eq!(at.metadata().unwrap().mode() & 0o7777, 0o1777);
         fs::write(at.join("own"), "").unwrap();
         make(&at, 0o1777, 1 << 20).unwrap();
-        assert!(at.join("own").exists(), "it was made a second time");
+        assert!(at.join("own").exists(), "the tmpfs was mounted twice");
         super::super::remove(place.path()).unwrap();
     }
 }

@@ -3,8 +3,10 @@
 //! Prepares a directory for each volume from the ConfigMaps, Secrets, tokens and PVCs that it references, and keeps it up to
 //! date. CSI volumes come from [`crate::csi`]. The files of an API object change atomically, as in Kubernetes: a new directory is
 //! written next to the old one and the `..data` link is swapped.
-//! Invariant: containers can write anything to their volumes while the kubelet works there as root. The kubelet never follows
-//! their symbolic links and never waits for something that they can prolong indefinitely: [`crate::walk`], [`sub_path`].
+//!
+//! Invariant: volume contents are untrusted, because containers can modify them while the kubelet accesses them as root. The
+//! kubelet never follows a symbolic link out of a volume, and never waits on an operation that a container can prolong
+//! indefinitely. See [`crate::walk`] and [`sub_path`].
 
 mod atomic;
 mod claims;
@@ -242,8 +244,8 @@ pub async fn give(path: &Path, group: u32, pod: &Pod) -> Result<(), String> {
     given.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
 }
 
-/// The page size of a `HugePages` medium: the one in its name, or else the only one that the pod requests. `None` for other
-/// media.
+/// Returns the page size of a `HugePages` medium: the size in `HugePages-<size>`, or else the only size that the pod requests.
+/// `None` for other media.
 fn huge_page(pod: &Pod, medium: &str) -> Result<Option<u64>, String> {
     let Some(size) = medium.strip_prefix("HugePages") else { return Ok(None) };
     let pages = config::pod_resources(pod).pages;
@@ -294,7 +296,7 @@ pub async fn give_back(csi: &Csi, pod: &Path) -> std::io::Result<()> {
     first.and(removed(vec![own]).await)
 }
 
-/// Unmounts everything under a directory and deletes it. Blocks.
+/// Unmounts everything under a directory and deletes the directory. Performs blocking I/O.
 pub fn remove(folder: &Path) -> std::io::Result<()> {
     let folder = match folder.canonicalize() {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
@@ -306,13 +308,14 @@ pub fn remove(folder: &Path) -> std::io::Result<()> {
     let places: BTreeSet<&Path> = places.map(Path::new).filter(|at| at.starts_with(&folder)).collect();
     for at in places {
         let is_part = at.components().any(|name| name.as_os_str() == sub_path::FOLDER);
-        // It may have been detached with its parent.
+        // The mount may already have been detached with its parent.
         let _ = if is_part { sub_path::unmount(at) } else { umount2(at, MntFlags::MNT_DETACH) };
     }
     walk::remove(&folder)
 }
 
-/// Whether the pod has volumes that need refreshing: those backed by API objects, or that a driver may need to republish.
+/// Whether the pod has volumes that need refreshing, because they are backed by API objects or a CSI driver may need to republish
+/// them.
 pub fn changes(pod: &Pod) -> bool {
     let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
     volumes.iter().any(|volume| {

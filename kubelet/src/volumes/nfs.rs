@@ -55,7 +55,7 @@ impl Export {
         Self { name: name.to_owned(), source: format!("{server}:{path}"), options }
     }
 
-    /// Mounts the export under a pod's `volumes` directory. It stays mounted until that is removed.
+    /// Mounts the export under a pod's `volumes` directory. It stays mounted until the directory is removed.
     pub async fn show(&self, volumes: &Path) -> Result<PathBuf, String> {
         let words = |error: io::Error| error.to_string();
         let folder = volumes.join(FOLDER);

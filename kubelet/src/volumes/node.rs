@@ -1,7 +1,7 @@
 //! PVCs whose volume is located on the node itself.
 //!
-//! Several pods may use one local volume. Its files get the `fsGroup` of the first pod, before that pod's containers run, so each
-//! pod's directory has a link to the volumes that it uses.
+//! Several pods may use one local volume. Only the first pod's `fsGroup` is applied to the files, before that pod's containers
+//! start. To detect other users of a volume, each pod's directory holds a marker symlink to every local volume that the pod uses.
 
 use std::{
     fs, io,
@@ -146,8 +146,8 @@ mod tests {
         };
         assert_eq!(shown("0", None).await, 0o600, "a hostPath keeps its permissions");
         assert_eq!(shown("1", Some("")).await, 0o660);
-        assert_eq!(shown("1", Some("")).await, 0o600, "its own file, of a container that runs");
-        assert_eq!(shown("2", Some("")).await, 0o600, "another pod uses it");
+        assert_eq!(shown("1", Some("")).await, 0o600, "fsGroup is not reapplied for the same pod");
+        assert_eq!(shown("2", Some("")).await, 0o600, "fsGroup is not applied while another pod uses the volume");
         fs::remove_dir_all(root.path().join("pods")).unwrap();
         assert_eq!(shown("3", Some("")).await, 0o660);
         fs::remove_dir_all(&disk).unwrap();

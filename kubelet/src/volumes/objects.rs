@@ -1,6 +1,7 @@
-//! Watches the ConfigMaps and Secrets that pods reference, and notifies their workers of changes.
+//! Watches the ConfigMaps and Secrets that pods reference, and notifies the pod workers of changes.
 //!
-//! Each object is watched by name, because a node is not authorized to see any others. Its contents are read on demand.
+//! Each object is watched by name, because a node is only authorized to read the objects that its pods reference. Object contents
+//! are fetched on demand.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

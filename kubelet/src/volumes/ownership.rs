@@ -64,7 +64,8 @@ fn one(folder: BorrowedFd<'_>, name: impl Arg, follow: OFlags, group: u32) -> io
         Err(Errno::NOENT) => return Ok(()),
         held => held?,
     };
-    // Fails on servers with root squashing and on snapshots within a volume, but the pod may still be able to use the file.
+    // This fails on NFS servers with root squashing and on snapshots within a volume. Ignore the error, since the pod may still
+    // be able to use the file.
     if let Err(error) = change(&held, group) {
         tracing::debug!(group, %error, "cannot apply fsGroup to a file of a volume");
     }

@@ -99,7 +99,7 @@ fn hide(at: &Path) -> io::Result<()> {
 
 /// Lazily unmounts a subPath mount.
 pub fn unmount(at: &Path) -> nix::Result<()> {
-    // Make it private first, or unmounting its submounts would propagate to the volume.
+    // Make the mount private first, or unmounting its submounts would propagate to the volume.
     let _ = mount(None::<&str>, at, None::<&str>, MsFlags::MS_PRIVATE | MsFlags::MS_REC, None::<&str>);
     umount2(at, MntFlags::MNT_DETACH)
 }

@@ -7,7 +7,8 @@ use std::{
 
 use crate::kinds::{check::At, kind::Errors};
 
-/// Errors of the strict validation, which is newer than the fields. An object's existing values are exempt.
+/// The error messages specific to strict validation. Values that an object already has are exempt, because they may predate these
+/// rules.
 const NEWER_WORDS: [&str; 3] = [
     "must not have leading 0s in IP or prefix length",
     "must not have an IPv4-mapped IPv6 address",

@@ -78,7 +78,7 @@ struct ResourceEntry {
     storage_version_hash: String,
 }
 
-/// The resources of a group version; `None` for one that is not served.
+/// Returns the resources of a group version, or `None` if that version is not served.
 #[must_use]
 pub fn api_resource_list(served: Served<'_>, group: &str, version: &str) -> Option<ResourceList> {
     let mut resources = Vec::new();

@@ -164,10 +164,11 @@ impl Kubeconfig {
         self.contexts.iter().find(|named| named.name == self.current_context).map(|named| &named.context)
     }
 
-    /// The cluster and the user of the current context or, without one, the first of each. A missing user has no credentials.
+    /// Returns the cluster and the user of the current context. If there is no current context, returns the first cluster and the
+    /// first user. An undefined user resolves to empty credentials.
     ///
     /// # Errors
-    /// There is no such cluster.
+    /// The selected cluster is not defined.
     pub fn resolve(&self) -> Result<(Cluster, User), Error> {
         let context = self.context();
         let cluster = self.clusters.iter().find(|named| context.is_none_or(|context| named.name == context.cluster));

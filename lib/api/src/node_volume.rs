@@ -10,7 +10,7 @@ use crate::{
 
 /// Annotation with the node on which the built-in provisioner created a volume.
 pub const NODE_ANNOTATION: &str = "kontiki.io/node";
-/// Condition of a claim whose volume's node or directory is gone.
+/// Condition type that is set on a PVC when the node or directory that stored its volume no longer exists.
 pub const LOST_CONDITION: &str = "VolumeLost";
 /// Last segments of the topology keys with which CSI drivers select a single node.
 const NODE_KEYS: [&str; 6] = ["hostname", "node", "nodename", "nodeid", "instance", "metadata.name"];
@@ -20,7 +20,7 @@ const NODE_KEYS: [&str; 6] = ["hostname", "node", "nodename", "nodeid", "instanc
 pub struct Placement {
     /// `None` for a `hostPath` volume without node affinity, which has data wherever one of its pods ran.
     affinity: Option<NodeSelector>,
-    /// The nodes that the volume refers to by name. They match even if their Node or its labels are gone.
+    /// Node names that the volume refers to. These nodes match even if their Node object or its labels were deleted.
     names: Vec<String>,
 }
 
@@ -66,7 +66,7 @@ impl Placement {
 pub struct NodeVolume {
     /// Name of the PersistentVolume.
     pub name: String,
-    /// `NAMESPACE/NAME` of the claim that is or was bound to it.
+    /// `NAMESPACE/NAME` of the claim that is or was bound to the volume.
     pub claim: Option<String>,
     pub placement: Placement,
 }

@@ -1,7 +1,7 @@
 //! Reference documents served by Kubernetes v1.36, for tests that compare Kontiki's tables with them.
 //!
-//! The documents are not in the repository, so these tests are ignored by default. `make check` runs them if the
-//! directory that `KONTIKI_KUBERNETES_REFERENCE` names exists; see CONTRIBUTING.md.
+//! The documents are not in the repository, so these tests are ignored by default. `make check` runs them if
+//! `KONTIKI_KUBERNETES_REFERENCE` points to an existing directory; see CONTRIBUTING.md.
 
 use std::path::Path;
 

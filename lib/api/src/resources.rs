@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_follow_the_group_and_scope() {
+    fn url_path_depends_on_group_and_namespace() {
         assert_eq!(PODS.path("default", "web"), "/api/v1/namespaces/default/pods/web");
         assert_eq!(DEPLOYMENTS.path("", ""), "/apis/apps/v1/deployments");
         assert_eq!(NODES.path("", "a"), "/api/v1/nodes/a");

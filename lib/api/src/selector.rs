@@ -30,7 +30,7 @@ impl LabelSource for crate::object::Labels {
     }
 }
 
-/// The labels of a decoded object, or a pod template's, as a JSON object of strings.
+/// The labels of a decoded object or pod template, as a JSON object of strings.
 impl LabelSource for Value {
     fn label(&self, key: &str) -> Option<&str> {
         self.get(key)?.as_str()
@@ -46,9 +46,9 @@ pub enum Requirement {
     NotIn(String, Vec<String>),
     Exists(String),
     DoesNotExist(String),
-    /// The label is a number greater than this.
+    /// The label's value is an integer greater than the given bound.
     GreaterThan(String, i64),
-    /// The label is a number less than this.
+    /// The label's value is an integer less than the given bound.
     LessThan(String, i64),
 }
 

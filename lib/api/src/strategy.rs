@@ -18,7 +18,7 @@ pub struct Column {
     pub type_: &'static str,
     /// OpenAPI format; `name` marks the column with the object's name.
     pub format: &'static str,
-    /// 0 is always shown, 1 only with `-o wide`.
+    /// Columns with priority 0 are always shown; columns with priority 1 only with `-o wide`.
     pub priority: i32,
     pub description: &'static str,
 }
@@ -68,7 +68,8 @@ pub trait Strategy: Send + Sync + 'static {
         &[]
     }
 
-    /// Restores fields that an update through `/status` may not change: everything but status and most metadata.
+    /// Restores the fields that an update through `/status` may not change. Only the status and the metadata that the server does
+    /// not manage can change.
     fn prepare_for_status_update(&self, new: &mut Value, old: &Value) {
         let metadata = new["metadata"].take();
         if let Some((new, old)) = new.as_object_mut().zip(old.as_object()) {
@@ -134,7 +135,7 @@ pub trait Strategy: Send + Sync + 'static {
         &[]
     }
 
-    /// Paths that [`Strategy::field_value`] reads. Only these are decoded for it.
+    /// Paths that [`Strategy::field_value`] reads. Only these paths are decoded before it is called.
     fn selected_parts(&self) -> &'static [&'static str] {
         self.selectable_fields()
     }
@@ -176,7 +177,8 @@ pub trait Strategy: Send + Sync + 'static {
     }
 }
 
-/// The value at a path such as `spec.type`, as selectors compare it; an absent one is empty.
+/// Returns the value at a path such as `spec.type` as the string that field selectors compare. An absent field yields the empty
+/// string.
 pub(crate) fn selected_text(object: &Value, path: &str) -> String {
     match crate::object::field(object, path) {
         Value::String(text) => text.clone(),

@@ -93,7 +93,8 @@ pub struct Loop {
     pub kind: LoopKind,
     /// The list or map to iterate over.
     pub range: Expr,
-    /// Loop variable: the item or key, or the index or key if there is a second variable.
+    /// First loop variable. On its own, it is the list item or map key. If there is a second variable, it is the list index or
+    /// map key.
     pub first: String,
     /// Second variable: the item or value.
     pub second: Option<String>,

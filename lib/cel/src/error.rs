@@ -61,7 +61,7 @@ impl EvalError {
         Self::Failed(message.into())
     }
 
-    /// No function takes these arguments.
+    /// The error for arguments that match no overload of a function.
     #[must_use]
     pub fn no_such_overload() -> Self {
         Self::new("no such overload")

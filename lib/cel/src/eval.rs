@@ -190,7 +190,7 @@ impl Evaluation<'_> {
         Ok(values)
     }
 
-    /// An element of a list, map or object; an optional one may be absent.
+    /// Evaluates an element of a list, map or object literal. Returns `None` for an optional (`?x`) element that has no value.
     fn element(&mut self, expression: &Expr, optional: bool) -> std::result::Result<Option<Value>, EvalError> {
         let value = self.value(expression)?;
         match (optional, value) {

@@ -1,7 +1,7 @@
 //! Timestamps with the nanosecond precision and the range of `google.protobuf.Timestamp`.
 //!
-//! jiff's timestamps end one day before the end of the year 9999, and the last second of that year is commonly used to mean
-//! "never".
+//! `jiff::Timestamp` is not used because its range ends about one day before the end of the year 9999, and the last second of
+//! that year is commonly used to mean "never".
 
 use std::fmt;
 

@@ -14,7 +14,7 @@ use crate::{
 
 /// Capacity of the per-evaluation cache.
 const OWN_MAX: usize = 8;
-/// Capacity of the shared cache, and (below) the maximum size of one entry.
+/// Maximum number of entries in the shared cache. `KEPT_SIZE_MAX` is the maximum size of one entry.
 const KEPT_MAX: usize = 64;
 const KEPT_SIZE_MAX: usize = 4 << 10;
 

@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn long_chains_are_refused_before_they_exhaust_the_stack() {
+    fn long_operator_chains_are_rejected_without_stack_overflow() {
         let chains = |length: usize| {
             let nested = (0..length / 100).fold("1".to_owned(), |inner, _| format!("({inner}{})", " + 1".repeat(100)));
             ["1".to_owned() + &" + 1".repeat(length), "{}".to_owned() + &".a".repeat(length), nested]

@@ -6,7 +6,7 @@ use std::{cmp::Ordering, fmt};
 const SCALE: u32 = 9;
 const ONE: i128 = 1_000_000_000;
 
-/// A quantity: an exact multiple of a billionth.
+/// A fixed-point quantity with nano precision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Quantity {
     nanos: i128,

@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_line_is_a_signature() {
+    fn every_line_of_the_signature_table_is_parsed() {
         let count: usize = TABLE.values().map(Vec::len).sum();
         assert_eq!(count, include_str!("signatures.txt").lines().count());
         assert!(is_bare("sets.contains") && !is_bare("contains"));

@@ -84,13 +84,13 @@ impl Url {
         &self.scheme
     }
 
-    /// Name of the host with its port, if it has one.
+    /// The host, including the port if the URL has one.
     #[must_use]
     pub fn host(&self) -> &str {
         &self.host
     }
 
-    /// Name of the host, without brackets.
+    /// The host without the port and without the brackets of an IPv6 address.
     #[must_use]
     pub fn hostname(&self) -> &str {
         let name = self.host.strip_suffix(self.port()).map_or(self.host.as_str(), |name| match self.port() {

@@ -53,7 +53,7 @@ pub enum Value {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Key {
     Bool(bool),
-    /// An `int`, or a `uint` that fits in one.
+    /// An `int`, or a `uint` within the range of `int`.
     Int(i64),
     String(Arc<str>),
 }
@@ -157,7 +157,7 @@ impl Value {
         }
     }
 
-    /// Converts to a map key. Returns `None` if the value cannot be one.
+    /// Converts to a map key. Returns `None` if the value is not a valid key.
     #[must_use]
     pub fn as_key(&self) -> Option<Key> {
         Some(match self {

@@ -24,14 +24,14 @@ pub fn register(registry: &mut Registry) {
 #[derive(Debug)]
 struct Process;
 
-/// Positions in `/proc/self/stat` after the program's name, which may hold spaces.
+/// Field indexes in `/proc/self/stat`, counted from the first field after the command name, which may contain spaces.
 const USER_TIME: usize = 11;
 const SYSTEM_TIME: usize = 12;
 const START_TIME: usize = 19;
 const VIRTUAL_BYTES: usize = 20;
 const RESIDENT_PAGES: usize = 21;
 
-/// Process statistics; those that the system does not report are omitted.
+/// Process statistics from `/proc`. All are reported as zero if they cannot be read.
 #[derive(Debug, Default, PartialEq)]
 struct Stats {
     cpu_seconds: f64,
@@ -95,7 +95,7 @@ impl Collector for Process {
             ("process_resident_memory_bytes", "Resident memory size in bytes", stats.resident_bytes),
             ("process_open_fds", "Number of open file descriptors", open),
             ("process_max_fds", "Maximum number of open file descriptors", most),
-            // etcd's names for the same two metrics.
+            // etcd's names for `process_open_fds` and `process_max_fds`.
             ("os_fd_used", "Number of open file descriptors", open),
             ("os_fd_limit", "Maximum number of open file descriptors", most),
         ] {

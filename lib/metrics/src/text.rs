@@ -18,8 +18,9 @@ pub fn text(registry: &Registry) -> Result<String, Error> {
     Ok(plain(&open))
 }
 
-/// Converts OpenMetrics to the Prometheus text format. In OpenMetrics a counter's name lacks the `_total` suffix of its samples;
-/// here both have it, or neither ([`BareCounter`](crate::BareCounter)).
+/// Converts OpenMetrics to the Prometheus text format. In OpenMetrics, a counter's `HELP` and `TYPE` lines omit the `_total`
+/// suffix that its samples have. In the output, these lines use the same name as the samples, which has no suffix only for a
+/// [`BareCounter`](crate::BareCounter).
 fn plain(open: &str) -> String {
     let mut text = String::with_capacity(open.len());
     let mut help = None;

@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_and_strings_are_read_and_written_canonically() {
+    fn numeric_and_string_quantities_serialize_in_canonical_form() {
         for (list, written) in [
             (json!({"cpu": 2, "memory": "1024Mi", "pods": 1}), json!({"cpu": "2", "memory": "1Gi"})),
             (json!({"cpu": "0.0001", "memory": 1_000_000}), json!({"cpu": "1m", "memory": "1M"})),

@@ -8,14 +8,12 @@ use serde_json::Value;
 
 use crate::amounts::{Amounts, Resource};
 
-/// A VerticalPodAutoscaler.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Autoscaler {
     pub metadata: Metadata,
-    /// The target and the policies.
     pub spec: Spec,
-    /// Undecoded, because any recommender may write it.
+    /// Kept as raw JSON, because third-party recommenders may also write the status.
     pub status: Value,
 }
 
@@ -31,7 +29,6 @@ pub struct Metadata {
     pub creation_timestamp: Timestamp,
 }
 
-/// The spec of a VerticalPodAutoscaler.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Spec {
@@ -41,13 +38,14 @@ pub struct Spec {
     pub update_policy: UpdatePolicy,
     /// Constraints on recommendations.
     pub resource_policy: ResourcePolicy,
-    /// At most one; only the name is used. Empty selects the default recommender.
+    /// The recommender that is responsible for this autoscaler: at most one entry, of which only the name is used. An empty list
+    /// selects the default recommender.
     pub recommenders: Vec<Reference>,
     /// Not supported; decoded so that validation can reject it.
     pub startup_boost: Option<Value>,
 }
 
-/// An object in the autoscaler's namespace.
+/// A reference to an object in the autoscaler's namespace.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Reference {
@@ -64,14 +62,14 @@ pub struct UpdatePolicy {
     pub update_mode: UpdateMode,
     /// Overrides the number of live replicas below which no pod is evicted.
     pub min_replicas: Option<i64>,
-    /// All must hold for a running pod to be updated.
+    /// A running pod is updated only if all of these requirements are met.
     pub eviction_requirements: Vec<EvictionRequirement>,
     /// Overrides how soon after a container's start an OOM kill triggers an update.
     #[serde(rename = "evictAfterOOMSeconds")]
     pub evict_after_oom_seconds: Option<u32>,
 }
 
-/// How recommendations reach pods. Every mode but `Off` applies them to new pods.
+/// How recommendations are applied to pods. Every mode except `Off` applies them to new pods.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 pub enum UpdateMode {
     /// Pods are never changed.
@@ -82,13 +80,14 @@ pub enum UpdateMode {
     #[default]
     #[serde(alias = "Auto")]
     Recreate,
-    /// Running pods are resized, and evicted if that fails.
+    /// Running pods are resized in place, and evicted if the resize fails.
     InPlaceOrRecreate,
     /// Running pods are resized, and never evicted.
     InPlace,
 }
 
-/// Holds if the target of at least one of the resources differs from the request in the given direction.
+/// A precondition for updating a pod. It is met if, for at least one of `resources`, the recommended target differs from the
+/// current request in the given direction.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct EvictionRequirement {
@@ -97,12 +96,12 @@ pub struct EvictionRequirement {
     pub change_requirement: ChangeRequirement,
 }
 
-/// The direction of a change.
+/// The direction in which the recommended target must differ from the current request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 pub enum ChangeRequirement {
-    /// The container grows.
+    /// The update increases the container's request.
     TargetHigherThanRequests,
-    /// The container shrinks.
+    /// The update decreases the container's request.
     TargetLowerThanRequests,
 }
 
@@ -110,7 +109,7 @@ pub enum ChangeRequirement {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ResourcePolicy {
-    /// The policy named `*` applies to containers that have none of their own.
+    /// The policy named `*` applies to containers without a policy of their own.
     pub container_policies: Vec<ContainerPolicy>,
 }
 
@@ -120,13 +119,13 @@ pub struct ResourcePolicy {
 pub struct ContainerPolicy {
     /// A container's name, or `*`.
     pub container_name: String,
-    /// `Off` excludes the container.
+    /// `Off` excludes the container from autoscaling.
     pub mode: String,
     /// Lower limits of the recommendation.
     pub min_allowed: Amounts,
     /// Upper limits of the recommendation; zero sets no limit.
     pub max_allowed: Amounts,
-    /// CPU and memory by default.
+    /// The resources to autoscale. Defaults to CPU and memory.
     pub controlled_resources: Option<Vec<String>>,
     /// `RequestsAndLimits` by default, or `RequestsOnly`.
     pub controlled_values: String,
@@ -136,7 +135,7 @@ pub struct ContainerPolicy {
     pub oom_min_bump_up: Value,
     /// Overrides the length of the intervals whose memory peaks are recorded.
     pub memory_aggregation_interval_seconds: Option<u32>,
-    /// Overrides the number of intervals for which an unused history is kept.
+    /// Overrides the number of memory aggregation intervals for which an unused usage history is kept.
     pub memory_aggregation_interval_count: Option<u64>,
     /// Not supported; decoded so that validation can reject it.
     pub startup_boost: Option<Value>,
@@ -149,11 +148,11 @@ pub struct Recommendation {
     pub container_name: String,
     /// The requests to set.
     pub target: Amounts,
-    /// A pod that requests less is updated.
+    /// A pod is updated if the container's request is below this bound.
     pub lower_bound: Amounts,
-    /// A pod that requests more is updated.
+    /// A pod is updated if the container's request is above this bound.
     pub upper_bound: Amounts,
-    /// The target without `minAllowed` and `maxAllowed`.
+    /// The target before it is clamped to `minAllowed` and `maxAllowed`.
     pub uncapped_target: Amounts,
 }
 
@@ -185,7 +184,7 @@ impl ContainerPolicy {
         self.mode != "Off" && self.controlled_resources.as_ref().is_none_or(is_listed)
     }
 
-    /// Whether limits keep their ratio to the requests.
+    /// Whether limits are scaled in proportion to the requests.
     pub fn scales_limits(&self) -> bool {
         self.controlled_values != "RequestsOnly"
     }

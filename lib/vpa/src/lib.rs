@@ -1,7 +1,7 @@
-//! The part of the Vertical Pod Autoscaler that its admission plugin and its controllers share. No I/O.
+//! Vertical Pod Autoscaler logic shared by the admission plugin and the controllers. No I/O.
 //!
-//! Invariant: both select a pod's autoscaler with [`target`] and compute the pod's resources with [`sizing`], so a pod that the
-//! updater evicts is replaced by one that it accepts.
+//! Invariant: the plugin and the controllers both select a pod's autoscaler with [`target`] and compute the pod's resources with
+//! [`sizing`]. The replacement of an evicted pod therefore gets resources that the updater accepts.
 //! <https://github.com/kubernetes/autoscaler/tree/master/vertical-pod-autoscaler>
 
 pub mod amounts;
@@ -28,5 +28,6 @@ pub const AUTOSCALERS: ResourceKey = ResourceKey {
 pub const CHECKPOINTS: ResourceKey =
     ResourceKey { plural: "verticalpodautoscalercheckpoints", kind: "VerticalPodAutoscalerCheckpoint", ..AUTOSCALERS };
 
-/// Namespace and name of the ConfigMap that exists while upstream's components are installed. It suspends the admission plugin.
+/// Namespace and name of the ConfigMap that exists while the upstream VPA components are installed. The built-in admission plugin
+/// is suspended while this ConfigMap exists.
 pub const STANDBY_CONFIG_MAP: (&str, &str) = ("kube-system", "kontiki-vpa-standby");

@@ -7,7 +7,8 @@ use kontiki_api::{
 };
 use serde_json::Value;
 
-/// Adds a new pod to the usage in the status of each quota. If it exceeds one, returns the reason and changes none.
+/// Adds a new pod's usage to `status.used` of each quota. If any quota rejects the pod, returns the reason and leaves all quotas
+/// unchanged.
 pub fn charge(quotas: &mut [Value], pod: &Value, now: Timestamp) -> Result<(), String> {
     let change = Change { evaluator: Evaluator::new("", "pods"), object: pod, old: &Value::Null, is_status: false };
     let charges: Vec<List> = quotas.iter().map(|quota| admit(&change, quota, now)).collect::<Result<_, _>>()?;

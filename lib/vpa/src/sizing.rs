@@ -1,6 +1,6 @@
-//! Computes the requests and limits that a recommendation gives a pod, within the resource policy and the LimitRanges.
+//! Computes a pod's requests and limits from a recommendation, within the resource policy and the LimitRanges.
 //!
-//! Invariant: the result satisfies the LimitRanges. A resource for which no such result is found stays unchanged.
+//! Invariant: the result satisfies the LimitRanges. A resource is left unchanged if no values that satisfy them are found.
 
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -16,9 +16,9 @@ use crate::{
 pub struct PodSpec {
     /// The containers that are scaled.
     pub containers: Vec<Container>,
-    /// Not scaled, but they count against a LimitRange of type `Pod`.
+    /// Init containers are not scaled, but they count against a LimitRange of type `Pod`.
     pub init_containers: Vec<Container>,
-    /// Pod-level resources. A pod that has any is not scaled.
+    /// Pod-level resources. A pod that sets pod-level CPU or memory is not scaled.
     pub resources: Requirements,
 }
 
@@ -52,7 +52,7 @@ struct LimitRangeItem {
     max_limit_request_ratio: Value,
 }
 
-/// The intersection of the LimitRanges of one type for one resource.
+/// The combined (strictest) constraints on one resource from all LimitRange items of one type, `Container` or `Pod`.
 struct Range {
     min: i64,
     max: i64,
@@ -92,7 +92,7 @@ pub struct Size {
     pub request: i64,
     /// The new limit; `None` leaves the limit as it is.
     pub limit: Option<i64>,
-    /// The requests that need no update. They include `request`.
+    /// A current request within this range needs no update. The range always contains `request`.
     pub bounds: std::ops::RangeInclusive<i64>,
     /// False if the recommender reports only a target.
     pub has_bounds: bool,
@@ -104,14 +104,15 @@ impl Size {
         self.current.is_none_or(|current| !self.bounds.contains(&current))
     }
 
-    /// Whether a new pod gets this size. A request within the bounds is not lowered: while the history is short, the target
-    /// reflects little more than an idle start.
+    /// Whether this size is applied to a new pod. A request within the bounds is not lowered, because with a short usage history
+    /// the target mostly reflects the idle period after startup.
     pub fn applies_to_new_pod(&self) -> bool {
         !self.has_bounds || self.is_outside_bounds() || Some(self.request) >= self.current
     }
 
-    /// Whether the request changes by more than a rounding error: 1%, or 2 units. Limits are rounded when they are scaled, so
-    /// the size of a pod that is already scaled can differ that much from the size of its template.
+    /// Whether the request changes by more than a rounding error: 1% or 2 units, whichever is larger. Limits are rounded when
+    /// they are scaled, so the size computed for an already scaled pod can differ by this much from the size computed for its
+    /// template.
     pub fn is_change(&self) -> bool {
         self.current.is_none_or(|current| (self.request - current).abs() > (current / 100).max(2))
     }
@@ -126,7 +127,7 @@ pub fn sizes(autoscaler: &Autoscaler, pod: &PodSpec, limit_ranges: &[Value]) -> 
     let mut all = Vec::new();
     for resource in Resource::ALL {
         let [container_range, pod_range] = ["Container", "Pod"].map(|kind| Range::new(limit_ranges, kind, resource));
-        // `factor` is a fraction by which all targets are multiplied to fit the pod's range.
+        // All targets are multiplied by `factor`, a (numerator, denominator) pair, to fit the pod-level LimitRange.
         let size = |(index, container): (usize, &Container), factor: (i64, i64)| {
             let policy = Some(autoscaler.spec.policy(&container.name)).filter(|policy| policy.controls(resource))?;
             let recommendation = recommendations.iter().find(|one| one.container_name == container.name)?;
@@ -177,7 +178,8 @@ pub fn sizes(autoscaler: &Autoscaler, pod: &PodSpec, limit_ranges: &[Value]) -> 
     all
 }
 
-/// Selects some of a pod's sizes. The other containers' sizes of a resource are added if a LimitRange for the pod requires them.
+/// Returns the sizes for which `is_wanted` is true. If applying only these sizes would violate the pod-level LimitRange of a
+/// resource, returns the sizes of all containers for that resource.
 pub fn select(pod: &PodSpec, sizes: &[Size], limit_ranges: &[Value], is_wanted: impl Fn(&Size) -> bool) -> Vec<Size> {
     let of_resource = |resource: Resource| {
         let all = sizes.iter().filter(|size| size.resource == resource);

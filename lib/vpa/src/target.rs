@@ -1,4 +1,4 @@
-//! Selects the autoscaler of a pod by the pod's chain of controllers, such as its ReplicaSet and that one's Deployment.
+//! Selects a pod's autoscaler by the pod's chain of controllers, such as its ReplicaSet and the ReplicaSet's Deployment.
 
 use kontiki_api::resources::{
     CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, REPLICA_SETS, REPLICATION_CONTROLLERS, ResourceKey, STATEFUL_SETS,
@@ -10,19 +10,21 @@ use crate::api::{Autoscaler, Reference, UpdateMode};
 pub const OWNERS_MAX: usize = 4;
 
 impl Reference {
-    /// The resource, if this is a built-in workload. A chain of controllers ends at any other kind.
+    /// Returns the referenced resource if it is a built-in workload kind. Owner references are not followed beyond any other
+    /// kind.
     pub fn workload(&self) -> Option<ResourceKey> {
         let workloads = [REPLICA_SETS, DEPLOYMENTS, STATEFUL_SETS, DAEMON_SETS, JOBS, CRON_JOBS, REPLICATION_CONTROLLERS];
         workloads.into_iter().find(|key| key.kind == self.kind && key.api_version() == self.api_version)
     }
 
-    /// Whether this target is one of a pod's controllers. As upstream, it ignores `apiVersion`, which is optional.
+    /// Whether this target is one of a pod's controllers. As in the upstream VPA, the optional `apiVersion` is ignored.
     pub fn is_among(&self, owners: &[Self]) -> bool {
         owners.iter().any(|owner| owner.kind == self.kind && owner.name == self.name)
     }
 }
 
-/// The autoscaler that sets the resources of a pod with these controllers: the oldest that targets one and is not `Off`.
+/// Returns the autoscaler that sets the resources of a pod whose controllers are `owners`: the oldest autoscaler that targets one
+/// of the owners and whose update mode is not `Off`.
 pub fn controlling<'a>(autoscalers: impl Iterator<Item = &'a Autoscaler>, owners: &[Reference]) -> Option<&'a Autoscaler> {
     autoscalers
         .filter(|autoscaler| autoscaler.spec.update_policy.update_mode != UpdateMode::Off)

@@ -1,4 +1,4 @@
-//! The checks of a VerticalPodAutoscaler that upstream's CRD leaves to its admission webhook.
+//! Validation of a VerticalPodAutoscaler beyond the CRD schema. The upstream VPA performs these checks in its admission webhook.
 
 use kontiki_api::field::FieldError;
 use serde_json::{Value, json};
@@ -10,7 +10,7 @@ use crate::{
 
 const NO_STARTUP_BOOST: &str = "the built-in autoscaler does not support startup boosts";
 
-/// Every error in a spec that conforms to the CRD's schema.
+/// Returns all validation errors of a spec that has already passed CRD schema validation.
 pub fn validate(spec: &Spec) -> Vec<FieldError> {
     let mut errors = Vec::new();
     for (field, value) in [("kind", &spec.target_ref.kind), ("name", &spec.target_ref.name)] {
@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_error_names_its_field() {
+    fn validation_errors_report_the_invalid_field() {
         let policy = json!({
             "controlledResources": ["cpu", "gpu"], "minAllowed": {"cpu": 2, "memory": "-1"}, "maxAllowed": {"cpu": "1"},
             "oomBumpUpRatio": "0.5", "oomMinBumpUp": -1,

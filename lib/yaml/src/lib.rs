@@ -39,7 +39,7 @@ pub fn unmarshal_error(repeated: &[String]) -> String {
     format!("yaml: unmarshal errors:\n  {}", repeated.join("\n  "))
 }
 
-/// Decodes the first document of a body and ignores the others; JSON is YAML. An empty document is null.
+/// Decodes the first document of a YAML or JSON body and ignores the remaining documents. An empty document decodes to null.
 ///
 /// # Errors
 /// The syntax is invalid, or the document exceeds the nesting or alias expansion limit.
@@ -71,7 +71,7 @@ pub fn decode(body: &[u8]) -> Result<Document, String> {
     Ok(Document { value, repeated })
 }
 
-/// The faster path for a document that is a JSON object.
+/// Fast path for a document that is a JSON object. Returns `None` for any other document.
 fn decode_json(text: &[u8]) -> Option<Document> {
     if !text.trim_ascii_start().starts_with(b"{") {
         return None;
@@ -93,8 +93,9 @@ fn parse_first<'de, S: DeserializeSeed<'de>>(text: &'de [u8], seed: S) -> Result
         .map_or_else(|| Err(serde_norway::Error::custom("no document")), |first| seed.deserialize(first))
 }
 
-/// Describes the duplicate keys that a pass has counted. The parsers reveal a position only in an error, so `fail` runs a pass that
-/// stops at one duplicate, and returns the line and the message.
+/// Returns messages with line numbers for the duplicate keys that `pass` counted. The parsers report positions only in errors, so
+/// the document is reparsed for each duplicate: `fail` runs a pass that fails at that duplicate, and returns the error's line and
+/// message.
 fn locate_duplicates(pass: &Pass<'_>, fail: impl Fn(&Pass<'_>) -> Option<(usize, String)>) -> Vec<String> {
     let count = pass.duplicates().min(REPEATED_MAX).min(1 + READ_AGAIN_MAX / pass.text.len().max(1));
     let describe = |(line, error): (usize, String)| {
@@ -110,7 +111,7 @@ fn is_deep(text: &[u8]) -> bool {
     let (mut depth, mut before) = (0_usize, b'\n');
     text.iter().any(|byte| {
         match byte {
-            // After any other character, the bracket is part of a scalar.
+            // A bracket opens a flow collection only after one of these characters. Otherwise it is part of a scalar.
             b'[' | b'{' if b"[{,:-?\n".contains(&before) => depth += 1,
             b']' | b'}' => depth = depth.saturating_sub(1),
             _ => {}
@@ -130,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn yaml_and_json_read_the_same() {
+    fn equivalent_yaml_and_json_decode_to_the_same_value() {
         let wanted = json!({"a": [1, "x", null, true, 1.5], "80": {"b": {}}});
         for text in [
             "a: [1, x, null, true, 1.5]\n80:\n  b: {}\n",
@@ -176,7 +177,7 @@ mod tests {
         assert_eq!(decode(b"\xff\xfea").unwrap_err(), "yaml: incomplete UTF-16 character");
     }
 
-    /// The expected values are those that kube-apiserver v1.34 stores.
+    /// The expected values match the values that kube-apiserver v1.34 stores.
     #[test]
     fn tags_keys_and_anchors_are_read_as_by_kube_apiserver() {
         for (text, expected) in [
@@ -243,7 +244,7 @@ mod tests {
         let deep = format!("{}{}", "[".repeat(1_000_000), "]".repeat(1_000_000));
         assert_eq!(decode(deep.as_bytes()).unwrap_err(), "yaml: exceeded max depth of 1000");
         let colours = format!("text: \"{}\"", "\\e[31m".repeat(2000));
-        assert!(decode(colours.as_bytes()).is_ok(), "brackets in a text are no lists");
+        assert!(decode(colours.as_bytes()).is_ok(), "brackets in a string do not count toward the nesting depth");
         let deep = format!("{}{}", r#"{"a":"#.repeat(10_000), "}".repeat(10_000));
         assert!(decode(deep.as_bytes()).is_err());
     }

@@ -21,19 +21,19 @@ const NODE_COST: usize = 8;
 
 /// The state of one pass over a document.
 pub struct Pass<'t> {
-    /// The document.
     pub text: &'t [u8],
     budget: Cell<usize>,
     duplicates: Cell<usize>,
-    /// The duplicate key, counted from 1, at which the pass fails.
+    /// If set, the pass fails at the duplicate key with this 1-based index.
     stop_at: Option<usize>,
     tagged_nodes: Cell<usize>,
-    /// Which of the tagged nodes are scalars. The parser returns a scalar's own text only if that is known before it is read.
+    /// Sequence numbers of the tagged nodes that are scalars. The parser returns a scalar's original text only if the node is
+    /// requested as a string, so the first pass records these nodes for the next pass.
     tagged_scalars: RefCell<HashSet<usize>>,
 }
 
 impl<'t> Pass<'t> {
-    /// The first pass.
+    /// Creates the state for the first pass.
     pub fn new(text: &'t [u8]) -> Self {
         Self {
             text,
@@ -45,7 +45,7 @@ impl<'t> Pass<'t> {
         }
     }
 
-    /// Starts another pass, reusing the tagged scalars that this one found.
+    /// Creates the state for another pass, reusing the tagged scalars that `self` found.
     pub fn again(&self, stop_at: Option<usize>) -> Self {
         Self { stop_at, tagged_scalars: self.tagged_scalars.clone(), ..Self::new(self.text) }
     }
@@ -55,7 +55,7 @@ impl<'t> Pass<'t> {
         !self.tagged_scalars.borrow().is_empty()
     }
 
-    /// Duplicate keys so far.
+    /// Returns the number of duplicate keys found so far.
     pub fn duplicates(&self) -> usize {
         self.duplicates.get()
     }
@@ -78,7 +78,7 @@ impl<'t> Pass<'t> {
     }
 }
 
-/// Any node but a key.
+/// Deserializes any YAML node other than a map key into a JSON value.
 #[derive(Clone, Copy)]
 pub struct Node<'p>(pub &'p Pass<'p>);
 
@@ -143,7 +143,7 @@ impl<'de> Visitor<'de> for Node<'_> {
         self.0.spend(value.len()).map(|()| value.into())
     }
 
-    /// A node with a tag, which arrives without its first `!`. The tag of a collection is ignored.
+    /// Visits a tagged node. The parser passes the tag without its first `!`. Tags on collections are ignored.
     fn visit_enum<A: EnumAccess<'de>>(self, tagged: A) -> Result<Value, A::Error> {
         let (tag, content) = tagged.variant::<String>()?;
         let number = self.0.tagged_nodes.replace(self.0.tagged_nodes.get() + 1);
@@ -188,7 +188,7 @@ impl<'de> Visitor<'de> for Node<'_> {
     }
 }
 
-/// The members that a merge key adds. Among several maps, the first that has a member wins.
+/// Returns the entries that a merge key (`<<`) adds. If several merged maps have the same key, the first map's value wins.
 fn merged(value: Value) -> Option<Map<String, Value>> {
     match value {
         Value::Object(members) => Some(members),
@@ -201,7 +201,7 @@ fn merged(value: Value) -> Option<Map<String, Value>> {
     }
 }
 
-/// A key of a map, as a string; `None` for the merge key.
+/// Deserializes a map key into a string, or into `None` for the merge key (`<<`).
 struct Key<'s, 'p> {
     pass: &'p Pass<'p>,
     seen: &'s mut HashSet<String>,

@@ -19,10 +19,10 @@ pub fn is_plain(document: &[u8], scalar: &str) -> bool {
     !matches!(rest.get(scalar.len()), Some(b'"' | b'\'')) && !before.trim_ascii_end().ends_with(b":str>")
 }
 
-/// Resolves a scalar that has a tag. Unknown tags make it a string.
+/// Resolves a tagged scalar. A scalar with an unknown tag resolves to a string.
 ///
 /// # Errors
-/// The scalar is not of the tag's type.
+/// The scalar is not valid for the tag's type.
 pub fn tagged(tag: &str, scalar: String) -> Result<Value, String> {
     let is_of_type = match tag {
         "!null" => Value::is_null,

@@ -1,13 +1,13 @@
-//! Rewrites of the two constructs that serde_norway reads differently from go-yaml. Pure.
+//! Rewrites the two constructs that serde_norway reads differently from go-yaml: `\'` escapes and redefined anchors. Pure.
 //!
-//! Only a parser can distinguish them from the same characters in a scalar or comment, so each is located by the position of a parse
-//! error. That takes one pass per occurrence, within a budget.
+//! Only a parser can distinguish these constructs from the same characters in a scalar or comment, so each occurrence is located
+//! by the position of a parse error. This takes one parse per occurrence, and the total number of parsed bytes is limited.
 
 use std::{borrow::Cow, collections::BTreeMap, marker::PhantomData};
 
 use serde::de::IgnoredAny;
 
-/// Bytes that one rewrite may parse.
+/// Maximum total number of bytes that one rewrite may parse, across all its passes.
 const PARSED_BYTES_MAX: usize = 8 << 20;
 /// A reserved indicator: an error at the start of a token, and an ordinary character in a scalar or comment.
 const MASK: u8 = b'@';
@@ -33,11 +33,11 @@ pub fn unescape_apostrophes(text: &mut Cow<'_, [u8]>) -> Result<(), String> {
     Ok(())
 }
 
-/// Gives each definition of an anchor name its own name. serde_norway resolves an alias of a redefined anchor to whichever anchor is
-/// defined next.
+/// Gives each definition of a redefined anchor a unique name, and updates its aliases. Otherwise serde_norway resolves an alias
+/// of a redefined anchor to whichever anchor is defined next.
 ///
 /// # Errors
-/// The budget is exceeded.
+/// The parsing budget is exceeded.
 pub fn rename_redefined_anchors(text: &mut Cow<'_, [u8]>) -> Result<(), String> {
     let candidates = candidates(text);
     if candidates.is_empty() {

@@ -2,10 +2,11 @@
 
 use std::borrow::Cow;
 
-/// Makes `!!name` a local tag. serde_norway passes those to the visitor; it resolves the others by YAML 1.2 or drops them.
+/// A directive that turns `!!name` into a local tag. serde_norway passes local tags to the visitor, whereas it resolves standard
+/// tags by YAML 1.2 rules or drops them.
 const TAG_DIRECTIVE: &str = "%TAG !! !!\n";
 
-/// Converts UTF-16 that has a byte order mark, and removes the mark.
+/// Converts a body with a UTF-16 byte order mark to UTF-8. Removes any byte order mark.
 ///
 /// # Errors
 /// The UTF-16 is malformed.
@@ -24,7 +25,7 @@ pub fn to_utf8(body: &[u8]) -> Result<Cow<'_, [u8]>, String> {
 pub struct Source<'a> {
     /// The document with the comments and directives before it.
     pub text: Cow<'a, [u8]>,
-    /// Lines at the start of `text` that are not in the body.
+    /// Number of lines that were prepended to `text` and are not in the original body.
     pub added_lines: usize,
     has_start_marker: bool,
     redefines_standard_tags: bool,

@@ -1,8 +1,8 @@
-//! Deserializes a configuration file into a typed value. Errors name the key. Pure.
+//! Deserializes a configuration file into a typed value. Errors include the path of the invalid key. Pure.
 //!
-//! As in Go, null is an empty string, list, map or struct, or false. Unlike Kubernetes, a string field also accepts an unquoted
-//! number or boolean, and gets its text as written: Kontiki's releases have written and accepted such files, and the name of an
-//! encryption key, for example, must not change from `01` to `1`.
+//! As in Go, null decodes to an empty string, list, map or struct, or to false. Unlike in Kubernetes, a string field also accepts
+//! an unquoted number or boolean and receives its source text. Released Kontiki versions write and accept such files, and the
+//! name of an encryption key, for example, must not change from `01` to `1`.
 
 use std::fmt;
 
@@ -20,7 +20,7 @@ use super::{decode, parse_first, to_utf8, unmarshal_error};
 /// A syntax error with its line, or an invalid value with its key.
 #[derive(Debug)]
 pub struct Error {
-    /// Such as `rules[0].level`; empty for the whole document.
+    /// Path of the invalid key, such as `rules[0].level`; empty for the whole document.
     key: String,
     message: String,
 }
@@ -98,7 +98,7 @@ impl<'a> Field<'a> {
         error
     }
 
-    /// The scalar as it is written. `None` if it comes from a merge key.
+    /// Returns the scalar's source text, or `None` if the value comes from a merge key.
     fn source_text(&self) -> Option<String> {
         let text = to_utf8(self.text).ok()?;
         parse_first(&text, ScalarAt(&self.path)).ok().flatten()
@@ -166,7 +166,7 @@ impl<'de> Deserializer<'de> for Field<'_> {
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        // A derived struct would accept a list of its fields' values.
+        // Reject lists, because a derived `Deserialize` implementation would accept a list as the struct's field values.
         if self.value.is_array() {
             return Err(self.locate(de::Error::invalid_type(Unexpected::Seq, &visitor)));
         }
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_are_yaml_1_1_and_null_is_empty() {
+    fn fields_follow_yaml_1_1_and_null_decodes_to_the_empty_value() {
         let expected = Entry { enabled: true, mode: Some(0o644), ..Entry::default() };
         assert_eq!(parse("<<: {enabled: yes}\nmode: 0644\n---\n"), Ok(expected));
         for empty in ["", "{name: null, enabled: null, mode: null, items: null}"] {
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn string_fields_keep_their_text() {
+    fn string_fields_keep_the_source_text_of_unquoted_numbers_and_booleans() {
         for name in ["no", "True", "01", "1_000", "1.10", "0x10"] {
             assert_eq!(parse(&format!("items: [{{}}, {{name: {name}, mode: 1}}, {{}}]")).unwrap().items[1].name, name);
         }

@@ -71,7 +71,7 @@ fn write_leaf(text: &mut String, value: &Value, indent: usize) {
     match value {
         Value::String(words) if is_block(words) => return write_block(text, words, indent),
         Value::String(words) => write_word(text, words),
-        // Also `{}` and `[]`.
+        // Numbers, booleans, null, `{}` and `[]` are written as in JSON.
         other => text.push_str(&other.to_string()),
     }
     text.push('\n');

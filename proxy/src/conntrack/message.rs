@@ -21,7 +21,7 @@ const DELETE: u16 = SUBSYSTEM | 2;
 const REQUEST: u16 = 1;
 const ACKNOWLEDGE: u16 = 4;
 const DUMP: u16 = 0x300;
-/// Attributes of a flow, of a tuple, of its addresses and of its protocol.
+/// ctnetlink attribute types for a flow, a tuple, a tuple's addresses and a tuple's protocol.
 const ORIGINAL: u16 = 1;
 const REPLY: u16 = 2;
 const STATUS: u16 = 3;
@@ -135,7 +135,7 @@ fn answer(message: &[u8]) -> Answer {
     }
 }
 
-/// Types and values of attributes.
+/// Iterates over netlink attributes as (type, value) pairs.
 fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     std::iter::from_fn(move || {
         let (length, kind) = (usize::from(two(bytes)?), two(bytes.get(2..)?)?);

@@ -48,8 +48,8 @@ pub fn changed(before: &Frontends, after: &Frontends) -> Frontends {
     other.map(|(frontend, endpoints)| (*frontend, endpoints.clone())).chain(gone).collect()
 }
 
-/// Whether a flow points to an invalid endpoint. A UDP flow stays with an unready endpoint while there is no other, since that
-/// endpoint may become ready next.
+/// Whether a flow points to an invalid endpoint. A UDP flow to an unready endpoint is kept while the frontend has no valid
+/// endpoints, because the unready endpoint may be the next to become ready.
 #[must_use]
 pub fn is_stale(flow: &Flow, frontends: &Frontends) -> bool {
     let (address, port) = flow.destination;

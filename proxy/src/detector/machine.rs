@@ -1,10 +1,11 @@
 //! The failure detector's state machine. Pure: its inputs are ticks and packets, and its outputs are packets and [`Verdicts`].
 //!
-//! A node monitors its successors in a ring. When one falls silent it spreads a report by gossip, and each receiver probes that peer.
-//! Indirect probes follow SWIM (Das, Gupta and Motivala, 2002), and self-suspicion follows Lifeguard (Dadgar, Phillips and Currey,
-//! 2018).
+//! A node monitors its successors in a ring. When a successor stops responding, the node gossips a report, and each node that
+//! receives the report probes the reported peer. Indirect probes follow SWIM (Das, Gupta and Motivala, 2002), and self-suspicion
+//! follows Lifeguard (Dadgar, Phillips and Currey, 2018).
 //!
-//! Invariant: only this node's own unanswered probes lead to a verdict, and only about a peer that has responded before.
+//! Invariant: a peer is declared unreachable only if this node's own probes go unanswered, and only if the peer has responded
+//! before.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,62 +17,66 @@ use rand::{SeedableRng, rngs::SmallRng};
 
 use super::{Verdicts, ring::Ring};
 
-/// The interval of [`Detector::tick`]. Periods without a unit are in ticks.
+/// The interval between calls to [`Detector::tick`]. The integer `*_PERIOD` constants are measured in ticks.
 pub const TICK: Duration = Duration::from_millis(100);
 const MONITOR_PERIOD: u64 = 2;
 /// Probe period for peers that are unreachable or have never responded, and for the sweep over all peers.
 const SLOW_PERIOD: u64 = 5;
 const FULL_SIZE_PERIOD: u64 = 10;
 
-/// Number of responsive successors that a node monitors, and (below) the maximum including unresponsive ones.
+/// Number of responsive successors that a node monitors. `MONITORED_MAX` is the limit including unresponsive successors.
 const MONITORED: usize = 4;
 const MONITORED_MAX: usize = 16;
-/// Ticks without a response after which a peer is reported, and after which it is unreachable.
+/// Consecutive missed probes after which a peer is reported by gossip. After `VERDICT_MISSES`, the peer is declared unreachable.
 const REPORT_MISSES: u32 = 4;
 const VERDICT_MISSES: u32 = 8;
-/// Consecutive lost full-size probes after which a path has failed.
+/// Number of consecutive lost full-size probes after which the path to a peer is considered failed.
 const PATH_MISSES: u32 = 8;
 
-/// Maximum number of unmonitored peers probed per tick, and (below) of unverified peers probed per sweep.
+/// Maximum number of unmonitored peers probed per tick. `FIRST_PROBES_MAX` limits the unverified peers probed per sweep step.
 const PROBES_MAX: usize = 64;
 const FIRST_PROBES_MAX: usize = 25;
 /// The number of nodes that receive a report or a request for an indirect probe.
 const FANOUT: usize = 6;
 const HOPS_MAX: u8 = 12;
-/// How long further reports about a peer are not forwarded.
+/// After a report about a peer is sent or forwarded, further reports about the same peer are not forwarded for this long.
 const REPORT_TTL: Duration = Duration::from_secs(1);
-/// How long a successful indirect probe counts.
+/// How long a peer counts as indirectly reachable after a successful indirect probe.
 const INDIRECT_TTL: Duration = Duration::from_secs(5);
 
-/// A longer gap between two ticks means that this node is overloaded or was paused.
+/// A gap between two ticks that exceeds this duration means that this node is overloaded or was paused.
 const LATE: Duration = Duration::from_millis(400);
 const LATE_TTL: Duration = Duration::from_secs(2);
-/// How long a peer must respond before it gets traffic again. It doubles with each failure within [`FLAP_TTL`] of a recovery.
+/// Initial hold-down time: how long an unreachable peer must keep responding before it receives traffic again. The time doubles,
+/// up to `HOLD_MAX`, each time the peer fails within [`FLAP_TTL`] of a recovery.
 const HOLD_MIN: Duration = Duration::from_secs(2);
 const HOLD_MAX: Duration = Duration::from_secs(16);
 const FLAP_TTL: Duration = Duration::from_secs(30);
-/// The reported silence doubles up to this, because each change is a write to the API.
+/// Upper limit on the reported time that a peer has been unresponsive. The time is rounded down to a power of two, because each
+/// change causes an API write.
 const SILENCE_SECONDS_MAX: u64 = 64;
 
-/// A message between nodes. A probe is sent as an ICMP echo request, and received as the reply of the peer's kernel.
+/// A message between nodes. An outgoing probe is an ICMP echo request; an incoming probe is the echo reply from the peer's
+/// kernel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Packet {
     Probe,
     FullSizeProbe,
     /// Reports the given node as unresponsive, with the remaining hop count.
     Report(Ipv4Addr, u8),
-    /// Requests a probe of the given node. Sent to that node itself, it covers a firewall that has begun to drop ICMP.
+    /// Requests an indirect probe of the given node. When sent to that node itself, it acts as a UDP probe, which still succeeds
+    /// if a firewall starts dropping ICMP.
     Check(Ipv4Addr),
     /// The response to a successful `Check`.
     Reached(Ipv4Addr),
-    /// The response to a `Check` of a node that has booted and does not run its pods yet.
+    /// A node's response to a `Check` of itself when it has booted but is not running its pods yet.
     Booting,
 }
 
 /// The state of a peer that is or recently was monitored or suspected. All times use the clock passed to `tick`.
 #[derive(Default)]
 struct Peer {
-    /// Whether it is probed until it responds.
+    /// Whether the peer is suspected to be down. A suspected peer is probed until it responds.
     is_suspected: bool,
     is_awaited: bool,
     misses: u32,
@@ -84,7 +89,7 @@ struct Peer {
     flaps_until: Duration,
     reported_until: Duration,
     reached_indirectly_until: Duration,
-    /// The senders of a pending `Check`.
+    /// The nodes that sent a `Check` for this peer and are waiting for the result.
     requesters: BTreeSet<Ipv4Addr>,
 }
 
@@ -106,7 +111,7 @@ pub struct Detector {
     unverified: BTreeSet<Ipv4Addr>,
     peers: BTreeMap<Ipv4Addr, Peer>,
     monitored: Vec<Ipv4Addr>,
-    /// Where the sweeps over all peers and over the unverified ones continue.
+    /// The current positions of the sweep over all peers and of the sweep over unverified peers.
     cursors: [Ipv4Addr; 2],
     own_misses: u32,
     ticks: u64,
@@ -120,7 +125,8 @@ pub struct Detector {
 }
 
 impl Detector {
-    /// `verified` has the peers that an earlier process got responses from, and `unreachable` has its verdicts.
+    /// Creates a detector from the previous process's state: `verified` holds the peers that had responded, and `unreachable`
+    /// holds the peers that were declared unreachable.
     pub fn new(own: Ipv4Addr, verified: Ring, unreachable: &BTreeSet<Ipv4Addr>, seed: u64) -> Self {
         let down = || Peer { is_unreachable: true, hold: HOLD_MIN, ..Peer::default() };
         Self {
@@ -147,12 +153,13 @@ impl Detector {
         self.ring = ring;
     }
 
-    /// The peers that have responded.
+    /// Returns the peers that have responded at least once.
     pub fn verified(&self) -> impl Iterator<Item = Ipv4Addr> {
         self.ring.after(self.own).filter(|peer| !self.unverified.contains(peer))
     }
 
-    /// The caller first delivers all packets that have arrived. `now` is monotonic and starts at zero.
+    /// Advances the detector by one tick. The caller must first deliver all received packets. `now` is monotonic and starts at
+    /// zero.
     pub fn tick(&mut self, now: Duration) {
         let is_late = now > std::mem::replace(&mut self.now, now) + LATE;
         if is_late {
@@ -222,14 +229,16 @@ impl Detector {
         self.monitored.iter().filter_map(|address| Some((*address, self.peers.get(address)?)))
     }
 
-    /// One silent peer is never a majority, so that two nodes can monitor each other.
+    /// Whether most of the verified, monitored peers are unresponsive, which suggests a fault on this node. A single unresponsive
+    /// peer never counts as a majority, so that detection works in a two-node cluster.
     fn suspects_most_peers(&self) -> bool {
         let verified = || self.monitored().filter(|(address, _)| !self.unverified.contains(address));
         let silent = verified().filter(|(_, peer)| peer.misses >= REPORT_MISSES).count();
         silent > 1 && 2 * silent > verified().count()
     }
 
-    /// Returns `None` for an address that cannot get a verdict.
+    /// Marks a peer as suspected and returns its state. Returns `None` for this node, a non-member or a peer that has never
+    /// responded.
     fn suspect(&mut self, address: Ipv4Addr) -> Option<&mut Peer> {
         let is_verified = address != self.own && self.ring.contains(address) && !self.unverified.contains(&address);
         let peer = is_verified.then(|| self.peers.entry(address).or_default())?;
@@ -244,7 +253,7 @@ impl Detector {
 
     fn record_response(&mut self, sender: Ipv4Addr, packet: Packet) {
         let Some(peer) = self.peers.get_mut(&sender) else { return };
-        // Full-size probes that were lost together with the small ones are no evidence about the MTU.
+        // Lost full-size probes do not indicate an MTU problem if small probes were lost too.
         if packet == Packet::FullSizeProbe || peer.misses >= VERDICT_MISSES || matches!(packet, Packet::Reached(_)) {
             peer.full_size_misses = 0;
         }
@@ -298,7 +307,8 @@ impl Detector {
         });
     }
 
-    /// Visits all peers in turn. That verifies new ones, and finds a broken path that no monitor uses.
+    /// Advances a round-robin sweep over all peers. The sweep verifies new peers and finds broken paths to peers that this node
+    /// does not monitor.
     fn sweep(&mut self) {
         let [any, unverified] = self.cursors;
         let next = self.ring.after(any).next().unwrap_or(any);
@@ -312,7 +322,8 @@ impl Detector {
         self.outbox.push((self.own, Packet::Probe));
     }
 
-    /// The peers to probe in this tick: the monitored ones, then the suspects that are closest to a verdict, then those that are down.
+    /// Returns the peers to probe in this tick, in priority order: monitored peers, then suspected peers with the most missed
+    /// probes first, then peers that are already down.
     fn due(&self) -> Vec<Ipv4Addr> {
         let priority = |(address, peer): (&Ipv4Addr, &Peer)| {
             let is_monitored = self.monitored.contains(address);

@@ -37,14 +37,14 @@ pub struct Members {
 /// The detector's output.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Verdicts {
-    /// Whether this node responds to its own probes. If a sysctl or a firewall prevents that, it has no verdicts.
+    /// Whether this node responds to its own ICMP probes. If a sysctl or a firewall blocks them, all other fields are empty.
     pub echo: bool,
     /// The peers that get no new connections from this node.
     pub unreachable: BTreeSet<Ipv4Addr>,
-    /// The monitored peers that indirect probes do not reach either, with a lower bound of their silence. It is `None` while this
-    /// node suspects itself.
+    /// The monitored peers that neither direct nor indirect probes reach, each with a lower bound on how long it has been
+    /// unresponsive. The duration is `None` while most monitored peers are unresponsive, which suggests a fault on this node.
     pub lost: BTreeMap<Ipv4Addr, Option<Duration>>,
-    /// The monitored peers that full-size packets do not reach, and whether small ones do.
+    /// The monitored peers that full-size probes do not reach. The value is true if small probes still reach the peer.
     pub failed_paths: BTreeMap<Ipv4Addr, bool>,
 }
 

@@ -1,15 +1,15 @@
-//! The ring of nodes, ordered identically on every node. The order is pseudorandom, so that a node's monitors do not share its
-//! rack.
+//! The ring of nodes, ordered identically on every node. The order is pseudorandom, so that a node's monitors are unlikely to be
+//! in the same rack as the node.
 
 use std::{net::Ipv4Addr, sync::Arc};
 
 use rand::{Rng, seq::IndexedRandom};
 
-/// Cheap to clone.
+/// Node addresses in ring order. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct Ring(Arc<[Ipv4Addr]>);
 
-/// A bijection, so that no two addresses have the same position.
+/// Hashes an address to its ring position. The hash is a bijection, so no two addresses have the same position.
 fn position(address: &Ipv4Addr) -> u32 {
     address.to_bits().rotate_right(8).wrapping_mul(0x9e37_79b1)
 }

@@ -8,14 +8,14 @@ use std::{
 
 use serde::{Serialize, de::DeserializeOwned};
 
-/// Dereferences to the value.
+/// A value that is persisted in a file. Dereferences to the value.
 pub struct Saved<T> {
     path: PathBuf,
     value: T,
 }
 
 impl<T: Default + PartialEq + Serialize + DeserializeOwned> Saved<T> {
-    /// Starts with the value of the previous process.
+    /// Loads the value that the previous process saved, or the default value.
     pub fn read(path: &Path) -> Self {
         let value = fs::read(path).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
         Self { path: path.to_owned(), value: value.unwrap_or_default() }

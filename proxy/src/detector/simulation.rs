@@ -13,7 +13,7 @@ use super::{
     ring::Ring,
 };
 
-/// Milliseconds. A packet takes one or two steps.
+/// Length of a simulation step in milliseconds. Delivering a packet takes one or two steps.
 const STEP: u64 = 10;
 const FIRST: u32 = 0x0a00_0000;
 
@@ -28,7 +28,8 @@ fn index(address: Ipv4Addr) -> usize {
 struct Node {
     detector: Detector,
     is_on: bool,
-    /// The agent is paused until then. Its kernel responds to probes and queues packets.
+    /// The time at which the paused agent resumes. During the pause, the node's kernel still responds to probes and queues
+    /// packets.
     resumes: u64,
     next_tick: u64,
     inbox: Vec<(usize, Packet)>,
@@ -37,14 +38,15 @@ struct Node {
 
 struct Cluster {
     nodes: Vec<Node>,
-    /// For each of the next steps: sender, receiver and packet.
+    /// The packets to deliver in each upcoming step, as (sender, receiver, packet).
     in_flight: VecDeque<Vec<(usize, usize, Packet)>>,
     now: u64,
     loss: f64,
     /// The probability that an agent pauses after a tick, for up to three seconds.
     pauses: f64,
     drops: fn(usize, usize, Packet) -> bool,
-    /// Every observer and subject of a verdict so far, and every node that was reported as lost.
+    /// Every (observer, subject) pair in which the observer has declared the subject unreachable so far. `lost` holds every node
+    /// that was reported as lost.
     verdicts: BTreeSet<(usize, usize)>,
     lost: BTreeSet<usize>,
     random: SmallRng,
@@ -117,14 +119,14 @@ impl Cluster {
     }
 }
 
-/// Clusters of each size up to `size_max`, with more seeds for the smaller ones.
+/// Returns simulated clusters of each size up to `size_max`. Smaller sizes are run with more seeds.
 fn clusters(size_max: usize) -> impl Iterator<Item = (usize, Cluster)> {
     let sizes = [(5, 40), (50, 6), (500, 1), (5000, 1)].into_iter().filter(move |(size, _)| *size <= size_max);
     sizes.flat_map(|(size, seeds)| (0..seeds).map(move |seed| (size, Cluster::new(size, seed))))
 }
 
 #[test]
-fn every_node_avoids_a_dead_node_within_two_seconds_and_uses_it_after_its_return() {
+fn dead_node_is_unreachable_within_two_seconds_and_reachable_after_recovery() {
     for (size, mut cluster) in clusters(5000) {
         cluster.run(500);
         cluster.nodes[1].is_on = false;
@@ -137,7 +139,7 @@ fn every_node_avoids_a_dead_node_within_two_seconds_and_uses_it_after_its_return
 }
 
 #[test]
-fn loss_and_pauses_cause_no_verdict_and_the_cost_does_not_grow_with_the_cluster() {
+fn packet_loss_and_pauses_cause_no_false_positives_and_bounded_traffic_per_node() {
     for (size, mut cluster) in clusters(5000) {
         let seconds = (2500 / size).clamp(4, 60);
         cluster.pauses = 0.02;
@@ -158,7 +160,7 @@ fn a_one_way_partition_affects_only_the_nodes_on_that_path() {
 }
 
 #[test]
-fn the_sweep_finds_a_broken_path_that_no_monitor_uses() {
+fn sweep_detects_a_broken_path_to_an_unmonitored_peer() {
     for (_, mut cluster) in clusters(50) {
         cluster.drops = |from, to, _| (from, to) == (0, 1);
         cluster.run(27_000);
@@ -167,7 +169,7 @@ fn the_sweep_finds_a_broken_path_that_no_monitor_uses() {
 }
 
 #[test]
-fn a_node_that_receives_nothing_suspects_itself() {
+fn node_that_receives_no_packets_does_not_report_its_peers_as_lost() {
     for (size, mut cluster) in clusters(50) {
         cluster.drops = |_, to, _| to == 0;
         cluster.run(5000);
@@ -189,7 +191,7 @@ fn nodes_that_die_together_with_their_monitors_are_detected() {
 }
 
 #[test]
-fn false_reports_about_a_node_whose_agent_is_down_cause_no_verdict() {
+fn false_reports_do_not_mark_a_node_with_a_stopped_agent_unreachable() {
     for (size, mut cluster) in clusters(50) {
         cluster.nodes[1].resumes = u64::MAX;
         for _ in 0..30 {
@@ -201,7 +203,7 @@ fn false_reports_about_a_node_whose_agent_is_down_cause_no_verdict() {
 }
 
 #[test]
-fn only_a_peer_that_has_responded_gets_a_verdict() {
+fn peer_that_has_never_responded_is_not_marked_unreachable() {
     for (size, mut cluster) in clusters(50) {
         for node in &mut cluster.nodes {
             node.detector.set_members(Ring::default());
@@ -216,7 +218,7 @@ fn only_a_peer_that_has_responded_gets_a_verdict() {
 }
 
 #[test]
-fn a_new_firewall_rule_against_icmp_causes_no_verdict() {
+fn node_whose_firewall_starts_dropping_icmp_is_not_marked_unreachable() {
     let mut cluster = Cluster::new(5, 0);
     (cluster.loss, cluster.drops) = (0.0, |_, to, packet| to == 1 && matches!(packet, Packet::Probe | Packet::FullSizeProbe));
     cluster.run(20_000);
@@ -224,7 +226,7 @@ fn a_new_firewall_rule_against_icmp_causes_no_verdict() {
 }
 
 #[test]
-fn a_flapping_node_is_damped() {
+fn flapping_node_has_an_increasing_hold_down_time() {
     let mut cluster = Cluster::new(5, 0);
     let mut flap = |uptime| {
         cluster.nodes[1].is_on = false;

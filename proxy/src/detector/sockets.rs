@@ -1,4 +1,4 @@
-//! The detector's packets on the wire: probes are ICMP echo messages, and the others are UDP datagrams of seven bytes.
+//! Wire format of the detector's packets: probes are ICMP echo messages, and all other packets are seven-byte UDP datagrams.
 
 use std::{
     io,
@@ -23,13 +23,14 @@ const IP_HEADER: usize = 20;
 const SMALL: usize = IP_HEADER + 8;
 const ECHO_REQUEST: u8 = 8;
 const ECHO_REPLY: u8 = 0;
-/// Packets that wait for a dead neighbour's ARP reply count against the send buffer, and must not block probes of other peers.
+/// Socket buffer size. Packets that wait for a dead neighbour's ARP reply count against the send buffer, so it must be large
+/// enough that they do not block probes of other peers.
 const BUFFER_BYTES: usize = 8 << 20;
-/// Bounds the time that a flood can delay a tick.
+/// Maximum number of packets read from each socket per call, which bounds how long a packet flood can delay a tick.
 const BATCH_MAX: usize = 4096;
 
 pub struct Sockets {
-    /// A raw socket, which sends and receives with the same system calls.
+    /// A raw ICMP socket. It is wrapped in `UdpSocket` because it uses the same system calls to send and receive.
     icmp: UdpSocket,
     udp: UdpSocket,
 }
@@ -41,17 +42,17 @@ impl Sockets {
         let sockets = Self { icmp: raw.into(), udp: UdpSocket::bind((address, PORT))? };
         for socket in [&sockets.icmp, &sockets.udp] {
             socket.set_nonblocking(true)?;
-            // This fails in a user namespace, which leaves the default sizes.
+            // Forcing the buffer sizes fails in a user namespace, in which case the default sizes apply.
             let _ = setsockopt(socket, sockopt::SndBufForce, &BUFFER_BYTES);
             let _ = setsockopt(socket, sockopt::RcvBufForce, &BUFFER_BYTES);
         }
         Ok(sockets)
     }
 
-    /// An error, such as a missing route, counts as a lost packet.
+    /// Sends a packet. A send error, such as a missing route, is treated as packet loss.
     pub fn send(&self, to: Ipv4Addr, packet: Packet, mtu: usize) {
         let echo = |size: usize| {
-            // Everything after the checksum is zero, so that covers only the type.
+            // All other bytes of the message are zero, so the checksum depends only on the ICMP type.
             let mut request = vec![ECHO_REQUEST, 0, !ECHO_REQUEST, !0];
             request.resize(size - IP_HEADER, 0);
             self.icmp.send_to(&request, (to, 0))
@@ -72,7 +73,7 @@ impl Sockets {
     /// Waits up to `timeout` for a packet, and delivers all that have arrived.
     pub fn receive(&self, timeout: Duration, mut deliver: impl FnMut(Ipv4Addr, Packet)) {
         let mut sockets = [&self.icmp, &self.udp].map(|socket| PollFd::new(socket.as_fd(), PollFlags::POLLIN));
-        // An interrupted wait only ends early.
+        // Ignore errors: an interrupted `poll` just returns early.
         let _ = poll(&mut sockets, PollTimeout::try_from(timeout.as_micros().div_ceil(1000)).unwrap_or(PollTimeout::MAX));
         let mut bytes = [0; SMALL];
         for (socket, decode) in [(&self.icmp, decode_echo as fn(&[u8]) -> _), (&self.udp, decode_message)] {

@@ -26,11 +26,12 @@ pub struct Options {
     pub members: watch::Receiver<Option<Members>>,
     /// Whether the kubelet has received its pods from a server.
     pub has_pods: watch::Receiver<bool>,
-    /// Keeps the verdicts across a restart of the agent. It must not survive a reboot.
+    /// File that preserves the verdicts across a restart of the agent. The file must not survive a reboot.
     pub state_file: PathBuf,
-    /// Keeps the peers that have responded across a reboot, so that one that stays off after a blackout gets a verdict.
+    /// File that lists the peers that have responded. It survives a reboot, so that a peer that stays down after a cluster-wide
+    /// power outage can be declared unreachable.
     pub peers_file: PathBuf,
-    /// Receives the verdicts; `None` before the first.
+    /// Channel on which the verdicts are published. The value is `None` until the first result.
     pub verdicts: watch::Sender<Option<Verdicts>>,
     /// Receives the error if the sockets cannot be opened.
     pub failures: Failures,
@@ -51,7 +52,7 @@ pub fn run(mut options: Options) -> io::Result<()> {
             match own.map(|own| (own, Sockets::bind(own))) {
                 Some((own, Ok(sockets))) => options.detect(own, &sockets, &mut state, &mut verified),
                 Some((own, Err(error))) => {
-                    // The pod network reports a missing address.
+                    // A missing address is not recorded here, because the pod network already reports it.
                     if error.kind() != io::ErrorKind::AddrNotAvailable {
                         let failure = format!("cannot open ICMP and UDP port {PORT} on {own}: {error}");
                         drop(options.failures.record(Part::Detector, Err::<(), _>(failure)));
@@ -67,7 +68,7 @@ pub fn run(mut options: Options) -> io::Result<()> {
 }
 
 impl Options {
-    /// Returns when the node's address changes or the agent stops.
+    /// Runs the detector until the node's address changes or the agent stops.
     fn detect(&mut self, own: Ipv4Addr, sockets: &Sockets, state: &mut Saved<State>, verified: &mut Saved<Vec<Ipv4Addr>>) {
         self.failures.clear(Part::Detector);
         let mut detector = Detector::new(own, verified.iter().copied().collect(), &state.unreachable, rand::random());

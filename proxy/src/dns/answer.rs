@@ -140,8 +140,8 @@ impl Zone<'_> {
         self.endpoints_where(service, |_| true)
     }
 
-    /// Omits endpoints on unreachable nodes, unless no other exists. A Service that publishes unready addresses lists members for
-    /// peer discovery, so it keeps them all.
+    /// Returns a Service's endpoints, omitting endpoints on unreachable nodes unless that would leave none. A Service with
+    /// `publishNotReadyAddresses` is used for peer discovery, so all its endpoints are returned.
     fn reachable_endpoints(&self, service: &Service) -> Vec<(IpAddr, String, &Slice)> {
         let keeps_all = service.spec.publish_not_ready_addresses;
         let reachable = self.endpoints_where(service, |endpoint| keeps_all || !self.index.unreachable().includes(endpoint));
@@ -196,7 +196,7 @@ impl Zone<'_> {
         records
     }
 
-    /// `_port._protocol.service`.
+    /// Resolves a name of the form `_port._protocol.service`.
     fn of_port(&self, service: &Service, name: &str, protocol: &str, kind: Kind) -> Answer {
         let matches = |own: &str, own_protocol: &str| own == name && own_protocol.eq_ignore_ascii_case(protocol);
         let named = || service.spec.ports.iter().filter(|port| matches(&port.name, &port.protocol));
@@ -218,7 +218,7 @@ impl Zone<'_> {
         })
     }
 
-    /// `host.service`.
+    /// Resolves a name of the form `host.service`.
     fn of_endpoint(&self, service: &Service, host: &str, kind: Kind) -> Answer {
         let endpoints = self.endpoints(service);
         let named = || endpoints.iter().filter(|(_, own, _)| own == host);
@@ -276,7 +276,7 @@ fn of_protocol(service: &Service, protocol: &str) -> Answer {
     if known { Answer::Found(Vec::new()) } else { Answer::NoSuchName }
 }
 
-/// `1-2-3-4.namespace.pod`.
+/// Resolves a name of the form `1-2-3-4.namespace.pod`.
 fn pod(labels: &[&str], kind: Kind) -> Answer {
     match labels {
         ["pod"] | [_, "pod"] => Answer::Found(Vec::new()),
@@ -292,7 +292,7 @@ fn pod(labels: &[&str], kind: Kind) -> Answer {
     }
 }
 
-/// The address of `4.3.2.1.in-addr.arpa`, or of 32 hexadecimal digits under `ip6.arpa`.
+/// Parses the IP address from a reverse lookup name: `4.3.2.1.in-addr.arpa`, or 32 hexadecimal digits under `ip6.arpa`.
 pub(super) fn reverse(name: &str) -> Option<IpAddr> {
     if let Some(digits) = name.strip_suffix(".ip6.arpa") {
         let digits: Vec<&str> = digits.split('.').collect();

@@ -7,9 +7,9 @@ use std::{
 
 use hickory_proto::op::Message;
 
-/// Cache capacity. When it is reached, expired entries are evicted, and all entries if none has expired.
+/// Cache capacity. When the cache is full, expired entries are evicted. If no entry has expired, the cache is cleared.
 const ANSWERS_MAX: usize = 2048;
-/// Maximum lifetime of a cached response, and (below) the lifetime of a negative one.
+/// Maximum lifetime of a cached response. `NOTHING_LIFE` is the lifetime of a negative response.
 const LIFE_MAX: Duration = Duration::from_secs(30);
 const NOTHING_LIFE: Duration = Duration::from_secs(5);
 

@@ -74,7 +74,7 @@ impl<'a> Loader<'a> {
         let config_maps: Reflector<ConfigMap> =
             Reflector::start(options.client.clone(), CONFIG_MAPS, selector, move |_| notify.notify_one(), cancel.clone());
         config_maps.synced().await;
-        // Versions are compared by pointer, so that each invalid one is reported once.
+        // ConfigMap versions are compared by pointer, so that each invalid version is reported only once.
         let mut rejected: Option<Arc<ConfigMap>> = None;
         loop {
             let config_map = config_maps.get(NAMESPACE, NAME).unwrap_or_default();
@@ -131,7 +131,7 @@ fn read(file: &Path) -> io::Result<Data> {
     }
 }
 
-/// Replaces the file atomically. Blocks.
+/// Replaces the file atomically. Performs blocking I/O.
 fn write(file: &Path, data: &Data) -> io::Result<()> {
     let staged = file.with_extension("tmp");
     let mut output = File::create(&staged)?;

@@ -55,7 +55,7 @@ impl Upstream {
         Self { resolvers, first: AtomicUsize::new(0), room: Arc::new(Semaphore::new(QUESTIONS_MAX)) }
     }
 
-    /// Another list of servers that shares this one's limit of queries in flight.
+    /// Creates an `Upstream` for different servers that shares the in-flight query limit with `self`.
     pub fn with_servers(&self, resolvers: Vec<SocketAddr>) -> Self {
         Self { resolvers, first: AtomicUsize::new(0), room: Arc::clone(&self.room) }
     }
@@ -184,7 +184,7 @@ mod tests {
         }
         let mut bytes = [0; 512];
         assert_eq!(silent.try_recv(&mut bytes).unwrap(), QUERY.len());
-        assert!(silent.try_recv(&mut bytes).is_err(), "the second question begins with the one that answers");
+        assert!(silent.try_recv(&mut bytes).is_err(), "the second query is sent first to the server that responded");
     }
 
     #[tokio::test]
@@ -201,7 +201,7 @@ mod tests {
                 bytes[..2].to_vec()
             };
             let (answer, number) = tokio::join!(upstream.forward(QUERY), answered);
-            assert_eq!(answer.unwrap(), QUERY, "who has asked gets his own back");
+            assert_eq!(answer.unwrap(), QUERY, "the response carries the client's original query ID");
             numbers.insert(number);
         }
         assert!(numbers.len() > 1, "{numbers:?}");

@@ -14,7 +14,7 @@ use super::{
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Hosts {
     addresses: BTreeMap<String, BTreeSet<IpAddr>>,
-    /// The first name of each address.
+    /// The first host name listed for each address, used for PTR records.
     canonical_names: BTreeMap<IpAddr, String>,
 }
 
@@ -50,7 +50,7 @@ impl Hosts {
         Some(addresses(kind, self.addresses.get(name)?.iter().copied()).into_iter().collect())
     }
 
-    /// The records of a listed address's name in `in-addr.arpa` or `ip6.arpa`.
+    /// Returns the records for a reverse lookup name under `in-addr.arpa` or `ip6.arpa`, or `None` if the address is not listed.
     pub fn reverse_records(&self, name: &str, kind: Kind) -> Option<Vec<Record>> {
         let host = self.canonical_names.get(&reverse(name)?)?;
         Some(if kind == Kind::Ptr { vec![Record::Ptr(host.clone())] } else { Vec::new() })

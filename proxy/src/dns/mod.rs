@@ -27,5 +27,5 @@ pub use self::{
 
 /// The standard port of DNS.
 const PORT: u16 = 53;
-/// How long a stopping server finishes the queries that it has read.
+/// How long the server waits at shutdown for queries that it has already read to complete.
 const DRAIN_TIMEOUT: std::time::Duration = std::time::Duration::from_millis(500);

@@ -1,4 +1,5 @@
-//! Resolves a query to records: cluster names, external names, and `ExternalName` Services, which alias one to the other.
+//! Resolves a query to records. Handles cluster names, external names, and `ExternalName` Services, whose CNAME target can be
+//! inside or outside the cluster.
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Instant};
 
@@ -80,8 +81,8 @@ fn whole(text: &str) -> Option<Name> {
     Name::from_ascii(format!("{text}.")).ok()
 }
 
-/// Whether a query may use the shared cache. Disabled recursion, another class, DNSSEC flags or EDNS options such as client
-/// subnet can change the response, and one pod must not get such a response cached for the others.
+/// Whether a query may use the shared cache. Disabled recursion, a class other than IN, DNSSEC flags or EDNS options such as
+/// client subnet can change the response, and such a response must not be served from the cache to other pods.
 fn is_common(query: &[u8]) -> bool {
     let Ok(message) = Message::from_vec(query) else { return false };
     // Many clients send an EDNS cookie, which does not affect the answer.
@@ -150,7 +151,8 @@ impl Resolver {
                     reply.answers.extend(followed);
                     reply.code = code;
                 }
-                // Resolvers discard a response whose SOA record is of an unrelated zone.
+                // Add the SOA record only for names in the cluster domain, because resolvers discard a response whose SOA record
+                // belongs to an unrelated zone.
                 if reply.answers.is_empty() && self.is_own(asked) {
                     reply.authorities.extend(self.authority());
                 }

@@ -1,7 +1,7 @@
-//! Where names outside the cluster are resolved under one version of the settings.
+//! Routing of queries for names outside the cluster: static hosts, stub domains and upstream servers.
 //!
-//! Invariant: each version has its own cache, so a response to a query that was in flight during a change is never served
-//! under the new settings.
+//! Invariant: each version of the settings has its own cache, so a response to a query that was in flight during a change is
+//! never served under the new settings.
 
 use std::{collections::HashMap, iter::successors, net::SocketAddr, sync::Arc};
 
@@ -13,7 +13,7 @@ use super::{cache::Cache, forward::Upstream, hosts::Hosts, settings::Settings};
 pub struct Routes {
     /// Static records.
     pub hosts: Hosts,
-    /// Responses of the servers below.
+    /// Cached responses from the stub domain servers and the upstream servers.
     pub cache: Mutex<Cache>,
     stub_domains: HashMap<String, Upstream>,
     default: Upstream,
@@ -30,9 +30,10 @@ impl Routes {
 /// Holds the current [`Routes`].
 pub struct Router {
     current: RwLock<Arc<Routes>>,
-    /// The node's resolvers. All versions share their limit of queries in flight.
+    /// The node's resolvers. Their in-flight query limit is shared by the upstream servers of all versions of the settings.
     node: Upstream,
-    /// Has no servers, only the limit that all stub domains share: an unreachable stub domain must not block other names.
+    /// An `Upstream` without servers, which only holds the in-flight query limit that all stub domains share. The limit is
+    /// separate so that an unreachable stub domain cannot block queries to the upstream servers.
     stub_limit: Upstream,
 }
 
@@ -43,7 +44,7 @@ impl Router {
         Self { current: RwLock::new(routes(Settings::default(), &node, &stub_limit)), node, stub_limit }
     }
 
-    /// The routes for a query that starts now.
+    /// Returns a snapshot of the current routes.
     pub fn current(&self) -> Arc<Routes> {
         Arc::clone(&self.current.read())
     }

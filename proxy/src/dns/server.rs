@@ -42,12 +42,12 @@ use crate::{
 const RETRY: Duration = Duration::from_secs(2);
 /// Interval for checking that the server's address is still assigned.
 const LOOK_PERIOD: Duration = Duration::from_secs(2);
-/// How long queries stay queued while the Services are loading, and how often that is checked.
+/// Maximum time that queries stay queued at startup while the Services are loading. `LOAD_INTERVAL` is the polling interval.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(4);
 const LOAD_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Serves DNS on this node until `cancel` fires. A `hostNetwork` pod may hold the port. That must not be fatal, because only this
-/// process's kubelet can stop the pod.
+/// Serves DNS on this node until `cancel` fires. A failure to bind is retried rather than fatal: a `hostNetwork` pod may hold the
+/// port, and only the kubelet in this process can stop that pod.
 pub async fn run(options: &Options, index: Arc<RwLock<Index>>, cancel: &CancellationToken) {
     let address = options.dns_address;
     if !options.serves_dns {
@@ -122,7 +122,7 @@ impl Server {
         Ok(Self { datagrams, streams, handler: Arc::new(handler), metrics, address })
     }
 
-    /// Serves until `cancel`. The address and the sockets stay for the next agent.
+    /// Serves until `cancel` fires. Afterwards the address stays assigned and the sockets stay open for the next agent process.
     async fn serve(self, holder: &SocketHolder, failures: &Failures, cancel: CancellationToken) {
         if let Some(listener) = self.metrics {
             let registry = metrics::registry();
@@ -151,7 +151,7 @@ async fn set_address(verb: &str, address: Ipv4Addr) -> Result<(), String> {
     if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).trim().to_owned()) }
 }
 
-/// Restores the address if a network manager removes it. Without it, the sockets stay open but receive nothing.
+/// Restores the DNS address if a network manager removes it. Without the address, the sockets stay open but receive nothing.
 async fn keep_address(address: Ipv4Addr, period: Duration, failures: Failures) {
     loop {
         tokio::time::sleep(period).await;

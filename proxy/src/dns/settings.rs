@@ -19,7 +19,8 @@ use super::{
 /// The `data` of a ConfigMap.
 pub type Data = BTreeMap<String, String>;
 
-/// The cluster DNS itself, which no setting may forward to or replace.
+/// The domain and address of the cluster DNS server. Settings may neither forward to this address nor define a stub domain within
+/// this domain.
 #[derive(Clone, Debug)]
 pub struct ClusterDns {
     /// The cluster domain, in lower case.
@@ -31,7 +32,7 @@ pub struct ClusterDns {
 /// Valid settings. The default forwards every name outside the cluster domain to the node's resolvers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
-    /// Servers by domain; each list has at least one.
+    /// DNS servers by stub domain. Each domain has at least one server.
     pub stub_domains: BTreeMap<String, Vec<SocketAddr>>,
     /// Servers that replace the node's resolvers, unless the list is empty.
     pub upstream: Vec<SocketAddr>,
@@ -59,7 +60,7 @@ impl Settings {
     }
 }
 
-/// Parses JSON or one YAML document. Text without content is null.
+/// Parses JSON or one YAML document. Empty or comment-only text yields null.
 fn document(text: &str) -> Result<Value, String> {
     // JSON may be surrounded by tabs, which YAML rejects outside brackets.
     let text = if text.trim_start().starts_with(['{', '[']) { text.trim() } else { text };
@@ -107,7 +108,7 @@ fn servers(list: &Value, cluster: &ClusterDns) -> Result<Vec<SocketAddr>, String
 
 fn server(entry: &Value, cluster: &ClusterDns) -> Result<SocketAddr, String> {
     let text = entry.as_str().unwrap_or_default().trim();
-    // A bare IPv6 address may have brackets too.
+    // An IPv6 address without a port may also be enclosed in brackets.
     let parsed = text.parse().map(|address: IpAddr| (address, PORT).into());
     let parsed = parsed.or_else(|_| text.parse::<SocketAddr>()).or_else(|_| format!("{text}:{PORT}").parse());
     let Some(server) = parsed.ok().filter(|server| server.port() != 0 && !server.ip().is_unspecified()) else {
@@ -145,7 +146,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn formatting_does_not_change_the_result() {
+    fn json_yaml_and_whitespace_variants_parse_to_the_same_settings() {
         let expected = BTreeMap::from([("corp.example".to_owned(), vec!["192.0.2.1:53".parse().unwrap()])]);
         for text in [
             r#"{"corp.example":["192.0.2.1"]}"#,

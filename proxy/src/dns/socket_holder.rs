@@ -1,6 +1,8 @@
-//! The client of a small process that outlives the agent and keeps the DNS server's sockets open for the next one.
+//! Client of the socket holder, a small process that outlives the agent and keeps the DNS server's sockets open across agent
+//! restarts.
 //!
-//! The process is the shim with `--hold-sockets`. It runs from memory, because `/run` is often mounted `noexec`.
+//! The socket holder is the shim binary run with `--hold-sockets`. It is executed from a memfd, because `/run` is often mounted
+//! `noexec`.
 
 use std::{
     fs,
@@ -26,16 +28,16 @@ const SOCKET: &str = "dns.sock";
 const TIMEOUT: Duration = Duration::from_secs(2);
 const RESTART_BACKOFF: Duration = Duration::from_secs(10);
 
-/// The location and the executable of the process.
+/// The run directory and the executable of the socket holder process.
 #[derive(Clone)]
 pub struct SocketHolder {
     /// The agent's run directory.
     pub directory: PathBuf,
-    /// The shim.
+    /// Contents of the shim executable.
     pub program: &'static [u8],
 }
 
-/// Stops the process of this run directory, if there is one. The agent must not be connected to it.
+/// Stops the socket holder that uses this run directory, if one is running. The agent must not be connected to the holder.
 pub async fn release_sockets(directory: &Path) {
     let stop = async {
         let mut holder = UnixStream::connect(directory.join(SOCKET)).await?;
@@ -51,7 +53,7 @@ async fn wait_for_exit(mut holder: UnixStream) -> io::Result<()> {
 }
 
 impl SocketHolder {
-    /// The sockets of the previous agent.
+    /// Receives the previous agent's DNS sockets from the socket holder.
     pub(super) async fn inherit(&self) -> io::Result<(UdpSocket, TcpListener)> {
         let holder = UnixStream::connect(self.directory.join(SOCKET)).await?;
         let receive = || {
@@ -66,7 +68,7 @@ impl SocketHolder {
         Ok((UdpSocket::from_std(datagrams.into())?, TcpListener::from_std(streams.into())?))
     }
 
-    /// Returns a future that keeps the process running with these sockets, and never completes.
+    /// Returns a future that keeps a socket holder running with these sockets. The future never completes.
     pub(super) fn hold(&self, datagrams: &UdpSocket, streams: &TcpListener) -> io::Result<impl Future<Output = ()> + use<'_>> {
         let sockets = [datagrams.as_fd().try_clone_to_owned()?, streams.as_fd().try_clone_to_owned()?];
         Ok(async move {
@@ -79,7 +81,7 @@ impl SocketHolder {
         })
     }
 
-    /// Starts the process unless it runs, and stays connected until it exits.
+    /// Starts the socket holder unless it is already running, and stays connected to it until it exits.
     async fn attach(&self, [datagrams, streams]: &[OwnedFd; 2]) -> io::Result<()> {
         let path = self.directory.join(SOCKET);
         if let Ok(holder) = UnixStream::connect(&path).await {

@@ -19,7 +19,7 @@ const PLAIN_BYTES_MAX: u16 = 512;
 const DATAGRAM_BYTES_MAX: u16 = 1232;
 /// Maximum query size.
 const QUESTION_BYTES_MAX: usize = 4096;
-/// Maximum number of concurrent queries. Nearly all pending ones are waiting for upstream servers.
+/// Maximum number of concurrent queries. Nearly all pending queries are waiting for upstream servers.
 const QUESTIONS_MAX: usize = 1024;
 /// Socket receive buffer size. All pods of a node may start at once, and the kernel's default holds only a few hundred queries.
 const WAITING_BYTES_MAX: usize = 4 << 20;
@@ -75,7 +75,8 @@ async fn answer(question: Vec<u8>, from: SocketAddr, socket: &UdpSocket, handler
     socket.send_to(&bytes, from).await.map(drop)
 }
 
-/// Masks for the third header byte: the QR bit, and (below) the opcode and RD bits that a response copies from the query.
+/// Masks for the third header byte. `ANSWER` is the QR bit. `REPEATED` covers the opcode and the RD bit, which a response copies
+/// from the query.
 const ANSWER: u8 = 0x80;
 const REPEATED: u8 = 0x79;
 

@@ -1,4 +1,5 @@
-//! A cache of the pods that policies apply to and select from, indexed by namespace so that a lookup scans little else. Pure.
+//! A cache of the pods that NetworkPolicies apply to or select as peers. It is indexed by namespace, so that a lookup scans only
+//! the relevant namespaces. Pure.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -19,7 +20,8 @@ pub struct NamespaceState {
     /// The Namespace object, if it has been observed.
     pub namespace: Option<Arc<Namespace>>,
     pub policies: Vec<Arc<Policy>>,
-    /// Pods by name. A pod that just got its IP has two versions: the API's, followed by the node's.
+    /// Pods by name. A pod that just got its IP has two versions: first the version from the API, then the locally announced
+    /// version.
     pub pods: BTreeMap<String, Vec<Arc<Pod>>>,
 }
 

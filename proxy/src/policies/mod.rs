@@ -1,9 +1,9 @@
 //! Enforces NetworkPolicies on the ingress and egress traffic of this node's pods.
 //!
 //! Watches NetworkPolicies and, while at least one exists, all pods and namespaces. Policies have their own nftables tables, one
-//! per IP family that pods use, so a rule that the kernel rejects does not affect Services. A pod change recomputes only what it
-//! affects. Connections that exist when a policy is created stay open.
-//! Invariant: a pod that a policy selects runs nothing before its rules are in the kernel.
+//! per IP family that pods use, so a rule that the kernel rejects does not affect Services. A pod change recomputes only the
+//! affected rules. Connections that exist when a policy is created stay open.
+//! Invariant: the containers of a pod that a policy selects do not start until the pod's rules are in the kernel.
 
 mod cache;
 mod model;
@@ -49,7 +49,8 @@ const GATHER: Duration = Duration::from_millis(5);
 const RETRY: Duration = Duration::from_secs(1);
 /// Timeout of one wait for a pod's rules. The caller can then report the delay and retry.
 const ISOLATION_MAX: Duration = Duration::from_secs(5);
-/// An announced pod is dropped after this time if the API does not confirm it.
+/// A pod that was announced through `isolate` is forgotten after this time if the API does not have the pod or reports different
+/// IPs for it.
 const ANNOUNCED_MAX: Duration = Duration::from_secs(60);
 
 /// Changes that affect policies since the last sync.
@@ -121,7 +122,8 @@ impl Policies {
         Arc::new(Self { client, node, dns, families, policies, checkpoints, news, announced, covered })
     }
 
-    /// Whether the policies come from a server. A checkpoint may lack the policy of a new pod.
+    /// Whether the policies have been listed from an API server, not just loaded from a checkpoint. A checkpoint may lack a
+    /// policy that selects a new pod.
     #[must_use]
     pub fn is_listed(&self) -> bool {
         self.policies.is_listed()
@@ -222,7 +224,7 @@ impl Policies {
         picture
     }
 
-    /// Returns the API's version of a pod, followed by the locally announced one.
+    /// Returns the API's version of a pod, followed by the locally announced version.
     fn known(&self, around: Option<&Reflectors>, key: &Key) -> Vec<Arc<Pod>> {
         let of_api = around.and_then(|around| around.pods.get(&key.0, &key.1));
         let announced = self.announced.lock().get(key).map(|(pod, _)| Arc::clone(pod));
@@ -235,7 +237,7 @@ impl Policies {
         self.announced.lock().retain(|key, (pod, since)| {
             let is_new = match around.and_then(|around| around.pods.get(&key.0, &key.1)) {
                 Some(known) if known.status.pod_ips.is_empty() => true,
-                // Compare the IPs, because the API's are stale after a sandbox is recreated.
+                // Compare the IPs, because the IPs in the API are stale after the pod's sandbox is recreated.
                 Some(known) if known.status.pod_ips == pod.status.pod_ips => false,
                 _ => since.elapsed() < ANNOUNCED_MAX,
             };
@@ -256,7 +258,8 @@ struct Reflectors {
 impl Reflectors {
     /// Starts both reflectors and waits until they are synced.
     async fn follow(Policies { client, news, policies, checkpoints, .. }: &Policies) -> Self {
-        // Checkpoints are not updated while no policy exists, so they are valid only if the policies also come from a checkpoint.
+        // The pod and namespace checkpoints are not updated while no policy exists, so delete them unless the policies also come
+        // from a checkpoint.
         for resource in [PODS, NAMESPACES].into_iter().filter(|_| policies.is_listed()) {
             drop(tokio::fs::remove_file(checkpoint(checkpoints, resource)).await);
         }

@@ -1,10 +1,10 @@
 //! Generates nftables rules from policies, pods and namespaces. Pure.
 //!
-//! Traffic of a selected pod goes to a chain that allows what any of its policies allows and drops the rest. Pods with the same
-//! policies share the chain. The peer addresses of a rule are a set, and only the set changes when pods come and go. A pod change
-//! evaluates only that pod and the selectors that match it.
-//! Invariant: a policy has no more rules than peers and ports, and no rule exceeds the kernel's size limit, because the kernel
-//! rejects a table as a whole and the table holds the policies of all namespaces.
+//! Traffic of a selected pod goes to a chain that accepts the traffic allowed by any of the pod's policies and drops the rest.
+//! Pods with the same policies share the chain. The peer addresses of a rule are stored in a set, and only the set changes when
+//! peers are added or removed. A pod change evaluates only that pod and the selectors that match it.
+//! Invariant: the number of nftables rules is linear in a policy's peers and ports, and no rule exceeds the kernel's size limit.
+//! This matters because one rejected rule fails the whole table, which holds the policies of all namespaces.
 //! <https://kubernetes.io/docs/concepts/services-networking/network-policies/>
 
 use std::{

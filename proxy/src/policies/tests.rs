@@ -280,7 +280,7 @@ impl Transport for OnePod {
 fn proxier(api: impl Transport, policies: &[Value]) -> Policies {
     let known = read::<Policy>(policies).into_iter().map(|policy| (ObjectKey::new("shop", "p"), Policy::clone(&policy)));
     Policies {
-        // A missing directory: nothing is saved.
+        // The temporary directory is deleted immediately, so no checkpoints are saved.
         checkpoints: tempfile::tempdir().unwrap().path().to_owned(),
         client: Client::new(Arc::new(api), "test"),
         node: "a".to_owned(),

@@ -48,7 +48,7 @@ fn web(spec: &[(&str, &str)], endpoint: &str) -> (Value, Value) {
 }
 
 #[test]
-fn conntrack_cleanup_of_a_contested_address_follows_its_owner() {
+fn conntrack_cleanup_of_a_conflicting_address_uses_the_owning_service() {
     let (owner, slice_of_owner) = web(&[], "10.244.0.2");
     let mut other = owner.clone();
     other["metadata"]["name"] = json!("a");

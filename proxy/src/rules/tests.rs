@@ -57,7 +57,7 @@ fn fragment_of(extra: Value, endpoints: Value) -> Fragment {
     fragment(index.service(&key("web")).unwrap(), index.slices_of(&key("web")), &around(), Family::V4)
 }
 
-/// Compares the generated elements with `wanted`, ignoring those that every Service has.
+/// Compares the generated elements with `wanted`, ignoring the `hairpins` and `cluster_ips` elements.
 fn check(extra: Value, endpoints: Value, wanted: &[&str]) {
     let found = fragment_of(extra.clone(), endpoints);
     let line = |((map, key), value): (&Element, &Option<String>)| match value {
@@ -134,7 +134,7 @@ fn external_and_load_balancer_ips_route_to_endpoints() {
 fn external_ip_claims_have_the_lowest_precedence() {
     let named = |address: &str| fragment_of(json!({"externalIPs": [address]}), two());
     assert_eq!(Vec::from_iter(named("10.96.0.1").rights), [("10.96.0.1".to_owned(), Precedence::Named)]);
-    assert!(named("10.96.0.7").rights.is_empty(), "its own");
+    assert!(named("10.96.0.7").rights.is_empty(), "a Service's own ClusterIP keeps the highest precedence");
     // A Service cannot capture the DNS address.
     assert_eq!(named("10.96.0.10"), fragment_of(json!({}), two()));
 }
@@ -171,7 +171,7 @@ fn disturbed(before: (Value, Value), after: (Value, Value)) -> conntrack::Fronte
 }
 
 #[test]
-fn flows_stay_with_endpoints_that_still_serve() {
+fn conntrack_entries_of_serving_endpoints_are_kept() {
     let with = |conditions: Value| {
         let mut endpoints = two();
         endpoints[0]["conditions"] = conditions;
@@ -197,7 +197,7 @@ fn affinity_sets_survive_endpoint_and_timeout_changes() {
     state.change(vec![(key("web"), both)]);
     let script = state.change(vec![(key("web"), fragment_of(affinity(90), two()))]);
     assert_eq!(script.matches("saddr timeout 90s").count(), 2, "{script}");
-    assert!(!script.contains(" set "), "the clients stay: {script}");
+    assert!(!script.contains(" set "), "the affinity sets must not be recreated: {script}");
 }
 
 /// Applies an nftables script and runs a shell program in a temporary network namespace. Requires root.
@@ -236,7 +236,7 @@ fn kernel_accepts_every_kind_of_service() {
         let full = state.change(vec![(key(&number.to_string()), fragment_of(extra.clone(), two()))]);
         let empty = state.change(vec![(key(&number.to_string()), fragment_of(extra.clone(), json!([])))]);
         let again = state.change(vec![(key(&number.to_string()), fragment_of(extra, two()))]);
-        // Apply each as a separate transaction, as the proxy does.
+        // Apply each script as a separate transaction, as the proxy does.
         script += &format!("nft -f - <<'END'\n{full}END\nnft -f - <<'END'\n{empty}END\nnft -f - <<'END'\n{again}END\n");
     }
     in_a_kernel(&State::new("ip kontiki").whole(&base(Family::V4, "10.244.0.0/16", true)), &script);
@@ -310,12 +310,12 @@ fn connections_reach_the_expected_endpoints() {
         assert_eq!(of(asked), wanted, "{asked}");
     }
     let kept = of("10.96.0.9:80:20");
-    assert!(["10.244.0.2", "10.244.0.3"].contains(&kept.as_str()), "one client, one endpoint: {kept}");
+    assert!(["10.244.0.2", "10.244.0.3"].contains(&kept.as_str()), "session affinity pins the client to one endpoint: {kept}");
 }
 
 #[test]
 #[ignore = "needs root"]
-fn loopback_load_balancers_answer_over_tcp_and_udp_or_refuse() {
+fn loopback_load_balancer_routes_tcp_and_udp_and_rejects_unassigned_ports() {
     let ports = json!([{"name": "http", "protocol": "TCP", "port": 80}, {"name": "talk", "protocol": "UDP", "port": 80}]);
     let ingress = ["127.25.43.1", "127.25.44.1"].map(|address| json!({"ip": address, "ipMode": "Proxy"}));
     let service = json!({"ports": ports, "externalTrafficPolicy": "Local", "status": {"loadBalancer": {"ingress": ingress}}});
@@ -323,7 +323,8 @@ fn loopback_load_balancers_answer_over_tcp_and_udp_or_refuse() {
     state.change(vec![(key("web"), fragment_of(service, json!([{"addresses": ["10.244.0.3"], "nodeName": "b"}])))]);
     let refusal = refuse_unassigned(around().loopback_load_balancers.unwrap(), "10.244.0.2".parse().unwrap());
     let script = state.whole(&(base(Family::V4, "10.244.0.0/16", true) + &refusal));
-    // The address that refused connections are translated to has a listener on port 8080.
+    // The sink address has a listener on port 8080, so this also checks that redirected connections are rejected before they
+    // reach it.
     let expected = [
         "127.25.43.1:80:1 10.244.0.3",
         "127.25.43.1:80:1:udp 10.244.0.3",

@@ -80,9 +80,9 @@ type Workloads = HashMap<(&'static str, String), BTreeMap<String, Arc<Workload>>
 /// Change counters for objects other than nodes and pods.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Generations {
-    /// Covers objects that affect every pod, and DRA objects.
+    /// Counts changes to objects that affect every pod, and to DRA objects.
     others: u64,
-    /// Covers PVCs, PVs and StorageClasses. Reported as 0 for a pod without PVCs.
+    /// Counts changes to PVCs, PVs and StorageClasses. Reported as 0 for a pod without PVCs.
     storage: u64,
 }
 
@@ -216,7 +216,7 @@ impl Cluster {
         self.count_images(&name, 1);
     }
 
-    /// Removes a node. Its pods stay cached in case it returns.
+    /// Removes a node. Its pods stay cached in case the node is added again.
     pub fn remove_node(&mut self, name: &str) {
         self.count_images(name, -1);
         let Some(slot) = self.by_name.remove(name) else { return };

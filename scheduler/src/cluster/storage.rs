@@ -69,8 +69,8 @@ impl Cluster {
         }
     }
 
-    /// Assumes that a PVC is provisioned for `node`, so that pods that share it go to the same node. This lasts until the API
-    /// confirms it or the last dependent pod calls `deselect`.
+    /// Assumes that a PVC is provisioned for `node`, so that all pods that share the PVC are scheduled to that node. The
+    /// assumption lasts until the API confirms it or `deselect` is called for the last dependent pod.
     pub fn select(&mut self, claim: &Claim, node: &str, pod: &Pod) {
         if claim.selected_node() == Some(node) {
             return;

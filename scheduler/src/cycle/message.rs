@@ -1,4 +1,5 @@
-//! The message of a `FailedScheduling` event: the reasons, the number of nodes for each, and the result of preemption. Pure.
+//! Formats the message of a `FailedScheduling` event: each rejection reason with its number of nodes, and the result of
+//! preemption. Pure.
 
 use std::collections::BTreeMap;
 

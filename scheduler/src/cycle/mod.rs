@@ -117,7 +117,7 @@ impl Scheduler {
         self.start = (start + looked) % nodes.len();
         let known: Vec<(&NodeInfo, &Local)> =
             fitting.iter().map(|index| (nodes[*index].1, shape.local(nodes[*index].0))).collect();
-        // Skip scoring if only one node is feasible, or if the nominated node is.
+        // Skip scoring if only one node is feasible, or if the pod's nominated node is feasible.
         let only = known.first().filter(|_| known.len() == 1);
         let settled = only.or_else(|| known.iter().find(|(info, _)| info.name() == pod.status.nominated_node_name));
         let chosen = settled.copied().unwrap_or_else(|| {
@@ -134,8 +134,8 @@ impl Scheduler {
         Decision::Node { name: chosen.0.name().to_owned(), volumes, devices }
     }
 
-    /// Runs only the filters: no scoring and no preemption. Fails if the pod is rejected whatever the node. The cluster's order
-    /// of nodes must be fresh ([`Cluster::reorder`]).
+    /// Runs only the filters, without scoring or preemption. Returns an error for a rejection that applies to all nodes. The
+    /// cluster's node order must be up to date ([`Cluster::reorder`]).
     pub fn filter<'a>(&mut self, pod: &Arc<Pod>, cluster: &'a Cluster) -> Result<Filtered<'a>, Rejection> {
         pre_filter(pod, cluster).map_or(Ok(()), Err)?;
         let shape = self.shapes.of(pod, cluster);
@@ -153,7 +153,7 @@ impl Scheduler {
 pub struct Filtered<'a> {
     /// Nodes that pass all filters.
     pub feasible: Vec<&'a NodeInfo>,
-    /// The other nodes that were checked, each with its first rejection.
+    /// The nodes that were checked and failed a filter, each with its first rejection.
     pub rejected: Vec<(&'a NodeInfo, Rejection)>,
 }
 

@@ -36,7 +36,7 @@ pub struct Found<'a> {
     pub fitting: Vec<usize>,
     /// Rejected nodes, with the reasons.
     pub refusals: Vec<(usize, Rejection)>,
-    /// Number of nodes skipped because the pod's node affinity names others.
+    /// Number of nodes skipped because the pod's node affinity restricts it to other nodes by name.
     pub left_out: usize,
     /// Number of nodes evaluated.
     pub looked: usize,
@@ -135,7 +135,7 @@ fn beside_nominated(
     global: Option<&Global<'_>>,
 ) -> Option<Rejection> {
     let crowded = default_preemption::crowded(pod, info, cluster);
-    // Check without them too, because the pod's affinity must not rely on a pod that is only nominated.
+    // Also check without the nominated pods, because the pod's affinity must not rely on a pod that is only nominated.
     let beside = crowded.and_then(|crowded| default_preemption::refusal(subject, info, &crowded, cluster, local, global));
     beside.or_else(|| global::refusal(subject, info, local, global))
 }

@@ -62,7 +62,8 @@ impl Shapes {
 }
 
 impl Shape {
-    /// Whether a changed workload selects these pods. Most do not, and discarding a shape means checking every node again.
+    /// Whether a workload change has altered this shape's default topology spread constraints. Most workload changes do not, and
+    /// discarding a shape means evaluating every node again.
     fn has_stale_spread(&self, cluster: &Cluster) -> bool {
         self.workloads_generation != cluster.workloads_generation()
             && pod_topology_spread::wishes(&self.subject.pod, cluster).0 != self.subject.soft

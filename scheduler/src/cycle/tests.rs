@@ -89,7 +89,7 @@ fn saturated_request_totals_recover_when_pods_are_removed() {
         all.place(asking(name, memory), "a");
     }
     for gone in ["huge", "vast"] {
-        assert!(outcome(&all, &asking("p", "1Gi")).contains("1 Insufficient memory"), "{gone} is there");
+        assert!(outcome(&all, &asking("p", "1Gi")).contains("1 Insufficient memory"), "pod {gone} is still on the node");
         all.displace(gone);
     }
     assert_eq!(outcome(&all, &asking("p", "1Gi")), "a");
@@ -208,14 +208,14 @@ fn pod_affinity_and_symmetric_anti_affinity_are_enforced() {
     let mut all = plain(&["a", "b"]);
     let together = pod("first", json!({}), near("podAffinity", term.clone()));
     let first = outcome(&all, &together);
-    assert!(first == "a" || first == "b", "the first of a group goes anywhere: {first}");
+    assert!(first == "a" || first == "b", "the first pod that matches its own affinity can be scheduled on any node: {first}");
     all.place(together, "b");
     assert_eq!(outcome(&all, &pod("second", json!({}), near("podAffinity", term.clone()))), "b");
     let alone = pod("alone", json!({}), near("podAntiAffinity", term.clone()));
     assert_eq!(outcome(&all, &alone), "a");
     all.place(alone, "a");
     let found = outcome(&all, &pod("plain", json!({}), json!({"labels": {"app": "x"}})));
-    assert_eq!(found, "b", "a pod that says nothing is kept away too");
+    assert_eq!(found, "b", "an existing pod's anti-affinity also applies to a pod without affinity rules");
     all.place(pod("alone-2", json!({}), near("podAntiAffinity", term)), "b");
     let found = outcome(&all, &pod("plain", json!({}), json!({"labels": {"app": "x"}})));
     assert!(found.starts_with("0/2 nodes are available: 2 node(s) didn't satisfy existing pods anti-affinity rules."), "{found}");
@@ -262,7 +262,7 @@ fn pods_are_spread_over_domains() {
     all.place(pod("1", json!({}), spread(json!({}))), "a1");
     assert_eq!(outcome(&all, &pod("2", json!({}), spread(json!({})))), "b1");
     let third = outcome(&all, &pod("3", json!({}), spread(json!({"minDomains": 3}))));
-    assert_eq!(third, "b1", "an empty domain is within the skew even where more domains are wanted");
+    assert_eq!(third, "b1", "an empty domain satisfies maxSkew even if there are fewer domains than minDomains");
     all.place(pod("2", json!({}), spread(json!({}))), "b1");
     let third = outcome(&all, &pod("3", json!({}), spread(json!({"minDomains": 3}))));
     assert!(third.starts_with("0/3 nodes are available: 3 node(s) didn't match pod topology spread constraints."), "{third}");
@@ -281,7 +281,10 @@ fn node_taints_policy_excludes_tainted_spread_domains() {
     };
     let mut all = cluster([zoned("a", "a", json!({})), zoned("b", "b", control_plane())]);
     all.place(pod("1", json!({}), spread(json!({}))), "a");
-    assert!(outcome(&all, &pod("2", json!({}), spread(json!({})))).starts_with("0/2"), "zone b is empty and closed");
+    assert!(
+        outcome(&all, &pod("2", json!({}), spread(json!({})))).starts_with("0/2"),
+        "the empty, tainted zone b counts toward the skew by default"
+    );
     assert_eq!(outcome(&all, &pod("2", json!({}), spread(json!({"nodeTaintsPolicy": "Honor"})))), "a");
 }
 
@@ -300,7 +303,7 @@ fn replicas_spread_over_nodes() {
 }
 
 #[test]
-fn a_new_service_spreads_pods_of_a_shape_that_is_already_cached() {
+fn new_service_invalidates_the_cached_default_spread_constraints() {
     let mut all = cluster([node("large", json!({"cpu": "64"}), json!({})), node("small", json!({}), json!({}))]);
     let replica = |name: &str| pod(name, json!({"cpu": "500m"}), json!({"labels": {"app": "x"}}));
     ["1", "2", "3"].into_iter().for_each(|name| all.place(replica(name), "large"));
@@ -338,7 +341,7 @@ fn preemption_prefers_low_priority_victims_and_respects_pdbs() {
     });
     all.budgets.insert(("n".into(), "b".into()), Arc::new(serde_json::from_value(budget).unwrap()));
     let preemption = refused(&all, &wants).preemption.unwrap();
-    assert_eq!(preemption.victims[0].metadata.name, "low", "the budget protects the lower one");
+    assert_eq!(preemption.victims[0].metadata.name, "low", "the PDB protects the lowest-priority pod");
     let weak = refused(&all, &pod("weak", json!({"cpu": "1"}), json!({})));
     assert_eq!(weak.preemption, None);
 }
@@ -427,7 +430,7 @@ fn pods_with_thousands_of_ports_volumes_or_selector_terms_are_handled() {
 }
 
 #[test]
-fn nodes_are_sampled_as_kubernetes_does() {
+fn number_of_sampled_nodes_matches_kubernetes() {
     for (nodes, looked) in [(5, 5), (99, 99), (100, 100), (1000, 420), (5000, 500), (10_000, 500)] {
         assert_eq!(wanted(nodes), looked, "{nodes}");
     }
@@ -477,7 +480,7 @@ proptest! {
                 let counts: Vec<usize> = all.nodes().filter_map(count).collect();
                 let chosen = all.node(all.place_of(&next.metadata.uid).unwrap()).unwrap();
                 let own = chosen.pods.iter().filter(|pod| pod.metadata.labels.get("app").is_some_and(|app| app == "x")).count();
-                prop_assert!(own - counts.iter().min().unwrap() <= 1, "the skew is kept");
+                prop_assert!(own - counts.iter().min().unwrap() <= 1, "the skew does not exceed maxSkew");
             }
         }
     }

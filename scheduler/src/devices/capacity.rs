@@ -11,7 +11,7 @@ use crate::model::devices::{Capacity, Device, ExactRequest, Range, RequestPolicy
 /// Quantities by capacity name.
 pub type Amounts = BTreeMap<String, Quantity>;
 
-/// Parses a quantity. An invalid one yields zero.
+/// Parses a quantity. Returns zero if it is invalid.
 pub fn read(text: &str) -> Quantity {
     text.parse().unwrap_or_default()
 }

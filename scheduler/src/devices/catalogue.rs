@@ -1,4 +1,5 @@
-//! The published devices and those that each selector matches: computed once for all pods, until the ResourceSlices change.
+//! A cache of the published devices and of the devices that each selector matches. It is shared by all pods and rebuilt when the
+//! ResourceSlices change.
 //!
 //! Evaluating an expression on thousands of devices takes longer than the rest of a scheduling cycle.
 
@@ -50,7 +51,7 @@ pub struct Catalogue {
     slices: BTreeMap<String, Arc<ResourceSlice>>,
     /// All devices.
     pub offers: Arc<[Offer]>,
-    /// The devices that match all expressions of each key.
+    /// Cached selector results: maps a list of expressions to the devices that match all of them.
     chosen: HashMap<Vec<String>, Arc<Choice>>,
 }
 
@@ -87,7 +88,7 @@ mod tests {
     use crate::plugins::dynamic_resources::tests::{claim, decide, gpus, one, slice, wish};
 
     #[test]
-    fn identical_selectors_are_charged_once_per_pod() {
+    fn cel_cost_of_identical_selectors_is_charged_once_per_pod() {
         let mut all = gpus(10);
         let nested = |inner: String, number: usize| format!("[1, 2, 3, 4, 5, 6, 7, 8, 9].all(n{number}, {inner})");
         let costly = (0..4).fold("n0 + n1 + n2 + n3 > 0".to_owned(), nested);

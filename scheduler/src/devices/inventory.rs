@@ -50,7 +50,7 @@ impl Offer {
         place.node_name.as_deref().filter(|_| place.node_selector.is_none() && place.all_nodes != Some(true))
     }
 
-    /// Returns the selector of the nodes that can access the device, or `None` if all can.
+    /// Returns the selector of the nodes that can access the device, or `None` if all nodes can access it.
     pub fn node_selector(&self) -> Option<serde_json::Value> {
         match &self.place().node_name {
             Some(node) => Some(only(node)),
@@ -168,8 +168,9 @@ impl Inventory {
         self.promised.insert(claim.to_owned(), AssumedAllocation { devices, written: None });
     }
 
-    /// Records that an assumed allocation was written. It stays assumed until that version or a later one is observed. Returns
-    /// true if that has already happened and the devices have since been released.
+    /// Records that an assumed allocation was written to the API. The allocation stays assumed until the written resource version
+    /// or a later one is observed. Returns true if such a version has already been observed without the allocation, or the claim
+    /// is gone, so that the devices are free again.
     pub fn confirm(&mut self, written: &Meta) -> bool {
         let known = self.claim(&written.namespace, &written.name);
         if known.is_none_or(|known| known.metadata.resource_version >= written.resource_version) {
@@ -264,7 +265,7 @@ impl Inventory {
         left
     }
 
-    /// Iterates over existing and assumed allocations, except those with admin access, which consume nothing.
+    /// Iterates over existing and assumed allocations. Skips allocations with admin access, which do not consume the device.
     fn allocated(&self) -> impl Iterator<Item = &Allocated> {
         let allocations = self.claims.values().filter_map(|claim| claim.status.allocation.as_ref());
         let known = allocations.flat_map(|allocation| &allocation.devices.results);

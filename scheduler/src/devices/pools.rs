@@ -112,7 +112,7 @@ mod tests {
         let refused = outcome(["a", "a"], 2);
         let reasons = "0/2 nodes are available: 1 cannot allocate all claims, 1 invalid resource pools were encountered. ";
         assert!(refused.starts_with(reasons), "{refused}");
-        assert_eq!(outcome(["a", "b"], 2), "fits", "each node sees one of them");
+        assert_eq!(outcome(["a", "b"], 2), "fits", "each node can access only one of the two devices");
         let refused = outcome(["a", "b"], 3);
         assert!(refused.starts_with("0/2 nodes are available: 2 cannot allocate all claims. "), "{refused}");
     }

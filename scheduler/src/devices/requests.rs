@@ -54,7 +54,7 @@ pub struct Alternative {
     pub name: String,
     /// The request as specified in the claim.
     pub wish: ExactRequest,
-    /// Matching devices on all nodes, plus those for which a selector failed.
+    /// Matching devices on all nodes, plus the devices for which a selector returned an error.
     pub offers: Arc<Choice>,
     /// Selector evaluation errors, by device.
     pub mistakes: Arc<SelectorErrors>,

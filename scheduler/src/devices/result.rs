@@ -117,7 +117,8 @@ pub fn plan(wanted: &DeviceRequests, node: &Node) -> Result<Plan, Failure> {
     Ok(plan)
 }
 
-/// Scores a claim higher the earlier its chosen subrequests are in `firstAvailable`. Other requests do not count.
+/// Scores a claim by the position of its chosen subrequests in `firstAvailable`: earlier subrequests score higher. `exactly`
+/// requests do not count.
 fn rank(open: &Open, picks: &[Pick<'_>]) -> i64 {
     let is_got = |alternative: &Alternative| picks.iter().any(|pick| pick.alternative.name == alternative.name);
     let ranked = open.requests.iter().flat_map(|alternatives| (1..=ALTERNATIVES_MAX).rev().zip(alternatives));

@@ -61,12 +61,13 @@ struct Search<'a> {
     node: &'a Node,
     /// Pools that are unusable on this node.
     flawed: Vec<(&'a UnusablePool, PoolProblem)>,
-    /// Devices picked exclusively so far, and (below) the counters that all picks consume.
+    /// Devices picked exclusively so far. `spent` holds the shared counters that the picks consume.
     taken: HashSet<&'a DeviceId>,
     spent: HashMap<Counter, i128>,
     picks: Vec<Pick<'a>>,
     tries: u32,
-    /// States with no solution. Identical requests would otherwise revisit them in every permutation.
+    /// Search states that are known to have no solution. Without this memoization, identical requests would revisit the same
+    /// states in every permutation.
     dead_ends: HashSet<Position<'a>>,
     /// Why the search was aborted.
     ended: Option<&'a str>,
@@ -350,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn node_one_device_short_is_rejected_without_timing_out() {
+    fn node_with_one_device_too_few_is_rejected_without_timing_out() {
         let mut all = gpus(8);
         claim(&mut all, "one", &one(1, ""), &json!({}));
         let (node, plan) = decide(&all, &["one"]).unwrap();

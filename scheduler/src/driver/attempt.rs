@@ -60,7 +60,7 @@ impl Attempt {
             withdraw(&self.client, &self.pod).await;
         }
         if matches!(result, Err(BindError::Recalled)) {
-            // Devices allocated for this node would make the pod unschedulable on all others.
+            // Release the devices allocated for this node, because they would make the pod unschedulable on all other nodes.
             claims::give_back(&self.client, &self.pod).await;
             let node = self.client.get::<Node>(NODES, "", &self.node).await;
             if node.is_err_and(|error| error.is_not_found()) {
@@ -81,7 +81,8 @@ impl Attempt {
         }
         let _turn = self.turn().await;
         if error.is_settled() {
-            // The error may concern only a claim or volume, so clear the pod's nominated node.
+            // The conflict or NotFound error may be about a claim or volume while the pod is still pending, so clear the pod's
+            // nominated node.
             report::write(client, pod, report::expected(pod, None)).await;
             return;
         }

@@ -1,4 +1,5 @@
-//! Binding: first volumes, then devices (`claims.rs`), then the node. Each is a separate transaction; many run concurrently.
+//! Binding: first volumes, then devices (`claims.rs`), then the node. Each step is a separate transaction, and many pods are
+//! bound concurrently.
 
 use std::{sync::Arc, time::Duration};
 
@@ -54,7 +55,7 @@ pub enum BindError {
 }
 
 impl BindError {
-    /// Whether the error is a conflict or not found, as for a pod that is already bound or deleted.
+    /// Whether the error is an API Conflict or NotFound, as returned for a pod that is already bound or deleted.
     pub fn is_settled(&self) -> bool {
         matches!(self, Self::Api(error) if error.is_conflict() || error.is_not_found())
     }

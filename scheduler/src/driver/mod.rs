@@ -48,7 +48,8 @@ use crate::{
 
 /// Maximum number of concurrent bindings: enough for the store to batch them into few log entries.
 const BINDS_MAX: usize = 256;
-/// Maximum number of scheduling cycles, and (below) their maximum duration, before watch events are applied again.
+/// Maximum number of scheduling cycles in a batch. `BATCH_TIME` limits the batch's duration. Watch events are applied between
+/// batches.
 const BATCH: usize = 128;
 const BATCH_TIME: Duration = Duration::from_millis(10);
 /// Maximum number of concurrent status updates and evictions.
@@ -188,7 +189,7 @@ impl Driver {
                 continue;
             }
             if devices::are_to_come(&next.pod, &self.cluster.devices) {
-                // No event is needed here: the ResourceClaim controller reports its own failures.
+                // Record no `FailedScheduling` event: the ResourceClaim controller reports its own failures.
                 self.queue.set_aside(&next.pod.metadata.uid, dynamic_resources::NAME, Instant::now());
                 continue;
             }
@@ -269,7 +270,8 @@ impl Driver {
         if attempt.waits() {
             self.recalls.insert(attempt.pod.metadata.uid.clone(), recall);
         }
-        // Bindings that wait for drivers take no permit here, so they cannot block others. The number of pods bounds them.
+        // Bindings that wait for storage or DRA drivers take no permit here, so they cannot block other bindings. Their number is
+        // bounded only by the number of pods.
         let permit = if attempt.waits() { None } else { Arc::clone(&self.binds).acquire_owned().await.ok() };
         let (ended, cancel) = (self.ended.clone(), cancel.clone());
         tokio::spawn(async move {
@@ -420,7 +422,8 @@ impl Driver {
         });
     }
 
-    /// Handles a finished report task. If an eviction failed, requeues the preemptor, which would otherwise wait for it in vain.
+    /// Handles a finished report task. If an eviction failed, requeues the preemptor, which would otherwise keep waiting for the
+    /// victim to terminate.
     fn told(&mut self, told: Result<Option<String>, JoinError>, now: Instant) {
         if let Ok(Some(uid)) = told {
             self.queue.retry(&uid, now);

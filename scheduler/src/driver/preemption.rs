@@ -56,7 +56,10 @@ mod tests {
         assert!(room.is_to_come(&waits, &all, now));
         all.place(pod("two", json!({}), json!({"deleted": "2024-01-01T00:00:00Z"})), "a");
         assert!(!room.is_to_come(&waits, &all, now));
-        assert!(room.is_to_come(&pod("p", json!({}), json!({})), &all, now), "others do not see yet where it waits");
+        assert!(
+            room.is_to_come(&pod("p", json!({}), json!({})), &all, now),
+            "the preemption is pending until nominatedNodeName is set"
+        );
         assert!(!room.is_to_come(&pod("p", json!({}), json!({})), &all, now + DEADLINE));
     }
 }

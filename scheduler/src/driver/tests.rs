@@ -73,9 +73,9 @@ async fn pod_waiting_for_a_volume_is_preempted_without_deletion() {
     let ended = tokio::time::timeout(Duration::from_secs(60), endings.recv()).await.unwrap().unwrap();
     assert!(ended.failed && ended.pod.metadata.name == "waits");
     driver.end(&ended, Instant::now());
-    assert_eq!(driver.cluster.place_of("waits"), None, "its place is free");
+    assert_eq!(driver.cluster.place_of("waits"), None, "the preempted pod is removed from its node in the cache");
     let told = api.told.lock().clone();
-    assert!(!told.iter().any(|(path, _)| path.ends_with("/pods/waits")), "it may go elsewhere: {told:?}");
+    assert!(!told.iter().any(|(path, _)| path.ends_with("/pods/waits")), "the preempted pod must not be deleted: {told:?}");
     cancel.cancel();
 }
 
@@ -89,7 +89,10 @@ async fn volume_wait_is_cancelled_when_the_node_or_pod_is_deleted() {
         driver.queue.set(&pod("waits", json!({"cpu": "1"}), json!({"volumes": volumes})), Instant::now());
         while driver.batch(&cancel).await {}
         driver.call_back_lost();
-        assert!(tokio::time::timeout(Duration::from_secs(60), endings.recv()).await.is_err(), "it still waits");
+        assert!(
+            tokio::time::timeout(Duration::from_secs(60), endings.recv()).await.is_err(),
+            "the binding keeps waiting while the pod and the node exist"
+        );
         lose(&mut driver.cluster);
         driver.call_back_lost();
         assert!(tokio::time::timeout(Duration::from_secs(60), endings.recv()).await.unwrap().unwrap().failed);
@@ -114,8 +117,12 @@ async fn pods_waiting_for_volumes_do_not_block_other_bindings() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
-    assert!(tokio::time::timeout(Duration::from_secs(1), work).await.is_ok(), "it is not bound");
-    assert_eq!(api.told.lock().iter().filter(|(path, _)| path.ends_with("/binding")).count(), 1, "the others still wait");
+    assert!(tokio::time::timeout(Duration::from_secs(1), work).await.is_ok(), "the pod without volumes was not bound");
+    assert_eq!(
+        api.told.lock().iter().filter(|(path, _)| path.ends_with("/binding")).count(),
+        1,
+        "the pods with volumes are not bound yet"
+    );
     let is_told =
         |(path, told): &(String, Value)| path.ends_with("/pods/waits-0/status") && told["status"]["nominatedNodeName"] == "a";
     assert!(api.told.lock().iter().any(is_told), "the cluster autoscaler needs nominatedNodeName");
@@ -152,7 +159,7 @@ async fn device_selector_error_is_reported_as_scheduler_error() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
-    assert!(tokio::time::timeout(Duration::from_secs(1), work).await.is_ok(), "it is told nothing");
+    assert!(tokio::time::timeout(Duration::from_secs(1), work).await.is_ok(), "the pod's status was not updated");
     assert_eq!(told(), Some(json!("SchedulerError")));
     cancel.cancel();
 }
@@ -205,10 +212,10 @@ async fn binding_failure_is_reported_unless_the_pod_is_bound() {
     let (api, client) = echo(json!({"metadata": {"name": "c"}}));
     let status = told_without_a_volume(&api, client).await;
     assert_eq!(status["conditions"][0]["reason"], "SchedulerError");
-    assert_eq!(status.get("nominatedNodeName"), Some(&Value::Null), "it goes there no more");
+    assert_eq!(status.get("nominatedNodeName"), Some(&Value::Null), "nominatedNodeName is cleared");
     let (api, client) = echo(json!({"metadata": {"name": "c"}, "spec": {"nodeName": "a"}}));
     let status = told_without_a_volume(&api, client).await;
-    assert_eq!(status, json!({"nominatedNodeName": "a"}), "it has its node after all");
+    assert_eq!(status, json!({"nominatedNodeName": "a"}), "no failure is reported for a pod that is already bound");
 }
 
 /// Like `Echo`, but every PVC request fails with a conflict.
@@ -330,7 +337,7 @@ async fn failed_device_binding_deallocates_claims_without_other_consumers() {
         assert!(matches!(failed, Err(BindError::Preparation(_))));
         let told = api.told.lock().clone();
         let paths: Vec<_> = told.iter().map(|(path, _)| path.rsplit('/').nth(1).unwrap()).collect();
-        assert_eq!(paths, ["c", "other"], "the others of the pod would hold it where it cannot run");
+        assert_eq!(paths, ["c", "other"], "all of the pod's claims are released, so that none pins it to the node");
         assert_eq!(told[0].1, json!({"metadata": {"resourceVersion": "7"}, "status": left}));
     }
 }
@@ -372,7 +379,11 @@ fn queue_metrics_are_updated_at_most_once_a_second() {
     let mut pace = Pace(began);
     let counted = (0..2500).filter(|after| pace.rest(began + Duration::from_millis(*after)).is_none()).count();
     assert_eq!(counted, 3);
-    assert_eq!(pace.rest(began + Duration::from_millis(2500)), Some(Duration::from_millis(500)), "the last news are counted too");
+    assert_eq!(
+        pace.rest(began + Duration::from_millis(2500)),
+        Some(Duration::from_millis(500)),
+        "the delay until the next update is returned, so that the last changes are counted"
+    );
 }
 
 #[tokio::test]
@@ -397,7 +408,7 @@ async fn repeated_failed_scheduling_events_form_a_series() {
     assert_eq!((&event["reportingController"], &event["action"]), (&json!("default-scheduler"), &json!("Scheduling")));
     assert_eq!(event["reportingInstance"], "default-scheduler-server-1");
     let note = event["note"].as_str().unwrap();
-    assert!(note.len() <= 1024 && note.ends_with("é ..."), "more is refused");
+    assert!(note.len() <= 1024 && note.ends_with("é ..."), "the note is truncated to the API's limit of 1024 bytes");
     assert_eq!(*repeated, format!("{path}/{}", event["metadata"]["name"].as_str().unwrap()));
     assert_eq!(series["series"]["count"], 2);
 }

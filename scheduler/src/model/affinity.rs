@@ -33,7 +33,8 @@ pub fn preferred_nodes(affinity: &Value) -> Vec<(i64, NodeSelectorTerm)> {
 pub struct PodTerm {
     /// Selects the other pods. `None` matches no pods.
     pub selector: Option<LabelSelector>,
-    /// Namespaces of the other pods. Defaults to the pod's own if there is no namespace selector.
+    /// Namespaces of the pods to match. Defaults to the namespace of the pod that has the term, if there is no namespace
+    /// selector.
     pub namespaces: Vec<String>,
     /// Selects additional namespaces.
     pub namespace_selector: Option<LabelSelector>,

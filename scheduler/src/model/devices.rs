@@ -118,7 +118,7 @@ pub struct Device {
 pub struct Capacity {
     /// A quantity, such as `4Gi`.
     pub value: String,
-    /// Applies to claims that share the device.
+    /// Constrains the amounts that claims can request if the device is shared.
     pub request_policy: Option<RequestPolicy>,
 }
 
@@ -198,7 +198,7 @@ pub struct ClassSpec {
     /// Configuration passed to the drivers.
     #[serde(deserialize_with = "super::list")]
     pub config: Vec<Value>,
-    /// An extended resource backed by this class, in addition to the implicit one named after the class.
+    /// An extended resource name backed by this class, in addition to the implicit `deviceclass.resource.kubernetes.io/NAME`.
     pub extended_resource_name: Option<String>,
 }
 
@@ -288,7 +288,7 @@ pub struct Requirements {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Constraint {
-    /// Names of the requests that it applies to; empty means all.
+    /// Names of the requests that the constraint applies to; empty means all.
     #[serde(deserialize_with = "super::list")]
     pub requests: Vec<String>,
     /// An attribute that all devices must have, with the same value.

@@ -83,7 +83,8 @@ impl Meta {
     }
 }
 
-/// Null is an empty list. The result has no spare capacity, which would add up over many pods.
+/// Deserializes a list, treating null as empty. The result is allocated at its exact size, because spare capacity would add up
+/// over many pods.
 pub(crate) fn list<'de, D: serde::Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Vec<T>, D::Error> {
     let mut grown = Option::<Vec<T>>::deserialize(deserializer)?.unwrap_or_default();
     let mut exact = Vec::with_capacity(grown.len());

@@ -104,16 +104,16 @@ pub struct PodSpec {
     /// CPU and memory requests for scoring, with non-zero defaults for containers without requests.
     pub score_requests: (i64, i64),
     pub host_ports: Vec<HostPort>,
-    /// Images of its containers and volumes.
+    /// Images of the pod's containers and image volumes.
     pub images: Vec<String>,
-    /// Number of its containers, init containers included.
+    /// Number of containers, including init containers.
     pub containers: usize,
     /// Names of the pod's PVCs.
     pub claims: Vec<String>,
     /// The subset of `claims` that belongs to generic ephemeral volumes.
     pub own_claims: BTreeSet<String>,
     pub disks: Vec<Disk>,
-    /// Names of its `hostPath` and disk-backed `emptyDir` volumes, whose data is lost if the pod moves.
+    /// Names of the pod's `hostPath` and disk-backed `emptyDir` volumes, whose data is lost if the pod moves to another node.
     pub local_volumes: Vec<String>,
     /// Features that the node must declare.
     pub features: Vec<&'static str>,
@@ -128,7 +128,7 @@ pub struct PodStatus {
     /// The node nominated by preemption.
     pub nominated_node_name: String,
     pub start_time: Option<Timestamp>,
-    /// Used for the resources that the node has allocated to the containers.
+    /// Read only to determine the resources that the node has allocated to the containers.
     #[serde(deserialize_with = "super::list")]
     container_statuses: Vec<ContainerStatus>,
     #[serde(deserialize_with = "super::list")]
@@ -324,7 +324,7 @@ impl Pod {
         !self.spec.pod_affinity.is_empty() || !self.spec.pod_anti_affinity.is_empty()
     }
 
-    /// Whether its node selector and required node affinity allow a node.
+    /// Whether a node matches the pod's node selector and required node affinity.
     pub fn selects(&self, node: &Node) -> bool {
         self.spec.node_affinity.matches(&node.metadata.name, &node.metadata.labels)
     }
@@ -338,7 +338,7 @@ impl Pod {
         self.spec.tolerations.iter().any(|toleration| toleration.tolerates(taint))
     }
 
-    /// A condition by its type.
+    /// Looks up a status condition by type.
     pub fn condition(&self, kind: &str) -> Option<&Condition> {
         self.status.conditions.iter().find(|condition| condition.r#type == kind)
     }

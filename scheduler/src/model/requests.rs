@@ -13,7 +13,7 @@ pub struct Requests {
     pub memory: i64,
     /// Bytes of local ephemeral storage.
     pub ephemeral_storage: i64,
-    /// Extended resources, huge pages.
+    /// Other resources by name, such as extended resources and huge pages.
     pub others: BTreeMap<String, i64>,
 }
 

@@ -95,10 +95,18 @@ mod tests {
     #[test]
     fn resizing_pod_counts_max_of_desired_allocated_and_actual_requests() {
         for kind in ["containers", "initContainers"] {
-            assert_eq!(counted("1", "2", "1", "", kind), 2000, "it has yet to shrink");
-            assert_eq!(counted("1", "1", "3", "", kind), 3000, "it has not given back what it has");
-            assert_eq!(counted("2", "1", "1", "Deferred", kind), 2000, "it will grow when there is room");
-            assert_eq!(counted("1000", "1", "1", "Infeasible", kind), 1000, "it will never grow, and others may come");
+            assert_eq!(
+                counted("1", "2", "1", "", kind),
+                2000,
+                "the allocated request counts until the node admits the scale-down"
+            );
+            assert_eq!(counted("1", "1", "3", "", kind), 3000, "the actual request counts until the container is resized");
+            assert_eq!(counted("2", "1", "1", "Deferred", kind), 2000, "a deferred resize counts the desired request");
+            assert_eq!(
+                counted("1000", "1", "1", "Infeasible", kind),
+                1000,
+                "an infeasible resize does not count the desired request"
+            );
         }
     }
 

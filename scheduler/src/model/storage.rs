@@ -109,7 +109,7 @@ pub struct Volume {
     pub metadata: Meta,
     /// The nodes that can access the volume; `None` means all.
     pub node_affinity: Option<NodeSelector>,
-    /// Set if a node stores its data.
+    /// Set if the volume's data is stored on a node's own disks.
     pub on_node: Option<NodeVolume>,
     /// StorageClass name; empty for none.
     pub class: String,
@@ -182,7 +182,7 @@ pub struct StorageClass {
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct TopologyTerm {
-    /// All must match.
+    /// A node must match all of these requirements.
     #[serde(deserialize_with = "super::list")]
     pub match_label_expressions: Vec<TopologyRequirement>,
 }

@@ -29,7 +29,7 @@ pub const REASON: &str = "PreemptionByScheduler";
 pub struct Preemption {
     /// The node to nominate.
     pub node: String,
-    /// Most important first.
+    /// The pods to evict, highest priority first.
     pub victims: Vec<Arc<Pod>>,
 }
 
@@ -115,7 +115,7 @@ impl Candidate<'_> {
     /// node whose most important victim started last.
     fn cost(&self) -> impl Ord + use<> {
         let highest = self.victims.first().map_or(i64::MIN, |pod| pod.spec.priority);
-        // Shifted so that every pod costs something, however low its priority.
+        // Offset the priorities so that a victim with a negative priority does not reduce the sum.
         let sum: i64 = self.victims.iter().map(|pod| pod.spec.priority + (1 << 31)).sum();
         let important = self.victims.iter().filter(|pod| pod.spec.priority == highest);
         let earliest = important.map(|pod| pod.started()).min();

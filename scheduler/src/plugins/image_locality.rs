@@ -1,4 +1,5 @@
-//! `ImageLocality`: prefers nodes that already have the pod's images, unless few nodes do, which would overload those nodes.
+//! `ImageLocality`: prefers nodes that already have the pod's images. Images that few nodes have count less, so that pods do not
+//! pile up on those nodes.
 
 use super::SCORE_MAX;
 use crate::{

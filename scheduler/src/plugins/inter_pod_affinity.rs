@@ -29,7 +29,8 @@ pub fn look(pod: &Pod, info: &NodeInfo, cluster: &Cluster, local: &mut Local) {
         return;
     }
     let meets = |term: &PodTerm, other: &Pod| term.matches(other, |namespace| cluster.namespace(namespace));
-    // Skip topology keys that the node lacks: it is in none of their domains, and a pod may list thousands.
+    // Skip topology keys that the node has no label for. The node is in no domain of such a key, and a pod may list thousands of
+    // keys.
     let add = |sums: &mut Vec<(String, i64)>, key: &str, amount: i64| {
         if info.node.metadata.labels.contains_key(key) {
             add_up(sums, key, amount);

@@ -70,7 +70,7 @@ pub struct Local {
     pub generation: u64,
     /// The first rejection by the single-node filters.
     pub refusal: Option<Rejection>,
-    /// Rejection by a single-node plugin that is ordered after the cluster-wide ones.
+    /// Rejection by a single-node plugin that runs after the cluster-wide plugins.
     pub late: Option<Rejection>,
     pub scores: Scores,
     /// Matching pods per hard constraint; `None` if the node is not eligible.

@@ -1,4 +1,5 @@
-//! `VolumeBinding`: checks that a node can reach the pod's bound volumes, and that the others can be found or provisioned.
+//! `VolumeBinding`: checks that a node can access the volumes of the pod's bound PVCs, and that a PV can be found or provisioned
+//! for each unbound PVC.
 //!
 //! <https://kubernetes.io/docs/concepts/storage/storage-classes/#volume-binding-mode>
 
@@ -52,7 +53,8 @@ pub fn before_filters(pod: &Pod, cluster: &Cluster) -> Option<Rejection> {
         if claim.metadata.deletion_timestamp.is_some() {
             return refuse(format!("persistentvolumeclaim {name:?} is being deleted"));
         }
-        // An unrelated PVC that happens to have the same name. The pod must not get its data.
+        // An ephemeral volume's PVC must be owned by the pod. Otherwise it is an unrelated PVC with the same name, whose data the
+        // pod must not access.
         if is_own && claim.metadata.controller().is_none_or(|owner| owner.uid != *uid) {
             let (claim, pod) = (format!("{namespace}/{name}"), format!("{namespace}/{pod_name}"));
             return refuse(format!("PVC {claim} was not created for pod {pod} (pod is not owner)"));
@@ -83,7 +85,7 @@ pub fn plan(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> Result<Plan, Vec<S
     let claims = pod.spec.claims.iter().filter_map(|name| cluster.claim(&pod.metadata.namespace, name));
     let (bound, mut others): (Vec<_>, Vec<_>) = claims.partition(|claim| claim.is_bound());
     let mut reasons: BTreeSet<_> = bound.into_iter().filter_map(|claim| why_not_reached(claim, info, cluster)).collect();
-    // The smallest claims take the smallest volumes.
+    // Match the smallest claims first, so that they get the smallest volumes.
     others.sort_by_key(|claim| claim.size);
     let plan = match plan_unbound(&others, info, cluster) {
         Ok(plan) => plan,
@@ -344,11 +346,11 @@ mod tests {
             check(&all, &["m"], &format!("{node} [] [\"m\"]"));
         }
         all.select(&shared, "a", &other);
-        assert!(!all.deselect(&shared, &one), "the other is still on its way there");
+        assert!(!all.deselect(&shared, &one), "the other pod still depends on the selected node");
         assert_eq!(all.selected_node(&shared), Some("a"));
         assert!(all.deselect(&shared, &other) && !all.deselect(&shared, &other));
         assert_eq!(all.selected_node(&shared), None);
-        assert_eq!(all.surroundings(&one), before, "who has no claims need not look at every node again");
+        assert_eq!(all.surroundings(&one), before, "cached results of pods without PVCs stay valid");
     }
 
     #[test]

@@ -7,9 +7,9 @@ use parking_lot::Mutex;
 
 use crate::trace::Trace;
 
-/// There are few keys, so that clients contend for them.
+/// A key index. The workload uses few keys, so that clients contend for them.
 pub type Key = u32;
-/// A value; each is written once.
+/// A value. Every put writes a distinct value.
 pub type Value = u64;
 
 /// A key's value and revision metadata.

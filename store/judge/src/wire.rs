@@ -36,7 +36,7 @@ pub fn question(call: &Call) -> Request {
     }
 }
 
-/// Converts an etcd response to its form in the history.
+/// Converts an etcd response to the `Answer` that the history records.
 pub fn answer(response: Response) -> Answer {
     let revision = |header: &Option<pb::ResponseHeader>| header.as_ref().map_or(0, |header| header.revision);
     let revision = match response {

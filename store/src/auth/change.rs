@@ -151,7 +151,7 @@ mod tests {
     fn check(auth: &mut Auth, change: &Change, expected: Result<(), Error>) {
         let before = auth.clone();
         assert_eq!(auth.change(&Caller::Trusted, change), expected, "{change:?}");
-        assert!(expected.is_ok() || before == *auth, "what is refused changes nothing");
+        assert!(expected.is_ok() || before == *auth, "a rejected change leaves the state unmodified");
     }
 
     #[test]
@@ -177,7 +177,7 @@ mod tests {
         check(&mut auth, &grant_role(ROOT, "r"), Ok(()));
         let gone = Change::RoleDelete(pb::AuthRoleDeleteRequest { role: "r".into() });
         check(&mut auth, &gone, Ok(()));
-        assert!(!auth.users[ROOT].roles.contains("r"), "a role goes from its users too");
+        assert!(!auth.users[ROOT].roles.contains("r"), "deleting a role revokes it from its users");
         assert_eq!(Auth::decode(&auth.encode()).unwrap(), auth);
     }
 

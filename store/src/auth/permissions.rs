@@ -36,7 +36,7 @@ impl Interval {
     }
 }
 
-/// Whether the union of intervals covers another one.
+/// Whether the union of the `granted` ranges covers the `wanted` range.
 fn covered(mut granted: Vec<Interval>, wanted: &Interval) -> bool {
     granted.sort_by(|left, right| left.begin.cmp(&right.begin));
     let mut reached = wanted.begin.clone();
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_need_permissions_that_cover_them() {
+    fn read_requires_permissions_covering_the_whole_key_range() {
         let check = |permissions: &[(Type, &'static str, &'static str)], key: &'static str, end: &'static str, allowed: bool| {
             let result = auth(permissions).read(&caller("u"), &key.into(), &end.into());
             assert_eq!(result.is_ok(), allowed, "{permissions:?} for {key}..{end}");
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_permission_of_an_unknown_kind_permits_nothing() {
+    fn unknown_permission_type_grants_no_access() {
         let mut auth = auth(&[]);
         auth.roles.insert("r".into(), vec![authpb::Permission { perm_type: 3, key: "a".into(), range_end: "".into() }]);
         assert_eq!(auth.read(&caller("u"), &"a".into(), &"".into()), Err(Error::PermissionDenied));

@@ -1,4 +1,5 @@
-//! Authentication tokens, issued after a password check: simple tokens, which the members store, or JWTs, which they verify.
+//! Authentication tokens, issued after a password check. Simple tokens are stored by every member; JWTs are stateless and
+//! verified by signature.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -105,8 +106,8 @@ impl Tokens {
         }
     }
 
-    /// Whether a token may have been issued by a member that is ahead of this one. `applied` is this member's applied index, and
-    /// `revision` is its auth revision, at which auth is disabled.
+    /// Whether a token may have been issued by a member that has applied more of the log than the local member, which still has
+    /// auth disabled. `applied` and `revision` are the local member's applied index and auth revision.
     #[must_use]
     pub fn is_ahead(&self, token: &str, applied: u64, revision: u64) -> bool {
         match self {
@@ -114,7 +115,8 @@ impl Tokens {
                 let index = token.rsplit_once('.').and_then(|(_, index)| index.parse::<u64>().ok());
                 index.is_some_and(|index| index > applied)
             }
-            // Disabling auth advances the revision but enabling it does not, so an equal revision may also be ahead.
+            // Enabling auth does not advance the auth revision, so a token with the local revision may also come from a member
+            // that is ahead. Disabling auth does advance it.
             Self::Jwt(jwt) => matches!(jwt.read(token), Ok(Caller::User { revision: Some(made), .. }) if made >= revision),
         }
     }

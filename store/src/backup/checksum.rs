@@ -93,7 +93,7 @@ mod tests {
     #![allow(clippy::unwrap_used, clippy::cast_possible_truncation)]
     use super::*;
 
-    /// The check value of the catalogue of CRCs, and RFC 3720's example of 32 zeros.
+    /// The vectors are the standard CRC check value (input `123456789`) and RFC 3720's example of 32 zero bytes.
     #[test]
     fn checksum_matches_crc32c_test_vectors() {
         let of = |parts: &[&[u8]]| {

@@ -1,8 +1,8 @@
-//! The hash that etcd's tools use to compare members with each other or with a snapshot: `etcdctl endpoint hashkv` and
-//! `etcdutl hashkv`.
+//! The hash that etcd's tools use to compare members with each other or with a snapshot: `etcdctl endpoint hashkv` and `etcdutl
+//! hashkv`.
 //!
-//! It is the checksum of all changes up to a revision, concatenated in the order of etcd's file. This store orders them by key,
-//! so each change is checksummed separately, only the checksums are sorted, and they are then combined.
+//! The hash is the checksum of all changes up to a revision, concatenated in revision order as in etcd's database file. This
+//! store orders changes by key, so it checksums each change separately, sorts the checksums by revision, and combines them.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -38,8 +38,8 @@ pub struct Hashed {
     pub compacted: i64,
 }
 
-/// Caches recently returned hashes and those taken just before a compaction, so that compacting does not change the hash at the
-/// compact revision.
+/// Caches hashes that were recently returned or were computed just before a compaction, so that compacting does not change the
+/// hash at the compact revision.
 #[derive(Default)]
 pub struct Hashes(Mutex<VecDeque<Hashed>>);
 
@@ -57,8 +57,8 @@ impl Hashes {
         Ok(hashed)
     }
 
-    /// Caches the hash at `compacted` before its history is removed, so that members agree on it regardless of earlier requests.
-    /// History must not be removed concurrently. Blocks.
+    /// Caches the hash at revision `compacted` before the compacted history is removed, so that all members report the same hash
+    /// regardless of earlier requests. History must not be removed concurrently. Blocks.
     pub fn keep(&self, state: &State, database: &Database, compacted: i64) {
         let hashed = || {
             let cleaned = database.number(CLEANED)?;
@@ -84,7 +84,7 @@ impl Hashes {
 
 fn of(state: &State, revision: i64) -> Result<Hashed, Error> {
     for _ in 0..TRIES_MAX {
-        // Read the revisions before getting the database, so that the database is at least as new as they are.
+        // Read the revisions before getting the database handle, so that the database is not older than these revisions.
         let (compacted, current) = (state.compacted(), state.current_revision());
         let revision = operations::readable(revision, current, compacted)?;
         let hash = hash(state, &state.database(), revision, compacted).map_err(|error| match error {
@@ -127,13 +127,14 @@ fn hash(state: &State, database: &Database, revision: i64, compacted: i64) -> Re
 enum Counts {
     /// The change is after the compact revision, or is its key's current version.
     Always,
-    /// The key has changed since. etcd omits such a change unless all keys have been deleted.
+    /// The change is at or before the compact revision and has been superseded. etcd omits such a change unless all keys have
+    /// been deleted.
     WhereNothingIsLeft,
     /// A tombstone at the compact revision, which older etcd versions do not keep.
     Never,
 }
 
-/// The sorter payload of a change.
+/// The data that the sorter stores for each change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Summed {
     counts: Counts,
@@ -247,7 +248,7 @@ mod tests {
         }
     }
 
-    /// The exception is history that was partially removed, whose hash cannot be recomputed.
+    /// The hash differs only if the history was already partially removed, because it then cannot be recomputed.
     #[test]
     fn hash_at_compact_revision_is_cached_without_prior_request() {
         let mut real = Real::new();

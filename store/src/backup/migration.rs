@@ -1,7 +1,8 @@
 //! Migrates an etcd data directory in place, so that an operator only has to replace the binary.
 //!
-//! Invariant: no write that etcd acknowledged is lost. WAL entries beyond its database are applied if this store supports them
-//! and they are known to be committed, which is the case after a clean shutdown of etcd. etcd's own files are left unchanged.
+//! Invariant: no write that etcd acknowledged is lost. WAL entries that etcd has not applied to its database are replayed if this
+//! store supports them and they are known to be committed, which is the case after a clean shutdown of etcd. etcd's own files are
+//! left unchanged.
 
 use std::fs::{File, TryLockError};
 
@@ -13,12 +14,12 @@ use crate::service::identity::Begin;
 /// The subdirectory of the data directory that holds etcd's files.
 pub(super) const LEFT: &str = "member";
 
-/// Creates a member's state from etcd's files in the data directory. Returns whether there were any. Blocks.
+/// Creates a member's state from etcd's files in the data directory. Returns `false` if there is no etcd data. Blocks.
 pub fn take_over(options: &Options) -> Result<bool, BackupError> {
     let left = options.data_dir.join(LEFT);
     let path = left.join("snap/db");
     let log = options.log_dir.clone().unwrap_or_else(|| left.join("wal"));
-    // An inaccessible database, or a WAL without one, must not be treated as no data: the member would start empty and never
+    // An inaccessible database, or a WAL without a database, must be an error. Otherwise the member would start empty and never
     // migrate.
     if !path.try_exists()? {
         return if wal::is_of_etcd(&log)? { Err(BackupError::NoDatabase(log)) } else { Ok(false) };
@@ -134,10 +135,14 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let nowhere = std::net::SocketAddr::from(([127, 0, 0, 1], 0));
         let options = Options::new("a", folder.path().to_owned(), nowhere, nowhere);
-        assert!(!take_over(&options).unwrap(), "there is nothing");
+        assert!(!take_over(&options).unwrap(), "there is no etcd data to migrate");
         left(folder.path(), USER_ADDED);
         assert!(matches!(take_over(&options), Err(BackupError::Behind { applied: 8, last: 10 })));
-        assert_eq!(identity::read(folder.path()).unwrap(), None, "it is asked again at the next start");
+        assert_eq!(
+            identity::read(folder.path()).unwrap(),
+            None,
+            "no identity is written, so the next start retries the migration"
+        );
         left(folder.path(), LEASE_ENDED);
         assert!(take_over(&options).unwrap());
         let begin = identity::read(folder.path()).unwrap().unwrap();

@@ -152,8 +152,8 @@ pub fn status(file: &Path, skip_hash_check: bool) -> Result<Contents, BackupErro
 pub struct RestoreOptions {
     /// Accepts a database copied from a data directory, which has no checksum.
     pub skip_hash_check: bool,
-    /// Added to the last revision; a non-zero value also compacts the earlier history. If `None`, revisions resume above any that
-    /// a client can have seen, even from an earlier restore of the same file.
+    /// Amount added to the snapshot's last revision; a non-zero value also compacts the earlier history. If `None`, numbering
+    /// resumes above every revision that a client can have seen, even from an earlier restore of the same file.
     pub bump_revision: Option<u32>,
 }
 

@@ -1,7 +1,7 @@
 //! Reorders changes, which are stored by key, into the order of etcd's file: by revision, then by sub-revision.
 //!
-//! Takes changes and their payloads from a [`Sorter`](super::sort::Sorter) and yields each with its sub-revision. etcd preserves
-//! the sub-revisions of the changes that survive a compaction, so this store must too for the two to be comparable.
+//! Takes changes and their payloads from a [`Sorter`](super::sort::Sorter) and yields each change with its sub-revision. Changes
+//! that survive a compaction keep their sub-revisions, as in etcd, so that hashes and snapshots are comparable with etcd's.
 
 use std::collections::BTreeMap;
 
@@ -12,8 +12,8 @@ use super::sort::Sorted;
 use crate::state::database::{Database, REVISIONS, StateError};
 use crate::state::keys;
 
-/// Maximum number of changes per revision that are sorted into their original order. Only range deletes produce more, and those
-/// are in key order already.
+/// Maximum number of changes per revision that are sorted into their original order. Only range deletes exceed this limit, and
+/// their changes are already in key order.
 const ORDERED_MAX: usize = 1000;
 
 /// A change of a key.
@@ -82,7 +82,7 @@ fn tell_some(
         changes.sort_by_cached_key(place);
     }
     for change in &changes {
-        // Compaction may have removed the changes in between.
+        // Compaction may have removed some of the revision's changes, leaving gaps in the sub-revisions.
         let place = if is_whole { next } else { next.max(change.place()) };
         tell(i64::try_from(place).unwrap_or(i64::MAX), change)?;
         next = place + 1;

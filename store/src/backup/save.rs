@@ -81,7 +81,7 @@ impl Client {
     }
 }
 
-/// Verifies the download before renaming it, because it may replace the last good snapshot.
+/// Verifies the download's checksum before renaming it, because the rename may overwrite the last good snapshot.
 fn keep(partial: &Path, file: &Path) -> Result<(), BackupError> {
     super::check_hash(&mut File::open(partial)?)?;
     std::fs::rename(partial, file)?;
@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_verified_snapshot_replaces_the_previous_one() {
+    fn only_a_verified_snapshot_replaces_the_existing_file() {
         let folder = tempfile::tempdir().unwrap();
         let (partial, file) = (folder.path().join("s.db.part"), folder.path().join("s.db"));
         std::fs::write(&file, "good").unwrap();

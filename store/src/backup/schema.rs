@@ -1,6 +1,6 @@
 //! etcd's storage schema for everything except keys: leases, users, members and the applied index. No I/O.
 //!
-//! The bucket names are those of etcd 3.6 (`server/storage/schema` in its repository).
+//! The bucket names match etcd 3.6 (`server/storage/schema` in the etcd repository).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -154,7 +154,7 @@ pub struct SnapshotMetadata {
 }
 
 impl SnapshotMetadata {
-    /// Parses one bucket entry, ignoring unused ones. The error describes an invalid record.
+    /// Parses one bucket entry, ignoring entries that the store does not use. The error describes an invalid record.
     pub fn learn(&mut self, bucket: &[u8], key: &[u8], value: &[u8]) -> Result<(), &'static str> {
         let number = || value.first_chunk().map(|bytes| u64::from_be_bytes(*bytes)).ok_or("invalid number");
         let revision = || version::place(value).map(|(revision, ..)| revision).ok_or("invalid revision");

@@ -23,8 +23,8 @@ const PARTS_WAITING_MAX: usize = 8;
 type Sender = mpsc::Sender<Result<pb::SnapshotResponse, Status>>;
 type Receiver = mpsc::Receiver<Result<pb::SnapshotResponse, Status>>;
 
-/// Streams a snapshot to a client and records the duration, in seconds, in `taken`. `reading` counts it as an open read until
-/// then.
+/// Streams a snapshot to a client and records the duration, in seconds, in `taken`. The `reading` guard counts the snapshot as an
+/// open read until it has been sent.
 pub fn send(state: Arc<State>, taken: Histogram, reading: Counted) -> Receiver {
     stream(move |sender| {
         let (begin, _reading) = (Instant::now(), reading);

@@ -13,7 +13,7 @@ pub struct Contents {
     pub hash: u32,
     /// The highest revision in the key bucket.
     pub revision: i64,
-    /// Number of live keys at that revision.
+    /// Number of live keys at `revision`.
     pub total_keys: u64,
     /// Database size in bytes, excluding the trailing checksum.
     pub total_size: u64,

@@ -1,8 +1,9 @@
 //! Converts entries that are in etcd's WAL but not in its database into log entries of this store.
 //!
-//! etcd always writes its database slightly later than its WAL, and 3.4 updates the applied index there only when keys change:
-//! after a lease expires, or after a start without a write, the database appears to lag indefinitely. etcd replays those entries
-//! at startup, and so does the migration. Replaying an applied entry is harmless: a lease that is gone is not revoked twice.
+//! etcd always writes its database slightly later than its WAL, and etcd 3.4 updates the database's applied index only when keys
+//! change: after a lease expires, or after a start without a write, the database appears to lag indefinitely. Like etcd at
+//! startup, the migration replays the entries after the applied index. Replaying an applied entry is harmless: revoking an
+//! already revoked lease has no effect.
 
 use bytes::{Buf, Bytes};
 use kontiki_proto::kontiki::store::v1 as wire_pb;
@@ -35,11 +36,11 @@ enum Effect {
     Unknown,
 }
 
-/// Converts the entries that have an effect. The error is the index of the first entry that cannot be applied. Unless the member
-/// `is_alone`, that includes uncommitted writes, which only etcd can resolve.
+/// Converts the entries that have an effect. The error is the index of the first entry that cannot be applied. Uncommitted writes
+/// are applied only in a single-member cluster (`is_alone`); otherwise only etcd can determine their outcome.
 ///
-/// The result always ends at the WAL's last index, so that members migrated together resume at the same index. If one resumed
-/// earlier, the others would mistake its first writes for entries that they already have.
+/// The result always ends at the WAL's last index, so that members migrated together resume at the same index. If a member
+/// resumed at a lower index, its peers would mistake its first writes for entries that they already have.
 pub fn entries(log: &wal::Log, is_alone: bool) -> Result<Vec<Entry>, u64> {
     let mut found: Vec<Entry> = Vec::new();
     for entry in &log.entries {
@@ -96,7 +97,7 @@ fn fields(mut data: Bytes) -> Option<Vec<(usize, Bytes)>> {
     Some(fields)
 }
 
-/// Decodes the operation. Both logs use the same request messages.
+/// Decodes the operation. etcd's WAL and this store's log use the same request messages.
 fn operation(field: usize, data: Bytes) -> Option<Operation> {
     let operation = match field {
         4 => Message::decode(data).map(Operation::Put),

@@ -63,7 +63,7 @@ mod tests {
             assert_eq!(place(name), None, "{name:?}");
         }
         let removal = value(KeyValue { key: "k".into(), ..Default::default() });
-        assert_eq!(read(&sound, &removal), None, "it has no version and removes nothing");
+        assert_eq!(read(&sound, &removal), None, "version 0 is valid only in a tombstone");
         assert_eq!(read(&sound, b"\xff"), None);
     }
 }

@@ -1,7 +1,7 @@
-//! etcd's WAL format: its records, the member that owns it, and the entries after a given index.
+//! Reads and writes records in etcd's WAL format. Extracts the owning member's identity and the entries after a given index.
 //!
 //! A segment is a sequence of length-prefixed records, each padded with zeros to a multiple of eight bytes, and ends in zeros.
-//! Each record's checksum continues from that of the previous record. A new segment repeats the records needed to read it.
+//! Each record's checksum is chained from the previous record's checksum. A new segment repeats the records needed to read it.
 
 use std::fs::File;
 use std::io::{self, BufReader, Read};
@@ -44,7 +44,7 @@ pub(super) struct Metadata {
 /// A Raft log entry (`raftpb.Entry`).
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Entry {
-    /// Zero for requests; others change the membership.
+    /// Entry type: zero for a normal request, non-zero for a membership change.
     #[prost(int32, tag = "1")]
     pub(super) kind: i32,
     #[prost(uint64, tag = "2")]
@@ -55,7 +55,7 @@ pub struct Entry {
     pub(super) data: Bytes,
 }
 
-/// The used subset of a snapshot record (`walpb.Snapshot`).
+/// The fields of a snapshot record (`walpb.Snapshot`) that the migration needs.
 #[derive(Clone, PartialEq, Eq, Message)]
 struct Snapshot {
     #[prost(uint64, tag = "1")]
@@ -74,13 +74,13 @@ struct Decided {
 pub struct Log {
     /// ID of the member that wrote the WAL.
     pub member_id: u64,
-    /// ID of that member's cluster.
+    /// ID of the cluster that the WAL belongs to.
     pub cluster_id: u64,
     /// Index of the latest snapshot, which may supersede the database.
     pub snapshot: u64,
     /// The member's last recorded commit index.
     pub committed: u64,
-    /// The entries after the index, committed or not.
+    /// The entries after the requested index, committed or not.
     pub entries: Vec<Entry>,
 }
 

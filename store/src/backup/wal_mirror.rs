@@ -1,10 +1,10 @@
 //! Mirrors the entries that a member applies in etcd's WAL format. The mirror is read by etcd tools that inspect a member's data
 //! directory, and by etcd's robustness suite, which compares it with what clients observed.
 //!
-//! Takes runs of entries and writes their requests to segments at etcd's WAL path. They are written before they are reported as
-//! applied, and synced shortly afterwards: what a power failure loses is rewritten from the Raft log, which retains its entries
-//! until that sync.
-//! Invariant: up to the first gap, the mirror is a prefix of everything the cluster has applied, with each request once.
+//! Takes batches of entries and writes their requests to segments at etcd's WAL path. Entries are written before they are
+//! reported as applied, and synced shortly afterwards. Entries lost in a power failure are rewritten from the Raft log, which
+//! retains them until the mirror is synced.
+//! Invariant: up to the first index gap, the mirror is a prefix of the requests that the cluster has applied, without duplicates.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, BufReader, Write};
@@ -122,7 +122,7 @@ impl WalMirror {
         let folder = member.join("wal");
         crate::directory::make(&folder)?;
         if is_new {
-            // Left over from an earlier member whose data was deleted.
+            // Remove segments left over from an earlier member whose data was deleted.
             for (_, name) in wal::segments(&folder)? {
                 std::fs::remove_file(folder.join(name))?;
             }
@@ -132,7 +132,7 @@ impl WalMirror {
             let path = folder.join(name);
             let file = OpenOptions::new().read(true).append(true).open(&path)?;
             let at = Position { segment, ..end(&file)? };
-            // A segment without entries does not record the position, so use the previous one.
+            // A segment without entries does not record the write position, so fall back to the previous segment.
             if at.index == 0 && segment > 0 {
                 std::fs::remove_file(path)?;
                 continue;
@@ -173,8 +173,8 @@ impl WalMirror {
         if self.at.bytes < SEGMENT_BYTES { Ok(()) } else { self.next_segment() }
     }
 
-    /// Backfills the entries before `end` that were lost in a power failure, or all of them for a new mirror. `begin` is the
-    /// first index in the Raft log, and `read` returns the entries in a half-open range.
+    /// Backfills the missing entries before index `end`: entries lost in a power failure or, for a new mirror, all entries.
+    /// `begin` is the first index in the Raft log, and `read` returns the entries in a half-open range.
     ///
     /// # Errors
     /// The entries cannot be read or written.
@@ -191,8 +191,8 @@ impl WalMirror {
         Ok(())
     }
 
-    /// Deletes a mirror that cannot be continued. The member keeps running without it, so the next start would otherwise append
-    /// after a gap that readers cannot detect.
+    /// Deletes a mirror that cannot be appended to. The member keeps running without mirroring, so if the files were kept, the
+    /// next start would append after a gap that readers cannot detect.
     pub fn remove(self) {
         for (_, name) in wal::segments(&self.folder).into_iter().flatten() {
             if let Err(error) = std::fs::remove_file(self.folder.join(&name)) {
@@ -343,7 +343,7 @@ mod tests {
         transcript.add(&[entry(3, &["a", "b"]), entry(4, &["c"]), entry(6, &["d"])]).unwrap();
         assert_eq!(found(folder.path()), ["a", "b", "c", "d"]);
         let log = wal::behind(&folder.path().join("member/wal"), 3).unwrap().unwrap();
-        assert_eq!((log.member_id, log.cluster_id, log.entries.len()), (8, 7, 1), "etcd's tools ask so");
+        assert_eq!((log.member_id, log.cluster_id, log.entries.len()), (8, 7, 1), "the mirror is readable as an etcd WAL");
         // The mirror continues across segment rotations, and old segments are removed.
         open().next_segment().unwrap();
         let mut transcript = open();
@@ -370,10 +370,10 @@ mod tests {
         let mut transcript = open(folder.path(), false).unwrap();
         transcript.add(&log[..1]).unwrap();
         let synced = transcript.unsynced().unwrap().unwrap().metadata().unwrap().len();
-        assert!(transcript.unsynced().unwrap().is_none(), "nothing was written since");
+        assert!(transcript.unsynced().unwrap().is_none(), "nothing was written since the last sync");
         transcript.add(&log[1..]).unwrap();
         transcript.unsynced().unwrap().unwrap().set_len(synced).unwrap();
-        // The last entry is not applied yet; it is mirrored when it is.
+        // Entry 91 has not been applied yet, so it is not backfilled.
         open(folder.path(), false).unwrap().complete(0, 91, read).unwrap();
         assert_eq!(found(folder.path()), ["a", "b", "c", "d"]);
     }

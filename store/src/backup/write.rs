@@ -1,7 +1,7 @@
-//! Writes a snapshot file from a state that keeps changing.
+//! Writes a snapshot file while the state is being modified.
 //!
-//! A checkpoint provides a consistent view. It stores versions by key and etcd's file stores them by revision, so they are sorted
-//! next to it. All temporary files are kept in one directory, which is removed at the end.
+//! A RocksDB checkpoint provides a consistent view. The checkpoint orders versions by key and etcd's format orders them by
+//! revision, so they are sorted in a temporary file. All temporary files are kept in one directory, which is removed at the end.
 
 use std::fs::File;
 use std::io::{self, BufWriter};

@@ -134,7 +134,8 @@ impl pb::auth_server::Auth for Services {
         let handle = self.of(&request).await?;
         let mut request = request.into_inner();
         let password = std::mem::take(&mut request.password);
-        // Unlike in `user_add`, an empty password selects the supplied hash. If that is empty too, password login is disabled.
+        // Unlike in `user_add`, an empty password means that the client-supplied hash is used. If the hash is empty too, password
+        // login is disabled.
         request.hashed_password =
             if password.is_empty() { given_hash(&request.hashed_password)? } else { self.hash(password).await? };
         let header = handle.auth_change(Change::UserChangePassword(request)).await?;

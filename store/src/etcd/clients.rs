@@ -12,14 +12,14 @@ const VERSION: HeaderName = HeaderName::from_static("client-api-version");
 /// Maximum number of distinct versions, so that arbitrary client-supplied values cannot exhaust memory.
 const VERSIONS_MAX: usize = 32;
 
-/// The counters of all versions.
+/// Request counters for all client API versions.
 #[derive(Default)]
 pub(super) struct Clients {
     requests: Family<[(&'static str, String); 2], Counter>,
     known: Mutex<Vec<Arc<Client>>>,
 }
 
-/// The counters of one version, looked up once per connection.
+/// Request counters for one client API version, looked up once per connection.
 pub(super) struct Client {
     version: Option<HeaderValue>,
     unary: Counter,
@@ -88,7 +88,7 @@ mod tests {
             page.lines().find_map(|line| line.strip_prefix(&name)).map(|count| count.parse::<usize>().unwrap())
         };
         assert_eq!((count("3.6", "unary"), count("3.5", "stream")), (Some(2), Some(1)));
-        assert_eq!(count("unknown", "unary"), Some(1 + VERSIONS_MAX + 3), "all that came too late");
+        assert_eq!(count("unknown", "unary"), Some(1 + VERSIONS_MAX + 3), "versions beyond the limit are counted as unknown");
         assert!(page.lines().count() <= 2 + 2 * VERSIONS_MAX);
     }
 }

@@ -1,4 +1,5 @@
-//! The Election service: the first candidate in a name's queue is the leader, and its key holds the proclaimed value.
+//! The Election service. Candidates queue under an election name; the first candidate is the leader, and its key holds the
+//! proclaimed value.
 
 use std::pin::Pin;
 

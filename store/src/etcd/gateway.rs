@@ -77,7 +77,7 @@ const PATHS: &[(&str, &str, &str)] = &[
     ("election/observe", "v3electionpb.Election", "Observe"),
     ("election/resign", "v3electionpb.Election", "Resign"),
 ];
-/// JSON is larger than the protobuf message that it encodes.
+/// Maximum body size. Exceeds the request limit because JSON is larger than the protobuf message that it encodes.
 const BODY_BYTES_MAX: usize = 3 * REQUEST_BYTES_MAX;
 const JSON: &str = "application/json";
 const NAME_IS_IGNORED: &str = "CommonName of client sending a request against gateway will be ignored and not used as expected\n";
@@ -101,7 +101,8 @@ impl Gateway {
 
     /// Handles one request.
     pub(super) async fn answer(&self, handle: &Handle, request: Request<Incoming>) -> Response<Body> {
-        // The gateway does not authenticate by client certificate, so reject clients that may rely on it.
+        // The gateway does not authenticate by client certificate, so reject clients whose certificate has a common name while
+        // auth is enabled.
         let is_named = request.extensions().get::<CommonName>().is_some_and(|name| !name.0.is_empty());
         if is_named && handle.core.state.auth().enabled {
             return page(StatusCode::BAD_REQUEST, TEXT, NAME_IS_IGNORED.to_owned());
@@ -131,7 +132,7 @@ impl Gateway {
         let body = body.map_err(|error| Status::invalid_argument(error.to_string()))?.to_bytes();
         let messages = messages(&method.input(), &body)?;
         let service = method.parent_service().full_name().to_owned();
-        // A watch outlives its last request message; a keep-alive stream ends with it.
+        // A watch stream stays open after the last request message; a keep-alive stream is closed.
         let open = method.name() == "Watch";
         let mut call = Request::new(request_body(&messages, open));
         *call.method_mut() = Method::POST;
@@ -169,7 +170,7 @@ fn metadata(headers: &HeaderMap) -> HeaderMap {
     passed.collect()
 }
 
-/// The JSON values of a body, as messages.
+/// Parses each JSON value in the body as a protobuf message of type `kind`.
 fn messages(kind: &MessageDescriptor, body: &[u8]) -> Result<Vec<DynamicMessage>, Status> {
     let body = if body.iter().all(u8::is_ascii_whitespace) { b"{}" } else { body };
     let values = serde_json::Deserializer::from_slice(body).into_iter::<serde_json::Value>();
@@ -183,7 +184,7 @@ fn messages(kind: &MessageDescriptor, body: &[u8]) -> Result<Vec<DynamicMessage>
     values.map(message).collect()
 }
 
-/// Frames messages as a gRPC request body. If `open`, the stream stays open after the last one.
+/// Frames messages as a gRPC request body. If `open` is set, the stream stays open after the last message.
 fn request_body(messages: &[DynamicMessage], open: bool) -> Body {
     use prost::Message;
     let mut framed = BytesMut::new();
@@ -207,7 +208,7 @@ fn frames(mut body: Body, kind: MessageDescriptor) -> impl futures::Stream<Item 
         loop {
             let frame = tokio::select! {
                 frame = body.frame() => frame,
-                // Otherwise a watch on an idle key would outlive its client.
+                // Stop when the client disconnects, or a watch on an idle key would never end.
                 () = sender.closed() => None,
             };
             let Some(frame) = frame else { return };
@@ -249,7 +250,7 @@ async fn send_whole(buffer: &mut BytesMut, kind: &MessageDescriptor, sender: &Fr
     true
 }
 
-/// A stream that a task feeds.
+/// Spawns `task` and returns the stream of items that it sends.
 fn async_stream<T, F, Fut>(task: F) -> tokio_stream::wrappers::ReceiverStream<T>
 where
     T: Send + 'static,
@@ -317,7 +318,7 @@ mod tests {
         assert_eq!(json(&put[0]).unwrap(), r#"{"key":"Zm9v","value":"YmFy","lease":"7","prev_kv":true}"#);
         assert_eq!(messages(&kind, b" ").unwrap().len(), 1, "an empty body is an empty message");
         assert!(messages(&kind, br#"{"key":"not base64!"}"#).is_err());
-        assert!(Gateway::new(Routes::default()).is_some(), "every path has its method");
+        assert!(Gateway::new(Routes::default()).is_some(), "every gateway path maps to a gRPC method");
     }
     #[test]
     fn supported_headers_are_forwarded_as_grpc_metadata() {

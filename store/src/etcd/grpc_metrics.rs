@@ -44,7 +44,7 @@ pub(super) struct Meter {
     handled: Family<Labels, Counter>,
     /// RPC latency. Optional, because it adds a series per bucket and method.
     durations: Option<Family<Labels, Histogram>>,
-    /// Unary calls that take longer are logged; zero disables this.
+    /// Latency above which a unary call is logged as slow; zero disables the logging.
     slow: Duration,
     received: Counter,
     sent: Counter,
@@ -173,7 +173,7 @@ fn handled_labels(method: &Labels, code: Code) -> Labels {
     [("grpc_code", code)].into_iter().chain(method.iter().cloned()).collect()
 }
 
-/// The paths of all methods, each with its kind.
+/// Maps the path of each gRPC method to its `grpc_type` label.
 fn kinds() -> BTreeMap<String, &'static str> {
     let mut kinds: BTreeMap<String, &'static str> = BESIDE.iter().map(|(path, kind)| ((*path).to_owned(), *kind)).collect();
     let Ok(pool) = DescriptorPool::decode(FILE_DESCRIPTOR_SET) else { return kinds };

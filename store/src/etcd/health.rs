@@ -21,7 +21,8 @@ impl Check {
     const LIVE: [Self; 1] = [Self::SerializableRead];
     const READY: [Self; 4] = [Self::DataCorruption, Self::SerializableRead, Self::LinearizableRead, Self::NonLearner];
 
-    /// The checks of `/livez` or `/readyz`, or the single one of a longer path.
+    /// The checks that a path selects: the full set for `/livez` or `/readyz`, or a single check for a path such as
+    /// `/readyz/NAME`.
     pub(super) fn of(path: &str) -> Option<Vec<Self>> {
         let mut parts = path.trim_start_matches('/').splitn(2, '/');
         let all: &[Self] = match parts.next()? {

@@ -81,7 +81,7 @@ mod tests {
             let parts: Vec<_> = parts_of(whole).into_iter().filter_map(|part| part.range_response).collect();
             assert_eq!(parts.iter().map(|part| part.kvs.len()).sum::<usize>(), keys);
             assert_eq!(parts.iter().filter(|part| part.count == 9 && part.more && part.header.is_some()).count(), 1);
-            assert_eq!(parts.last().map(|part| part.count), Some(9), "the last part says it");
+            assert_eq!(parts.last().map(|part| part.count), Some(9), "the last chunk carries the count");
         }
     }
 }

@@ -113,7 +113,8 @@ where
     Ok(answer.map_or_else(|status| status.into_http().map(Reply::Other), Reply::message))
 }
 
-/// Returns a body's only message and the number of bytes received. For any other body, returns it reassembled for the fallback.
+/// Decodes a body that holds exactly one valid message, and returns the message and the number of bytes received. Any other body
+/// is reassembled and returned as the error, for the fallback to tonic.
 async fn read<M: Message + Default>(mut body: Incoming, bytes_max: usize) -> Result<(M, usize), Body> {
     let (mut pieces, mut received) = (Vec::new(), 0);
     while received <= HEAD_BYTES + bytes_max

@@ -1,4 +1,4 @@
-//! The Lock service: the first waiter in a name's queue holds the lock.
+//! The Lock service. Clients queue under a lock name, and the first client in the queue holds the lock.
 
 use kontiki_proto::etcdserverpb as pb;
 use kontiki_proto::v3lockpb::lock_server::Lock;

@@ -54,7 +54,7 @@ struct Services {
 #[derive(Clone)]
 struct CommonName(Arc<str>);
 
-/// Metadata keys that may carry the token: the gRPC one and the HTTP one.
+/// Metadata keys that may carry the auth token: `token` for gRPC clients and `authorization` for HTTP clients.
 const TOKEN_KEYS: [&str; 2] = ["token", "authorization"];
 
 /// A request's unverified credentials. A token's validity may change during a stream.
@@ -108,8 +108,8 @@ impl Services {
         if known == Err(Error::AuthNotEnabled) { by_certificate() } else { known }
     }
 
-    /// Whether auth may have been enabled by an entry that this member has not applied yet, based on the issuer's position
-    /// recorded in the token. A token alone is no evidence: clients keep sending theirs after auth is disabled.
+    /// Whether auth may have been enabled by an entry that this member has not applied yet, based on the log index or auth
+    /// revision in the token. The presence of a token is not sufficient: clients keep sending tokens after auth is disabled.
     fn is_behind(&self, token: &str) -> bool {
         let state = &self.handle.core.state;
         // Read the applied index first: an entry's changes become visible before the index advances.

@@ -1,16 +1,16 @@
 //! Tracks the progress of a stream's watches and decides when one progress notification can be sent for all of them.
 //!
-//! Takes watch positions as events and notifications enter the stream. Returns the revision that answers a client's progress
-//! request, or nothing if the request has to wait.
-//! Invariant: the reported revision is not lower than any revision already sent to a watch of the stream, and none of the watches
-//! still has to receive an event at or below it.
+//! Watch positions are updated as events and notifications are queued on the stream. A client's progress request stays pending
+//! until there is a revision that can be reported.
+//! Invariant: the reported revision is not lower than any revision already sent on the stream, and no watch has undelivered
+//! events at or below the reported revision.
 
 use std::collections::BTreeMap;
 
 /// The progress of one watch.
 #[derive(Debug)]
 struct Reach {
-    /// Everything up to this revision has entered the stream.
+    /// All events up to this revision have been queued on the stream.
     position: i64,
     /// The last revision sent to the watch, in an event or a progress notification.
     told: i64,
@@ -25,8 +25,8 @@ pub(super) struct Progress {
 }
 
 impl Progress {
-    /// Registers a watch that starts after `position`. Its client may have received that revision from another member, so
-    /// reporting a lower one would move it backwards.
+    /// Registers a watch that starts after revision `position`. The client may have received that revision from another member,
+    /// so no lower revision may be reported.
     pub(super) fn begin(&mut self, id: i64, position: i64) {
         self.watches.insert(id, Reach { position, told: position });
     }
@@ -88,15 +88,15 @@ mod tests {
     }
 
     #[test]
-    fn progress_is_that_of_the_slowest_watch() {
+    fn progress_reports_revision_of_slowest_watch() {
         let mut progress = asked(20);
         progress.begin(1, 10);
         progress.begin(2, 10);
         progress.reach(2, 30);
-        assert_eq!(progress.answer(30), None, "one watch has still to hear of what was there when the client asked");
+        assert_eq!(progress.answer(30), None, "watch 1 has not reached the revision of the progress request");
         progress.reach(1, 25);
         assert_eq!(progress.answer(30), Some(25));
-        assert_eq!(progress.answer(30), None, "one answer to one request");
+        assert_eq!(progress.answer(30), None, "each progress request gets one response");
     }
 
     #[test]
@@ -106,9 +106,9 @@ mod tests {
         progress.begin(2, 10);
         progress.tell(1, 12);
         progress.reach(1, 12);
-        assert_eq!(progress.answer(12), None, "the second watch may still have something to hear of 11 and 12");
+        assert_eq!(progress.answer(12), None, "watch 2 may have undelivered events at revisions 11 and 12");
         progress.reach(2, 12);
-        assert_eq!(progress.answer(12), Some(12), "and is answered when it has caught up");
+        assert_eq!(progress.answer(12), Some(12), "progress is reported once watch 2 has caught up");
     }
 
     #[test]

@@ -1,9 +1,9 @@
 //! The FIFO queue behind locks and elections, stored as keys under one prefix.
 //!
-//! Given a name and a lease, adds an entry to that name's queue and waits until it is the first. An entry is a key attached to
-//! the lease, so a client that dies leaves the queue. The key layout is that of etcd's client library, so its users and this
-//! service's users share one queue.
-//! Invariant: at any revision at most one entry is the first.
+//! Given a queue name and a lease, adds an entry and waits until it reaches the head of the queue. An entry is a key attached to
+//! the lease, so a crashed client's entry expires. The key layout matches etcd's client library, so clients of that library and
+//! of this service share the same queue.
+//! Invariant: at any revision, at most one entry is at the head of a queue.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use kontiki_proto::etcdserverpb as pb;
@@ -17,7 +17,7 @@ use crate::error::Error;
 use crate::kv::Kv;
 use crate::service::Handle;
 
-/// TTL of the lease granted to a client that supplies none; the default of etcd's sessions.
+/// TTL of the lease that is granted if the client does not supply a lease. Matches the default of etcd's sessions.
 const SESSION_SECONDS: i64 = 60;
 
 /// An entry in a queue.
@@ -58,7 +58,7 @@ pub(super) struct Taken {
     pub(super) place: Place,
     /// The existing key-value pair, if the lease already had an entry.
     pub(super) before: Option<KeyValue>,
-    /// Whether the entry already existed and was first.
+    /// Whether the entry already existed and was at the head of the queue.
     pub(super) was_first: bool,
     pub(super) header: Option<pb::ResponseHeader>,
 }
@@ -164,7 +164,7 @@ pub(super) async fn filled(
     }
 }
 
-/// Executes `request` only if the entry still exists, and returns whether it did.
+/// Executes `request` only if the queue entry still exists. Returns whether the request was executed.
 pub(super) async fn while_held(
     store: &Handle,
     key: &Bytes,
@@ -208,7 +208,7 @@ impl Waiting {
         Self { store: store.clone(), place: Some(place.clone()) }
     }
 
-    /// Disarms the guard once the entry is first.
+    /// Disarms the guard once the entry is at the head of the queue.
     pub(super) fn arrived(mut self) {
         self.place = None;
     }
@@ -246,6 +246,10 @@ mod tests {
         store.delete_range(pb::DeleteRangeRequest { key: "chair/7".into(), ..Default::default() }).await.unwrap();
         let (leader, header) = filled(&store, b"chair", begun).await.unwrap();
         assert_eq!(leader.unwrap().value, "one");
-        assert_eq!(header.unwrap().revision, begun, "what it proclaimed later is still to be told");
+        assert_eq!(
+            header.unwrap().revision,
+            begun,
+            "the header has the creation revision, so later proclamations are not skipped"
+        );
     }
 }

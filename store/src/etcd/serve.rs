@@ -51,7 +51,7 @@ pub(crate) enum Serves {
 pub(crate) struct Listener {
     pub(crate) socket: crate::socket::Listener,
     pub(crate) tls: bool,
-    /// Whether plaintext clients are served. If `tls` is also set, both kinds are.
+    /// Whether plaintext connections are accepted. If `tls` is also set, the listener accepts both plaintext and TLS.
     pub(crate) clear: bool,
     pub(crate) serves: Serves,
 }
@@ -72,7 +72,7 @@ const TOO_LARGE: &str = "Error, decoded message length too large";
 /// Serves clients until the member stops.
 pub(crate) fn serve(handle: &Handle, listeners: Vec<Listener>, config: Option<Arc<rustls::ServerConfig>>) {
     let stop = handle.core.stop.clone();
-    // As in etcd, the status is `SERVING` with or without a leader. Clients that need one set `hasleader`.
+    // As in etcd, the status is `SERVING` with or without a leader. Clients that require a leader set the `hasleader` metadata.
     let (health, health_service) = tonic_health::server::health_reporter();
     let services = Services { handle: handle.clone(), health };
     let (keys, routes, request_bytes_max) = (keys(&services), routes(&services, health_service), largest_request(&services));

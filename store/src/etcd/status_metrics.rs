@@ -49,7 +49,7 @@ fn features(options: &Options) -> [(&'static str, &'static str, bool); 9] {
         ("LeaseCheckpointPersist", "ALPHA", true),
         ("SetMemberLocalAddr", "ALPHA", options.peer_address.is_some()),
         ("StopGRPCServiceOnDefrag", "ALPHA", options.leaves_to_defragment),
-        // The comparisons of a write transaction copy no read buffer.
+        // Reported as enabled, because write transactions evaluate their comparisons without copying a read buffer.
         ("TxnModeWriteWithSharedBuffer", "BETA", true),
     ]
 }

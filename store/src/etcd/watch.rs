@@ -1,9 +1,10 @@
 //! The Watch service: multiplexes many watches over one stream, all served by the stream's task.
 //!
-//! Takes requests and the store's revision, and writes responses, many per chunk. Watches with the same parameters and position
-//! share their events, which are read and encoded once; only the part that identifies the watch is encoded separately. A watch
-//! without events is parked until one of its keys changes, and writes do not wake a stream whose watches are all parked.
-//! Invariant: one task writes all responses, so a response about all watches is ordered correctly among their events.
+//! The task handles client requests and new store revisions, and batches responses into chunks. Watches with the same parameters
+//! and position share their events, which are read and encoded once; only the part that identifies the watch is encoded
+//! separately. A watch without pending events is parked until one of its keys changes, so writes to other keys do not wake a
+//! stream whose watches are all parked.
+//! Invariant: one task writes all responses, so a stream-wide progress notification is ordered correctly relative to the events.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -138,11 +139,11 @@ async fn at_least(revision: &mut tokio::sync::watch::Receiver<i64>, wanted: i64)
     revision.wait_for(|current| *current >= wanted).await.ok().map(|current| *current)
 }
 
-/// One watch.
+/// The state of one watch on a stream.
 struct Watching {
     position: Position,
     _counted: Counted,
-    /// Counts the watch in the gauge of either synced or slow watches.
+    /// Guard that counts the watch in either the synced-watches gauge or the slow-watches gauge.
     _pace: Counted,
     /// Whether the client requested periodic progress notifications.
     notify: bool,
@@ -151,7 +152,7 @@ struct Watching {
     last_told: Instant,
 }
 
-/// One stream.
+/// The state of one gRPC watch stream.
 struct Session {
     services: Services,
     /// The client's credentials, verified for each new watch because the token may have expired.

@@ -11,7 +11,7 @@ use crate::limits::{LEASE_TTL_SECONDS_MAX, LEASE_TTL_SECONDS_MIN};
 use crate::mvcc::range::KeyRange;
 use crate::mvcc::{compare, select};
 
-/// One lease.
+/// A lease in the reference model.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Lease {
     /// The granted TTL in seconds.
@@ -143,7 +143,7 @@ impl Model {
         Ok(())
     }
 
-    /// The live keys of an interval at a revision.
+    /// The live keys in a key range at a revision.
     fn live(&self, range: &KeyRange, revision: i64) -> Vec<KeyValue> {
         let at = |versions: &Vec<KeyValue>| {
             let newest = versions.iter().rev().find(|kv| kv.mod_revision <= revision)?;
@@ -220,7 +220,8 @@ impl Model {
         pb::DeleteRangeResponse { header: None, deleted, prev_kvs }
     }
 
-    /// Records an event. Several changes to a key in one revision collapse into the last, at the position of the first.
+    /// Records an event. If a key changes several times in one revision, only the last change is kept, at the position of the
+    /// first change.
     fn note(&mut self, event: Event) {
         let revision = |event: &Event| event.kv.as_ref().map(|kv| kv.mod_revision);
         let key = |event: &Event| event.kv.as_ref().map(|kv| kv.key.clone());
@@ -237,7 +238,7 @@ impl Model {
         }
     }
 
-    /// Which branch each transaction takes, in the order in which they run.
+    /// Returns the branch (`true` for success) taken by the transaction and each nested transaction, in execution order.
     fn path(&self, request: &pb::TxnRequest) -> Vec<bool> {
         let succeeded = request.compare.iter().all(|condition| {
             let range = KeyRange::new(&condition.key, &condition.range_end);

@@ -82,7 +82,7 @@ async fn watch_from_compacted_history_is_cancelled() {
 async fn lease_expiry_deletes_attached_keys() {
     let store = MemoryStore::new();
     let granted = store.lease_grant(pb::LeaseGrantRequest { id: 7, ttl: 1 }).await.unwrap();
-    assert_eq!(granted.ttl, 2, "shorter than a lease may be");
+    assert_eq!(granted.ttl, 2, "the TTL is raised to the minimum");
     store.put(pb::PutRequest { lease: 7, ..put("a", "1") }).await.unwrap();
     assert_eq!(store.lease_keep_alive(7).await.unwrap().ttl, 2);
     let mut watch = store.watch(pb::WatchCreateRequest { key: "a".into(), ..Default::default() }).await.unwrap();

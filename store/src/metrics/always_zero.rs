@@ -1,8 +1,8 @@
 //! etcd metrics for events that cannot occur in this store. Dashboards query them anyway, and zero is the correct value.
 //!
-//! There is no v2 store, in which etcd 3.6 still keeps its members. RocksDB has no page tree to rebalance or spill, and keeps the
-//! key index, which etcd has to compact in memory, in its tables. The equivalent of an etcd snapshot is a flush of the state,
-//! which has no marshalling step. No member acts as a proxy: `grpc-proxy` is started separately.
+//! This store has no v2 store, which etcd 3.6 still uses for membership. RocksDB has no page tree to rebalance or spill, and
+//! there is no in-memory key index to compact. The equivalent of an etcd snapshot is a flush of the state, which has no
+//! marshalling step. No member acts as a proxy: `grpc-proxy` is started separately.
 
 use kontiki_metrics::doubling;
 use prometheus_client::metrics::counter::Counter;

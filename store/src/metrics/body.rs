@@ -100,7 +100,7 @@ mod tests {
         for bytes in [1, 2, 7, sent.len()] {
             let mut messages = Messages::default();
             let found = sent.chunks(bytes).map(|piece| messages.begin_in(piece)).sum::<u64>();
-            assert_eq!(found, 3, "in pieces of {bytes} bytes");
+            assert_eq!(found, 3, "in chunks of {bytes} bytes");
         }
     }
 }

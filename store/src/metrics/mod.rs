@@ -36,11 +36,11 @@ pub struct Metrics {
     pub has_leader: Gauge,
     /// 1 while this member is the leader.
     pub is_leader: Gauge,
-    /// Changes of leader seen.
+    /// Number of leader changes observed.
     pub leader_changes: Counter,
-    /// The last entry known to be committed.
+    /// Index of the last entry known to be committed.
     pub proposals_committed: Gauge,
-    /// The last applied entry.
+    /// Index of the last applied entry.
     pub proposals_applied: Gauge,
     /// Number of pending proposals.
     pub proposals_pending: Gauge,
@@ -141,7 +141,7 @@ impl Default for Metrics {
             slow_applies: Counter::default(),
             read_indexes: ReadIndexes::default(),
             promotions: Promotions::default(),
-            // A second to three months.
+            // Buckets from one second to about three months.
             lease_ttl: Durations::doubling(Duration::from_secs(1), 24),
             served: Served::default(),
             peers: Peers::default(),

@@ -24,7 +24,7 @@ pub struct Served {
     pub pending_events: Gauge,
     /// Streams that ended for a reason other than client cancellation.
     failures: Family<[(&'static str, &'static str); 2], Counter>,
-    /// Leases that clients were granted.
+    /// Number of leases granted to clients.
     pub leases_granted: Counter,
     /// Number of leases revoked by clients.
     pub leases_revoked: Counter,

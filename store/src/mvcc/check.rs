@@ -88,8 +88,8 @@ struct Writes {
 
 /// Rejects operations that write a key twice in one revision. The two branches of a transaction never conflict.
 ///
-/// Like etcd, whose clients rely on it, this allows two overlaps: an unbounded delete with puts in its range, and a put in one
-/// nested transaction with a delete in a later sibling, whose branch may not run.
+/// For compatibility with etcd and its clients, two overlaps are allowed: an unbounded delete with puts in its range, and a put
+/// in one nested transaction with a delete in a later sibling transaction, because that branch may not run.
 fn disjoint(operations: &[pb::RequestOp]) -> Result<Writes, Error> {
     let mut writes = Writes::default();
     for operation in operations {
@@ -196,7 +196,8 @@ mod tests {
         check(vec![txn_op(vec![put_op("a")], vec![]), txn_op(vec![], vec![delete_op("a", "b")])], &Ok(()));
     }
 
-    /// Each nesting level reduces the operation limit of the next, but the levels' counts multiply.
+    /// Nested transactions get a reduced operation limit, but the operation counts multiply across levels, so the total can be
+    /// large.
     #[test]
     fn duplicate_check_scales_to_thousands_of_deletes_and_puts() {
         let key = |number: usize| Bytes::from(format!("{number:06}"));
@@ -221,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn operations_are_bounded() {
+    fn txn_with_too_many_operations_or_empty_key_is_rejected() {
         let many = (0..TXN_OPERATIONS_MAX + 1).map(|_| delete_op("a", "")).collect();
         check(many, &Err(Error::TooManyOps));
         check(vec![put_op("")], &Err(Error::EmptyKey));

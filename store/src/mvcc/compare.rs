@@ -6,8 +6,8 @@ use kontiki_proto::etcdserverpb::Compare;
 use kontiki_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use kontiki_proto::mvccpb::KeyValue;
 
-/// Whether a comparison holds for all keys in `found`. If there are none, it is evaluated against zero values, except that a
-/// value comparison always fails, even against the empty value.
+/// Whether a comparison holds for all keys in `found`. If `found` is empty, the comparison is evaluated against zero values,
+/// except that a value comparison always fails, even against the empty value.
 #[must_use]
 pub fn holds(compare: &Compare, found: &[KeyValue]) -> bool {
     if !found.is_empty() {
@@ -56,7 +56,7 @@ mod tests {
     }
 
     #[test]
-    fn comparison_applies_to_every_key_or_to_zero_values() {
+    fn comparison_must_hold_for_all_keys_and_missing_key_has_zero_values() {
         use CompareResult::{Equal, Greater, Less, NotEqual};
         let kv = KeyValue { version: 3, mod_revision: 7, value: "v".into(), ..Default::default() };
         let other = KeyValue { version: 4, ..kv.clone() };

@@ -1,8 +1,9 @@
-//! Counts the keys of a range at a revision without scanning them. Every page of a list reports how many keys remain.
+//! Counts the keys of a range at a revision without scanning them. This is needed because every page of a paginated list reports
+//! how many keys remain.
 //!
-//! The key space is divided into spans. A scan that had to count many keys splits the spans further and records the count of
-//! each; from then on every key creation and deletion updates its span. Nothing is read at startup, and only ranges that clients
-//! count use memory.
+//! The key space is divided into spans (key ranges with a cached count). A scan that counts many keys splits the spans further
+//! and records each span's count; from then on, every key creation and deletion updates its span. Nothing is read at startup, and
+//! only ranges that clients count use memory.
 //! Invariant: a count is either exact or absent. An absent count falls back to a scan.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -13,13 +14,13 @@ use bytes::Bytes;
 use super::range::{KeyRange, RangeEnd};
 use crate::limits::{KEYS_FOR_A_SPAN, SPAN_BOUND_BYTES_MAX, SPAN_STEPS_MAX, SPANS_ALWAYS};
 
-/// The spans, by their first key: each ends where the next begins, and the first begins before all keys.
+/// The spans, indexed by start key. Each span ends where the next span starts, and the first span starts at the empty key.
 #[derive(Debug)]
 pub struct Counts {
     spans: BTreeMap<Bytes, Span>,
 }
 
-/// The cached count of a key range, and the parts that have none.
+/// The cached count of a key range, and the subranges that have no cached count.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Tally {
     /// Number of keys outside `unknown`.
@@ -36,8 +37,8 @@ struct Span {
     steps: VecDeque<(i64, isize)>,
     /// The key count after the last step, if known.
     now: Option<usize>,
-    /// The key count at one revision before `since`. A paginated list reads every page at its first page's revision, however long
-    /// it takes.
+    /// A revision older than `since`, and the key count at that revision. Kept because a paginated list reads every page at the
+    /// revision of its first page, however old that revision becomes.
     earlier: Option<(i64, usize)>,
 }
 
@@ -93,7 +94,7 @@ impl Counts {
     }
 
     /// Records that a key was created (1) or deleted (-1). Revisions must be recorded in order, each in full and after it is
-    /// stored. Until then, counts and scans at that revision reflect the previous one.
+    /// stored. Until then, counts and scans at a new revision reflect the previous revision.
     pub fn note(&mut self, revision: i64, key: &[u8], growth: isize) {
         if let Some(span) = self.holding(key) {
             span.note(revision, growth);
@@ -171,7 +172,7 @@ impl Counts {
         self.spans.range::<[u8], _>((Bound::Excluded(key), Bound::Unbounded))
     }
 
-    /// Where the span of a key ends.
+    /// The end of the span that contains `key`.
     fn end(&self, key: &[u8]) -> RangeEnd {
         self.behind(key).next().map_or(RangeEnd::Unbounded, |(bound, _)| RangeEnd::Before(bound.clone()))
     }
@@ -208,7 +209,7 @@ impl Walk {
         self.count
     }
 
-    /// The subranges and their key counts. The last one absorbs the remainder.
+    /// The subranges and their key counts. The last subrange includes the remaining keys.
     fn parts(&self) -> Vec<(KeyRange, usize)> {
         let bounds = &self.bounds[..(self.count / self.span_keys).saturating_sub(1)];
         let starts = std::iter::once(&self.range.start).chain(bounds).cloned();

@@ -18,7 +18,7 @@ pub enum RangeEnd {
     Single,
     /// Up to this key, exclusive.
     Before(Bytes),
-    /// All keys from the first on.
+    /// No upper bound.
     Unbounded,
 }
 
@@ -34,7 +34,7 @@ impl KeyRange {
         Self { start: key.clone(), end }
     }
 
-    /// Whether the interval holds a key.
+    /// Whether the range contains `key`.
     #[must_use]
     pub fn contains(&self, key: &[u8]) -> bool {
         match &self.end {
@@ -62,15 +62,15 @@ mod tests {
     fn check(key: &'static str, end: &'static str, inside: &[&str], outside: &[&str]) {
         let range = KeyRange::new(&Bytes::from_static(key.as_bytes()), &Bytes::from_static(end.as_bytes()));
         for key in inside {
-            assert!(range.contains(key.as_bytes()), "{range:?} should hold {key}");
+            assert!(range.contains(key.as_bytes()), "{range:?} should contain {key}");
         }
         for key in outside {
-            assert!(!range.contains(key.as_bytes()), "{range:?} should not hold {key}");
+            assert!(!range.contains(key.as_bytes()), "{range:?} should not contain {key}");
         }
     }
 
     #[test]
-    fn intervals_follow_the_convention_of_etcd() {
+    fn key_ranges_use_etcd_range_end_semantics() {
         check("a", "", &["a"], &["b", "aa", ""]);
         check("a", "c", &["a", "b", "bzz"], &["c", "A", ""]);
         check("b", "\0", &["b", "c", "zz"], &["a", "az"]);

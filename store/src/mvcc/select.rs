@@ -122,7 +122,7 @@ mod tests {
         assert_eq!(keys(&by_mod), ("bc".to_owned(), true));
         let equal =
             RangeRequest { sort_target: SortTarget::Version as i32, sort_order: SortOrder::Descend as i32, ..request.clone() };
-        assert_eq!(keys(&equal), ("abc".to_owned(), false), "equal ones stay in key order");
+        assert_eq!(keys(&equal), ("abc".to_owned(), false), "ties stay in key order");
         assert_eq!(keys(&RangeRequest { max_mod_revision: 5, ..request.clone() }), ("bc".to_owned(), false));
         assert_eq!(keys(&RangeRequest { min_create_revision: 2, ..request.clone() }), ("ab".to_owned(), false));
         let bounded = RangeRequest { min_mod_revision: 3, max_create_revision: 2, ..request };

@@ -34,8 +34,8 @@ use crate::metrics::peers::PeerCounters;
 /// Initial and maximum backoff for an unreachable peer. A recovered peer is detected within a second.
 const UNREACHABLE_PAUSE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(400));
 
-/// Multiplier for openraft's vote timeout. Candidates retry in the meantime, and a response stays valid until they start another
-/// election.
+/// Multiplier for openraft's vote timeout. A longer timeout is safe: the candidate retries in the meantime, and a late response
+/// stays valid until the candidate starts another election.
 const VOTE_PATIENCE: u32 = 10;
 
 /// The backoff after `failures` consecutive failures.
@@ -48,7 +48,7 @@ fn is_late(last: Option<Instant>, now: Instant, interval: Duration) -> bool {
     last.is_some_and(|last| now - last > interval * 2)
 }
 
-/// One connection to one peer, for one purpose.
+/// A connection to one peer. Replication and heartbeats use separate instances.
 pub struct Connection {
     network: Network,
     target: u64,
@@ -67,7 +67,8 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// A `pipelined` connection allows several appends in flight. On any other, each append is a heartbeat.
+    /// A `pipelined` connection allows several appends in flight. A non-pipelined connection sends each streamed append as a
+    /// heartbeat.
     pub(super) fn new(network: &Network, target: u64, node: &Peer, pipelined: bool) -> Self {
         let (network, url) = (network.clone(), node.url().to_owned());
         let (client, counters) = (network.client(target, &url), network.metrics.peers.of(target));
@@ -136,8 +137,9 @@ fn append_request(append: &AppendEntriesRequest<Config>) -> pb::AppendRequest {
     }
 }
 
-/// Converts the appends of one stream to messages. Only the first carries the cluster ID. An empty append that follows entries
-/// only advances the commit index, so it is marked as needing no response: the next response carries the same information.
+/// Converts the appends of one stream to messages. Only the first message carries the cluster ID. An empty append that directly
+/// follows sent entries only advances the commit index, so it is marked as needing no response: the acknowledgement of those
+/// entries carries the same information.
 fn messages(mut cluster: u64) -> impl FnMut(AppendEntriesRequest<Config>) -> pb::AppendRequest {
     let mut sent = None;
     move |append| {
@@ -252,8 +254,8 @@ impl RaftNetworkV2<Config> for Connection {
             answer = sending => answer,
         };
         if answer.as_ref().is_err_and(|status| status.code() == Code::DataLoss) {
-            // The follower reports corruption, so verify the local state. If it is corrupt, this member would resend it forever,
-            // and another must take over as leader.
+            // The follower reports a corrupt snapshot, so verify the local state. If the local state is corrupt, another member
+            // must take over as leader, or this member would resend the snapshot forever.
             let state = self.network.state.clone();
             drop(crate::blocking::run(move || state.examine()).await);
         }
@@ -365,11 +367,11 @@ mod tests {
         let (begin, interval) = (Instant::now(), Duration::from_millis(50));
         let late = |milliseconds| is_late(Some(begin), begin + Duration::from_millis(milliseconds), interval);
         assert_eq!([50, 100, 101].map(late), [false, false, true]);
-        assert!(!is_late(None, begin, interval), "the first one of a leader");
+        assert!(!is_late(None, begin, interval), "a leader's first heartbeat is never late");
     }
 
     #[test]
-    fn only_commit_only_appends_skip_the_response() {
+    fn only_appends_that_just_advance_commit_index_skip_the_response() {
         let log_id = |index| LogId { leader_id: LeaderId { term: 1, node_id: 1 }, index };
         let append = |previous, entries: &[u64]| AppendEntriesRequest {
             vote: Vote::new_committed(1, 1),

@@ -24,7 +24,7 @@ use crate::error::Error;
 use crate::fault::{self, InjectedBug};
 use crate::{Options, StartError};
 
-/// A handle to a member's running Raft instance, shared by clones. After it stops, pending calls fail with [`Error::Stopped`].
+/// A handle to a member's running Raft instance, shared by clones. After Raft stops, pending calls fail with [`Error::Stopped`].
 #[derive(Clone)]
 pub struct Engine {
     member: u64,
@@ -46,7 +46,8 @@ impl Engine {
 
     /// Bootstraps a cluster with `members`, unless it is already initialized.
     pub async fn begin(&self, members: BTreeMap<u64, Peer>) -> Result<(), StartError> {
-        // All members initialize with the same membership. This fails harmlessly on a member that a peer reached first.
+        // All members initialize with the same membership. Initialization fails harmlessly if a peer has already contacted this
+        // member.
         if !self.raft.is_initialized().await.map_err(failed)?
             && let Err(error) = self.raft.initialize(members).await
         {
@@ -107,8 +108,8 @@ fn config(options: &Options) -> Result<openraft::Config, String> {
         // A leader that resumed its old term would have lost its commit index and serve stale reads. After a disk failure, it
         // would also reuse indexes that its followers already hold.
         enable_leader_restore: Some(fault::makes(InjectedBug::LeaderRestored)),
-        // Resend entries to a follower whose disk lost acknowledged ones, as the next leader would. Otherwise this leader would
-        // keep counting them as replicated and forever send appends that conflict with the follower's log.
+        // If a follower's disk loses acknowledged entries, resend them, as a new leader would. Otherwise this leader would keep
+        // counting the entries as replicated and forever send appends that conflict with the follower's log.
         allow_log_reversion: Some(true),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(options.flush_entries),
         max_in_snapshot_log_to_keep: options.keep_entries,

@@ -24,7 +24,7 @@ use crate::state::store::State;
 
 /// Minimum interval between syncs of the WAL mirror.
 const SYNC_PERIOD: Duration = Duration::from_millis(100);
-/// Entries that are applied in one write, if that many are ready.
+/// Maximum number of entries applied in one database write.
 const RUN_MAX: usize = 256;
 
 /// A batch that takes longer to apply counts as slow. The threshold is etcd's.
@@ -132,8 +132,8 @@ impl RaftStateMachine<Config> for Machine {
             }
             fail_points::pass(FailPoint::BeforeApply).await;
             let begin = Instant::now();
-            // Every write waits for this, and most cost less than two thread switches. Small batches are therefore applied
-            // inline, and `State::apply` handles any blocking disk access itself.
+            // Every write waits for its entry to be applied, and most applies cost less than two thread switches. Small batches
+            // are therefore applied inline, and `State::apply` handles any blocking disk access itself.
             let bytes = entries.iter().map(payload_bytes).sum::<usize>();
             self.note(|transcript| transcript.add(&entries));
             self.written.notify_one();
@@ -170,7 +170,7 @@ impl RaftStateMachine<Config> for Machine {
         // The snapshot is complete, so proposals sent from here on are committed after it.
         let undecided = self.waiters.undecided();
         match snapshot {
-            // The snapshot is this state itself.
+            // The snapshot refers to the current state, so there is nothing to install.
             SnapshotHandle::Local(own) if Arc::ptr_eq(&own, &state) => {}
             SnapshotHandle::Local(other) => {
                 let install = move || {

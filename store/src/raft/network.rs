@@ -1,4 +1,4 @@
-//! The peer transport: dedicated connections with mutual TLS, and separate ones for heartbeats.
+//! The peer transport: dedicated connections, with mutual TLS if it is configured. Heartbeats use separate connections.
 
 use std::collections::BTreeMap;
 use std::io::Error as IoError;
@@ -28,8 +28,8 @@ struct Known {
     counters: PeerCounters,
 }
 
-/// Number of consecutive vote requests without a response after which a shared client reconnects. More than one, because the
-/// first may have waited for a handshake on a high-latency link.
+/// Number of consecutive vote requests without a response after which a shared client reconnects. Greater than 1, because the
+/// first request may time out during the handshake on a high-latency link.
 const UNANSWERED_MAX: u32 = 2;
 
 /// A gRPC client that callers share.
@@ -120,8 +120,8 @@ impl Network {
         self.state.cluster_id()
     }
 
-    /// Whether a caller belongs to another cluster that was misconfigured with this member's address. That cluster's leader would
-    /// overwrite this member's log. Older members send 0.
+    /// Whether a caller belongs to another cluster that was misconfigured with this member's address. Such a caller must be
+    /// rejected, or its leader would overwrite this member's log. Cluster ID 0, which older members send, is accepted.
     pub(super) fn is_foreign(&self, cluster: u64) -> bool {
         let is_foreign = cluster != 0 && cluster != self.cluster();
         if is_foreign && self.foreign.swap(cluster, Ordering::Relaxed) != cluster {

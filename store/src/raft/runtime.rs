@@ -1,8 +1,8 @@
-//! openraft's async runtime: tokio, except that a wait for a response can outlast openraft's timeout.
+//! openraft's async runtime: tokio, except that a future can extend the timeout that openraft sets for it.
 //!
-//! openraft limits a vote request to the minimum election timeout. On a machine whose CPUs are saturated no member responds in
-//! that time, and the cluster would have no leader for minutes. A late response is harmless, because openraft knows which
-//! election it belongs to. etcd's members also wait for votes until the next election.
+//! openraft limits a vote request to the minimum election timeout. On a machine whose CPUs are saturated, no member responds in
+//! that time, and the cluster would have no leader for minutes. A late response is harmless, because openraft matches it to its
+//! election. etcd's members also wait for votes until the next election.
 
 use std::cell::Cell;
 use std::convert::Infallible;

@@ -1,4 +1,4 @@
-//! The gRPC service for peers. The messages that every write needs bypass it: see `framed`.
+//! The gRPC service for peers. Frequent messages, such as streamed appends and proposals, use the `framed` protocol instead.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -86,7 +86,7 @@ impl PeerApi for PeerService {
 
     async fn vote(&self, request: Request<pb::VoteRequest>) -> Result<Response<pb::VoteResponse>, Status> {
         let request = request.into_inner();
-        // Otherwise a removed member would campaign forever.
+        // Notify a removed member of its removal, or it would campaign forever.
         if request.vote.as_ref().is_some_and(|vote| self.core.state.is_removed(vote.candidate)) {
             return Err(Error::MemberRemoved.into());
         }
@@ -148,9 +148,9 @@ impl PeerApi for PeerService {
     }
 
     async fn members(&self, request: Request<pb::MembersRequest>) -> Result<Response<pb::MembersResponse>, Status> {
-        // A new member calls this right after it was added, possibly through another member.
+        // Catch up first: a new member calls this RPC right after it was added, possibly through another member.
         crate::service::read_index::wait(&self.core).await?;
-        // Checked on this side, so that builds without log versions are rejected too.
+        // The server checks the version, so that joining builds that predate log versions are rejected too.
         let joining = Versions::new(self.core.state.versions().cluster, LogVersion::of(request.into_inner().log_version));
         joining.map_err(|why| Status::new(TOO_OLD, why.to_string()))?;
         let (_, membership) = self.core.state.applied();

@@ -75,7 +75,7 @@ impl Outgoing {
         outgoing.files.sort_unstable_by(|left, right| right.cmp(left));
         let (applied, membership) = state.applied();
         outgoing.header = Some(pb::SnapshotHeader {
-            // Read after the checkpoint, so never older than its files.
+            // The version is read after the checkpoint is created, so it is never older than the checkpoint's files.
             version: state.versions().cluster.number(),
             vote: vote.map(wire::vote),
             last_log_id: applied.as_ref().map(wire::log_id),
@@ -199,8 +199,8 @@ impl Incoming {
             return Err(ReceiveError::Malformed("it is truncated"));
         }
         let database = Database::open(self.folder.path(), &self.budget)?;
-        // Chunk checksums cover only the transfer. Corruption on the sender's disk would spread to a second member and could cost
-        // the quorum.
+        // Chunk checksums cover only the transfer, so verify the files too. Otherwise corruption on the sender's disk would
+        // spread to a second member and could cause a loss of quorum.
         database.verify()?;
         let memory = database.load()?;
         drop(database);

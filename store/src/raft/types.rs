@@ -25,7 +25,7 @@ impl fmt::Display for Batch {
 pub struct Peer {
     /// The name in the initial cluster configuration; empty for members added later.
     pub name: String,
-    /// Its peer URLs; the first one is used.
+    /// The member's peer URLs. Only the first URL is dialed.
     pub urls: Vec<String>,
     /// Whether the member stays a learner until it is explicitly promoted.
     pub learner: bool,

@@ -1,6 +1,6 @@
-//! Endpoint failover: requests go to one member of the cluster at a time, until it fails.
+//! Endpoint failover: all requests go to one active member until that member fails.
 //!
-//! Each selection of a member has its own connections, which close with it, so a silently broken connection is never reused.
+//! Each failover creates new connections, so a silently broken connection is never reused.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,7 +18,7 @@ const PAUSE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_s
 #[derive(Clone)]
 pub(super) struct ActiveMember {
     number: u64,
-    /// For unary calls.
+    /// The connection for unary calls.
     pub(super) calls: Channel,
     /// Watches have their own connection, because a stalled consumer uses up its flow-control window.
     pub(super) watches: Channel,
@@ -27,7 +27,7 @@ pub(super) struct ActiveMember {
 /// Member URLs, each with its connector.
 pub(super) type Members = Vec<(String, Connector)>;
 
-/// The known members and the active one.
+/// The known members and the currently active member.
 pub(super) struct Endpoints {
     members: RwLock<Members>,
     turn: watch::Sender<ActiveMember>,
@@ -67,7 +67,7 @@ impl Endpoints {
         });
     }
 
-    /// Completes on failover from `begun`.
+    /// Completes when the client fails over from member `begun`.
     pub(super) fn over(&self, begun: &ActiveMember) -> impl Future<Output = ()> + Send + 'static + use<> {
         let (number, mut turns) = (begun.number, self.turn.subscribe());
         async move {
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn replacing_members_keeps_the_active_one() {
+    async fn replacing_member_list_keeps_the_active_member() {
         let connector = Connector::new(None).unwrap();
         let members = |urls: &[&str]| urls.iter().map(|url| ((*url).to_owned(), connector.clone())).collect::<Vec<_>>();
         let endpoints = Endpoints::new(members(&["http://a:1"]));

@@ -75,7 +75,7 @@ mod tests {
         };
         let answers = futures::future::join_all((0..100).map(|_| get())).await;
         assert!(answers.iter().all(|(before, answer)| answer.as_ref().is_ok_and(|answer| answer > before)));
-        assert!(asked.load(Ordering::SeqCst) <= 6, "{asked:?} questions for a hundred");
+        assert!(asked.load(Ordering::SeqCst) <= 6, "{asked:?} requests for 100 callers");
         assert_eq!(get().await.1, Ok(asked.load(Ordering::SeqCst)), "the next read sends a new request");
     }
 }

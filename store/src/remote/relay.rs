@@ -1,7 +1,7 @@
 //! A gRPC proxy that gives the clients of a remote cluster a single address. Each call is forwarded to the active member.
 //!
 //! Calls are forwarded unchanged, message by message.
-//! Invariant: a call is retried on a second member only if none of it was sent.
+//! Invariant: a call is retried on another member only if no part of its request body was sent.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -130,7 +130,7 @@ impl Remote {
         }
     }
 
-    /// Awaits a call. Returns `None` if it is still pending `LAST_WORD` after a failover from its member.
+    /// Awaits a call. After a failover from the call's member, waits at most `LAST_WORD` longer and then returns `None`.
     async fn in_time<T>(&self, turn: &ActiveMember, calling: impl Future<Output = T>) -> Option<T> {
         let mut calling = std::pin::pin!(calling);
         tokio::select! {

@@ -10,7 +10,7 @@ use tonic::{Code, Request, Response, Status, metadata::MetadataValue};
 use super::endpoints::{ActiveMember, Endpoints};
 use crate::error::Error;
 
-/// Grace period for a write's response after failing over from its member.
+/// How long to keep waiting for the response to an in-flight write after a failover.
 const LAST_WORD: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Copy, Debug)]
@@ -21,9 +21,9 @@ pub(super) struct RetryPolicy {
     pub(super) deadline: Duration,
 }
 
-/// For reads. The timeout allows for large lists.
+/// Retry policy for reads. The timeout allows for large lists.
 pub(super) const READ: RetryPolicy = RetryPolicy { repeatable: true, deadline: Duration::from_secs(60) };
-/// For writes. The timeout exceeds etcd's own, which is seven seconds.
+/// Retry policy for writes. The timeout exceeds etcd's server-side timeout of seven seconds.
 pub(super) const WRITE: RetryPolicy = RetryPolicy { repeatable: false, deadline: Duration::from_secs(10) };
 
 /// How to handle a failed attempt.

@@ -18,7 +18,7 @@ use crate::{
 /// A watch stream whose create response has been received.
 struct Begun {
     turn: ActiveMember,
-    /// Keeps the request stream, and with it the watch, open.
+    /// Keeps the request stream open, which keeps the watch alive.
     _requests: mpsc::Sender<pb::WatchRequest>,
     answers: Streaming<pb::WatchResponse>,
     refusal: Option<Error>,

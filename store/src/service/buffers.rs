@@ -1,5 +1,5 @@
-//! Manages the memory for writes that are not yet flushed to the database's files: large under load, because less frequent
-//! merging is cheaper, and small once the load ends.
+//! Releases RocksDB's write buffer memory when the member becomes idle. Under load the buffers may stay large, because flushing
+//! and merging less often is cheaper.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,8 +47,8 @@ mod tests {
     fn buffers_are_flushed_when_large_and_barely_growing() {
         let megabytes = |number: usize| number << 20;
         assert!(is_load_over(megabytes(9), megabytes(9) + 5_000));
-        assert!(!is_load_over(megabytes(9), megabytes(11)), "the load goes on");
-        assert!(!is_load_over(megabytes(11), megabytes(6)), "they were written just now, and are filled again");
-        assert!(!is_load_over(megabytes(3), megabytes(3)), "that little may stay");
+        assert!(!is_load_over(megabytes(9), megabytes(11)), "the buffers are still growing");
+        assert!(!is_load_over(megabytes(11), megabytes(6)), "the buffers were just flushed and are refilling");
+        assert!(!is_load_over(megabytes(3), megabytes(3)), "small buffers are not flushed");
     }
 }

@@ -25,7 +25,8 @@ struct Notes {
 }
 
 impl Notes {
-    /// Records the current revision, and removes the samples that are at least `period` old. Returns the newest of those.
+    /// Records the current revision and removes the samples that are at least `period` old. Returns the revision of the newest
+    /// removed sample.
     fn note(&mut self, now: Instant, revision: i64, period: Duration) -> Option<i64> {
         self.seen.push_back((now, revision));
         let mut old = None;
@@ -42,7 +43,7 @@ impl Notes {
 /// The interval between compaction checks.
 fn interval(mode: AutoCompaction) -> Duration {
     match mode {
-        // As in etcd, the period is capped at one hour for this purpose.
+        // As in etcd, the period is capped at one hour when computing the check interval.
         AutoCompaction::Periodic(period) => (period.min(Duration::from_secs(3600)) / NOTES).max(Duration::from_millis(10)),
         AutoCompaction::Revision(_) => REVISION_INTERVAL,
     }

@@ -7,8 +7,8 @@ use tokio::runtime::{Builder, Handle, Runtime};
 /// in between, on another thread, a deposed leader could send its successor's commit index.
 const WORKER_THREADS: usize = 1;
 
-/// The Raft runtime. Waiting for its tasks is not allowed on another runtime's threads, so dropping it without calling `take`
-/// shuts it down in the background.
+/// The Raft runtime. If it is dropped without a call to `take`, it shuts down in the background, because tokio does not allow a
+/// blocking shutdown on another runtime's thread.
 pub(super) struct Consensus {
     runtime: Mutex<Option<Runtime>>,
     handle: Handle,

@@ -55,11 +55,11 @@ pub struct Core {
     pub raft: OnceLock<Engine>,
     /// The peer transport.
     pub network: Network,
-    /// On the leader, since when each member has been continuously reachable.
+    /// The time since which each member has been continuously reachable. Tracked only on the leader.
     pub reachable: Reachable,
     /// Serializes membership changes, from validation to the last step.
     pub changing: tokio::sync::Mutex<()>,
-    /// The members that have dialed this one since it became the leader.
+    /// The members that have dialed this member since it became the leader.
     pub callers: Callers,
     /// The time of the last contact with the leader.
     pub heard: LeaderContact,
@@ -90,7 +90,7 @@ impl Core {
         Pace { step, pause, stop: self.stop.clone() }
     }
 
-    /// The running Raft.
+    /// The Raft engine. Fails with `Error::Stopped` if Raft has not started.
     pub fn raft(&self) -> Result<&Engine, Error> {
         self.raft.get().ok_or(Error::Stopped)
     }

@@ -25,20 +25,20 @@ const SLOWER_MAX: u32 = 4;
 /// Lower bound for the configured interval of the compaction hash check.
 const INTERVAL_MIN: Duration = Duration::from_millis(10);
 
-/// A member's state relative to that of the checking member.
+/// A member's data compared with the data of the member that runs the check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Holding {
-    /// The same log produced fewer revisions.
+    /// The member has fewer revisions after applying the same log.
     Fewer,
     /// The revisions match; holds the hash of the keys.
     Hash(u32),
-    /// The same log produced more revisions.
+    /// The member has more revisions after applying the same log.
     More,
 }
 
 impl Holding {
-    /// Classifies a response for revision `asked`; `None` if that has since been compacted. `reached` is the checking member's
-    /// last revision after catching up, if that succeeded.
+    /// Classifies a member's hash response for revision `asked`; `None` if the member has already compacted that revision.
+    /// `reached` is the checking member's last revision after catching up, or `None` if it could not catch up.
     fn of(answer: &wire_pb::HashResponse, asked: i64, reached: Option<i64>) -> Option<Self> {
         match answer.revision.cmp(&asked) {
             _ if reached.is_some_and(|reached| answer.last_revision > reached) => Some(Self::More),
@@ -49,7 +49,8 @@ impl Holding {
     }
 }
 
-/// The members that differ from the largest group. A tie identifies no single member and is reported as member 0.
+/// The members that disagree with the largest group of agreeing members. If several groups all have the same size, the corrupt
+/// member cannot be identified and member ID 0 is returned.
 fn different(members: &[(u64, Holding)]) -> Vec<u64> {
     let support = |holding| members.iter().filter(|(_, other)| holding == other).count();
     let most = members.iter().map(|(_, holding)| support(holding)).max().unwrap_or(0);
@@ -57,7 +58,8 @@ fn different(members: &[(u64, Holding)]) -> Vec<u64> {
     if odd.is_empty() && most < members.len() { vec![0] } else { odd }
 }
 
-/// Returns this member's last revision. If that is below `wanted`, first waits until all committed entries are applied.
+/// Returns this member's last revision. If the member has not reached revision `wanted`, first waits until all committed entries
+/// are applied.
 async fn catch_up(core: &Core, wanted: i64) -> Result<i64, Error> {
     if core.state.current_revision() < wanted {
         read_index::wait(core).await?;
@@ -65,7 +67,8 @@ async fn catch_up(core: &Core, wanted: i64) -> Result<i64, Error> {
     Ok(core.state.current_revision())
 }
 
-/// This member's hash at a revision that some member has reached, or at the nearest available one.
+/// This member's hash at `revision`, which some member has reached. If that revision is compacted or does not exist locally,
+/// hashes the nearest available revision.
 pub async fn hash(core: &Core, revision: i64) -> Result<wire_pb::HashResponse, Error> {
     let last = catch_up(core, revision).await?;
     let (state, revision) = (core.state.clone(), revision.min(last).max(core.state.compacted()));
@@ -82,8 +85,8 @@ async fn hash_of(mut peer: PeerClient<Line>, revision: i64, took: Duration) -> R
     Ok(answer?.into_inner())
 }
 
-/// Collects the state of all responding members at this member's revision. They hash sequentially, so that a quorum stays
-/// unloaded.
+/// Collects the hashes of all responding members at this member's revision. Members are queried one at a time, so that hashing
+/// does not slow down a quorum.
 async fn ask(core: &Core) -> Result<Vec<(u64, Holding)>, Error> {
     let begin = Instant::now();
     let own = hash(core, core.state.current_revision()).await?;
@@ -202,7 +205,7 @@ mod tests {
     async fn peer_hash_timeout_scales_with_local_duration() {
         for (own, other, is_compared) in [(0, 4, true), (0, 6, false), (60, 244, true), (60, 246, false)] {
             let answer = with_patience(Duration::from_secs(own), tokio::time::sleep(Duration::from_secs(other))).await;
-            assert_eq!(answer.is_ok(), is_compared, "{other} s beside {own} s");
+            assert_eq!(answer.is_ok(), is_compared, "the peer takes {other} s, the local member {own} s");
         }
     }
 }

@@ -48,7 +48,7 @@ impl Deadlines {
     /// Returns a lease's deadline, after renewing it if `renew` is set. Renewing an expired lease returns `None`, because its
     /// revocation may already have been proposed.
     pub fn end(&mut self, leader: LeaderId, (lease, ttl, left): Lease, renew: bool, now: Instant) -> Option<Instant> {
-        // Otherwise a new leader's first scan would discard the renewals made before it.
+        // Register the leader now, or its first expiry scan would discard earlier renewals.
         self.begin(leader);
         self.go_on(now);
         let deadline = self.ends.entry(lease).or_insert(now + seconds(left));

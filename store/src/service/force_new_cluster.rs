@@ -8,8 +8,8 @@ use crate::raft::log::LogStore;
 use crate::raft::types::{Membership, Peer};
 use crate::state::store::State;
 
-/// Applies the whole log and makes this member the only one. Entries not known to be committed are included, because they may
-/// have been acknowledged.
+/// Applies the whole log and makes this member the cluster's only member. Entries not known to be committed are included, because
+/// they may have been acknowledged.
 pub fn go_on_alone(options: &Options, member_id: u64, log: &LogStore, state: &State) -> Result<(), StartError> {
     let unusable = |error: &dyn std::error::Error| StartError::Raft(format!("cannot force a new cluster: {error}"));
     let (applied, _) = state.applied();

@@ -26,7 +26,7 @@ use crate::watch::{History, Watch};
 #[derive(Clone)]
 pub struct Handle {
     pub(crate) core: Arc<Core>,
-    /// Taken when the member stops.
+    /// The Raft runtime, which is taken and shut down when the member stops.
     runtime: Arc<Consensus>,
     /// The identity that requests are authorized as.
     pub(super) caller: Caller,
@@ -68,8 +68,8 @@ impl Handle {
         }
     }
 
-    /// Whether the store was restored from a snapshot and the revision to resume at is not committed yet. In-process users must
-    /// then wait until it is [ready](Self::ready).
+    /// Whether the store was restored from a snapshot and has not yet committed its new starting revision. If so, in-process
+    /// users must wait until the member is [ready](Self::ready).
     #[must_use]
     pub fn is_restored(&self) -> bool {
         self.core.state.is_restored()
@@ -157,7 +157,7 @@ impl Handle {
         Ok((disk, used))
     }
 
-    /// A header at a revision.
+    /// Builds a response header for `revision`.
     #[must_use]
     pub fn header(&self, revision: i64) -> pb::ResponseHeader {
         self.core.state.header(revision)
@@ -169,7 +169,7 @@ impl Handle {
         self.core.state.current_revision()
     }
 
-    /// Frees disk space that compaction made unreachable, and flushes.
+    /// Physically removes compacted history to free disk space, then flushes the state.
     pub async fn defragment(&self) -> Result<(), Error> {
         self.admin()?;
         let (state, metrics) = (self.core.state.clone(), self.core.metrics.clone());
@@ -313,7 +313,8 @@ impl Handle {
         self.add(urls, learner, now_unix_nanos, self.core.options.strict_reconfig_check).await
     }
 
-    /// Adds a learner even if the voters do not count as healthy yet, which etcd requires: a learner cannot cost the quorum.
+    /// Adds a learner without etcd's check that the voters are healthy. This is safe because a learner does not affect the
+    /// quorum.
     pub async fn learner_add(&self, urls: Vec<String>, now_unix_nanos: u128) -> Result<pb::Member, Error> {
         self.add(urls, true, now_unix_nanos, false).await
     }

@@ -1,8 +1,8 @@
 //! A member's identity, written once when its data directory is initialized and only read afterwards.
 //!
-//! The identity, and the initial members of a new cluster, are derived from the options and, for a joining member, from what the
-//! running members report. IDs are computed as in etcd, so that notes, alerts and restored snapshots that name a member or a
-//! cluster stay valid.
+//! The identity, and the initial members of a new cluster, are derived from the options and, for a joining member, from the
+//! running cluster's member list. IDs are computed as in etcd, so that runbooks, alerts and restored snapshots that refer to a
+//! member or cluster ID stay valid.
 //! Invariant: a member never changes its identity, whatever options it is restarted with.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -54,7 +54,7 @@ pub fn read(data_dir: &Path) -> Result<Option<Begin>, StartError> {
     Ok(Some(Begin { cluster_id: identity.cluster_id, member_id: identity.member_id, members: BTreeMap::new() }))
 }
 
-/// The accepted encodings of the file: the current one, and the legacy one without a checksum.
+/// The accepted encodings of the identity file: the current format, and the legacy format without a checksum.
 fn forms(cluster_id: u64, member_id: u64) -> [Vec<u8>; 2] {
     let bare = wire_pb::Identity { version: VERSION, cluster_id, member_id, checksum: None };
     let checksum = Some(crc32fast::hash(&bare.encode_to_vec()));
@@ -93,7 +93,8 @@ pub fn has_had_log(data_dir: &Path) -> bool {
     data_dir.join(LOGGING).exists()
 }
 
-/// The identity of a restarting member. Includes the initial members if it stopped before they were written to its log.
+/// The identity of a restarting member. Includes the initial members if the member stopped before writing the initial membership
+/// to its log.
 #[must_use]
 pub fn again(options: &Options, identity: Begin) -> Begin {
     let begins = options.data_dir.join(BEGINNING).exists();
@@ -285,7 +286,10 @@ mod tests {
         let begin = of_joining(&options("b", &[("a", "http://a"), ("b", "http://b")]), &running).unwrap();
         assert_eq!(begin, Begin { cluster_id: 9, member_id: 2, members: BTreeMap::new() });
         assert!(of_joining(&options("c", &[("a", "http://a"), ("c", "http://c")]), &running).is_err(), "c is not a member");
-        assert!(of_joining(&options("b", &[("b", "http://b")]), &running).is_err(), "a is left out");
+        assert!(
+            of_joining(&options("b", &[("b", "http://b")]), &running).is_err(),
+            "member a is missing from the initial cluster"
+        );
     }
 
     #[test]

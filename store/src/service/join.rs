@@ -26,12 +26,13 @@ const PAUSE: Duration = Duration::from_millis(200);
 /// Timeout of the check whether a member was already bootstrapped: 1 s, as in etcd.
 const KNOWN_WITHIN: Duration = Duration::from_secs(1);
 
-/// Rejects bootstrapping a member that has already run. Without its data it could vote twice in a term, and writes acknowledged
-/// by a quorum that included it could be lost.
+/// Rejects bootstrapping a member that has already run. Without its data, the member could vote twice in a term, and writes that
+/// it acknowledged as part of a quorum could be lost.
 ///
 /// Only a member that has published its attributes counts as having run, so the last member of a new cluster may start late.
-/// Peers that do not respond are assumed not to have started. Restoring a snapshot changes member IDs, so peer URLs are matched
-/// too, unless a cluster token is set: it may denote a new cluster at addresses where members of the old one still run.
+/// Peers that do not respond are assumed not to have started. Restoring a snapshot changes member IDs, so members are also
+/// matched by peer URL. URL matching is skipped if a cluster token is set, because the token may denote a new cluster at
+/// addresses where members of the old cluster still run.
 pub async fn refuse_known(options: &Options, begin: &Begin, connector: &Connector) -> Result<(), StartError> {
     let member = begin.member_id;
     let own = begin.members.get(&member).filter(|_| options.initial_cluster_token.is_empty());
@@ -75,7 +76,7 @@ pub async fn identity(options: &Options, connector: Connector) -> Result<Begin, 
     Err(StartError::Options(format!("cannot fetch cluster info from peer urls: {last}")))
 }
 
-/// Fails if a member that joins without data would take the ID of one that has already run.
+/// Fails if this member joins without data under a member ID that has already been in use.
 pub async fn refuse_wiped(options: &Options) -> Result<(), StartError> {
     let has_etcd_data = options.data_dir.join("member").exists();
     if !identity::joins(options) || has_etcd_data || identity::read(&options.data_dir)?.is_some() {

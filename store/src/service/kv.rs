@@ -53,8 +53,8 @@ impl Handle {
         &self.core.metrics.served
     }
 
-    /// Returns the encoded range response, preceded by `room` reserved bytes, and the time at which a quorum confirmed the read,
-    /// if one was consulted.
+    /// Returns the encoded range response, preceded by `room` reserved bytes, and the time at which a quorum confirmed the read
+    /// index (`None` if no confirmation was needed).
     pub(crate) async fn range_encoded(
         &self,
         request: pb::RangeRequest,
@@ -190,7 +190,7 @@ impl Kv for Handle {
         read_index::wait(&self.core).await?;
         let mut leases = self.core.state.leases();
         leases.iter().try_for_each(|((id, _), ..)| self.may_see_lease(*id, true))?;
-        // The oldest first.
+        // Sort by grant index, oldest lease first.
         leases.sort_by_key(|((_, granted), ..)| *granted);
         let leases = leases.into_iter().map(|((id, _), ..)| pb::LeaseStatus { id }).collect();
         Ok(pb::LeaseLeasesResponse { header: Some(self.core.state.header(self.revision())), leases })

@@ -1,9 +1,9 @@
 //! Tracks contact with the leader, to decide whether the leader that Raft reports is still active.
 //!
-//! Raft keeps reporting a leader until there is a new one: a partitioned member requests pre-votes before it starts a term, gets
-//! none, and keeps its state. Clients get a stricter view. A member reports no leader once it has had no contact with it for as
-//! long as a follower waits before it requests votes; so does a leader that has had no response from a quorum for that long.
-//! Such a leader also reports this to the members that it can still reach.
+//! Raft keeps reporting the old leader until a new leader is elected: a partitioned member's pre-vote fails, so it never starts a
+//! new term. Clients get a stricter view, based on a contact timeout equal to the time that a follower waits before starting an
+//! election. A follower reports no leader once it has had no contact with the leader for that long. A leader reports no leader
+//! once it has had no response from a quorum for that long, and notifies the members that it can still reach.
 
 use std::time::Duration;
 
@@ -52,7 +52,7 @@ mod tests {
         let known = |since: u64, silence: Option<u64>| known(Some(7), milliseconds(since), silence.map(milliseconds), patience);
         assert_eq!(known(5_000, Some(50)), Some(7));
         assert_eq!(known(5_000, Some(601)), None);
-        assert_eq!(known(10, Some(9_000)), Some(7), "a new one has the time to say something");
+        assert_eq!(known(10, Some(9_000)), Some(7), "a new leader gets the full timeout to make contact");
         assert_eq!((known(600, None), known(601, None)), (Some(7), None));
         assert_eq!(super::known(None, milliseconds(0), None, patience), None);
     }

@@ -1,8 +1,9 @@
 //! Leadership confirmation by a quorum of voters, on which linearizable reads and lease renewals depend.
 //!
-//! A partitioned leader does not know that it has been replaced, but every follower of the new leader has voted for it. If more
-//! than half of the voters report, after an operation started, that their latest vote is for this leader, then no other leader
-//! was elected before it started, and everything acknowledged until then is committed here. This needs no clock and no disk I/O.
+//! A partitioned leader cannot detect locally that it has been replaced, but a new leader needs the votes of a majority. If a
+//! majority of the voters report, after an operation started, that their latest vote is for this leader, then no newer leader was
+//! elected before the operation started, and this leader's commit index covers every write acknowledged until then. The check
+//! needs no clock and no disk I/O.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -34,7 +35,7 @@ const UNREACHABLE_PAUSE: Duration = Duration::from_millis(50);
 /// A leader's view of its term: its ID, commit index and membership.
 pub struct LeaderState {
     leader: LeaderId,
-    /// The last index that it may have acknowledged.
+    /// The commit index, which covers every write that the leader may have acknowledged.
     committed: u64,
     membership: Arc<StoredMembership>,
 }
@@ -156,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn two_are_a_quorum_of_three_voters_and_not_of_five() {
+    fn confirmation_requires_a_majority_of_voters() {
         assert_eq!(office(&[&[1]]).confirmed_by(&[(1, OWN)]), Some(7));
         assert_eq!(office(&[&[1, 2, 3]]).confirmed_by(&[(1, OWN)]), None);
         assert_eq!(office(&[&[1, 2, 3]]).confirmed_by(&[(1, OWN), (2, OWN)]), Some(7));

@@ -1,6 +1,7 @@
-//! Expires leases. Only the leader tracks deadlines, in memory; a new leader restarts them, so that no lease expires early
-//! because of a leader change. An expiry goes through the log and is void under another leader, where the holder may have
-//! renewed the lease. The rules are in [`super::deadlines`]; this module supplies the clock and the log.
+//! Expires leases. Only the leader tracks deadlines, in memory; a new leader restarts the deadlines, so that no lease expires
+//! early because of a leader change. An expiry is proposed through the log and is never resent to a later leader, because the
+//! holder may have renewed the lease with that leader. The rules are in [`super::deadlines`]; this module supplies the clock and
+//! the log.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -9,8 +9,8 @@ use std::time::Duration;
 use crate::address::EndpointUrl;
 use crate::error::Error;
 
-/// A member counts as healthy after being reachable for this long. etcd's 5 s start when members connect; this period starts at
-/// the first response to a leader, one election later.
+/// A member counts as healthy after being reachable for this long. Shorter than etcd's 5 s, because etcd measures from when the
+/// members connect, whereas this period starts one election later, at the member's first response to a leader.
 pub const HEALTHY_AFTER: Duration = Duration::from_secs(4);
 /// Percentage of the log that a learner must have to be promoted.
 const READY_PERCENT: u64 = 90;
@@ -24,11 +24,11 @@ pub struct Known {
     pub id: u64,
     /// Advertised peer URLs.
     pub urls: Vec<String>,
-    /// Whether it was added as a learner and has not been promoted.
+    /// Whether the member was added as a learner and has not been promoted.
     pub learner: bool,
-    /// Whether it has ever published its attributes.
+    /// Whether the member has ever published its attributes.
     pub started: bool,
-    /// How long it has been continuously reachable; `None` if it is unreachable.
+    /// How long the member has been continuously reachable; `None` if it is unreachable.
     pub reachable: Option<Duration>,
 }
 
@@ -168,7 +168,7 @@ mod tests {
         assert_eq!(may_remove(&[known(1, true, LONG)], 1, true), Err(Error::MemberNotEnoughStarted));
         assert_eq!(may_remove(&[known(1, true, LONG)], 1, false), Err(Error::MemberNotEnoughStarted), "no member would remain");
         assert_eq!(may_remove(&three(LONG), 3, true), Ok(()));
-        assert_eq!(may_remove(&three(None), 3, true), Ok(()), "it is down");
+        assert_eq!(may_remove(&three(None), 3, true), Ok(()), "an unreachable member can be removed");
         assert_eq!(may_remove(&three(None), 2, true), Err(Error::Unhealthy));
         assert_eq!(may_remove(&three(None), 2, false), Ok(()));
         assert_eq!(may_remove(&three(LONG), 9, true), Err(Error::MemberNotFound));

@@ -1,6 +1,7 @@
 //! Membership changes: any member accepts the request, and the leader executes it under the rules in `members`.
 //!
-//! A voter is added as a learner and promoted automatically once it has caught up, so adding one never costs the quorum.
+//! A new voter is first added as a learner and is promoted automatically once it has caught up, so adding a voter never causes a
+//! loss of quorum.
 //! Invariant: one change runs at a time, and each is committed before the next starts.
 
 use std::collections::BTreeMap;
@@ -74,8 +75,8 @@ impl Reachable {
     }
 }
 
-/// Submits a change to the leader and waits until it is applied locally, unless it removes this member, which then receives no
-/// more entries.
+/// Submits a change to the leader and waits until it is applied locally. Does not wait for the local apply if the change removes
+/// this member, because a removed member receives no more entries.
 pub async fn change(core: &Core, change: Change) -> Result<(), Error> {
     change_checked(core, change, core.options.strict_reconfig_check).await
 }
@@ -328,7 +329,7 @@ fn half_made(membership: &Membership) -> Option<Change> {
     goes.or_else(|| new.difference(old).next().copied().map(Change::Promote))
 }
 
-/// Returns reachability by peer ID: of all peers on the leader, and of only the leader on a follower.
+/// Returns reachability by peer ID. The leader reports all peers; a follower reports only the leader.
 pub fn there(core: &Core) -> BTreeMap<u64, bool> {
     if !core.leads() {
         let is_heard = core.leadership.borrow().leader_id.is_some();
@@ -414,13 +415,13 @@ mod tests {
     fn new_leader_waits_before_considering_a_member_down() {
         let reachable = Reachable::default();
         let begin = Instant::now();
-        assert!(reachable.may_yet_answer(2, begin), "it has not begun to look");
+        assert!(reachable.may_yet_answer(2, begin), "reachability tracking has not started");
         reachable.leads(begin);
         reachable.note(&[1], begin);
         assert!(reachable.may_yet_answer(2, begin + SILENCE_MAX / 2));
-        assert!(!reachable.may_yet_answer(1, begin + SILENCE_MAX / 2), "it has answered");
-        assert!(!reachable.may_yet_answer(2, begin + SILENCE_MAX), "it had its time");
+        assert!(!reachable.may_yet_answer(1, begin + SILENCE_MAX / 2), "member 1 has responded");
+        assert!(!reachable.may_yet_answer(2, begin + SILENCE_MAX), "the grace period has elapsed");
         reachable.forget();
-        assert!(reachable.may_yet_answer(2, begin + SILENCE_MAX), "another one led meanwhile");
+        assert!(reachable.may_yet_answer(2, begin + SILENCE_MAX), "the grace period restarts after leadership is lost");
     }
 }

@@ -1,4 +1,4 @@
-//! A member's startup options, and the identities derived from them.
+//! A member's startup options.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -31,7 +31,7 @@ pub enum AutoCompaction {
 /// A member's configuration. [`Options::new`] provides working defaults.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Name of this member; one of `initial_cluster`.
+    /// Name of this member, as listed in `initial_cluster`.
     pub name: String,
     /// Directory of the log and the state.
     pub data_dir: PathBuf,
@@ -48,7 +48,7 @@ pub struct Options {
     pub listen_metrics: Vec<EndpointUrl>,
     /// Whether metrics include the latency of each RPC.
     pub extensive_metrics: bool,
-    /// Requests that take longer are logged; zero disables this.
+    /// Latency above which a request is logged as slow; zero disables the logging.
     pub slow_request: Duration,
     /// URLs advertised to clients.
     pub advertise_client_urls: Vec<String>,
@@ -82,7 +82,7 @@ pub struct Options {
     pub pre_vote: bool,
     /// Number of entries after which the state is flushed, so that the log up to there can be purged.
     pub flush_entries: u64,
-    /// Entries kept for followers that are behind; beyond them they get a snapshot.
+    /// Number of log entries retained for lagging followers. A follower that lags further receives a snapshot.
     pub keep_entries: u64,
     /// Storage quota for keys and values, above which writes are rejected; 0 is unlimited.
     pub quota_bytes: u64,
@@ -102,7 +102,8 @@ pub struct Options {
     pub watch_progress_interval: Duration,
     /// Interval between cross-member corruption checks; zero disables them.
     pub corrupt_check_interval: Duration,
-    /// Interval of polling for a new compaction, after which the members' hashes are compared.
+    /// Interval between checks for a new compaction. Each new compaction triggers a comparison of the members' hashes. `None`
+    /// disables the check.
     pub compaction_check_interval: Option<Duration>,
     /// Batch size, and delay between batches, for deleting compacted revisions from disk.
     pub compaction_steps: (usize, Duration),
@@ -125,8 +126,8 @@ pub struct Options {
     pub auth_token_ttl: Duration,
     /// Rounds of bcrypt, as a power of two.
     pub bcrypt_cost: u32,
-    /// The newest log version that this member supports. Setting an older one holds the cluster at that version, as running an
-    /// older release does.
+    /// The newest log version that this member supports. Setting an older version prevents the cluster from upgrading beyond it,
+    /// as if the member ran an older release.
     pub log_version: LogVersion,
 }
 

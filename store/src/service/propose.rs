@@ -1,7 +1,7 @@
 //! Sends queued proposals to the leader: many proposals per batch, and a few batches in flight at once.
 //!
-//! A batch that is small compared with those in flight waits for more proposals: each batch costs every member a round trip
-//! and a disk write, whatever its size.
+//! A batch that is small compared with the in-flight batches waits for more proposals, because each batch costs every member a
+//! round trip and a disk write, whatever its size.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -97,9 +97,9 @@ struct Load {
     proposals: usize,
 }
 
-/// Whether to send a batch immediately. Each batch costs a round trip and a disk write on every member. For a batch that is small
-/// relative to the in-flight load this outweighs the latency saved, so it waits for more proposals or for another batch to
-/// complete. With nothing in flight, it never waits.
+/// Whether to send a batch immediately. Each batch costs a round trip and a disk write on every member, so a batch that is small
+/// relative to the in-flight load waits for more proposals or for another batch to complete. If nothing is in flight, the batch
+/// is always sent.
 fn is_worth_a_round(waiting: usize, is_full: bool, under_way: Load) -> bool {
     under_way.batches == 0 || under_way.batches < UNDER_WAY_MAX && (is_full || waiting * 2 >= under_way.proposals)
 }
@@ -285,7 +285,7 @@ mod tests {
         let silence = || std::future::pending::<()>();
         let waiting = while_it_leads(first, leaders.subscribe(), silence());
         let change = async {
-            // While there is no leader, the first one may still respond.
+            // Keep waiting while no leader is known, because the old leader may still respond.
             leaders.send_replace(None);
             tokio::time::sleep(PROPOSAL_TIMEOUT / 4).await;
             leaders.send_replace(Some(second));
@@ -310,7 +310,7 @@ mod tests {
             (39, true, under_way(2, 80), true),
             (1000, true, under_way(UNDER_WAY_MAX, 10), false),
         ] {
-            assert_eq!(is_worth_a_round(waiting, is_full, load), goes, "{waiting} beside {load:?}");
+            assert_eq!(is_worth_a_round(waiting, is_full, load), goes, "{waiting} proposals waiting, {load:?} in flight");
         }
     }
 }

@@ -97,8 +97,8 @@ async fn change(core: &Core, action: AlarmAction) -> Result<(), Error> {
     propose::submit(core, &Caller::Trusted, Operation::Alarm(request)).await.map(drop)
 }
 
-/// Raises this member's alarm when writes accepted by other members exceed its quota, and clears it once space is available,
-/// which is a manual step in etcd.
+/// Raises this member's NOSPACE alarm when writes accepted by other members exceed its quota. Unlike etcd, clears the alarm
+/// automatically once space is available.
 pub async fn run(core: Arc<Core>) {
     let mut interval = tokio::time::interval(INTERVAL);
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -144,7 +144,7 @@ mod tests {
         assert!(fits(1000, 0, 1000));
         assert!(fits(900, 1000, 100));
         assert!(!fits(901, 1000, 100));
-        assert!(fits(5000, 1000, 0), "what takes nothing goes on");
+        assert!(fits(5000, 1000, 0), "a zero-cost operation is allowed even over the quota");
         assert!(has_room(900, 1000));
         assert!(!has_room(950, 1000));
     }

@@ -1,8 +1,8 @@
 //! Handles networks that let members connect in one direction only.
 //!
-//! A leader dials its followers, and they dial it to forward their clients' writes and to request a read index. A follower that
-//! cannot dial its leader uses a reverse connection that the leader offers. A leader that a quorum could dial earlier but cannot
-//! any more transfers leadership, because it may be cut off from more than its peers.
+//! The leader dials its followers to replicate, and followers dial the leader to forward writes and to request a read index. A
+//! follower that cannot dial the leader uses a reverse connection that the leader opens. If a quorum loses the ability to dial
+//! the leader, the leader transfers leadership, because it may be unreachable for clients too.
 
 use std::collections::BTreeMap;
 use std::io::Error as IoError;
@@ -38,9 +38,9 @@ impl Callers {
         self.0.lock().clear();
     }
 
-    /// Whether a quorum of `voters` has lost the ability to dial this member, although the reachable voters in `others` could
-    /// form a quorum without it. Members that never connected do not count as lost: if the network blocks all of them, another
-    /// leader would do no better.
+    /// Whether this leader should step down: too few of the `voters` can still dial it to form a quorum, and the reachable voters
+    /// in `others` could form a quorum without it. Members that never connected are not counted as lost: if the network has
+    /// always blocked them, another leader would do no better.
     fn are_lost(&self, others: &[u64], voters: usize, now: Instant) -> bool {
         let last = self.0.lock();
         let is_silent = |member: &&u64| last.get(member).is_some_and(|last| now.saturating_duration_since(*last) > SILENCE_MAX);
@@ -122,8 +122,8 @@ mod tests {
         assert!(!callers.are_lost(&[2, 3], 3, begin + SILENCE_MAX));
         assert!(callers.are_lost(&[2, 3], 3, later));
         callers.note(3, later);
-        assert!(!callers.are_lost(&[2, 3], 3, later), "one of three may be lost");
-        assert!(!callers.are_lost(&[2], 3, later), "the other one needs this one");
+        assert!(!callers.are_lost(&[2, 3], 3, later), "a quorum remains if one of three voters cannot connect");
+        assert!(!callers.are_lost(&[2], 3, later), "the only other reachable voter cannot form a quorum alone");
         callers.forget();
         assert!(!callers.are_lost(&[2, 3], 3, later + SILENCE_MAX * 2));
     }

@@ -1,8 +1,8 @@
 //! Linearizable reads: one quorum confirmation serves all waiting reads.
 //!
-//! A follower sends its vote with the request. If it and the leader form a quorum, no other member is contacted; otherwise the
-//! leader queries the voters for their latest vote. openraft's own linearizable read is not used: in 0.10.0-alpha.37 a long
-//! delayed response can count as a fresh one. openraft 0.10.2 fixes that.
+//! A follower sends its vote with its read index request. If the follower and the leader form a quorum, no other member is
+//! contacted; otherwise the leader queries the voters for their latest vote. openraft's own linearizable read is not used: in
+//! 0.10.0-alpha.37, a long-delayed response can be counted as fresh. openraft 0.10.2 fixes that.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +23,7 @@ use crate::raft::wire;
 
 /// Delay before a failed confirmation is retried.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
-/// A single confirmation that takes longer is tried again, perhaps with another leader.
+/// Timeout of one confirmation attempt. The attempt is then retried, possibly with another leader.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum time that a round waits for recently served readers to send their next read.
@@ -100,9 +100,9 @@ pub async fn run(core: Arc<Core>, mut queue: mpsc::Receiver<Confirmation>) {
     }
 }
 
-/// Drains the queue. Readers that were just served usually read again immediately, and starting a round for the first would force
-/// another round for the rest. So this waits briefly for half as many readers as the last round served. A single reader never
-/// waits.
+/// Drains the queue, waiting briefly until half as many readers have arrived as the last round served. Readers that were just
+/// served usually read again immediately, and starting a round for the first of them would force a second round for the rest. A
+/// single reader never waits.
 async fn gather(queue: &mut mpsc::Receiver<Confirmation>, waiting: &mut Vec<Confirmation>, served: usize) {
     let take = |queue: &mut mpsc::Receiver<Confirmation>, waiting: &mut Vec<Confirmation>| {
         while let Ok(next) = queue.try_recv() {
@@ -125,8 +125,8 @@ async fn gather(queue: &mut mpsc::Receiver<Confirmation>, waiting: &mut Vec<Conf
     }
 }
 
-/// Returns the read index for `member` if its vote and this leader's form a quorum; both votes were read after the read started.
-/// On `None`, all voters must be queried.
+/// Returns the read index for `member` if that member's vote and this leader's vote form a quorum. Both votes must have been
+/// fetched after the client's read started. On `None`, all voters must be queried.
 pub async fn vouched(core: &Core, member: u64, vote: Vote) -> Option<u64> {
     let office = LeaderState::of(core).await.ok()?;
     office.confirmed_by(&[office.own(), (member, vote.leader_id)])
@@ -134,7 +134,7 @@ pub async fn vouched(core: &Core, member: u64, vote: Vote) -> Option<u64> {
 
 /// Builds a follower's read index request.
 pub async fn question(core: &Core) -> Result<Question, Error> {
-    // The vote only confirms reads that started before it was read.
+    // Fetch the vote now: it can only confirm reads that have already started.
     let vote = core.raft()?.vote().await?;
     Ok(Question::ReadIndex(wire_pb::ReadIndexRequest { member: core.member_id, vote: Some(wire::vote(&vote)) }))
 }

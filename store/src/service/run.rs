@@ -205,7 +205,7 @@ fn first_revision() -> i64 {
 /// Publishes this member's name, client URLs and version if they are missing or outdated, then marks the member ready once it has
 /// caught up.
 async fn introduce(core: Arc<Core>) {
-    // Clients wait for readiness, so none of them continues from a revision from before the restore.
+    // Set the first revision before becoming ready, so that no client resumes from a pre-restore revision.
     while core.state.is_restored() {
         let operation = wire_pb::proposal::Operation::FirstRevision(wire_pb::FirstRevision { revision: first_revision() });
         if let Err(error) = propose::submit(&core, &Caller::Trusted, operation).await {

@@ -147,7 +147,7 @@ impl Service {
     }
 
     /// Fails if [`Self::start`] would let a member without data join under an ID that has already been in use. Such a member has
-    /// forgotten its vote and its log. etcd allows it, so `start` does too.
+    /// lost its vote and its log. `start` itself allows this, for compatibility with etcd.
     pub async fn refuse_wiped_member(options: &Options) -> Result<(), StartError> {
         join::refuse_wiped(options).await
     }
@@ -226,7 +226,7 @@ async fn member(options: Options, world: World, runtime: Consensus) -> Result<Ha
     let opening = open(options, begin, parts, runtime.handle());
     let opened = crate::blocking::run(opening).await;
     let (core, queues) = opened.map_err(|error| StartError::Raft(error.to_string()))??;
-    // Create all consensus components on the consensus runtime, so that their tasks never run on another.
+    // Create all consensus components on the consensus runtime, so that their tasks never run on another runtime.
     let consensus = runtime.handle().spawn(consensus(core.clone(), members, queues, peers, budget));
     let joined = consensus.await.map_err(|error| StartError::Raft(error.to_string()))?;
     if let Err(error) = joined {
@@ -421,7 +421,8 @@ fn open(
 
 /// Opens the WAL mirror. Only etcd's tools read it, so a failure does not prevent startup. Blocks.
 fn transcript(options: &Options, identity: Identity, is_new: bool, log: &LogStore, state: &State) -> Option<WalMirror> {
-    // With a separate log directory, the tools would search there instead of the data directory.
+    // Skip the mirror if there is a separate log directory: etcd's tools would search that directory instead of the data
+    // directory.
     let segments_max = options.transcript.filter(|_| options.log_dir.is_none())?;
     let open = || {
         let Some(mut transcript) = WalMirror::open(&options.data_dir, identity, is_new, segments_max)? else { return Ok(None) };
@@ -477,6 +478,6 @@ mod tests {
         let all = together([place("a:1", false), place("a:2", true), place("a:1", true)].into_iter());
         assert_eq!(all, [spoken("a:1", true, true), spoken("a:2", true, false)]);
         let twice = together([place("a:1", true), place("a:1", true)].into_iter());
-        assert_eq!(twice.len(), 2, "the system refuses the second");
+        assert_eq!(twice.len(), 2, "duplicate URLs are not merged, so the second bind fails");
     }
 }

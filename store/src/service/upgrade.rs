@@ -1,5 +1,6 @@
-//! Upgrades a cluster to the newest log version that all members support. Each member publishes its own version in the log, and
-//! the leader raises the cluster's according to [`crate::log_version`]. This stops once the cluster has this member's version.
+//! Upgrades a cluster to the newest log version that all members support. Each member publishes its newest supported version in
+//! the log, and the leader raises the cluster's version according to [`crate::log_version`]. The task ends once the cluster has
+//! reached this member's version.
 
 use std::time::Duration;
 
@@ -20,7 +21,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 pub async fn run(core: &Core, attributes: wire_pb::Attributes) {
     let mut told = None;
     while core.state.versions().cluster < core.options.log_version {
-        // Republish under each leader: it discarded any versions that it applied while running a release without log versions.
+        // Republish under each new leader. If the leader applied this member's attributes while running a release without log
+        // versions, it discarded the version.
         if let Some(leader) = core.leader().filter(|leader| told != Some(*leader))
             && propose::submit_under(core, leader, Operation::Attributes(attributes.clone())).await.is_ok()
         {
@@ -42,7 +44,8 @@ pub async fn raise(core: &Core) {
     if log_version::next(cluster, &known).is_none() {
         return;
     }
-    // A member may have been downgraded since it published its version; the new entry would then stop it.
+    // Also query the running members. A member may have been downgraded since it published its version, and would stop if the
+    // cluster's version were raised.
     known.extend(join_all(members.iter().map(|id| running(core, *id))).await);
     let Some(next) = log_version::next(cluster, &known) else { return };
     let operation = Operation::RaiseLogVersion(wire_pb::RaiseLogVersion { version: next.number() });

@@ -1,11 +1,11 @@
 //! Tracks the callers on this member that are waiting for proposals.
 //!
-//! A proposal's result comes from this member's own apply and is matched by proposer and sequence number. A proposal is bound to
-//! one leader: once an entry of a later leader is applied, the earlier leader's unapplied proposals can never be applied and are
-//! safe to resend.
+//! A proposal's result is produced when this member applies the proposal, and is matched by proposer and sequence number. A
+//! proposal is bound to one leader: once an entry of a later leader is applied, the earlier leader's unapplied proposals can
+//! never be applied and are safe to resend.
 //!
-//! A proposal to a partitioned leader waits for the request's timeout, as in etcd, and not just for one leader lease. A member
-//! that learns of the next leader in that time knows the outcome and can retry.
+//! As in etcd, a proposal sent to a partitioned leader waits for the full request timeout rather than for one leader lease. If
+//! the member applies an entry of the next leader in that time, the outcome is known and the proposal can be retried.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +26,7 @@ struct Pending {
     caller: Caller,
     operation: Operation,
     waiter: oneshot::Sender<Answer>,
-    /// The leader it was sent to.
+    /// The leader that the proposal was sent to.
     sent: Option<LeaderId>,
     /// If set, the only leader under which the proposal is valid.
     only: Option<LeaderId>,
@@ -60,7 +60,7 @@ impl Waiters {
     #[must_use]
     pub fn new(member_id: u64) -> (Self, mpsc::Receiver<u64>) {
         let (queue, receiver) = mpsc::channel(crate::limits::PROPOSALS_WAITING_MAX);
-        // A random start, so that proposals from before a restart find no waiter.
+        // Start at a random sequence number, so that proposals from before a restart do not match a new waiter.
         let next = rand::random::<u64>() >> 1;
         let inner = Mutex::new(Inner { next, pending: BTreeMap::new(), passed: None });
         (Self { member_id, inner, queue }, receiver)
@@ -220,10 +220,10 @@ mod tests {
         assert_eq!(queue.try_recv().unwrap(), number);
         assert_eq!(waiters.take(&[number], leader(1)).unwrap().len(), 1);
         waiters.passed(leader(1));
-        assert!(queue.try_recv().is_err(), "its own leader decides nothing");
+        assert!(queue.try_recv().is_err(), "an entry of the same leader does not requeue the proposal");
         waiters.passed(leader(2));
         assert_eq!(queue.try_recv().unwrap(), number);
-        assert!(waiters.take(&[number], leader(1)).is_none(), "the first leader is over");
+        assert!(waiters.take(&[number], leader(1)).is_none(), "the first leader has been superseded");
         assert!(waiters.take(&[number], leader(2)).is_some());
     }
 
@@ -249,7 +249,7 @@ mod tests {
         assert_eq!(queue.try_recv().unwrap(), number);
         waiters.take(&[number], leader(2));
         waiters.refused(&[number], Some(leader(1)));
-        assert!(queue.try_recv().is_err(), "the second leader has it");
+        assert!(queue.try_recv().is_err(), "the proposal is already in flight to the second leader");
         waiters.refused(&[number], Some(leader(2)));
         assert_eq!(queue.try_recv().unwrap(), number);
     }
@@ -264,6 +264,6 @@ mod tests {
         waiters.take(&[later], leader(1));
         waiters.lost(&undecided);
         assert_eq!(sent.try_recv().unwrap().unwrap_err(), Error::TimeoutLeaderFailure);
-        assert!(unsent.try_recv().is_err(), "no snapshot that was there before has it");
+        assert!(unsent.try_recv().is_err(), "a proposal sent after the snapshot stays pending");
     }
 }

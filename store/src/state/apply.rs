@@ -25,7 +25,7 @@ use crate::mvcc::range::{KeyRange, RangeEnd};
 use crate::raft::types::{Entry, Payload, StoredMembership, payload_bytes};
 use crate::raft::wire;
 
-/// Number of revisions that a restored store skips if the clock-derived revision does not exceed the snapshot's.
+/// Number of revisions that a restored store skips if the clock-derived revision does not exceed the snapshot's revision.
 const BUMP: i64 = 1_000_000_000;
 
 /// The result of a successful proposal.
@@ -65,7 +65,7 @@ pub struct Decided {
 pub struct Change {
     /// The revision shared by all the events.
     pub revision: i64,
-    /// Its events, each with its previous value.
+    /// The revision's events, each with its previous value.
     pub events: Vec<Event>,
     /// Whether all previous values are included. False for a deletion too large to keep in memory.
     pub is_whole: bool,
@@ -383,8 +383,9 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Sets a restored store's revision to `revision`, or far beyond the snapshot's if the clock that `revision` came from is
-    /// behind. Earlier history is marked compacted, so that clients with revisions from before the restore must relist.
+    /// Sets a restored store's revision to the clock-derived `revision`. If that does not exceed the snapshot's revision, adds
+    /// `BUMP` to the snapshot's revision instead. Earlier history is marked compacted, so that clients with revisions from before
+    /// the restore must relist.
     fn first_revision(&mut self, revision: i64) {
         if !std::mem::take(&mut self.memory.is_restored) {
             return;

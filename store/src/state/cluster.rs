@@ -16,7 +16,7 @@ use crate::error::Error;
 use crate::raft::types::Membership;
 
 impl Writer<'_> {
-    /// Whether alarms and permissions let an operation through.
+    /// Checks that the active alarms and the caller's permissions allow an operation.
     pub(super) fn allowed(&self, caller: &Caller, operation: &Operation) -> Result<(), Error> {
         use Operation::{Compact, DeleteRange, LeaseGrant, LeaseRevoke, Put, Txn};
         let about_keys = matches!(operation, Put(_) | DeleteRange(_) | Txn(_) | Compact(_) | LeaseGrant(_) | LeaseRevoke(_));
@@ -102,7 +102,7 @@ impl Writer<'_> {
         let alarm = pb::AlarmMember { member_id: request.member_id, alarm: request.alarm };
         let concerned = match request.action() {
             AlarmAction::Get => return vec![],
-            // Proposed before the member's removal, but applied after it.
+            // Ignore an alarm that was proposed before its member was removed but is applied afterwards.
             AlarmAction::Activate if self.memory.removed.contains(&alarm.member_id) => return vec![],
             AlarmAction::Activate => {
                 self.memory.alarms.insert((alarm.alarm, alarm.member_id));
@@ -140,7 +140,8 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Invalidates the tokens of one user, or of all, including those issued earlier in this batch and not yet registered.
+    /// Invalidates the tokens of `user`, or of all users if `None`. Includes tokens that were issued earlier in this batch and
+    /// are not registered yet.
     fn end_tokens(&mut self, user: Option<&str>) {
         self.applied.tokens.retain(|(name, _)| user.is_some_and(|user| name != user));
         self.applied.tokens_over.push(user.map(str::to_owned));

@@ -1,7 +1,7 @@
-//! Physical compaction: deletes the versions that a compaction made unreachable, afterwards and in small steps.
+//! Physical compaction: deletes, in small batches, the key versions that an earlier logical compaction made unreachable.
 //!
-//! This is not part of the replicated state; each member runs it on its own schedule. A version is deleted once a newer one
-//! exists at or before the compacted revision, and a tombstone once it is older than that revision.
+//! Physical compaction is not replicated; each member runs it on its own schedule. A version is deleted if a newer version exists
+//! at or before the compacted revision. A tombstone is deleted if it is older than the compacted revision.
 
 use std::collections::HashSet;
 use std::sync::atomic::Ordering;
@@ -18,8 +18,8 @@ use crate::fault::{self, InjectedBug};
 /// Default number of deletions per write batch.
 pub const STEP: usize = 500;
 
-/// A key that loses this many versions is remembered as done for the whole run: each rescan would skip over all its deleted
-/// versions.
+/// If at least this many versions of a key are deleted, the key is skipped for the rest of the run, because each rescan would
+/// have to step over all the deleted versions.
 const OFTEN: usize = 100;
 
 /// Throttling of physical compaction.
@@ -50,9 +50,9 @@ impl Pace {
     }
 }
 
-/// Deletes obsolete versions up to `compacted`, in batches of `step` deletions. After each batch, `rest` receives the number of
-/// versions deleted and returns whether to continue. Returns that number for the final batch, or `None` if there was nothing to
-/// do or `rest` stopped the run.
+/// Deletes obsolete versions up to `compacted`, in batches of `step` deletions. Between batches, `rest` receives the number of
+/// versions deleted and returns whether to continue. Returns the number of versions that the final batch deleted, or `None` if
+/// there was nothing to do or `rest` stopped the run.
 pub fn clean(
     database: &Database,
     compacted: i64,
@@ -71,7 +71,7 @@ pub fn clean(
     rows.seek(keys::revision(cleaned, 0));
     let mut batch = WriteBatch::default();
     let mut removed = Removed::default();
-    // Keys handled in the current batch. Their versions stay visible until it is written, and must not be counted twice.
+    // Keys handled in the current batch. Their versions stay visible until the batch is written, and must not be counted twice.
     let mut taken: HashSet<Box<[u8]>> = HashSet::new();
     let mut often: HashSet<Box<[u8]>> = HashSet::new();
     while let Some((stored, key)) = rows.item() {

@@ -1,4 +1,5 @@
-//! Counts large ranges in RocksDB: scans the spans that [`Counts`](crate::mvcc::counts::Counts) lacks, and records them there.
+//! Counts the keys of large ranges in RocksDB. Scans the subranges that have no cached count in
+//! [`Counts`](crate::mvcc::counts::Counts), and caches the results.
 
 use super::apply::Change;
 use super::database::{COMPACTED, Database, StateError};
@@ -129,7 +130,7 @@ mod tests {
         real.apply(&[transaction((1000..1100).map(put)), compact]);
         state(&real).clean(&Pace::default());
         let all = KeyRange::new(&key(0), &"key0".into());
-        assert_eq!(count(&state(&real).database(), &all, 2).unwrap(), MANY - 100, "versions are gone");
+        assert_eq!(count(&state(&real).database(), &all, 2).unwrap(), MANY - 100, "the compacted versions have been deleted");
         assert_eq!(left(&real, 0, 0), MANY);
     }
 

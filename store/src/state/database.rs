@@ -109,7 +109,8 @@ impl Lease {
     /// Whether the grant index `granted` refers to this lease rather than an earlier one with the same ID.
     #[must_use]
     pub fn is_meant(&self, granted: u64) -> bool {
-        // Zero matches anything: legacy records lack the index, possibly on only some members, and all members must decide alike.
+        // Zero matches any grant. Legacy records lack the index, possibly on only some members, and all members must reach the
+        // same result.
         granted == 0 || self.granted == 0 || granted == self.granted
     }
 
@@ -128,7 +129,7 @@ impl Lease {
 pub struct Memory {
     /// The last revision.
     pub revision: i64,
-    /// The revision before which history is gone.
+    /// The compacted revision. Earlier history is unavailable.
     pub compacted: i64,
     /// Whether the store was restored from a snapshot and its first revision has not been set yet.
     pub is_restored: bool,
@@ -140,7 +141,7 @@ pub struct Memory {
     pub leases: BTreeMap<i64, Lease>,
     /// Published attributes by member ID.
     pub attributes: BTreeMap<u64, wire_pb::Attributes>,
-    /// Alarms: kind and member.
+    /// Active alarms, as (alarm type, member ID).
     pub alarms: BTreeSet<(i32, u64)>,
     /// Users, roles and permissions.
     pub auth: Arc<Auth>,
@@ -169,7 +170,7 @@ pub struct Database {
     path: PathBuf,
     /// Set when this database is replaced, to delete its directory. Must be dropped after `db`, which writes on close.
     replaced: OnceLock<DirectoryGuard>,
-    /// The size stored in `meta`; locked while that is written.
+    /// The keyspace size stored in `meta`. The lock is held while the size is written.
     size: Mutex<Size>,
     /// Lock-free copy of `size.bytes`, for the quota check on each put.
     bytes: AtomicI64,
@@ -192,7 +193,7 @@ impl Database {
     /// Opens the database, creating it if it does not exist.
     pub fn open(path: &Path, budget: &Budget) -> Result<Self, StateError> {
         let mut options = budget.options();
-        // All families are flushed together, so that the applied position never runs ahead of them.
+        // Flush all column families atomically, so that the persisted applied position is never ahead of the persisted data.
         options.set_atomic_flush(true);
         options.set_max_total_wal_size(1 << 20);
         let others = [REVISIONS, LEASES, META].map(|name| ColumnFamilyDescriptor::new(name, budget.column_options()));
@@ -225,7 +226,7 @@ impl Database {
         size.ok_or(StateError::Damaged("size"))
     }
 
-    /// A number in `meta`; zero if there is none.
+    /// Reads an integer from `meta`; zero if the key does not exist.
     pub fn number(&self, key: &[u8]) -> Result<i64, StateError> {
         let Some(stored) = self.db.get_cf(&self.family(META)?, key)? else {
             return Ok(0);
@@ -327,7 +328,7 @@ impl Database {
         if growth == Size::default() {
             return self.write(batch);
         }
-        // Held while writing, so that the stored sum is always the last one.
+        // Hold the lock during the write, so that an older size cannot overwrite a newer size.
         let mut size = self.size.lock();
         size.bytes += growth.bytes;
         size.keys += growth.keys;

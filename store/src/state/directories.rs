@@ -42,7 +42,7 @@ pub fn current(root: &Path) -> Result<String, StateError> {
 }
 
 /// Whether a database has SST files but lacks RocksDB's own `CURRENT` file. RocksDB would create an empty database there and
-/// delete them at the next start.
+/// delete the SST files at the next start.
 fn has_lost_its_head(database: &Path) -> bool {
     let mut files = std::fs::read_dir(database).into_iter().flatten().flatten().map(|entry| entry.path());
     !database.join(CURRENT).exists() && files.any(|file| file.extension().is_some_and(|extension| extension == "sst"))
@@ -66,7 +66,7 @@ pub fn finish(root: &Path) -> Result<(), StateError> {
     switch(root, FIRST)
 }
 
-/// Removes what a crash or an installed snapshot left behind.
+/// Removes stale state and snapshot directories left by a crash or a snapshot installation.
 pub fn remove_others(root: &Path, current: &str) -> Result<(), StateError> {
     for entry in std::fs::read_dir(root)? {
         let entry = entry?;

@@ -126,7 +126,7 @@ mod tests {
         let mut answer = Answer::new(head(5, &header));
         let mut large = Answer::new(Vec::with_capacity(1));
         large.add(&Version { key: b"key", create_revision: 1, mod_revision: 1, version: 1, value: &long, lease: 0 });
-        assert!(large.finish(false, 1).iter().all(|piece| !piece.is_empty()), "an empty piece is no piece");
+        assert!(large.finish(false, 1).iter().all(|piece| !piece.is_empty()), "no chunk is empty");
         let mut expected = pb::RangeResponse { header: Some(header), more: true, count: 300, ..Default::default() };
         for version in versions {
             answer.add(&version);

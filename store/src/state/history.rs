@@ -17,7 +17,7 @@ use crate::watch::Batch;
 /// Maximum number of changes that [`Recent::is_unchanged`] scans, because it blocks writers.
 const LOOKED_THROUGH_MAX: usize = 1000;
 
-/// The newest changes, without a gap, bounded in bytes.
+/// A contiguous sequence of the most recent changes, limited in total size.
 #[derive(Debug, Default)]
 pub struct Recent {
     changes: VecDeque<Kept>,
@@ -81,8 +81,8 @@ impl Recent {
         Some((kv.version > 0).then(|| kv.clone()))
     }
 
-    /// Whether no key in `range` changed in the revisions `(after, to]`. Returns false if they have been evicted or are too many
-    /// to scan.
+    /// Whether no key in `range` changed in the revisions `(after, to]`. Returns false if those revisions have been evicted or
+    /// are too many to scan.
     #[must_use]
     pub fn is_unchanged(&self, range: &KeyRange, after: i64, to: i64) -> bool {
         let Some(first) = self.changes.front().map(|kept| kept.change.revision).filter(|first| *first <= after + 1) else {
@@ -152,7 +152,7 @@ pub fn read(database: &Database, range: &KeyRange, from: i64, to: i64) -> Result
     let mut bytes = 0;
     while let Some((stored, key)) = rows.item() {
         let revision = keys::to_revision(stored).ok_or(StateError::Damaged("revision"))?;
-        // Batches hold whole revisions, so check the size only at the start of one.
+        // Batches hold whole revisions, so check the size only at a revision's first event.
         if is_full(&batch, bytes) && stored.ends_with(&[0; 4]) {
             batch.next = revision;
             break;
@@ -175,7 +175,7 @@ fn read_one(database: &Database, key: &[u8], from: i64, to: i64) -> Result<Batch
     options.set_total_order_seek(true);
     options.set_iterate_lower_bound(keys::escaped(key));
     let mut versions = database.db.raw_iterator_cf_opt(&database.family(KEYS)?, options);
-    // The newest version comes first, so history goes backwards.
+    // Versions are stored newest first, so iterate backwards to get revision order.
     versions.seek_for_prev(keys::version(key, from));
     let mut batch = Batch { events: vec![], next: to + 1 };
     let mut bytes = 0;
@@ -240,9 +240,9 @@ mod tests {
         recent.extend([change(2, "a", 1, 0), change(3, "b", 1, 0), change(4, "a", 2, 0), change(5, "b", 0, 0)].map(Arc::new));
         let version = |recent: &Recent, key: &'static str| recent.newest(&key.into(), 5).map(|kv| kv.map(|kv| kv.version));
         assert_eq!(version(&recent, "a"), Some(Some(2)));
-        assert_eq!(version(&recent, "b"), Some(None), "it was removed");
-        assert_eq!(version(&recent, "c"), None, "the database knows");
-        assert_eq!(recent.newest(&"a".into(), 3), None, "it has changed since");
+        assert_eq!(version(&recent, "b"), Some(None), "the key was deleted");
+        assert_eq!(version(&recent, "c"), None, "an unknown key needs a database lookup");
+        assert_eq!(recent.newest(&"a".into(), 3), None, "the cached version is newer than the requested revision");
         recent.extend([change(6, "c", 1, RECENT_EVENTS_BYTES_MAX - 400)].map(Arc::new));
         assert_eq!(version(&recent, "a"), None, "forgotten");
         assert_eq!(recent.newest(&"c".into(), 6).map(|kv| kv.map(|kv| kv.version)), Some(Some(1)));
@@ -262,20 +262,20 @@ mod tests {
         recent.extend([change(2, "a", 1, 0), change(1000, "a", 2, 0)].map(Arc::new));
         let all = KeyRange::new(&"a".into(), &"b".into());
         assert_eq!(recent.events(&all, 1000, 1000).unwrap().events.len(), 1);
-        assert!(recent.events(&all, 2, 1000).is_none(), "the database knows");
+        assert!(recent.events(&all, 2, 1000).is_none(), "revisions before the gap must be read from the database");
     }
 
     #[test]
     fn range_is_unchanged_by_writes_to_other_keys() {
         let mut recent = Recent::default();
         let range = KeyRange::new(&"b".into(), &"c".into());
-        assert!(recent.is_unchanged(&range, 7, 7), "nothing has happened");
+        assert!(recent.is_unchanged(&range, 7, 7), "the revision interval is empty");
         assert!(!recent.is_unchanged(&range, 7, 8), "the revision is not in the history");
         recent.extend([change(2, "a", 1, 0), change(3, "b", 1, 0), change(4, "c", 2, 0), change(5, "b", 0, 0)].map(Arc::new));
         let unchanged = |after, to| recent.is_unchanged(&range, after, to);
         assert!(unchanged(1, 2) && unchanged(3, 4) && unchanged(5, 5));
-        assert!(!unchanged(1, 3) && !unchanged(2, 3) && !unchanged(4, 5), "it has changed");
-        assert!(!unchanged(0, 2), "what was before is not known");
+        assert!(!unchanged(1, 3) && !unchanged(2, 3) && !unchanged(4, 5), "a key in the range has changed");
+        assert!(!unchanged(0, 2), "revision 1 is not in recent history");
     }
 
     #[test]
@@ -290,7 +290,7 @@ mod tests {
         }
         assert_eq!(recent.changes.len(), VERSIONS);
         recent.extend([change(VERSIONS as i64 + 1, "b", 1, RECENT_EVENTS_BYTES_MAX - 1024)].map(Arc::new));
-        assert_eq!((recent.changes.len(), recent.newest.len()), (1, 1), "the others went for it");
+        assert_eq!((recent.changes.len(), recent.newest.len()), (1, 1), "the large change evicted all earlier changes");
         assert!(recent.bytes < RECENT_EVENTS_BYTES_MAX);
     }
 }

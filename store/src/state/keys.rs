@@ -31,7 +31,7 @@ pub fn escaped(key: &[u8]) -> Vec<u8> {
 #[must_use]
 pub fn escaped_open(key: &[u8]) -> Vec<u8> {
     let mut escaped = Vec::with_capacity(key.len() + 12);
-    // Nearly all keys are text.
+    // Copy in runs between zero bytes. Nearly all keys are text and need only one copy.
     let mut parts = key.split(|byte| *byte == 0);
     escaped.extend_from_slice(parts.next().unwrap_or_default());
     for part in parts {
@@ -62,7 +62,7 @@ pub fn of_version(stored: &[u8]) -> &[u8] {
     stored.split_last_chunk::<8>().map_or(stored, |(key, _)| key)
 }
 
-/// Whether these bytes are a version of a key, and not a bound between keys.
+/// Whether `stored` is the RocksDB key of a version rather than a range bound.
 #[must_use]
 pub fn is_version(stored: &[u8]) -> bool {
     of_version(stored).ends_with(&END)
@@ -126,7 +126,7 @@ pub fn is_removal(record: &[u8]) -> bool {
 pub struct Version<'a> {
     /// The unescaped key.
     pub key: &'a [u8],
-    /// The revision in which it was created.
+    /// The revision at which the key was created.
     pub create_revision: i64,
     /// The revision of this version.
     pub mod_revision: i64,
@@ -217,7 +217,7 @@ mod tests {
         }
 
         #[test]
-        fn newer_versions_come_first(older in 1_i64..100, newer in 100_i64..200) {
+        fn newer_versions_sort_before_older_versions(older in 1_i64..100, newer in 100_i64..200) {
             prop_assert!(version(b"key", newer) < version(b"key", older));
             let stored = version(b"key", older);
             let escaped = escaped(b"key");

@@ -58,7 +58,7 @@ mod tests {
     }
 
     #[test]
-    fn stale_checkpoint_does_not_shorten_regranted_lease_from_version_2() {
+    fn since_log_version_2_stale_checkpoint_does_not_shorten_regranted_lease() {
         let grant = || Operation::LeaseGrant(pb::LeaseGrantRequest { id: 7, ttl: 1000 });
         let cases = [
             (vec![note(1, 3)], 3),
@@ -94,7 +94,11 @@ mod tests {
             assert!(matches!(applied, Err(StateError::TooOld(why)) if why == wanted), "{applied:?}");
             real.state.as_ref().unwrap().flush().unwrap();
             let again = real.open();
-            assert_eq!((again.applied().0, again.current_revision()), (None, 1), "a newer build goes on before it");
+            assert_eq!(
+                (again.applied().0, again.current_revision()),
+                (None, 1),
+                "the state stays before the entry, so a newer build can apply it"
+            );
         }
     }
 

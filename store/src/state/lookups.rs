@@ -12,8 +12,8 @@ use crate::limits::{LOOKUPS_BYTES_MAX, LOOKUPS_MAX};
 
 type Found = HashMap<Bytes, Option<KeyValue>, ahash::RandomState>;
 
-/// Caches the latest version of keys, or their absence, in two generations. When the newer one is full, the older one is dropped;
-/// a hit promotes an entry to the newer one.
+/// Caches the latest version of keys, or their absence, in two generations. When the newer generation is full, it replaces the
+/// older generation. A hit promotes an entry to the newer generation.
 #[derive(Clone, Debug, Default)]
 pub struct Lookups {
     newer: Found,
@@ -35,7 +35,7 @@ impl Lookups {
 
     /// Caches the result of a database lookup.
     pub fn insert(&mut self, key: &Bytes, found: Option<&KeyValue>) {
-        // Copy the key: it is a slice of its request and would keep all of it in memory.
+        // Copy the key, because it is a slice of its request and would keep the whole request in memory.
         let key = Bytes::copy_from_slice(key);
         let found = found.map(|kv| KeyValue { key: key.clone(), ..kv.clone() });
         self.keep(key, found);
@@ -77,7 +77,7 @@ mod tests {
             assert!(lookups.newer.len() + lookups.older.len() <= 2 * LOOKUPS_MAX);
         }
         assert_eq!(lookups.get(&key(0)), None, "forgotten");
-        assert_eq!(lookups.get(&key(LOOKUPS_MAX * 5 - 1)), Some(None), "known not to be there");
+        assert_eq!(lookups.get(&key(LOOKUPS_MAX * 5 - 1)), Some(None), "the key's absence is cached");
     }
 
     #[test]

@@ -50,7 +50,7 @@ impl Writer<'_> {
         Ok(pb::DeleteRangeResponse { header: None, deleted: i64::try_from(found.count).unwrap_or(i64::MAX), prev_kvs })
     }
 
-    /// Executes a transaction. All comparisons, including nested ones, are evaluated against the state before it.
+    /// Executes a transaction. All comparisons, including nested ones, are evaluated against the state before the transaction.
     pub(super) fn txn(&mut self, request: &pb::TxnRequest) -> Answer<pb::TxnResponse> {
         let mut path = Vec::new();
         self.choose(request, &mut path)?;
@@ -205,7 +205,7 @@ impl Writer<'_> {
         Ok(pb::TxnResponse { header: Some(pb::ResponseHeader::default()), succeeded, responses })
     }
 
-    /// A read inside a transaction sees what the transaction wrote before it.
+    /// Executes a read inside a transaction. The read sees the transaction's earlier writes.
     fn read(&mut self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, StateError> {
         let current = self.current_revision();
         let revision = if request.revision <= 0 { current } else { request.revision };

@@ -27,7 +27,7 @@ pub fn found(database: &Database, overlay: &Overlay, request: &pb::RangeRequest,
         return view::scan(database, overlay, &range, wanted);
     }
     let (mut found, mut copies) = (Found::default(), Copies::default());
-    // With a limit, few keys are kept, and each would pin a whole shared allocation.
+    // With a limit, allocate each copy separately: few keys are kept, and each would pin a whole shared allocation.
     let mut copy = |bytes: &[u8]| if request.limit > 0 { Bytes::copy_from_slice(bytes) } else { copies.of(bytes) };
     pass(database, overlay, &range, revision, |version| {
         found.count += 1;

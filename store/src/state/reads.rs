@@ -86,7 +86,7 @@ impl State {
                 let header = self.header(body.revision.max(now.revision));
                 return Ok(Encoded::joined(encoded::head(room, &header), shared));
             }
-            // Stale for this and all later requests. The next read starts after `now`, so one retry is enough.
+            // The shared response is stale, so unregister it. The next read starts after `now`, so one retry is enough.
             self.answers.leave(request, &shared);
         }
     }

@@ -11,9 +11,9 @@ use super::history::Recent;
 use crate::raft::types::{Entry, LeaderId, LogId, Membership, StoredMembership};
 use crate::service::identity::Begin;
 
-/// Installs the new cluster's membership and deletes the old members' metadata and all alarms. `bump` is added to the last
-/// revision and earlier history is marked compacted, so that clients that saw newer data must relist. With `None`, the new
-/// cluster chooses its first revision through the log, because its members are restored separately and must agree.
+/// Installs the new cluster's membership and deletes the old members' metadata and all alarms. A non-zero `bump` is added to the
+/// last revision and earlier history is marked compacted, so that clients that saw newer data must relist. If `bump` is `None`,
+/// the new cluster chooses its first revision through the log, because its members are restored separately and must agree.
 pub fn prepare(database: &Database, begin: &Begin, bump: Option<i64>) -> Result<(), StateError> {
     let voters: BTreeSet<u64> = begin.members.iter().filter(|(_, peer)| !peer.learner).map(|(id, _)| *id).collect();
     let membership = Membership::new(vec![voters], begin.members.clone()).map_err(|_| StateError::Damaged("new membership"))?;

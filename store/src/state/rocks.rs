@@ -12,10 +12,11 @@ const FILTER_BITS: f64 = 10.0;
 const MEMTABLE_FILTER_PART: f64 = 0.05;
 /// Target SST file size. A lookup opens one file per level, so the number of files is kept small.
 const TABLE_BYTES: u64 = 32 << 20;
-/// Size of the base level below L0. Every L0 compaction rewrites it, so it is not much larger than the input.
+/// Size of the base level below L0. Every L0 compaction rewrites the base level, so it is kept close to the size of the
+/// compaction's input.
 const LEVEL_BYTES: u64 = 32 << 20;
-/// Number of L0 files that triggers a compaction. Each compaction rewrites the base level, so doubling this halves that work, but
-/// every lookup checks the filters of all L0 files.
+/// Number of L0 files that triggers a compaction. A higher value rewrites the base level proportionally less often, but every
+/// lookup checks the filters of all L0 files.
 const NEW_TABLES: i32 = 8;
 /// Compression per level. The upper levels are rewritten soon, and compressing them costs about 2% of write time.
 const COMPRESSION: [DBCompressionType; 3] = [DBCompressionType::None, DBCompressionType::None, DBCompressionType::Lz4];
@@ -67,8 +68,8 @@ impl Budget {
         options.set_max_background_jobs(2);
         options.set_bytes_per_sync(SYNCED_BYTES);
         options.set_max_open_files(OPEN_FILES_MAX);
-        // The default is 64 shards of two files each. With about 30 files, some shard gets three, and every lookup then evicts
-        // and reopens them.
+        // Use one table cache shard. The default of 64 shards holds two files per shard; with about 30 files, some shard gets
+        // three, and every lookup then evicts and reopens files.
         options.set_table_cache_num_shard_bits(0);
         options.set_keep_log_file_num(2);
         options.set_max_log_file_size(1 << 20);
@@ -109,7 +110,8 @@ impl Budget {
         let mut table = BlockBasedOptions::default();
         table.set_block_cache(&self.cache);
         table.set_block_size(8 * 1024);
-        // Every write uses index and filter blocks, and a block cache lookup costs more than reading them.
+        // Keep index and filter blocks outside the block cache: every write uses them, and the cache lookup costs more than the
+        // access itself.
         table.set_cache_index_and_filter_blocks(false);
         table.set_format_version(5);
         table

@@ -174,12 +174,12 @@ mod tests {
         let (first, then) = (read(&real, &all), read(&real, &old));
         assert!(Arc::ptr_eq(&first, &read(&real, &all)), "nothing was written");
         put(&mut real, "a", 1);
-        assert!(Arc::ptr_eq(&first, &read(&real, &all)), "nothing of it was written");
+        assert!(Arc::ptr_eq(&first, &read(&real, &all)), "no key in the range was written");
         put(&mut real, "c", 1);
         let second = read(&real, &all);
         assert!(!Arc::ptr_eq(&first, &second));
         assert!(Arc::ptr_eq(&second, &read(&real, &all)));
-        assert!(Arc::ptr_eq(&then, &read(&real, &old)), "the past stays as it was");
+        assert!(Arc::ptr_eq(&then, &read(&real, &old)), "a response at a past revision stays shareable");
         drop((first, second));
         let anew = read(&real, &all);
         drop(anew);

@@ -213,8 +213,8 @@ impl State {
         Ok((applied.decided, applied.compacted))
     }
 
-    /// Wakes the tasks waiting for applied changes. Called after the writers have received their results, because they are fewer
-    /// and have less work to do.
+    /// Wakes the tasks waiting for applied changes. Called after the proposers have received their results: proposers go first
+    /// because they are fewer and have less work to do.
     pub fn announce(&self) {
         self.revision.send_if_modified(|revision| self.announced.swap(*revision, Ordering::Relaxed) != *revision);
         self.parking.announce();
@@ -327,7 +327,7 @@ impl State {
         self.known.read().is_learner
     }
 
-    /// The alarms that are raised: kind and member.
+    /// The active alarms, as (alarm type, member ID).
     #[must_use]
     pub fn alarms(&self) -> BTreeSet<(i32, u64)> {
         self.known.read().alarms.clone()

@@ -28,7 +28,7 @@ pub struct Pending {
 pub struct Wanted {
     /// The revision to read at.
     pub revision: i64,
-    /// How many keys to return; the rest is only counted.
+    /// Maximum number of keys to return; the remaining keys are only counted.
     pub limit: Option<usize>,
     /// Whether to return values as well as keys.
     pub values: bool,
@@ -154,7 +154,7 @@ pub fn scan(database: &Database, overlay: &Overlay, range: &KeyRange, wanted: Wa
     if pending.is_empty() {
         return stored(database, range, wanted);
     }
-    // Read extra keys, because each pending write may delete one within the limit.
+    // Read extra keys, because each pending write may delete a key within the limit.
     let limit = wanted.limit.map(|limit| limit.saturating_add(pending.len()));
     let Found { kvs, mut count } = stored(database, range, Wanted { limit, ..wanted })?;
     let read_to = kvs.last().filter(|_| kvs.len() < count).map(|last| last.key.clone());

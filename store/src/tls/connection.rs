@@ -23,8 +23,8 @@ use super::{ClientFiles, TlsError, TlsFiles, client_config, only_client_config};
 use crate::address::{Address, EndpointUrl};
 use crate::socket::{Accepted, Listener};
 
-/// TLS handshake timeout for incoming connections, as in etcd. In a burst of hundreds, the last ones wait a long time, and
-/// dropping them would only cause retries.
+/// TLS handshake timeout for incoming connections, as in etcd. In a burst of hundreds of connections, the last handshakes wait a
+/// long time, and a shorter timeout would only cause retries.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for establishing an outgoing connection.
 const OPENING_TIMEOUT: Duration = Duration::from_secs(5);

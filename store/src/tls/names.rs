@@ -20,8 +20,8 @@ pub fn is_of_suite(name: &str, suite: CipherSuite) -> bool {
     own == name || (name.ends_with("CHACHA20_POLY1305") && own.strip_suffix("_SHA256") == Some(name))
 }
 
-/// The common name in a certificate's subject. If there are several, the last one is used, as a Go program that signed it would
-/// have done.
+/// The common name in a certificate's subject. If there are several, the last is used, which is the name that a signer written in
+/// Go would have checked.
 pub(super) fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
     let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
     let name = parsed.subject().iter_common_name().last()?.as_str().ok()?;
@@ -72,8 +72,8 @@ impl Bearer {
         bearer
     }
 
-    /// Checks the remote address against the SANs. Any address is accepted if there are no SANs, or if one is a wildcard (for
-    /// which etcd does a reverse DNS lookup).
+    /// Checks the remote address against the SANs. Any address is accepted if there are no SANs or if any SAN is a wildcard.
+    /// (etcd checks a wildcard SAN with a reverse DNS lookup.)
     pub(super) async fn may_come_from(&self, address: IpAddr) -> Result<(), String> {
         let address = address.to_canonical();
         let Self { addresses, hosts } = self;
@@ -192,7 +192,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_compared_as_etcd_does() {
+    fn name_allowlist_matches_common_name_or_sans_as_in_etcd() {
         let key = rcgen::KeyPair::generate().unwrap();
         let mut params =
             rcgen::CertificateParams::new(vec!["localhost".into(), "*.example.com".into(), "10.0.0.1".into()]).unwrap();
@@ -225,7 +225,7 @@ mod tests {
         assert_eq!(check(&["127.0.0.1"], "::ffff:127.0.0.1").await, Ok(()));
         assert_eq!(check(&[], "10.0.0.1").await, Ok(()));
         assert_eq!(check(&["*.example.com"], "10.0.0.1").await, Ok(()));
-        assert_eq!(check(&["10.0.0.2", "localhost"], "127.0.0.1").await, Ok(()), "the name leads there");
+        assert_eq!(check(&["10.0.0.2", "localhost"], "127.0.0.1").await, Ok(()), "the DNS SAN resolves to the remote address");
         let refused = check(&["127.0.0.1"], "10.0.0.1").await.unwrap_err();
         assert_eq!(refused, "x509: certificate is valid for 127.0.0.1, not 10.0.0.1");
         let refused = check(&["localhost"], "10.0.0.1").await.unwrap_err();

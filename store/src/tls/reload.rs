@@ -1,4 +1,4 @@
-//! Reloads certificates when their files change, as certificate rotation expects of etcd.
+//! Reloads certificates when their files change, as etcd does, so that rotation needs no restart.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -56,8 +56,8 @@ impl ReloadingCert {
         Ok(Arc::new(Self { cert, key, provider, read: Mutex::new(read) }))
     }
 
-    /// Returns the current chain and key, reloading them if the files changed. Keeps the previous pair if they do not match, e.g.
-    /// when only one file has been updated so far.
+    /// Returns the current chain and key, reloading them if the files changed. Keeps the previous pair if the new chain and key
+    /// are invalid or do not match, e.g. when only one file has been updated so far.
     #[must_use]
     pub fn now(&self) -> Arc<CertifiedKey> {
         let files = files(&self.cert, &self.key);

@@ -52,10 +52,10 @@ async fn trusted_self_signed_ca_is_accepted_as_leaf() {
     let (ours, theirs) = (files(folder.path()), files(other.path()));
     let server = server_config(&ours).unwrap();
     assert!(shown(&server, &ours, "localhost").await.is_some());
-    assert!(shown(&server, &ours, "elsewhere").await.is_none(), "it names another host");
-    assert!(shown(&server, &theirs, "localhost").await.is_none(), "the client trusts another authority");
+    assert!(shown(&server, &ours, "elsewhere").await.is_none(), "the certificate is for a different host");
+    assert!(shown(&server, &theirs, "localhost").await.is_none(), "the client trusts a different CA");
     let stranger = TlsFiles { ca: ours.ca.clone(), ..theirs };
-    assert!(shown(&server, &stranger, "localhost").await.is_none(), "the server trusts another authority");
+    assert!(shown(&server, &stranger, "localhost").await.is_none(), "the server trusts a different CA");
 }
 
 #[tokio::test]
@@ -82,7 +82,11 @@ async fn renewed_certificate_is_presented_at_next_handshake() {
     let first = shown(&server, &client, "localhost").await.unwrap();
     let (key, renewed) = own_authority();
     replace(&files.cert, &renewed.pem());
-    assert_eq!(shown(&server, &client, "localhost").await.unwrap(), first, "its key is not there yet");
+    assert_eq!(
+        shown(&server, &client, "localhost").await.unwrap(),
+        first,
+        "the old certificate is used until the new key is written"
+    );
     replace(&files.key, &key.serialize_pem());
     assert_eq!(shown(&server, &client, "localhost").await.unwrap(), *renewed.der());
 }
@@ -150,7 +154,7 @@ async fn revoked_certificate_is_rejected_at_next_handshake() {
     replace(&list, &list_of(&[7], &issuer).pem().unwrap());
     assert!(!is_let_in().await);
     replace(&list, &authority_pem);
-    assert!(!is_let_in().await, "that is no list");
+    assert!(!is_let_in().await, "an invalid CRL file rejects all clients");
     replace(&list, &list_of(&[8, 9], &issuer).pem().unwrap());
     assert!(is_let_in().await);
 }

@@ -1,7 +1,9 @@
-//! Certificate verification beyond webpki's: accepts trusted self-signed CA certificates as leaves, and restricts names.
+//! Extends webpki's certificate verification: accepts a trusted self-signed CA certificate as a leaf, and enforces a name
+//! allowlist.
 //!
 //! `openssl req -x509` produces such certificates, and many small clusters use them. webpki rejects a CA certificate as a leaf;
-//! Go's TLS, and therefore etcd, accepts it if it is trusted. This is no weaker: the holder of a CA key can sign any certificate.
+//! Go's TLS, and therefore etcd, accepts it if it is trusted. Accepting it does not weaken security, because the holder of a CA
+//! key can sign any certificate.
 
 use std::sync::Arc;
 

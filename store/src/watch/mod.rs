@@ -1,8 +1,10 @@
-//! Watches. Each has a position in the history, which its own task advances when the consumer has capacity for more events.
+//! Watches. Each watch has a position in the history, which the watch's task advances when the consumer has capacity for more
+//! events.
 //!
-//! Takes a [`History`] (recent events in memory, older ones on disk) and a request, and returns a bounded stream of responses.
-//! A watch pulls events; nothing is pushed to it. A slow consumer therefore just reads later, from disk if necessary, and blocks
-//! no one else. [`Position`] and [`resume`] decide where a watch continues and do no I/O; this file reads and waits.
+//! Takes a [`History`] (recent events in memory, older events on disk) and a request, and returns a bounded stream of responses.
+//! A watch pulls events; nothing is pushed to it. A slow consumer therefore just reads later, from disk if necessary, without
+//! blocking writers or other watches. [`Position`] and [`resume`] decide where a watch continues and do no I/O; this module does
+//! the reading and waiting.
 //! Invariant: events arrive in revision order, none is lost or repeated, and a revision is never split.
 
 pub mod parking;
@@ -61,7 +63,7 @@ pub trait History: Send + Sync + 'static {
         after >= to
     }
 
-    /// A response's header at a revision.
+    /// Builds a response header for `revision`.
     fn header(&self, revision: i64) -> ResponseHeader;
 }
 

@@ -1,6 +1,8 @@
-//! Parks watches whose keys are not being written. A write looks up the watches that match it and costs the others nothing.
+//! Parks watches whose keys are not being written. A write wakes only the watches that match its keys, so unrelated watches add
+//! no cost.
 //!
-//! Takes the keys that watches wait for and every change in revision order; returns which watches resume, and from where.
+//! Takes the watched key ranges and every change in revision order; returns the watches to wake, each with the revision to resume
+//! at.
 //! Invariant: a parked watch either has no events up to the last announced revision, or is in its stream's woken set.
 
 use std::collections::BTreeMap;
@@ -194,7 +196,7 @@ mod tests {
         let parking = Arc::new(Parking::new(1));
         let (mut one, mut other) = (stream(&parking, &["a", "b"]), stream(&parking, &["c"]));
         tell(&parking, &[(2, "x"), (3, "b"), (4, "b")], 4);
-        assert!(one.stirred().now_or_never().is_none(), "those who wrote are answered first");
+        assert!(one.stirred().now_or_never().is_none(), "streams are not notified before announce()");
         parking.announce();
         assert!(one.stirred().now_or_never().is_some() && other.stirred().now_or_never().is_none());
         assert_eq!((one.take_woken(), one.count(), other.take_woken()), (vec![(1, "b", 3)], 1, vec![]));

@@ -1,7 +1,7 @@
-//! A watch's position in the history. Takes its request and batches of history, and returns the events to send. No I/O.
+//! A watch's position in the history. Takes the watch request and batches of history, and returns the events to send. No I/O.
 //!
-//! A watch that starts in the past reads history until it has caught up once; from then on it is live, and whenever it has read
-//! everything it is ahead and waits. [`super::resume`] defines what a compaction means in each state.
+//! A watch that starts at a past revision reads history until it has caught up; from then on it is live, even if it lags again. A
+//! watch that has read every revision waits for the next. [`super::resume`] defines how a compaction affects each state.
 
 use kontiki_proto::etcdserverpb::WatchCreateRequest;
 use kontiki_proto::etcdserverpb::watch_create_request::FilterType;
@@ -22,14 +22,14 @@ fn is_left_out(event: &Event) -> bool {
     fault::makes(InjectedBug::SkippedEvent) && event.kv.as_ref().is_some_and(|kv| kv.mod_revision % 7 == 0)
 }
 
-/// A watch's selection and progress. Watches with equal positions receive the same events.
+/// A watch's key range, filters and next revision. Watches with equal positions receive the same events.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Position {
     pub(super) range: KeyRange,
     /// Event types to filter out.
     filters: Vec<i32>,
     prev_kv: bool,
-    /// The first revision that it has not read.
+    /// The first revision that the watch has not read.
     pub next: i64,
     /// Whether the watch is live: it has caught up once, or started at a future revision.
     follows: bool,
@@ -62,7 +62,7 @@ impl Position {
         self.next > current
     }
 
-    /// Skips ahead to the revision that woke the watch; earlier ones have no events for it.
+    /// Skips ahead to the revision that woke the watch. Earlier revisions have no events for the watch.
     pub fn wake_at(&mut self, revision: i64) {
         self.next = self.next.max(revision + i64::from(fault::makes(InjectedBug::LateWaking) && revision % 7 == 0));
     }

@@ -1,7 +1,8 @@
-//! A map from key ranges to values, queried by a key that the ranges contain. No I/O.
+//! A map from key ranges to values that finds all ranges containing a given key. No I/O.
 //!
-//! A range is indexed by its stem, the common prefix of all of its keys. Nearly every watch is on one key or on a prefix, and
-//! these are their own stems. A lookup visits the stems that are prefixes of the key, and finds few ranges that do not match.
+//! A range is indexed by its stem, the common prefix of all of its keys. Nearly every watch is on a single key or a prefix, in
+//! which case the stem is that key or prefix. A lookup visits only the stems that are prefixes of the key, so it examines few
+//! ranges that do not match.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -108,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn a_prefix_is_its_own_stem() {
+    fn prefix_range_is_indexed_by_its_prefix() {
         assert_eq!(stem(&KeyRange::new(&"/registry/pods/".into(), &"/registry/pods0".into())), "/registry/pods/");
     }
 

@@ -1,13 +1,13 @@
-//! Decides where a watch that is behind continues, and what a compaction removes from it. No I/O: the owner of the history does
-//! the read, and calls this module before and after.
+//! Decides how a compaction affects a lagging watch. No I/O: the `History` implementation does the read, and calls this module
+//! before and after it.
 //!
-//! | watch | its revision is | if compacted | otherwise |
+//! | watch | next revision is | if compacted | otherwise |
 //! |---|---|---|---|
 //! | live | in memory | receives everything | receives everything |
 //! | catching up | in memory | ends | receives everything except pre-compaction values |
 //! | either | on disk | ends, even if compacted during the read | receives everything except pre-compaction values |
 //!
-//! The compacted revision is behind a lock, so it is passed as a function wherever a live watch does not need it.
+//! Reading the compacted revision takes a lock, so it is passed as a closure that is not called for a live watch.
 
 use kontiki_proto::mvccpb::Event;
 

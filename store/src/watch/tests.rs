@@ -40,7 +40,7 @@ fn watch_is_live_if_started_ahead_or_once_caught_up() {
     position.advance(batch(5..=5), 5);
     assert_eq!(standing(&position, 5), (6, true, true));
     position.advance(batch(6..=6), 9);
-    assert_eq!(standing(&position, 9), (7, true, false), "it follows still where it lags");
+    assert_eq!(standing(&position, 9), (7, true, false), "a live watch stays live when it lags");
 }
 
 #[test]
@@ -76,7 +76,7 @@ fn compaction_ends_lagging_watch_unless_live_and_in_memory() {
 }
 
 #[test]
-fn live_watch_does_not_read_compacted_revision() {
+fn live_watch_does_not_look_up_the_compacted_revision() {
     let asked = || -> i64 { panic!("that takes a lock") };
     assert_eq!(ResumeMode::of(4, true, asked).unwrap().through_memory(batch(4..=5), asked).next, 6);
 }
@@ -132,7 +132,7 @@ proptest! {
                 through_disk(from, Ok(batch(from.max(compacted)..=to)), compacted, |error| error)
             });
             let Ok(read) = read else {
-                prop_assert!(wanted < compacted && !(has_caught_up && is_in_memory), "ended without need");
+                prop_assert!(wanted < compacted && !(has_caught_up && is_in_memory), "the watch was cancelled although its events were available");
                 break;
             };
             let heard = shown(&position.advance(read, current));

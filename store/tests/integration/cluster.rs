@@ -162,7 +162,7 @@ async fn a_member_far_behind_gets_a_snapshot() {
     assert_eq!(found.hash, wanted.hash);
     let name = format!("m{behind}/state/CURRENT");
     let current = std::fs::read_to_string(cluster.folder.path().join(name)).unwrap();
-    assert_ne!(current, "state-0", "the state was replaced by the snapshot's");
+    assert_ne!(current, "state-0", "the snapshot replaced the state directory");
     let [from, to] = [leader, behind].map(|member| format!("{:x}", cluster.member(member).member_id()));
     let is_counted = || {
         figure(cluster.member(leader), &format!("etcd_network_snapshot_send_success{{To=\"{to}\"}}")) >= 1.0
@@ -224,7 +224,7 @@ async fn single_member_keeps_keys_and_leases_across_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn member_over_quota_raises_alarm_for_write_through_another_member() {
+async fn member_raises_nospace_alarm_when_write_via_peer_exceeds_its_quota() {
     let mut cluster = Cluster::start(2).await;
     cluster.stop_member(0).await;
     cluster.quota_bytes = 10_000;
@@ -281,7 +281,7 @@ async fn reconnects_to_stopped_member_are_rate_limited() {
     // attempts.
     let visits = visits.load(Ordering::Relaxed);
     let bound = 60 + 40 * usize::try_from(begin.elapsed().as_secs()).unwrap();
-    assert!(visits > 0 && visits < bound, "{visits} visits, {bound} are many");
+    assert!(visits > 0 && visits < bound, "{visits} connection attempts, expected more than 0 and fewer than {bound}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -314,7 +314,7 @@ async fn remote_client_supports_keys_leases_watches_and_compaction() {
             let response = tokio::time::timeout(DEADLINE, watch.recv()).await.unwrap().unwrap();
             seen.extend(response.events.into_iter().map(|event| (event.r#type, event.kv.unwrap().mod_revision)));
         }
-        assert_eq!(seen, [(0, revision), (1, revision + 1)], "put, and deleted with its lease");
+        assert_eq!(seen, [(0, revision), (1, revision + 1)], "a put event, then a delete event from the lease revocation");
     }
 
     remote.compact(pb::CompactionRequest { revision: revision + 1, physical: false }).await.unwrap();
@@ -324,7 +324,7 @@ async fn remote_client_supports_keys_leases_watches_and_compaction() {
     assert_eq!((ended.canceled, ended.compact_revision), (true, revision + 1));
 }
 
-/// Without that option, a client certificate only admits the connection and identifies no user.
+/// Without `certificates_name_users`, a client certificate only admits the connection and does not identify a user.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn client_certificate_authenticates_user_only_if_enabled() {
     for certificates_name_users in [false, true] {
@@ -430,5 +430,5 @@ async fn goes_on_when_members_are_lost(cluster: &mut Cluster, remote: Remote) {
     let (seen, ended) = tokio::time::timeout(DEADLINE, watching).await.unwrap().unwrap();
     let wanted: Vec<bytes::Bytes> = (0..30).map(|number| format!("k{number:02}").into()).collect();
     assert_eq!(seen, wanted, "each event once and in order");
-    assert!(ended > 1, "a watch ends with the member that feeds it");
+    assert!(ended > 1, "a watch ends when the member serving it stops");
 }

@@ -152,7 +152,7 @@ async fn fill(folder: &Path, ip: std::net::IpAddr) {
     member.defragment().await.unwrap();
     drop(member);
     closed(folder).await;
-    assert!(!tables(folder).is_empty(), "nothing was written into tables");
+    assert!(!tables(folder).is_empty(), "no SST files were written");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -200,7 +200,8 @@ async fn corrupt_state_is_detected_and_never_served() {
     assert!(noticed * 2 > files.len() * FLIPS, "{noticed} of {} flips were noticed", files.len() * FLIPS);
 }
 
-/// Corruption must stay on one disk. The leader has an undetected bit flip when another member needs a snapshot.
+/// Corruption must not spread to another member. In this test, the leader has an undetected bit flip when a follower needs a
+/// snapshot.
 #[tokio::test(flavor = "multi_thread")]
 async fn snapshot_does_not_spread_corruption() {
     let mut cluster = Cluster::start(3).await;
@@ -240,8 +241,8 @@ async fn snapshot_does_not_spread_corruption() {
     }
 }
 
-/// RocksDB can detect corruption in the background at any point during startup. To simulate that, a read finds it while the
-/// member lacks a quorum and cannot become ready.
+/// RocksDB can detect corruption in the background at any point during startup. The test simulates this with a read that hits the
+/// corruption while the member lacks a quorum and cannot become ready.
 #[tokio::test(flavor = "multi_thread")]
 async fn ready_returns_error_if_member_fails_during_startup() {
     let mut cluster = Cluster::start(3).await;
@@ -310,7 +311,7 @@ async fn until(mut has_worked: impl AsyncFnMut() -> bool) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_heals_when_its_damaged_member_is_replaced() {
+async fn cluster_recovers_when_corrupt_member_is_replaced() {
     let folder = tempfile::tempdir().unwrap();
     let places = [own_address(), own_address(), own_address(), own_address()];
     let (name, url) = (|number: usize| format!("m{number}"), |number: usize| format!("http://{}:2380", places[number]));
@@ -344,7 +345,7 @@ async fn a_cluster_heals_when_its_damaged_member_is_replaced() {
     until(async || others[0].member_add(vec![url(3)], false, 1).await == Err(Error::PeerUrlExists)).await;
     until(async || others.iter().all(|other| other.members().iter().any(|member| member.peer_ur_ls == [url(3)]))).await;
     let new = start(Options { initial_cluster_state: ClusterState::Existing, ..of(3, [1, 2, 3]) }).await;
-    // Only a voter can lead.
+    // A successful leadership transfer shows that the new member has become a voter.
     until(async || {
         for member in [&others[0], &others[1], &new] {
             if member.move_leader(new.member_id()).await.is_ok() {

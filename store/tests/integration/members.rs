@@ -9,7 +9,7 @@ use kontiki_store::{Handle, Options, Service, StartError, TlsFiles};
 use crate::certificates::certificates;
 use crate::common::{Running, own_address};
 
-/// Ten times what a failover should take.
+/// Test timeout: ten times the expected failover time.
 pub const DEADLINE: Duration = Duration::from_secs(10);
 
 /// The members, their addresses and their shared certificate.

@@ -129,7 +129,7 @@ async fn all_etcd_metrics_are_exported_and_reflect_activity() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_is_slow_until_its_client_has_read_everything() {
+async fn watch_counts_as_slow_until_client_has_read_all_events() {
     const EVENTS: usize = 400;
     let folder = tempfile::tempdir().unwrap();
     let handle = member(&folder).await;
@@ -158,5 +158,5 @@ async fn a_watch_is_slow_until_its_client_has_read_everything() {
     within(all_read).await;
     let page = page(&handle, "/metrics").await;
     let name = "grpc_server_msg_sent_total{grpc_method=\"Watch\",grpc_service=\"etcdserverpb.Watch\",grpc_type=\"bidi_stream\"}";
-    assert!(figure(&page, name) >= 2.0, "that it was created, and events");
+    assert!(figure(&page, name) >= 2.0, "the create response and at least one event response were sent");
 }

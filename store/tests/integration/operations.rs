@@ -159,8 +159,9 @@ async fn snapshot_restores_into_a_new_cluster() {
     let (file, bytes) = saved(first.0, folder.path()).await;
     let found = backup::status(&file, false).unwrap();
     assert_eq!((found.revision, found.total_keys, found.version.as_str()), (a.revision(), 1, "3.6.0"));
-    assert_eq!(bytes.len() % 512, 32, "etcdctl looks for a checksum of 32 bytes behind whole blocks");
-    // Pick a smaller member ID, so that its first vote sorts before the old leader's entries of the same term.
+    assert_eq!(bytes.len() % 512, 32, "etcdctl expects a 32-byte checksum after whole 512-byte blocks");
+    // Pick a token that gives the restored member a smaller ID, so that its first vote sorts before the old leader's entries of
+    // the same term.
     let second = addresses();
     let id = |token: &str| identity::member_id(&[format!("http://{}", second.1)], token);
     let token = (0..).map(|number| format!("t{number}")).find(|token| id(token) < a.member_id()).unwrap();
@@ -168,7 +169,7 @@ async fn snapshot_restores_into_a_new_cluster() {
     restored.initial_cluster_token = token;
     let as_it_was = backup::RestoreOptions { bump_revision: Some(0), ..Default::default() };
     backup::restore(&file, as_it_was, &restored).unwrap();
-    assert!(backup::restore(&file, as_it_was, &restored).is_err(), "there is data already");
+    assert!(backup::restore(&file, as_it_was, &restored).is_err(), "the data directory is not empty");
     let n = start(restored).await;
     assert_eq!(n.member_list().await.unwrap().members.len(), 1);
     for revision in 2..=a.revision() {
@@ -179,7 +180,7 @@ async fn snapshot_restores_into_a_new_cluster() {
     let users = pb::auth_client::AuthClient::new(channel).user_list(pb::AuthUserListRequest {}).await.unwrap();
     assert_eq!(users.into_inner().users, ["u"]);
     n.lease_revoke(pb::LeaseRevokeRequest { id: lease }).await.unwrap();
-    assert_eq!(get(&n, "k").await, None, "it went with its lease");
+    assert_eq!(get(&n, "k").await, None, "revoking the restored lease deletes its key");
     let third = addresses();
     let later = options("later", folder.path(), third, &[("later", third.1)]);
     backup::restore(&file, backup::RestoreOptions { bump_revision: Some(1000), ..Default::default() }, &later).unwrap();
@@ -189,7 +190,7 @@ async fn snapshot_restores_into_a_new_cluster() {
     assert_eq!(later.range(before).await, Err(Error::Compacted));
 }
 
-/// A restored cluster has different member IDs from one bootstrapped at the same URLs.
+/// A restored cluster has different member IDs than a cluster bootstrapped at the same URLs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restored_member_that_lost_its_data_is_rejected_as_bootstrapped() {
     let folder = tempfile::tempdir().unwrap();
@@ -254,14 +255,14 @@ async fn snapshot_leaves_no_temporary_files() {
     let mut parts = client.snapshot(pb::SnapshotRequest {}).await.unwrap().into_inner();
     let part = parts.message().await.unwrap().unwrap();
     assert_eq!((part.blob.len() as u64 + part.remaining_bytes) % 4096, 0, "whole pages come before the checksum");
-    assert_eq!(files(), before, "what is being sent has no name any more");
+    assert_eq!(files(), before, "the file being sent is already unlinked");
     // A client that cancels before any data is sent.
     drop(client.snapshot(pb::SnapshotRequest {}).await.unwrap());
     until(|| async { (files() == before).then_some(()) }).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_damaged_snapshot_is_refused() {
+async fn restore_rejects_corrupt_or_truncated_snapshot() {
     let folder = tempfile::tempdir().unwrap();
     let first = addresses();
     let a = start(options("a", folder.path(), first, &[("a", first.1)])).await;
@@ -271,7 +272,7 @@ async fn a_damaged_snapshot_is_refused() {
         std::fs::write(&file, bytes).unwrap();
         let new = options("b", folder.path(), first, &[("b", first.1)]);
         backup::restore(&file, Default::default(), &new).unwrap_err();
-        assert!(!new.data_dir.exists(), "nothing is left of it");
+        assert!(!new.data_dir.exists(), "a failed restore leaves no data directory");
         backup::status(&file, false).unwrap_err()
     };
     for place in [0, bytes.len() / 2, bytes.len() - 1] {
@@ -303,8 +304,8 @@ async fn writes_over_quota_are_rejected_until_space_is_freed() {
     for _ in 0..10 {
         assert_eq!(a.put(put("k", &value)).await, Err(Error::NoSpace));
     }
-    assert!(a.status().await.unwrap().raft_applied_index < before + 10, "who is refused again is no news for the log");
-    assert_eq!(a.put(put("k", "")).await, Err(Error::NoSpace), "the alarm refuses small ones too");
+    assert!(a.status().await.unwrap().raft_applied_index < before + 10, "repeatedly rejected writes do not each add a log entry");
+    assert_eq!(a.put(put("k", "")).await, Err(Error::NoSpace), "small writes are also rejected while the alarm is active");
     assert!(page(first.0, "/health").await.contains("ALARM NOSPACE"));
     assert!(page(first.0, "/health?exclude=NOSPACE").await.contains(r#""health":"true""#));
     a.delete_range(pb::DeleteRangeRequest { key: "k".into(), ..Default::default() }).await.unwrap();
@@ -313,7 +314,7 @@ async fn writes_over_quota_are_rejected_until_space_is_freed() {
     until(|| async { a.put(put("k", "1")).await.ok() }).await;
 }
 
-/// The member had written its identity, but not the initial membership.
+/// Simulates a crash after the member wrote its identity but before it wrote the initial membership.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn member_killed_during_bootstrap_can_restart() {
     let folder = tempfile::tempdir().unwrap();
@@ -357,7 +358,8 @@ async fn role_permissions_are_enforced() {
     // In-process calls bypass authorization.
     let lease = a.lease_grant(pb::LeaseGrantRequest { id: 7, ttl: 60 }).await.unwrap().id;
     a.put(pb::PutRequest { lease, ..put("other", "x") }).await.unwrap();
-    // Attaching a key to a lease affects who may renew it, and thereby the other keys attached to it.
+    // Attaching a key to a lease restricts which users may renew the lease, so it requires write access to the lease's other
+    // keys.
     let attached = pb::PutRequest { lease, ..put("mine/1", "x") };
     assert_eq!(kv.put(by_user(attached.clone())).await.unwrap_err().code(), Code::PermissionDenied);
     let within = |request| pb::TxnRequest { success: vec![pb::RequestOp { request: Some(request) }], ..Default::default() };

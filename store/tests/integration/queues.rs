@@ -29,7 +29,7 @@ async fn lease(handle: &Handle) -> i64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lock_passes_to_the_next_in_its_queue() {
+async fn released_lock_is_acquired_by_next_waiter() {
     let folder = tempfile::tempdir().unwrap();
     let (handle, channel) = member(&folder).await;
     let (first, second) = (lease(&handle).await, lease(&handle).await);
@@ -38,7 +38,7 @@ async fn a_lock_passes_to_the_next_in_its_queue() {
         async move { client.lock(LockRequest { name: "jobs".into(), lease }).await }
     };
     let held = within(lock(first)).await.unwrap().into_inner();
-    assert_eq!(held.key, format!("jobs/{first:x}"), "the key is that of etcd's client library");
+    assert_eq!(held.key, format!("jobs/{first:x}"), "the key layout matches etcd's client library");
     assert_eq!(within(lock(first)).await.unwrap().into_inner().key, held.key, "the holder can acquire the lock again");
     let next = tokio::spawn(lock(second));
     // Wait until the second client is queued before unlocking.
@@ -110,7 +110,7 @@ async fn stream_progress_revision_never_decreases() {
             let answer = within(answers.message()).await.unwrap().unwrap();
             let revision = answer.header.as_ref().unwrap().revision;
             if answer.watch_id == -1 {
-                assert!(revision >= last, "{revision} was told after {last}");
+                assert!(revision >= last, "progress revision {revision} was reported after revision {last}");
                 last = revision;
                 break;
             }

@@ -18,11 +18,11 @@ use tonic::transport::Channel;
 
 use crate::common::{Running, own_address};
 
-/// Several times the duration of failure detection, an election and a write.
+/// Test timeout: several times the combined duration of failure detection, an election and a write.
 const DEADLINE: Duration = Duration::from_secs(30);
 
-/// A TCP proxy in front of a member's peer port. It closes new connections from addresses in `refused`, and silently blackholes
-/// existing ones in both directions when their address is added.
+/// A TCP proxy in front of a member's peer port. It closes new connections from addresses in `refused`. When an address is added
+/// to `refused`, its existing connections are silently blackholed in both directions.
 async fn door(listener: TcpListener, member: SocketAddr, refused: watch::Receiver<Vec<IpAddr>>) {
     while let Ok((mut caller, from)) = listener.accept().await {
         let mut refused = refused.clone();
@@ -111,7 +111,10 @@ async fn leader_that_cannot_be_dialed_transfers_leadership() {
 async fn member_that_cannot_dial_peers_still_serves_clients() {
     let cluster = Cluster::start(&[1]).await;
     cluster.write(1).await;
-    assert!(cluster.leader(1).is_some_and(|leader| leader != 1), "its vote requests reach no peer");
+    assert!(
+        cluster.leader(1).is_some_and(|leader| leader != 1),
+        "member 1 cannot become leader, because its vote requests reach no peer"
+    );
     let read = pb::RangeRequest { key: "k".into(), ..Default::default() };
     let found = tokio::time::timeout(DEADLINE, cluster.members[1].range(read)).await.unwrap().unwrap();
     assert_eq!(found.count, 1);

@@ -159,7 +159,7 @@ async fn status_and_hash_reflect_writes_and_defragment_preserves_hash() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reflection_names_the_services_and_describes_their_methods() {
+async fn grpc_reflection_lists_services_and_returns_descriptors() {
     let folder = tempfile::tempdir().unwrap();
     let member = crate::single_member::member(&folder).await;
     let mut client = ServerReflectionClient::new(crate::single_member::channel(&member).await);
@@ -191,5 +191,5 @@ async fn configured_request_limits_are_enforced() {
     assert_eq!(client.txn(txn(3)).await.unwrap_err().message(), Error::TooManyOps.to_string());
     client.put(put(1, 1900)).await.unwrap();
     assert_eq!(client.put(put(1, 2001)).await.unwrap_err().message(), Error::RequestTooLarge.to_string());
-    assert_eq!(member.revision(), 3, "what is refused is not stored");
+    assert_eq!(member.revision(), 3, "rejected requests do not advance the revision");
 }

@@ -58,7 +58,11 @@ async fn repeated_restores_never_reuse_a_revision() {
         members.iter().for_each(|options| drop(backup::restore(&file, Default::default(), options).unwrap()));
         let running = start(&members).await;
         let of_before = pb::RangeRequest { key: "k".into(), revision: seen, ..Default::default() };
-        assert_eq!(running[0].range(of_before).await, Err(Error::Compacted), "a client goes on where it was");
+        assert_eq!(
+            running[0].range(of_before).await,
+            Err(Error::Compacted),
+            "a client cannot resume from a pre-restore revision"
+        );
         if names[0] == "c" {
             // The remaining rounds use a snapshot of this freshly restored store.
             file.set_file_name("of-a-restored-one.db");
@@ -72,7 +76,7 @@ async fn repeated_restores_never_reuse_a_revision() {
     }
 }
 
-/// How the third member's restored state differs from the others'.
+/// How the third member's restored state differs from the state of the other two members.
 #[derive(Clone, Copy, Debug)]
 enum Oddity {
     Value,
@@ -105,7 +109,7 @@ async fn with_an_odd_one(folder: &Path, oddity: Oddity) -> Vec<Options> {
     members
 }
 
-/// Waits for alarms that name a member.
+/// Waits for alarms with a non-zero member ID.
 async fn named(member: &Running) -> Vec<pb::AlarmMember> {
     loop {
         let mut alarms = member.alarm(pb::AlarmRequest::default()).await.unwrap();
@@ -125,7 +129,11 @@ async fn compaction_triggers_corruption_check() {
     members.iter_mut().for_each(|options| options.compaction_check_interval = Some(Duration::ZERO));
     let running = start(&members).await;
     let revision = running[0].put(put("more")).await.unwrap().header.unwrap().revision;
-    assert_eq!(running[0].alarm(pb::AlarmRequest::default()).await, Ok(vec![]), "nothing was compacted since they started");
+    assert_eq!(
+        running[0].alarm(pb::AlarmRequest::default()).await,
+        Ok(vec![]),
+        "no compaction has occurred since the members started"
+    );
     running[0].compact(pb::CompactionRequest { revision, physical: false }).await.unwrap();
     let alarm = pb::AlarmMember { member_id: running[2].member_id(), alarm: pb::AlarmType::Corrupt as i32 };
     assert_eq!(tokio::time::timeout(DEADLINE, named(&running[0])).await, Ok(vec![alarm]));

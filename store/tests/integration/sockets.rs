@@ -176,7 +176,7 @@ async fn three_members_replicate_over_unix_sockets_with_and_without_tls() {
         saver(scheme, tls).save(&saved).await.unwrap();
         assert!(backup::status(&saved, false).unwrap().total_keys >= 3);
         if tls {
-            assert!(saver("unix", true).save(&saved).await.is_err(), "what is encrypted is not served in the clear");
+            assert!(saver("unix", true).save(&saved).await.is_err(), "a TLS socket rejects plaintext clients");
         }
         for (name, member) in names.iter().zip(&members) {
             member.shutdown().await;

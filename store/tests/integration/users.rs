@@ -151,7 +151,7 @@ async fn auth_status_requires_admin_once_auth_is_enabled() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn admin_jwt_stays_valid_for_auth_changes_but_not_for_keys() {
+async fn jwt_with_old_auth_revision_allows_admin_requests_but_not_key_access() {
     let folder = tempfile::tempdir().unwrap();
     let key = folder.path().join("key");
     std::fs::write(&key, "a secret of the members").unwrap();
@@ -165,11 +165,15 @@ async fn admin_jwt_stays_valid_for_auth_changes_but_not_for_keys() {
     }
     let read = pb::RangeRequest { key: "k".into(), ..Default::default() };
     let refused = KvClient::new(way).range(with_token(&token, read)).await.unwrap_err();
-    assert_eq!(refused.message(), Error::AuthOldRevision.to_string(), "what keys are its may have changed");
+    assert_eq!(
+        refused.message(),
+        Error::AuthOldRevision.to_string(),
+        "key permissions may have changed since the token was issued"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leftover_token_needs_no_quorum_when_auth_is_disabled() {
+async fn serializable_read_with_stale_token_needs_no_quorum_after_auth_disable() {
     let folder = tempfile::tempdir().unwrap();
     let mut members = members(&folder, 2, "simple").await;
     let (other, _) = members.remove(1);

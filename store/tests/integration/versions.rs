@@ -1,5 +1,5 @@
-//! Tests of clusters whose members support different log versions: the cluster upgrades once the last member does, and then
-//! rejects older members.
+//! Tests of clusters whose members support different log versions. The cluster's version is raised once every member has been
+//! upgraded, after which older members are rejected.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -118,20 +118,20 @@ async fn rolling_upgrade_raises_cluster_version_after_last_member() {
 
 /// A sole voter has checked the members' versions by the time it is ready.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn unstarted_old_or_unreachable_learner_blocks_version_upgrade() {
+async fn learner_blocks_version_upgrade_while_unstarted_outdated_or_unreachable() {
     let plan = Plan::new(1, 1);
     plan.start(0, OLD).await.member_add(vec![plan.url(1)], true, 1).await.unwrap();
     let voter = plan.start(0, NEW).await;
-    assert_eq!(voter.log_version(), OLD, "it has not started");
+    assert_eq!(voter.log_version(), OLD, "the learner has not started");
     let learner = plan.start(1, OLD).await;
     drop(voter);
-    assert_eq!(plan.start(0, NEW).await.log_version(), OLD, "it is old");
+    assert_eq!(plan.start(0, NEW).await.log_version(), OLD, "the learner supports only the old version");
     drop(learner);
     let voter = plan.start(0, OLD).await;
     drop(plan.start(1, NEW).await);
     drop(voter);
     let voter = plan.start(0, NEW).await;
-    assert_eq!(voter.log_version(), OLD, "it may come back with the build before");
+    assert_eq!(voter.log_version(), OLD, "the stopped learner could restart with the old build");
     let learner = plan.start(1, NEW).await;
     until(async || voter.log_version() == NEW && learner.log_version() == NEW).await;
 }

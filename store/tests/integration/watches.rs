@@ -1,4 +1,4 @@
-//! Tests of watches on different keys over one stream: those whose keys are rarely written cost nothing and miss no event.
+//! Tests of watches on different keys over one stream, including that idle (parked) watches miss no event.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -176,13 +176,13 @@ async fn stalled_watch_receives_all_events_or_a_compaction_error() {
             while next <= last && compacted == 0 {
                 let answer = if is_near { within(near.recv()).await.unwrap() } else { stream.next().await };
                 for revision in revisions(&answer) {
-                    assert_eq!(revision, next, "an event is left out");
+                    assert_eq!(revision, next, "an event was skipped");
                     next += 1;
                 }
                 compacted = answer.compact_revision;
                 assert_eq!(answer.canceled, compacted > 0);
             }
-            assert_eq!(compacted, if is_in_memory { 0 } else { last }, "before {next}");
+            assert_eq!(compacted, if is_in_memory { 0 } else { last }, "next expected revision: {next}");
         }
     }
 }
@@ -219,7 +219,7 @@ async fn watch_gets_requested_id_or_next_free_one() {
         stream.ask(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id }));
     }
     let ended = stream.next().await;
-    assert_eq!((ended.canceled, ended.watch_id), (true, 70), "nothing is said of one that never was");
+    assert_eq!((ended.canceled, ended.watch_id), (true, 70), "cancelling an unknown watch ID gets no response");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -324,7 +324,7 @@ async fn zero_progress_interval_uses_the_default() {
     }
 }
 
-/// This happens when a client resumes its watch on a lagging member.
+/// A watch can start ahead of the member's revision when a client resumes it on a lagging member.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn progress_notification_never_rewinds_watch_before_its_start() {
     let folder = tempfile::tempdir().unwrap();

@@ -1,5 +1,5 @@
-//! Tests of the checks that mutations cover only partly or not at all, with constructed valid and invalid inputs. Each test
-//! panics if its check gives the wrong result.
+//! Tests the consistency checks with constructed valid and invalid inputs, where the injected bugs (mutations) do not fully
+//! exercise them. Each test panics if its check gives the wrong result.
 
 use std::collections::BTreeMap;
 
@@ -24,24 +24,24 @@ fn wrong_or_wrongly_rejected_historical_read_is_detected() {
         historical_reads::check(&Past { looks: vec![HistoricalRead { revision, found }], compacted: 3 }, &states).is_ok()
     };
     assert!(passes(3, holding(7)));
-    assert!(passes(2, None), "it is compacted");
-    assert!(!passes(3, holding(8)), "another value");
+    assert!(passes(2, None), "revision 2 is compacted");
+    assert!(!passes(3, holding(8)), "the value is wrong");
     assert!(!passes(3, Some(BTreeMap::new())), "a key is missing");
-    assert!(!passes(3, None), "the compacted revision itself is still there");
+    assert!(!passes(3, None), "the compacted revision itself must be readable");
 }
 
 fn different_partial_or_missing_hash_is_detected() {
     let hashed = |hash, hash_revision| Some(pb::HashKvResponse { hash, hash_revision, ..Default::default() });
     let passes = |third| convergence::check_hashes(&[hashed(1, 9), hashed(1, 9), third], 9).is_ok();
     assert!(passes(hashed(1, 9)));
-    assert!(!passes(hashed(2, 9)), "another hash");
-    assert!(!passes(hashed(1, 8)), "not of everything");
-    assert!(!passes(None), "no answer");
+    assert!(!passes(hashed(2, 9)), "one hash differs");
+    assert!(!passes(hashed(1, 8)), "one hash omits the last revision");
+    assert!(!passes(None), "one member did not respond");
 }
 
 fn lagging_or_stopped_members_have_not_converged() {
     assert_eq!(convergence::agreed(&[Some(9), Some(9), Some(9)], 8), Some(9));
-    assert_eq!(convergence::agreed(&[Some(9), Some(8), Some(9)], 8), None, "one is behind");
-    assert_eq!(convergence::agreed(&[Some(9), None, Some(9)], 8), None, "one is down");
-    assert_eq!(convergence::agreed(&[Some(9), Some(9), Some(9)], 10), None, "all have lost what a client was told");
+    assert_eq!(convergence::agreed(&[Some(9), Some(8), Some(9)], 8), None, "one member is behind");
+    assert_eq!(convergence::agreed(&[Some(9), None, Some(9)], 8), None, "one member is down");
+    assert_eq!(convergence::agreed(&[Some(9), Some(9), Some(9)], 10), None, "all members have lost an acknowledged revision");
 }

@@ -2,8 +2,8 @@
 //!
 //! Production code gets the time from tokio, whose clock the simulation controls. Lower-level libraries get it from the kernel
 //! (h2 expires reset streams after a while) and would make a run depend on the machine's speed. This module overrides the C
-//! library's function, as `entropy` does for `getrandom`: it returns simulated milliseconds on the thread that runs the members,
-//! and the kernel's time on all other threads (RocksDB's).
+//! library's `clock_gettime`, as `entropy` does for `getrandom`. The override returns simulated time on the thread that runs the
+//! members, and the kernel's time on all other threads, such as RocksDB's.
 #![allow(unsafe_code)]
 
 use std::cell::Cell;
@@ -29,10 +29,10 @@ pub fn set_ahead(ahead: Duration) {
     AHEAD_MS.set(u64::try_from(ahead.as_millis()).unwrap_or(0));
 }
 
-/// Overrides the C library's function for the whole process.
+/// Overrides the C library's `clock_gettime` for the whole process.
 ///
 /// # Safety
-/// As for the original, `time` must be valid for writes.
+/// `time` must be valid for writes, as for the C library's function.
 // Overriding the symbol requires this exact name and cannot be done in safe code. The C library's contract is upheld.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn clock_gettime(clock: libc::clockid_t, time: *mut libc::timespec) -> libc::c_int {

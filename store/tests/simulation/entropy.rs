@@ -1,8 +1,8 @@
 //! Derives all randomness from the seed.
 //!
 //! Everything that gets random bytes from the kernel (hash maps, `rand`, tokio's choice among ready branches) calls the C
-//! library's `getrandom`. This module overrides that function, so production code needs no hook. Each thread has its own stream,
-//! so RocksDB's threads can draw from theirs at any time.
+//! library's `getrandom`. This module overrides that function, so production code needs no hook. Each thread has its own random
+//! stream, so RocksDB's threads cannot affect the simulation thread's sequence.
 #![allow(unsafe_code)]
 
 use std::cell::Cell;
@@ -44,10 +44,10 @@ fn next() -> u64 {
     })
 }
 
-/// Overrides the C library's function for the whole process.
+/// Overrides the C library's `getrandom` for the whole process.
 ///
 /// # Safety
-/// As for the original, `buffer` must be valid for writes of `length` bytes.
+/// `buffer` must be valid for writes of `length` bytes, as for the C library's function.
 // Overriding the symbol requires this exact name and cannot be done in safe code. The C library's contract is upheld: it fills
 // all bytes and returns their number.
 #[unsafe(no_mangle)]

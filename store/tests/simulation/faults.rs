@@ -6,7 +6,7 @@ use rand::rngs::StdRng;
 /// An injected fault, or the recovery from one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// A member loses power, and with it a suffix of its unsynced writes.
+    /// A member loses power, which discards a suffix of its unsynced writes.
     PowerCut(usize),
     /// A member restarts from its disk.
     Start(usize),
@@ -84,8 +84,8 @@ pub fn draw(random: &mut StdRng, members: usize, (from_ms, to_ms): (u64, u64), c
     schedule
 }
 
-/// Delays messages to a member until the others have moved on without it, by a slightly different amount per peer. Its outgoing
-/// messages are delayed even longer.
+/// Delays messages to member `one` long enough for the other members to make progress without it, by a slightly different amount
+/// per peer. The member's outgoing messages are delayed even longer.
 fn hold_back(random: &mut StdRng, members: usize, one: usize, from_ms: u64, schedule: &mut Schedule) {
     let until = from_ms + random.random_range(400..1500);
     for peer in (0..members).filter(|peer| *peer != one) {

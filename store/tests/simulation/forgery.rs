@@ -1,7 +1,8 @@
-//! A network that tampers with peer traffic, which no real network may do: it reads messages and delivers different ones.
+//! Tampers with peer traffic by rewriting messages in transit. This is outside the store's fault model, so the consistency checks
+//! must detect it.
 //!
-//! It parses the framed peer protocol as an eavesdropper would: the dialer's identity and purpose, then length-prefixed messages.
-//! Members only write whole messages, so no reassembly is needed.
+//! Parses the framed peer protocol: the dialer's identity and purpose, then length-prefixed messages. Members only write whole
+//! messages, so no reassembly is needed.
 
 use std::sync::Arc;
 
@@ -104,7 +105,7 @@ fn alter(append: &mut pb::AppendRequest, leader: u64) {
     }
 }
 
-/// Adds a put only to a branch that already has one, so that revisions stay equal on all members.
+/// Adds the forged put only to a branch that already contains a put, so that revisions stay equal on all members.
 fn slip_in(branch: &mut Vec<RequestOp>) {
     if branch.iter().any(|step| matches!(step.request, Some(Request::RequestPut(_)))) {
         let put = PutRequest { key: "forged".into(), ..Default::default() };

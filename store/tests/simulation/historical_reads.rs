@@ -1,4 +1,4 @@
-//! Two clients: one reads at earlier revisions, the other compacts them.
+//! Simulated clients that read at earlier revisions and compact the history.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -139,7 +139,7 @@ fn wall_clock_jumps_do_not_affect_leases(root: &Path) -> Result<(), String> {
 }
 
 fn new_leader_resumes_from_checkpointed_ttl(root: &Path) -> Result<(), String> {
-    // Time advances in large steps here, which raises network latency by as much.
+    // Use long timeouts: this trial advances time in large steps, and each step adds to the network latency.
     let patient = |options: &mut Options| {
         options.heartbeat = Duration::from_millis(500);
         options.election = (Duration::from_secs(2), Duration::from_secs(4));

@@ -39,15 +39,15 @@ pub struct Member {
     /// Number of the current run; each run has its own directory.
     run: u64,
     running: Option<Running>,
-    /// Whether it is in the cluster's membership, and should run unless a fault prevents it.
+    /// Whether the member is in the cluster's membership, and should run unless a fault prevents it.
     pub belongs: bool,
-    /// A bit on its disk was flipped: it may stop, but must not continue with corrupt data.
+    /// Whether a bit on the member's disk was flipped. If so, the member may stop, but must not continue with corrupt data.
     pub damaged: bool,
-    /// Whether its process is suspended.
+    /// Whether the member's process is suspended.
     pub paused: bool,
     /// Clock rate in thousandths of normal speed.
     pub speed: u64,
-    /// Microseconds not yet applied to its clock.
+    /// Microseconds not yet applied to the member's clock.
     owed: u64,
 }
 
@@ -102,13 +102,13 @@ impl Member {
         self.running.as_ref()?.refused.lock().clone()
     }
 
-    /// Whether it failed after a bit flip, which is the only acceptable reason to stop.
+    /// Whether the member failed after a bit flip, which is the only acceptable reason to stop.
     pub fn gave_up(&self) -> bool {
         let failed = |handle: Handle| handle.failed().now_or_never().is_some();
         self.damaged && (self.refused().is_some_and(|why| why.contains("damaged")) || self.handle().is_some_and(failed))
     }
 
-    /// The data directory of the current run, or of the next one if it is stopped.
+    /// The data directory of the current run, or of the next run if the member is stopped.
     pub fn data_dir(&self) -> PathBuf {
         self.folder(self.run)
     }

@@ -23,9 +23,9 @@ pub struct Mutation {
     pub name: &'static str,
     /// The bug to inject.
     pub made: Injection,
-    /// Names of the checks, one of which must detect it.
+    /// Names of the checks, at least one of which must detect the bug.
     pub found_by: &'static [&'static str],
-    /// The last seed known to detect it. The search starts there and wraps around.
+    /// The seed that most recently detected the bug. The search starts at this seed and wraps around.
     pub seed: u64,
 }
 
@@ -38,7 +38,7 @@ pub const MUTATIONS: [Mutation; 16] = [
     store("skipped-event", InjectedBug::SkippedEvent, &["watch"], 1),
     store("repeated-event", InjectedBug::RepeatedEvent, &["watch"], 1),
     store("late-waking", InjectedBug::LateWaking, &["watch"], 1),
-    // openraft's own assertions often detect this one first.
+    // openraft's own assertions often detect this bug first.
     store("early-acknowledgement", InjectedBug::EarlyAcknowledgement, &["linearizability", "watch", "panic"], 21),
     store("purge-unflushed", InjectedBug::PurgeUnflushed, &["start", "panic"], 2),
     store("forwarded-twice", InjectedBug::ForwardedTwice, &["linearizability"], 1),

@@ -153,8 +153,8 @@ impl Network {
         Ok(Box::new(Stream { reads: back, writes: there, side: Side::Caller, tap }))
     }
 
-    /// The arrival time of data sent now. Avoids a shared random generator, so that the number of chunks in a message affects
-    /// nothing else.
+    /// The arrival time of data sent now. The jitter is a hash rather than a draw from a shared random generator, so that the
+    /// number of chunks in a message does not affect the rest of the run.
     fn due(&self, pipe: u64) -> u64 {
         let now = self.trace.now_ms();
         let spread = mix(mix(self.seed, pipe), now) % (self.latency.spread_ms + 1);
@@ -162,7 +162,7 @@ impl Network {
     }
 }
 
-/// The network as one member sees it.
+/// Opens a member's outgoing connections on the simulated network.
 pub struct Dialer {
     pub network: Arc<Network>,
     /// Index of the dialing member.

@@ -1,4 +1,4 @@
-//! A simulated operator who adds one member and removes one during any faults, retrying until each change succeeds.
+//! A simulated operator that adds and removes members while faults are injected, retrying until each change succeeds.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Trials: each sets up one specific situation, whereas seeded runs generate theirs at random.
+//! Runs trials. A trial is a scripted scenario, whereas a seeded run generates its faults at random.
 
 use std::fmt::Display;
 use std::path::Path;

@@ -343,7 +343,7 @@ impl World {
         }
     }
 
-    /// Each member's KV hash; `None` for a member that returns none.
+    /// Each member's KV hash; `None` for a member that fails or does not respond.
     fn hashes(&mut self) -> Result<Vec<Option<pb::HashKvResponse>>, String> {
         let mut asked = vec![];
         for member in self.members.iter().filter(|member| member.belongs && !member.gave_up()) {

@@ -190,8 +190,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Http2<S> {
         }
     }
 
-    /// Processes buffered frames up to the next one of the current response, and returns its payload's range. Returns `None` if
-    /// more data is needed.
+    /// Processes buffered frames until one belongs to the current response, and returns the range of that frame's payload.
+    /// Returns `None` if more data is needed.
     async fn take_frame(&mut self) -> Result<Option<Range<usize>>, Error> {
         loop {
             let Some((head, rest)) = self.room[self.received.clone()].split_first_chunk::<FRAME_HEAD>() else { return Ok(None) };
@@ -276,6 +276,6 @@ mod tests {
         drop(connection);
         let mut heard = Vec::new();
         theirs.read_to_end(&mut heard).await.unwrap();
-        assert!(heard.windows(8).any(|window| window == b"are you?"), "a server hears that its client lives");
+        assert!(heard.windows(8).any(|window| window == b"are you?"), "the client acknowledges the server's PING");
     }
 }

@@ -1,5 +1,5 @@
-//! Restricts the audiences of the tokens that a node requests to those that the pod's volumes refer to, and those for which the
-//! node is authorized with the verb `request-serviceaccounts-token-audience`.
+//! Restricts the audiences of the tokens that a node requests. An audience is allowed if one of the pod's volumes references it,
+//! or if the node is authorized for it with the verb `request-serviceaccounts-token-audience`.
 
 use kontiki_api::{
     object::{Pointer, meta, text},

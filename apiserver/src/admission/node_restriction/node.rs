@@ -1,5 +1,5 @@
-//! Restricts a node's writes to its own Node: it may not change taints or owner references, and of the labels reserved for
-//! Kubernetes it may set only the kubelet's.
+//! Restricts a node's writes to its own Node. The node may not change taints or owner references. In the label namespaces
+//! reserved for Kubernetes, it may set only the well-known kubelet labels.
 
 use std::collections::BTreeSet;
 

@@ -180,7 +180,7 @@ mod tests {
             allowed
         };
         assert_eq!([take(0), take(0), take(0), take(0)], [true, true, true, false]);
-        assert_eq!([take(500), take(500)], [true, false], "one in half a second");
+        assert_eq!([take(500), take(500)], [true, false], "one token is refilled every 500 ms");
         assert_eq!(
             [take(60_000), take(60_000), take(60_000), take(60_000)],
             [true, true, true, false],

@@ -80,7 +80,7 @@ fn agreeing(request: &Request<'_>, pod: &Value, wanted: &Labels) -> Result<Label
     Ok(own)
 }
 
-/// `key=value,key=value`.
+/// Parses a selector of the form `key=value,key=value`.
 fn parse(text: &str) -> Result<Labels, Status> {
     let pairs = text.split(',').map(str::trim).filter(|pair| !pair.is_empty());
     let pair = |pair: &str| {

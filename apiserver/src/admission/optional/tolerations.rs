@@ -133,6 +133,6 @@ mod tests {
         let for_a_minute = json!({ "key": "a", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 60 });
         let both = json!([for_a_minute, exists("b", "NoExecute")]);
         assert_eq!(merged(vec![for_a_minute.clone()], vec![exists("b", "NoExecute")]), both);
-        assert!(!covers(&for_a_minute, &exists("a", "NoExecute")), "for ever is longer than a minute");
+        assert!(!covers(&for_a_minute, &exists("a", "NoExecute")), "a time-limited toleration does not cover an unlimited one");
     }
 }

@@ -148,7 +148,7 @@ pub fn proc_mount(pod: &Pod<'_>) -> Option<Finding> {
     finding("procMount", detail)
 }
 
-/// `engine` also allows the `container_engine_t` type.
+/// Checks `seLinuxOptions`. If `engine` is set, the `container_engine_t` type is also allowed.
 pub fn selinux(pod: &Pod<'_>, engine: bool) -> Option<Finding> {
     let bad_type = |options: &Value| {
         let own = text(options, "/type");

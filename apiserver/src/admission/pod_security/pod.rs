@@ -14,7 +14,7 @@ pub struct Pod<'a> {
     pub annotations: Vec<(&'a str, &'a str)>,
     pub spec: &'a Value,
     pub containers: Vec<&'a Value>,
-    /// [`Self::of`] assumes containers; the caller looks the RuntimeClass up.
+    /// The runtime selected by the pod's RuntimeClass. [`Self::of`] defaults it to containers; the caller must look up the class.
     pub runtime: Runtime,
 }
 
@@ -79,7 +79,7 @@ impl<'a> Pod<'a> {
     }
 }
 
-/// `container "a"` or `containers "a", "b"`.
+/// Formats a noun followed by quoted names: `container "a"` or `containers "a", "b"`.
 pub fn counted(noun: &str, names: &[&str]) -> String {
     format!("{} {}", plural(noun, names.len()), quoted(names))
 }
@@ -89,7 +89,7 @@ pub fn plural(noun: &str, count: usize) -> String {
     if count == 1 { noun.to_owned() } else { format!("{noun}s") }
 }
 
-/// `"a", "b"`.
+/// Quotes and joins names: `"a", "b"`.
 pub fn quoted<T: AsRef<str>>(names: impl IntoIterator<Item = T>) -> String {
     names.into_iter().map(|name| format!("\"{}\"", name.as_ref())).collect::<Vec<_>>().join(", ")
 }

@@ -43,7 +43,7 @@ impl Level {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LevelVersion {
     pub level: Level,
-    /// `None`: the latest.
+    /// Kubernetes minor version; `None` means `latest`.
     pub minor: Option<u32>,
 }
 

@@ -1,5 +1,5 @@
-//! Kontiki's addition to the `baseline` level: a pod whose RuntimeClass has the handler `process` reads the node's file
-//! system, as one with a `hostPath` volume does.
+//! Kontiki's addition to the `baseline` level: forbids RuntimeClasses with the handler `process`. Their pods can read the node's
+//! file system, like a pod with a `hostPath` volume.
 
 use kontiki_api::{object::text, registry, resources::RUNTIME_CLASSES, status::Status};
 use serde_json::Value;
@@ -23,7 +23,7 @@ pub enum Runtime {
 }
 
 impl Runtime {
-    /// The runtime that a class selects; `None` for a class that was not found.
+    /// The runtime that a RuntimeClass selects. `class` is `None` if the RuntimeClass was not found.
     pub fn of_class(class: Option<&Value>) -> Self {
         match class.map(|class| text(class, "/handler")) {
             Some(PROCESS_HANDLER) => Self::Processes,
@@ -32,7 +32,8 @@ impl Runtime {
         }
     }
 
-    /// Reads the class of a pod or template consistently: the cache may still hold a deleted class of the same name.
+    /// Determines the runtime of a pod or template with a consistent read, because the cache may still hold a deleted
+    /// RuntimeClass of the same name.
     pub async fn read(storage: &Storage, holder: &Value) -> Result<Self, Status> {
         let name = class_name(holder);
         if name.is_empty() {
@@ -46,7 +47,7 @@ impl Runtime {
         }
     }
 
-    /// Looks the class of a pod up among `classes`.
+    /// Determines a pod's runtime by looking up its RuntimeClass in `classes`.
     pub fn find(classes: &[Value], pod: &Value) -> Self {
         match class_name(pod) {
             "" => Self::Containers,

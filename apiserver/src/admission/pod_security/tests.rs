@@ -27,7 +27,7 @@ fn hardened() -> Value {
 }
 
 #[test]
-fn a_plain_pod_is_baseline_and_not_restricted() {
+fn pod_without_security_context_passes_baseline_and_fails_restricted() {
     let plain = json!({"spec": {"containers": [{"name": "c"}, {"name": "d"}]}});
     assert_eq!(broken("baseline", &plain), "");
     assert_eq!(

@@ -292,10 +292,10 @@ mod tests {
         let [mut first, mut second] = [(); 2].map(|()| Box::pin(line.submit(storage, "default", charge(false))));
         assert!(futures::poll!(&mut first).is_pending() && futures::poll!(&mut second).is_pending());
         drop(turn);
-        assert!(futures::poll!(&mut first).is_pending(), "it decides for both");
+        assert!(futures::poll!(&mut first).is_pending(), "the first request evaluates the batch of both charges");
         tokio::task::yield_now().await;
         drop(first);
         assert_eq!(second.await, Ok(()));
-        assert_eq!(used(&handle).await, "3", "each is charged once");
+        assert_eq!(used(&handle).await, "3", "each request is charged once");
     }
 }

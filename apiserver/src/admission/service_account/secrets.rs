@@ -1,4 +1,5 @@
-//! Limits a pod to the Secrets that its ServiceAccount lists, if that has the `enforce-mountable-secrets` annotation.
+//! Limits a pod to the Secrets that its ServiceAccount lists, if the ServiceAccount has the `enforce-mountable-secrets`
+//! annotation.
 
 use kontiki_api::object::{Pointer, meta, text};
 use serde_json::Value;

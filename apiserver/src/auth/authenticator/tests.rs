@@ -82,7 +82,10 @@ async fn extended_pod_token_is_accepted_as_stale_after_an_hour() {
     {
         let spec = json!({"expirationSeconds": seconds, "boundObjectRef": reference, "audiences": audiences});
         let answer = request(&authenticator, spec).await.unwrap();
-        assert!(answer["status"]["expirationTimestamp"].as_str().unwrap().starts_with("2026-01-01T01:00:0"), "kubelets renew it");
+        assert!(
+            answer["status"]["expirationTimestamp"].as_str().unwrap().starts_with("2026-01-01T01:00:0"),
+            "the reported expiry is one hour, so that kubelets renew the token"
+        );
         let headers = bearer(answer["status"]["token"].as_str().unwrap());
         let found = authenticator.authenticate(&Peer::default(), "/", &headers, late).await;
         let note = found.map(|found| found.notes.0);
@@ -247,7 +250,11 @@ async fn user_headers_are_trusted_only_from_front_proxy() {
     assert_eq!(user(&admin, &named).await.unwrap(), "admin");
     assert_eq!(user(&Peer::default(), &named).await.unwrap(), "system:anonymous");
     let both = Peer { is_front_proxy: true, ..admin };
-    assert_eq!(user(&both, &named).await.unwrap(), "ann", "one authority for both");
+    assert_eq!(
+        user(&both, &named).await.unwrap(),
+        "ann",
+        "the headers take precedence if one CA signs both users and the front proxy"
+    );
     let mut headers = named;
     authenticator.clear_headers(&mut headers);
     assert!(headers.is_empty());

@@ -1,5 +1,5 @@
-//! Cipher suite selection. Like kube-apiserver, prefers AES-128, which costs a sixth less than the suite that most libraries list
-//! first. The exception is a client that lists `ChaCha20` first, as clients do on CPUs without AES instructions.
+//! Cipher suite selection. Like kube-apiserver, prefers AES-128, which costs a sixth less than AES-256, the first choice of most
+//! TLS libraries. If a client lists `ChaCha20` first, as clients do on CPUs without AES instructions, the client's order is used.
 
 use std::sync::Arc;
 
@@ -12,8 +12,8 @@ fn is_of(suite: CipherSuite, cipher: &str) -> bool {
     suite.as_str().is_some_and(|name| name.contains(cipher))
 }
 
-/// Cipher suites in the server's order of preference. A non-empty `named` restricts those of TLS 1.2. Unsupported names, which
-/// common lists include, are ignored.
+/// A crypto provider with the cipher suites in the server's order of preference. If `named` is not empty, TLS 1.2 is limited to
+/// the suites in it. Unsupported names are ignored, because common cipher suite lists include some.
 pub(super) fn provider(named: &[String]) -> CryptoProvider {
     let mut provider = rustls::crypto::ring::default_provider();
     let is_wanted = |suite: CipherSuite| named.is_empty() || named.iter().any(|name| is_of_suite(name, suite));

@@ -1,8 +1,9 @@
 //! Client certificate authentication, and the TLS configuration that requests certificates.
 //!
-//! As in kube-apiserver, the handshake accepts any certificate whose private key the client holds: an invalid certificate gets
-//! a Status response, and a token sent with it still authenticates. After the handshake, the client CA decides whether the
-//! certificate identifies a user (CN is the name, each O a group), and the front proxy CA whether it identifies a front proxy.
+//! As in kube-apiserver, the handshake accepts any certificate whose private key the client holds: an invalid certificate gets a
+//! Status response, and a token sent with it still authenticates. The chain is verified after the handshake. A certificate signed
+//! by the client CA identifies a user (CN is the name, each O a group). A certificate signed by the front proxy CA identifies a
+//! front proxy.
 
 mod ca;
 mod ciphers;
@@ -71,9 +72,9 @@ struct TrustedCas {
 pub struct Peer {
     /// The user that the certificate identifies.
     pub user: Option<Arc<UserInfo>>,
-    /// Whether its user identity headers are trusted.
+    /// Whether the client is a front proxy, whose user identity headers are trusted.
     pub is_front_proxy: bool,
-    /// Whether it presented a certificate that fails verification against the client CA.
+    /// Whether the client presented a certificate that fails verification against the client CA.
     pub is_stranger: bool,
     /// The earliest expiry time in the presented chain.
     pub ends: Option<Timestamp>,

@@ -1,6 +1,7 @@
-//! Reloads the client CAs when their files change, so that adding a CA before another one expires needs no restart.
+//! Reloads the client CAs when their files change, so that a CA can be rotated without a restart.
 //!
-//! In: the CA files. Out: the TLS configuration for the next connection. An invalid file changes nothing.
+//! In: the CA files. Out: the TLS configuration for the next connection. If a file is invalid, the previous configuration is
+//! kept.
 
 use std::{
     path::{Path, PathBuf},

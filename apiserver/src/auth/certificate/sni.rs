@@ -1,6 +1,6 @@
 //! Selects the serving certificate by SNI.
 //!
-//! In: the server name in the ClientHello. Out: the matching certificate as its files currently hold it, or the default one.
+//! In: the server name in the ClientHello. Out: the matching certificate or the default one, reloaded if its files have changed.
 
 use std::sync::Arc;
 
@@ -28,7 +28,8 @@ pub struct SniCertificate {
 pub struct SniResolver {
     /// The default certificate, for unmatched names and clients without SNI.
     pub usual: Arc<ReloadingCert>,
-    /// If several match a name, the first wins.
+    /// Certificates for specific names. Configured names take precedence over a certificate's own names; among equal matches, the
+    /// first certificate wins.
     pub others: Vec<SniCertificate>,
 }
 

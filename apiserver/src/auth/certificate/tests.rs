@@ -26,7 +26,7 @@ fn the_common_name_is_the_user_and_organizations_are_groups() {
 }
 
 #[test]
-fn a_subject_may_have_one_uid() {
+fn uid_is_read_from_subject_and_must_not_be_empty() {
     let key = KeyPair::generate().unwrap();
     let issue = |uids: &[&str]| {
         let mut params = CertificateParams::default();
@@ -109,7 +109,7 @@ fn no_certificate_authenticates_a_user_without_client_ca() {
         let peer = tls.clients.peer(&[proxies.leaf("ann")], UnixTime::now());
         assert_eq!((peer.user, peer.is_front_proxy), (None, front_proxy.is_some()));
     }
-    assert!(server_config(Some(b""), None, &serving(Arc::new(NoCertificate))).is_err(), "an empty file is a mistake");
+    assert!(server_config(Some(b""), None, &serving(Arc::new(NoCertificate))).is_err(), "an empty CA file is rejected");
 }
 
 #[test]
@@ -223,7 +223,7 @@ fn v1_certificate_authenticates_and_untrusted_certificate_completes_handshake() 
     let others_key = PrivateKeyDer::try_from(others.serialize_der()).unwrap();
     let stranger = CertificateParams::default().self_signed(&others).unwrap().der().clone();
     assert_eq!(shake_hands(Own::new(stranger, &others_key)), Ok((None, true)));
-    assert!(shake_hands(Own::new(certificate, &others_key)).is_err(), "a certificate without its key");
+    assert!(shake_hands(Own::new(certificate, &others_key)).is_err(), "the handshake fails without the matching private key");
 }
 
 #[tokio::test]
@@ -284,7 +284,7 @@ fn corrupted_certificate_never_authenticates_as_another_user() {
     let tls = server_config(Some(users.pem.as_bytes()), None, &serving(Arc::new(NoCertificate))).unwrap();
     let named = |leaf: Vec<u8>| {
         let peer = tls.clients.peer(&[CertificateDer::from(leaf)], UnixTime::now());
-        assert!(peer.user.is_some() || peer.is_stranger, "it would be treated as a client without a certificate");
+        assert!(peer.user.is_some() || peer.is_stranger, "a corrupted certificate must not be treated as a missing one");
         peer.user.map(|user| (user.name.clone(), user.groups.clone()))
     };
     let valid = users.leaf("somebody-with-a-name-that-damage-often-hits").to_vec();

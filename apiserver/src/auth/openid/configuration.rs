@@ -259,8 +259,8 @@ impl Reader<'_> {
         program.map_err(|why| self.invalid(at, expression, why)).ok()
     }
 
-    /// Compiles a claim mapping; `None` if it is unset or invalid. With `has_prefix`, `claim` requires an explicit, possibly
-    /// empty, `prefix`.
+    /// Compiles a claim mapping; `None` if it is unset or invalid. If `has_prefix` is true, a mapping that sets `claim` must also
+    /// set `prefix`, which may be empty.
     fn mapping(&mut self, at: &str, mapping: &Mapping, has_prefix: bool) -> Option<Source> {
         match (mapping.claim.as_str(), mapping.expression.as_str()) {
             ("", "") => None,
@@ -301,7 +301,7 @@ impl Reader<'_> {
         extra.iter().enumerate().filter_map(one).collect()
     }
 
-    /// A username expression that uses `claims.email` requires a use of `claims.email_verified`.
+    /// If the username expression uses `claims.email`, checks that the configuration also uses `claims.email_verified`.
     fn check_mail(&mut self, at: &str, jwt: &Jwt) {
         let username = jwt.claim_mappings.username.expression.as_str();
         let extra = jwt.claim_mappings.extra.iter().map(|extra| extra.value_expression.as_str());

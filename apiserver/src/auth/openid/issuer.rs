@@ -123,7 +123,7 @@ impl Issuer {
         Ok(())
     }
 
-    /// Name, groups and UID.
+    /// Maps the claims to the user's name, groups and UID.
     fn identity(&self, claims: &Claims<'_>) -> Result<(String, Vec<String>, String), String> {
         let name = self.username.text(claims).map_err(|why| format!("oidc: username: {why}"))?;
         if name.is_empty() {

@@ -67,7 +67,7 @@ impl OpenId {
         Self::start_with(issuer, KEYS_PAUSE, shutdown)
     }
 
-    /// `pause` is the minimum interval between key fetches.
+    /// Like [`Self::start`], with `pause` as the minimum interval between key fetches.
     fn start_with(issuer: Issuer, pause: Duration, shutdown: CancellationToken) -> Arc<Self> {
         let own =
             Arc::new(Self { issuer, is_found: watch::Sender::default(), keys: watch::Sender::default(), wanted: Notify::new() });

@@ -1,7 +1,7 @@
 //! The currently trusted issuers, reloaded from the authentication configuration file.
 //!
 //! In: the issuers at startup and the file that listed them. Out: the current issuers. A changed file is reloaded; its issuers
-//! take effect once discovery has succeeded for all of them. An invalid file changes nothing.
+//! take effect once discovery has succeeded for all of them. If the file is invalid, the previous issuers are kept.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
@@ -37,7 +37,7 @@ pub struct ConfigurationFile {
 /// The issuers from one version of the configuration.
 struct IssuerSet {
     all: Arc<[Arc<OpenId>]>,
-    /// Cancels their background tasks.
+    /// Cancels the background tasks of these issuers.
     ended: CancellationToken,
 }
 

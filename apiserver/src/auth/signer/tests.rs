@@ -100,8 +100,8 @@ async fn external_signer_signs_tokens_and_rotates_keys() {
 
     *secret.lock() = Secret::new("two");
     let second = token(&handle).await;
-    assert!(is_good(&handle, &second).await, "a new key is asked for: {second}");
-    assert!(!is_good(&handle, &first).await, "the old one is none any more");
+    assert!(is_good(&handle, &second).await, "the rotated key is fetched: {second}");
+    assert!(!is_good(&handle, &first).await, "a token signed with the retired key is rejected");
 
     let wrong = "Internal error occurred: failed to generate token: while validating header: ";
     secret.lock().kind = "ABC";
@@ -112,14 +112,14 @@ async fn external_signer_signs_tokens_and_rotates_keys() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unavailable_signer_is_awaited_only_once() {
+async fn key_lookups_fail_fast_after_first_wait_for_unavailable_signer() {
     let folder = tempfile::tempdir().unwrap();
     let signer = Arc::new(Signer::new(&folder.path().join("signer")));
     let begun = tokio::time::Instant::now();
     let asked = futures::future::join_all((0..100).map(|_| signer.has("strange"))).await;
     assert!(asked.iter().all(|known| !known));
     let first = begun.elapsed();
-    assert!(first <= DEADLINE * 2, "all have waited together: {first:?}");
+    assert!(first <= DEADLINE * 2, "concurrent lookups share one wait: {first:?}");
     assert!(!signer.has("strange").await);
-    assert_eq!(begun.elapsed(), first, "it is not waited for a second time");
+    assert_eq!(begun.elapsed(), first, "a later lookup fails without waiting");
 }

@@ -63,7 +63,7 @@ pub(super) fn of_pod(namespace: &str, pod: &Value) -> Vec<Vertex> {
     found
 }
 
-/// Secrets needed to mount a volume source, as (namespace, name). An empty namespace means the pod's or claim's own.
+/// Secrets needed to mount a volume source, as (namespace, name). An empty namespace means the namespace of the pod or claim.
 fn volume_secrets(source: &Value) -> impl Iterator<Item = (&str, &str)> {
     const REFERENCES: [&str; 4] = ["secretRef", "nodePublishSecretRef", "nodeStageSecretRef", "nodeExpandSecretRef"];
     source.as_object().into_iter().flatten().flat_map(|(kind, source)| {

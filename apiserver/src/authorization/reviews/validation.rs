@@ -55,7 +55,7 @@ fn check(spec: &Spec, about_self: bool, errors: &mut Errors) {
     }
 }
 
-/// Unknown operators are allowed, because the client may be newer than this server.
+/// Validates a field or label selector. Unknown operators are allowed, because the client may be newer than this server.
 fn check_selector(selector: &Selector, path: &str, errors: &mut Errors, check: fn(&At<'_>, &mut Errors)) {
     let requirements = selector.requirements.as_deref().unwrap_or_default();
     match (selector.raw_selector.is_empty(), requirements.is_empty()) {

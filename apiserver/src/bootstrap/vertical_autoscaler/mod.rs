@@ -1,6 +1,6 @@
 //! Installs the CRDs and the roles of the Vertical Pod Autoscaler, if its admission plugin is enabled.
 //!
-//! Invariant: a CRD is only ever created, so one that an administrator installed or changed stays as it is.
+//! Invariant: existing CRDs are never overwritten, so a CRD that an administrator installed or changed is preserved.
 
 use std::time::Duration;
 
@@ -81,7 +81,7 @@ async fn maintain_crds(handle: Handle) {
     }
 }
 
-/// Creates a CRD and releases the ownership of its spec, so that a server-side apply of upstream's CRD meets no conflict.
+/// Creates a CRD and removes its spec from `managedFields`, so that a server-side apply of the upstream CRD does not conflict.
 async fn create(handle: &Handle, manifest: &str) -> Result<(), String> {
     let crd = kontiki_yaml::decode(manifest.as_bytes())?.value;
     let name = crd["metadata"]["name"].as_str().unwrap_or_default();
@@ -90,7 +90,8 @@ async fn create(handle: &Handle, manifest: &str) -> Result<(), String> {
     if created.0 != 201 {
         return exists(created);
     }
-    // With no entry at all, the first apply would attribute every field to the manager `before-first-apply`.
+    // Keep one `managedFields` entry. Without any, the first apply would attribute every field to the manager
+    // `before-first-apply`.
     let owner = json!({
         "manager": "kontiki", "operation": "Update", "apiVersion": crd["apiVersion"], "fieldsType": "FieldsV1",
         "fieldsV1": { "f:metadata": { "f:annotations": { ".": {} } } },

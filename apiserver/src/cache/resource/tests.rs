@@ -41,7 +41,7 @@ fn window_returns_each_later_event_once() {
 }
 
 #[test]
-fn reading_evicted_events_fails_with_too_old() {
+fn reading_evicted_events_fails_with_too_old_error() {
     let cache = cache();
     let mut slow = cache.window_after(0).unwrap();
     for revision in 1..=(WINDOW_EVENTS_MAX as i64 + 1) {
@@ -125,11 +125,11 @@ fn write_notifies_only_matching_label_watchers() {
     cache.delete("/registry/configmaps/a/x", 3);
     assert_eq!([&watchers[7], &watchers[8], &watchers[9]].map(taken), [vec![1, 2], vec![2, 3], vec![]]);
     assert_eq!([&everywhere, &elsewhere, &tier].map(taken), [vec![1, 2], vec![], vec![1, 2, 3]]);
-    assert_eq!(taken(&watch("a", "app=7", 1)), [2], "who comes later finds it in the window");
+    assert_eq!(taken(&watch("a", "app=7", 1)), [2], "a later watcher replays the event from the window");
 }
 
 #[test]
-fn slow_watcher_gets_too_old() {
+fn slow_watcher_gets_resource_version_too_old_error() {
     let cache = Arc::new(cache());
     let slow = cache.subscribe(Interest::Everything, 0).unwrap();
     for revision in 1..=(WINDOW_EVENTS_MAX as i64 + 2) {
@@ -139,7 +139,7 @@ fn slow_watcher_gets_too_old() {
 }
 
 #[test]
-fn watcher_gets_too_old_after_cache_reset() {
+fn watcher_gets_resource_version_too_old_error_after_cache_reset() {
     let cache = Arc::new(cache());
     let watcher = cache.subscribe(Interest::Everything, 0).unwrap();
     // The window lacks the events between the old and the new state.
@@ -149,7 +149,7 @@ fn watcher_gets_too_old_after_cache_reset() {
 }
 
 #[test]
-fn take_never_splits_a_revision() {
+fn event_batch_never_splits_a_revision() {
     let cache = Arc::new(cache());
     let slow = cache.subscribe(Interest::Everything, 0).unwrap();
     for (name, revision) in [("x", 5), ("y", 5), ("z", 5), ("x", 6)] {

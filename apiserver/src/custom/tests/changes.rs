@@ -18,7 +18,7 @@ async fn watch_ends_when_crd_spec_changes() {
     assert!(watch.frame().await.is_some());
     assert_eq!(ask(&handle, Method::PATCH, DEFINITION, json!({"metadata": {"labels": {"a": "b"}}})).await.0, 200);
     assert_eq!(ask(&handle, Method::PATCH, &format!("{FOOS}/a"), json!({"spec": {"size": 2}})).await.0, 200);
-    assert!(watch.frame().await.is_some(), "its labels say nothing of its objects");
+    assert!(watch.frame().await.is_some(), "a change to the CRD's labels does not end the watch");
     let versions = [definition()["spec"]["versions"][0].clone()];
     assert_eq!(ask(&handle, Method::PATCH, DEFINITION, json!({"spec": {"versions": versions}})).await.0, 200);
     let ended = tokio::time::timeout(std::time::Duration::from_secs(20), watch.collect()).await;
@@ -86,7 +86,7 @@ async fn conversion_is_cached_per_object_and_version() {
         let (first, stored) = (read().await, server.storage.get_cached(resource, "default", "a").unwrap());
         let known = stored.served(&resource.strategy.custom().unwrap()).unwrap();
         assert!(Arc::ptr_eq(&first, &known) && Arc::ptr_eq(&first, &read().await), "{version}");
-        assert_eq!(Arc::ptr_eq(&first, &stored), version == "v1", "what is served as it is stored takes no more room");
+        assert_eq!(Arc::ptr_eq(&first, &stored), version == "v1", "the storage version is served without copying the object");
     }
 }
 

@@ -89,7 +89,7 @@ async fn cached_conversions_are_served_while_webhook_is_down() {
     webhook.questions();
     assert_eq!((list().await, webhook.questions()), ((200, vec![json!(1), json!(2)]), 1));
     webhook.convert(&handle, &["v1", "v1beta1"]).await;
-    assert_eq!((list().await.0, webhook.questions()), (200, 1), "another definition may convert otherwise");
+    assert_eq!((list().await.0, webhook.questions()), (200, 1), "a CRD update invalidates the cached conversions");
 }
 
 #[tokio::test]
@@ -109,7 +109,7 @@ async fn watchers_share_one_webhook_call() {
     let (mut one, mut other) = (watch().await, watch().await);
     let (state, same) = (lines(&mut one, 2).await, lines(&mut other, 2).await);
     assert!(state == same && state.contains("\"name\":\"a\"") && state.contains("\"name\":\"b\""), "{state} {same}");
-    assert_eq!(webhook.questions(), 1, "the state is converted together, and for both");
+    assert_eq!(webhook.questions(), 1, "one webhook call converts the initial objects for both watchers");
     ask(&handle, Method::PATCH, &format!("{FOOS}/a"), json!({"spec": {"size": 2}})).await;
     let (one, other) = tokio::join!(lines(&mut one, 1), lines(&mut other, 1));
     assert_eq!((one == other, webhook.questions()), (true, 1));

@@ -60,7 +60,7 @@ pub struct Service {
 }
 
 impl Service {
-    /// Does not contact the plugin.
+    /// Creates the provider without contacting the plugin.
     pub fn new(address: Address) -> Self {
         Self { plugin: Plugin::new(address), state: Mutex::default(), seeds: Mutex::default() }
     }

@@ -21,7 +21,7 @@ pub struct Address {
     pub name: String,
     /// Unix socket path. A leading `@` denotes an abstract socket.
     pub path: PathBuf,
-    /// Applies to each call.
+    /// Timeout of each call to the plugin.
     pub timeout: Duration,
 }
 
@@ -58,7 +58,8 @@ impl Plugin {
         self.call("Decrypt", metrics, Box::pin(client.decrypt(request))).await
     }
 
-    /// Callers box `call`, which would otherwise enlarge the future of every request for an encrypted object.
+    /// Runs a call with the timeout and records its metrics. Callers box `call`, which would otherwise enlarge the future of
+    /// every request for an encrypted object.
     async fn call<T>(
         &self,
         method: &str,

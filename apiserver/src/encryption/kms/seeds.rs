@@ -109,6 +109,6 @@ mod tests {
         }
         assert_eq!(tried, [0, 20, 60, 140, 170, 190]);
         seeds.put(id(0), Ok(Arc::new(DataKey::generate().0)));
-        assert!(!seeds.try_again(start, true), "nothing is left to try");
+        assert!(!seeds.try_again(start, true), "no failed seed remains to retry");
     }
 }

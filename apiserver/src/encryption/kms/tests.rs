@@ -125,7 +125,7 @@ async fn key_change_rotates_seed_and_expired_seed_fails_writes() {
     service.check(&metrics).await.unwrap();
     let first = seal(Timestamp::now()).unwrap();
     service.check(&metrics).await.unwrap();
-    assert_eq!(source(&seal(Timestamp::now()).unwrap()), source(&first), "the key is the same");
+    assert_eq!(source(&seal(Timestamp::now()).unwrap()), source(&first), "the seed is reused while the key ID is unchanged");
     *key.lock() = "two".to_owned();
     service.check(&metrics).await.unwrap();
     let second = seal(Timestamp::now()).unwrap();
@@ -137,7 +137,7 @@ async fn key_change_rotates_seed_and_expired_seed_fails_writes() {
     running.cancel();
     key.lock().clear();
     assert!(service.check(&metrics).await.is_err());
-    assert!(seal(Timestamp::now()).is_ok(), "it goes on for a while");
+    assert!(seal(Timestamp::now()).is_ok(), "writes succeed until the seed expires");
     let later = Timestamp::now() + SignedDuration::from_mins(4);
     assert!(seal(later).unwrap_err().starts_with("encryptedDEKSource with keyID hash \"sha256:"));
 }

@@ -169,7 +169,11 @@ mod tests {
             let Outcome::Remove(shown, _) = outcome("pods", "", pod, options) else { panic!() };
             let metadata = &shown["metadata"];
             let end = (&metadata["deletionTimestamp"], &metadata["deletionGracePeriodSeconds"]);
-            assert_eq!(end, (&json!("1970-01-01T00:00:00Z"), &json!(0)), "who ends it sees it ended");
+            assert_eq!(
+                end,
+                (&json!("1970-01-01T00:00:00Z"), &json!(0)),
+                "an immediately removed pod has a deletion timestamp and a zero grace period"
+            );
         }
     }
 
@@ -191,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn propagation_leaves_a_finalizer_and_a_namespace_waits_for_its_contents() {
+    fn foreground_delete_adds_finalizer_and_namespace_delete_sets_terminating() {
         let foreground = Options { propagation: Some(Propagation::Foreground), ..Options::default() };
         let Outcome::Store(object, _) = outcome("deployments", "apps", json!({"metadata": {}}), &foreground) else { panic!() };
         assert_eq!(object["metadata"]["finalizers"], json!(["foregroundDeletion"]));

@@ -111,7 +111,7 @@ async fn invalid_apply_requests_are_rejected() {
     let forced = merge(&handle, &format!("{MAPS}/a?force=true"), &json!({})).await;
     assert_eq!(forced.code, StatusCode::UNPROCESSABLE_ENTITY);
     let created = post(&handle, &format!("{MAPS}?force=true"), &config_map("forced")).await;
-    assert_eq!(created.code, StatusCode::CREATED, "only patches know the parameter");
+    assert_eq!(created.code, StatusCode::CREATED, "a create ignores the force parameter");
     let other = apply(&handle, &format!("{MAPS}/b"), "fieldManager=x", &config).await.json();
     assert_eq!(other["message"], "the name of the object (a) does not match the name on the URL (b)");
     let cbor =
@@ -148,7 +148,7 @@ async fn field_ownership_is_tracked_across_api_versions() {
     assert_eq!(message, "Apply failed with 1 conflict: conflict with \"one\": .spec.targetCPUUtilizationPercentage");
     let forced = apply(&handle, &path("v2"), "fieldManager=two&force=true", &other).await.json();
     assert_eq!(managers(&forced), ["one Apply ", "two Apply "]);
-    // An update through v1 takes the CPU target from its v2 manager.
+    // An update through v1 takes ownership of the CPU target from the manager that applied it through v2.
     let changed = merge(&handle, &path("v1"), &json!({"spec": {"targetCPUUtilizationPercentage": 70}})).await.json();
     assert_eq!(managers(&changed), ["one Apply ", "tool Update "], "{changed}");
     assert_eq!(get(&handle, &path("v2")).await.json()["spec"]["metrics"], metric(70));

@@ -2,7 +2,8 @@
 
 use super::*;
 
-/// Creates `class` as the default and checks that later objects with `spec` get it in `field`, unless they set another class.
+/// Creates `class` as the default class. Checks that objects created afterwards from `spec` have `field` set to its name, unless
+/// they specify another class.
 async fn check_default(classes: &str, class: &Value, objects: &str, spec: &Value, field: &str) {
     let handle = testing::server().await;
     let class_of = async |name: &str, own: Option<&str>| {
@@ -23,7 +24,7 @@ async fn check_default(classes: &str, class: &Value, objects: &str, spec: &Value
 }
 
 #[tokio::test]
-async fn a_claim_that_names_no_class_gets_the_default_one() {
+async fn pvc_without_class_gets_default_storage_class() {
     let metadata = json!({"name": "usual", "annotations": {"storageclass.kubernetes.io/is-default-class": "true"}});
     let class = json!({"metadata": metadata, "provisioner": "example.com/disks"});
     let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
@@ -32,7 +33,7 @@ async fn a_claim_that_names_no_class_gets_the_default_one() {
 }
 
 #[tokio::test]
-async fn an_ingress_that_names_no_class_gets_the_default_one() {
+async fn ingress_without_class_gets_default_ingress_class() {
     let metadata = json!({"name": "usual", "annotations": {"ingressclass.kubernetes.io/is-default-class": "true"}});
     let class = json!({"metadata": metadata, "spec": {"controller": "example.com/doors"}});
     let spec = json!({"defaultBackend": {"service": {"name": "web", "port": {"number": 80}}}});

@@ -58,5 +58,5 @@ async fn oidc_discovery_publishes_the_token_signing_key() {
     assert_eq!(keys.headers["content-type"], "application/jwk-set+json");
     let key = keys.json()["keys"][0].take();
     assert!(key["kid"].is_string() && key["kid"] == head["kid"], "{key} for {head}");
-    assert!(key["x"].is_string() && key["d"].is_null(), "the public half alone: {key}");
+    assert!(key["x"].is_string() && key["d"].is_null(), "only the public key is published: {key}");
 }

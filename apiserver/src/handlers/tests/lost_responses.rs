@@ -59,7 +59,10 @@ async fn create_with_lost_response_succeeds_despite_concurrent_writes() {
     let now = get(&handle, &format!("{MAPS}/a")).await.json();
     assert_eq!((created.code, &now["metadata"]["labels"]["l"]), (StatusCode::CREATED, &json!("1")), "{}", created.json());
     assert_eq!(created.json()["metadata"]["uid"], now["metadata"]["uid"]);
-    assert!(version(&created.json()) < version(&now), "it is told as it was created");
+    assert!(
+        version(&created.json()) < version(&now),
+        "the response contains the object as created, before the concurrent update"
+    );
 
     // A concurrently deleted object is not recreated.
     let (deleter, path) = (other.clone(), format!("{MAPS}/b"));
@@ -105,5 +108,5 @@ async fn delete_with_lost_response_keeps_recreated_object() {
         assert_eq!(post(&creator, MAPS, &config_map("a")).await.code, StatusCode::CREATED);
     });
     assert_eq!(delete(&handle, &format!("{MAPS}/a")).await.code, StatusCode::OK);
-    assert_eq!(get(&handle, &format!("{MAPS}/a")).await.code, StatusCode::OK, "the next one of that name is there");
+    assert_eq!(get(&handle, &format!("{MAPS}/a")).await.code, StatusCode::OK, "the recreated object is not deleted");
 }

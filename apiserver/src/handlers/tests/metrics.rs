@@ -13,7 +13,7 @@ fn has(page: &str, line: &str) {
 }
 
 #[tokio::test]
-async fn requests_are_counted_as_kubernetes_counts_them() {
+async fn request_metrics_match_kube_apiserver() {
     let handle = with_maps(&["a"]).await;
     get(&handle, MAPS).await;
     get(&handle, &format!("{MAPS}/a/nothing")).await;

@@ -27,7 +27,7 @@ async fn all_pages_of_a_list_share_one_revision() {
     let first = get(&handle, &format!("{MAPS}?limit=1")).await.json();
     let token = first["metadata"]["continue"].as_str().unwrap();
     let second = get(&handle, &format!("{MAPS}?limit=1&resourceVersion=0&continue={token}")).await.json();
-    assert_eq!(names(&second), ["b"], "who has begun with pages goes on with them");
+    assert_eq!(names(&second), ["b"], "the limit applies to a continued list even with resourceVersion=0");
 }
 
 #[tokio::test]
@@ -140,7 +140,7 @@ async fn remaining_item_count_is_tracked_per_list() {
 }
 
 #[tokio::test]
-async fn pods_are_listed_by_their_node_and_by_their_name() {
+async fn pod_list_filters_by_node_name_and_name_field_selectors() {
     let handle = with_maps(&[]).await;
     for (namespace, name, node) in [("default", "a", "n"), ("default", "b", ""), ("default", "c", "n"), ("kube-public", "a", "n")]
     {

@@ -63,7 +63,7 @@ async fn health_check_node_port_is_kept_while_traffic_policy_is_local() {
     let cluster = patch(json!({"spec": {"externalTrafficPolicy": "Cluster"}})).await.json();
     assert_eq!(cluster["spec"].get("healthCheckNodePort"), None, "{cluster}");
     let asked = |name: &str| service(name, json!({ "type": "NodePort", "ports": [{ "port": 80, "nodePort": port }] }));
-    assert_eq!(post(&handle, SERVICES, &asked("b")).await.code, StatusCode::CREATED, "it was given back");
+    assert_eq!(post(&handle, SERVICES, &asked("b")).await.code, StatusCode::CREATED, "the health check node port was released");
 }
 
 #[tokio::test]
@@ -97,7 +97,7 @@ async fn dual_stack_service_allocates_and_releases_one_ip_per_family() {
     let one = patch(json!({"spec": {"ipFamilyPolicy": "SingleStack"}})).await.json();
     assert_eq!((&one["spec"]["clusterIPs"], &one["spec"]["ipFamilies"]), (&json!([four]), &json!(["IPv4"])));
     assert_eq!((address(four).await.code, address(six).await.code), (StatusCode::OK, StatusCode::NOT_FOUND));
-    assert_eq!(post(&handle, SERVICES, &service("b", same)).await.code, StatusCode::CREATED, "it was given back");
+    assert_eq!(post(&handle, SERVICES, &service("b", same)).await.code, StatusCode::CREATED, "the IPv6 address was released");
     let again = patch(json!({"spec": {"ipFamilyPolicy": "RequireDualStack"}})).await.json();
     assert_eq!(again["spec"]["clusterIPs"][0], *four);
     let six = again["spec"]["clusterIPs"][1].clone();
@@ -116,7 +116,7 @@ async fn cluster_ip_can_come_from_an_added_service_cidr() {
     assert_eq!(post(&handle, SERVICES, &asked).await.json()["spec"]["clusterIPs"], json!(["203.0.113.10"]));
 }
 
-/// A Service with `count` ports. If `first` is set, their node ports are consecutive from it.
+/// A Service with `count` ports. If `first` is set, they request consecutive node ports starting at `first`.
 fn with_ports(name: &str, count: u64, first: Option<u64>) -> Value {
     let port = |port: u64| json!({ "name": format!("p{port}"), "port": 1 + port, "nodePort": first.map(|first| first + port) });
     service(name, json!({ "type": "NodePort", "ports": (0..count).map(port).collect::<Vec<_>>() }))

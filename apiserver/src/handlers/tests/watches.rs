@@ -123,7 +123,7 @@ async fn old_events_come_from_store_history_until_compacted() {
     large["data"]["k"] = "x".repeat(400_000).into();
     let then = version(&post(&handle, MAPS, &large).await.json());
     post(&handle, MAPS, &config_map("b")).await;
-    // More than the cache's window holds.
+    // Produce more events than the cache's window holds.
     for number in 0..CHANGES {
         label(&handle, "a", json!(number.to_string())).await;
     }
@@ -154,7 +154,7 @@ async fn old_events_come_from_store_history_until_compacted() {
 }
 
 #[tokio::test]
-async fn a_node_resumes_before_the_window_without_the_history_of_other_nodes() {
+async fn node_watch_resumes_before_cache_window_despite_other_nodes_compacted_events() {
     const PODS: &str = "/api/v1/namespaces/default/pods";
     let handle = testing::server().await;
     post(&handle, "/api/v1/namespaces/default/serviceaccounts", &json!({"metadata": {"name": "default"}})).await;
@@ -180,7 +180,7 @@ async fn a_node_resumes_before_the_window_without_the_history_of_other_nodes() {
         annotate("busy", format!("{number}{}", "x".repeat(200_000))).await;
     }
     handle.server().storage.catch_up().await.unwrap();
-    // A replay of all pods' changes would fail at the other node's compacted ones.
+    // Compact the other node's early changes, so that replaying the history of all pods would fail.
     compact(before_changes).await;
 
     let path = format!("/api/v1/pods?watch=true&fieldSelector=spec.nodeName%3Dquiet&resourceVersion={then}");
@@ -197,7 +197,11 @@ async fn a_node_resumes_before_the_window_without_the_history_of_other_nodes() {
 
     compact(modified).await;
     let error = watch_all(&handle, &path, "application/json").await.next().await.unwrap();
-    assert_eq!((&error["type"], &error["object"]["code"]), (&json!("ERROR"), &json!(410)), "the node's own changes are gone");
+    assert_eq!(
+        (&error["type"], &error["object"]["code"]),
+        (&json!("ERROR"), &json!(410)),
+        "the node's own changes have been compacted"
+    );
 }
 
 #[tokio::test]
@@ -349,7 +353,7 @@ async fn corrupted_object_fails_reads_and_watches_with_500() {
 }
 
 #[tokio::test]
-async fn per_user_watch_limit_rejects_excess_and_spares_other_users() {
+async fn per_user_watch_limit_returns_429_without_affecting_other_users() {
     let handle = with_maps(&["a"]).await;
     let greedy = UserInfo::authenticated("greedy", ["system:masters"]);
     let mut open = Vec::new();

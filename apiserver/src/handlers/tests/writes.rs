@@ -36,7 +36,11 @@ async fn resource_version_and_create_on_update_rules_depend_on_kind() {
     map["metadata"] = json!({"name": "x", "resourceVersion": "5"});
     assert_eq!(post(&handle, MAPS, &map).await.json()["message"], "resourceVersion should not be set on objects to be created");
     map["data"] = json!({"no key": "v"});
-    assert_eq!(post(&handle, MAPS, &map).await.code, StatusCode::UNPROCESSABLE_ENTITY, "what else is wrong comes first");
+    assert_eq!(
+        post(&handle, MAPS, &map).await.code,
+        StatusCode::UNPROCESSABLE_ENTITY,
+        "validation errors take precedence over the resourceVersion error"
+    );
     let text = json!({"apiVersion": "/v1", "kind": "ConfigMap", "metadata": {"name": "x", "resourceVersion": "none"}});
     let created = post(&handle, MAPS, &text).await;
     assert_eq!((created.code, &created.json()["apiVersion"]), (StatusCode::CREATED, &json!("v1")));
@@ -50,7 +54,7 @@ async fn a_dry_run_stores_nothing() {
     assert_eq!((created.code, &created.json()["metadata"]["resourceVersion"]), (StatusCode::CREATED, &Value::Null));
     let unclear = post(&handle, &format!("{MAPS}?dryRun="), &config_map("b")).await;
     let words = "CreateOptions.meta.k8s.io \"\" is invalid: dryRun: Unsupported value: [\"\"]: supported values: \"All\"";
-    assert_eq!(unclear.json()["message"], words, "no word is no reason to write");
+    assert_eq!(unclear.json()["message"], words, "an empty dryRun value must be rejected");
     let taken = post(&handle, &format!("{MAPS}?dryRun=All"), &config_map("a")).await;
     assert_eq!((taken.code, &taken.json()["reason"]), (StatusCode::CONFLICT, &json!("AlreadyExists")));
     assert_eq!(put(&handle, &format!("{MAPS}/a?dryRun=All"), &config_map("a")).await.code, StatusCode::OK);
@@ -88,7 +92,7 @@ async fn generated_name_conflicts_are_retried_up_to_eight_attempts() {
     store.forestall("/configmaps/default/web-", 7);
     let created = post(&handle, MAPS, &unnamed).await;
     assert_eq!(created.code, StatusCode::CREATED, "{}", created.json());
-    assert_eq!(names(&get(&handle, MAPS).await.json()).len(), 8, "seven of others, and its own");
+    assert_eq!(names(&get(&handle, MAPS).await.json()).len(), 8, "seven conflicting objects plus the created object");
     store.forestall("/configmaps/default/web-", 8);
     let refused = post(&handle, MAPS, &unnamed).await.json();
     assert_eq!((&refused["reason"], &refused["details"]["retryAfterSeconds"]), (&json!("AlreadyExists"), &json!(1)));
@@ -157,7 +161,11 @@ async fn duplicate_fields_produce_warnings_or_strict_errors() {
     assert!(warnings(&patched)[0].contains("duplicate field"), "{:?}", warnings(&patched));
     let wrong = r#"{"data": {"no key": "x"}, "more": 1}"#;
     let refused = testing::send(&handle, Method::PATCH, &format!("{MAPS}/a"), &merge, wrong).await;
-    assert_eq!((refused.code, warnings(&refused).len()), (StatusCode::UNPROCESSABLE_ENTITY, 1), "a refusal warns as well");
+    assert_eq!(
+        (refused.code, warnings(&refused).len()),
+        (StatusCode::UNPROCESSABLE_ENTITY, 1),
+        "a rejected request also returns warnings"
+    );
 }
 
 #[tokio::test]
@@ -249,7 +257,7 @@ async fn pod_subresource_patch_with_wrong_uid_is_rejected() {
     for part in ["status", "ephemeralcontainers", "resize"] {
         let refused = patch(part, &json!("another")).await;
         let words = "Pod \"a\" is invalid: metadata.uid: Invalid value: \"another\": field is immutable";
-        assert_eq!(refused["message"], words, "{part}: a kubelet may speak of the pod before, whose name this one has");
+        assert_eq!(refused["message"], words, "{part}: a kubelet may send a patch for an earlier pod with the same name");
     }
     assert_eq!(patch("status", &pod["metadata"]["uid"]).await["status"]["phase"], "Failed");
 }

@@ -13,17 +13,18 @@ use crate::{
     storage::keys,
 };
 
-/// The status of a watch that resumes before the compacted revision.
+/// The 410 error for a watch that resumes before the compacted revision.
 fn too_old(version: i64, compacted: i64) -> Status {
     Status::expired(format!("too old resource version: {version} ({compacted})"))
 }
 
-/// Whether compaction has removed the previous state of a changed or deleted object, which decides the type of its event.
+/// Whether compaction has removed the previous state of a changed or deleted object. That state is needed to determine the event
+/// type.
 fn lacks_past(event: &mvccpb::Event) -> bool {
     event.prev_kv.is_none() && event.kv.as_ref().is_some_and(|kv| kv.version != 1)
 }
 
-/// Rebuilds the store's events from each key's value at and before its revision.
+/// Rebuilds the store's events by reading each changed key at the revision of the change and at the preceding revision.
 async fn read_events(kv: &dyn Kv, changes: &[ChangedKey]) -> Result<Vec<mvccpb::Event>, StoreError> {
     let mut events = Vec::with_capacity(changes.len());
     for change in changes {
@@ -43,7 +44,7 @@ async fn read_events(kv: &dyn Kv, changes: &[ChangedKey]) -> Result<Vec<mvccpb::
 }
 
 impl Watch {
-    /// Sends the events that have left the window, and subscribes to the cache for the rest.
+    /// Sends the events that are older than the cache's window, then subscribes to the cache for later events.
     pub(super) async fn catch_up(&mut self) -> Result<Subscription, Ended> {
         self.send_node_changes().await?;
         match self.cache.subscribe(self.interest.clone(), self.reached) {
@@ -52,11 +53,12 @@ impl Watch {
         }
     }
 
-    /// Advances a watch of one node's objects by reading only their changes. It stops at the first revision that it cannot read.
+    /// Advances a watch of one node's objects by reading only those objects' changes from the store. Stops at the first
+    /// unreadable revision.
     async fn send_node_changes(&mut self) -> Result<(), Ended> {
         let Some((changes, mut complete)) = self.cache.node_changes(&self.interest, self.reached) else { return Ok(()) };
         for of_revision in changes.chunk_by(|one, next| one.revision == next.revision) {
-            // A watch resumes after a revision, so it must send all of one or none.
+            // Watches resume at revision boundaries, so send either all events of a revision or none.
             let read = tokio::time::timeout_at(self.deadline, read_events(&*self.storage.kv, of_revision));
             let Ok(events) = read.await.map_err(|_| Ended)? else {
                 complete = self.reached;
@@ -71,7 +73,7 @@ impl Watch {
         self.send().await
     }
 
-    /// Sends changes out of the store's history, until the cache's window has the next one.
+    /// Streams events from the store's history until the next event is within the cache's window.
     async fn follow_history(&mut self) -> Result<Subscription, Ended> {
         let (key, range_end) = match &self.interest {
             Interest::Object(key) => (key.as_str(), Bytes::new()),

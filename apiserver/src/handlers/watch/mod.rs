@@ -106,7 +106,7 @@ pub async fn run(server: &ApiServer, call: &Call, resource: &'static Resource) -
     if state {
         server.storage.all_readable(resource, &watch.prefix)?;
     }
-    // Take the token after the sync, so that earlier CRD changes do not end this watch.
+    // Get the cancellation token after the sync, so that earlier CRD changes do not end this watch.
     let closed = cache.closed();
     let shutdown = server.shutdown.clone();
     let mut cut_off = server.storage.cut_off.clone();
@@ -213,7 +213,7 @@ impl Watch {
         }
     }
 
-    /// Streams events from the cache. Returns `Ok` if the watcher falls out of the window.
+    /// Streams events from the cache. Returns `Ok` if the watcher lags so far that its next event has left the cache's window.
     async fn follow_cache(&mut self, subscription: &Subscription) -> Result<(), Ended> {
         let mut next_bookmark = Instant::now() + BOOKMARK_PERIOD.mul_f64(rand::random_range(0.5..1.0));
         next_bookmark = next_bookmark.min(self.last_bookmark());
@@ -280,7 +280,7 @@ impl Watch {
     }
 
     async fn write_event(&mut self, event: &Event) -> Result<(), Ended> {
-        // A revision may have changed several objects.
+        // Events at `reached` are not skipped, because one revision may change several objects.
         if event.revision <= self.known || event.revision < self.reached {
             return Ok(());
         }

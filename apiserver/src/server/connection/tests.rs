@@ -110,9 +110,9 @@ async fn idle_connections_are_closed_but_watches_stay_open() {
         let end = tokio::time::timeout(DEADLINE, stream.read(&mut [0])).await;
         assert_eq!(end.unwrap().unwrap(), 0);
     }
-    assert!(tokio::time::timeout(3 * PATIENCE, &mut connection).await.is_err(), "a watch is open");
+    assert!(tokio::time::timeout(3 * PATIENCE, &mut connection).await.is_err(), "a connection with an open watch must stay open");
     drop(events);
-    assert!(tokio::time::timeout(DEADLINE, &mut connection).await.is_ok(), "the connection is idle");
+    assert!(tokio::time::timeout(DEADLINE, &mut connection).await.is_ok(), "the idle connection must be closed");
     drop(asks);
 }
 

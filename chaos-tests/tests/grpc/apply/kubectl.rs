@@ -20,7 +20,7 @@ spec:
   - {name: v1, served: true, storage: true, schema: {openAPIV3Schema: {type: object, x-kubernetes-preserve-unknown-fields: true}}}
 ";
 
-/// Lines that end with `# 1` or `# 2` are only in that version.
+/// Two versions of a manifest. A line that ends with `# 1` or `# 2` belongs only to version 1 or 2, respectively.
 const APP: &str = r#"
 # An empty document.
 ---
@@ -106,10 +106,10 @@ pub fn commands_match(host: &Host) -> Result<()> {
     many(host).context("many objects")
 }
 
-/// Runs a command with both programs. Their exit codes and standard output must be equal.
+/// Runs a command with both `kontiki` and kubectl. Their exit codes and standard output must be equal.
 fn same(host: &Host, line: &str) -> Result<Run> {
     let (ours, theirs) = (kontiki(host, &format!("{line} -n ours"))?, kubectl(host, &format!("{line} -n theirs"))?);
-    // kubectl names the namespace of a deleted object since 1.34.
+    // kubectl 1.34 and later prints the namespace of a deleted object.
     let (left, right) = (ours.stdout.replace(" from ours namespace", ""), theirs.stdout.replace(" from theirs namespace", ""));
     ensure!(ours.code == theirs.code && left == right, "{line}:\n{ours:#?}\n{theirs:#?}");
     Ok(ours)
@@ -146,7 +146,7 @@ fn apply(host: &Host) -> Result<()> {
     }
     rolled_out(host)?;
 
-    // Fields that another command wrote last: `replicas` is overwritten, and `minReadySeconds` is removed.
+    // Change fields outside of `apply`. The next `apply` must overwrite `replicas` and remove `minReadySeconds`.
     same(host, "scale deployment/web --replicas=2")?.expect(0, &["deployment.apps/web scaled"])?;
     for namespace in ["ours", "theirs", "mixed"] {
         kubectl(

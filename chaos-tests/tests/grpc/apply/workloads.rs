@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 
 use super::{kontiki, words};
 
-/// A workload with one pod. The fields of `container` replace those of a container that sleeps.
+/// Builds a single-pod workload whose container sleeps. Fields in `container` override the container's defaults.
 fn workload(kind: &str, name: &str, container: &Value) -> Value {
     let mut main = json!({"name": "main", "image": TINY, "command": ["sh", "-c", "sleep 1000"]});
     container.as_object().into_iter().flatten().for_each(|(field, value)| main[field] = value.clone());
@@ -96,7 +96,7 @@ pub fn wait_and_atomic(host: &Host) -> Result<()> {
     Ok(())
 }
 
-/// Applies one workload for each way of being stuck, and presses Ctrl-C once every cause was shown.
+/// Applies workloads that are each stuck for a different reason, and sends SIGINT once every reason has been reported.
 fn interrupt_when_stuck(host: &Host, changed: Value) -> Result<()> {
     let deployment = |name: &str, container: Value| workload("Deployment", name, &container);
     let mut with_claim = deployment("claim", json!({}));

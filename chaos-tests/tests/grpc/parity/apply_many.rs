@@ -1,4 +1,4 @@
-//! `ApplyMany` gives the results of applying its objects one after another.
+//! `ApplyMany` returns the same results as applying its objects sequentially.
 
 use anyhow::{Context, Result, bail, ensure};
 use futures::{SinkExt, TryStreamExt};

@@ -1,4 +1,4 @@
-//! The table of requests. Each case builds on the state that the earlier ones have left in its namespace.
+//! The table of parity test requests. Each case depends on the state that earlier cases left in the namespace.
 
 use std::fmt;
 
@@ -81,7 +81,7 @@ impl Case {
     }
 }
 
-/// An object with further top-level fields.
+/// Builds an object by adding the type, namespace and name to `fields`.
 pub fn object(api_version: &str, kind: &str, namespace: &str, name: &str, mut fields: Value) -> Value {
     (fields["apiVersion"], fields["kind"], fields["metadata"]["name"]) = (api_version.into(), kind.into(), name.into());
     if !namespace.is_empty() {

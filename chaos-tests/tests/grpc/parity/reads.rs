@@ -75,7 +75,7 @@ async fn watches(server: &Server) -> Result<()> {
                 }
             };
             ensure!(decoded["metadata"]["resourceVersion"] == event.resource_version, "{decoded}");
-            // Each watch's bookmark has the version at which that watch began.
+            // Compare only the annotations of bookmarks: each watch started at a different resourceVersion.
             ensure!(decoded["metadata"]["annotations"] == metadata["annotations"], "{decoded}");
             ensure!(is_bookmark || decoded == expected["object"], "{decoded}");
         }
@@ -85,7 +85,7 @@ async fn watches(server: &Server) -> Result<()> {
         ensure!(event.r#type == kind && names == Vec::from_iter(metadata["name"].as_str()), "{table:?}");
         ensure!(table.columns.is_empty() == (index > 0) && !table.resource_version.is_empty(), "{table:?}");
     }
-    // The audit event of a watch completes when the server has released it.
+    // A watch's final audit event is logged only after the server closes the stream.
     drop(streams);
     ensure!(server.audit_event("watch-Json").await?["requestURI"] == format!("{PATH}?{query}"));
 

@@ -1,4 +1,4 @@
-//! Sends a case over REST or gRPC, and returns its result in a form that can be compared.
+//! Sends a test case over REST or gRPC, and returns the result in a protocol-independent form.
 
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
@@ -38,7 +38,7 @@ pub struct ProtobufList {
     pub items: Vec<Bytes>,
 }
 
-/// The field that all kinds have in common. For a Status, the name is its empty `selfLink`.
+/// Decodes only `metadata`, which all kinds have. For a Status, `name` maps to the `selfLink` field, which is empty.
 #[derive(Message)]
 struct Named {
     #[prost(message, required, tag = "1")]
@@ -55,12 +55,13 @@ pub fn unwrap_envelope(bytes: &[u8]) -> Result<Unknown> {
     Ok(Unknown::decode(bytes.strip_prefix(b"k8s\0").context("not Kubernetes protobuf")?)?)
 }
 
-/// The type and name of a protobuf object. Its other bytes contain UIDs and times; `reads` compares those of one object.
+/// Returns the type and name of a protobuf object. The other fields are omitted because UIDs and timestamps differ between runs;
+/// the `reads` module compares the full bytes of a single object.
 fn summary(api_version: &str, kind: &str, raw: &[u8]) -> Result<Value> {
     Ok(json!([api_version, kind, Named::decode(raw)?.metadata.name]))
 }
 
-/// One pass over the table.
+/// One run of all test cases, with its own encoding and namespace.
 pub struct Run<'a> {
     pub server: &'a Server,
     pub encoding: Encoding,
@@ -93,7 +94,7 @@ impl Run<'_> {
         let segments = [root, &group, &version, scope, &namespace, &resource, case.name, &subresource];
         let path = segments.into_iter().filter(|segment| !segment.is_empty()).collect::<Vec<_>>().join("/");
         let path = if case.query.is_empty() { path } else { format!("{path}?{}", case.query) };
-        // gRPC's errors are JSON in every encoding.
+        // Request errors as JSON, because gRPC returns a JSON Status regardless of the encoding.
         let is_protobuf = self.encoding == Encoding::Protobuf && case.code < 300;
         let accept = if is_protobuf { format!("{PROTOBUF}, application/json") } else { "application/json".to_owned() };
         let request = self.server.http(case.user, method, &path).header("content-type", media_type).header("accept", accept);

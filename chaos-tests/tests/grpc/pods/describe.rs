@@ -23,7 +23,7 @@ pub fn layouts(host: &Host) -> Result<()> {
         "rs -A -l app=web",
     ] {
         let line = format!("describe {objects}");
-        // The objects change between the two commands until the cluster has settled.
+        // Retry, because objects may change between the two commands until the cluster has settled.
         eventually(DEADLINE, &line, || {
             let (theirs, ours) = (theirs(host, &line)?, ours(host, &line)?);
             ensure!((ours.code, theirs.code) == (Some(0), Some(0)), "{ours:?}\n{theirs:?}");

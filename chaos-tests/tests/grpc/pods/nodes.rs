@@ -18,7 +18,7 @@ pub fn top(host: &Host) -> Result<()> {
         "top pod rich --containers",
         "top pods -A -l app=web --sum",
     ] {
-        // The server may take a new reading between the two commands.
+        // Retry, because the server may scrape new metrics between the two commands.
         eventually(DEADLINE, line, || Ok(Some(same(host, line)?).filter(|outcome| outcome.stdout.contains("Mi"))))?;
     }
     ensure!(ours(host, "top node")?.stdout.starts_with("NAME       CPU(cores)   CPU(%)   MEMORY(bytes)   MEMORY(%)"));

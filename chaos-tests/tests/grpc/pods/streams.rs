@@ -31,7 +31,7 @@ impl Background {
         Ok(Self { process: Running::start(host.command(&words(line)).stderr(file.try_clone()?).stdout(file))?, output })
     }
 
-    /// Waits until the output contains `part`, and returns all of it.
+    /// Waits until the output contains `part`, and returns the whole output.
     pub fn prints(&self, part: &str) -> Result<String> {
         eventually(DEADLINE, part, || {
             let text = String::from_utf8_lossy(&fs::read(&self.output)?).into_owned();
@@ -77,7 +77,7 @@ pub fn logs(host: &Host) -> Result<()> {
     followed.prints("/web] later\n").map(drop)
 }
 
-/// `agent-1` is both a node and a pod.
+/// Tests `kontiki logs` for nodes. The name `agent-1` is ambiguous: both a node and a pod have it.
 pub fn node_logs(host: &Host) -> Result<()> {
     ensure!(ours(host, "logs server-1")?.stdout.contains("==> server <=="));
     ensure!(ours(host, "logs agent-1")?.stdout.contains("INFO"));
@@ -87,14 +87,14 @@ pub fn node_logs(host: &Host) -> Result<()> {
     fails(host, "logs pod/rich --part agent", "--part applies only to a node")?;
     fails(host, "logs agent-9", "it has server-1, agent-1")?;
 
-    // A user without root has a copy of the kubeconfig, and cannot read the state directory.
+    // Simulate a non-root user who has a copy of the kubeconfig but cannot read the state directory.
     let public = tempfile::tempdir()?;
     fs::set_permissions(public.path(), fs::Permissions::from_mode(0o755))?;
     fs::write(public.path().join("kubeconfig"), fs::read(host.directory().join("kubeconfig"))?)?;
     fs::create_dir(public.path().join("state"))?;
     fs::set_permissions(public.path().join("state"), fs::Permissions::from_mode(0o700))?;
     let unprivileged = |line: &str| {
-        // The binary may be in a directory that only its owner can enter, so it is started through a descriptor.
+        // Execute the binary through a file descriptor, because the unprivileged user may not have access to its directory.
         let mut command = Command::new("/proc/self/fd/0");
         command.stdin(File::open(host.command(&[]).get_program())?).args(words(line)).current_dir("/").uid(65534).gid(65534);
         command.env("KUBECONFIG", public.path().join("kubeconfig")).env("KONTIKI_STATE", public.path().join("state"));
@@ -141,7 +141,7 @@ pub fn port_forward(host: &Host) -> Result<()> {
     };
     let service = Background::start(host, "port-forward service/web web")?;
     service.prints("Forwarding from 127.0.0.1:80 -> 8080\n")?;
-    // All connections are open before the first is used, in reverse order.
+    // Open all connections first, then use them in reverse order.
     let sockets = (0..40).map(|_| connect("127.0.0.1", 80)).collect::<Result<Vec<_>>>()?;
     sockets.into_iter().rev().try_for_each(fetch)?;
     service.prints("Handling connection for 80\n")?;

@@ -1,5 +1,5 @@
-//! An HTTPS proxy for the test's S3 server that adds the restrictions of other servers: a part needs a checksum, as in a bucket
-//! with Object Lock, and `DeleteObjects` is not implemented.
+//! An HTTPS proxy for the test's S3 server that simulates restrictions of other S3 implementations: each part of a multipart
+//! upload requires a checksum, as in a bucket with Object Lock, and `DeleteObjects` is not implemented.
 
 use std::{
     io::{self, BufRead, BufReader, Read, Write},

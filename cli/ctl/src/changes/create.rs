@@ -40,7 +40,7 @@ pub struct Arguments {
 }
 
 impl Arguments {
-    /// Creates the objects, and continues after one that fails.
+    /// Creates the objects, continuing past failures.
     pub async fn run(self, session: &Session) -> Result<ExitCode> {
         let mut reporter = Reporter::new(&self.output, self.dry_run.mode)?;
         let manifests = self.input.read()?;

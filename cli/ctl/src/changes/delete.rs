@@ -88,7 +88,7 @@ pub struct Arguments {
 }
 
 impl Arguments {
-    /// Deletes the objects, and continues after one that fails.
+    /// Deletes the objects, continuing past failures.
     pub async fn run(self, session: &Session) -> Result<ExitCode> {
         let options = self.options()?;
         let mut reporter = Reporter::new(&OutputFlags { output: self.output.clone(), ..Default::default() }, self.dry_run.mode)?;
@@ -161,7 +161,7 @@ impl Arguments {
         })
     }
 
-    /// Returns the object if it is still terminating.
+    /// Deletes the object, and returns it if it is still terminating.
     async fn delete(&self, session: &Session, object: &Object, options: &api::DeleteOptions) -> Result<Option<Object>> {
         if self.dry_run.mode == DryRun::Client {
             return Ok(None);

@@ -33,7 +33,7 @@ pub struct Kinds {
 }
 
 impl Kinds {
-    /// Records that an object was stored.
+    /// If the stored object is a CRD, records that its kinds are expected to appear in discovery.
     pub fn stored(&mut self, object: &Value) {
         self.expected.extend(defined_by(object));
     }

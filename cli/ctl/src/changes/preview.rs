@@ -1,4 +1,5 @@
-//! Previews a new object whose dry run fails only because it needs an earlier object of the same input, which was not stored.
+//! Previews a new object whose dry run fails only because it depends on an earlier manifest of the same input, such as its
+//! Namespace or CRD, which a dry run does not store.
 
 use anyhow::{Error, Result};
 use kontiki_api::object::meta;
@@ -11,7 +12,8 @@ use crate::{dry_run::DryRun, error, manifest::Manifest, output, session::Session
 /// Substitute for a namespace that is not created yet: it always exists, and has no quotas, limits or workloads.
 const EMPTY_NAMESPACE: &str = "kube-node-lease";
 
-/// Returns the object as `apply` would create it after the `created` ones, or else `error`, the result of its dry run.
+/// Returns the object as `apply` would create it once the `created` objects exist. Returns the dry run's `error` if it has
+/// another cause.
 pub async fn dependent(
     session: &Session,
     manifest: &Manifest,
@@ -58,7 +60,8 @@ pub async fn dependent(
     }
 }
 
-/// The new object that the server reports as not found. Admission plugins name it only in their messages.
+/// Finds the object in `created` that `error` reports as not found. Searches the message, because admission plugins name the
+/// object nowhere else.
 fn missing<'a>(error: &Error, created: &'a [Value]) -> Option<&'a Value> {
     let message = error::status(error).filter(|status| matches!(status.code, 403 | 404))?.message.to_lowercase();
     let words: Vec<&str> = message.split([' ', '"']).collect();

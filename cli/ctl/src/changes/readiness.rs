@@ -64,7 +64,7 @@ pub fn rollback_message(deployment: &Value) -> Option<&str> {
     (revision(deployment)? <= failed.saturating_add(1)).then_some(message)
 }
 
-/// Reduces the container statuses of an applied Pod to those whose image the apply changed, for [`state`].
+/// Keeps only the statuses of containers whose image the apply changed, so that [`state`] can wait for them to be replaced.
 pub fn keep_replaced_containers(applied: &mut Value, before: Option<&Value>) {
     let containers =
         items(&applied["spec"]["containers"]).iter().zip(before.map_or(&[][..], |pod| items(&pod["spec"]["containers"])));
@@ -103,7 +103,7 @@ pub fn state(applied: &Value, live: Option<&Value>) -> State {
     }
 }
 
-/// `updated` is the number of pods that have the current template and the number that must have it.
+/// Derives the state from replica counts. `updated` is the (actual, required) number of pods with the current template.
 fn replicas(desired: i64, updated: Option<(i64, i64)>, available: i64, old: i64) -> State {
     let summary = format!("{available}/{desired} available");
     match updated {

@@ -35,7 +35,7 @@ impl Reporter {
         Self { list: self.prints_objects().then(Vec::new), ..self }
     }
 
-    /// Whether the output has more of an object than its name.
+    /// Whether the output format prints object contents rather than only names.
     pub fn prints_objects(&self) -> bool {
         self.printer.as_ref().is_some_and(|printer| !printer.is_name())
     }

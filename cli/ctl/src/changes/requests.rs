@@ -47,7 +47,7 @@ pub async fn create(session: &Session, object: &Object, options: api::WriteOptio
     Ok(warned(session.client.create(request).await?))
 }
 
-/// Patches an object, or its subresource if that is not empty.
+/// Patches an object, or a subresource of it if `subresource` is not empty.
 pub async fn patch(
     session: &Session,
     object: &Object,
@@ -134,7 +134,7 @@ pub async fn read_many(session: &Session, objects: &[&Object]) -> Vec<Result<Opt
         // The limit keeps the cost proportional to the manifests in a namespace that has many other objects.
         let limit = i64::try_from(indexes.len() * 4).unwrap_or(i64::MAX);
         let request = api::ListRequest { resource: first.address(), limit, ..Default::default() };
-        // The user may be allowed to get and not to list.
+        // Fall back to Gets: the user may have `get` permission but not `list`.
         let Ok(page) = session.client.list(request).await else { continue };
         let decoded =
             page.items.iter().map(|item| Object::decode(&first.resource, item).map(|live| (live.name().to_owned(), live)));

@@ -53,7 +53,7 @@ pub struct Arguments {
 }
 
 impl Arguments {
-    /// Scales the objects, and continues after one that fails.
+    /// Scales the objects, continuing past failures.
     pub async fn run(self, session: &Session) -> Result<ExitCode> {
         let mut reporter = Reporter::new(&self.output, self.dry_run.mode)?;
         let (objects, mut errors) = self.selection.objects(session, &Scope { all: self.all, ..Scope::default() }).await?;
@@ -99,7 +99,7 @@ impl Arguments {
         result.ok().with_context(|| format!("timed out waiting for {:?} to be synced", object.name()))?
     }
 
-    /// Checks the preconditions. The patch then has the resource version that they were checked against.
+    /// Checks the preconditions, if any, and builds a patch that is conditional on the resource version that was checked.
     async fn patch(&self, session: &Session, object: &Object) -> Result<Patch> {
         let mut body = json!({"spec": {"replicas": self.replicas}});
         if self.current_replicas.is_some() || self.resource_version.is_some() {

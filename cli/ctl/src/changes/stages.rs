@@ -1,4 +1,4 @@
-//! Groups manifests into stages whose objects can be written concurrently. Pure.
+//! Groups manifests into stages whose objects can be written concurrently. Performs no I/O.
 //!
 //! kubectl writes one object at a time, so a file may rely on its order. Invariant: an object is in a later stage than every
 //! earlier object that it may depend on.
@@ -13,7 +13,8 @@ use crate::manifest::Manifest;
 const STAGE_MAX: usize = 500;
 const TIERS: usize = 3;
 
-/// An object may depend on objects of lower tiers. `None` for a kind that changes how other objects are admitted.
+/// The dependency tier of a kind: an object may depend on objects of lower tiers. `None` for kinds that affect the admission of
+/// other objects, which get their own stage.
 fn tier(kind: &str) -> Option<usize> {
     match kind {
         "Namespace" | "CustomResourceDefinition" => Some(0),
@@ -68,7 +69,7 @@ impl<T> Default for InOrder<T> {
 }
 
 impl<T> InOrder<T> {
-    /// Adds results by index, and returns those whose predecessors have all arrived.
+    /// Buffers results by manifest index, and returns the next consecutive run of results that is available.
     pub fn push(&mut self, results: impl IntoIterator<Item = (usize, T)>) -> Vec<T> {
         self.waiting.extend(results);
         let ready: Vec<T> = (self.next..).map_while(|index| self.waiting.remove(&index)).collect();

@@ -1,7 +1,7 @@
-//! The three-way patch of kubectl's client-side apply. Pure.
+//! Computes the three-way patch of kubectl's client-side apply. Performs no I/O.
 //!
-//! The patch sets every field of the `modified` configuration that the `current` object has differently, and removes every field
-//! that only the `original` configuration has. All other fields of the object stay as they are.
+//! The patch sets every field of the `modified` configuration that differs in the `current` object, and removes every field that
+//! is in the `original` configuration but not in `modified`. All other fields are unchanged.
 //!
 //! <https://kubernetes.io/docs/tasks/manage-kubernetes-objects/declarative-config/#how-apply-calculates-differences-and-merges-changes>
 
@@ -68,7 +68,7 @@ fn nested_type(shape: &Shape) -> Option<&'static Type> {
     }
 }
 
-/// With `retain_keys` the map is a union, and the patch also clears the members that the server has defaulted.
+/// Computes the patch for a map. With `retain_keys`, the map is a union type, and the patch also clears server-defaulted members.
 fn diff_maps(map: Versions<'_>, schema: Option<&'static Type>, retain_keys: bool) -> Map<String, Value> {
     let mut patch = Map::new();
     for (key, modified) in members(map.modified) {
@@ -137,7 +137,7 @@ fn diff_keyed_lists(list: Versions<'_>, field: &Field, merge_key: &str, patch: &
     if changes.is_empty() && order(list.modified) == order(list.current) {
         return;
     }
-    // The merge key cannot address one of two ports that differ only in their protocol, so such a list is replaced.
+    // Replace the whole list if a merge key is ambiguous, as with two ports that differ only in protocol.
     if modified.iter().any(|(key, own)| own.len() > 1 || current.get(key).is_some_and(|live| live.len() > 1)) {
         let is_foreign = |item: &&Value| !modified.contains_key(&item[merge_key]) && !original.contains_key(&item[merge_key]);
         let kept = items(list.modified).iter().chain(items(list.current).iter().filter(is_foreign));

@@ -1,4 +1,4 @@
-//! Describes ConfigMaps, Secrets and Namespaces. Of a Secret's values, only the sizes are printed.
+//! Describes ConfigMaps, Secrets and Namespaces. Secret values are never printed, only their sizes.
 
 use std::collections::BTreeSet;
 

@@ -146,7 +146,7 @@ fn environment(document: &mut Document, container: &Value, pod: Option<&Value>) 
             document.row(3, &[&format!("{name}:"), &text, &optional(source)]);
         } else if reference.is_object() {
             let path = show(&reference["fieldPath"]);
-            // kubectl resolves only these two.
+            // kubectl resolves only these two field paths.
             let pod = pod.filter(|_| matches!(path.as_str(), "metadata.name" | "metadata.namespace"));
             let value = pod.map(|pod| show(field(pod, &path))).unwrap_or_default();
             document.field(3, &name, format!("{value} ({}:{path})", show(&reference["apiVersion"])));

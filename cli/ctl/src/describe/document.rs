@@ -1,6 +1,6 @@
-//! The text layout of `describe`: indented rows whose cells are aligned with those of the adjacent rows.
+//! The text layout of `describe`: indented rows, with columns aligned across adjacent rows.
 //!
-//! A row's last cell is not aligned, so a row with one cell, such as a heading, ends the columns above it.
+//! A row's last cell is not aligned, so a single-cell row, such as a heading, starts a new alignment block.
 
 use std::fmt::Display;
 
@@ -94,7 +94,7 @@ impl Document {
         self.row(level, &dashes.iter().map(String::as_str).collect::<Vec<_>>());
     }
 
-    /// A timestamp as `Mon, 02 Jan 2006 15:04:05 -0700`. An absent one is Go's zero time, as in kubectl.
+    /// Formats a timestamp as `Mon, 02 Jan 2006 15:04:05 -0700`. A missing timestamp prints as Go's zero time, as in kubectl.
     pub fn date(&self, value: &Value) -> String {
         match timestamp(value) {
             Some(time) => time.to_zoned(self.zone.clone()).strftime("%a, %d %b %Y %H:%M:%S %z").to_string(),

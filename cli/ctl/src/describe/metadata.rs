@@ -101,7 +101,7 @@ pub fn events(document: &mut Document, events: &[Value]) {
         return document.field(0, "Events", NONE);
     }
     let mut events: Vec<&Value> = events.iter().collect();
-    // The kubelet uses its node's name as the UID. Within one second, kubectl lists those events last.
+    // The kubelet's node events use the node name as the object UID. kubectl lists them after other events of the same second.
     let is_by_name = |event: &Value| event["involvedObject"]["uid"] == event["involvedObject"]["name"];
     events.sort_by_key(|event| (timestamp(&event["lastTimestamp"]), is_by_name(event)));
     document.line(0, "Events:");

@@ -103,7 +103,7 @@ impl Arguments {
     }
 }
 
-/// The objects of a target. With `by_prefix`, a name that matches no object selects those whose names start with it.
+/// Fetches a target's objects. With `by_prefix`, a name that is not found is retried as a name prefix.
 async fn fetch(session: &Session, target: &Target, by_prefix: bool) -> Result<Vec<Object>> {
     match (session.fetch(target).await, &target.name) {
         (Err(error), Some(prefix)) if by_prefix && error::is_not_found(&error) => {

@@ -84,7 +84,7 @@ pub fn describe(document: &mut Document, node: &Value, related: &Related) {
 #[derive(Default)]
 struct Totals {
     amounts: Amounts,
-    /// Whether a resource is printed with a binary suffix: its first amount decides, as in Kubernetes' sums.
+    /// Whether each resource is printed with a binary suffix. As in Kubernetes, a sum keeps the format of its first quantity.
     binary: BTreeMap<String, bool>,
 }
 

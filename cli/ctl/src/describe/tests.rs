@@ -1,4 +1,4 @@
-//! The parts of a description that depend on the time or on hostile data. End-to-end tests compare the layouts with kubectl's.
+//! Tests of time-dependent output and of untrusted data in descriptions. End-to-end tests compare the layouts with kubectl's.
 
 use jiff::tz::offset;
 use serde_json::json;
@@ -29,7 +29,7 @@ Events:
 }
 
 #[test]
-fn a_terminating_pod_has_local_dates_and_its_last_state() {
+fn terminating_pod_shows_local_time_dates_and_last_container_state() {
     let terminated = json!({ "exitCode": 137, "reason": "OOMKilled", "finishedAt": "2026-01-02T03:05:00Z" });
     let pod = json!({
         "apiVersion": "v1", "kind": "Pod",
@@ -44,7 +44,7 @@ fn a_terminating_pod_has_local_dates_and_its_last_state() {
 }
 
 #[test]
-fn no_kind_prints_control_characters_or_fails_on_missing_fields() {
+fn describe_escapes_control_characters_and_tolerates_missing_fields() {
     let evil = format!("\u{1b}]0;title\u{7}\r\u{9b}{}", "é".repeat(200));
     let core = ["ConfigMap", "Namespace", "Node", "PersistentVolumeClaim", "Pod", "Secret", "Service", "Other"];
     let kinds = (core.map(|kind| ("v1", kind)).into_iter())

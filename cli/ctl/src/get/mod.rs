@@ -98,7 +98,7 @@ impl Arguments {
         self.format.output.as_deref() == Some("wide")
     }
 
-    /// `None` selects the server's tables.
+    /// The printer for `--output`, or `None` to print server-side tables.
     fn printer(&self) -> Result<Option<Printer>> {
         let Some(mut printer) = (if self.is_wide() { None } else { self.format.printer()? }) else { return Ok(None) };
         let format = self.format.output.as_deref().unwrap_or_default();
@@ -156,7 +156,7 @@ impl Get<'_> {
         Ok(errors)
     }
 
-    /// Prints one table for each run of targets of the same resource. Returns the errors of the targets that could not be read.
+    /// Prints tables, merging consecutive targets of the same resource. Returns the errors of the targets that could not be read.
     async fn print_tables(&self, targets: &[Target]) -> Result<Vec<anyhow::Error>> {
         let (mut tables, mut errors) = (Vec::<(&Target, api::Table)>::new(), Vec::new());
         let mut results = stream::iter(targets).map(async |target| (target, self.table(target).await)).buffered(CONCURRENT_READS);
@@ -199,7 +199,7 @@ impl Get<'_> {
         RowPrinter::new(layout, self.arguments.is_wide(), *all_namespaces && is_namespaced, kind)
     }
 
-    /// Reads all pages, with as little of each object as the output needs.
+    /// Reads all pages of a table, requesting objects or their metadata only if the output needs them.
     async fn table(&self, target: &Target) -> Result<api::Table> {
         let include_object = match self.sort_by {
             Some(_) => "Object",

@@ -36,7 +36,7 @@ pub struct RowPrinter<'a> {
     layout: &'a Layout,
     wide: bool,
     with_namespace: bool,
-    /// The prefix of names.
+    /// If set, names are printed as `KIND/NAME`.
     kind: Option<String>,
     /// The latest column definitions; most watch events omit them.
     columns: Vec<api::TableColumn>,
@@ -49,7 +49,7 @@ impl<'a> RowPrinter<'a> {
         Self { layout, wide, with_namespace, kind, columns: Vec::new(), needs_headers: true, table: Table::default() }
     }
 
-    /// With an `event` type, adds a first column for it.
+    /// Prints the rows. If `event` is set, prepends a column with that watch event type.
     pub fn print(&mut self, table: api::Table, event: Option<&str>) -> Result<()> {
         self.add(table, event)?;
         self.table.print()
@@ -86,7 +86,7 @@ impl<'a> RowPrinter<'a> {
         let needs_metadata = self.with_namespace || self.layout.needs_labels();
         let object = if needs_metadata { object::decode(row.object.as_ref())? } else { Value::Null };
         let labels = &object["metadata"]["labels"];
-        // As wide as the longest type, so that later events stay aligned.
+        // Pad to the longest event type, so that later rows stay aligned.
         let mut cells: Vec<String> = event.iter().map(|event| format!("{event:8}")).collect();
         cells.extend(self.with_namespace.then(|| text(&object["metadata"]["namespace"]).to_owned()));
         let mut kind = self.kind.as_ref();

@@ -14,7 +14,7 @@ pub struct SortBy {
     path: Template,
 }
 
-/// Keys of different types are ordered as the variants are.
+/// A sort key. Keys of different types sort in variant order.
 #[derive(PartialEq, PartialOrd)]
 enum Key {
     Missing,

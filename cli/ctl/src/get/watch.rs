@@ -38,7 +38,7 @@ impl Get<'_> {
         let mut events = self.session.client.watch_table(target.watch_request(start.version())).await?;
         while let Some(event) = events.try_next().await? {
             let table = event.table.unwrap_or_default();
-            // A skipped event may be the only one with the column definitions.
+            // Drop only the rows of a duplicate event: it may be the only event that carries the column definitions.
             let rows = if start.is_known(&table.resource_version) { Vec::new() } else { table.rows };
             print(kontiki_proto::api::Table { rows, ..table }, &event.r#type)?;
         }

@@ -42,7 +42,7 @@ impl Template {
         Self::parse(&format!("{{.{}}}", path.strip_prefix('.').unwrap_or(path)))
     }
 
-    /// The values of all expressions. A missing field has none.
+    /// Returns the values of all expressions, skipping missing fields.
     pub fn find(&self, root: &Value) -> Result<Vec<Value>> {
         let values = self.evaluate(root, true)?.into_iter().flat_map(|chunk| match chunk {
             Chunk::Text(_) => Vec::new(),

@@ -28,7 +28,7 @@ pub enum Step {
         step: usize,
     },
     Union(Vec<Path>),
-    /// Without a comparison, the path must exist.
+    /// `[?(...)]`. Without a comparison, selects the items in which the path exists.
     Filter(Path, Option<(Operator, Path)>),
     Literal(Value),
 }

@@ -1,4 +1,4 @@
-//! Splits a YAML or JSON stream into documents and converts them to JSON as kubectl does. Pure.
+//! Splits a YAML or JSON stream into documents and converts them to JSON as kubectl does. Performs no I/O.
 
 use std::borrow::Cow;
 
@@ -51,7 +51,7 @@ impl Text {
         documents
     }
 
-    /// Converts a document. Line numbers in an error are those of the file.
+    /// Converts a document to JSON. Line numbers in errors are relative to the file, not the document.
     pub fn parse(&self, document: &Document<'_>) -> Result<Value> {
         let value = convert(document.text).map_err(|error| {
             let in_place = "\n".repeat(document.line - 1) + document.text;
@@ -74,7 +74,7 @@ fn first_content(text: &str) -> Option<&str> {
     text.split(['\n', '\r']).find(|line| !is_blank(line) && !line.starts_with("%YAML") && !line.starts_with("%TAG"))
 }
 
-/// Adds the leading JSON objects of a text, and the rest of it, as documents.
+/// Appends each leading JSON object of `text` as a document, then any remaining content as one more.
 fn split_json<'a>(text: &'a str, mut line: usize, documents: &mut Vec<Document<'a>>) {
     let mut rest = text.trim_start_matches('\u{feff}');
     if rest.starts_with('\n') {
@@ -100,7 +100,8 @@ fn convert(text: &str) -> Result<Value> {
         Err(json) if first.trim_start().starts_with('{') && text.contains("\":") => anyhow!("json: {json}"),
         _ => anyhow!("error converting YAML to JSON: {error}"),
     })?;
-    // The decoder stops at the end of the first node, which is the end of the text for a block map that is not indented.
+    // The decoder ignores everything after the first node, so check for trailing content. An unindented block map without a `...`
+    // marker always extends to the end of the text.
     let may_end_early = first.starts_with([' ', '{', '-']) || text.contains("\n...");
     if may_end_early && has_trailing_content(text) {
         bail!("unexpected content after the object; check the indentation, or separate documents with a line \"---\"");

@@ -1,4 +1,4 @@
-//! Validates the type and the metadata of a document, and flattens Lists into their items. Pure.
+//! Validates the type and the metadata of a document, and flattens Lists into their items. Performs no I/O.
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;

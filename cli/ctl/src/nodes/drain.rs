@@ -1,4 +1,4 @@
-//! `kontiki drain`: cordons nodes, evicts their pods, and waits until those are gone.
+//! `kontiki drain`: cordons nodes, evicts their pods, and waits for the pods to terminate.
 //!
 //! Invariant: every eviction has the pod's UID as a precondition, so a replacement with the same name is never evicted.
 
@@ -61,7 +61,8 @@ pub struct Arguments {
 }
 
 impl Arguments {
-    /// Cordons all nodes, so that no pod moves from one to another, then drains them in turn.
+    /// Drains the nodes one at a time. All are cordoned first, so that no evicted pod is rescheduled to a node that is drained
+    /// later.
     pub async fn run(self, session: &Session) -> Result<ExitCode> {
         // A closed pipe must not look like a completed drain.
         self.drain_all(session).await.map_err(|error| match output::is_closed(&error) {
@@ -103,7 +104,7 @@ impl Arguments {
         Ok(ExitCode::FAILURE)
     }
 
-    /// Drains one node. Returns the errors for pods that remain, which are empty on success.
+    /// Drains one node. Returns the errors for pods that could not be removed; an empty list means success.
     async fn drain(&self, session: &Session, node: &Object) -> Result<Vec<String>> {
         let target = Target {
             label_selector: self.pod_selector.clone().unwrap_or_default(),

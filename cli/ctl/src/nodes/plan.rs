@@ -1,4 +1,4 @@
-//! Decides which pods of a node a drain evicts, which it leaves, and which prevent it.
+//! Classifies a node's pods for a drain: evicted, skipped, or blocking the drain.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! `kontiki port-forward`: listens on local ports and carries each connection to a pod in a stream of its own.
+//! `kontiki port-forward`: listens on local ports and forwards each connection to a pod over a separate gRPC stream.
 //!
 //! A failed connection ends the command only if the pod is gone.
 
@@ -39,7 +39,8 @@ use crate::{
 const CHUNK: usize = 32 << 10;
 /// Maximum number of outgoing chunks queued per connection.
 const QUEUE: usize = 4;
-/// Further connections wait in the listeners' backlogs. The server allows 1,000 streams, and a shell usually 1,024 open files.
+/// Maximum number of concurrent connections; further ones wait in the listen backlog. Below both the server's limit of 1,000
+/// streams and the usual limit of 1,024 open files.
 const CONNECTIONS_MAX: usize = 900;
 /// The pause after a failed `accept`, which would otherwise fail again at once.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
@@ -109,7 +110,7 @@ impl Arguments {
     }
 }
 
-/// Listens on one port of all addresses. The returned mappings have the port that was chosen for 0.
+/// Binds the local port on every address. If the port is 0, the returned mappings contain the port that the kernel assigned.
 async fn listen(addresses: &[Address], mut mapping: Mapping) -> Result<Vec<(TcpListener, Mapping)>> {
     let mut wanted: Vec<(IpAddr, bool)> = Vec::new();
     for address in addresses {
@@ -140,7 +141,7 @@ async fn listen(addresses: &[Address], mut mapping: Mapping) -> Result<Vec<(TcpL
 
 /// Forwards one connection and reports its failure. Returns an error only if the pod is gone.
 async fn handle(session: &Session, pod: &Object, socket: TcpStream, mapping: Mapping) -> Result<()> {
-    // Scripts often read the first line and close the pipe.
+    // Ignore write errors: scripts often read the first line and close the pipe.
     output::line(format_args!("Handling connection for {}", mapping.local)).ok();
     let Err(failure) = forward(session, pod, socket, mapping.remote).await else { return Ok(()) };
     error::report(&failure.context(format!("an error occurred forwarding {} -> {}", mapping.local, mapping.remote)));

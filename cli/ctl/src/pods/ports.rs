@@ -39,7 +39,7 @@ fn is_tcp(port: &Value) -> bool {
     port["protocol"].is_null() || port["protocol"] == "TCP"
 }
 
-/// The number of a Service's port, and the pod's port behind it.
+/// Resolves a Service port, given by name or number, to its number and its target port on the pod.
 fn service_port(service: &Value, pod: &Value, port: &Value) -> Result<(u16, u16)> {
     let name = text(&service["metadata"]["name"]);
     let matching: Vec<_> =

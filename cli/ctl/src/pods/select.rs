@@ -26,8 +26,8 @@ pub async fn object(session: &Session, argument: &str) -> Result<Object> {
     session.get(&session.resolve(kind).await?, &session.namespace, name).await
 }
 
-/// The object itself if it is a pod, otherwise the pods that it selects, the healthiest first. Waits up to `timeout` until
-/// there is one, so the result is never empty.
+/// Returns `owner` if it is a pod, otherwise the pods that it selects, healthiest first. Waits up to `timeout` for a matching
+/// pod, so the result is never empty.
 pub async fn pods(session: &Session, owner: &Object, timeout: Duration) -> Result<Vec<Object>> {
     if owner.resource.is("", "Pod") {
         return Ok(vec![owner.clone()]);
@@ -78,7 +78,8 @@ pub fn all_containers(pod: &Value) -> impl Iterator<Item = &str> {
     ["initContainers", "containers", "ephemeralContainers"].into_iter().flat_map(|list| names(pod, list))
 }
 
-/// The requested container, else the annotated one, else the first; and notes on that choice for standard error.
+/// Selects the requested container, else the container in the default-container annotation, else the first. Also returns notes
+/// about the choice for standard error.
 pub fn container(pod: &Value, requested: Option<&str>) -> Result<(String, Vec<String>)> {
     let pod_name = text(&pod["metadata"]["name"]);
     let exists = |name: &str| all_containers(pod).any(|known| known == name);

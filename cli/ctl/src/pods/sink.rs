@@ -34,7 +34,7 @@ impl Sink {
         Self { to_stderr: true, filter: io::stderr().is_terminal().then(Filter::default) }
     }
 
-    /// Writes a chunk, which may end anywhere.
+    /// Writes a chunk, which may end in the middle of a character or escape sequence.
     pub async fn write(&mut self, chunk: Bytes) -> Result<()> {
         let chunk = self.filter.as_mut().map(|filter| filter.push(&chunk, false).into()).unwrap_or(chunk);
         self.send(chunk).await
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn colours_are_dropped_and_other_controls_escaped_wherever_chunks_end() {
+    fn filter_drops_colours_and_escapes_other_controls_for_any_chunk_size() {
         let input = "\x1b[1;31mred\x1b[0m\x1b[K é€\tx\r\n\x1b]0;title\x07\x1b[2J\r\u{9b}\x1b[3".as_bytes();
         let expected = format!("red é€\tx\n{}", output::escape("\x1b]0;title\x07\x1b[2J\r\u{9b}\x1b[3"));
         for size in 1..=input.len() {

@@ -27,7 +27,7 @@ fn serialize(value: &Value, layout: impl Formatter) -> String {
     String::from_utf8(bytes).unwrap_or_default()
 }
 
-/// A number as Go prints it with `%v`: a fraction has an exponent outside 0.0001 to 1,000,000.
+/// Formats a number like Go's `%v`: floats with a magnitude outside 0.0001 to 1,000,000 use scientific notation.
 #[must_use]
 pub fn display_number(number: &Number) -> String {
     let Some(float) = number.as_f64().filter(|_| number.is_f64()) else { return number.to_string() };
@@ -41,7 +41,7 @@ fn scientific(float: f64, exponent_digits: usize) -> String {
     format!("{mantissa}e{sign}{digits:0>exponent_digits$}")
 }
 
-/// Leaves the layout to the inner formatter.
+/// Applies Go's string escaping and float format, and delegates whitespace to the inner formatter.
 struct GoFormatter<F>(F);
 
 macro_rules! delegate {

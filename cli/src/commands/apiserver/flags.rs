@@ -4,7 +4,7 @@ use crate::flags::Kind::{Bool, Duration, Groups, List, Number, OneOf, Text};
 use crate::flags::Support::{Honoured, Refused, Satisfied};
 use crate::flags::{Flag, Table, flag};
 
-/// kube-apiserver's flags, in its groups. Each is also an environment variable and a key of the file that `--config` names.
+/// kube-apiserver's flags, grouped by topic. Each can also be set as an environment variable or as a key in the `--config` file.
 pub static TABLE: Table = Table {
     groups: &[
         ("Storage", STORE),

@@ -97,7 +97,7 @@ async fn list(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Prints backups with their locations. Servers that share a location report the same ones.
+/// Prints backups with their locations. Removes duplicates, because servers that share a location list the same backups.
 fn print_backups(backups: impl Iterator<Item = (String, Stored)>) -> Result<()> {
     let distinct: BTreeSet<_> = backups.map(|(location, stored)| (stored.name, location, stored.bytes)).collect();
     let rows = distinct

@@ -30,7 +30,7 @@ pub async fn run(cluster: &Cluster, command: Command) -> Result<()> {
     }
 }
 
-/// Without a leader there is no lag, and the last column has each member's revision instead.
+/// Prints the member table. Lag is undefined without a leader, so the last column then shows each member's revision.
 pub fn print_members(members: &[Summary]) -> Result<()> {
     let has_leader = members.iter().any(|member| member.lag.is_some());
     let row = |member: &Summary| {

@@ -15,7 +15,7 @@ use crate::{
     config_file::ConfigFlag,
 };
 
-/// The flags with which the server manages its own certificates and membership.
+/// If any of these flags is set, the server manages its own certificates and membership.
 const MANAGED: [&str; 3] = ["cluster_init", "join", "cluster_reset"];
 
 #[derive(clap::Args)]

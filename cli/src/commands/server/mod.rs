@@ -1,4 +1,5 @@
-//! `kontiki server`: a control-plane node that creates or joins a cluster, or whose flags name its members and certificates.
+//! `kontiki server`: runs a control-plane node. It either creates or joins a cluster, or takes its members and certificates from
+//! flags.
 
 mod autoscaler_flags;
 mod backup_flags;
@@ -129,7 +130,8 @@ async fn run_in_cluster(
 ) -> Result<()> {
     let cancel = super::until_signal()?;
     options::validate(arguments)?;
-    // On a local node, the environment has settings that only make sense with the flags of the separate agent.
+    // Validate the node flags only for an embedded agent. In a local cluster, the server inherits environment variables that are
+    // valid only together with the separate agent process's flags.
     if agent_runtime.is_some() {
         arguments.node.validate()?;
     }

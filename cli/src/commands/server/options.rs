@@ -132,7 +132,7 @@ fn settings(arguments: &Arguments, issuer: &str, flags: BTreeMap<String, String>
     Ok(settings)
 }
 
-/// The identity of a server whose flags name its members and certificates. clap requires those flags.
+/// Builds the server's identity from the explicit member and certificate flags, which clap requires in this mode.
 pub fn explicit_identity(arguments: &Arguments) -> Result<Identity> {
     let flags = &arguments.explicit;
     let path = |path: &Option<PathBuf>| path.clone().unwrap_or_default();

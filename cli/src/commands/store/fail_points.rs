@@ -41,7 +41,7 @@ async fn answer(request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Inf
     let (head, body) = request.into_parts();
     let text = match Limited::new(body, BODY_BYTES_MAX).collect().await {
         Ok(body) => String::from_utf8_lossy(&body.to_bytes()).into_owned(),
-        // An unreadable body becomes an invalid term.
+        // Substitute an invalid failpoint term for an unreadable body, so that a PUT fails.
         Err(_) => "?".to_owned(),
     };
     let (status, said) = decide(&head.method, head.uri.path().trim_start_matches('/'), &text);

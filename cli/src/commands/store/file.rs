@@ -104,6 +104,9 @@ mod tests {
         let settings = read(text).unwrap();
         let pair = |name: &str, value: &str| (name.to_owned(), value.to_owned());
         assert!(settings.contains(&pair("peer-auto-tls", "true")) && settings.len() == 2, "{settings:?}");
-        assert!(settings.contains(&pair("client-transport-security.ca-file", "c")), "it is told as unknown");
+        assert!(
+            settings.contains(&pair("client-transport-security.ca-file", "c")),
+            "the obsolete key is returned under its full name"
+        );
     }
 }

@@ -285,7 +285,7 @@ const RENAMED: &[(&str, &str)] = &[
     ("experimental-stop-grpc-service-on-defrag", "stop-grpc-service-on-defrag"),
 ];
 
-/// Flags that exist only under an older name.
+/// Flags that are accepted only with the deprecated `experimental-` prefix.
 const OLD: &[Flag] = &[
     flag("initial-corrupt-check", Bool, "false", Honoured, "Check for corruption across members before serving"),
     flag("compact-hash-check-enabled", Bool, "false", Honoured, "Compare the members' hashes after compactions"),
@@ -335,7 +335,7 @@ mod tests {
         assert_eq!(find("experimental-watch-progress-notify-interval"), Some("watch-progress-notify-interval"));
         assert_eq!(find("experimental-initial-corrupt-check"), Some("initial-corrupt-check"));
         assert_eq!(find("experimental-nothing"), None);
-        assert_eq!(find("initial-corrupt-check"), None, "it never had that name");
+        assert_eq!(find("initial-corrupt-check"), None, "the flag exists only with the experimental- prefix");
         assert_eq!(TABLE.variable("listen-client-urls"), "ETCD_LISTEN_CLIENT_URLS");
     }
 

@@ -20,7 +20,7 @@ use crate::flags::Support::{Honoured, Refused, Satisfied};
 use crate::flags::{Settings, Table, flag};
 
 const DISCOVERY: &str = "DNS discovery is not supported; list the members in --endpoints";
-/// A member that takes longer to accept a connection is skipped.
+/// Timeout for connecting to a member, after which the next member is tried.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Backoff after a failed `accept`, which usually means that file descriptors are exhausted.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
@@ -112,7 +112,7 @@ impl Members {
     }
 }
 
-/// Returns the order in which to try the members: round-robin, with those that failed within `delay` last.
+/// Returns the order in which to try the members: round-robin, except that members that failed less than `delay` ago come last.
 fn order(failed: &[Option<Instant>], turn: usize, now: Instant, delay: Duration) -> Vec<usize> {
     let members = failed.len();
     let mut order: Vec<usize> = (0..members).map(|step| (turn % members + step) % members).collect();
@@ -142,7 +142,7 @@ async fn forward(mut client: TcpStream, members: std::sync::Arc<Members>, cancel
         drop(stream.set_nodelay(true));
     }
     tokio::select! {
-        // Connection errors are left to the client and the member.
+        // Ignore copy errors: both sides see the connection close.
         ended = tokio::io::copy_bidirectional(&mut client, &mut member) => drop(ended),
         () = cancel.cancelled() => {}
     }
@@ -161,8 +161,12 @@ mod tests {
         let delay = Duration::from_secs(60);
         assert_eq!(order(&[None, None, None], 4, now, delay), [1, 2, 0]);
         assert_eq!(order(&[None, Some(now), None], 4, now, delay), [2, 0, 1]);
-        assert_eq!(order(&[None, Some(now), None], 4, now + delay, delay), [1, 2, 0], "it may be back");
-        assert_eq!(order(&[Some(now)], 7, now, delay), [0], "there is no other endpoint");
+        assert_eq!(
+            order(&[None, Some(now), None], 4, now + delay, delay),
+            [1, 2, 0],
+            "a failed member regains its position after the retry delay"
+        );
+        assert_eq!(order(&[Some(now)], 7, now, delay), [0], "the only member is tried even if it failed");
     }
 
     #[tokio::test]

@@ -1,4 +1,4 @@
-//! Log output with the same fields as etcd's, so that tools that parse etcd's logs can parse these.
+//! Logging in etcd's format, for compatibility with tools that parse etcd's logs.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};

@@ -23,7 +23,8 @@ use kontiki_store::{Handle, Options, Service};
 use self::discovery::Discovery;
 use crate::flags::{Settings, variables};
 
-/// The `GODEBUG` setting that enables HTTP/2 frame logging in Go. Here it logs the `:authority` of requests, its usual purpose.
+/// The `GODEBUG` setting that enables HTTP/2 frame logging in Go. It is mostly used to inspect `:authority`, so here it logs only
+/// that header.
 const HTTP2_DEBUG: &str = "http2debug=2";
 
 /// Raw arguments of `kontiki store`. etcd's flags are parsed with a separate table.

@@ -15,7 +15,7 @@ use crate::{
     commands::server,
 };
 
-/// Files that reference other files by in-node paths are validated later, by the server.
+/// Validates the server flags. Configuration files that refer to paths inside the node are validated later, by the server.
 pub fn validate(wanted: &KindCluster) -> Result<()> {
     let flags = &wanted.settings.server_flags;
     let mounts = wanted.extras.get(&node_name(Role::Server, 1)).map(|extras| extras.mounts.as_slice()).unwrap_or_default();
@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn every_translated_flag_exists() {
+    fn every_flag_generated_from_kind_config_is_a_server_flag() {
         let command = server::Arguments::augment_args(clap::Command::new("server"));
         for flag in kontiki_deploy::kind_config::server_flags() {
             assert!(command.get_arguments().any(|known| known.get_long() == Some(flag)), "{flag}");

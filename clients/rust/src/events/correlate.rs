@@ -1,5 +1,5 @@
-//! Event correlation: a repeated event increments the count of the first, many similar events are aggregated into one, and
-//! events about an object that keeps failing are rate-limited. Pure.
+//! Event correlation: a repeated event increments the original Event's count, many similar events are aggregated into one, and
+//! events are rate-limited per object. Performs no I/O.
 //!
 //! Invariant: memory use is bounded for any input.
 
@@ -161,7 +161,11 @@ mod tests {
         }
         assert_eq!(tell(10, Duration::ZERO), Some(("(combined from similar events): made 10".into(), 1)));
         assert_eq!(tell(11, Duration::ZERO), Some(("(combined from similar events): made 11".into(), 2)));
-        assert_eq!(tell(12, Duration::from_secs(601)), Some(("made 12".into(), 1)), "that was long ago");
+        assert_eq!(
+            tell(12, Duration::from_secs(601)),
+            Some(("made 12".into(), 1)),
+            "aggregation resets after ten minutes without a similar event"
+        );
     }
 
     #[test]

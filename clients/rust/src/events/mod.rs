@@ -96,7 +96,7 @@ impl Recorder {
         Self { component: component.into(), sender }
     }
 
-    /// Returns a recorder for another component that shares this one's queue.
+    /// Returns a recorder with `component` as its event source. Both recorders share one queue.
     #[must_use]
     pub fn by(&self, component: &str) -> Self {
         Self { component: component.into(), sender: self.sender.clone() }

@@ -136,8 +136,8 @@ impl Known {
         self.hasher.hash_one((by, regarding, related, type_, reason, action, words))
     }
 
-    /// Evicts events that have not repeated for `ENDS_AFTER`. Returns the series to send: those that ended and, periodically,
-    /// all.
+    /// Evicts events that have not repeated for `ENDS_AFTER`, and returns the series that ended. Every `RENEWED_AFTER` sweeps, it
+    /// also returns the ongoing series to refresh them.
     fn look(&mut self, now: Timestamp) -> Vec<PendingEvent> {
         let last = |told: &PendingEvent| told.series.map_or(told.first, |(_, last)| last);
         let is_over = |told: &PendingEvent| now.duration_since(last(told)).unsigned_abs() >= ENDS_AFTER;
@@ -229,11 +229,11 @@ mod tests {
         };
         assert_eq!(observe(0), Some((at(0), None)));
         assert_eq!(observe(1), Some((at(0), Some((2, at(1))))));
-        assert_eq!((observe(2), observe(3)), (None, None), "they are only counted");
+        assert_eq!((observe(2), observe(3)), (None, None), "further repeats are counted but not sent");
         assert!(known.observe(happening("a", "something else"), at(3)).is_some());
         let series = |told: Vec<PendingEvent>| told.into_iter().map(|told| told.series).collect::<Vec<_>>();
         assert_eq!(known.look(at(300)), []);
-        assert_eq!(series(known.look(at(363))), [Some((4, at(3)))], "what happened once was told already");
+        assert_eq!(series(known.look(at(363))), [Some((4, at(3)))], "an event that never repeated is not sent again");
         assert_eq!(known.events.len(), 0);
         assert_eq!(known.observe(happening("a", "0 of 5 nodes are full"), at(400)).map(|told| told.series), Some(None));
     }

@@ -27,9 +27,9 @@ use super::{
 
 /// Limit of one response message; above the server's own limit.
 const MESSAGE_BYTES_MAX: usize = 1 << 30;
-/// A longer timeout is shortened to this, which the clock and the `grpc-timeout` header can represent.
+/// Upper bound of timeouts, so that they fit in an `Instant` and in the `grpc-timeout` header.
 const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
-/// The delay of the first discovery of servers, which spares short-lived programs the request.
+/// Delay before the first server discovery, so that short-lived programs exit without sending that request.
 const DISCOVERY_DELAY: Duration = Duration::from_secs(1);
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -238,7 +238,8 @@ fn grpc(connection: Connection) -> Grpc<Connection> {
     Grpc::with_origin(connection, origin).max_decoding_message_size(MESSAGE_BYTES_MAX)
 }
 
-/// Runs until the client is dropped or the server denies the request. It is boxed because it makes calls itself.
+/// Periodically discovers servers until the client is dropped or the request is forbidden. Boxed because it is recursive: `call`
+/// spawns it, and it uses `call`.
 fn keep_discovering(shared: Weak<Shared>) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         tokio::time::sleep(DISCOVERY_DELAY).await;

@@ -25,7 +25,7 @@ pub struct Config {
     /// Also fail over to the endpoints of the `default/kubernetes` Service, if the user may read them.
     /// Default: true, unless the kubeconfig's server is a loopback address.
     pub discover_servers: bool,
-    /// The CA certificates that verify the servers; if empty, those of this machine.
+    /// PEM CA certificates that verify the servers. If empty, the system's root certificates are used.
     pub ca_pem: String,
     /// The name to verify in the certificates of `servers`; if empty, each URL's host.
     pub tls_server_name: String,
@@ -52,9 +52,9 @@ pub struct Config {
 pub struct Impersonation {
     /// Empty for no impersonation. The other fields require it.
     pub user: String,
-    /// Empty for none.
+    /// The UID to impersonate; not sent if empty.
     pub uid: String,
-    /// The server adds `system:authenticated`.
+    /// The groups to impersonate. The server adds `system:authenticated`.
     pub groups: Vec<String>,
     /// Extra attributes as key and value; a key can be repeated.
     pub extra: Vec<(String, String)>,
@@ -89,8 +89,8 @@ impl fmt::Debug for Config {
 impl Config {
     /// Reads `context`, or the current context, from the kubeconfig at `path`.
     ///
-    /// Without a path, it merges the files in `$KUBECONFIG` as kubectl does. If that is not set, it uses the first that exists of
-    /// `~/.kube/config`, `/etc/kontiki/admin.kubeconfig` and the pod's ServiceAccount.
+    /// Without a path, merges the files in `$KUBECONFIG` as kubectl does. If that variable is unset, falls back to
+    /// `~/.kube/config`, then `/etc/kontiki/admin.kubeconfig`, then the pod's ServiceAccount.
     pub fn load(path: Option<&Path>, context: Option<&str>) -> Result<Self, Error> {
         let context = context.filter(|name| !name.is_empty());
         if let Some(path) = path.filter(|path| !path.as_os_str().is_empty()) {

@@ -24,7 +24,7 @@ use super::{Config, Error, Status, error::root_cause};
 
 /// Deadline of the TCP and TLS handshakes together.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The interval of pings on a silent connection, and how long each may take.
+/// Interval and timeout of HTTP/2 keepalive pings.
 const KEEPALIVE: Duration = Duration::from_secs(5);
 /// Bytes that a server may send on one stream before the caller reads them.
 const STREAM_WINDOW: u32 = 2 << 20;
@@ -91,15 +91,16 @@ pub(super) fn tls_connector(config: &Config) -> Result<TlsConnector, Error> {
     };
     // A resumed session would keep a client certificate that has been renewed since.
     tls.resumption = Resumption::disabled();
-    // With HTTP/1.1 on offer, a server without HTTP/2 completes the handshake and can be reported as unsupported.
+    // Also advertise HTTP/1.1 in ALPN, so that a server without HTTP/2 completes the handshake and can be reported as
+    // unsupported.
     tls.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(Arc::new(tls).into())
 }
 
-/// Clones share the connection, which closes when they and all of its streams are dropped.
+/// A handle to an HTTP/2 connection, which closes when all handles and streams have been dropped.
 #[derive(Clone)]
 pub(super) struct Connection {
-    /// Also identifies the connection: each has its own allocation.
+    /// The server's address. The `Arc` is unique to this connection, so pointer equality identifies the connection.
     pub endpoint: Arc<Endpoint>,
     sender: http2::SendRequest<Body>,
 }
@@ -181,7 +182,8 @@ fn is_refused(error: &hyper::Error) -> bool {
     })
 }
 
-/// The error for a plain HTTP response: that of a proxy, of failed authentication, or of another Kubernetes.
+/// Converts a non-gRPC HTTP response to an error. Such responses come from proxies, failed authentication, or a non-Kontiki API
+/// server.
 async fn http_error(response: Response<Incoming>, server: &str) -> Error {
     let code = response.status();
     if !matches!(code.as_u16(), 401 | 429 | 502..=504) {

@@ -103,7 +103,7 @@ impl Error {
 
     pub(super) fn from_grpc(status: &tonic::Status, server: &str) -> Self {
         let server = server.to_owned();
-        // Only a status that was created on this side of the connection has a source.
+        // A status has a source error only if the client created it, rather than receiving it from the server.
         if let Some(source) = status.source() {
             return source.downcast_ref().cloned().unwrap_or_else(|| Self::Disconnected { server, message: root_cause(source) });
         }
@@ -136,7 +136,7 @@ fn kubernetes_status(details: &proto::ErrorDetails) -> Option<Status> {
     serde_json::from_slice(&proto::KubernetesStatus::decode(detail.value.clone()).ok()?.json).ok()
 }
 
-/// A Status for an error of the gRPC layer itself, which carries none.
+/// Builds a Kubernetes Status for a gRPC-level error that has no Status in its details.
 fn equivalent_status(code: Code, message: &str) -> Status {
     let (code, reason) = match code {
         Code::InvalidArgument | Code::FailedPrecondition => (400, "BadRequest"),
@@ -145,7 +145,7 @@ fn equivalent_status(code: Code, message: &str) -> Status {
         Code::NotFound => (404, "NotFound"),
         Code::AlreadyExists => (409, "AlreadyExists"),
         Code::Aborted => (409, "Conflict"),
-        // Both report a message above the size limit.
+        // Both codes mean that a message exceeded the size limit.
         Code::OutOfRange | Code::ResourceExhausted => (413, "RequestEntityTooLarge"),
         Code::Unavailable => (503, "ServiceUnavailable"),
         Code::DeadlineExceeded => (504, "Timeout"),

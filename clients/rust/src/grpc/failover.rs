@@ -1,6 +1,6 @@
 //! The list of API servers and the connection that all calls share.
 //!
-//! Invariant: after a server fails, new calls try every other server before it.
+//! Invariant: a server that has failed moves to the end of the list, so new calls try it last.
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,9 +14,10 @@ use super::{
     connection::{self, Connection, Endpoint},
 };
 
-/// The head start that each server gets over the next one when connecting.
+/// Delay before also trying the next server while a connection attempt is still pending.
 const CONNECT_STAGGER: Duration = Duration::from_millis(250);
-/// The name verified for discovered servers. Only API servers have it, while the CA also signs kubelets' addresses.
+/// The TLS server name verified for discovered servers. Only API server certificates contain it. Verifying the IP address would
+/// not be enough, because the same CA signs kubelet certificates.
 const API_SERVER_NAME: &str = "kubernetes.default.svc";
 
 pub(super) struct Failover {
@@ -53,7 +54,7 @@ impl Failover {
         self.state.lock().endpoints.iter().map(|endpoint| endpoint.url.clone()).collect()
     }
 
-    /// The shared connection; if there is none, a new one to the first server that accepts it.
+    /// Returns the shared connection. If there is none, connects to the first reachable server.
     pub async fn connection(&self) -> Result<Connection, Error> {
         let current = || self.state.lock().connection.clone().filter(|connection| !connection.is_closed());
         if let Some(connection) = current() {
@@ -70,7 +71,8 @@ impl Failover {
         Ok(connection)
     }
 
-    /// If all fail, returns the error of a configured server, whose address the user knows.
+    /// Returns the first connection that succeeds. If all fail, returns the error for a configured server, because the user may
+    /// not recognize a discovered address.
     async fn connect_to_any(&self, endpoints: Vec<Endpoint>) -> Result<Connection, Error> {
         let open = |endpoint: Endpoint| async move {
             (self.configured.contains(&endpoint), Connection::open(endpoint, &self.tls).await)
@@ -87,7 +89,8 @@ impl Failover {
         }
     }
 
-    /// Sends new calls to another server, unless that has happened already. Open streams keep the connection.
+    /// Drops the shared connection and moves its server to the end of the list, unless `failed` is not the current connection.
+    /// Open streams keep using the old connection.
     pub fn demote(&self, failed: &Arc<Endpoint>) {
         let mut state = self.state.lock();
         if state.connection.take_if(|connection| Arc::ptr_eq(&connection.endpoint, failed)).is_some() {

@@ -50,7 +50,7 @@ impl Headers {
         Ok(Self { token_file: config.token_file.clone(), current: Mutex::new((headers, Instant::now())) })
     }
 
-    /// The headers for one call. If the token file has become unreadable, they have the previous token.
+    /// Returns the headers for one call. Keeps the previous token if the token file has become unreadable.
     pub async fn get(&self) -> Result<HeaderMap, Error> {
         if let Some(path) = self.token_file.as_ref().filter(|_| self.current.lock().1.elapsed() > TOKEN_REFRESH) {
             let token = tokio::fs::read_to_string(path).await.unwrap_or_default();

@@ -76,12 +76,13 @@ fn parse(bytes: &[u8]) -> Result<Value, String> {
     if content.is_object() || content.is_null() { Ok(content) } else { Err("the document is not a map".to_owned()) }
 }
 
-/// Windows PowerShell writes UTF-16 when output is redirected to a file.
+/// Decodes UTF-8 or UTF-16. Windows PowerShell writes UTF-16 when output is redirected to a file.
 fn decode_text(bytes: &[u8]) -> Option<String> {
     String::from_utf8(kontiki_yaml::to_utf8(bytes).ok()?.into_owned()).ok()
 }
 
-/// Released versions of Kontiki write a user name such as `no` without quotes. The typed parser keeps its text.
+/// Restores user names such as `no` that YAML 1.1 parsed as non-strings. Released versions of Kontiki write them unquoted, and
+/// the typed parser preserves their text.
 fn restore_user_names(content: &mut Value, bytes: &[u8]) {
     let Ok(typed) = kubeconfig::Kubeconfig::parse(bytes) else { return };
     let users = typed.users.into_iter().enumerate().map(|(index, entry)| (format!("/users/{index}/name"), entry.name));

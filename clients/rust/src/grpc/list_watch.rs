@@ -22,7 +22,8 @@ pub enum Change {
 impl Client {
     /// Streams [`Change::Listed`], then every change, and `Listed` again whenever the watch's resource version has expired.
     ///
-    /// The stream ends with an error if the first list fails, or later with one that is not [transient](Error::is_transient).
+    /// The stream ends with an error if the first list fails. After that, [transient](Error::is_transient) errors are retried and
+    /// other errors end the stream.
     #[must_use]
     pub fn list_and_watch(&self, request: ListRequest) -> ResponseStream<Change> {
         let state = ListWatch { client: self.clone(), request, phase: Phase::FirstList, retries: 0 };
@@ -65,7 +66,7 @@ impl ListWatch {
         match &mut self.phase {
             Phase::FirstList | Phase::Relist => {
                 let request = self.request.clone();
-                // A later list must be current, or it could undo changes that were already reported.
+                // A relist must read the latest state, because a stale list could revert changes that were already reported.
                 self.request.resource_version.clear();
                 self.request.resource_version_match.clear();
                 self.request.r#continue.clear();

@@ -39,7 +39,7 @@ impl Client {
             if page.r#continue.is_empty() {
                 return Ok(ListResponse { items, ..page });
             }
-            // The token determines the resource version, and the server rejects both together.
+            // The continue token encodes the resource version, and the server rejects a request that sets both.
             request.r#continue = page.r#continue;
             request.resource_version.clear();
             request.resource_version_match.clear();
@@ -121,7 +121,7 @@ impl Client {
         self.bidirectional("/kontiki.api.v1.Pods/Attach", stream::iter([start]).chain(input).boxed()).await
     }
 
-    /// Carries one TCP connection to a port of a pod. The end of `input` half-closes it.
+    /// Forwards one TCP connection to a pod's port. The end of `input` half-closes the connection.
     pub async fn port_forward(
         &self,
         start: PortForwardStart,

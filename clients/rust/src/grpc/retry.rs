@@ -6,7 +6,8 @@ use super::Error;
 
 const BACKOFF_BASE: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
-/// Retries of a read that reached a server. An unavailable extension API server fails on every server alike.
+/// Maximum retries of a read that reached a server. Bounded because failover does not help if an extension API server is
+/// unavailable.
 const READ_RETRIES_MAX: u32 = 5;
 
 /// Whether a call can be repeated when its result is unknown.
@@ -35,7 +36,8 @@ pub(super) fn delay(error: &Error, access: Access, retries: u32, has_connected: 
         Error::Connect { .. } => has_connected.then(|| backoff(retries)),
         Error::Disconnected { .. } => may_repeat.then(|| backoff(retries)),
         Error::Status(status) if matches!(status.code, 502 | 503) => may_repeat.then(|| backoff(retries)),
-        // Flow control rejects a request before it runs. A 429 with a cause is an eviction that a disruption budget forbids.
+        // A 429 from flow control is safe to retry, because the request never ran. A 429 with a cause is an eviction blocked by a
+        // PodDisruptionBudget, and is not retried.
         Error::Status(status) if status.code == 429 => {
             let details =
                 status.details.as_ref().filter(|details| details.causes.is_empty() && details.retry_after_seconds > 0)?;
@@ -45,7 +47,7 @@ pub(super) fn delay(error: &Error, access: Access, retries: u32, has_connected: 
     }
 }
 
-/// Whether another server, or a new connection with renewed credentials, may do better.
+/// Whether the call might succeed on another server, or on a new connection with renewed credentials.
 pub(super) fn should_fail_over(error: &Error) -> bool {
     error.status().map_or(error.is_transient(), |status| matches!(status.code, 401 | 502..=504))
 }

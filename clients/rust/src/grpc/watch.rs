@@ -1,7 +1,8 @@
 //! Watches that resume after a broken connection, on any server.
 //!
 //! Invariant: the caller receives each event once, in order. Initial events are not ordered by resource version, so a watch
-//! cannot resume among them: they are held back until the bookmark that ends them, and discarded if the stream breaks first.
+//! cannot resume partway through them. They are buffered until the bookmark that ends them, and discarded if the stream breaks
+//! first.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -20,15 +21,15 @@ use super::{
 const HEALTHY_AFTER: Duration = Duration::from_secs(10);
 
 impl Client {
-    /// Streams changes after the request's resource version; without one, it starts with an ADDED event for each object.
+    /// Streams changes after the request's resource version. If the request has none, starts with an ADDED event for each object.
     ///
-    /// Once open, the watch resumes after every [transient](Error::is_transient) error. Any other error ends it, such as an
-    /// [expired](Error::is_gone) resource version, which [`Client::list_and_watch`] handles too.
+    /// Once open, the watch resumes after every [transient](Error::is_transient) error. Any other error ends it, including an
+    /// [expired](Error::is_gone) resource version; use [`Client::list_and_watch`] to recover from that automatically.
     pub async fn watch(&self, request: WatchRequest) -> Result<ResponseStream<WatchEvent>, Error> {
         Watch::start(self.clone(), request).await
     }
 
-    /// Like [`Client::watch`], with table rows. The first row after each resumption has the columns again.
+    /// Like [`Client::watch`], but streams table rows. The column definitions are sent again after each resumption.
     pub async fn watch_table(&self, request: WatchRequest) -> Result<ResponseStream<TableEvent>, Error> {
         Watch::start(self.clone(), request).await
     }

@@ -30,8 +30,8 @@ const SAVE_INTERVAL_FACTOR: u32 = 100;
 type Objects<T> = Vec<(String, String, Arc<T>)>;
 
 impl<T: PartialEq + Serialize + DeserializeOwned + Send + Sync + 'static> Reflector<T> {
-    /// Like [`Self::start`], and keeps a copy of the cache in `file`. If the first list is late, the copy fills the cache, which
-    /// then counts as synced. A missing or damaged file is ignored.
+    /// Like [`Self::start`], but also checkpoints the cache to `file`. If the first list does not complete in time, the cache is
+    /// restored from the checkpoint and counts as synced. A missing or corrupt file is ignored.
     pub fn start_with_checkpoint(
         client: Client,
         key: ResourceKey,
@@ -93,7 +93,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Sink for SharedWriter<T> {
     }
 }
 
-/// Dropping it saves the last changes.
+/// Writes the cache to the checkpoint file when it changes, and flushes pending changes on drop.
 struct Saver<T: Serialize> {
     reflector: Reflector<T>,
     file: PathBuf,
@@ -121,7 +121,7 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Saver<T> {
         if !self.reflector.is_synced() {
             tracing::info!(path = %self.file.display(), "no server has responded yet; using the last known state");
             for (namespace, name, object) in objects {
-                // Without a version, each entry is replaced by the first list.
+                // The empty resource version ensures that the first list replaces every restored entry.
                 writer.apply(ObjectKey { namespace, name }, Some(Entry { object, resource_version: String::new() }));
             }
             writer.synced.send_replace(true);
@@ -131,7 +131,7 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Saver<T> {
 }
 
 impl<T: Serialize> Saver<T> {
-    /// Blocks. Returns the time that encoding took.
+    /// Writes the checkpoint if the cache has changed, with blocking I/O. Returns the time spent encoding.
     fn save(&self) -> Duration {
         if !self.reflector.is_listed() || !self.is_dirty.send_replace(false) {
             return Duration::ZERO;

@@ -23,7 +23,7 @@ pub fn belongs_to_node(pod: &Pod) -> bool {
     pod.metadata.controller().is_some_and(|owner| matches!(owner.kind.as_str(), "DaemonSet" | "Node"))
 }
 
-/// Whether a pod needs another node when its own is removed.
+/// Whether a pod must be rescheduled when its node is removed.
 pub fn must_move(pod: &Pod) -> bool {
     !belongs_to_node(pod) && pod.metadata.deletion_timestamp.is_none() && pod.spec.priority >= EXPENDABLE_BELOW
 }
@@ -78,7 +78,7 @@ pub fn budget_blocker(pod: &Pod, cluster: &Cluster) -> Option<String> {
     blocked_by(pod, "is a system pod without a PodDisruptionBudget").filter(|_| is_unprotected)
 }
 
-/// A volume whose data would be lost with the node. No annotation overrides this.
+/// Returns a reason to keep the node if it holds a volume whose data would be lost. No annotation overrides this.
 pub fn volume_blocker(node: &Node, cluster: &Cluster) -> Option<String> {
     let mut volumes = cluster.volumes.values().filter_map(|volume| volume.on_node.as_ref());
     let volume = volumes.find(|volume| volume.placement.includes(&node.metadata.name, &node.metadata.labels))?;

@@ -19,7 +19,8 @@ use crate::{
     state::{Backoff, GroupState, Machine, Phase, RemovalReason, State, has_elapsed},
 };
 
-/// How long after the taint a pod may still be bound to a node; shortened to the scan interval.
+/// How long after a node is tainted the scheduler may still bind a pod to it. A drain waits this long, or one scan interval if
+/// that is shorter.
 const BINDING_DELAY: Duration = Duration::from_secs(2);
 
 fn deleting(reason: RemovalReason) -> Phase {
@@ -39,7 +40,7 @@ impl Pass<'_> {
             let Some(error) = &result.error else { return };
             let failed: Vec<_> =
                 state.machines.iter_mut().filter(|machine| is_subject(machine) && machine.is_starting()).collect();
-            // A call that hangs fails after its machine has already timed out.
+            // Do not report twice: by the time a hung call fails, its machines have already timed out.
             if !failed.is_empty() {
                 failed.into_iter().for_each(|machine| machine.enter(deleting(RemovalReason::FailedToStart), now));
                 self.fail_scale_up(group, &mut state.backoff, "FailedToScaleUpGroup", "cloudProviderError", error);
@@ -122,8 +123,9 @@ impl Pass<'_> {
         }
     }
 
-    /// For a provider that names its machines itself: assigns new nodes to the oldest requests, and tracks machines that the
-    /// target size includes without a request. Those may stem from a call that failed but took effect.
+    /// Reconciles the tracked machines with the target size of a provider that names its own machines. Assigns new nodes to the
+    /// oldest requests, and adds placeholders for unrequested machines, which may come from a call that returned an error but
+    /// took effect.
     fn match_target_size(&self, target: usize, nodes: &BTreeSet<String>, state: &mut GroupState) {
         let new: Vec<&String> = nodes.difference(&state.nodes).filter(|name| state.machine_of(name).is_none()).collect();
         let mut waiting: Vec<_> =
@@ -163,7 +165,7 @@ impl Pass<'_> {
         }
     }
 
-    /// Returns false once the machine is an ordinary node of its group.
+    /// Advances a starting machine. Returns false once its node has started and the machine needs no more tracking.
     fn advance_start(&mut self, group: &Group, machine: &mut Machine, node: Option<&Arc<Node>>, state: &mut GroupState) -> bool {
         if let Some(node) = node {
             let mut labels = group.labels.clone();
@@ -181,7 +183,7 @@ impl Pass<'_> {
             let error = format!("{} did not {what} within {deadline:?}", machine.name());
             self.fail_scale_up(&group.name, &mut state.backoff, "ScaleUpTimedOut", "timeout", &error);
             let reason = RemovalReason::FailedToStart;
-            // A Ready node that only lacks a device may already run pods.
+            // Drain a Ready node before deleting it: it may already run pods, for example if only a device resource is missing.
             let phase = match node.filter(|node| node.status.is_ready) {
                 Some(node) => Phase::Draining { tainted: None, was_cordoned: node.spec.unschedulable, reason },
                 None => deleting(reason),

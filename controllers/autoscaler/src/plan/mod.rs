@@ -1,7 +1,8 @@
-//! The autoscaler's decisions. Pure: from the cluster, the groups, the stored state and the time to a new state and actions.
+//! The autoscaler's planning logic. It computes a new state and a list of actions from the cluster, the node groups, the stored
+//! state and the time, without I/O.
 //!
 //! A pass first advances the machines that are being added or removed ([`machines`]). It then adds nodes ([`scale_up`]) and, once
-//! in each scan interval, looks for nodes to remove ([`scale_down`]).
+//! per scan interval, searches for nodes to remove ([`scale_down`]).
 
 mod eviction;
 mod machines;
@@ -42,7 +43,7 @@ const EXPENDABLE_BELOW: i64 = -10;
 /// Autoscaling pauses if the unready nodes exceed both of these limits, which suggests an outage.
 const UNREADY_NODES_MAX: usize = 3;
 const UNREADY_PERCENT_MAX: usize = 45;
-/// How often an unchanged explanation is recorded again.
+/// Interval at which an unchanged event that explains a scaling decision is recorded again.
 const EXPLANATION_INTERVAL: Duration = Duration::from_mins(5);
 
 /// The inputs of a pass, besides the scheduler's cache.
@@ -92,7 +93,7 @@ pub struct Statistics {
     pub unneeded_nodes: usize,
 }
 
-/// To be carried out once the new state is stored.
+/// The result of a pass. Its actions may run only after the new state has been stored.
 pub struct Plan {
     pub actions: Vec<Action>,
     pub statistics: Statistics,
@@ -104,9 +105,9 @@ pub struct Planner {
     last_scan: Option<Timestamp>,
     /// Since when each node has been unneeded, by UID.
     unneeded: HashMap<String, Timestamp>,
-    /// The newest Node that each group has had.
+    /// The newest started Node seen in each group, used as the template for new nodes.
     samples: HashMap<String, Arc<Node>>,
-    /// The last explanation of each object and its time, by UID.
+    /// The message and time of the last event that `explain` recorded for each object, by UID.
     explained: HashMap<String, (String, Timestamp)>,
 }
 
@@ -141,7 +142,7 @@ impl Pass<'_> {
     fn run(&mut self, cluster: &mut Cluster, state: &mut State) -> Statistics {
         let (input, now) = (self.input, self.input.now);
         input.results.iter().for_each(|result| self.apply_result(result, state));
-        // Without a current list of each group's nodes, a machine that has joined could be taken for one that has not.
+        // Skip if listing the groups failed: a machine that has already joined could be treated as missing.
         if let Ok(groups) = input.groups {
             for (name, gone) in state.groups.extract_if(.., |name, _| groups.iter().all(|group| group.name != *name)) {
                 for machine in &gone.machines {

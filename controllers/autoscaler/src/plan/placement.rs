@@ -1,6 +1,7 @@
-//! Places pods in a simulation, first fit in decreasing order of size.
+//! Places pods in a simulation with the first-fit decreasing algorithm.
 //!
-//! The order of pods and of nodes is fixed, so the pods for which one pass requests nodes fit those nodes in the next pass.
+//! Pods and nodes are ordered deterministically, so the next pass packs the same pods onto the requested nodes and does not
+//! request more.
 
 use std::{cmp::Reverse, sync::Arc};
 
@@ -26,8 +27,8 @@ pub fn sorted(mut pods: Vec<Arc<Pod>>) -> Vec<Arc<Pod>> {
     pods
 }
 
-/// Places a pod on the first node that passes the scheduler's filters, real nodes first, and returns that node. The error is
-/// why the node `explain` was rejected.
+/// Places a pod on the first node that passes the scheduler's filters, preferring real nodes, and returns the node's name. On
+/// failure, returns the rejection reason for the node named `explain`.
 pub fn place(simulation: &mut Simulation<'_>, pod: &Arc<Pod>, explain: &str) -> Result<String, String> {
     let mut unbound = Arc::clone(pod);
     if !pod.spec.node_name.is_empty() {
@@ -43,7 +44,7 @@ pub fn place(simulation: &mut Simulation<'_>, pod: &Arc<Pod>, explain: &str) -> 
     Ok(node)
 }
 
-/// Places pending pods on the nodes that the simulation has, and returns those that fit nowhere.
+/// Places pending pods on the simulation's existing nodes, and returns the pods that remain unschedulable.
 pub fn place_pending(simulation: &mut Simulation<'_>, pods: &[Arc<Pod>]) -> Vec<Arc<Pod>> {
     // A nominated pod waits for preemption victims to terminate, and needs no new node.
     let (nominated, others): (Vec<_>, Vec<_>) =

@@ -1,7 +1,7 @@
-//! Finds unneeded nodes, and starts to drain those that have been unneeded for long enough.
+//! Finds unneeded nodes, and starts draining each one once it has been unneeded for long enough.
 //!
-//! A node is unneeded if it is underused and all its pods may be evicted and fit elsewhere. The removals are simulated one on top
-//! of the other, so two nodes never count on each other's capacity.
+//! A node is unneeded if it is underutilized or unready, and all its pods can be evicted and rescheduled. Removals are simulated
+//! cumulatively, so two candidates never rely on each other's capacity.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -40,11 +40,11 @@ impl Pass<'_> {
             state.groups.values().flat_map(|group| &group.machines).filter(|machine| machine.is_leaving()).collect();
         let evicts =
             |machine: &&Machine| matches!(machine.phase, Phase::Draining { reason, .. } if reason != RemovalReason::Empty);
-        // A deletion that keeps failing must not stop all others.
+        // Failing deletions do not count towards `REMOVALS_MAX`, so that they cannot block other removals.
         let is_active = |machine: &&&Machine| !matches!(&machine.phase, Phase::Deleting { backoff, .. } if backoff.failures > 0);
         let (mut removals, mut is_evicting) = (leaving.iter().filter(is_active).count(), leaving.iter().any(evicts));
         for name in leaving.iter().filter_map(|machine| machine.node.as_ref()) {
-            // Pods that fit nowhere become pending and add a node.
+            // Ignore placement failures: unschedulable pods become pending and trigger a scale-up.
             drop(move_pods(simulation, name));
         }
         placement::place_pending(simulation, pending);
@@ -141,7 +141,7 @@ fn utilization<'p>(node: &Node, pods: impl Iterator<Item = &'p Arc<Pod>>, settin
     }
 }
 
-/// Removes a node from the simulation, and places its pods elsewhere. That includes the pods that were moved to it.
+/// Removes a node from the simulation and reschedules its pods, including pods that earlier simulated removals moved onto it.
 fn move_pods(simulation: &mut Simulation<'_>, node: &str) -> Result<(), String> {
     let pods = simulation.cluster().node(node).into_iter().flat_map(|info| &info.pods);
     let pods = placement::sorted(pods.filter(|pod| eviction::must_move(pod)).cloned().collect());

@@ -1,6 +1,6 @@
-//! Requests nodes for groups below their minimum, and for pods that fit neither an existing nor a starting node.
+//! Requests nodes for groups below their minimum size, and for pods that fit neither an existing nor a starting node.
 //!
-//! Of the groups that would help, the one whose new nodes leave the least CPU and memory unused grows first.
+//! Groups are chosen by least waste: the group whose new nodes would leave the least CPU and memory unused is scaled up first.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -94,9 +94,10 @@ impl Pass<'_> {
         }
     }
 
-    /// How many machines can be added to a group: at least one, or the reason why none can.
+    /// Returns how many machines can be added to a group (at least one), or the reason why the group cannot grow.
     fn capacity(&self, group: &Group, state: &GroupState) -> Result<usize, &'static str> {
-        // The cleanup shrinks the target size to the requests that existed when it started.
+        // Do not scale up while an unregistered machine is being deleted: the deletion resets the target size to the requests
+        // that existed when it started.
         let is_cleaning_up = state.machines.iter().any(|machine| machine.node.is_none() && machine.is_leaving());
         match group.max_size.saturating_sub(state.size()) {
             _ if group.problem.is_some() => Err("not supported"),

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use super::{Pass, TO_BE_DELETED};
 use crate::{provider::Group, state::GroupState};
 
-/// No real Node has a name with a colon.
+/// Name prefix of simulated nodes. A real Node's name cannot contain a colon.
 const SIMULATED: &str = "simulated:";
 /// Prefixes of the taints that a node has until it is ready for pods.
 const STARTUP_TAINTS: [&str; 6] = [
@@ -39,7 +39,7 @@ impl TryFrom<Value> for DaemonSet {
 
     fn try_from(mut object: Value) -> Result<Self, Self::Error> {
         let mut template = object["spec"]["template"].take();
-        // The API server defaults the requests of a Pod to its limits, but not those of a template.
+        // Default the requests to the limits. The API server does this for Pods, but not for pod templates.
         for container in template["spec"]["containers"].as_array_mut().into_iter().flatten() {
             for (name, limit) in container["resources"]["limits"].as_object().cloned().unwrap_or_default() {
                 if container["resources"]["requests"][&name].is_null() {
@@ -74,7 +74,7 @@ pub fn has_started(node: &Node, group: &Group) -> bool {
 }
 
 impl Pass<'_> {
-    /// Remembers the group's newest node, which predicts the next one better than the provider's template does.
+    /// Stores the group's newest started node as a sample, which predicts new nodes more accurately than the provider's template.
     pub(super) fn sample(&mut self, group: &Group, state: &GroupState, cluster: &Cluster) {
         let names = state.nodes.iter().filter(|name| !group.fixed_nodes.contains(*name) && state.machine_of(name).is_none());
         let nodes = names.filter_map(|name| cluster.node(name)).map(|info| &info.node).filter(|node| has_started(node, group));
@@ -83,7 +83,8 @@ impl Pass<'_> {
         }
     }
 
-    /// The next node of a group, without a name.
+    /// Builds the template for a group's next node from its sample, or else from the provider's template. `add_node` assigns the
+    /// name.
     pub(super) fn template(&self, group: &Group) -> Option<Node> {
         let sample = self.planner.samples.get(&group.name);
         let mut node = sample.map(|sample| Node::clone(sample)).or_else(|| group.template.clone())?;

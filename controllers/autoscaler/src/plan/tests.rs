@@ -47,7 +47,7 @@ fn group(name: &str, cpu: &str, max_size: usize) -> Group {
     }
 }
 
-/// A pod of a ReplicaSet; unschedulable if `node` is empty. The fields of `more` replace those of its metadata and spec.
+/// A ReplicaSet's pod; unschedulable if `node` is empty. `more` overrides fields of its metadata and spec.
 fn pod(name: &str, node: &str, cpu: &str, more: Value) -> Arc<Pod> {
     let mut pod = json!({
         "metadata": {
@@ -97,7 +97,7 @@ impl World {
         self.results.push(CallResult { group, machines, is_creation, error: error.map(str::to_owned) });
     }
 
-    /// Only the stored state survives.
+    /// Simulates a leader change, which keeps only the persisted state.
     fn change_leader(&mut self) {
         self.state = serde_json::from_str(&serde_json::to_string(&self.state).unwrap()).unwrap();
         (self.planner, self.running) = (Planner::new(Settings::default()), BTreeSet::new());
@@ -225,7 +225,7 @@ fn estimate_accounts_for_daemon_sets_and_actual_node_size() {
 }
 
 #[test]
-fn a_node_without_the_labels_or_devices_of_its_group_is_still_starting() {
+fn node_missing_group_labels_or_devices_counts_as_starting() {
     let mut gpu = Group { labels: [("g".to_owned(), "a".to_owned())].into(), ..group("a", "2", 9) };
     gpu.template.as_mut().unwrap().status.allocatable.amounts.others.insert("x.io/gpu".to_owned(), 1);
     let mut world = World::new(vec![gpu]);
@@ -240,7 +240,7 @@ fn a_node_without_the_labels_or_devices_of_its_group_is_still_starting() {
 }
 
 #[test]
-fn failures_back_off_and_a_machine_counts_until_it_is_deleted() {
+fn provider_failures_back_off_and_failed_machine_counts_towards_max_size() {
     let mut world = World::new(vec![group("a", "2", 1)]);
     world.pending(1, "1", &Value::Null);
     assert_eq!(world.after(0), "create a1");
@@ -267,7 +267,7 @@ fn a_target_size_is_raised_once_and_its_missing_machines_are_cleaned_up() {
     assert_eq!(world.after(0), "create a1+a2");
     world.change_leader();
     assert_eq!(world.after(1), "");
-    // One more than was requested, which serves a further pod.
+    // The provider reports one more machine than was requested, so a third pod needs no scale-up.
     world.groups[0].target_size = Some(3);
     world.pending(1, "2", &Value::Null);
     assert_eq!(world.after(1), "");
@@ -360,7 +360,7 @@ fn empty_nodes_are_removed_in_bulk_to_min_size_except_during_outage() {
 }
 
 #[test]
-fn node_with_a_volume_is_kept_in_every_state() {
+fn node_with_local_volume_is_kept_whether_ready_unready_or_draining() {
     let term = json!({ "matchExpressions": [{ "key": HOSTNAME, "operator": "In", "values": ["a1"] }] });
     let affinity = json!({ "required": { "nodeSelectorTerms": [term] } });
     let spec = json!({ "local": {}, "nodeAffinity": affinity, "claimRef": { "namespace": "n", "name": "data" } });

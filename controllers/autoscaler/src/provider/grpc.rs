@@ -1,7 +1,7 @@
-//! The provider that calls a server of the Kubernetes cluster autoscaler's `externalgrpc` protocol.
+//! The provider for the Kubernetes cluster autoscaler's `externalgrpc` protocol.
 //!
-//! Such a server has a target size for each group and names its machines itself. It calls them instances; an instance's ID is the
-//! `spec.providerID` of its Node, or the Node's name.
+//! The gRPC server keeps a target size for each group and names its own machines, called instances. An instance's ID is its
+//! Node's `spec.providerID` or name.
 
 mod config;
 mod convert;
@@ -40,7 +40,7 @@ pub struct GrpcProvider {
     config: Config,
     client: Client,
     enrollment: Arc<dyn Enrollment>,
-    /// Held while a target size is changed: a clean-up reads it first.
+    /// Serializes changes of target sizes, because a deletion reads the target size before lowering it.
     resizing: tokio::sync::Mutex<()>,
 }
 
@@ -130,7 +130,7 @@ async fn members(
         lookups.push(async move {
             let response = connection.node_group_for_node(pb::NodeGroupForNodeRequest { node: Some(node.clone()) }).await;
             match response {
-                // Some providers return an error for a node that is not theirs, such as a server.
+                // Some providers return an error for nodes that they do not manage, such as control-plane nodes.
                 Err(status) if status.code() == Code::NotFound || status.code() == Code::InvalidArgument => {
                     Ok((String::new(), node))
                 }
@@ -163,7 +163,8 @@ async fn describe(
         group.instance_errors =
             instances(connection, id).await?.iter().filter(is_unregistered).filter_map(pb::Instance::error).collect();
     }
-    // As upstream, a group whose template or options cannot be read uses one of its nodes and the defaults.
+    // As upstream does, fall back to an existing node if the template cannot be read, and to the defaults if the options cannot
+    // be read.
     let template = optional_reply("NodeGroupTemplateNodeInfo", connection.node_group_template_node_info(request(id)).await);
     match template.and_then(|response| response.map_or(Ok(None), convert::template)) {
         Ok(template) => group.template = template,
@@ -184,13 +185,13 @@ impl GrpcProvider {
         Self { config, client, enrollment, resizing: tokio::sync::Mutex::default() }
     }
 
-    /// Each operation has its own connection: they are rare, and none inherits a dead one.
+    /// Opens a new connection for each operation. Operations are rare, and this avoids reusing a dead connection.
     async fn connect(&self) -> Result<Connection> {
         let channel = self.config.endpoint()?.connect().await.map_err(|error| anyhow!("{}", anyhow!(error).root_cause()));
         Ok(CloudProviderClient::new(channel.with_context(|| format!("connect to {}", self.config.address))?))
     }
 
-    /// All Nodes. The scheduler's cache lacks their annotations.
+    /// Lists all Nodes from the API server, because the scheduler's cache does not keep all their annotations.
     async fn nodes(&self) -> Result<Vec<pb::ExternalGrpcNode>> {
         let nodes = self.client.list::<NodeObject>(NODES, "", &ListParams::default()).await?.items;
         let convert = |NodeObject { metadata: NodeMetadata { name, labels, annotations }, spec }| pb::ExternalGrpcNode {
@@ -235,8 +236,8 @@ impl Provider for GrpcProvider {
         let mut instances = instances(&mut connection, id).await?;
         instances.retain(|instance| !instance.is_deleting());
         if let Some(node) = nodes.iter().find(|node| Some(&node.name) == removal.node.as_ref()) {
-            // A repeated call must not lower the target size again. If instance IDs do not match Nodes, only the counts reveal a
-            // repeat.
+            // A retried deletion must not lower the target size again, so delete only if the instance still exists. If instance
+            // IDs cannot be matched to Nodes, compare the instance and Node counts instead.
             let is_member = members.iter().any(|member| member.name == node.name);
             let matches_ids = instances.iter().any(|instance| members.iter().any(|member| instance.is(member)));
             let is_unmatched = is_member && !matches_ids && instances.len() >= members.len();
@@ -255,8 +256,9 @@ impl Provider for GrpcProvider {
     }
 }
 
-/// Lowers a target size by `excess` machines that have no Node: failed instances first, then requests that have no instance,
-/// then the other instances. `has_unmatched` means that some Node's instance is unknown, so that any of them may be in use.
+/// Lowers a target size by `excess` machines that have no Node: failed instances first, then unfulfilled requests, then other
+/// unregistered instances. If `has_unmatched` is set, some Node could not be matched to its instance, so no instance is safe to
+/// delete.
 async fn shrink(
     connection: &mut Connection,
     group: &str,

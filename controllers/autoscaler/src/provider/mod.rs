@@ -1,7 +1,7 @@
 //! The interface between the autoscaler and a source of machines, and two implementations: [`command`] and [`grpc`].
 //!
-//! There are two kinds of provider. One creates a machine under the name that it is given. The other only has a
-//! [`Group::target_size`] and names its machines itself; the autoscaler then assigns each new node to its oldest open request.
+//! A provider either creates machines under names that the autoscaler passes in, or has a [`Group::target_size`] and names its
+//! own machines. In the second case, the autoscaler matches each new node to the oldest pending request.
 
 pub mod command;
 pub mod grpc;
@@ -22,7 +22,7 @@ use serde_json::json;
 
 use crate::GroupSettings;
 
-/// Label with the name of a node's group, for the providers that have no other record of it.
+/// Label with the name of a node's group, for providers that do not track group membership themselves.
 pub const GROUP_LABEL: &str = "kontiki.io/node-group";
 /// Maximum number of machines added to a group between two polls of its provider.
 const NEW_NAMES: usize = 100;
@@ -30,14 +30,14 @@ const NEW_NAMES: usize = 100;
 /// A source of machines. Each call has a deadline, at which its future is dropped.
 #[async_trait]
 pub trait Provider: Send + Sync {
-    /// The node groups, with the members that each has among the cluster's `nodes`.
+    /// Lists the node groups, and determines which of the cluster's `nodes` belong to each.
     async fn groups(&self, nodes: &[Arc<Node>], defaults: &GroupSettings) -> Result<Vec<Group>>;
 
-    /// Creates machines, and may return before they have joined. It is called at most once for an ID, and with a single ID
-    /// unless the group has a target size. After an error, [`Provider::delete`] is called for each.
+    /// Creates machines, and may return before they have joined. Called at most once per ID, and with a single ID unless the
+    /// group has a target size. After an error, [`Provider::delete`] is called for each ID.
     async fn create(&self, group: &Group, ids: &[String]) -> Result<()>;
 
-    /// Deletes a machine and its Node. It is repeated after an error or a change of leader, so it must succeed if they are gone.
+    /// Deletes a machine and its Node. Must be idempotent, because the call is retried after an error or a leader change.
     async fn delete(&self, group: &Group, removal: &Removal) -> Result<()>;
 }
 
@@ -50,7 +50,7 @@ pub struct Group {
     pub min_size: usize,
     /// Includes machines that are starting or being deleted.
     pub max_size: usize,
-    /// Names of its Nodes.
+    /// Names of the group's Nodes.
     pub nodes: BTreeSet<String>,
     /// The subset of `nodes` that is never removed or used as a template.
     pub fixed_nodes: BTreeSet<String>,
@@ -66,7 +66,7 @@ pub struct Group {
     pub labels: Labels,
     /// Why the group is not scaled at all.
     pub problem: Option<String>,
-    /// Its timings and thresholds.
+    /// The group's timings and thresholds.
     pub settings: GroupSettings,
 }
 
@@ -94,7 +94,7 @@ impl Group {
 /// A machine to delete.
 #[derive(Clone, Debug)]
 pub struct Removal {
-    /// The ID under which it was created, or the name of its Node.
+    /// The ID passed to [`Provider::create`], or the name of the machine's Node.
     pub id: String,
     /// Name of its Node, which may not exist. `None` if the group has a target size and the machine never registered.
     pub node: Option<String>,
@@ -102,7 +102,7 @@ pub struct Removal {
     pub expected: usize,
 }
 
-/// The cluster's side of adding and removing a machine.
+/// Issues join tokens for new machines, and cleans up the API objects of deleted machines.
 #[async_trait]
 pub trait Enrollment: Send + Sync {
     /// The URL of a server, and a token with which one machine can join under the name `node`.
@@ -116,7 +116,7 @@ fn random_names(prefix: &str) -> Vec<String> {
     (0..NEW_NAMES).map(|_| format!("{prefix}-{:08x}", rand::random::<u32>())).collect()
 }
 
-/// A template node. It runs Linux on this server's architecture and takes 110 pods, unless it specifies otherwise.
+/// Builds a template node. Defaults to Linux, this server's architecture and a capacity of 110 pods.
 fn template_node(mut labels: Labels, taints: &[Taint], mut allocatable: BTreeMap<String, String>) -> Result<Node> {
     let architecture = match std::env::consts::ARCH {
         "x86_64" => "amd64",

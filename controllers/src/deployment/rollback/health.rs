@@ -24,9 +24,9 @@ pub type Attempts = HashMap<String, i64>;
 /// Why a revision has failed.
 #[derive(Debug)]
 pub struct Failure {
-    /// Reason of the condition, and label of the metric.
+    /// Used as the condition's reason and as the `reason` label of the rollback metric.
     pub reason: String,
-    /// Names the pod and the container.
+    /// Human-readable description that names the failing container, pod or ReplicaSet.
     pub message: String,
 }
 
@@ -65,8 +65,8 @@ pub fn is_retrying(pod: &Pod) -> bool {
     containers(pod).any(|container| RETRIED.contains(&waiting_reason(container)))
 }
 
-/// The most failed attempts for one container among a pod's `Failed` events. The pod's status has no such count, and keeps its waiting
-/// reason during a slow attempt that succeeds.
+/// Counts failed creation attempts per container from a pod's `Failed` events, and returns the highest count. The pod's status
+/// cannot be used: it has no such count, and keeps the waiting reason even during a slow retry that succeeds.
 pub fn count_attempts(events: &[Value]) -> i64 {
     let mut by_container = HashMap::new();
     for event in events {
@@ -79,7 +79,8 @@ pub fn count_attempts(events: &[Value]) -> i64 {
     by_container.into_values().max().unwrap_or(0)
 }
 
-/// Why the pod shows that its revision has failed, if it does. `deadline` is the Deployment's `progressDeadlineSeconds`.
+/// Returns a failure if the pod's state shows that its revision has failed. `deadline` is the Deployment's
+/// `progressDeadlineSeconds`.
 pub fn failure(pod: &Pod, attempts: &Attempts, settings: Settings, deadline: Option<i64>, now: Timestamp) -> Option<Failure> {
     let name = &pod.metadata.name;
     let attempts = attempts.get(name).copied().unwrap_or(0);
@@ -113,13 +114,15 @@ fn crash_loop(container: &ContainerStatus, settings: Settings, now: Timestamp) -
         .then(|| format!("exited {exits} times, last with code {} ({})", last.exit_code, last.reason))
 }
 
-/// Seconds for which a running pod has failed its readiness probe, if that is too long: the stabilization time for a pod that has been
-/// ready, else the progress deadline, which the Deployment itself does not apply after a complete rollout.
+/// Returns the seconds for which a running pod has been unready, once they reach the limit. For a pod that was ready before, the
+/// limit is the stabilization time (at least `UNREADY_MIN`). Otherwise it is the progress deadline, which the Deployment's status
+/// does not track after a completed rollout.
 fn unready_too_long(pod: &Pod, settings: Settings, deadline: Option<i64>, now: Timestamp) -> Option<i64> {
     let since = pod.condition("ContainersReady").filter(|ready| ready.status == "False")?.last_transition_time?.as_second();
     let started =
         last_start(pod).filter(|_| pod.status.container_statuses.iter().all(|one| one.state.running.is_some()))?.as_second();
-    // The first status of a pod can be dated a second after its containers started.
+    // A transition after the containers started means that the pod was ready before. Allow one second, because a pod's first
+    // status can be timestamped that late.
     let limit = if since > started + 1 { settings.stabilization.max(UNREADY_MIN) } else { deadline? };
     Some(now.as_second() - since.max(started)).filter(|seconds| *seconds >= limit)
 }

@@ -29,12 +29,13 @@ pub fn failed_as(set: &Workload) -> Option<i64> {
     set.metadata.annotation(FAILED).parse().ok()
 }
 
-/// Whether a user has applied its template again after it failed, which gave it a new revision number.
+/// Whether the ReplicaSet's template was applied again after it failed, which gives the ReplicaSet a new revision number.
 pub fn is_reapplied(set: &Workload) -> bool {
     failed_as(set).is_some_and(|failed| failed != revision(set))
 }
 
-/// The annotation to set on a ReplicaSet, old or new, of a Deployment with that many `replicas`.
+/// Returns the health annotation and value to set on an old or new ReplicaSet, if any. `replicas` is the Deployment's desired
+/// count.
 pub fn next_mark(
     set: &Workload,
     replicas: i64,

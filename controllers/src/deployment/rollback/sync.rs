@@ -73,7 +73,7 @@ async fn attempts(context: &Context, pods: &[Arc<Pod>]) -> Attempts {
         let params = ListParams { field_selector, resource_version: "0".to_owned(), ..ListParams::default() };
         match context.client().list(EVENTS, &meta.namespace, &params).await {
             Ok(events) => drop(attempts.insert(meta.name.clone(), health::count_attempts(&events.items))),
-            // The other causes of failure, the progress deadline among them, still apply.
+            // Continue without the count: the other failure checks, including the progress deadline, still apply.
             Err(error) => tracing::warn!(pod = %meta.key(), %error, "cannot list the pod's events"),
         }
     }

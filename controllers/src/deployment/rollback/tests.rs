@@ -85,13 +85,17 @@ fn a_revision_is_good_only_after_the_stabilization_time() {
     assert_eq!(mark(&available, 2, pod(&running(99), false, 99)), None);
     assert_eq!(mark(&available, 2, pod(&running(60), true, 60)), Some((GOOD, true)));
     assert_eq!(mark(&available, 2, pod(&waiting("CrashLoopBackOff"), false, 1)), Some((AVAILABLE, false)));
-    assert_eq!(mark(&set(1, &[(AVAILABLE, "false")]), 2, pod(&running(1), true, 1)), None, "between two crashes");
+    assert_eq!(
+        mark(&set(1, &[(AVAILABLE, "false")]), 2, pod(&running(1), true, 1)),
+        None,
+        "a pod that is ready between two crashes does not restore the mark"
+    );
     assert_eq!(mark(&fresh, 3, pod(&running(60), true, 60)), None, "a replica is missing");
     assert_eq!(mark(&fresh, 0, pod(&running(60), true, 60)), None);
 }
 
 #[test]
-fn repeated_failures_count_and_transient_ones_do_not() {
+fn persistent_pod_failures_fail_the_revision_and_transient_ones_do_not() {
     let (crash, completed) = ("CrashLoopBackOff", json!({"state": {"terminated": {"exitCode": 0}}}));
     for (case, pod, attempts, expected) in [
         ("third exit", pod(&restarted(waiting(crash), 2, "Error", 1), false, 1), 0, crash),
@@ -119,7 +123,7 @@ fn repeated_failures_count_and_transient_ones_do_not() {
 }
 
 #[test]
-fn attempts_are_counted_per_container_without_backoffs() {
+fn creation_attempts_are_counted_per_container_excluding_backoff_events() {
     let event = |container: &str, message: &str, count: i64| json!({"involvedObject": {"fieldPath": container}, "message": message, "count": count});
     let events = [
         event("a", "Error: ErrImagePull", 2),
@@ -131,7 +135,7 @@ fn attempts_are_counted_per_container_without_backoffs() {
 }
 
 #[test]
-fn the_progress_deadline_counts_unless_a_lost_node_explains_it() {
+fn exceeded_progress_deadline_fails_revision_unless_caused_by_node_loss() {
     let late = |name: &str| {
         let mut deployment = deployment(&json!({}));
         let message = format!("ReplicaSet \"{name}\" has timed out progressing.");
@@ -164,12 +168,12 @@ fn good_reapplied_paused_and_unobserved_revisions_are_not_rolled_back() {
     let mut deployment = deployment(&json!({}));
     assert!(is_on_probation(&deployment, &set(3, &[(AVAILABLE, "true")])));
     assert!(is_on_probation(&deployment, &set(3, &[(FAILED, "3")])), "the rollback was interrupted");
-    assert!(!is_on_probation(&deployment, &set(5, &[(FAILED, "3")])), "applied again");
+    assert!(!is_on_probation(&deployment, &set(5, &[(FAILED, "3")])), "a reapplied failed revision is not rolled back again");
     assert!(!is_on_probation(&deployment, &set(3, &[(GOOD, "true")])));
     deployment.spec.paused = true;
     assert!(!is_on_probation(&deployment, &set(3, &[])));
     (deployment.spec.paused, deployment.metadata.generation) = (false, 5);
-    assert!(!is_on_probation(&deployment, &set(3, &[])), "the status is that of the previous generation");
+    assert!(!is_on_probation(&deployment, &set(3, &[])), "the current generation has not been observed yet");
 }
 
 #[test]

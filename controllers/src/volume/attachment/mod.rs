@@ -1,7 +1,7 @@
 //! The attach/detach controller: decides which CSI volumes are attached to which nodes. No I/O; [`sync`] makes the API calls.
 //!
 //! The inputs are the volumes of a node's pods, the VolumeAttachments and the node's `volumesInUse`. The outputs are the
-//! attachments to create, which the driver then fulfils, and those to delete.
+//! VolumeAttachments to create and to delete; the CSI driver performs the actual attach or detach.
 //! Invariant: a volume in use on a live node stays attached to it, and a single-node volume is attached to at most one node.
 //! <https://kubernetes.io/docs/concepts/storage/persistent-volumes/>
 //! <https://kubernetes-csi.github.io/docs/external-attacher.html>
@@ -74,7 +74,7 @@ pub struct Driver {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct DriverSpec {
-    /// Whether its volumes need a VolumeAttachment; true if absent.
+    /// Whether the driver's volumes need a VolumeAttachment; true if absent.
     pub attach_required: Option<bool>,
 }
 
@@ -109,8 +109,9 @@ fn is_exclusive(volume: &Volume) -> bool {
     !modes.is_empty() && modes.iter().all(|mode| mode.starts_with("ReadWriteOnce"))
 }
 
-/// Plans one node. `wanted` are the volumes that its pods need, by name, and `here` its attachments. `name` returns an
-/// attachment's name in the node's status, and `is_elsewhere` whether a volume is attached to another node.
+/// Plans the sync of one node. `wanted` maps names to the volumes that the node's pods need, and `here` holds the node's
+/// VolumeAttachments. `name` returns the volume name that the node's status uses for an attachment. `is_elsewhere` returns
+/// whether a volume is attached to another node.
 fn plan(
     node: Option<&Node>,
     wanted: &BTreeMap<String, Arc<Volume>>,

@@ -35,7 +35,7 @@ const TAKEN_RETRY: Duration = Duration::from_secs(5);
 /// State kept between syncs.
 #[derive(Default)]
 struct State {
-    /// When each attachment that is still in use stopped being needed, by UID.
+    /// For attachments that no pod needs but the node still reports as in use: when they became unneeded, by attachment UID.
     unwanted: Mutex<HashMap<String, Instant>>,
     /// The time of the last attach error that was reported as an event, by attachment UID.
     told: Mutex<HashMap<String, String>>,
@@ -52,7 +52,7 @@ struct Reservation<'a> {
 }
 
 impl<'a> Reservation<'a> {
-    /// `None` if another node holds the reservation.
+    /// Reserves `volume` for `node`. Returns `None` if another node holds the reservation.
     fn give(state: &'a State, volume: &str, node: &str) -> Option<Self> {
         let mut promised = state.promised.lock();
         let holder = promised.entry(volume.to_owned()).or_insert_with(|| node.to_owned());
@@ -94,7 +94,7 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
             tell(&change.key.name);
         }
     });
-    // The PVC's change to Bound may be the last event to arrive.
+    // Also sync on PVC changes, because the PVC may become Bound only after the pod and PV events have been handled.
     let (tell, all) = (add(&queue), Arc::clone(context));
     context.claims.on_change(move |change| {
         change.new.iter().flat_map(|claim| all.pods.with_claim(&claim.metadata)).for_each(|pod| tell(&pod.spec.node_name));
@@ -185,7 +185,7 @@ impl NodeSync {
         all.any(|attachment| attachment.spec.node_name != self.node)
     }
 
-    /// Names of the pods on other nodes that need a volume. They share a namespace, because a PV has one claim.
+    /// Names of the pods on other nodes that need a volume. The pods are all in one namespace, because a PV has only one claim.
     fn users_elsewhere(&self, volume: &Volume) -> Vec<String> {
         let claim = volume.spec.claim_ref.iter().map(|claim| format!("claim/{}/{}", claim.namespace, claim.name));
         let pods = claim.flat_map(|claim| self.context.pods.indexed(&claim));
@@ -208,8 +208,8 @@ impl NodeSync {
         Ok(())
     }
 
-    /// Deletes attachments, except those that the node has started to use since the `known` version. Returns whether all were
-    /// deleted.
+    /// Deletes attachments, skipping any whose volume is in use on the live Node but not on the cached Node `known`. Returns
+    /// whether all were deleted.
     async fn detach(&self, known: Option<&Node>, attachments: &[Arc<Attachment>]) -> Result<bool, Error> {
         if attachments.is_empty() {
             return Ok(true);
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_volume_is_attached_when_its_claim_is_the_last_to_be_bound() {
+    async fn volume_is_attached_when_claim_becomes_bound_after_pod_is_scheduled() {
         fn bind(context: &Arc<Context>, _: CancellationToken) -> BoxFuture<'static, ()> {
             let context = Arc::clone(context);
             Box::pin(async move {
@@ -399,7 +399,7 @@ mod tests {
         unwanted_long_ago();
         assert!(is_taken(&here));
         unwanted_long_ago();
-        assert!(!is_taken(&[]), "a pod needs it");
+        assert!(!is_taken(&[]), "a volume that a pod needs again is not force-detached");
         assert!(!is_taken(&here));
     }
 

@@ -50,7 +50,7 @@ fn volumes_in_use_stay_attached() {
     let others = decide(Some(&node(&[])), &[], &[named("by-hand", "left", true)], &[]);
     assert!(others.detach.is_empty(), "foreign attachments are not detached");
     let gone = decide(None, &[], &here, &[]);
-    assert_eq!(gone.detach.len(), 4, "a node that is gone uses nothing");
+    assert_eq!(gone.detach.len(), 4, "all volumes are detached from a deleted node");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! kubeadm's ClusterConfiguration, and KubeProxyConfiguration.
+//! Translates kubeadm's ClusterConfiguration and KubeProxyConfiguration.
 
 use std::net::IpAddr;
 
@@ -16,7 +16,7 @@ use crate::spec::Role;
 const NO_IMAGES: &str = "the control plane is part of this binary";
 
 pub fn translate(document: &Value, nodes: &[Translated], wanted: &mut KindCluster, report: &mut Report) {
-    // First, because flags are compared with the DNS domain.
+    // Translate `networking` first, because the ServiceAccount issuer flags are validated against the DNS domain.
     for (name, value) in report.fields(&format!("{CLUSTER} networking"), &document["networking"]) {
         let (field, value) = (format!("{CLUSTER} networking.{name}"), yaml::text(value));
         match name {
@@ -59,7 +59,7 @@ pub fn translate(document: &Value, nodes: &[Translated], wanted: &mut KindCluste
     }
 }
 
-/// One of `apiServer`, `controllerManager` and `scheduler`.
+/// Translates the `apiServer`, `controllerManager` or `scheduler` section.
 fn component(component: &str, fields: &Value, nodes: &[Translated], wanted: &mut KindCluster, report: &mut Report) {
     let prefix = format!("{CLUSTER} {component}");
     for (name, value) in report.fields(&prefix, fields) {
@@ -79,7 +79,7 @@ fn component(component: &str, fields: &Value, nodes: &[Translated], wanted: &mut
                     add_san(&field, &yaml::text(san), wanted, report);
                 }
             }
-            // A server sees all files of its node, so volumes only matter for the paths in flags.
+            // A server can access every file on its node, so `extraVolumes` is only used to resolve the paths in flags.
             "extraVolumes" => {}
             "timeoutForControlPlane" => report.no_effect(&field, "the cluster is not set up by kubeadm"),
             "extraEnvs" => report.refuse(&field, "remove it; servers inherit the environment of `kontiki up`"),

@@ -1,4 +1,4 @@
-//! `containerdConfigPatches`, as registry settings in the format of k3s' `registries.yaml`.
+//! Translates `containerdConfigPatches` into registry settings in the format of k3s' `registries.yaml`.
 //!
 //! <https://github.com/containerd/containerd/blob/main/docs/cri/config.md>
 
@@ -21,10 +21,10 @@ const CRI_PLUGINS: [&str; 4] =
 /// Where containerd 2 looks for `hosts.toml` if `config_path` is not set.
 const DEFAULT_CONFIG_PATH: &str = "/etc/containerd/certs.d:/etc/docker/certs.d";
 
-/// The registry settings of the patches.
+/// The registry settings extracted from `containerdConfigPatches`.
 #[derive(Default)]
 pub struct Containerd {
-    /// `mirrors` and `configs`; TLS files have the nodes' paths.
+    /// The `mirrors` and `configs` sections. TLS file paths are paths inside the nodes, not on the host.
     registries: Value,
     config_path: Option<String>,
 }
@@ -62,14 +62,14 @@ pub fn translate(file: &File, report: &mut Report) -> Containerd {
     containerd
 }
 
-/// One line with the position of the error. It does not quote the text, which may hold a password.
+/// Formats a TOML error as one line with its line number. The source text is not quoted, because it may contain a password.
 pub fn toml_error(text: &str, error: &toml::de::Error) -> String {
     let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
     format!("invalid TOML in line {}: {}", before.matches('\n').count() + 1, error.message())
 }
 
 impl Containerd {
-    /// The settings of a node with these mounts, if it has any.
+    /// The registry settings for a node with these mounts; `None` if there are no settings.
     pub fn registries(&self, mounts: &[Mount], report: &mut Report) -> Option<Value> {
         let mut registries = self.registries.clone();
         let configs = registries.get_mut("configs").and_then(Value::as_object_mut).into_iter().flatten();
@@ -180,7 +180,7 @@ impl Containerd {
     }
 }
 
-/// The `containerd` table: snapshotter and runtime handlers.
+/// Checks the `containerd` table, which configures the snapshotter and runtime handlers.
 fn runtimes(field: &str, table: &Value, report: &mut Report) {
     const ONE_RUNTIME: &str = "there is one built-in runtime, which behaves like runc; remove it";
     for (name, value) in report.fields(field, table) {
@@ -201,7 +201,7 @@ fn runtimes(field: &str, table: &Value, report: &mut Report) {
     }
 }
 
-/// The host's path of a certificate or key that a node has at `path`.
+/// Resolves the node path of a certificate or key to its host path. Reports an error if no mount provides the file.
 pub fn tls_file(field: &str, path: &Path, mounts: &[Mount], report: &mut Report) -> Option<PathBuf> {
     let found = host_path(mounts, path).filter(|path| path.is_file());
     if found.is_none() {

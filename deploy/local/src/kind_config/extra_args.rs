@@ -1,6 +1,6 @@
-//! The `extraArgs` of kube-apiserver, kube-controller-manager and kube-scheduler, as flags of `kontiki server`.
+//! Translates the `extraArgs` of kube-apiserver, kube-controller-manager and kube-scheduler into flags of `kontiki server`.
 //!
-//! The caller validates the values, because the flags' parsers belong to the command line.
+//! The caller validates the values, because the flag parsers are defined in the CLI.
 
 use std::path::{Component, Path, PathBuf};
 
@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::{Translated, features, report::Report, yaml};
 use crate::spec::{Settings, host_path};
 
-/// Flags of kube-apiserver that `kontiki server` has too.
+/// kube-apiserver flags that `kontiki server` also accepts.
 const API_SERVER: &str = "\
     audit-log-path audit-webhook-batch-max-size audit-webhook-batch-max-wait audit-webhook-initial-backoff \
     authentication-token-webhook-cache-ttl authentication-token-webhook-version authorization-webhook-cache-authorized-ttl \
@@ -26,7 +26,7 @@ const API_SERVER_FILES: &str = "\
     admission-control-config-file audit-policy-file audit-webhook-config-file authentication-config \
     authentication-token-webhook-config-file authorization-config authorization-webhook-config-file encryption-provider-config \
     oidc-ca-file service-account-key-file service-account-signing-key-file token-auth-file";
-/// Flags of kube-controller-manager that `kontiki server` has too.
+/// kube-controller-manager flags that `kontiki server` also accepts.
 const CONTROLLER_MANAGER: &str = "\
     large-cluster-size-threshold node-cidr-mask-size node-cidr-mask-size-ipv6 node-eviction-rate secondary-node-eviction-rate \
     unhealthy-zone-threshold";
@@ -38,7 +38,7 @@ const TUNING: &str = "\
     default-watch-cache-size delete-collection-workers enable-hostpath-provisioner etcd-compaction-interval kube-api-burst \
     kube-api-qps kubelet-preferred-address-types logging-format max-mutating-requests-inflight max-requests-inflight \
     node-monitor-period port profiling tls-cipher-suites v vmodule watch-cache watch-cache-sizes";
-/// Flags with the value that is always in force.
+/// `flag=value` pairs that match Kontiki's fixed behaviour, and are accepted without a note.
 const IN_FORCE: &str = "\
     allocate-node-cidrs=true allow-privileged=true anonymous-auth=true audit-log-format=json authorization-mode=Node,RBAC \
     authorization-mode=RBAC,Node enable-aggregator-routing=true enable-garbage-collector=true tls-min-version=VersionTLS12";
@@ -47,7 +47,7 @@ fn contains(list: &str, flag: &str) -> bool {
     list.split(' ').any(|known| known == flag)
 }
 
-/// Whether a flag of `kontiki server` that a configuration sets names a file on the node.
+/// Whether the value of this `kontiki server` flag is the path of an input file on the node.
 #[must_use]
 pub fn is_file_flag(flag: &str) -> bool {
     contains(API_SERVER_FILES, flag)
@@ -73,7 +73,7 @@ pub struct Files<'a> {
 }
 
 impl Files<'_> {
-    /// The node's path for a path in the component's container.
+    /// Maps a path in the component's container to the corresponding path on the node.
     fn on_node(&self, path: &str) -> PathBuf {
         let through = |volume: &&Value| {
             let below = Path::new(path).strip_prefix(volume["mountPath"].as_str()?).ok()?;
@@ -124,13 +124,14 @@ fn unsupported(flag: &Flag<'_>, report: &mut Report) {
     report.refuse(&format!("{} {}", flag.field, flag.value), reason);
 }
 
-/// The value for the flag of the same name, if the flag is passed on.
+/// Translates a kube-apiserver flag. Returns the value for the `kontiki server` flag of the same name, or `None` if the flag is
+/// not forwarded.
 fn api_server(flag: &Flag<'_>, files: &Files<'_>, settings: &Settings, report: &mut Report) -> Option<String> {
     let Flag { field, name, value } = flag;
     match *name {
         "runtime-config" => features::runtime_config(field, &features::from_flag(value), report),
         "service-account-issuer" | "api-audiences" | "service-account-api-audiences" => issuer(flag, settings, report),
-        // kubeadm's default key pair; the cluster's own is used instead.
+        // Ignore kubeadm's default ServiceAccount key pair. The cluster uses its own key pair instead.
         "service-account-signing-key-file" | "service-account-key-file" if value.starts_with("/etc/kubernetes/pki/sa.") => {}
         // The webhook is enabled by its configuration file, and is consulted last.
         "authorization-mode" if value == "Node,RBAC,Webhook" => {}
@@ -151,7 +152,8 @@ fn api_server(flag: &Flag<'_>, files: &Files<'_>, settings: &Settings, report: &
     None
 }
 
-/// Accepts the spellings of the cluster's own name, with which older files switch on ServiceAccount token projection.
+/// Accepts an issuer or audience only if it is a form of `kubernetes.default.svc`. Older kind configurations set these flags to
+/// enable ServiceAccount token projection.
 fn issuer(flag: &Flag<'_>, settings: &Settings, report: &mut Report) {
     let own = format!("kubernetes.default.svc.{}", settings.dns_domain);
     let is_own = |name: &str| [own.as_str(), "kubernetes.default.svc"].contains(&name.trim_start_matches("https://"));
@@ -163,7 +165,8 @@ fn issuer(flag: &Flag<'_>, settings: &Settings, report: &mut Report) {
     }
 }
 
-/// Uses the flag's path if it is in a mounted directory or below `/var/log`. Other directories do not exist on the node.
+/// Returns the flag's path if it is in a mounted directory or below `/var/log`. Otherwise falls back to `/var/log/audit.log`,
+/// because other directories do not exist on the node.
 fn audit_log_path(flag: &Flag<'_>, files: &Files<'_>, report: &mut Report) -> PathBuf {
     let path = files.on_node(&flag.value);
     let directory = path.parent().unwrap_or(&path);

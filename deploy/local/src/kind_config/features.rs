@@ -42,7 +42,8 @@ const REMOVED: &str = "\
     flowcontrol.apiserver.k8s.io/v1beta3 node.k8s.io/v1beta1 policy/v1beta1 rbac.authorization.k8s.io/v1beta1 \
     settings.k8s.io/v1alpha1";
 
-/// Converts a flag's `A=true,B=false` to the map that the other functions take. A name alone is true.
+/// Parses a flag value such as `A=true,B=false` into the map that `gates` and `runtime_config` take. A name without a value means
+/// true.
 pub fn from_flag(list: &str) -> Value {
     let entries = yaml::split(list).map(|entry| entry.split_once('=').unwrap_or((entry, "true")));
     Value::Object(entries.map(|(name, value)| (name.trim().to_owned(), json!(value.trim()))).collect())
@@ -65,7 +66,8 @@ pub fn gates(field: &str, gates: &Value, report: &mut Report) {
     }
 }
 
-/// The kubelet has the list of all gates, and accepts a gate in its default state only.
+/// Whether `enabled` is the gate's default state. Uses the kubelet's configuration parser, which lists all gates and accepts only
+/// their default states.
 fn is_default(gate: &str, enabled: bool) -> bool {
     Configuration::parse(&json!({ "featureGates": { gate: enabled } }).to_string()).is_ok()
 }

@@ -1,4 +1,4 @@
-//! The fields of kind's `v1alpha4` Cluster. Each may be absent or null; `others` collects unknown ones.
+//! The fields of kind's `v1alpha4` Cluster. Each field may be absent or null, and `others` collects unknown fields.
 
 use std::{collections::BTreeMap, path::PathBuf};
 

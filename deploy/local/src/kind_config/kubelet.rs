@@ -1,4 +1,4 @@
-//! KubeletConfiguration patches and kubelet flags, as fields of a node's `kubelet.yaml`.
+//! Translates KubeletConfiguration patches and kubelet flags into fields of a node's `kubelet.yaml`.
 
 use std::path::Path;
 
@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 use super::{features, patches::KUBELET, registration, report::Report, yaml};
 use crate::spec::{self, Extras, Settings, host_path};
 
-/// How the value of a flag is written as a field.
+/// How a flag's value is converted to a KubeletConfiguration field.
 #[derive(Clone, Copy)]
 enum Form {
     Text,
@@ -104,7 +104,7 @@ pub fn flag(field: &str, flag: &str, value: &str, configuration: &mut Value, rep
     json_patch::merge(configuration, &json!({ *name: converted }));
 }
 
-/// Stores the fields of `configuration` in `extras`, and refuses those that the kubelet would refuse.
+/// Copies the fields of `configuration` into `extras`, and rejects any field that fails the kubelet's validation.
 pub fn translate(configuration: &Value, settings: &Settings, extras: &mut Extras, report: &mut Report) {
     for (name, value) in report.fields(KUBELET, configuration) {
         let field = format!("{KUBELET} {name}");
@@ -129,7 +129,7 @@ pub fn translate(configuration: &Value, settings: &Settings, extras: &mut Extras
     }
 }
 
-/// Why a value that the kubelet does not support makes no difference to a local cluster.
+/// For a field whose unsupported values are safe to ignore in a local cluster, returns the reason to put in the note.
 fn without_effect(name: &str) -> Option<&'static str> {
     match name {
         "eventBurst"

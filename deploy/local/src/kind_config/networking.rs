@@ -112,7 +112,7 @@ pub fn validate(wanted: &KindCluster, report: &mut Report) {
     }
 }
 
-/// Why `pods` cannot be divided into a range of prefix length `mask` for each node.
+/// The reason why the pod CIDR `pods` cannot be split into one subnet of prefix length `mask` per node; `None` if it can.
 fn node_ranges_refusal(pods: Cidr, mask: u8, nodes: u32) -> Option<String> {
     let (mask_max, bits_max) = if pods.is_v6() { (126, 16) } else { (30, 30) };
     match mask.checked_sub(pods.prefix()) {

@@ -35,7 +35,7 @@ pub fn translate(node: Node, field: &str, report: &mut Report) -> Extras {
     extras
 }
 
-/// Adds a label, or refuses one that the API server would reject.
+/// Adds a node label, or reports an error if the API server would reject it.
 pub fn add_label(field: &str, key: &str, value: &str, extras: &mut Extras, report: &mut Report) {
     match names::qualified_name(key).into_iter().chain(names::label_value(value)).next() {
         Some(reason) => report.refuse(&format!("{field} {key}={value}"), reason),
@@ -44,7 +44,7 @@ pub fn add_label(field: &str, key: &str, value: &str, extras: &mut Extras, repor
 }
 
 fn mount(mount: &ExtraMount, field: &str, report: &mut Report) -> Option<Mount> {
-    // As in kind, a relative path starts at the working directory.
+    // As in kind, a relative path is resolved against the working directory.
     let Some(from) = mount.host_path.as_ref().and_then(|path| std::path::absolute(path).ok()) else {
         report.refuse(field, "hostPath is required");
         return None;
@@ -71,7 +71,7 @@ fn mount(mount: &ExtraMount, field: &str, report: &mut Report) -> Option<Mount> 
 
 fn port_mapping(port: &ExtraPort) -> Result<PortMapping, String> {
     let node = port.container_port.filter(|port| *port > 0).ok_or("containerPort is required: 1 to 65535")?;
-    // kind chooses a port for 0, and lets Docker choose one for -1.
+    // Both 0 and -1 mean any free port. In kind, 0 makes kind choose the port and -1 leaves the choice to Docker.
     let host = match port.host_port.unwrap_or_default() {
         -1 => 0,
         host => u16::try_from(host).map_err(|_| format!("hostPort {host}: use 1 to 65535, or 0 for any free port"))?,
@@ -88,7 +88,7 @@ fn port_mapping(port: &ExtraPort) -> Result<PortMapping, String> {
     Ok(PortMapping { listen, host, node, udp, any_host_port: host == 0 })
 }
 
-/// Refuses a host port that is mapped twice.
+/// Rejects a host port that is mapped twice.
 pub fn check_port_conflicts(nodes: &[Translated], report: &mut Report) {
     let mut seen = BTreeSet::new();
     for port in nodes.iter().flat_map(|node| &node.extras.ports).filter(|port| !port.any_host_port) {

@@ -18,7 +18,7 @@ pub const CLUSTER: &str = "ClusterConfiguration";
 pub const KUBELET: &str = "KubeletConfiguration";
 pub const KUBE_PROXY: &str = "KubeProxyConfiguration";
 
-/// The documents of one node, without `apiVersion`, `kind` and `metadata`.
+/// The kubeadm documents of one node, without `apiVersion`, `kind` and `metadata`.
 #[derive(Clone)]
 pub struct Documents {
     pub init: Value,
@@ -71,7 +71,7 @@ impl Documents {
         self.own_kubelet = changes(&kubelet, &self.kubelet);
     }
 
-    /// Notes the patches of a node whose documents kubeadm would not read on that node.
+    /// Adds a note for each per-node patch to a document that kubeadm would not read on that node.
     pub fn note_unused(&self, shared: &Self, is_first_server: bool, field: &str, report: &mut Report) {
         let documents = [
             (JOIN, is_first_server, self.join != shared.join),
@@ -131,7 +131,8 @@ fn apply_operations(document: &mut Value, text: &str) -> Result<()> {
     Ok(())
 }
 
-/// Converts `{name, value}` items to map entries: those of a list, and one that a JSON patch appended to a map as `-`.
+/// Converts `{name, value}` items in `extraArgs` and `kubeletExtraArgs` to map entries. Handles both the list form and an item
+/// that a JSON patch appended to the map form under the key `-`.
 fn extra_args_to_maps(value: &mut Value) {
     for (name, value) in value.as_object_mut().into_iter().flatten() {
         if name != "extraArgs" && name != "kubeletExtraArgs" {

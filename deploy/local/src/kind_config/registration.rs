@@ -8,7 +8,8 @@ use crate::spec::{API_PORT, Extras, Settings};
 
 const NO_KUBEADM: &str = "nodes are not set up by kubeadm";
 
-/// Translates a document of that `kind`. Kubelet flags that have a field go into `configuration`, a KubeletConfiguration.
+/// Translates an InitConfiguration or JoinConfiguration, as named by `kind`. Kubelet flags with an equivalent
+/// KubeletConfiguration field are written to `configuration`.
 pub fn translate(
     kind: &str,
     document: &Value,
@@ -17,7 +18,7 @@ pub fn translate(
     configuration: &mut Value,
     report: &mut Report,
 ) {
-    // An empty list is a setting here: it removes the control-plane taint.
+    // Any explicit `taints` list, even an empty one, replaces the default control-plane taint.
     extras.schedulable = document["nodeRegistration"]["taints"].is_array();
     for (name, value) in report.fields(kind, document) {
         let field = format!("{kind} {name}");

@@ -1,4 +1,5 @@
-//! Registry settings in files that `extraMounts` give a node: containerd's host directories and the kubelet's `config.json`.
+//! Reads registry settings from files that `extraMounts` mounts into a node: containerd's host directories and the kubelet's
+//! `config.json`.
 //!
 //! <https://github.com/containerd/containerd/blob/main/docs/hosts.md>
 
@@ -17,7 +18,7 @@ use super::{
 };
 use crate::spec::{Mount, host_path};
 
-/// Adds the credentials of a Docker configuration that is mounted where the kubelet of kind reads it.
+/// Adds the credentials from a Docker configuration mounted at `/var/lib/kubelet/config.json`, where kind's kubelet reads it.
 pub fn docker_config(mounts: &[Mount], registries: &mut Value, report: &mut Report) {
     let Some(path) = host_path(mounts, Path::new("/var/lib/kubelet/config.json")).filter(|path| path.is_file()) else { return };
     let field = path.display().to_string();
@@ -43,7 +44,7 @@ pub fn docker_config(mounts: &[Mount], registries: &mut Value, report: &mut Repo
     }
 }
 
-/// Adds the settings of each registry that has a directory in `config_path`. Returns whether there is any.
+/// Adds the settings of each registry that has a directory in `config_path`. Returns whether any such directory was found.
 pub fn host_directories(config_path: &str, mounts: &[Mount], registries: &mut Value, report: &mut Report) -> bool {
     let mut seen = BTreeSet::new();
     for root in config_path.split(':').filter(|root| !root.is_empty()).map(Path::new) {
@@ -57,14 +58,14 @@ pub fn host_directories(config_path: &str, mounts: &[Mount], registries: &mut Va
     !seen.is_empty()
 }
 
-/// The entries that a node's mounts provide in one of its directories.
+/// Lists the entries that a node's mounts provide in `directory`, a path on the node.
 fn entries(directory: &Path, mounts: &[Mount]) -> BTreeSet<String> {
     let listed = host_path(mounts, directory).and_then(|path| fs::read_dir(path).ok()).into_iter().flatten().flatten();
     let mounted = mounts.iter().filter_map(|mount| Some(mount.to.strip_prefix(directory).ok()?.iter().next()?.to_owned()));
     listed.map(|entry| entry.file_name()).chain(mounted).filter_map(|name| name.into_string().ok()).collect()
 }
 
-/// A directory is named `_default`, `HOST`, `HOST:PORT` or `HOST_PORT_`.
+/// Converts a host directory name (`_default`, `HOST`, `HOST:PORT` or `HOST_PORT_`) to a registry name.
 fn registry_name(directory: &str) -> String {
     match directory.strip_suffix('_').and_then(|name| name.rsplit_once('_')) {
         Some((host, port)) => format!("{host}:{port}"),
@@ -115,7 +116,8 @@ impl Directory<'_> {
         }
     }
 
-    /// Adds the TLS settings of one host of `hosts.toml`. Returns its endpoint, if images are pulled from it.
+    /// Adds the TLS settings of one host in `hosts.toml`. Returns the host's endpoint, or `None` if the host lacks the `pull`
+    /// capability.
     fn host(&self, file: &str, url: &str, fields: &Value, registries: &mut Value, report: &mut Report) -> Option<String> {
         let host = host_of(url);
         let (mut is_pulled_from, mut has_full_path) = (true, false);
@@ -153,7 +155,7 @@ impl Directory<'_> {
         is_pulled_from.then(|| endpoint(url, has_full_path))
     }
 
-    /// Docker's layout, which containerd reads if there is no `hosts.toml`.
+    /// Reads TLS files in Docker's `certs.d` layout, which containerd falls back to if there is no `hosts.toml`.
     fn certificates(&self, registries: &mut Value, report: &mut Report) {
         let (names, field) = (entries(&self.path, self.mounts), self.path.display().to_string());
         for (extension, key) in [(".crt", "ca_file"), (".cert", "cert_file"), (".key", "key_file")] {
@@ -173,7 +175,7 @@ impl Directory<'_> {
     }
 }
 
-/// The strings in a value, at any depth of lists.
+/// Flattens a string or arbitrarily nested lists into their non-empty strings.
 fn strings(value: &Value) -> Vec<&str> {
     match value {
         Value::Array(items) => items.iter().flat_map(strings).collect(),
@@ -181,7 +183,8 @@ fn strings(value: &Value) -> Vec<&str> {
     }
 }
 
-/// In `registries.yaml` a path is the whole API root, whereas containerd appends `/v2` unless `override_path` is set.
+/// Converts a `hosts.toml` URL to a `registries.yaml` endpoint. containerd appends `/v2` to the path unless `override_path` is
+/// set, whereas a path in `registries.yaml` must be the complete API root.
 fn endpoint(url: &str, has_full_path: bool) -> String {
     let (scheme, rest) = url.trim_end_matches('/').split_once("://").unwrap_or(("https", url.trim_end_matches('/')));
     let suffix = if rest.contains('/') && !has_full_path && !rest.ends_with("/v2") { "/v2" } else { "" };

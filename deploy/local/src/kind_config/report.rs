@@ -1,4 +1,4 @@
-//! Collects refusals and notes during a translation. A message that several nodes cause appears once.
+//! Collects errors and notes during a translation. Identical messages from several nodes are reported once.
 
 use std::fmt::Display;
 
@@ -14,7 +14,7 @@ pub struct Report {
 }
 
 impl Report {
-    /// Refuses the file because of `field`. `reason` should name an alternative.
+    /// Records an error for `field`, which causes the file to be rejected. `reason` should suggest an alternative.
     pub fn refuse(&mut self, field: &str, reason: impl Display) {
         push_once(&mut self.refusals, format!("{field}: {reason}"));
     }
@@ -65,13 +65,13 @@ impl Report {
         parsed.unwrap_or_default()
     }
 
-    /// Adds the messages of `other`, its refusals as notes.
+    /// Merges the messages of `other`, downgrading its errors to notes.
     pub fn add_as_notes(&mut self, other: Self) {
         let skipped = other.refusals.into_iter().map(|refusal| format!("skipped {refusal}"));
         other.notes.into_iter().chain(skipped).for_each(|note| self.note(note));
     }
 
-    /// The notes, or all refusals as one error.
+    /// Returns the notes or, if any setting was rejected, one error that lists every rejection.
     pub fn finish(self) -> Result<Vec<String>> {
         match self.refusals.as_slice() {
             [] => Ok(self.notes),

@@ -145,7 +145,7 @@ fn service_subnet_determines_cluster_dns_and_api_service_ips() {
 }
 
 #[test]
-fn control_plane_flags_and_names_are_translated() {
+fn control_plane_flags_and_cert_sans_are_translated() {
     let directory = tempfile::tempdir().unwrap();
     fs::write(directory.path().join("policy.yaml"), "").unwrap();
     let patch = cluster_patch(
@@ -264,7 +264,7 @@ fn a_setting_without_effect_gets_one_note() {
 }
 
 #[test]
-fn each_refusal_names_the_field_and_the_remedy() {
+fn each_error_names_the_field_and_suggests_a_fix() {
     let api_server = |flag: &str| cluster_patch(&format!("kind: ClusterConfiguration\napiServer: {{extraArgs: {{{flag}}}}}"));
     let kubelet =
         |flag: &str| cluster_patch(&format!("kind: InitConfiguration\nnodeRegistration: {{kubeletExtraArgs: {{{flag}}}}}"));
@@ -300,7 +300,7 @@ fn each_refusal_names_the_field_and_the_remedy() {
 }
 
 #[test]
-fn all_refusals_are_reported_together() {
+fn all_errors_are_reported_together() {
     let error = refusal("featureGates: {A: true}\nnetworking: {podSubnet: x}\nnodes: [{role: worker}]\n");
     for part in ["3 problems", "featureGates A", "networking.podSubnet x", "needs the role control-plane"] {
         assert!(error.contains(part), "{part} is not in: {error}");

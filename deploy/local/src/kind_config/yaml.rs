@@ -1,11 +1,11 @@
-//! Reads YAML as editors save it: with a byte order mark, in UTF-16, with empty documents, with merge keys.
+//! YAML parsing that accepts byte order marks, UTF-16, empty documents and merge keys.
 
 use anyhow::{Context, Result, bail};
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::Value;
 use serde_norway::{Deserializer, Value as Yaml};
 
-/// The text of a file in UTF-8, or in UTF-16 with a byte order mark.
+/// Decodes a file as UTF-8, or as UTF-16 if it starts with a UTF-16 byte order mark.
 pub fn decode(bytes: &[u8]) -> Result<String> {
     let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
         let units: Vec<u16> = bytes.as_chunks().0.iter().copied().map(unit).collect();
@@ -18,7 +18,7 @@ pub fn decode(bytes: &[u8]) -> Result<String> {
     }
 }
 
-/// The documents of a stream that are not empty, with merge keys (`<<`) resolved.
+/// Parses the non-empty documents of a YAML stream, resolving merge keys (`<<`).
 pub fn documents(text: &str) -> Result<Vec<Value>> {
     let mut documents = Vec::new();
     for document in Deserializer::from_str(text) {
@@ -31,7 +31,7 @@ pub fn documents(text: &str) -> Result<Vec<Value>> {
     Ok(documents)
 }
 
-/// Deserializes the only document of a stream that is not empty.
+/// Deserializes a YAML stream that must contain exactly one non-empty document.
 pub(super) fn single_document<T: DeserializeOwned>(text: &str) -> Result<T> {
     let mut found = None;
     for (index, document) in Deserializer::from_str(text).enumerate() {
@@ -43,7 +43,8 @@ pub(super) fn single_document<T: DeserializeOwned>(text: &str) -> Result<T> {
     let (index, document) = found.context("the file is empty; it needs at least `kind: Cluster` and an `apiVersion`")?;
     let mut merged = document.clone();
     merged.apply_merge()?;
-    // The original text is preferred: errors have its line numbers, and a label such as 1.10 keeps its spelling.
+    // Deserialize from the original text if there are no merge keys, so that errors have the right line numbers and a label value
+    // such as 1.10 keeps its spelling.
     match Deserializer::from_str(text).nth(index) {
         Some(original) if merged == document => Ok(T::deserialize(original)?),
         _ => Ok(serde_norway::from_str(&serde_norway::to_string(&merged)?)?),
@@ -70,7 +71,7 @@ pub(super) fn text(value: &Value) -> String {
     }
 }
 
-/// A Boolean in any spelling of YAML 1.1 or of Go's flags.
+/// Parses a Boolean in any spelling that YAML 1.1 or Go's flag package accepts.
 pub(super) fn boolean(value: &Value) -> Option<bool> {
     match text(value).to_lowercase().as_str() {
         "true" | "yes" | "on" | "y" | "t" | "1" => Some(true),

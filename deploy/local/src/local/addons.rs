@@ -32,7 +32,8 @@ pub(super) fn needs_administrator(label: &str) -> bool {
     (within("kubernetes.io") || within("k8s.io")) && !is_allowed
 }
 
-/// Adds the labels that kubelets cannot register with. A value that the user has changed since is kept.
+/// Adds the node labels that kubelets are not allowed to set at registration. An existing label keeps its value, which the user
+/// may have changed.
 pub(super) fn label_nodes(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
     let (client, spec) = (services::client(paths, spec)?, spec.clone());
     let labelled = link::inside(&paths.link(), async move |_| {

@@ -1,8 +1,8 @@
 //! The channel between the cluster autoscaler, which runs in a server node, and the supervisor, which can add and remove nodes.
 //!
-//! The supervisor listens on a Unix socket in each server's directory, which only root on that node can open: it is on no
-//! network, and no other node sees it. A connection carries one JSON request and one response. The supervisor itself enforces
-//! `--max-agents`, and removes only agents that the autoscaler added.
+//! The supervisor listens on a Unix socket in each server's directory. Only root on that node can connect: the socket is neither
+//! reachable over the network nor visible to other nodes. A connection carries one JSON request and one response. The supervisor
+//! itself enforces `--max-agents`, and removes only agents that the autoscaler added.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -42,29 +42,29 @@ pub enum Request {
     List,
     /// Adds an agent, and waits until it is Ready.
     Add {
-        /// One of [`Agents::free`].
+        /// The new agent's name, which must be in [`Agents::free`].
         name: String,
-        /// Its join token.
+        /// The new agent's join token.
         token: String,
     },
-    /// Removes an agent with its Node. Succeeds without effect unless it is one of [`Agents::autoscaled`].
+    /// Removes an agent and its Node object. Does nothing if the agent is not in [`Agents::autoscaled`].
     Remove { name: String },
 }
 
-/// The response to every request: the cluster's agents afterwards.
+/// The response to every request: the cluster's agents after the request has been applied.
 #[derive(Serialize, Deserialize)]
 pub struct Agents {
-    /// `--agents`.
+    /// The minimum number of agents, from `--agents`.
     pub min: u8,
-    /// `--max-agents`.
+    /// The maximum number of agents, from `--max-agents`.
     pub max: u8,
     /// All agents.
     pub names: BTreeSet<String>,
     /// The agents that the autoscaler added.
     pub autoscaled: BTreeSet<String>,
-    /// The names that may be added, in order.
+    /// The unused names that are available for new agents, in order.
     pub free: Vec<String>,
-    /// The node whose kubelet settings a new agent gets.
+    /// The node from which a new agent copies its kubelet settings.
     pub model: String,
 }
 
@@ -81,7 +81,8 @@ impl Agents {
     }
 }
 
-/// An address of the socket that is short enough for the kernel, and the directory that must stay open while it is used.
+/// Returns a `/proc/self/fd` path to the socket that fits the `sun_path` length limit, and the directory handle that must stay
+/// open while that path is used.
 fn short_address(socket: &Path) -> Result<(PathBuf, File)> {
     let (directory, name) = socket.parent().zip(socket.file_name()).context("not the path of a socket")?;
     let directory = File::open(directory)?;
@@ -111,7 +112,7 @@ pub async fn call(socket: &Path, request: &Request) -> Result<Agents> {
 struct Service {
     paths: Paths,
     operator: &'static dyn Operator,
-    /// Queues changes, so that none times out waiting for the cluster's lock.
+    /// Serializes changes, so that concurrent requests do not time out waiting for the cluster lock.
     changing: Mutex<()>,
 }
 
@@ -176,7 +177,8 @@ impl Service {
         Ok(Agents::of(provision::read_spec(&self.paths)?))
     }
 
-    /// Runs a change on a thread that does not delay the supervisor's exit: it may be waiting for the lock of `kontiki down`.
+    /// Runs a change on a detached thread. The change may be waiting for the cluster lock while `kontiki down` holds it, and must
+    /// not delay the supervisor's exit.
     async fn change(&self, change: impl FnOnce() -> Result<()> + Send + 'static) -> Result<()> {
         let _changing = self.changing.lock().await;
         let (sender, result) = oneshot::channel();

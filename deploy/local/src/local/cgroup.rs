@@ -1,8 +1,8 @@
-//! The cgroups of a local cluster: where its processes are placed, and how all of them are found again.
+//! The cgroups of a local cluster, used to place its processes and to find all of them later.
 //!
-//! A cluster's cgroup is its systemd scope ([`systemd`]), or `kontiki/CLUSTER` on a host without systemd. Each node has a
-//! child cgroup, with its own processes in `system` and its pods beside that. Killing every process listed there kills
-//! the node, whatever became of the processes' parents.
+//! A cluster's cgroup is its systemd scope ([`systemd`]), or `kontiki/CLUSTER` on a host without systemd. Each node has a child
+//! cgroup, which contains `system` for the node's own processes and sibling cgroups for its pods. Killing every process in a
+//! node's cgroup kills the whole node, even if some processes have been reparented.
 
 use std::{
     collections::BTreeSet,
@@ -22,8 +22,9 @@ use super::{paths::Paths, systemd};
 /// How long killed processes may take to exit.
 const KILL_DEADLINE: Duration = Duration::from_secs(15);
 
-/// Weight of all clusters together under cgroup v1, where each thread in the root cgroup has 1024. With the weight of one
-/// thread, the members of a store get too little CPU time to elect a leader while the machine compiles something.
+/// `cpu.shares` of the cgroup v1 parent of all clusters. It competes with every thread in the root cgroup, each with a weight
+/// of 1024. At the default of 1024, store members get too little CPU time to elect a leader while the host is busy, for example
+/// with a build.
 const CPU_SHARES: &str = "16384";
 
 /// The cgroup v2 controllers that nodes use.
@@ -56,13 +57,13 @@ impl Hierarchies {
         found
     }
 
-    /// The cgroup v2 hierarchy, if it is the only one. On a hybrid host it has no controllers.
+    /// The cgroup v2 mount point on a pure v2 host. `None` on a hybrid host, where the v2 hierarchy has no controllers.
     #[must_use]
     pub fn unified(&self) -> Option<&Path> {
         self.v2.as_deref().filter(|_| self.v1.is_empty())
     }
 
-    /// Includes the v2 hierarchy of a hybrid host, in which runc creates cgroups too.
+    /// All mount points, including the v2 hierarchy of a hybrid host, in which runc also creates cgroups.
     fn all(&self) -> impl Iterator<Item = &Path> {
         self.v1.iter().chain(&self.v2).map(PathBuf::as_path)
     }
@@ -78,9 +79,9 @@ impl Hierarchies {
 pub struct Cgroup {
     /// The cluster's systemd scope, relative to a hierarchy's root.
     scope: Option<PathBuf>,
-    /// The cluster's cgroup without systemd. Nodes started by 0.1.0 are there on every host.
+    /// The cluster's cgroup on a host without systemd. Version 0.1.0 starts nodes in this cgroup even on systemd hosts.
     unmanaged: PathBuf,
-    /// This cgroup, relative to the cluster's.
+    /// The path of this cgroup relative to the cluster's cgroup.
     below: PathBuf,
 }
 
@@ -146,21 +147,23 @@ impl Cgroup {
     fn enter_v2(&self, root: &Path) -> Result<()> {
         let cgroup = root.join(self.path());
         create(&cgroup)?;
-        // First, because a cgroup that has processes cannot enable controllers for its children.
+        // Join the leaf cgroup first, because an ancestor that still contains this process cannot enable controllers for its
+        // children.
         join(&cgroup)?;
         // Everything above a delegated scope belongs to systemd.
         let top = self.scope.as_ref().map_or_else(|| root.to_owned(), |scope| root.join(scope));
         let ancestors: Vec<&Path> = cgroup.ancestors().skip(1).take_while(|ancestor| ancestor.starts_with(&top)).collect();
         for ancestor in ancestors.into_iter().rev() {
             for controller in CONTROLLERS {
-                // Not every host has every controller. The kubelet reports a limit that it cannot set.
+                // Ignore errors, because not every host has every controller. The kubelet reports any limit that it then cannot
+                // set.
                 let _ = fs::write(ancestor.join("cgroup.subtree_control"), format!("+{controller}"));
             }
         }
         Ok(())
     }
 
-    /// The directories that the cgroup may have.
+    /// The cgroup's candidate directories: its systemd and non-systemd locations in every hierarchy.
     fn directories(&self) -> Result<Vec<PathBuf>> {
         let hierarchies = Hierarchies::mounted()?;
         let clusters = || self.scope.iter().chain([&self.unmanaged]);
@@ -184,7 +187,7 @@ impl Cgroup {
                 bail!("processes {left:?} of cgroup {} did not exit", self.path().display());
             }
             for pid in left {
-                // It may have exited since it was listed.
+                // The process may have exited since it was listed.
                 let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
             }
             std::thread::sleep(Duration::from_millis(5));
@@ -227,7 +230,7 @@ pub(super) fn remove_cluster(paths: &Paths) -> Result<()> {
         systemd::stop_scope(paths.name())?;
     }
     for root in Hierarchies::mounted()?.all() {
-        // The parent of all clusters; it stays while another cluster uses it.
+        // Remove the parent cgroup of all clusters. This fails harmlessly while another cluster uses it.
         let _ = root.join(&cluster.unmanaged).parent().map(fs::remove_dir);
     }
     Ok(())
@@ -250,14 +253,14 @@ fn processes(directories: &[PathBuf]) -> BTreeSet<i32> {
     for directory in directories {
         walk(directory, &mut |cgroup| {
             let text = fs::read_to_string(cgroup.join("cgroup.procs")).unwrap_or_default();
-            // A process outside this PID namespace is listed as 0, which `kill` takes for the caller's process group.
+            // A process outside this PID namespace is listed as 0, which `kill` would interpret as the caller's process group.
             found.extend(text.lines().filter_map(|line| line.parse::<i32>().ok()).filter(|pid| *pid > 0));
         });
     }
     found
 }
 
-/// A cgroup is busy for a moment after its last process has exited.
+/// Removes a cgroup, retrying until `deadline` because a cgroup stays busy briefly after its last process has exited.
 fn remove_cgroup(group: &Path, deadline: Instant) -> Result<()> {
     loop {
         match fs::remove_dir(group) {

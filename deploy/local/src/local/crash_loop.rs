@@ -21,9 +21,9 @@ use crate::{
     spec::{ClusterSpec, Node},
 };
 
-/// First and longest delay before a restart. The longest also bounds how late `up` learns of a crash loop.
+/// Initial and maximum restart delay. The maximum also bounds how long `up` takes to detect a crash loop.
 const RESTART_DELAY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(3));
-/// A process that ran this long starts again with the first delay and no failures.
+/// If a process ran for at least this long, its restart delay and failure count are reset.
 const STABLE_AFTER: Duration = Duration::from_secs(10);
 /// Consecutive failures that make a crash loop.
 const FAILURES: u32 = 3;
@@ -31,7 +31,7 @@ const FAILURES: u32 = 3;
 const TAIL_BYTES: u64 = 16 * 1024;
 /// Log lines that are quoted when the process printed no error message.
 const TAIL_LINES: usize = 5;
-/// How the binary's fatal error message starts.
+/// Prefix of the `kontiki` binary's fatal error message.
 const ERROR_PREFIX: &str = "kontiki: ";
 
 /// The restart history of one process.
@@ -69,12 +69,12 @@ pub(super) fn report(paths: &Paths, node: &str, process: &str, error: &str) -> R
     write_atomically(&paths.crash_loop(node), format!("{process} of node {node} keeps exiting: {error}").as_bytes(), PUBLIC)
 }
 
-/// Removes the reports: their cause may have been fixed since.
+/// Removes all crash loop reports, because their causes may have been fixed.
 pub(super) fn clear(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
     spec.nodes().iter().try_for_each(|node| remove_if_exists(&paths.crash_loop(&node.name)))
 }
 
-/// Fails with the first report.
+/// Returns the first crash loop report of any of `nodes` as an error.
 pub(super) fn check(paths: &Paths, nodes: &[Node]) -> Result<()> {
     match nodes.iter().find_map(|node| fs::read_to_string(paths.crash_loop(&node.name)).ok()) {
         Some(report) => bail!(report),
@@ -82,16 +82,16 @@ pub(super) fn check(paths: &Paths, nodes: &[Node]) -> Result<()> {
     }
 }
 
-/// The size of a log, from which [`logged_error`] reads the next run's output.
+/// The current size of a log: the offset from which [`logged_error`] reads the next run's output.
 pub(super) fn log_end(log: &Path) -> u64 {
     fs::metadata(log).map_or(0, |metadata| metadata.len())
 }
 
-/// The error that a process wrote to its log after offset `from`; if there is none, its exit status.
+/// The fatal error that a process logged after offset `from`. Falls back to its exit status and last log lines.
 pub(super) fn logged_error(log: &Path, from: u64, status: ExitStatus) -> String {
     let mut tail = Vec::new();
     let start = from.max(log_end(log).saturating_sub(TAIL_BYTES));
-    // Without the log the exit status is still reported.
+    // Ignore an unreadable log: the exit status is still reported.
     let _ = File::open(log).and_then(|mut file| file.seek(SeekFrom::Start(start)).and_then(|_| file.read_to_end(&mut tail)));
     error_in(&String::from_utf8_lossy(&tail), status)
 }
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn the_error_is_the_fatal_message_or_else_the_end_of_the_log() {
+    fn reported_error_is_fatal_message_or_falls_back_to_log_tail() {
         assert_eq!(error_in("INFO started\nkontiki: read /x: gone\n  twice\n", exit(1)), "read /x: gone\n  twice");
         assert_eq!(error_in("error: unexpected argument\n\n", exit(2)), "exit status: 2\n  error: unexpected argument");
         assert_eq!(error_in("", exit(1)), "exit status: 1");

@@ -64,7 +64,7 @@ fn remove_shared_directories(paths: &Paths) {
     if paths.root().parent() == Some(Path::new(DEFAULT_STATE)) {
         let _ = Path::new(DEFAULT_STATE).ancestors().take(2).try_for_each(fs::remove_dir);
     }
-    // `ip netns add` and the next `up` create and mount it again.
+    // Remove the network namespace directory if it is empty. `ip netns add` or the next `up` recreates and remounts it.
     if let Some(namespaces) = paths.link().parent()
         && fs::read_dir(namespaces).is_ok_and(|mut entries| entries.next().is_none())
         && umount(namespaces).is_ok()
@@ -85,8 +85,8 @@ fn stop_supervisor(paths: &Paths, deadline: Duration) -> Result<()> {
     Ok(())
 }
 
-/// Removes the cluster's files, and its directory only if that is then empty. The state directory is configurable, so the user
-/// may have a directory with the same name.
+/// Removes the cluster's files, then its directory if it is empty. The state directory is configurable, so a directory with the
+/// cluster's name may also contain the user's own files.
 fn remove_data(paths: &Paths) -> Result<Outcome> {
     for node in salvage::entries(&paths.nodes())? {
         salvage::backups(paths, &node.file_name().to_string_lossy())?;

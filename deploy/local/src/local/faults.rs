@@ -39,14 +39,14 @@ const TABLE: &str = "kontiki-isolated";
 /// The file in an agent's run directory that lists, under `names`, the nodes to which it sends no new connections.
 pub const AVOIDED_FILE: &str = "unreachable.json";
 
-/// A share from 0% to 100%, in basis points (0.01%).
+/// A percentage from 0% to 100%, stored in basis points (0.01%).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Percent(u16);
 
 impl Percent {
     const WHOLE: u16 = 10_000;
 
-    /// Whether `part` of `total` is at most this share.
+    /// Whether `part / total` is at most this percentage.
     #[must_use]
     pub fn covers(self, part: usize, total: usize) -> bool {
         part * usize::from(Self::WHOLE) <= total * usize::from(self.0)
@@ -105,9 +105,9 @@ pub enum Action {
     Isolate,
     /// All packets of one direction are dropped.
     OneWay(Direction),
-    /// A random share of the packets to the node is dropped.
+    /// This percentage of inbound packets is dropped at random.
     Loss(Percent),
-    /// Ends the node's network fault. A node has at most one: each replaces the previous one.
+    /// Ends the node's network fault. A node has at most one network fault, because each new fault replaces the previous one.
     Rejoin,
 }
 
@@ -129,7 +129,7 @@ pub fn act(cluster: &str, node: &str, action: Action) -> Result<()> {
         Action::Isolate => in_network(&paths, &node, rules("drop", "drop")),
         Action::OneWay(Direction::Inbound) => in_network(&paths, &node, rules("drop", "accept")),
         Action::OneWay(Direction::Outbound) => in_network(&paths, &node, rules("accept", "drop")),
-        // Inbound only: the kernel reports an outbound drop to the sender, which real loss does not.
+        // Drop only inbound packets: an outbound drop returns an error to the sending process, unlike real packet loss.
         Action::Loss(share) => in_network(&paths, &node, rules(&random_drop(share), "accept")),
         Action::Rejoin => in_network(&paths, &node, without_rules()),
     }
@@ -194,7 +194,7 @@ pub(super) fn network_namespace(paths: &Paths, node: &Node) -> Result<PathBuf> {
     Ok(format!("/proc/{}/ns/net", init(paths, node)?).into())
 }
 
-/// Whether a node sends no new connections to `peer`, as while that is damped after earlier faults.
+/// Whether `node` currently avoids `peer` for new connections, for example during flap damping after earlier faults.
 pub(super) fn avoids(paths: &Paths, node: &Node, peer: &str) -> Result<bool> {
     let text = fs::read(format!("/proc/{}/root/run/kontiki/{AVOIDED_FILE}", init(paths, node)?)).unwrap_or_default();
     Ok(serde_json::from_slice::<serde_json::Value>(&text)
@@ -239,7 +239,8 @@ fn without_rules() -> String {
     format!("table inet {TABLE} {{}}\ndelete table inet {TABLE}\n")
 }
 
-/// Uses `numgen`, because many kernels lack netem. nft rejects a bound that equals the modulus.
+/// An nftables statement that drops packets at random. It uses `numgen` because many kernels lack netem. 100% is a special case,
+/// because nft rejects a bound that equals the modulus.
 fn random_drop(share: Percent) -> String {
     match share.0 {
         Percent::WHOLE => "drop".to_owned(),
@@ -247,7 +248,7 @@ fn random_drop(share: Percent) -> String {
     }
 }
 
-/// The table with one statement for each direction of the node's link.
+/// An nftables script that applies the `inbound` and `outbound` statements to the node's link interface.
 fn rules(inbound: &str, outbound: &str) -> String {
     let chain = |name: &str, hook: &str, priority: i32, interface: &str, statement: &str| {
         format!("chain {name} {{ type filter hook {hook} priority {priority}; {interface} \"{INTERFACE}\" {statement}; }}\n")

@@ -411,7 +411,7 @@ mod tests {
         sender.send_replace(Ready(vec![SERVERS[1]]));
         assert!(still(&mut ending).await);
         sender.send_replace(Ready(SERVERS.to_vec()));
-        assert!(still(&mut ending).await, "it came back");
+        assert!(still(&mut ending).await, "the server became ready again");
         sender.send_replace(Ready(vec![SERVERS[1]]));
         assert!(still(&mut ending).await);
         tokio::time::timeout(LOST_AFTER, ending).await.unwrap().unwrap();

@@ -26,7 +26,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_grace_period_covers_withdrawing_and_terminating_pods() {
+    fn shutdown_grace_includes_endpoint_withdrawal_and_pod_termination() {
         assert_eq!(from_settings(""), shutdown::WITHDRAWAL_MAX + MARGIN);
         assert_eq!(from_settings("shutdownGracePeriod: some"), Duration::ZERO);
         assert_eq!(from_settings("shutdownGracePeriod: 20s"), Duration::from_secs(20) + 2 * shutdown::WITHDRAWAL_MAX + MARGIN);

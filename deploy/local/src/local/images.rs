@@ -21,22 +21,23 @@ fn store(paths: &Paths, node: &Node) -> PathBuf {
     paths.node(&node.name).join("agent/images")
 }
 
-/// Lists the IDs of the imported images, one in each line.
+/// Path of the file that lists the IDs of the imported images, one per line.
 fn imported_list(paths: &Paths) -> PathBuf {
     paths.layers().join("imported")
 }
 
-/// Records imported images, which nodes that are added later receive too.
+/// Records the IDs of imported images, so that nodes added later also receive them.
 pub fn note_imported<'a>(paths: &Paths, ids: impl Iterator<Item = &'a str>) -> Result<()> {
     let (path, lines) = (imported_list(paths), ids.flat_map(|id| [id, "\n"]).collect::<String>());
-    // A cluster of 0.1.0 that has not been started since has no directory of layers.
+    // A cluster that was last started by version 0.1.0 has no layers directory.
     if !paths.layers().exists() {
         return Ok(());
     }
     open_log(&path)?.write_all(lines.as_bytes()).with_context(|| format!("write {}", path.display()))
 }
 
-/// Gives a new node the imported images that the nodes of `spec` still have. Pulled images are left out: they may be private.
+/// Copies the imported images that existing nodes still have to a new node. Pulled images are not copied, because they may be
+/// private.
 pub(super) fn copy_imported(paths: &Paths, spec: &ClusterSpec, node: &Node) -> Result<()> {
     let copy = || {
         ImageStore::share_layers(&store(paths, node), &paths.layers())?;
@@ -64,7 +65,7 @@ pub(super) fn release(paths: &Paths, node: &Node) -> Result<()> {
     ImageStore::open(&store(paths, node)).and_then(release).with_context(|| format!("remove the images of {}", node.name))
 }
 
-/// Makes every node keep new layers in [`Paths::layers`], which it creates. Idempotent, and safe while the nodes run.
+/// Creates [`Paths::layers`] and configures every node to store new layers there. Idempotent, and safe while the nodes run.
 pub fn share_layers(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
     let share = |store: &PathBuf| ImageStore::share_layers(store, &paths.layers());
     stores(paths, spec).iter().try_for_each(share).context("share image layers between the nodes")

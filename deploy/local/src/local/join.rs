@@ -1,6 +1,6 @@
 //! How the nodes of a local cluster become members: the first server runs with `--cluster-init`, and the others with `--join`.
 //!
-//! All nodes boot at once. A node's init holds a process back until its token or certificate is there.
+//! All nodes boot at once. A node's init delays starting each process until its join token or certificate exists.
 
 use std::{
     fs,
@@ -19,7 +19,7 @@ use crate::{
     spec::{ClusterSpec, Formation, Node, Role},
 };
 
-/// Lifetime of a node's token, in case the command that issued it is interrupted before it deletes the token.
+/// Lifetime of a join token. Tokens are normally deleted after use, so this matters only if the issuing command is interrupted.
 pub const TOKEN_TTL: Duration = Duration::from_hours(1);
 
 /// Cluster administration commands, which `kontiki-node` implements. They run in the link namespace, with a server's admin
@@ -34,7 +34,7 @@ pub trait Operator: Sync {
     async fn assign_name(&self, kubeconfig: &Path, agent: &Node, state_directory: &Path) -> Result<()>;
     /// The volumes whose data is stored on a node.
     async fn volumes_on(&self, kubeconfig: &Path, name: &str) -> Result<Vec<NodeVolume>>;
-    /// Removes a server from the store, if it is a member. Fails if that would cost the quorum.
+    /// Removes a server from the store's membership, if it is a member. Fails if the store would lose quorum.
     async fn remove_member(&self, kubeconfig: &Path, node: &Node) -> Result<()>;
     /// Deletes the Node and the pods of a machine that is gone, and frees its name.
     async fn release_name(&self, kubeconfig: &Path, name: &str) -> Result<()>;
@@ -42,7 +42,7 @@ pub trait Operator: Sync {
     fn known_servers(&self, state_directory: &Path) -> Result<Vec<IpAddr>>;
 }
 
-/// The directory in which a node's server, or an agent node's agent, keeps `node.json` and `pki`.
+/// The directory that holds a node's `node.json` and `pki`: `server` on a server node, and `agent` on an agent node.
 pub(super) fn state_directory(paths: &Paths, node: &Node) -> PathBuf {
     paths.node(&node.name).join(if node.role == Role::Server { "server" } else { "agent" })
 }
@@ -56,9 +56,10 @@ pub(super) fn has_joined(paths: &Paths, node: &Node) -> bool {
     state_directory(paths, node).join("node.json").exists()
 }
 
-/// The server through which `node` joins, or `None` if it is the one that creates the cluster.
+/// The server through which `node` joins, or `None` if `node` creates the cluster.
 ///
-/// While another server has joined, a wiped first server joins too: it must not create a second cluster.
+/// If the first server's state was wiped and another server is still a member, the first server also joins, so that it does not
+/// create a second cluster.
 pub(super) fn entry_server(paths: &Paths, spec: &ClusterSpec, node: &Node) -> Option<Node> {
     let servers = spec.server_nodes();
     let mut members: Vec<&Node> = servers.iter().filter(|server| has_joined(paths, server)).collect();
@@ -80,12 +81,12 @@ fn needs_token(paths: &Paths, spec: &ClusterSpec, node: &Node) -> bool {
         && entry_server(paths, spec, node).is_some()
 }
 
-/// Whether a node's `server` or `agent` process has what it needs to start.
+/// Whether the credentials that a node's `server` or `agent` process needs to start exist.
 pub(super) fn has_credentials(paths: &Paths, spec: &ClusterSpec, node: &Node, process: &str) -> bool {
     match (spec.formation, node.role, process) {
         (Formation::Explicit, ..) => true,
         (Formation::Join, Role::Server, "agent") => kubelet_certificate(paths, node).exists(),
-        // A node sees no other node's directory, so it cannot use `entry_server`.
+        // `entry_server` cannot be used here, because this runs inside a node, which cannot read other nodes' directories.
         (Formation::Join, ..) => has_joined(paths, node) || has_token(paths, node) || has_seeded_keys(paths, node),
     }
 }
@@ -100,7 +101,8 @@ pub(super) fn without_token(paths: &Paths, spec: &ClusterSpec, role: Role) -> Ve
     spec.nodes().into_iter().filter(|node| node.role == role && needs_token(paths, spec, node)).collect()
 }
 
-/// Gives `nodes`, which have the same role, a token from the ready `server`.
+/// Creates a join token on `server`, which must be ready, and writes it to each of `nodes`. All of `nodes` must have the same
+/// role.
 pub(super) fn issue_token(paths: &Paths, server: &Node, nodes: Vec<Node>, operator: &'static dyn Operator) -> Result<()> {
     let Some(role) = nodes.first().map(|node| node.role) else { return Ok(()) };
     let kubeconfig = paths.admin_kubeconfig(&server.name);
@@ -124,7 +126,7 @@ pub(super) fn delete_tokens(paths: &Paths, server: &Node, nodes: &[Node], operat
 
 /// Records each agent as the owner of its node name. After a restore, the cluster's records may be missing or stale.
 pub(super) fn assign_names(paths: &Paths, spec: &ClusterSpec, server: &Node, operator: &'static dyn Operator) -> Result<()> {
-    // An agent that has a token and has not joined yet is claiming its name itself.
+    // Skip an agent that has a token but has not joined yet: it claims its own name when it joins.
     let is_settled = |node: &Node| node.role == Role::Agent && (has_joined(paths, node) || !has_token(paths, node));
     for agent in spec.nodes().into_iter().filter(|node| spec.formation == Formation::Join && is_settled(node)) {
         let (kubeconfig, directory) = (paths.admin_kubeconfig(&server.name), state_directory(paths, &agent));

@@ -31,7 +31,8 @@ pub fn run(cluster: &str, node: &str, open_files: Option<u64>) -> Result<ExitCod
     let paths = Paths::new(cluster)?;
     let mut cgroup_root = Cgroup::node(&paths, node).path();
     if Hierarchies::mounted()?.unified().is_some() {
-        // The kubelet and libcontainer enable controllers from the root down, so the node's cgroup has to be their root.
+        // The kubelet and libcontainer enable controllers from the root cgroup down, so make the node's cgroup the root of a new
+        // cgroup namespace.
         Cgroup::node(&paths, node).enter()?;
         unshare(CloneFlags::CLONE_NEWCGROUP).context("create the node's cgroup namespace")?;
         cgroup_root = PathBuf::from("/");

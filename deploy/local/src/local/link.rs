@@ -1,7 +1,7 @@
 //! The link: the network between a local cluster's nodes, which is a bridge in its own network namespace.
 //!
-//! Code that needs a socket or an interface there runs on a thread that has entered the namespace ([`inside`]); the rest of the
-//! process stays in the host's.
+//! Code that needs a socket or an interface on the link runs on a thread that has entered this namespace ([`inside`]). The rest
+//! of the process stays in the host's network namespace.
 
 use std::{
     fs::{self, File},
@@ -33,8 +33,8 @@ const INTERFACE_NAME_MAX: usize = 15;
 /// request before the neighbour is up, and packets are queued until a retry succeeds.
 const NEIGHBOUR_RETRY: &str = "50";
 
-/// Shortens the neighbour retransmission interval of an interface in this thread's namespace. If sysctls are read-only, as in
-/// some containers, startup is only slower.
+/// Shortens the neighbour retransmission interval of an interface in this thread's namespace. A failure, for example in a
+/// container with read-only sysctls, is only logged because it merely slows down startup.
 fn find_neighbours_soon(interface: &str, ip_family: IpFamily) {
     for address in ip_family.on_link(LINK_ADDRESS) {
         let family = if address.is_ipv4() { "ipv4" } else { "ipv6" };
@@ -62,8 +62,8 @@ pub fn create(path: &Path, ip_family: IpFamily) -> Result<()> {
         if index_of(&handle, BRIDGE).await.is_ok() {
             return Ok(());
         }
-        // Without a fixed MAC address the bridge uses that of one of its ports, and drops pending neighbour entries each time it
-        // changes.
+        // Without a fixed MAC address, the bridge adopts the address of one of its ports, and drops pending neighbour entries
+        // whenever that address changes.
         let bridge = LinkBridge::new(BRIDGE).address(hardware_address(LINK_ADDRESS).to_vec()).up().build();
         handle.link().add(bridge).execute().await.context("create the bridge")?;
         let bridge = index_of(&handle, BRIDGE).await?;
@@ -97,8 +97,8 @@ pub fn is_pinned(path: &Path) -> bool {
     statfs(path).is_ok_and(|found| found.filesystem_type() == NSFS_MAGIC)
 }
 
-/// Makes the namespace directory a shared mount point if it is not one. Otherwise a later `ip netns add` would do so and shadow
-/// the namespaces pinned there.
+/// Makes the network namespace directory a shared mount point. Otherwise a later `ip netns add` would bind-mount the directory
+/// over itself and shadow the namespaces pinned in it.
 fn share(folder: &Path) -> Result<()> {
     let nothing = None::<&str>;
     let shared = || mount(nothing, folder, nothing, MsFlags::MS_SHARED | MsFlags::MS_REC, nothing);
@@ -158,7 +158,7 @@ pub fn attach(path: &Path, node: &str, address: Ipv4Addr, ip_family: IpFamily) -
     // Nodes start concurrently, so the peer interface needs a unique name until it is moved into the node.
     let far_name = format!("to-{:08x}", u32::from(address));
     inside(path, async move |handle| {
-        // The kernel removes a dead node's interface asynchronously.
+        // Delete the interface from the node's previous run, which may still exist because the kernel removes it asynchronously.
         if let Ok(left) = index_of(&handle, &name).await {
             drop(handle.link().del(left).execute().await);
         }

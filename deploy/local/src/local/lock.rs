@@ -37,12 +37,12 @@ fn take_within(paths: &Paths, deadline: Duration) -> Result<Lock> {
     loop {
         create_directory(folder)?;
         let file = OpenOptions::new().write(true).create(true).truncate(false).open(&path);
-        // The `down` of the last other cluster has just removed the directory.
+        // Retry if a concurrent `down` of another cluster has just removed the empty state directory.
         if file.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound) && Instant::now() < end {
             continue;
         }
         let file = file.with_context(|| format!("open {}", path.display()))?;
-        // The previous holder unlinks the file, so the path may refer to a different one.
+        // The previous holder unlinks the lock file, so check that the path still refers to the file that was locked.
         if let Ok(file) = Flock::lock(file, FlockArg::LockExclusiveNonblock)
             && is_at(&file, &path)
         {

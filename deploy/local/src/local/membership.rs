@@ -42,7 +42,7 @@ struct Change {
 /// Policy for removing a node whose local volumes have data.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Volumes {
-    /// Fails the removal. Used when the user did not request it explicitly.
+    /// Fail the removal. Used for removals that the user did not request explicitly.
     Refuse,
     Salvage,
 }
@@ -54,7 +54,7 @@ pub fn add(cluster: &str, role: Role, operator: &'static dyn Operator) -> Result
     add_node(change, spec, node, None)
 }
 
-/// Like [`add`], for an agent of the cluster autoscaler, which joins with `token`.
+/// Like [`add`], but for an agent that the cluster autoscaler requested. The agent joins with `token`.
 pub(super) fn add_autoscaled(cluster: &str, name: &str, token: &str, operator: &'static dyn Operator) -> Result<()> {
     let change = Change::begin(cluster, operator)?;
     let (spec, node) = change.spec.with_autoscaled_agent(name)?;
@@ -86,8 +86,8 @@ fn add_node(mut change: Change, spec: ClusterSpec, node: Node, token: Option<&st
     })
 }
 
-/// Shuts a node down and deletes it with its files. If it is interrupted, running it again finishes the removal.
-/// Returns a line for each volume that it held, and for its backups.
+/// Shuts a node down and deletes it with its files. An interrupted removal can be completed by running it again. Returns messages
+/// that report where the node's volumes and backups were preserved.
 pub fn remove(cluster: &str, node: &str, operator: &'static dyn Operator) -> Result<Vec<String>> {
     let change = Change::begin(cluster, operator)?;
     change.remove(&change.spec.find_node(node)?, Volumes::Salvage)
@@ -110,7 +110,7 @@ pub fn readmit(cluster: &str, node: &str, operator: &'static dyn Operator) -> Re
 impl Change {
     fn begin(cluster: &str, operator: &'static dyn Operator) -> Result<Self> {
         let paths = Paths::new(cluster)?;
-        // Taking the lock would create the state directory.
+        // Check that the cluster exists first, because taking the lock would create the state directory.
         provision::read_spec(&paths)?;
         let lock = lock::take(&paths)?;
         name_conflict::check(&paths)?;
@@ -169,8 +169,8 @@ impl Change {
         self.remove_files(node).map(|()| report)
     }
 
-    /// Waits until every running agent has discovered a remaining server. Otherwise it would be disconnected until its next
-    /// start.
+    /// Waits until every running agent has discovered at least one remaining server. Otherwise the agent would be disconnected
+    /// until its next start.
     fn wait_until_agents_know(&self, remaining: &ClusterSpec) -> Result<()> {
         let servers: Vec<IpAddr> = remaining.server_nodes().iter().map(|server| server.address.into()).collect();
         let end = Instant::now() + LEARN_DEADLINE;

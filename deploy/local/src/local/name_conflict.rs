@@ -1,7 +1,7 @@
-//! Detects a running cluster of the same name in another state directory. Only one of them can run at a time.
+//! Detects a running cluster of the same name in another state directory. Only one cluster of a given name can run at a time.
 //!
-//! A cluster's cgroup, link namespace and kubectl context depend only on its name. Their owner is not recorded in a file, which
-//! could be stale: it is found from the state directory in the environment of the cluster's processes.
+//! A cluster's cgroup, link namespace and kubectl context depend only on its name. The state directory that owns them is read
+//! from the environment of the cluster's processes, because a record in a file could be stale.
 
 use std::{
     collections::BTreeSet,
@@ -39,7 +39,8 @@ fn state_directories(name: &str) -> BTreeSet<PathBuf> {
     processes.filter_map(|process| state_directory_of(&process.path(), name)).collect()
 }
 
-/// The supervisor and the first processes of each node are started as `kontiki COMMAND --cluster NAME`.
+/// The state directory in a process's environment, if the process belongs to cluster `name`. The supervisor and each node's
+/// launcher and init are recognized by the command line `kontiki COMMAND --cluster NAME`.
 fn state_directory_of(process: &Path, name: &str) -> Option<PathBuf> {
     let line = fs::read_to_string(process.join("cmdline")).ok()?;
     if !line.split('\0').skip(2).take(2).eq(["--cluster", name]) {
@@ -72,7 +73,8 @@ pub mod tests {
 
     use super::*;
 
-    /// Calls `look` with a cluster whose supervisor is running, and one of the same name in an empty state directory.
+    /// Calls `look` with two clusters of the same name: the first has a running supervisor, and the second is in an empty state
+    /// directory.
     pub fn with_name_conflict(look: impl FnOnce(&Paths, &Paths)) {
         let name = format!("c{}", rand::random::<u32>());
         let (first, second) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());

@@ -42,7 +42,8 @@ use crate::{
 const STOP_GRACE: Duration = Duration::from_secs(5);
 /// How often the init checks whether a process's token or certificate has arrived.
 const CREDENTIALS_POLL: Duration = Duration::from_millis(10);
-/// Variables that would contradict a node's settings. `kontiki up` reads the first as its number of servers.
+/// Environment variables that are removed because they would override a node's settings. For `kontiki up`, `KONTIKI_SERVERS`
+/// means the number of servers.
 const HIDDEN_VARIABLES: [&str; 4] = ["KONTIKI_SERVERS", "KONTIKI_CLUSTER_INIT", "KONTIKI_JOIN", "KONTIKI_TOKEN"];
 /// An environment variable of a node's processes. It marks their output as a log file, which must not receive a secret.
 pub const OUTPUT_IS_LOG: &str = "KONTIKI_OUTPUT_IS_LOG";
@@ -50,7 +51,8 @@ pub const OUTPUT_IS_LOG: &str = "KONTIKI_OUTPUT_IS_LOG";
 const AGENT: &str = "agent";
 /// The additional processes of a node that runs containerd.
 const CONTAINERD: [&str; 2] = [containerd::PROCESS, containerd::IMPORT_PROCESS];
-/// A link to the running binary, which the node's file system does not contain. Its name is the processes' name.
+/// A symlink to the running binary, which is not otherwise present in the node's file system. The symlink's file name becomes the
+/// process name.
 const PROGRAM: &str = "/run/kontiki-init/kontiki";
 
 /// The init's settings that are not in the cluster's spec.
@@ -60,9 +62,9 @@ pub struct Options {
     pub cluster: String,
     /// Name of the node.
     pub node: String,
-    /// The node's cgroup, as seen in the node. Without it the agent uses the one in its settings.
+    /// The node's cgroup path as seen inside the node. If `None`, the agent uses `cgroup-root` from its configuration file.
     pub cgroup_root: Option<String>,
-    /// Files and directories of the host that settings in the environment refer to.
+    /// Mounts of the host files and directories that are named by settings in environment variables.
     pub setting_mounts: Vec<Mount>,
 }
 
@@ -244,7 +246,7 @@ fn spawn(name: &str, machine: &Machine) -> Result<Child> {
     }
     command
         .args(cgroup_root.iter().filter(|_| name == AGENT).map(|root| format!("--cgroup-root={root}")))
-        // It names a directory of the host.
+        // `TMPDIR` names a host directory, which may not exist in the node.
         .env_remove("TMPDIR")
         .env(OUTPUT_IS_LOG, "1")
         .current_dir("/")
@@ -255,7 +257,7 @@ fn spawn(name: &str, machine: &Machine) -> Result<Child> {
         .with_context(|| format!("start {PROGRAM}"))
 }
 
-/// Reaps the processes that have exited: the node's own, and orphans that the kernel gave to PID 1.
+/// Reaps exited processes: the init's own children and orphans that were reparented to PID 1.
 fn reap(parts: &mut Vec<NodeProcess>, machine: &Machine) -> Result<()> {
     loop {
         let ended = match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
@@ -269,7 +271,8 @@ fn reap(parts: &mut Vec<NodeProcess>, machine: &Machine) -> Result<()> {
             WaitStatus::Signaled(pid, signal, _) => (pid, ExitStatus::from_raw(signal as i32)),
             _ => continue,
         };
-        // The import runs once. It logs images that fail to load, which must not keep the node from starting.
+        // Never restart the image import: it logs any image that fails to load, and such a failure must not prevent the node from
+        // starting.
         parts.retain(|part| part.name != containerd::IMPORT_PROCESS || part.child.as_ref().map(pid_of) != Some(pid));
         if let Some(part) = parts.iter_mut().find(|part| part.child.as_ref().map(pid_of) == Some(pid)) {
             eprintln!("{} exited: {ended:?}", part.name);
@@ -280,7 +283,7 @@ fn reap(parts: &mut Vec<NodeProcess>, machine: &Machine) -> Result<()> {
     }
 }
 
-/// `error` is why the process failed, if it did.
+/// Schedules a restart with backoff and reports a crash loop. `error` is `None` if the exit was not a failure.
 fn schedule_restart(part: &mut NodeProcess, machine: &Machine, error: Option<String>) {
     part.child = None;
     part.start_at = Some(Instant::now() + part.backoff.exited(part.started.elapsed(), error.is_some()));

@@ -92,7 +92,7 @@ impl Paths {
         self.root.with_file_name(format!("{}_backups", self.name))
     }
 
-    /// The encryption configuration that `pki` and the servers last had in common.
+    /// A copy of the encryption configuration as of the last sync between `pki` and the servers.
     #[must_use]
     pub fn synced_encryption(&self) -> PathBuf {
         self.root.join("synced-encryption.yaml")

@@ -76,7 +76,7 @@ pub fn missing_cgroups() -> Vec<Missing> {
 /// The `PATH` of a cluster's processes.
 #[must_use]
 pub fn search_path() -> OsString {
-    // No element contains the separator: each comes from splitting or is a constant.
+    // Joining cannot fail: each directory is a constant or was split from `PATH`, so none contains the separator.
     std::env::join_paths(search_directories()).unwrap_or_default()
 }
 
@@ -85,8 +85,8 @@ fn search_directories() -> impl Iterator<Item = PathBuf> {
     inherited.into_iter().filter(|directory| directory.is_absolute()).chain(SYSTEM_PATH.map(PathBuf::from))
 }
 
-/// Loads the modules that are not listed yet, and returns what modprobe reported. Its failure is not an error by itself:
-/// a module that is built into the kernel may be unlisted, on a host that has no modprobe.
+/// Loads the modules that are not in `/sys/module`, and returns modprobe's error output. A modprobe failure is not fatal, because
+/// a built-in module may be absent from `/sys/module` and the host may not have modprobe.
 fn load_modules() -> String {
     let unlisted: Vec<&str> = MODULES.into_iter().filter(|module| !Path::new("/sys/module").join(module).exists()).collect();
     if unlisted.is_empty() {

@@ -29,7 +29,7 @@ pub enum Process {
     Down,
 }
 
-/// A node as the host sees it.
+/// The state of a node, as observed from the host.
 #[derive(Clone, Debug)]
 pub struct ObservedNode {
     pub node: Node,
@@ -40,7 +40,7 @@ pub struct ObservedNode {
     pub cannot_decrypt: bool,
 }
 
-/// A cluster as the host sees it.
+/// The state of a cluster, as observed from the host.
 #[derive(Clone, Debug)]
 pub struct Processes {
     /// Name of the cluster.
@@ -75,7 +75,7 @@ impl Processes {
         Ok(Self { name: cluster.to_owned(), supervised: supervisor::running(&paths)?.is_some(), nodes })
     }
 
-    /// Whether nothing runs or is being started: after `down --keep-data`, a reboot, or `node stop` of every node.
+    /// Whether no node is running or about to be started, as after `down --keep-data`, a reboot, or `node stop` of every node.
     #[must_use]
     pub fn is_stopped(&self) -> bool {
         self.nodes.iter().all(|node| node.process == Process::Stopped || node.process == Process::Down && !self.supervised)
@@ -86,7 +86,7 @@ impl Processes {
         self.nodes.iter().filter(|one| one.node.role == Role::Server)
     }
 
-    /// Runs `read` with an administrator's client of the ready servers. Blocks.
+    /// Runs `read` with an admin client that connects to the ready servers. Blocks.
     pub fn query<T: Send + 'static>(&self, read: impl AsyncFnOnce(Client) -> Result<T> + Send + 'static) -> Result<T> {
         let paths = Paths::new(&self.name)?;
         let ready: Vec<_> = self.servers().filter(|server| server.api_ready).map(|server| server.node.api_server()).collect();

@@ -35,9 +35,9 @@ pub fn read_spec(paths: &Paths) -> Result<ClusterSpec> {
     serde_json::from_slice(&text).with_context(|| format!("{} is corrupt", path.display()))
 }
 
-/// Writes everything that the nodes of `spec` need, and returns the administrator's certificate and the CA's. Without
-/// `registries` the nodes keep their registry settings. Existing keys are kept; the lock prevents two callers from each
-/// generating some of them.
+/// Writes everything that the nodes of `spec` need. Returns the administrator's certificate and key, and the CA certificate. If
+/// `registries` is `None`, the nodes keep their registry settings. Existing keys are reused, and the lock prevents concurrent
+/// callers from generating a mismatched set of keys.
 pub fn provision(paths: &Paths, spec: &ClusterSpec, registries: Option<&RegistrySources>, held: &Lock) -> Result<(Pair, String)> {
     if let Some(stored) = inputs::stored_spec(paths)? {
         inputs::check_existing(paths, &stored, spec)?;
@@ -61,7 +61,7 @@ fn sync_keys(paths: &Paths, spec: &ClusterSpec, held: &Lock) -> Result<Keys> {
     Ok(keys)
 }
 
-/// Writes the files of a new `node` of `spec`, which joins through `server`, and then the spec.
+/// Writes the files of a new `node` that joins through `server`, then updates the other nodes' files and the spec.
 pub(super) fn add_node(paths: &Paths, spec: &ClusterSpec, node: &Node, server: &Node, held: &Lock) -> Result<()> {
     let keys = sync_keys(paths, spec, held)?;
     provision_node(paths, spec, node, Some(server), &keys)?;
@@ -75,7 +75,7 @@ pub(super) fn remove_node(paths: &Paths, spec: &ClusterSpec, held: &Lock) -> Res
     update_nodes(paths, spec, None, held)
 }
 
-/// Rewrites the files that name other nodes, which a node reads at its next start, and then the spec.
+/// Rewrites each node's files that list other nodes, then writes the spec. A node picks up the changes at its next start.
 fn update_nodes(paths: &Paths, spec: &ClusterSpec, except: Option<&Node>, held: &Lock) -> Result<()> {
     let keys = sync_keys(paths, spec, held)?;
     for node in spec.nodes().iter().filter(|node| Some(*node) != except) {

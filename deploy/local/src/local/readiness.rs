@@ -38,7 +38,7 @@ pub struct Waiter {
 impl Waiter {
     pub fn new(paths: &Paths, spec: &ClusterSpec, watched: Vec<Node>) -> Result<Self> {
         let end = Instant::now() + DEADLINE;
-        // The file exists a moment before the namespace is bound to it.
+        // Wait for the mount, because the namespace file is created shortly before the namespace is bind-mounted on it.
         while !link::is_pinned(&paths.link()) {
             ensure!(Instant::now() < end, "the supervisor did not start; see {}", paths.supervisor_log().display());
             std::thread::sleep(POLL);
@@ -49,7 +49,7 @@ impl Waiter {
         Ok(Self { paths: paths.clone(), spec: spec.clone(), watched, ca, progress })
     }
 
-    /// Shows `text` in front of the progress of the following waits.
+    /// Sets `text` as the prefix of the progress line for subsequent waits.
     pub fn announce(&self, text: String) {
         self.progress.set_prefix(text + " ");
     }
@@ -72,7 +72,8 @@ impl Waiter {
         self.require_all(self.poll_servers(servers, servers.len())?.len(), servers.len(), "servers were ready")
     }
 
-    /// Waits until all of `nodes` are Ready. With `disableDefaultCNI`, a node may still lack the network that the user installs.
+    /// Waits until all of `nodes` are Ready. With `disableDefaultCNI`, a node that reports `NetworkPluginNotReady` also counts,
+    /// because the user installs the CNI plugin later.
     pub fn nodes(&self, nodes: &[Node]) -> Result<()> {
         let client = services::client(&self.paths, &self.spec)?;
         let needs_network = !self.spec.settings.disable_default_cni;
@@ -80,7 +81,8 @@ impl Waiter {
             // A server that is starting may refuse the request.
             let listed = client.list::<Value>(NODES, "", &ListParams::default()).await.map(|list| list.items).unwrap_or_default();
             let ready: BTreeSet<&str> = listed.iter().filter_map(|node| name_if_ready(node, needs_network)).collect();
-            // After a restart of the cluster, a Node is still Ready from the last run before its kubelet has started.
+            // Also check that the kubelet is listening: after a cluster restart, the Ready condition may be left over from the
+            // previous run.
             let checks = nodes.iter().map(async |node| ready.contains(node.name.as_str()) && has_kubelet(node).await);
             futures::future::join_all(checks).await
         })?;
@@ -102,8 +104,8 @@ impl Waiter {
         })
     }
 
-    /// Runs `check` in the link namespace until `needed` of the nodes pass it or [`DEADLINE`] is over, and returns those that
-    /// passed last. Fails as soon as a watched node reports a crash loop.
+    /// Runs `check` repeatedly in the link namespace until `needed` nodes pass or [`DEADLINE`] expires. Returns the nodes that
+    /// passed the last check. Fails as soon as a watched node reports a crash loop.
     fn poll(
         &self,
         what: &'static str,

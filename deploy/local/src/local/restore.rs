@@ -1,4 +1,5 @@
-//! Makes a restored server the first server of a stopped or new local cluster. The others join it at the next `kontiki up`.
+//! Installs a restored backup as the first server of a stopped or new local cluster. The other servers join it at the next
+//! `kontiki up`.
 
 use std::{
     fs,
@@ -19,12 +20,12 @@ use crate::{
     spec::{API_PORT, ClusterSpec, Formation, Node},
 };
 
-/// Exists while the servers' directories are being replaced.
+/// Path of a marker file that exists while the servers' directories are being replaced.
 fn marker(paths: &Paths) -> PathBuf {
     paths.kept().join("restore-in-progress")
 }
 
-/// Fails after an interrupted restore, when a start could create an empty cluster.
+/// Fails if a restore was interrupted, because starting in that state could create an empty cluster.
 pub(super) fn check_finished(paths: &Paths) -> Result<()> {
     ensure!(!marker(paths).exists(), "a restore of cluster {} was interrupted; run `kontiki backup restore` again", paths.name());
     Ok(())
@@ -56,7 +57,7 @@ impl Target {
         Ok(target)
     }
 
-    /// The server whose name and address the restored one must have.
+    /// The cluster's first server. The backup must be restored with this server's name and address.
     #[must_use]
     pub fn server(&self) -> &Node {
         &self.servers[0]
@@ -101,7 +102,8 @@ impl Target {
         Ok(previous.exists().then_some(previous))
     }
 
-    /// Also removes the cluster's directory if it is empty. Errors are ignored; the next restore reports any leftover path.
+    /// Removes the staging directory, and the cluster's directory if that leaves it empty. Errors are ignored; the next restore
+    /// reports any leftover path.
     fn remove_staging(&self) {
         drop(fs::remove_dir_all(self.staging()));
         drop(fs::remove_dir(self.paths.kept()).and_then(|()| fs::remove_dir(self.paths.root())));

@@ -1,4 +1,4 @@
-//! Moves volumes and backups out of a stopped node's directory before that is deleted.
+//! Preserves a stopped node's volumes and backups before the node's directory is deleted.
 
 use std::{
     fs::{self, DirBuilder},
@@ -31,7 +31,7 @@ pub(super) fn new_directory(paths: &Paths, label: &str) -> PathBuf {
     paths.kept().join(format!("{label}-{}", Timestamp::now().strftime("%Y%m%dT%H%M%S%.3fZ")))
 }
 
-/// Moves `path` into `directory`, unless it does not exist.
+/// Moves `path` into `directory`. Does nothing if `path` does not exist.
 pub(super) fn move_into(path: &Path, directory: &Path) -> Result<()> {
     let Some(name) = path.file_name().filter(|_| path.exists()) else { return Ok(()) };
     create_private(directory)?;
@@ -47,7 +47,8 @@ pub(super) fn has_volume(paths: &Paths, node: &str, volume: &NodeVolume) -> bool
     volume_directory(paths, node).join(&volume.name).exists()
 }
 
-/// Keeps a node's volumes, including those without a PersistentVolume, and returns a line for each of `volumes`.
+/// Moves all of a node's volume directories to `kept`, even if they have no PersistentVolume. Returns messages that report the
+/// new location of each of `volumes`.
 pub(super) fn volumes(paths: &Paths, node: &str, volumes: &[NodeVolume]) -> Result<Vec<String>> {
     let (kept, directories) = (new_directory(paths, node), entries(&volume_directory(paths, node))?);
     directories.iter().try_for_each(|entry| move_into(&entry.path(), &kept))?;
@@ -68,14 +69,15 @@ pub(super) fn volumes(paths: &Paths, node: &str, volumes: &[NodeVolume]) -> Resu
     Ok(lines)
 }
 
-/// Copies a server's backups, each with its secret, to a directory that outlives the cluster. Returns it if there were any.
+/// Copies a server's backups, each with its secret, to a directory that outlives the cluster. Returns that directory, or `None`
+/// if there were no backups.
 pub(super) fn backups(paths: &Paths, node: &str) -> Result<Option<PathBuf>> {
     let (kept, mut backups) = (paths.kept_backups(), entries(&paths.node(node).join("backups"))?);
     backups.retain(|entry| entry.path().extension().is_some_and(|extension| extension == "backup"));
     for backup in &backups {
         create_private(&kept)?;
         let copy = kept.join(backup.file_name());
-        // A server with --backup-secret-file has none here.
+        // The secret file does not exist if the server uses `--backup-secret-file`.
         if let Ok(secret) = fs::read(paths.node(node).join("server/backup-secret")) {
             write_atomically(&copy.with_extension("secret"), &secret, SECRET)?;
         }

@@ -98,7 +98,8 @@ pub fn running(paths: &Paths) -> Result<Option<i32>> {
     };
     let mut text = String::new();
     file.read_to_string(&mut text).with_context(|| format!("read {}", paths.supervisor_lock().display()))?;
-    // Use a shared lock, so that a concurrent check is not mistaken for the supervisor, whose PID may have been reused.
+    // Test with a shared lock. An exclusive lock would make a concurrent check conclude that the supervisor is running and return
+    // a stale, possibly reused PID.
     match Flock::lock(file, FlockArg::LockSharedNonblock) {
         Ok(_) => Ok(None),
         Err(_) => Ok(text.trim().parse().ok()),
@@ -158,7 +159,8 @@ async fn supervise(name: &str, operator: &'static dyn Operator, cancel: Cancella
     .context("remove the link namespace")?
 }
 
-/// Runs the nodes of the spec until `cancel`, and publishes the changes that `kontiki node add|remove` makes to it.
+/// Runs the spec's nodes until `cancel` fires. Polls the spec for changes made by `kontiki node add|remove` and publishes them on
+/// `current`.
 async fn run_nodes(paths: &Paths, current: &watch::Sender<ClusterSpec>, cancel: &CancellationToken) {
     let mut tasks: BTreeMap<String, JoinHandle<()>> = BTreeMap::new();
     let mut has_failed = false;
@@ -194,7 +196,8 @@ async fn run_node(paths: Paths, node: Node, cancel: CancellationToken) {
             cancel.run_until_cancelled(tokio::time::sleep(NODE_POLL)).await;
             continue;
         }
-        // Checked after the marker of a stopped node, which is deleted after the node has left the spec.
+        // Read the spec after checking the stop marker. Node removal updates the spec before it deletes the marker, so this order
+        // never restarts a removed node.
         if provision::read_spec(&paths).is_ok_and(|spec| spec.node(&node.name).is_none()) {
             return;
         }

@@ -1,7 +1,7 @@
 //! The transient, delegated scope unit in which a local cluster runs on a host with systemd.
 //!
-//! systemd owns the cgroup tree and leaves only a delegated unit's subtree alone, also on `daemon-reload`. The scope
-//! belongs to no login session, so the cluster outlives the login that started it.
+//! systemd owns the cgroup tree and may modify any part of it that is not delegated, for example on `daemon-reload`. The scope is
+//! not part of a login session, so the cluster keeps running after the user logs out.
 //! <https://systemd.io/CGROUP_DELEGATION/>
 
 use std::{
@@ -40,7 +40,8 @@ pub(super) fn run_in_scope(cluster: &str, program: &Path) -> Command {
     command
 }
 
-/// Stops a cluster's scope if there is one. systemd collects an empty scope by itself, but possibly after the next `up`.
+/// Stops a cluster's scope if it exists. systemd garbage-collects an empty scope, but not necessarily before the next `up` needs
+/// its name.
 pub(super) fn stop_scope(cluster: &str) -> Result<()> {
     let scope = scope(cluster);
     let output = Command::new("systemctl").args(["stop", &scope]).stdin(Stdio::null()).output().context("run systemctl")?;

@@ -65,7 +65,7 @@ fn wait(paths: &Paths, spec: &ClusterSpec, operator: &'static dyn Operator, bega
     waiter.servers(&servers)?;
     let servers_after = began.elapsed();
     if !is_new {
-        // Another `kontiki up` may be doing the same.
+        // Take the lock, because a concurrent `kontiki up` may also be assigning names.
         let _lock = lock::take(paths)?;
         join::assign_names(paths, spec, &waiter.any_server(&servers)?, operator).context("record the agents' names")?;
     }

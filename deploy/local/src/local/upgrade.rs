@@ -28,7 +28,8 @@ pub(super) fn kill_other_supervisor(paths: &Paths) -> Result<()> {
     } else if Path::new(&format!("/proc/{pid}/exe")).exists() {
         return Ok(());
     }
-    // An exiting process loses its executable before its files: it holds the lock, but will not serve again.
+    // The supervisor is exiting. It can still hold its lock after `/proc/PID/exe` has disappeared, so wait until the lock is
+    // released.
     supervisor::wait_until_gone(paths, GONE_WITHIN);
     Ok(())
 }
@@ -49,7 +50,8 @@ pub(super) fn replace_other_nodes(paths: &Paths, spec: &ClusterSpec, mut wait: i
     Ok(replaced)
 }
 
-/// Whether a process's executable is identical to this one, regardless of its path. `true` if the process has exited.
+/// Whether a process's executable has the same contents as the current executable, regardless of its path. `true` if the process
+/// has exited.
 fn runs_this_program(pid: i32) -> bool {
     is_same(Path::new(&format!("/proc/{pid}/exe")), Path::new("/proc/self/exe")).unwrap_or(true)
 }

@@ -1,4 +1,4 @@
-//! The `kubelet.yaml` that a local node starts with. It is written once and then belongs to the user.
+//! The initial `kubelet.yaml` of a local node. It is written only once, so that the user can edit it.
 
 use std::path::Path;
 

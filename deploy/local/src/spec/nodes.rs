@@ -32,8 +32,9 @@ impl ClusterSpec {
         self.nodes().iter().filter(|node| node.role == role).count()
     }
 
-    /// A node's own settings. An added node has the kubelet settings and the read-only mounts of the first node of its role,
-    /// and the mounts that server flags refer to. Other writable mounts may hold that node's data.
+    /// A node's per-node settings. A node added later inherits the kubelet settings and read-only mounts of the first node of its
+    /// role, or of the first server if there were no initial agents. An added server also inherits the mounts that server flags
+    /// refer to. Other writable mounts are not inherited, because they may hold the first node's data.
     #[must_use]
     pub fn extras(&self, name: &str) -> Extras {
         let configured = |name: &str| self.extras.get(name).cloned().unwrap_or_default();

@@ -7,25 +7,25 @@ use super::{API_PORT, ClusterSpec, Extras, IpFamily, Role, Runtime, Settings};
 /// The values that were given by flags or a configuration file.
 #[derive(Clone, Debug, Default)]
 pub struct Request {
-    /// Number of servers; 3 in a new cluster.
+    /// Number of servers. Defaults to 3 in a new cluster.
     pub servers: Option<u8>,
-    /// Number of agents; 2 in a new cluster.
+    /// Number of agents. Defaults to 2 in a new cluster.
     pub agents: Option<u8>,
-    /// Turns the cluster autoscaler on; off in a new cluster.
+    /// Maximum number of agents. Setting it enables the cluster autoscaler, which is off by default.
     pub max_agents: Option<u8>,
-    /// Whether the nodes run plain processes; off in a new cluster.
+    /// Whether nodes can run pods as plain processes. Defaults to false in a new cluster.
     pub process_runtime: Option<bool>,
-    /// Port of the API on the host; 6443 in a new cluster.
+    /// Port of the API on the host. Defaults to 6443 in a new cluster.
     pub port: Option<u16>,
     /// Defaults to the embedded runtime in a new cluster.
     pub runtime: Option<Runtime>,
-    /// IPv4 in a new cluster.
+    /// Defaults to IPv4 in a new cluster.
     pub ip_family: Option<IpFamily>,
-    /// Off in a new cluster.
+    /// Defaults to false in a new cluster.
     pub offline: Option<bool>,
-    /// `never` in a new cluster.
+    /// Defaults to `never` in a new cluster.
     pub failover_after: Option<String>,
-    /// False in a new cluster.
+    /// Defaults to false in a new cluster.
     pub disable_failure_detection: Option<bool>,
     /// Per-node settings, by node name.
     pub extras: Option<BTreeMap<String, Extras>>,
@@ -46,7 +46,7 @@ impl Request {
                 }
             }
         }
-        // After `kontiki node add`, both the original and the current numbers describe the cluster.
+        // After `kontiki node add`, accept either the initial or the current node count as matching the existing cluster.
         let other = |count: Option<u8>, role| count.filter(|count| usize::from(*count) != base.count(role));
         ClusterSpec {
             servers: other(self.servers, Role::Server).unwrap_or(base.servers),

@@ -36,7 +36,7 @@ pub struct Settings {
     pub api_address: IpAddr,
     /// Additional names and addresses in the API servers' certificates.
     pub cert_sans: BTreeSet<String>,
-    /// Additional flags of `kontiki server`, without dashes. Paths are those that a node sees.
+    /// Additional flags of `kontiki server`, without leading dashes. File paths refer to the node's file system.
     pub server_flags: BTreeMap<String, String>,
 }
 

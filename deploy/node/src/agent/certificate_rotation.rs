@@ -1,6 +1,7 @@
-//! Warns about a KubeletConfiguration whose `rotateCertificates` contradicts how the agent got its certificate.
+//! Warns if a KubeletConfiguration's `rotateCertificates` does not match whether the agent actually renews its certificate.
 //!
-//! The field cannot be refused, because kubeadm always sets it and released command lines must keep starting.
+//! A mismatch is not an error, because kubeadm always sets the field and configurations that worked with released versions must
+//! keep working.
 
 use kontiki_apiserver::handlers::yaml;
 

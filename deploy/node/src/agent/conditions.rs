@@ -48,13 +48,13 @@ pub(super) struct Reporter {
     pub pod_network: routes::State,
     pub health: NodeHealth,
     pub address: IpAddr,
-    /// The error of the last certificate renewal, for an agent that renews its own.
+    /// The error of the last certificate renewal. `None` if the agent does not renew its own certificate.
     pub renewal: Option<watch::Receiver<Option<String>>>,
     pub directories: [PathBuf; 2],
 }
 
 impl Reporter {
-    /// Never returns.
+    /// Keeps the Node's conditions and readiness up to date. Never returns.
     pub async fn run(self, client: Client, node: String) {
         tokio::join!(self.publish_conditions(client, node), self.update_readiness());
     }
@@ -83,7 +83,7 @@ impl Reporter {
             let messages = self.messages();
             let resync = if messages.is_empty() { RESYNC.1 } else { RESYNC.0 };
             if published.as_ref().is_none_or(|(last, at)| *last != messages || at.elapsed() > resync) {
-                // The kubelet reports an unreachable API.
+                // On failure, retry without logging: the kubelet already reports an unreachable API server.
                 published = publish(&client, &node, &messages).await.ok().map(|()| (messages, Instant::now()));
             }
         }

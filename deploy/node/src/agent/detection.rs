@@ -27,12 +27,12 @@ use tokio_util::sync::CancellationToken;
 use super::Options;
 use crate::cluster::sleep_with_jitter;
 
-/// In the run directory.
+/// Names of the failure detector's state files in the run directory.
 pub(crate) const FILES: [&str; 2] = [STATE_FILE, AVOIDED_FILE];
 const STATE_FILE: &str = "detector.json";
 /// How long an unreachable node stays avoided after its Node was deleted. Its pods are garbage-collected within 80 s.
 const DELETED_TTL: Duration = Duration::from_mins(3);
-/// The size of large probes if the path's MTU is not checked. Every IPv4 network carries it.
+/// The size of large probes when path MTU checking is off. Every IPv4 network supports packets of this size.
 const MTU_MIN: u32 = 576;
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
@@ -63,7 +63,7 @@ impl Detection {
             failures: self.failures.clone(),
         };
         detector::run(detector).context("start the failure detector")?;
-        // The proxy writes its rules before the detector's first tick.
+        // Restore the saved set of unreachable nodes, because the proxy writes its rules before the detector's first tick.
         let mut avoided = Saved::<Unreachable>::read(&options.run_dir.join(AVOIDED_FILE));
         if options.disabled.failure_detection {
             avoided.set(Unreachable::default());
@@ -77,7 +77,8 @@ impl Detection {
         Ok(())
     }
 
-    /// `report` holds `None` if failure detection is disabled.
+    /// Passes the probe targets to the detector, and its verdicts to the proxy, the pod network and `report`. `report` holds
+    /// `None` if failure detection is disabled.
     async fn forward(
         self,
         mut avoided: Saved<Unreachable>,
@@ -119,7 +120,7 @@ impl Detection {
     }
 }
 
-/// The avoided nodes that cannot be probed any more, and since when.
+/// Avoided nodes whose Node was deleted, so that they cannot be probed, with the time at which each deletion was observed.
 type Deleted = BTreeMap<String, Instant>;
 
 fn deleted_nodes(targets: &Targets, avoided: &Unreachable, known: &Deleted, now: Instant) -> Deleted {
@@ -140,7 +141,8 @@ fn lost_nodes(targets: &Targets, verdicts: &Verdicts) -> Report {
     lost.map(|(node, silence)| (node.name.clone(), silence.map(|silence| silence.as_secs() as u32))).collect()
 }
 
-/// Never returns. The kubelet reports an unreachable API.
+/// Keeps the Node's report annotation up to date. Never returns. Failures are retried without logging, because the kubelet
+/// already reports an unreachable API server.
 async fn send_reports(client: Client, node: String, mut report: watch::Receiver<Option<Report>>) {
     let mut backoff = RETRY.0;
     loop {

@@ -5,12 +5,13 @@ use std::{net::IpAddr, sync::Arc};
 use kontiki_kubelet::{pods::model, runtime::embedded};
 use kontiki_proxy::{conntrack, endpoints::Family, policies::Policies};
 
-/// Makes a pod wait for the rules of the NetworkPolicies that select it, if they are enforced.
+/// Returns a hook that delays a pod's start until the rules of the NetworkPolicies that select it are installed. The hook does
+/// nothing if policies are not enforced.
 pub(super) fn isolate(policies: Option<Arc<Policies>>) -> kontiki_kubelet::Isolate {
     let Some(policies) = policies else { return Arc::new(|_, _| Box::pin(async { true })) };
     Arc::new(move |pod, addresses| {
         let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-        // A static pod starts without a server, under the last known policies.
+        // A static pod must start even without an API server, so it uses the last known policies.
         let is_known = policies.is_listed() || model::is_static(pod);
         if is_known && !policies.concern(namespace, &pod.metadata.labels.clone().unwrap_or_default()) {
             return Box::pin(async { true });

@@ -43,7 +43,7 @@ use crate::{
     files::{self, read_text},
 };
 
-/// Annotation of a Node whose agent joined with a token, and therefore needs its record to renew its certificate.
+/// Annotation on a Node whose agent joined with a token. Such an agent needs its `NodeRecord` to renew its certificate.
 pub(crate) const JOINED_ANNOTATION: &str = "kontiki.io/joined";
 /// The kubelet's local health check port.
 pub(crate) const HEALTH_PORT: u16 = 10248;
@@ -59,7 +59,7 @@ pub async fn run(options: Options, cancel: CancellationToken, machine_stops: Can
     run_with(options, transport, None, cancel, machine_stops).await
 }
 
-/// The agent's connection to the API servers. Its holder can change the list of servers.
+/// Creates the agent's transport to the API servers. The caller can update its server list later.
 pub(crate) fn connect(options: &Options) -> Result<Arc<HttpsTransport>> {
     let config = HttpsConfig {
         servers: options.servers.clone(),
@@ -70,7 +70,7 @@ pub(crate) fn connect(options: &Options) -> Result<Arc<HttpsTransport>> {
     Ok(Arc::new(HttpsTransport::new(config).context("create the API client")?))
 }
 
-/// `renewal` has the last error of an agent that renews its own certificate.
+/// Like [`run`], with an existing transport. If the agent renews its own certificate, `renewal` provides the last renewal error.
 pub(crate) async fn run_with(
     options: Options,
     transport: Arc<HttpsTransport>,
@@ -203,7 +203,8 @@ async fn run_parts(
         },
         async { routes.await.context("routes") },
         async {
-            // The kubelet has opened its port by its first await. Readiness does not depend on a server, so that a boot never does.
+            // The kubelet is polled first and opens its port before its first await. Readiness does not wait for an API server,
+            // so that an unavailable server cannot block the machine's boot.
             crate::systemd::ready();
             anyhow::Ok(())
         },

@@ -46,7 +46,8 @@ pub struct Options {
     pub log_dir: PathBuf,
     /// Directory for state that must not survive a reboot.
     pub run_dir: PathBuf,
-    /// The socket of a CRI runtime. Overrides the KubeletConfiguration's; without either, the embedded runtime is used.
+    /// The socket of a CRI runtime. Overrides the endpoint in the KubeletConfiguration. If neither is set, the embedded runtime
+    /// is used.
     pub runtime_endpoint: Option<Endpoint>,
     /// Parent cgroup of all pods; empty for the default.
     pub cgroup_root: String,
@@ -74,7 +75,7 @@ pub struct Options {
     pub loopback_load_balancers: Option<LoopbackRange>,
     /// Whether pods with the RuntimeClass handler `process` run.
     pub enable_process_runtime: bool,
-    /// Paths that such pods do not see, in addition to the agent's own files.
+    /// Paths that are hidden from pods of the `process` runtime, in addition to the agent's own files.
     pub process_hidden_paths: Vec<PathBuf>,
     /// Port of the kubelet API.
     pub port: u16,
@@ -84,7 +85,8 @@ pub struct Options {
     pub image_proxy: Option<String>,
     /// A CredentialProviderConfig file and the directory of its plugins.
     pub credential_providers: Option<(PathBuf, PathBuf)>,
-    /// The node's resolver configuration. Overrides the KubeletConfiguration's, which defaults to `/etc/resolv.conf`.
+    /// The node's resolver configuration. Overrides `resolvConf` in the KubeletConfiguration, which defaults to
+    /// `/etc/resolv.conf`.
     pub resolv_conf: Option<PathBuf>,
     /// A KubeletConfiguration file.
     pub kubelet_config: Option<PathBuf>,

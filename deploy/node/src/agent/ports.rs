@@ -6,12 +6,12 @@ use kontiki_proxy::reserved::{Port, Reserved};
 use super::{HEALTH_PORT, Options};
 use crate::server::{CONTROLLERS_PORT, SCHEDULER_PORT};
 
-/// The kubelet's default port, and the proxy's for metrics and health checks.
+/// The kubelet's default port, and the service proxy's metrics and health check ports.
 const OF_AGENTS: [u16; 3] = [10250, 10249, 10256];
-/// The store's default ports. An agent does not have the configured ones.
+/// The store's default client and peer ports. An agent has no access to the ports that the servers are configured with.
 const OF_STORE: [u16; 2] = [2379, 2380];
 
-/// The fixed ports, and these TCP ports.
+/// Returns Kontiki's fixed TCP and UDP ports plus the given TCP ports.
 pub(crate) fn with(tcp: impl IntoIterator<Item = u16>) -> Vec<Port> {
     let tcp = tcp.into_iter().chain(OF_AGENTS).chain(OF_STORE).chain([HEALTH_PORT, CONTROLLERS_PORT, SCHEDULER_PORT]);
     let udp = Mode::TUNNELS.into_iter().filter_map(Mode::port).chain([kontiki_proxy::detector::PORT]);
@@ -20,7 +20,7 @@ pub(crate) fn with(tcp: impl IntoIterator<Item = u16>) -> Vec<Port> {
 
 pub(super) fn reserved(options: &Options) -> Reserved {
     let mut reserved = options.reserved.clone();
-    // The last URL may be that of a load balancer, with a common port such as 443.
+    // Take the API port from the first URL, because the last URL may point to a load balancer on a common port such as 443.
     let api_port = options.servers.first().and_then(|url| url.parse::<http::Uri>().ok()?.port_u16());
     reserved.ports.extend(with(api_port.into_iter().chain([options.port])));
     reserved.servers.extend(&options.node_ips);

@@ -7,11 +7,12 @@ use kontiki_kubelet::root_dir;
 use super::Options;
 use crate::install;
 
-/// Hidden whatever the agent's flags are, because a server or another runtime on the machine may use them.
+/// Paths that are hidden regardless of the agent's flags, because a server or another container runtime on the machine may use
+/// them.
 const ALWAYS_HIDDEN: [&str; 6] =
     [install::DATA_DIR, "/etc/kontiki", root_dir::PLACE, "/var/lib/containerd", "/var/lib/containers", "/var/lib/docker"];
 
-/// `None` if the agent runs no plain processes.
+/// The paths to hide from process pods; `None` if the process runtime is disabled.
 pub(super) fn hidden_paths(options: &Options) -> Option<Vec<PathBuf>> {
     let own = [&options.data_dir, &options.log_dir, &options.run_dir, &options.certificate.1];
     let credentials = options.registries_file.iter().chain(options.credential_providers.as_ref().map(|(config, _)| config));

@@ -52,8 +52,8 @@ pub(super) fn check(options: &Options, configuration: &Configuration) -> Result<
     }
 }
 
-/// Fails if a required cgroup controller is missing, or if pods of the other kind of runtime may be running: the kubelet would
-/// start them a second time.
+/// Starts the configured runtime. Fails if a required cgroup controller is missing, or if the node is switching between the
+/// embedded and a CRI runtime while old pods may still be running, because the kubelet would start those pods a second time.
 pub(super) async fn start(
     options: &Options,
     configuration: &Configuration,

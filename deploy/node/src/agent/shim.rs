@@ -10,8 +10,9 @@ use std::{
 use anyhow::{Context, Result};
 use sha2::{Digest, Sha256};
 
-/// Writes `program` into `directory` unless it is there. The file name includes its digest, so shims of another version keep
-/// their executable. It is world-executable because the root user of a user namespace runs it as a container hook.
+/// Writes `program` into `directory` unless it is already installed. The file name includes the program's digest, so the
+/// executable of running shims of another version is not overwritten. The file is world-executable because the root user of a
+/// user namespace runs it as a container hook.
 pub(super) fn install(program: &[u8], directory: &Path) -> Result<PathBuf> {
     fs::create_dir_all(directory).with_context(|| format!("create {}", directory.display()))?;
     let digest = hex::encode(Sha256::digest(program));

@@ -1,6 +1,7 @@
 //! An API server, either inside a [`crate::server`] or standalone on an external store.
 //!
-//! Starting takes two steps: `prepare` reads the files, so that an invalid one fails before anything runs, and `start` runs it.
+//! Startup has two steps: `prepare` reads the configuration files, so that an invalid file is reported before anything runs, and
+//! `start` starts the server.
 
 mod options;
 
@@ -71,7 +72,7 @@ fn keys(own: &Path, others: &[PathBuf]) -> Result<Keys> {
     Ok(keys)
 }
 
-/// Connects to an external signer, and caps the token lifetime at its maximum.
+/// Connects to an external signer, and caps the token lifetime at the maximum that the signer supports.
 async fn external_keys(
     socket: &Path,
     settings: &mut Settings,
@@ -192,7 +193,8 @@ impl Running {
         // Like kube-apiserver, report readiness when the port opens.
         systemd::ready();
         let served = server::serve(self.handle, self.entrances, self.tls, cancel.clone()).await.context("serve the API");
-        // The task removes this server from the endpoints, which cannot finish while the store is unavailable.
+        // Wait for the bootstrap task to remove this server from the `kubernetes` endpoints. The timeout is needed because the
+        // removal blocks while the store is unavailable.
         let _ = tokio::time::timeout(DEREGISTER_TIMEOUT, self.bootstrap).await;
         served
     }

@@ -10,7 +10,7 @@ use crate::files::Pair;
 pub struct Options {
     /// Name of the server.
     pub name: String,
-    /// The sockets that it listens on.
+    /// The sockets that the API server listens on.
     pub entrances: server::ListenOptions,
     /// The address published in the endpoints of the `kubernetes` Service.
     pub advertise: SocketAddr,
@@ -20,7 +20,8 @@ pub struct Options {
     pub client_ca: Option<PathBuf>,
     /// The default serving certificate.
     pub certificate: Pair,
-    /// Serving certificates selected by SNI, each with its host names; if those are empty, the certificate's own are used.
+    /// Serving certificates selected by SNI, each with its host names. If the list of host names is empty, the names in the
+    /// certificate are used.
     pub named_certificates: Vec<(Pair, Vec<String>)>,
     /// Issuer of ServiceAccount tokens.
     pub issuer: String,
@@ -28,7 +29,7 @@ pub struct Options {
     pub signing: Signing,
     /// Client certificate for kubelets. Without it only kubelets that allow anonymous requests respond.
     pub kubelet_client: Option<Pair>,
-    /// CA of the kubelets' serving certificates. Without it they are not verified.
+    /// CA of the kubelets' serving certificates. If `None`, kubelet certificates are not verified.
     pub kubelet_ca: Option<PathBuf>,
     /// Client certificate for aggregated API servers.
     pub proxy_client: Option<Pair>,
@@ -44,7 +45,7 @@ pub struct Options {
 
 /// The signer of ServiceAccount tokens.
 pub enum Signing {
-    /// This server signs them.
+    /// This server signs tokens with a local key.
     Local {
         /// The signing key.
         key: PathBuf,

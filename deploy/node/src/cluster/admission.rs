@@ -15,7 +15,7 @@ use super::{
 /// How long a name is reserved for a machine whose Node does not exist.
 const RESERVATION: SignedDuration = SignedDuration::from_mins(2);
 
-/// Checks the role and the expiry of a token whose proof was correct.
+/// Checks a token's role and expiry. The caller must already have verified the proof of possession.
 pub fn check_token(token: &TokenRecord, role: Role, now: Timestamp) -> Result<()> {
     let remedy = format!("create one with `kontiki token create --role {role}`");
     if let Some(expires) = token.expires.filter(|expires| *expires <= now) {
@@ -25,7 +25,7 @@ pub fn check_token(token: &TokenRecord, role: Role, now: Timestamp) -> Result<()
     Ok(())
 }
 
-/// The state of a one-time token once `node` has used it. The machine that used it may use it again, to repeat its join.
+/// Returns the state of a one-time token after `node` has used it. The same machine may reuse the token to retry its join.
 pub fn use_once(token: &OneTime, node: &NodeIdentity) -> Result<OneTime> {
     let used = OneTime { node: Some(node.name.clone()), used_by: Some(token::hash(&node.secret)) };
     ensure!(
@@ -66,13 +66,15 @@ pub fn check_name(node: &NodeIdentity, role: Role, owners: &Owners<'_>, now: Tim
     if role == Role::Server && replaced_member(name, address, owners.members)?.is_some() {
         return Ok(());
     }
-    // A member has no name until it has started. After a restore, a member with another name may have the record's address.
+    // Match only unnamed members by address: a member has no name until it has started. A named member at the record's address
+    // may be a different server, for example after a restore.
     let is_member =
         |record: &NodeRecord| owners.members.iter().any(|member| member.name.is_empty() && member.peer.ip() == record.address);
     let is_free = match owners.record {
         _ if owners.members.iter().any(|member| member.name == *name) => false,
         Some(record) if record.role == role && record.secret_hash == token::hash(&node.secret) => true,
-        // A former server's name passes to a new server, which holds all the keys anyway.
+        // A new server may take over a former server's name. This grants no extra access, because every server holds all the
+        // keys.
         Some(record) if record.role == Role::Server && role == Role::Server => {
             let has_run = record.expires.is_some();
             !is_member(record) && (has_run || record.address == address || now.duration_since(record.joined) > RESERVATION)
@@ -95,8 +97,8 @@ pub fn check_renewal(record: &NodeRecord, node_exists: bool, now: Timestamp) -> 
     Ok(())
 }
 
-/// The member that a joining server replaces: one with the same address, and the same name or none yet. The caller checks that
-/// this member is not running.
+/// Finds the member that a joining server replaces: the member at the same address whose name is the same or not set yet. The
+/// caller checks that this member is not running.
 pub fn replaced_member<'a>(name: &str, address: IpAddr, members: &'a [Member]) -> Result<Option<&'a Member>> {
     let mut replaced = None;
     for member in members {

@@ -51,7 +51,7 @@ pub struct Options {
     pub data_dir: PathBuf,
     /// The node's name; the host name by default.
     pub name: Option<String>,
-    /// The node's addresses; if empty, the one from which it reaches the server.
+    /// The node's addresses. If empty, the source address of the route to the server is used.
     pub addresses: Vec<IpAddr>,
     /// The kubelet's port, which must be free.
     pub kubelet_port: u16,
@@ -103,7 +103,7 @@ impl Identity {
 pub enum Exit {
     /// The agent was cancelled.
     Stopped,
-    /// The caller has to drop the async runtime and enroll again.
+    /// The machine's address changed. The caller must drop the async runtime and enroll again.
     AddressChanged,
 }
 
@@ -112,7 +112,7 @@ pub struct Enrolled {
     options: Options,
     pki: PathBuf,
     state: StateFile,
-    /// The addresses that the machine has now, which the certificate may lack.
+    /// The machine's current addresses, which may not be in its certificate yet.
     addresses: Vec<IpAddr>,
     _lock: File,
     /// Whether, at the last check, the `--join` URL served the current epoch and no voter was directly reachable.
@@ -176,8 +176,8 @@ impl Enrolled {
         Identity::new(state, &self.pki, self.server_urls())
     }
 
-    /// The known servers, then the `--join` URL, which may be a load balancer. After a reset or restore that URL may point to a
-    /// former server, so it is used only as a verified last resort.
+    /// The known servers, followed by the `--join` URL, which may be a load balancer. After a reset or restore, the `--join` URL
+    /// may point to a former server, so it is then included only if `needs_join_url` is set or no server is known.
     fn servers(&self) -> Vec<ServerUrl> {
         let state = self.state.get();
         let mut servers: Vec<_> = state.servers.iter().map(|address| ServerUrl::new(*address, state.settings.api_port)).collect();
@@ -228,7 +228,8 @@ impl Enrolled {
         })
     }
 
-    /// Returns once a detected address has been gone for several checks and the machine reaches a server from another one.
+    /// Waits until the auto-detected node address has been missing for several checks and a server is reachable from a different
+    /// address.
     async fn wait_for_new_address(&self) {
         let mut misses = 0;
         while misses < ADDRESS_MISSES_MAX || !self.reaches_a_server().await {
@@ -245,7 +246,7 @@ impl Enrolled {
                 let response = client.request(http::Method::GET, protocol::INFO.to_owned(), "", Bytes::new()).await?;
                 self.adopt(serde_json::from_slice(&response)?, &rotation)
             };
-            // The kubelet reports an unreachable API.
+            // Log at debug level only, because the kubelet already reports an unreachable API server.
             let polled = poll.await.inspect_err(|error| tracing::debug!("cannot update the list of servers: {error:#}"));
             if self.state.get().epoch > 0 && (polled.is_err() || self.needs_join_url.load(Ordering::Relaxed)) {
                 self.needs_join_url.store(self.check_join_url(&rotation).await.unwrap_or(false), Ordering::Relaxed);
@@ -269,7 +270,8 @@ impl Enrolled {
         Ok(())
     }
 
-    /// Fetches the voters from the `--join` URL, and returns whether it is the only route to them.
+    /// Fetches the list of voters from the `--join` URL. Returns true if no voter is directly reachable, so that the URL is
+    /// needed.
     async fn check_join_url(&self, rotation: &watch::Sender<Option<String>>) -> Result<bool> {
         let tls = join_client::trusting(&files::read_text(&self.pki.join("ca.crt"))?)?;
         self.adopt(join_client::info(&self.options.join.server, &tls).await?, rotation)?;
@@ -290,7 +292,7 @@ impl Enrolled {
         let mut interval = RENEWAL_INTERVAL;
         loop {
             let state = self.state.get();
-            // A server that lags may report an older rotation, so each report causes one renewal at most.
+            // A lagging server may report an outdated rotation, so renew at most once per report.
             let is_rotated = rotation.has_changed().unwrap_or(false)
                 && rotation.borrow_and_update().as_ref().is_some_and(|rotation| *rotation != state.rotation);
             let has_failed = failure.borrow().is_some();

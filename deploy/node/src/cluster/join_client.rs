@@ -26,7 +26,7 @@ use super::{
 const DEFAULT_PORT: u16 = 6443;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a join retries a server that it cannot connect to, which may be starting at the same time.
+/// How long a join keeps retrying an unreachable server, which may still be starting.
 const UNREACHABLE_DEADLINE: Duration = Duration::from_secs(5);
 /// How long a join retries a server that responds but is not ready.
 pub(super) const BUSY_DEADLINE: Duration = Duration::from_secs(120);
@@ -83,7 +83,7 @@ impl fmt::Display for ServerUrl {
 pub struct Join {
     /// Any server of the cluster.
     pub server: ServerUrl,
-    /// A token for this machine's role, or the reason why none is available. Only the first start needs one.
+    /// A token for this machine's role, or the reason why none is available. A token is required only on the first start.
     pub token: Result<Token, String>,
 }
 
@@ -188,7 +188,7 @@ async fn call<T: DeserializeOwned>(
     let stream = stream.map_err(|error| CallError::Unreachable(error.to_string()))?;
     let exchange = tokio::time::timeout(REQUEST_TIMEOUT, exchange(stream, server, tls, path, request)).await;
     let (status, body) = exchange.map_err(|_| CallError::Busy(format!("no response within {REQUEST_TIMEOUT:?}")))??;
-    // The text may come from a server that is not verified yet.
+    // Replace control characters, because the message may come from a server that has not been verified yet.
     let message = || {
         serde_json::from_slice::<Status>(&body).map_or(status.to_string(), |status| status.message.replace(char::is_control, " "))
     };

@@ -10,7 +10,7 @@ use kontiki_deploy::{
 
 use crate::files::read_text;
 
-/// Signs the API's and the users' certificates. Clients trust only this one.
+/// The CA that signs API server and user certificates. It is the only CA that clients trust.
 pub const CA: &str = "ca";
 /// Signs node certificates. A node chooses its IP SANs, so a separate CA keeps it from impersonating an API server.
 pub const NODE_CA: &str = "node-ca";
@@ -50,7 +50,7 @@ pub fn generate(pki: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Replaces the store's CA, after which no other member can connect to this one.
+/// Replaces the store's CA, so that former members cannot connect to this server's store.
 pub fn replace_store_ca(pki: &Path) -> Result<()> {
     remove_if_exists(&pki.join("store-ca.key"))?;
     Authority::read_or_generate(pki, STORE_CA, "kontiki-store").map(drop)
@@ -61,7 +61,7 @@ pub fn export(pki: &Path) -> Result<Vec<u8>> {
     export_with(pki, &[])
 }
 
-/// Like [`export`], with the contents of other files under the names in `replaced`.
+/// Like [`export`], but reads each file named in `replaced` from the given path instead of from `pki`.
 pub fn export_with(pki: &Path, replaced: &[(&str, &Path)]) -> Result<Vec<u8>> {
     let read = |name: &str| match replaced.iter().find(|(replaced, _)| *replaced == name) {
         Some((_, path)) => read_text(path),

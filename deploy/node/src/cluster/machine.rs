@@ -31,7 +31,8 @@ pub(super) fn check_name(name: &str) -> Result<()> {
     Ok(())
 }
 
-/// The IPv4 address from which this machine reaches `peer`, or else that of its default route, or else its only one.
+/// Detects the machine's IPv4 address. Tries the source address of the route to `peer`, then the source address of the default
+/// route, then the machine's only non-loopback address.
 pub(super) fn default_address(peer: Option<IpAddr>, flag: &str) -> Result<IpAddr> {
     // Connecting a UDP socket selects a route and sends nothing.
     let source = |target: IpAddr| {
@@ -56,7 +57,8 @@ pub(super) fn local_addresses() -> Result<Vec<IpAddr>> {
     Ok(addresses.filter_map(ip).collect())
 }
 
-/// Cheaper than [`local_addresses`] on a node with many pods. Returns `true` if the check is inconclusive.
+/// Whether the machine has `address`. Cheaper than [`local_addresses`] on a node with many pods. Returns `true` if the check is
+/// inconclusive.
 pub(crate) fn has_address(address: IpAddr) -> bool {
     !UdpSocket::bind((address, 0)).is_err_and(|error| error.kind() == std::io::ErrorKind::AddrNotAvailable)
 }
@@ -70,7 +72,7 @@ pub(super) fn check_can_run_pods() -> Result<()> {
     preflight::check()
 }
 
-/// Fails with a list of the TCP ports that are in use. Each port comes with its purpose.
+/// Checks that each `(address, TCP port, purpose)` can be bound. The error lists every port that cannot.
 pub(super) fn check_ports(ports: &[(IpAddr, u16, &str)]) -> Result<()> {
     let describe = |&(address, port, purpose): &(IpAddr, u16, &str)| {
         Some(format!("{address}:{port} ({purpose}): {}", TcpListener::bind((address, port)).err()?))

@@ -16,16 +16,18 @@ use super::{backup, settings::Settings};
 
 /// `GET`: [`Info`].
 pub const INFO: &str = "/kontiki/v1/info";
-/// `POST`: [`JoinRequest`] to [`JoinResponse`].
+/// `POST`: takes a [`JoinRequest`] and returns a [`JoinResponse`].
 pub const JOIN: &str = "/kontiki/v1/join";
-/// `POST`: [`NodeIdentity`] to [`Issued`].
+/// `POST`: takes a [`NodeIdentity`] and returns an [`Issued`] certificate.
 pub const RENEW: &str = "/kontiki/v1/renew";
-/// `GET`: a list of [`Member`]s. `POST`: [`AddMember`] to [`MemberAdded`]. `DELETE` with `/NAME` or `/ID` appended.
+/// `GET`: lists the [`Member`]s. `POST`: takes an [`AddMember`] and returns [`MemberAdded`]. `DELETE` with `/NAME` or `/ID`
+/// appended: removes that member.
 pub const MEMBERS: &str = "/kontiki/v1/members";
-/// `GET`: the latest [`KeyRotation`]. `POST`: starts one unless one is in progress, and returns it.
+/// `GET`: returns the latest [`KeyRotation`]. `POST`: starts a rotation unless one is in progress, and returns the current
+/// rotation.
 pub const KEY_ROTATION: &str = "/kontiki/v1/key-rotation";
-/// `GET`: a [`backup::Listing`] for each server, or with `?local=true` for this one. `POST`: a [`backup::Ticket`]
-/// of this server, or of `?server=NAME`.
+/// `GET`: returns a [`backup::Listing`] for each server, or only for the responding server with `?local=true`. `POST`: requests a
+/// backup on the responding server, or on `?server=NAME`, and returns a [`backup::Ticket`].
 pub const BACKUPS: &str = "/kontiki/v1/backups";
 /// `GET`: [`ServerStatus`].
 pub const STATUS: &str = "/kontiki/v1/status";
@@ -119,9 +121,9 @@ pub struct JoinResponse {
 /// A node certificate.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Issued {
-    /// PEM.
+    /// The PEM-encoded certificate.
     pub certificate: String,
-    /// The [`Info::rotation`] that it satisfies.
+    /// ID of the rotation request ([`Info::rotation`]) that the certificate satisfies.
     pub rotation: String,
 }
 
@@ -148,9 +150,9 @@ pub struct KeyRotation {
     pub key: String,
     /// The step in progress.
     pub step: RotationStep,
-    /// When it was requested.
+    /// When the rotation was requested.
     pub started: Timestamp,
-    /// Whether this request started it.
+    /// Whether the request that returned this value started the rotation.
     pub is_new: bool,
     /// Names of the servers that have not completed the step.
     pub waiting_for: Vec<String>,
@@ -165,7 +167,7 @@ pub struct KeyRotation {
 pub struct AddMember {
     /// Name of the server.
     pub name: String,
-    /// Its store's peer address.
+    /// Peer address of the server's store member.
     pub peer: SocketAddr,
 }
 
@@ -185,9 +187,9 @@ pub struct Member {
     pub id: u64,
     /// Name of the server; empty until the member has started.
     pub name: String,
-    /// Its store's peer address.
+    /// The member's Raft peer address.
     pub peer: SocketAddr,
-    /// URL of its API.
+    /// URL of the server's API.
     pub url: String,
     /// Whether the member is a Raft learner, which does not vote.
     pub is_learner: bool,
@@ -200,13 +202,13 @@ pub struct Member {
 pub struct ServerStatus {
     /// Member ID of the Raft leader, if known.
     pub leader: Option<u64>,
-    /// Its Raft term. Older servers do not report it.
+    /// The server's Raft term. Older servers do not report it.
     pub term: Option<u64>,
-    /// The store revision that it has applied.
+    /// The store revision that the server has applied.
     pub revision: i64,
     pub backups: Option<backup::Status>,
     /// A warning, if the server's disk is nearly full.
     pub full_disk: Option<String>,
-    /// Failures of its background tasks, such as a manifest that cannot be applied.
+    /// Failures of the server's background tasks, such as a manifest that cannot be applied.
     pub problems: Vec<String>,
 }

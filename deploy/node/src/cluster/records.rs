@@ -25,11 +25,11 @@ pub trait Record: Serialize + DeserializeOwned {
 pub struct TokenRecord {
     /// The token's public part.
     pub id: String,
-    /// The only role that may join with it.
+    /// The role in which a machine may join with this token.
     pub role: Role,
-    /// Absent if it never expires.
+    /// Expiry time; `None` if the token never expires.
     pub expires: Option<Timestamp>,
-    /// Present if only one machine may join with it.
+    /// Set for a one-time token, with which only one machine may join.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub one_time: Option<OneTime>,
     pub(super) proof_hash: String,
@@ -39,14 +39,14 @@ pub struct TokenRecord {
 /// The state of a one-time token.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OneTime {
-    /// The only name that may join with it. Unless the token was created for a name, its first use sets this.
+    /// The only node name that may join with the token. Set when the token is created for a specific node, or else on first use.
     pub node: Option<String>,
-    /// Hash of the node secret of the machine that has used it, which may repeat its join.
+    /// Hash of the node secret of the machine that used the token. Only that machine may use the token again, to retry its join.
     pub(super) used_by: Option<String>,
 }
 
 impl OneTime {
-    /// Whether a machine has joined with it.
+    /// Whether a machine has joined with the token.
     #[must_use]
     pub fn is_used(&self) -> bool {
         self.used_by.is_some()
@@ -66,11 +66,11 @@ pub struct NodeRecord {
     /// Name of the node.
     pub name: String,
     pub role: Role,
-    /// Its primary address.
+    /// The node's primary address.
     pub address: IpAddr,
-    /// When it claimed the name.
+    /// When the machine claimed the name.
     pub joined: Timestamp,
-    /// When its newest certificates expire; absent until a server has signed its own.
+    /// When the node's newest certificates expire. `None` for a joining server that has not signed its own certificates yet.
     pub expires: Option<Timestamp>,
     /// ID of the rotation request that the node's certificates satisfy.
     pub rotation: String,
@@ -131,7 +131,7 @@ pub async fn list<R: Record>(client: &Client) -> Result<Vec<R>> {
     client.list::<Value>(SECRETS, NAMESPACE, &params).await?.items.iter().map(decode).collect()
 }
 
-/// Creates a record, or replaces the one with the resourceVersion `replaces`. Fails on a write conflict.
+/// Creates a record, or updates it if `replaces` holds its current resourceVersion. Fails on a write conflict.
 pub async fn put<R: Record>(client: &Client, record: &R, replaces: Option<&str>) -> Result<()> {
     let name = secret_name::<R>(record.key());
     let mut secret = json!({

@@ -20,13 +20,13 @@ pub struct Settings {
     pub cluster_domain: String,
     /// Every server's API port.
     pub api_port: u16,
-    /// The address that the leader holds in addition to its own.
+    /// The control-plane VIP, which the store's leader holds in addition to its own address.
     pub vip: Option<Ipv4Addr>,
     /// Whether LoadBalancer Services get the nodes' addresses.
     pub load_balancer: bool,
 }
 
-/// The unchangeable settings that a command line specifies. Defaults are not included.
+/// The immutable settings that are set explicitly on the command line. A field is `None` if its flag is not given.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Requested {
     /// `--cluster-cidr`.
@@ -59,7 +59,7 @@ impl Settings {
         }
     }
 
-    /// Fails if a machine's address is one that the cluster gives to pods or Services.
+    /// Fails if a machine's address is inside the pod or Service CIDRs.
     pub fn check_address(&self, address: IpAddr) -> Result<()> {
         for (flag, list) in [("--cluster-cidr", &self.cluster_cidr), ("--service-cluster-ip-range", &self.service_cidr)] {
             ensure!(cidrs(list).all(|cidr| cidr.place(address).is_none()), "the address {address} is inside {flag} {list}");

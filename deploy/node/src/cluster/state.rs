@@ -31,9 +31,10 @@ pub struct State {
     pub epoch: u64,
     /// The [`protocol::Info::rotation`] that the machine's certificates satisfy.
     pub rotation: String,
-    /// Servers only.
+    /// The membership phase. Only meaningful for a server.
     pub phase: Phase,
-    /// The `--pod-network` that a server has applied or joined with. Only a different one changes the cluster's setting.
+    /// The `--pod-network` value that this server last applied or joined with. The cluster's setting is updated only if the flag
+    /// differs from this value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod_network: Option<kontiki_kubelet::network::routes::Mode>,
 }
@@ -84,13 +85,13 @@ impl State {
         self.addresses[0]
     }
 
-    /// API URLs of the known servers, without this machine's.
+    /// API URLs of the known servers, excluding this machine.
     pub fn other_servers(&self) -> Vec<String> {
         let others = self.servers.iter().filter(|server| **server != self.address());
         others.map(|server| protocol::url(*server, self.settings.api_port)).collect()
     }
 
-    /// Fails if a flag gives the machine another name.
+    /// Fails if `requested` differs from the name with which the machine joined.
     pub fn check_name(&self, requested: Option<&str>) -> Result<()> {
         match requested {
             Some(name) if name != self.name => bail!("this machine joined its cluster as {} and cannot become {name}", self.name),

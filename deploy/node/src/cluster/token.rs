@@ -1,7 +1,7 @@
 //! Join tokens: `K1.<SHA-256 of the CA certificate>.<ID>.<secret>`, all in hexadecimal.
 //!
-//! The secret never leaves the joining machine. Two values are derived from it: a proof, which is sent and whose hash the cluster
-//! stores, and the key that seals the cluster's keys for a joining server.
+//! The joining machine never sends the secret. Instead, two values are derived from it. The proof is sent to the cluster, which
+//! stores only its hash. The seal key encrypts the cluster's keys for a joining server.
 
 use std::{fmt, str::FromStr};
 
@@ -38,7 +38,7 @@ impl Token {
         hex::encode(self.id)
     }
 
-    /// Whether `ca_pem` is the pinned CA certificate and no other.
+    /// Whether `ca_pem` contains exactly the CA certificate that the token pins.
     #[must_use]
     pub fn pins(&self, ca_pem: &str) -> bool {
         ca_hash(ca_pem).is_ok_and(|hash| hash == self.ca_hash)
@@ -60,7 +60,7 @@ impl Token {
 impl FromStr for Token {
     type Err = anyhow::Error;
 
-    /// Ignores surrounding white space and a byte-order mark. The error does not repeat the text.
+    /// Ignores surrounding white space and a byte-order mark. The error does not quote the input, which may be secret.
     fn from_str(text: &str) -> Result<Self> {
         fn bytes<const N: usize>(part: &str) -> Option<[u8; N]> {
             hex::decode(part).ok()?.try_into().ok()
@@ -80,14 +80,14 @@ impl fmt::Display for Token {
     }
 }
 
-/// Hashes every certificate of the text, so that a second CA cannot be appended to the pinned one.
+/// Hashes all certificates in `pem`, so that appending a second CA to the pinned CA changes the hash.
 fn ca_hash(pem: &str) -> Result<[u8; 32]> {
     let certificates: Vec<_> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<_, _>>()?;
     anyhow::ensure!(!certificates.is_empty(), "the cluster's CA certificate is missing");
     Ok(certificates.iter().fold(Sha256::new(), |hash, certificate| hash.chain_update(certificate)).finalize().into())
 }
 
-/// The form in which the cluster stores a proof or a node's secret. Both are random, so they need no salt or stretching.
+/// Hashes a token proof or a node secret for storage. Both are random values, so no salt or key stretching is needed.
 pub(super) fn hash(secret: &str) -> String {
     hex::encode(Sha256::digest(secret))
 }
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn the_proof_does_not_open_the_sealed_keys() {
+    fn sealed_keys_decrypt_with_seal_key_but_not_with_proof() {
         let token = Token::generate(&ca()).unwrap();
         let sealed = seal(&token.seal_key(), b"keys".to_vec()).unwrap();
         assert_eq!(open(&token.seal_key(), &sealed).unwrap(), b"keys");

@@ -23,7 +23,7 @@ const TIMEOUT: Duration = Duration::from_millis(1200);
 pub(super) enum Holder {
     /// No other machine responds at the address.
     Absent,
-    /// A server of this cluster, or one from an older epoch, which must release the VIP.
+    /// A server of this cluster, including a former member from an older epoch, which must release the VIP.
     ThisCluster,
     /// A server of another cluster.
     OtherCluster,
@@ -49,13 +49,14 @@ pub(super) async fn probe(server: &Enrolled, vip: Ipv4Addr) -> Holder {
     match timeout(TIMEOUT, join_client::info(&ServerUrl::new(vip.into(), state.settings.api_port), &tls)).await {
         Ok(Ok(info)) => identify(&info, state.epoch, state.address()),
         Ok(Err(CallError::Untrusted(_))) => Holder::OtherCluster,
-        // It has a certificate of this cluster's CA.
+        // The TLS handshake showed a certificate from this cluster's CA, although the request failed.
         Ok(Err(CallError::Failed(_))) => Holder::ThisCluster,
         _ => Holder::Unidentified,
     }
 }
 
-/// Two servers that were each reset have the same CA and epoch, and differ only in their members.
+/// Classifies the VIP holder. With equal epochs the member list decides, because two servers that were reset separately have the
+/// same CA and epoch.
 fn identify(info: &Info, own_epoch: u64, own_address: IpAddr) -> Holder {
     if info.epoch < own_epoch || info.epoch == own_epoch && info.servers.contains(&own_address) {
         Holder::ThisCluster

@@ -1,4 +1,4 @@
-//! Turns observed facts into findings. Pure.
+//! Turns observed facts into findings. No I/O.
 
 use std::{io, time::Duration};
 
@@ -6,9 +6,9 @@ use kontiki_deploy::local::preflight::{self, Missing};
 
 use super::{Finding, Options, observe::Facts, ports};
 
-/// Modules that the kernel loads on first use, in addition to those that a node loads at its start.
+/// Required kernel modules that are loaded on first use, unlike `preflight::MODULES`, which a node loads at startup.
 const ON_DEMAND_MODULES: [&str; 3] = ["nft_ct", "nft_nat", "nft_masq"];
-/// Every write to the store waits for an fsync on a quorum of servers.
+/// The p99 fsync latency above which a warning is reported. Every write to the store waits for an fsync on a quorum of servers.
 const FSYNC_LATENCY_MAX: Duration = Duration::from_millis(10);
 
 pub(super) fn all(options: &Options, facts: &Facts) -> Vec<Finding> {
@@ -37,7 +37,7 @@ fn failures(check: &'static str, missing: &[Missing]) -> Vec<Finding> {
     missing.iter().map(|Missing { what, remedy }| Finding::failure(check, format!("{what} is missing"), remedy)).collect()
 }
 
-/// Compares the numbers in `version` with `minimum`. Text without a number is not older.
+/// Whether the numbers in `version` are lower than `minimum`. Returns false if `version` contains no number.
 fn is_older(version: &str, minimum: &[u32]) -> bool {
     let parts = version.split(|character: char| !character.is_ascii_digit());
     let numbers: Vec<u32> = parts.filter_map(|part| part.parse().ok()).collect();

@@ -1,6 +1,7 @@
-//! Checks that firewalld admits the cluster's ports and its pods.
+//! Checks that firewalld allows the cluster's ports and pod traffic.
 //!
-//! Services, rich rules and policies may admit them too and are not evaluated, so a finding is at most a warning.
+//! firewalld services, rich rules and policies may also allow this traffic but are not evaluated, so a finding is at most a
+//! warning.
 
 use super::{
     Finding, Options,
@@ -12,7 +13,7 @@ use super::{
 pub(super) struct Firewalld {
     /// The zone of the default route's interface.
     pub zone: String,
-    /// `--list-all` of that zone.
+    /// The output of `--list-all` for `zone`.
     pub settings: String,
     /// `--list-sources` of the zone `trusted`.
     pub trusted_sources: String,

@@ -23,7 +23,7 @@ pub struct Options {
     pub pod_network: Mode,
     /// The CIDRs that a firewall must trust.
     pub pod_cidrs: Vec<String>,
-    /// Selects the disk to measure. It need not exist.
+    /// A directory on the disk whose fsync latency is measured. The directory need not exist.
     pub data_dir: PathBuf,
 }
 
@@ -48,7 +48,7 @@ pub enum Severity {
 /// One result of a check.
 #[derive(Debug)]
 pub struct Finding {
-    /// The check's name. A check has one finding for each problem, or one that is ok.
+    /// The check's name. A check produces one finding per problem, or a single `Ok` finding.
     pub check: &'static str,
     /// Only a failure affects the exit status.
     pub severity: Severity,

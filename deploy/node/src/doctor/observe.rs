@@ -22,9 +22,9 @@ use super::{
 
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(15);
 const FSYNC_SAMPLES: usize = 200;
-/// A slow disk gets fewer samples.
+/// Time limit for the fsync measurement, so a slow disk yields fewer than `FSYNC_SAMPLES` samples.
 const FSYNC_TIME_MAX: Duration = Duration::from_secs(2);
-/// The kernel's bound for the clock's error, which it reaches when no time service resets it.
+/// The maximum value of the kernel's `maxerror` estimate, which is reached when no time service synchronizes the clock.
 const UNSYNCHRONIZED_MICROSECONDS: libc::c_long = 16_000_000;
 
 /// The observed state of the machine. A text field is empty if its source cannot be read.
@@ -96,7 +96,8 @@ fn is_clock_synchronized() -> bool {
     }
 }
 
-/// Appends to an unnamed file in the closest existing directory, so that even an interrupted run leaves nothing.
+/// Measures the p99 fsync latency in `data_dir` or its closest existing ancestor. Uses `O_TMPFILE`, so that even an interrupted
+/// run leaves no file behind.
 fn fsync_latency(data_dir: &Path) -> io::Result<Duration> {
     let directory = data_dir.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."));
     let mut file = File::options().write(true).custom_flags(libc::O_TMPFILE).open(directory)?;

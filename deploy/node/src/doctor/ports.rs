@@ -15,9 +15,9 @@ pub(super) struct Port {
     pub number: u16,
     /// `tcp` or `udp`.
     pub protocol: &'static str,
-    /// For UDP, the type of the tunnel's link.
+    /// Description of the port for messages. For a UDP port, this is the tunnel's link type.
     pub purpose: &'static str,
-    /// Whether the cluster's other machines must reach it.
+    /// Whether the port must be reachable from the cluster's other machines.
     pub is_remote: bool,
 }
 
@@ -84,7 +84,8 @@ fn owning_process(inode: u64) -> Option<Owner> {
     Some(if is_kontiki { Owner::Kontiki } else { Owner::Process { name, pid } })
 }
 
-/// A tunnel's socket belongs to the kernel, and outlives the agent that created the link.
+/// Determines the owner of a tunnel's port from the link names, because the socket belongs to the kernel and outlives the agent
+/// that created the link.
 async fn tunnel_owner(link_type: &str) -> Owner {
     let links = output("ip", &["-brief", "link", "show", "up", "type", link_type]).await.unwrap_or_default();
     if links.lines().any(|line| line.starts_with("kontiki")) { Owner::Kontiki } else { Owner::Unknown }

@@ -1,4 +1,4 @@
-//! The findings for machines that the cluster tests cannot simulate.
+//! Tests of the findings for machine configurations that the cluster tests cannot simulate.
 
 use std::time::Duration;
 
@@ -39,7 +39,7 @@ fn problems(facts: &Facts) -> Vec<Finding> {
 }
 
 #[test]
-fn the_minimum_requirements_pass() {
+fn machine_with_minimum_requirements_has_no_problems() {
     let found = problems(&healthy());
     assert!(found.is_empty(), "{found:?}");
 }

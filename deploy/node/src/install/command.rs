@@ -19,7 +19,7 @@ pub(super) async fn output(program: &str, arguments: &[&str]) -> Result<Output> 
     output.with_context(|| format!("{program} {} did not finish", arguments.join(" ")))?.with_context(|| format!("run {program}"))
 }
 
-/// Returns the program's standard output. If it fails, the error has its standard error.
+/// Returns the program's standard output. If the program fails, the error includes its standard error.
 pub(super) async fn run(program: &str, arguments: &[&str]) -> Result<String> {
     let output = output(program, arguments).await?;
     ensure!(output.status.success(), "{program} {}: {}", arguments.join(" "), String::from_utf8_lossy(&output.stderr).trim());

@@ -1,4 +1,4 @@
-//! A service's configuration file, `/etc/kontiki/ROLE.yaml`, and the paths that follow from it.
+//! A service's configuration file, `/etc/kontiki/ROLE.yaml`, and the paths derived from it.
 
 use std::{
     collections::BTreeMap,
@@ -52,7 +52,7 @@ pub(super) struct Layout {
     pub run_dir: PathBuf,
     pub log_dir: PathBuf,
     pub cgroup_root: String,
-    /// Servers only.
+    /// Path of the admin kubeconfig. Only used for a server.
     pub kubeconfig: PathBuf,
     /// Whether the service runs a kubelet.
     pub is_node: bool,
@@ -61,9 +61,10 @@ pub(super) struct Layout {
 impl Layout {
     pub fn new(role: Role, settings: &Settings) -> Self {
         let value = |name: &str, default: &'static str| settings.get(name).map_or(default, String::as_str);
-        // A service's working directory is the root.
+        // Resolve relative paths against `/`, the service's working directory.
         let path = |name: &str, default: &'static str| Path::new("/").join(value(name, default));
-        // A file that was written by hand may name explicit certificates instead. Such a server runs no kubelet.
+        // A manually written configuration may use explicit certificates instead of `cluster-init` or `join`. Such a server runs
+        // no kubelet.
         let is_managed = settings.contains_key("cluster-init") || settings.contains_key("join");
         Self {
             role,
@@ -94,7 +95,7 @@ impl Layout {
         if self.role == Role::Server { self.data_dir.join("agent") } else { self.data_dir.clone() }
     }
 
-    /// Fails if a service with the layout `new` would abandon this one's containers or data.
+    /// Fails if changing to the layout `new` would abandon the installed service's containers or data.
     pub fn check_change(&self, new: &Self) -> Result<()> {
         let flags = |layout: &Self| {
             // Collecting the components drops a trailing slash.

@@ -26,7 +26,8 @@ use crate::agent::endpoint_file;
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The runtime creates this directory at its start, before anything else on the host. It has a subdirectory for each sandbox.
+/// The directory with one subdirectory per sandbox. The runtime creates it at startup, before it creates anything else on the
+/// host.
 pub(super) fn sandbox_root(layout: &Layout) -> PathBuf {
     layout.run_dir.join("sandboxes")
 }
@@ -44,14 +45,14 @@ pub(super) async fn terminate(layout: &Layout) -> Result<()> {
     for cgroup in &cgroups {
         hierarchies.remove(cgroup).with_context(|| format!("remove the cgroup {}", hierarchies.absolute(cgroup).display()))?;
     }
-    // Another kubelet may have pods in these.
+    // Remove the parent cgroups only if they are empty, because another kubelet may have pods in them.
     for (_, directory) in GROUPS.iter().rev().flat_map(|cgroup| hierarchies.folders(cgroup)) {
         super::remove_if_empty(&directory);
     }
     Ok(())
 }
 
-/// Terminates and removes the pods of the CRI runtime that the node has used, if any. Its images stay.
+/// If the node has used a CRI runtime, terminates and removes that runtime's pods. Images are kept.
 async fn remove_cri_pods(layout: &Layout, hierarchies: &Hierarchies) -> Result<()> {
     let file = endpoint_file(&layout.run_dir);
     let Ok(endpoint) = fs::read_to_string(&file) else { return Ok(()) };
@@ -84,11 +85,11 @@ fn pod_cgroup(record: &[u8]) -> Option<String> {
     (GROUPS.contains(&parent) && name.starts_with("pod")).then(|| cgroup.to_owned())
 }
 
-/// Returns whether all processes have exited within the grace period.
+/// Signals the processes that `find` returns, and returns whether all of them exited within the grace period.
 async fn signal_and_wait(signal: Signal, find: impl Fn() -> Vec<Pid>) -> bool {
     let start = Instant::now();
     for process in find() {
-        // It may have exited since it was listed.
+        // The process may have exited since it was listed.
         let _ = kill(process, signal);
     }
     while !find().is_empty() {
@@ -117,7 +118,8 @@ fn shims(sandboxes: &[PathBuf]) -> Vec<Pid> {
     list(Path::new("/proc")).unwrap_or_default().into_iter().filter_map(shim).collect()
 }
 
-/// The shims of a local cluster have the same program and run directory, in another mount namespace, but other sandbox IDs.
+/// Whether a command line belongs to the shim of one of `sandboxes`. The sandbox ID must match, because a local cluster's shims
+/// use the same program and run directory paths in another mount namespace.
 fn is_shim(command_line: &[u8], sandboxes: &[PathBuf]) -> bool {
     let command_line = String::from_utf8_lossy(command_line);
     let mut arguments = command_line.split('\0').map(Path::new);

@@ -6,7 +6,7 @@ use super::config::{DIRECTORY, Settings};
 use crate::cluster::protocol::Role;
 
 const VARIABLES: [&str; 3] = ["KONTIKI_LOG", "SSL_CERT_FILE", "SSL_CERT_DIR"];
-/// These are read in upper and in lower case.
+/// Proxy variables, which are matched case-insensitively.
 const PROXY_VARIABLES: [&str; 3] = ["HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY"];
 
 pub(super) fn path(role: Role) -> PathBuf {

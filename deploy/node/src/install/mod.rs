@@ -1,8 +1,9 @@
 //! Runs a server or an agent as a systemd service: `kontiki install` and `kontiki uninstall`.
 //!
-//! [`install`] writes the `config` file and the `unit`, starts the service and waits until it is `ready`. [`uninstall`] derives
-//! the node's paths from that file, and removes its `containers`, `mounts` and `network` state; `purge` deletes its data.
-//! Invariant: they remove only what the node's own records or Kontiki's own names identify.
+//! [`install`] writes the configuration file (`config`) and the unit (`unit`), starts the service and waits until it is ready
+//! (`ready`). [`uninstall`] derives the node's paths from the configuration file, and removes the node's `containers`, `mounts`
+//! and `network` state. `purge` deletes its data.
+//! Invariant: only resources that the node's own records or Kontiki's own names identify are removed.
 
 mod command;
 mod config;
@@ -67,7 +68,7 @@ fn file_name(path: &Path) -> &str {
     path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
 }
 
-/// Leaves the directory if it is not empty or is a mount point.
+/// Removes a directory, unless it is not empty or is a mount point.
 fn remove_if_empty(directory: &Path) {
     drop(fs::remove_dir(directory));
 }

@@ -61,11 +61,11 @@ pub(super) fn unmount_node(layout: &Layout) -> Result<()> {
     if is_bound {
         detach(conventional)?;
     }
-    // Not the whole of the kubelet's directory: the operator may have mounted a disk for the local volumes in it.
+    // Do not unmount everything below the kubelet's directory: the operator may have mounted a disk there for local volumes.
     let roots = [containers::sandbox_root(layout), layout.run_dir.join("program"), kubelet.join("pods"), kubelet.join("plugins")];
     let roots = resolve(&roots);
     let mut points = mount_points()?;
-    // Mounts may be stacked, and each round removes one of each stack.
+    // Mounts may be stacked on the same mount point, and each iteration removes only the topmost mount.
     for _ in 0..points.len() {
         points.retain(|point| !roots.contains(point));
         let found = outermost(&points, &roots);
@@ -78,8 +78,8 @@ pub(super) fn unmount_node(layout: &Layout) -> Result<()> {
     Ok(())
 }
 
-/// Unmounts a tree lazily, which an unreachable file server cannot block. The tree is made private first: it may contain a
-/// recursive bind of a hostPath, and the unmounts would propagate to the host's own mounts there.
+/// Unmounts a tree lazily, so that an unreachable file server cannot block the call. The tree is made private first: it may
+/// contain a recursive bind mount of a hostPath, whose unmounts would otherwise propagate to the host's own mounts.
 fn detach(point: &Path) -> Result<()> {
     mount(None::<&str>, point, None::<&str>, MsFlags::MS_PRIVATE | MsFlags::MS_REC, None::<&str>)
         .and_then(|()| umount2(point, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW))

@@ -1,4 +1,5 @@
-//! Removes a stopped node's links, addresses, routes, nftables tables and iptables rules. Pure functions select them.
+//! Removes a stopped node's links, addresses, routes, nftables tables and iptables rules. The functions that select what to
+//! remove do no I/O.
 
 use std::{fmt, net::Ipv4Addr};
 
@@ -15,7 +16,8 @@ use super::command;
 const TABLES: [&str; 4] = ["kontiki", "kontiki-policies", "kontiki-host-ports", "kontiki-pods"];
 /// Marks the node's rules in the output of `iptables -S`.
 const IPTABLES_COMMENT: &str = " --comment kontiki-pods ";
-/// A deletion fails if the kernel has removed the object meanwhile, as it does with the links of a deleted namespace.
+/// Number of cleanup passes. A deletion can fail if the kernel removes the object concurrently, for example a link of a deleted
+/// network namespace.
 const ATTEMPTS: usize = 3;
 
 /// A program and its arguments.
@@ -56,7 +58,8 @@ struct Route {
     protocol: String,
 }
 
-/// iproute2 6.1 prints a second `dst` for a route through a tunnel: the tunnel's endpoint. A derived parser would reject that.
+/// Implemented manually because iproute2 6.1 prints a second `dst`, the tunnel's endpoint, for a route through a tunnel. A
+/// derived implementation would reject the duplicate key.
 impl<'de> Deserialize<'de> for Route {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_map(Self::default())
@@ -133,8 +136,8 @@ fn rule_commands(program: &str, listing: &str) -> Vec<Command> {
     rules.map(|rule| words(&format!("{program} -w -D {rule}"))).collect()
 }
 
-/// Deletes the routes to other nodes' pods, and the unreachable route for the node's unused addresses. The kernel removes the
-/// rest with their links.
+/// The commands that delete the routes to other nodes' pods and the `unreachable` route for the node's unused pod addresses. The
+/// kernel removes all other routes together with their links.
 fn route_commands(routes: &[Route], pods: Cidr) -> Vec<Command> {
     let command = |route: &Route| {
         let destination = Cidr::parse(&route.dst).filter(|cidr| *cidr == pods || pods.strictly_contains(*cidr))?;
@@ -147,7 +150,8 @@ fn route_commands(routes: &[Route], pods: Cidr) -> Vec<Command> {
     routes.iter().filter_map(command).map(|line| words(&line)).collect()
 }
 
-/// A node keeps the DNS address when it stops, and the VIP when it is killed.
+/// The commands that delete the node's links and addresses. A stopped node leaves the cluster DNS address behind, and a killed
+/// node may also leave the VIP.
 fn link_commands(links: &[Link], owned: &Owned) -> Vec<Command> {
     let mut commands = Vec::new();
     for Link { ifname, addr_info } in links {
@@ -179,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_route_through_a_tunnel_keeps_its_destination() {
+    fn tunnel_route_with_duplicate_dst_is_parsed_with_the_first_dst() {
         let text = r#"{"dst":"10.244.2.0/24","encap":"ip","id":0,"dst":"198.51.100.7","dev":"kontiki-pods","flags":[]}"#;
         assert_eq!(serde_json::from_str::<Route>(text).unwrap().dst, "10.244.2.0/24");
     }

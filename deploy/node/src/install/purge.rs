@@ -1,6 +1,6 @@
 //! `kontiki uninstall --purge`: deletes a service's data, its pods' logs and its configuration.
 //!
-//! A flag may name a directory that has other contents, so only Kontiki's own entries are deleted from those.
+//! A directory set by a flag may contain unrelated files, so only Kontiki's own entries are deleted from it.
 
 use std::{
     fs,
@@ -15,13 +15,13 @@ use super::{
 };
 use crate::cluster::protocol::Role;
 
-/// The lock file also marks a directory as a server's.
+/// Name of the lock file. Its presence also identifies a server's state directory.
 pub(super) const LOCK: &str = "node.lock";
 const AGENT_ENTRIES: [&str; 10] =
     ["checkpoints", "cni", "containers", "images", "kubelet", "pki", "dns.json", "node.json", "node-secret", LOCK];
 const STORE_ENTRIES: [&str; 6] = ["beginning", "identity", "identity.new", "log", "logging", "state"];
 
-/// Returns the data directories that still hold something else.
+/// Deletes the service's files. Returns the data directories that are still not empty.
 pub(super) fn run(layout: &Layout) -> Result<Vec<PathBuf>> {
     let links_dir = kontiki_kubelet::server::log_folder(&layout.log_dir).join("containers");
     let (mut paths, mut directories) = (Vec::new(), Vec::new());
@@ -35,7 +35,7 @@ pub(super) fn run(layout: &Layout) -> Result<Vec<PathBuf>> {
     }
     if layout.role == Role::Server {
         let backups = layout.data_dir.join("backups");
-        // A file server may hold the backups of other machines too.
+        // A mounted or symlinked directory may be shared storage that also holds other machines' backups.
         if !backups.is_symlink() && !mounts::is_mount_point(&backups)? {
             paths.extend(entries(&backups, is_backup)?);
         }
@@ -51,16 +51,19 @@ pub(super) fn run(layout: &Layout) -> Result<Vec<PathBuf>> {
     directories.iter().for_each(|directory| remove_if_empty(directory));
     // Local clusters keep their data in the default directory too.
     [layout.data_dir.as_path(), Path::new(config::DATA_DIR), Path::new(config::DIRECTORY)].into_iter().for_each(remove_if_empty);
-    // A server with explicit certificates has its store there, unmarked.
+    // A server configured with explicit certificates keeps its store directly in the data directory, without the lock file that
+    // marks it for deletion. Report that directory as kept.
     directories.extend(layout.data_dir.join("identity").exists().then(|| layout.data_dir.clone()));
     directories.retain(|directory| list(directory).is_ok_and(|entries| !entries.is_empty()));
     Ok(directories)
 }
 
-/// The store and the server's own directory, with the lock file last so that an interrupted purge can be repeated.
+/// Lists the entries to delete from the store and state directories. The lock file is last, so that an interrupted purge can be
+/// repeated.
 fn server_entries(layout: &Layout) -> Result<Vec<PathBuf>> {
     let (directory, mut paths) = (layout.state_dir(), Vec::new());
-    // A first start refuses a directory that holds another store, and writes no node.json then.
+    // Without node.json the store may belong to another installation: a first start rejects an existing store before writing
+    // node.json.
     if let Some(store) = layout.store_dir.as_ref().filter(|_| directory.join("node.json").exists()) {
         paths.extend(entries(store, |name| STORE_ENTRIES.contains(&name) || name.starts_with("state-"))?);
     }

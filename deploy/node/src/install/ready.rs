@@ -40,7 +40,8 @@ pub(super) enum Outcome {
     Exited(String),
 }
 
-/// Fails if the service still runs but is not ready at the deadline. `join_url` may be an agent's only route to the API.
+/// Waits until the service is ready or exits, and fails if neither happens by the deadline. `join_url` may be an agent's only
+/// route to the API.
 pub(super) async fn wait(layout: &Layout, join_url: Option<&str>, started: Timestamp, progress: Progress) -> Result<Outcome> {
     let (role, start, mut reported) = (layout.role, Instant::now(), Instant::now());
     loop {
@@ -65,7 +66,7 @@ pub(super) async fn wait(layout: &Layout, join_url: Option<&str>, started: Times
     }
 }
 
-/// Queries the API with the node's certificate, which a server has too.
+/// Checks readiness through the API and returns the node name. Authenticates with the node certificate, which both roles have.
 async fn probe(layout: &Layout, join_url: Option<&str>, progress: Progress) -> Result<String> {
     let (directory, pki) = (layout.state_dir(), layout.state_dir().join("pki"));
     let state = State::read(&directory)?.with_context(|| format!("{} has no node.json", directory.display()))?;

@@ -39,7 +39,7 @@ pub(super) async fn stop(role: Role) -> Result<()> {
     if status(role).await?.is_active {
         systemctl(&["stop"], role).await?;
     }
-    // It fails for a unit that is not loaded, which has no such state.
+    // `reset-failed` fails if the unit is not loaded, in which case there is nothing to reset.
     drop(systemctl(&["reset-failed"], role).await);
     Ok(())
 }

@@ -42,9 +42,9 @@ pub struct Installed {
 pub struct NewCluster {
     /// The URL to join.
     pub url: String,
-    /// A token for further servers.
+    /// Join token for additional servers.
     pub server_token: Token,
-    /// A token for agents.
+    /// Join token for agents.
     pub agent_token: Token,
     /// The generated secret that encrypts backups, unless the operator supplied one.
     pub backup_secret: Option<PathBuf>,
@@ -81,7 +81,7 @@ pub async fn install(role: Role, mut settings: Settings, join: Option<Join>, pro
         preflight::check()?;
     }
     let is_new = State::read(&layout.state_dir())?.is_none();
-    // The token's file may be temporary, or a pipe.
+    // Store the token itself, because the token file may be temporary or a pipe.
     settings.remove("token-file");
     match join.as_ref().map(|join| &join.token) {
         Some(Ok(token)) => drop(settings.insert("token".to_owned(), token.to_string())),
@@ -133,7 +133,7 @@ fn plan(role: Role, settings: &Settings) -> Result<Vec<Change>> {
     let executable = std::env::current_exe().context("find this program")?;
     let program = unit::program(&executable);
     let text = unit::render(role, program).into_bytes();
-    // A copy in /etc would hide the units of later packages.
+    // Use the packaged unit if it is identical: a copy in /etc would override the unit from future package upgrades.
     let is_packaged = unit::packaged_paths(role).iter().find_map(|path| std::fs::read(path).ok()).as_ref() == Some(&text);
     let copy = (program == Path::new(unit::PRIVATE_PROGRAM)).then(|| files::read(&executable)).transpose()?;
     let mut config = Change::new(config::path(role), SECRET, Some(config::render(role, settings)?.into_bytes()))?;

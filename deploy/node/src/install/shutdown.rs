@@ -16,7 +16,7 @@ use crate::cluster::protocol::Role;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Does nothing unless the machine is shutting down. `main_pid` is the service's process, unless that has exited.
+/// Terminates the pods if the machine is shutting down. `main_pid` is the service's main process, or `None` if it has exited.
 pub async fn on_stop(role: Role, main_pid: Option<i32>) -> Result<()> {
     if command::output("systemctl", &["is-system-running"]).await?.stdout.trim_ascii() != b"stopping" {
         return Ok(());

@@ -33,7 +33,7 @@ use crate::{
 /// A service that was removed.
 pub struct Uninstalled {
     pub role: Role,
-    /// The machine's name in a cluster that has other servers, and therefore still lists the machine.
+    /// The machine's name, if the cluster has other servers and therefore still lists this machine.
     pub listed_as: Option<String>,
     /// Files and directories that were not deleted.
     pub kept: Vec<PathBuf>,
@@ -57,7 +57,7 @@ pub async fn uninstall(purge: bool, progress: Progress) -> Result<Vec<Uninstalle
 
 async fn remove(layout: &Layout, purge: bool, progress: Progress) -> Result<Uninstalled> {
     let _lock = lock(&layout.state_dir())?;
-    // A damaged file must not prevent the removal. Without it, the routes to other nodes stay until the next boot.
+    // A corrupt state file must not prevent the removal. Without the state, routes to other nodes remain until the next boot.
     let state = State::read(&layout.state_dir()).unwrap_or_else(|error| {
         progress(&format!("Ignoring an error: {error:#}"));
         None
@@ -85,7 +85,7 @@ async fn remove(layout: &Layout, purge: bool, progress: Progress) -> Result<Unin
     Ok(Uninstalled { role: layout.role, listed_as, kept: kept.into_iter().filter(|path| path.exists()).collect() })
 }
 
-/// Fails if a server or an agent that was started by hand uses the directory.
+/// Locks the state directory. Fails if a manually started server or agent is using it.
 fn lock(directory: &Path) -> Result<Option<File>> {
     let path = directory.join(purge::LOCK);
     let file = match File::open(&path) {
@@ -103,7 +103,7 @@ async fn remove_node(layout: &Layout, state: Option<&State>, progress: Progress)
     let health = TcpStream::connect_timeout(&(Ipv4Addr::LOCALHOST, HEALTH_PORT).into(), Duration::from_secs(1));
     ensure!(health.is_err(), "another kubelet listens on port {HEALTH_PORT} and may own the containers; stop it first");
     containers::terminate(layout).await?;
-    // A network that was removed first must not prevent the removal of the node.
+    // CNI DEL can fail if the network plugin is already uninstalled; that must not prevent removing the node.
     for error in cni::Manager::open(&layout.agent_dir(), cni::DEFAULT_TIMEOUT, None).delete_due().await {
         progress(&format!("Ignoring an error: {error:#}"));
     }
@@ -126,14 +126,14 @@ async fn remove_node(layout: &Layout, state: Option<&State>, progress: Progress)
     let mut files = list(&layout.run_dir)?;
     files.retain(|file| file_name(file).starts_with("kontiki-shim"));
     files.extend(detection::FILES.map(|name| layout.run_dir.join(name)));
-    // The sandboxes go last: without them, a repeated attempt would skip this function.
+    // Delete the sandbox directory last: once it is gone, a repeated uninstall skips this function.
     files.extend([layout.run_dir.join("program"), sandboxes]);
     mounts::remove_all(&files)?;
     remove_if_empty(&layout.run_dir);
     Ok(())
 }
 
-/// Keeps a package's unit file and the operator's drop-ins.
+/// Disables the service and removes the generated unit and the copied binary. Keeps a packaged unit and the operator's drop-ins.
 async fn remove_unit(role: Role) -> Result<()> {
     service::set_enabled(role, false).await?;
     if read_optional(&unit::path(role))?.is_some_and(|text| unit::is_generated(&text)) {
@@ -145,7 +145,7 @@ async fn remove_unit(role: Role) -> Result<()> {
     service::reload_units().await
 }
 
-/// A server writes its kubeconfig again at every start.
+/// Deletes the kubeconfig if it refers only to this cluster. The server regenerates it on every start.
 fn remove_kubeconfig(layout: &Layout) -> Result<()> {
     let files = read_optional(&layout.kubeconfig)?.zip(read_optional(&layout.state_dir().join("pki/ca.crt"))?);
     if files.is_some_and(|(kubeconfig, ca)| is_only_for(&String::from_utf8_lossy(&kubeconfig), &ca)) {
@@ -154,7 +154,7 @@ fn remove_kubeconfig(layout: &Layout) -> Result<()> {
     Ok(())
 }
 
-/// Whether a kubeconfig has no other cluster than the one with this CA.
+/// Whether a kubeconfig has at least one cluster and all its clusters use `ca`.
 fn is_only_for(kubeconfig: &str, ca: &[u8]) -> bool {
     let Ok(kubeconfig) = serde_norway::from_str::<serde_json::Value>(kubeconfig) else { return false };
     let is_own = |entry: &serde_json::Value| entry["cluster"]["certificate-authority-data"] == BASE64_STANDARD.encode(ca);

@@ -1,4 +1,4 @@
-//! The systemd unit: its text, its location, and the meaning of its properties and its log. All pure.
+//! The systemd unit: its text and paths, and parsers for its properties and log. Performs no I/O.
 
 use std::path::{Path, PathBuf};
 
@@ -38,7 +38,8 @@ pub(super) fn is_generated(text: &[u8]) -> bool {
     text.starts_with(MARKER.as_bytes())
 }
 
-/// The program for the unit. A binary in a home or build directory may disappear, or be replaced by another user than root.
+/// The binary path to use in the unit. A binary outside the system directories runs from a copy, because the original may be
+/// deleted or replaced by a non-root user.
 pub(super) fn program(executable: &Path) -> &Path {
     let is_system = SYSTEM_DIRECTORIES.iter().any(|directory| executable == Path::new(directory).join("kontiki"));
     if is_system { executable } else { Path::new(PRIVATE_PROGRAM) }
@@ -48,7 +49,7 @@ pub(super) fn program(executable: &Path) -> &Path {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
     Starting,
-    /// The process has notified systemd.
+    /// The process has sent its readiness notification to systemd.
     Running,
     Exited,
 }
@@ -105,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn a_start_has_failed_once_the_process_has_exited() {
+    fn unit_properties_map_to_startup_phase() {
         for (properties, phase) in [
             ("ActiveState=inactive SubState=dead NRestarts=0 Job=17", Phase::Starting),
             ("ActiveState=activating SubState=start NRestarts=0 Job=17", Phase::Starting),
@@ -119,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn the_cause_of_a_failure_is_the_last_error() {
+    fn failure_cause_is_last_logged_error_or_log_tail() {
         let log = "Starting...\nkontiki: cannot listen on:\n  - 0.0.0.0:6443\nkontiki-server.service: Failed\n";
         assert_eq!(failure_cause(log), "cannot listen on:\n  - 0.0.0.0:6443");
         assert_eq!(failure_cause("Starting...\npanicked\n"), "its log ends with:\nStarting...\npanicked");

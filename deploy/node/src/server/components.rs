@@ -80,7 +80,7 @@ pub(crate) fn identity(host: &str) -> String {
     format!("{host}_{}", uuid::Uuid::new_v4())
 }
 
-/// The metrics of one component, with those of its client and its process.
+/// Builds a registry with one component's metrics, the API client metrics and the process metrics.
 pub(crate) fn registry(register: fn(&mut Registry)) -> Registry {
     let mut metrics = Registry::default();
     register(&mut metrics);

@@ -30,11 +30,11 @@ pub struct Options {
     pub has_scheduler: bool,
 }
 
-/// The files of a server's API and controllers: named by flags, or kept by [`crate::cluster::server`].
+/// Certificate and key files for the API server and the controllers, set by flags or managed by [`crate::cluster::server`].
 pub struct Credentials {
-    /// The CA with which pods verify the API.
+    /// CA that pods use to verify the API server.
     pub root_ca: PathBuf,
-    /// The CAs of the API's clients.
+    /// CAs that verify client certificates.
     pub client_ca: PathBuf,
     /// The CA of the kubelets' serving certificates.
     pub kubelet_ca: PathBuf,
@@ -54,9 +54,9 @@ pub struct Credentials {
     pub encryption: Option<(PathBuf, bool)>,
 }
 
-/// Runs a server until `cancel`, or until its member fails or is removed from the store; then cancels `cancel`.
+/// Runs a server until `cancel` is cancelled, or until its store member fails or is removed, which also cancels `cancel`.
 ///
-/// Every file is read before the store starts, so an invalid one leaves the data directory untouched.
+/// Every file is read before the store starts, so an invalid file leaves the data directory untouched.
 pub async fn run(options: Options, cancel: CancellationToken) -> Result<()> {
     let member = prepare(options)?.start_store().await?;
     let kv = Arc::new(member.store.clone());
@@ -99,7 +99,7 @@ pub(crate) struct Member {
 }
 
 impl Member {
-    /// `kv` is the API server's view of this member.
+    /// Starts the API server, the controllers and the scheduler. The API server accesses the store through `kv`.
     pub(crate) async fn start_api(self, kv: Arc<dyn Kv>, cancel: &CancellationToken) -> Result<Started> {
         let store = self.store;
         if store.is_restored() {
@@ -141,7 +141,7 @@ impl Started {
     pub(crate) async fn serve(self, cancel: &CancellationToken) -> Result<Exit> {
         let served = tokio::select! {
             served = self.api_server.serve(cancel) => served.map(|()| Exit::Cancelled),
-            // The process's supervisor restarts it.
+            // Exit with an error, so that the supervisor restarts the process.
             () = self.store.failed() => Err(anyhow!("the store member failed")),
             () = self.store.removed() => Ok(Exit::Removed),
         };

@@ -6,7 +6,7 @@ use rustls::ServerConnection;
 use serde_json::{Value, json};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-/// The status and the text of a rejection.
+/// HTTP status and body of an error response.
 pub(super) type Rejection = (StatusCode, String);
 
 /// The `UserInfo` of a connection's client certificate, which the handshake has verified.
@@ -19,7 +19,8 @@ pub(super) fn certificate_user(connection: &ServerConnection) -> Option<Value> {
     Some(json!({ "username": name, "groups": groups }))
 }
 
-/// Checks that the user of the certificate, or else of the bearer token, may get the non-resource URL `path`.
+/// Checks that the caller may `get` the non-resource URL `path`. `user` comes from the client certificate; if it is `None`, the
+/// bearer token is used.
 pub(super) async fn authorize(client: &Client, user: Option<Value>, headers: &HeaderMap, path: &str) -> Result<(), Rejection> {
     let user = match user {
         Some(user) => user,

@@ -72,7 +72,7 @@ impl Connection {
         })
     }
 
-    /// The CA certificates that the kubeconfig had at start, PEM.
+    /// The PEM CA certificates read from the kubeconfig at startup.
     pub(super) fn ca(&self) -> &str {
         &self.ca
     }
@@ -88,7 +88,8 @@ impl Connection {
         }
     }
 
-    /// Picks up a renewed certificate or token. An expired certificate fails the handshake, an expired token the request.
+    /// Reloads the kubeconfig to pick up renewed credentials. An expired certificate causes a handshake error; an expired token
+    /// causes a 401.
     fn reload(&self) {
         if self.reloads.allows(RELOAD_INTERVAL) {
             match Cluster::open(Some(&self.kubeconfig)).and_then(|cluster| cluster.transport()) {
@@ -120,7 +121,8 @@ impl Transport for Connection {
         }
         match (&result, status) {
             (Err(error), _) => self.warn(format_args!("{error}")),
-            // Informers retry silently. Writes are also forbidden in normal operation, by quotas for example.
+            // Log rejected reads, because informers retry them silently. Writes are not logged: a 403 is normal for them, for
+            // example from a quota.
             (_, Some(status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN))) if is_read => {
                 self.warn(format_args!("GET {}: {status}", uri.path()));
             }
@@ -132,7 +134,7 @@ impl Transport for Connection {
     }
 }
 
-/// Whether a GET lists a built-in resource in all namespaces, outside the core group, which every server has.
+/// Whether a GET is a cluster-wide list of a built-in resource that the server may not serve. The core group is always served.
 fn is_optional_list(uri: &Uri) -> bool {
     let is_watch = uri.query().unwrap_or_default().split('&').any(|parameter| parameter.starts_with("watch="));
     let segments: Vec<&str> = uri.path().split('/').collect();

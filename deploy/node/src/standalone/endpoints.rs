@@ -36,9 +36,9 @@ use super::{
 };
 use crate::files::{self, Pair};
 
-/// Maximum number of open connections; further ones wait in the kernel's backlog.
+/// Maximum number of open connections. Additional connections wait in the listen backlog.
 const CONNECTIONS_MAX: usize = 256;
-/// Time for the TLS handshake, and again for the headers of the one request that a connection carries.
+/// Timeout of the TLS handshake and, separately, of reading the request headers. Each connection serves one request.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// A connection is closed after this long, even if its client has stopped reading.
 const CONNECTION_LIFETIME: Duration = Duration::from_secs(60);
@@ -53,7 +53,7 @@ pub struct EndpointOptions {
     pub address: SocketAddr,
     /// The serving certificate, reloaded when it changes; a self-signed one by default.
     pub certificate: Option<Pair>,
-    /// CAs of client certificates. Without it, clients need a bearer token.
+    /// CA bundle that verifies client certificates. If `None`, clients need a bearer token.
     pub client_ca: Option<PathBuf>,
 }
 

@@ -1,6 +1,6 @@
-//! The scheduler or the controllers as a process of their own, connected to any API server through a kubeconfig.
+//! Runs the scheduler or the controllers as a separate process, connected to any API server through a kubeconfig.
 //!
-//! They compete for the same Leases as the ones inside a server, and as kube-scheduler and kube-controller-manager.
+//! Leader election uses the same Leases as a server's embedded components, kube-scheduler and kube-controller-manager.
 
 mod access;
 mod connection;
@@ -33,9 +33,9 @@ const CONNECT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Configuration that the scheduler and the controllers have in common.
 pub struct Options {
-    /// The API server and the credentials. It is read again when they stop working.
+    /// Path of the kubeconfig. It is reloaded when a request fails to connect or to authenticate.
     pub kubeconfig: PathBuf,
-    /// Health checks and metrics; not served without it.
+    /// The health and metrics endpoints; `None` disables them.
     pub endpoints: Option<EndpointOptions>,
 }
 
@@ -66,7 +66,7 @@ fn identity() -> Result<String> {
 }
 
 struct Process {
-    /// The component's name in Kubernetes, which is also that of its Lease.
+    /// The Kubernetes component name, also used as the Lease name.
     name: &'static str,
     connection: Arc<Connection>,
     client: Client,
@@ -106,7 +106,7 @@ impl Process {
                 Some(404) => return Ok(()),
                 Some(401 | 403) => bail!("the user of --kubeconfig cannot read the Lease kube-system/{}: {error}", self.name),
                 Some(_) => tracing::warn!(%error, "waiting for the API server"),
-                // The connection logs these.
+                // `Connection` already logs transport errors.
                 None => {}
             }
             tokio::time::sleep(CONNECT_INTERVAL.mul_f64(rand::random_range(0.5..1.5))).await;

@@ -2,10 +2,10 @@
 //!
 //! Compiles `linux.seccomp` from the bundle's OCI `config.json` to a BPF program ([`program`], pure) and installs it just before
 //! `exec`. libcontainer would delegate this to a C library, and omits it for commands executed in a running container.
-//! Without `no_new_privs` the kernel requires CAP_SYS_ADMIN: the process holds it only until `exec`, because it is not in the
-//! bounding set. The privileges that it can gain later (setuid programs) are the same as without a filter.
+//! Without `no_new_privs`, installing a filter requires CAP_SYS_ADMIN. That capability is not in the bounding set, so the process
+//! loses it at `exec`. The filter therefore does not change which privileges setuid programs can gain.
 //!
-//! The compiler is our own because the Rust seccomp crates cannot express a whole OCI profile: several actions in one filter.
+//! The compiler is custom because the Rust seccomp crates do not support several actions in one filter, which OCI profiles need.
 
 mod numbers;
 mod program;
@@ -150,7 +150,7 @@ mod tests {
         let profile = profile(&seccomp, &BTreeMap::from([("one", 1), ("two", 2)])).unwrap();
         assert_eq!((profile.otherwise, profile.beyond), (0x5_0000 | 13, 0x5_0000 | 38));
         assert_eq!(profile.rules[&1], [Rule { conditions: Vec::new(), verdict: libc::SECCOMP_RET_ALLOW }]);
-        assert_eq!(profile.rules[&2].len(), 2, "either value");
+        assert_eq!(profile.rules[&2].len(), 2, "conditions on the same argument become alternative rules");
         assert!(of_bundle(&config).unwrap().is_some());
         assert!(of_bundle(&json!({"linux": {}})).unwrap().is_none());
     }
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn names_have_this_architectures_numbers() {
+    fn syscall_names_resolve_to_target_architecture_numbers() {
         let numbers = numbers::by_name();
         assert_eq!(numbers["execve"], u32::try_from(libc::SYS_execve).unwrap());
         assert_eq!(numbers["fchmodat2"], 452);

@@ -1,4 +1,4 @@
-//! Archives in the forms that image tools write.
+//! Tests of importing the archive formats that image tools produce.
 #![allow(clippy::unwrap_used)]
 
 use std::fs;
@@ -169,7 +169,7 @@ fn the_native_platform_of_an_index_is_selected() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_layout_with_a_docker_manifest_has_the_names_of_both() {
+fn oci_layout_with_docker_manifest_gets_its_repo_tags() {
     let mut layout = Layout::default();
     let image = layout.image(Platform::native_architecture());
     let manifest = json!([{"Config": layout.0[0].0, "RepoTags": ["app:1", "app:2"], "Layers": [layout.0[1].0]}]);
@@ -206,7 +206,7 @@ fn file_under_a_symlinked_directory_is_stored_at_the_link_target() {
         .unwrap();
     assert_eq!(node.read("tool:1", "usr/bin/tool"), "tool");
     let upper = node.store.layer(&node.store.find("tool:1").unwrap().layers[1]);
-    assert!(!upper.join("bin").exists(), "it would hide the link");
+    assert!(!upper.join("bin").exists(), "a bin directory in the upper layer would hide the symlink");
     node.store.remove("tool:1").unwrap();
     assert_eq!(fs::read_dir(node.store.root().join("layers")).unwrap().count(), 0);
 }

@@ -1,4 +1,4 @@
-//! Stores that share a pool.
+//! Tests of image stores that share a layer pool.
 #![allow(clippy::unwrap_used)]
 
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -56,7 +56,7 @@ fn a_layer_is_stored_once_and_freed_with_its_last_image() {
     assert!(b.layer(&digest(&base)).join("base").is_file());
     let pull = Ingest::new(&a, vec![digest(&base)]);
     b.remove("two").unwrap();
-    assert!(pull.has(&digest(&base)), "another node's pull keeps it");
+    assert!(pull.has(&digest(&base)), "another node's pull holds a lease on the layer");
     drop(pull);
     assert_eq!(list(&cluster.path("shared/layers")).unwrap(), Vec::<PathBuf>::new());
 }
@@ -78,7 +78,7 @@ fn concurrent_pulls_unpack_a_layer_once() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_killed_or_paused_node_blocks_nothing() {
+fn killed_or_paused_node_does_not_block_unpacking() {
     let cluster = Cluster::new();
     let (node, layer) = (cluster.node("a"), archive(&[("file", b"whole")]));
     // Simulate a killed process: an unlocked staging directory with a lease, and a layer that was never synced.
@@ -98,10 +98,10 @@ fn a_killed_or_paused_node_blocks_nothing() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_store_with_its_own_layers_keeps_them() {
+fn enabling_sharing_keeps_existing_layers_in_place() {
     let cluster = Cluster::new();
     let (old, new) = (archive(&[("old", b"1")]), archive(&[("new", b"2")]));
-    // The format of the first release.
+    // Create a store in the on-disk format of the first release.
     let own = cluster.path("a/layers").join(file_name(&digest(&old)));
     fs::create_dir_all(&own).unwrap();
     fs::write(Unpacked::file(&own), "1").unwrap();
@@ -114,7 +114,7 @@ fn a_store_with_its_own_layers_keeps_them() {
     add(&cluster.node("a"), "new", &[&old, &new]).unwrap();
     assert!(running.whole("old").is_some() && running.whole("new").is_some());
     running.remove("old").unwrap();
-    assert_eq!(running.layer(&digest(&old)), own, "containers of the new image have it mounted");
+    assert_eq!(running.layer(&digest(&old)), own, "the layer stays in place because containers may have it mounted");
     assert_eq!((cluster.layers("a"), cluster.layers("shared")), (1, 1));
     running.remove("new").unwrap();
     assert_eq!((cluster.layers("a"), cluster.layers("shared")), (0, 0));

@@ -70,7 +70,7 @@ pub struct TokenAttributes {
     pub cache_type: CacheType,
     /// Whether the provider runs only for pods that have a ServiceAccount.
     pub require_service_account: bool,
-    /// Annotations to pass to the provider. It is skipped if any is missing.
+    /// ServiceAccount annotations to pass to the provider. The provider is skipped if any is missing.
     #[serde(default)]
     pub required_service_account_annotation_keys: Vec<String>,
     /// Annotations to pass if present.

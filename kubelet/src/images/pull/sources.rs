@@ -53,7 +53,8 @@ impl<'a> Sources<'a> {
         Err(PullError::Failed(format!("failed to resolve reference \"{image}\": {}", summary(&image.whole(), failures))))
     }
 
-    /// Downloads a blob from the first endpoint that has it intact, else from its own URLs. `create` returns an empty writer.
+    /// Downloads a blob from the first endpoint that serves a valid copy, falling back to the descriptor's foreign layer URLs.
+    /// `create` returns an empty writer for each attempt.
     pub async fn download<W: AsyncWrite + Unpin>(
         &self,
         blob: &Descriptor,
@@ -89,7 +90,7 @@ async fn resolve_at(
                 return Ok(Resolved::Unchanged(Arc::clone(stored)));
             }
             Err(error) if error.is_unavailable() => return Err(error),
-            // Some registries do not implement HEAD, and only the response to GET explains an error.
+            // Fall back to GET: some registries do not implement HEAD, and a HEAD response has no error details.
             _ => {}
         }
     }
@@ -104,7 +105,7 @@ fn failure(registry: &Registry, error: RegistryError) -> Failure {
     (registry.root().authority().to_owned(), error)
 }
 
-/// The most relevant error in containerd's wording, followed by those of the other endpoints.
+/// Formats the most relevant error in containerd's wording, followed by the errors of the other endpoints.
 fn summary(subject: &str, mut failures: Vec<Failure>) -> String {
     failures.sort_by_key(|(_, error)| Reverse(error.relevance()));
     let Some(((_, main), others)) = failures.split_first() else { return "the registry's address is invalid".to_owned() };

@@ -51,7 +51,10 @@ async fn an_image_is_invisible_until_its_access_is_recorded() {
     let error = node.puller.pull(&name, None, &reject).await.unwrap_err().to_string();
     assert!(error.contains("the disk is full") && node.store.find(&name).is_none(), "{error}");
     node.puller.pull(&name, None, &|_| Ok(())).await.unwrap();
-    assert!(node.puller.pull(&name, None, &|_| Err(io::Error::other("full"))).await.is_err(), "also for a stored image");
+    assert!(
+        node.puller.pull(&name, None, &|_| Err(io::Error::other("full"))).await.is_err(),
+        "a callback error also fails the pull of a stored image"
+    );
 }
 
 #[tokio::test]
@@ -112,7 +115,7 @@ async fn concurrent_pulls_share_a_layer() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn an_unchanged_tag_costs_one_head_request() {
+async fn repull_of_unchanged_tag_sends_only_one_head_request() {
     let (old, new, node) = (Image::new(&["a"]), Image::new(&["a", "b"]), Node::new(""));
     let (moved, is_moved) = (new.clone(), Arc::new(std::sync::OnceLock::new()));
     let switch = Arc::clone(&is_moved);
@@ -146,7 +149,7 @@ async fn the_manifest_and_each_blob_fall_back_to_the_next_endpoint() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_mirror_gets_its_path_the_rewritten_name_and_the_namespace() {
+async fn mirror_request_uses_endpoint_path_rewritten_name_and_ns_parameter() {
     let image = Image::new(&["a"]);
     let (mirror, upstream) = (Server::start(|_| Reply::status(404)).await, image.serve(|_, reply| reply).await);
     let rewrite = "rewrite: {'^team/(.*)': copies/$1}";

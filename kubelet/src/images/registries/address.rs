@@ -14,7 +14,7 @@ const API_ROOT: &str = "/v2";
 /// A parsed endpoint.
 #[derive(Clone)]
 pub struct Address {
-    /// As written; may contain credentials.
+    /// The address as written in the configuration; may contain credentials.
     pub text: String,
     /// Host in lower case, with the port if one is written.
     pub host: String,
@@ -22,7 +22,7 @@ pub struct Address {
     pub root: Url,
     /// For a loopback host without a scheme: the root with the other scheme.
     pub alternate: Option<Url>,
-    /// From the URL's userinfo.
+    /// Credentials from the URL's userinfo.
     pub auth: Option<RegistryAuth>,
 }
 
@@ -73,7 +73,8 @@ impl Address {
         self.root == other.root && aliases(&self.host).contains(&&*other.host)
     }
 
-    /// The API roots to try. A path without a `v2` segment is rarely an API root, so `/v2` follows it.
+    /// The API roots to try, in order. A path without a `v2` segment is rarely an API root, so the host's `/v2` is added as a
+    /// fallback.
     pub fn roots(&self) -> Vec<Url> {
         let mut roots = vec![self.root.clone()];
         if !self.root.path().split('/').any(|segment| segment == "v2") {

@@ -16,8 +16,8 @@ use super::{
 };
 use crate::runtime::RegistryAuth;
 
-/// A loopback registry is on the host, behind the node's proxy. Go bypasses a proxy for `localhost` and loopback addresses, but
-/// compares the name case-sensitively.
+/// Host name that makes containerd reach a loopback registry through the node's proxy, because the registry runs on the host. Go
+/// bypasses proxies for `localhost` and loopback addresses, but compares the name case-sensitively.
 const PROXIED_LOCALHOST: &str = "LOCALHOST";
 
 /// Registry settings in containerd's terms.
@@ -39,7 +39,7 @@ fn unsupported(key: String) -> RegistriesError {
 }
 
 impl Registries {
-    /// Fails for a setting that containerd lacks.
+    /// Translates this configuration for containerd. Fails on settings that containerd does not support.
     pub fn for_containerd(&self, config_path: &Path) -> Result<Translated, RegistriesError> {
         if let Some((registry, _)) = self.mirrors.iter().find(|(_, mirror)| !mirror.rewrites.is_empty()) {
             return Err(unsupported(format!("mirrors[{registry:?}].rewrite")));
@@ -75,7 +75,8 @@ impl Registries {
         Ok(translated)
     }
 
-    /// The TLS and header keys of one host. Its TLS files, stored below `files`, and its credentials go to `translated`.
+    /// Renders the TLS and header settings of one host as TOML. Adds the host's credentials, and its TLS files under the
+    /// directory `files`, to `translated`.
     fn host_settings(&self, address: Option<&Address>, header_table: &str, files: &Path, translated: &mut Translated) -> String {
         let own = address.and_then(|address| self.host_config(&address.root));
         let config = own.or_else(|| self.configs.get(WILDCARD).cloned()).unwrap_or_default();
@@ -120,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn mirrors_become_hosts_and_credentials_follow_their_endpoint() {
+    fn mirrors_translate_to_hosts_toml_with_credentials_keyed_by_endpoint() {
         let text = "mirrors: {quay.io: {endpoint: ['http://localhost:5000']}}
 configs: {'localhost:5000': {auth: {username: a, password: b}}, quay.io: {tls: {insecure_skip_verify: true}, auth: {token: t}}}";
         let translated = translate(text).unwrap();

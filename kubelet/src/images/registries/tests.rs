@@ -1,4 +1,4 @@
-//! `registries.yaml` as users write it, and the endpoints that result.
+//! Tests of `registries.yaml` parsing and endpoint resolution.
 
 use std::fs;
 
@@ -33,7 +33,7 @@ fn mirrors_come_first_and_the_registry_last() {
 }
 
 #[test]
-fn endpoints_are_completed_as_in_k3s() {
+fn endpoint_scheme_and_path_default_as_in_k3s() {
     for (written, expected) in [
         ("m.test:5000", &["https://m.test:5000/v2"][..]),
         ("HTTP://M.test/", &["http://m.test/v2"]),
@@ -173,7 +173,7 @@ fn settings_without_effect_produce_warnings() {
 }
 
 #[test]
-fn merged_entries_win() {
+fn merge_prefers_entries_of_the_added_configuration() {
     let mut merged = parse(
         "mirrors: {a: {endpoint: m}, b: {endpoint: m}}\nconfigs: {m: {auth: {token: old}, tls: {insecure_skip_verify: true}}}",
     );

@@ -1,4 +1,5 @@
-//! YAML as Go reads it into string fields: a scalar keeps its spelling, so the password `1.10` is not the number 1.1.
+//! YAML parsing that matches Go's handling of string fields: a scalar keeps its source text, so the password `1.10` does not
+//! become the number 1.1.
 
 use std::{fmt, io};
 
@@ -26,12 +27,13 @@ pub fn decode(bytes: Vec<u8>) -> io::Result<String> {
 /// Parses every document of a stream.
 pub fn documents(text: &str) -> Result<Vec<Node>, serde_norway::Error> {
     let text = text.trim_start_matches('\u{feff}');
-    // serde returns a scalar's spelling only to a caller that requests a string. The first pass finds the scalars.
+    // serde returns a scalar's source text only if a string is requested. So parse twice: the first pass locates the scalars, and
+    // the second reads them as strings.
     let passes = serde_norway::Deserializer::from_str(text).zip(serde_norway::Deserializer::from_str(text));
     passes.map(|(first, second)| Pass(Some(&Pass(None).deserialize(first)?)).deserialize(second)).collect()
 }
 
-/// Holds the first pass' result for the same value during the second pass.
+/// A deserializer seed for one value. Holds `None` in the first pass, and the first pass's result for that value in the second.
 struct Pass<'a>(Option<&'a Node>);
 
 impl Pass<'_> {
@@ -173,7 +175,7 @@ impl<'a> Field<'a> {
         Ok(entries)
     }
 
-    /// The values of a mapping's keys, null where one is absent. Any other key, and a key that is repeated, is an error.
+    /// Returns the value of each of `keys`, or null for a missing key. Unknown and duplicate keys are errors.
     pub fn fields<const N: usize>(&self, keys: [&str; N]) -> Checked<[Self; N]> {
         let mut found: [Option<Self>; N] = [const { None }; N];
         for (key, field) in self.entries()? {

@@ -1,4 +1,5 @@
-//! Answers a registry's challenges with a password or with a token from its token service, and renews tokens that expire.
+//! Responds to a registry's authentication challenges with a password or a token from its token service, and renews expiring
+//! tokens.
 //! <https://distribution.github.io/distribution/spec/auth/token/>, <https://distribution.github.io/distribution/spec/auth/oauth/>
 
 use std::time::{Duration, Instant};
@@ -39,7 +40,7 @@ struct Grant {
 pub struct Answer {
     /// Value of `Authorization`.
     pub header: HeaderValue,
-    /// False if a concurrent request obtained it, so that it may have expired since.
+    /// False if the header was reused from a concurrent request and may have expired.
     pub is_fresh: bool,
 }
 
@@ -57,7 +58,8 @@ impl Authorizer {
         Ok(grant.as_ref().map(|grant| grant.header.clone()))
     }
 
-    /// Answers the challenge to a request that carried `rejected`. Returns `None` if that takes credentials and there are none.
+    /// Returns the authorization for retrying a challenged request, which was sent with the header `rejected`. Returns `None` if
+    /// the challenge requires credentials and none are available.
     pub async fn answer(
         &self,
         transport: &Transport<'_>,
@@ -105,11 +107,11 @@ impl Authorizer {
         let (preferred, fallback) = self.token_requests(&realm, service)?;
         let mut response = send_token_request(transport, preferred).await?;
         let status = response.status();
-        // Token services reject a method that they do not implement with any of these.
+        // Token services return any of these statuses for an unsupported HTTP method.
         if let Some(fallback) = fallback.filter(|_| matches!(status.as_u16(), 400 | 401 | 404 | 405)) {
             response = send_token_request(transport, fallback).await?;
         }
-        // The body stays out of the message: the realm can be any server that the node reaches.
+        // Omit the response body from the error, because the realm URL can point to any server reachable from the node.
         if !response.status().is_success() {
             let status = if matches!(status.as_u16(), 404 | 405) { response.status() } else { status };
             return Err(RegistryError::Status(status, format!("{failure}: {status}")));
@@ -151,7 +153,8 @@ impl Authorizer {
     }
 }
 
-/// Follows redirects. At another origin a GET continues without credentials; a POST, whose body holds them, stops.
+/// Sends a token request and follows redirects. A GET follows a cross-origin redirect without its credentials. A POST does not
+/// follow it, because its body contains credentials.
 async fn send_token_request(transport: &Transport<'_>, mut request: Request) -> Result<Response, RegistryError> {
     for _ in 0..=REDIRECTS_MAX {
         let response = transport.send(&request).await?;

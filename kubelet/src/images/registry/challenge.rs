@@ -10,13 +10,13 @@ pub enum Challenge {
     Bearer(TokenService),
 }
 
-/// The parameters of a Bearer challenge; empty where one is absent.
+/// The parameters of a Bearer challenge. Missing parameters are empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TokenService {
     /// URL of the token service.
     pub realm: String,
     pub service: String,
-    /// Space-separated.
+    /// Space-separated list of scopes.
     pub scope: String,
 }
 
@@ -27,7 +27,7 @@ impl Challenge {
         (response.status() == StatusCode::UNAUTHORIZED).then(|| Self::select(&headers.collect::<Vec<_>>().join(",")))
     }
 
-    /// Bearer if it is offered, else Basic.
+    /// Returns the header's Bearer challenge if it has one, otherwise Basic.
     fn select(header: &str) -> Self {
         let (mut bearer, mut is_in_bearer) = (None, false);
         let mut rest = header;

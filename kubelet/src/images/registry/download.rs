@@ -13,13 +13,13 @@ use super::{
 };
 use crate::images::digest::Hasher;
 
-/// Milliseconds before each further attempt. An attempt that receives new bytes starts the sequence again.
+/// Retry delays in milliseconds. The backoff resets after an attempt that receives new bytes.
 const BACKOFF: [u64; 5] = [100, 1000, 2000, 4000, 8000];
 
 struct Download<'a, W> {
     blob: &'a Descriptor,
     out: &'a mut W,
-    /// Bytes that are written and hashed.
+    /// Number of bytes written and hashed so far.
     received: u64,
     hasher: Hasher,
 }
@@ -63,7 +63,7 @@ impl Registry<'_> {
         }
     }
 
-    /// Every attempt starts at the registry, because the pre-signed URL of a redirect expires.
+    /// Requests a blob starting at `offset`. Redirect targets are not reused between attempts, because pre-signed URLs expire.
     async fn open(&self, blob: &Descriptor, external: Option<&Url>, offset: u64) -> Result<Response, RegistryError> {
         let range = HeaderValue::from_str(&format!("bytes={offset}-")).ok().filter(|_| offset > 0);
         let headers: HeaderMap = range.map(|range| (header::RANGE, range)).into_iter().collect();

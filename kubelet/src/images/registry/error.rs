@@ -72,8 +72,8 @@ impl RegistryError {
         Self::Status(status, message)
     }
 
-    /// Whether the server may expect the other scheme. HTTPS servers answer plain HTTP with 400, and proxies turn a
-    /// broken connection into 502.
+    /// Whether the error may be caused by an HTTP/HTTPS mismatch. HTTPS servers respond to plain HTTP with 400, and proxies
+    /// report a broken connection as 502.
     pub(super) fn may_be_wrong_scheme(&self) -> bool {
         matches!(self, Self::Transport(_) | Self::Status(StatusCode::BAD_REQUEST | StatusCode::BAD_GATEWAY, _))
     }
@@ -84,7 +84,8 @@ impl RegistryError {
         matches!(self, Self::Transport(_) | Self::Status(Code::TOO_MANY_REQUESTS | Code::BAD_GATEWAY | Code::GATEWAY_TIMEOUT, _))
     }
 
-    /// Ranks the errors of several endpoints: the further a request got, the more its error explains.
+    /// Priority for choosing which endpoint's error to report. Errors from later stages of a request are more informative and
+    /// rank higher.
     pub fn relevance(&self) -> u8 {
         match self {
             Self::Transport(_) | Self::Status(StatusCode::BAD_GATEWAY | StatusCode::GATEWAY_TIMEOUT, _) => 0,

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::images::digest::Hasher;
 
-/// Twice the size that registries are required to accept.
+/// Maximum manifest size: twice the size that registries are required to accept.
 const MANIFEST_BYTES_MAX: usize = 8 << 20;
 /// Maximum nesting depth of indexes.
 const NESTING_MAX: usize = 4;
@@ -25,7 +25,7 @@ const MEDIA_TYPES: &str = "application/vnd.oci.image.index.v1+json, application/
 #[derive(Debug, Default, Deserialize)]
 pub struct Descriptor {
     pub digest: String,
-    /// In bytes.
+    /// Size in bytes.
     pub size: u64,
     /// The URLs of a foreign layer, outside the registry.
     pub urls: Option<Vec<String>>,
@@ -36,9 +36,9 @@ pub struct Descriptor {
 #[derive(Debug)]
 pub struct Manifest {
     pub config: Descriptor,
-    /// Lowest first.
+    /// The layers, lowest first.
     pub layers: Vec<Descriptor>,
-    /// The digests of the indexes that lead to it, outermost first, and then its own.
+    /// The digests of the enclosing indexes, outermost first, followed by the manifest's digest.
     pub digests: Vec<String>,
 }
 
@@ -59,7 +59,7 @@ impl Registry<'_> {
         Ok(header_text(&response, "docker-content-digest").map(str::to_owned))
     }
 
-    /// Fetches the manifest for this machine. Everything that is requested by digest is verified against it.
+    /// Fetches the manifest for this machine's platform. Each document requested by digest is verified against that digest.
     pub async fn manifest(&self, reference: &str) -> Result<Manifest, RegistryError> {
         let (mut reference, mut digests) = (reference.to_owned(), Vec::new());
         for _ in 0..=NESTING_MAX {

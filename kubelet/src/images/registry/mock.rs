@@ -166,7 +166,7 @@ pub fn closed_port() -> (TcpSocket, String) {
 /// An image with the tag `1`, behind an index.
 #[derive(Clone)]
 pub struct Image {
-    /// By tag or digest.
+    /// Manifests and blobs, keyed by tag or digest.
     pub files: BTreeMap<String, Vec<u8>>,
     pub index: String,
     pub id: String,
@@ -174,12 +174,12 @@ pub struct Image {
 }
 
 impl Image {
-    /// Has one layer for each file name.
+    /// Creates an image with one layer for each file name.
     pub fn new(names: &[&str]) -> Self {
         Self::edited(names, |_| {})
     }
 
-    /// `edit` changes the manifest.
+    /// Like `new`, but applies `edit` to the manifest.
     pub fn edited(names: &[&str], edit: impl FnOnce(&mut Value)) -> Self {
         let layers: Vec<Vec<u8>> = names.iter().map(|name| archive(&[(name, b"1")])).collect();
         let config = config("/run", &layers.iter().map(Vec::as_slice).collect::<Vec<_>>());

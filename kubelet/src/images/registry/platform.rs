@@ -48,7 +48,8 @@ pub fn supported() -> Vec<Platform> {
     supported_on(std::env::consts::ARCH, x86_64_level())
 }
 
-/// The baseline comes first, as in containerd, so that all nodes of an architecture run the same image.
+/// The platforms that an architecture can run, best first. The baseline variant comes first, as in containerd, so that all nodes
+/// of an architecture run the same image.
 fn supported_on(architecture: &str, x86_64_level: u8) -> Vec<Platform> {
     let arm = |newest: u8| (5..=newest).rev().map(|version| Platform::linux("arm", &format!("v{version}")));
     match architecture {
@@ -82,7 +83,7 @@ fn x86_64_level() -> u8 {
     1
 }
 
-/// The index of the best entry; the first of several equally good ones. An entry without a platform is the last resort.
+/// Returns the position of the best entry, preferring the first on a tie. An entry without a platform ranks last.
 pub fn select<'a>(entries: impl Iterator<Item = Option<&'a Platform>>, supported: &[Platform]) -> Option<usize> {
     let rank = |entry: Option<&Platform>| match entry.map(Platform::normalized) {
         Some(entry) => supported.iter().position(|platform| *platform == entry),

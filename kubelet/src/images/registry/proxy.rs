@@ -14,7 +14,8 @@ type Setting = Option<Result<Url, String>>;
 pub struct Proxies {
     http: Setting,
     https: Setting,
-    /// With `--image-proxy`, loopback means the proxy's machine: local nodes reach the host's registries that way.
+    /// Whether loopback requests are proxied too. Set by `--image-proxy`, so that the nodes of a local cluster can reach
+    /// registries on the host's loopback address.
     includes_loopback: bool,
     no_proxy: Vec<String>,
 }
@@ -29,7 +30,8 @@ impl Proxies {
         let from_variable = |name: &str| variable(name).map(|value| parse(name, &value));
         let setting = |name: &str| match image_proxy {
             Some(url) => Some(parse("--image-proxy", url)),
-            // Go does not read ALL_PROXY, so a SOCKS proxy there is meant for other programs.
+            // Ignore an unsupported ALL_PROXY value such as a SOCKS proxy: Go does not read this variable, so it is probably
+            // meant for other programs.
             None => from_variable(name).or_else(|| from_variable("ALL_PROXY").filter(Result::is_ok)),
         };
         let no_proxy = variable("NO_PROXY").unwrap_or_default().to_ascii_lowercase();
@@ -108,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn the_flag_covers_every_request_and_the_environment_excludes_loopback() {
+    fn image_proxy_flag_applies_to_loopback_but_environment_proxies_do_not() {
         let environment = [("HTTPS_PROXY", "secure:3128"), ("HTTP_PROXY", ""), ("http_proxy", "http://plain:3128")];
         for (url, expected) in [
             ("https://r.test", Some("secure")),
@@ -148,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unusable_proxy_is_an_error_without_its_password() {
+    fn invalid_proxy_error_does_not_leak_the_password() {
         for url in ["socks5://u:secret@p:1", "http://u:secret@p:port"] {
             let error = select(None, &[("HTTPS_PROXY", url)], "https://r.test").unwrap_err();
             assert!(error.starts_with("HTTPS_PROXY") && !error.contains("secret"), "{error}");

@@ -5,11 +5,12 @@ use std::time::Duration;
 use http::StatusCode;
 use jiff::{Timestamp, fmt::rfc2822::DateTimeParser};
 
-/// Retries of a request that is rate-limited.
+/// Maximum number of retries of a rate-limited request.
 const THROTTLED_RETRIES: u32 = 5;
-/// Retries after a server error or a broken connection.
+/// Maximum number of retries after a server error or a broken connection.
 const ERROR_RETRIES: u32 = 2;
-/// Longest total wait of one request. Beyond it the pull fails, and frees its slot for other images.
+/// Maximum total retry delay of one request. Beyond this limit the request fails, so that the pull does not hold its concurrency
+/// slot.
 const WAIT_MAX: Duration = Duration::from_secs(120);
 
 /// The result of one attempt.

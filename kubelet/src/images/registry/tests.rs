@@ -25,7 +25,7 @@ fn basic_challenge() -> Reply {
     Reply::status(401).header("www-authenticate", "Basic realm=\"r\"")
 }
 
-/// A registry whose token service issues a token for the requests that `accepts` accepts.
+/// Starts a registry with token authentication. `accepts` approves a token request or returns the error status.
 async fn with_tokens(image: &Image, accepts: fn(&Call) -> Result<(), u16>) -> Server {
     let registry = move |call: &Call, reply| match call.name() {
         "token" => accepts(call).map_or_else(Reply::status, |()| Reply::ok(r#"{"token": "", "access_token": "t"}"#)),
@@ -71,7 +71,7 @@ async fn a_token_that_expires_during_a_pull_is_replaced() {
         "token" => Reply::ok(format!(r#"{{"token": "{}"}}"#, valid.load(Ordering::Relaxed))),
         _ if call.header("authorization") != format!("Bearer {}", valid.load(Ordering::Relaxed)) => call.bearer_challenge(),
         _ => {
-            // The first token expires with the first blob, the configuration.
+            // Expire the first token after the first blob request, which fetches the image configuration.
             valid.store(call.target.contains("/blobs/").into(), Ordering::Relaxed);
             reply
         }
@@ -83,7 +83,7 @@ async fn a_token_that_expires_during_a_pull_is_replaced() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_registry_that_hides_repositories_gets_credentials() {
+async fn credentials_are_sent_after_anonymous_403_or_404() {
     let image = Image::new(&["a"]);
     for (status, message) in [(403, "403 Forbidden"), (404, "not found")] {
         let registry = move |call: &Call, reply| match call.header("authorization") {
@@ -192,7 +192,7 @@ async fn responses_and_redirects_are_bounded() {
 }
 
 #[tokio::test]
-async fn unusable_manifests_are_explained() {
+async fn invalid_or_unsupported_manifests_produce_descriptive_errors() {
     let other = r#"{"manifests": [{"digest": "sha256:0", "size": 1, "platform": {"os": "windows", "architecture": "amd64"}}]}"#;
     for (manifest, message) in [
         (other, "the image has [windows/amd64]"),
@@ -208,7 +208,7 @@ async fn unusable_manifests_are_explained() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn the_image_proxy_carries_plain_http_to_localhost() {
+async fn plain_http_pull_from_localhost_goes_through_image_proxy() {
     let (image, (_socket, closed)) = (Image::new(&["a"]), closed_port());
     let proxy = image.serve(|_, reply| reply).await;
     let host = closed.replace("127.0.0.1", "localhost");

@@ -22,11 +22,11 @@ use super::{
 };
 use crate::images::registries::{Endpoint, Registries, Tls, is_loopback};
 
-/// Includes the proxy's tunnel and the TLS handshake.
+/// Connection timeout, including the proxy tunnel setup and the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Longest time without a byte from the server.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
-/// Same as Go's HTTP client.
+/// Maximum number of redirects, as in Go's HTTP client.
 pub const REDIRECTS_MAX: usize = 10;
 
 /// A request that can be sent more than once.
@@ -51,11 +51,12 @@ impl Request {
     }
 }
 
-/// The connections of one endpoint, including those to its token service and to the targets of its redirects.
+/// HTTP clients for one endpoint, also used for its token service and redirect targets.
 pub struct Transport<'a> {
-    /// Applies to every host that has no TLS settings of its own.
+    /// The endpoint's TLS settings, used for every host that has none of its own.
     tls: Option<Tls>,
-    /// A loopback registry that may use plain HTTP may also use an unknown certificate, as in containerd.
+    /// Whether to skip certificate verification for loopback hosts without TLS settings. As in containerd, this applies if the
+    /// endpoint also allows plain HTTP.
     trusts_loopback: bool,
     registries: &'a Registries,
     proxies: &'a Arc<Proxies>,
@@ -83,7 +84,7 @@ impl<'a> Transport<'a> {
         self.prefers_retries.load(Ordering::Relaxed)
     }
 
-    /// Returns the last response, whatever its status. Redirects are not followed.
+    /// Sends a request with retries and returns the last response, regardless of its status. Does not follow redirects.
     pub async fn send(&self, request: &Request) -> Result<Response, RegistryError> {
         self.proxies.select(&request.url).map_err(RegistryError::Invalid)?;
         let client = self.client(&request.url)?;

@@ -1,7 +1,7 @@
-//! TLS client configuration that accepts the server certificates that Go, and so containerd, accepts.
+//! TLS client configuration that accepts the same server certificates as Go, and therefore containerd.
 //!
-//! Private registries often use a self-signed certificate that is marked as a CA and is also the `ca_file`. webpki rejects a
-//! CA as a server certificate; Go accepts any certificate that is itself in the trust store.
+//! Private registries often use a self-signed certificate that is marked as a CA and is also the `ca_file`. webpki rejects a CA
+//! as a server certificate; Go accepts any certificate that is itself in the trust store.
 
 use std::sync::{Arc, OnceLock};
 
@@ -91,7 +91,8 @@ impl ServerCertVerifier for Verifier {
         Ok(ServerCertVerified::assertion())
     }
 
-    // With `skip_verify` a signature proves nothing, and webpki cannot parse every certificate (X.509 v1) to check it.
+    // With `skip_verify`, handshake signatures are not checked either: the certificate is untrusted anyway, and webpki cannot
+    // parse X.509 v1 certificates.
     fn verify_tls12_signature(
         &self,
         message: &[u8],

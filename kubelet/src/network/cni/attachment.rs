@@ -14,7 +14,7 @@ use super::{
 };
 use crate::network::pod::INTERFACE;
 
-/// Everything that DEL needs, as it was at the time of ADD.
+/// The parameters recorded at ADD that DEL needs later, and the state of DEL retries.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Attachment {
     /// The sandbox's ID.
@@ -77,7 +77,8 @@ impl Attachment {
 
     /// Runs DEL in reverse order for the plugins that still need it, and returns the first error.
     ///
-    /// The specification stops at an error. This continues, so that a broken plugin cannot hold the address that another assigned.
+    /// Unlike the CNI specification, this continues after an error, so that one failing plugin cannot prevent another from
+    /// releasing the pod's IP address.
     pub async fn delete(&mut self, timeout: Duration) -> Result<()> {
         let (invocation, mut deleted, mut outcome) = (self.invocation("DEL", timeout), self.deleted.clone(), Ok(()));
         let previous = self.result.as_ref().filter(|_| self.network.version >= Version::CHECK);

@@ -48,7 +48,7 @@ impl Plugin {
         Ok(plugin)
     }
 
-    /// Its `type`: the file name of its executable.
+    /// The plugin's `type`, which is the file name of its executable.
     pub fn kind(&self) -> &str {
         self.0.get("type").and_then(Value::as_str).unwrap_or_default()
     }
@@ -65,7 +65,7 @@ pub struct Network {
     /// The highest version that both the file and this runtime support.
     pub version: Version,
     pub disable_check: bool,
-    /// In the order of ADD; never empty.
+    /// The plugins in ADD order; never empty.
     pub plugins: Vec<Plugin>,
 }
 
@@ -118,7 +118,7 @@ impl Network {
         self.plugins.iter().any(|plugin| plugin.has_capability(name))
     }
 
-    /// A plugin's standard input. It receives those entries of `runtime_config` that it declares as capabilities.
+    /// Builds a plugin's stdin JSON. It includes only the `runtime_config` entries that the plugin declares as capabilities.
     pub fn input(&self, plugin: &Plugin, runtime_config: &Map<String, Value>, previous: Option<&Value>) -> Value {
         let mut input = plugin.0.clone();
         input.remove("capabilities");
@@ -134,7 +134,7 @@ impl Network {
     }
 }
 
-/// Version 0.4.0 of the specification has these fields as strings.
+/// Parses a boolean field. Also accepts strings, which CNI specification 0.4.0 uses for these fields.
 fn boolean(name: &str, value: &Value) -> Result<bool> {
     match value {
         Value::Null => Ok(false),

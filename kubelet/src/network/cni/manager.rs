@@ -1,4 +1,4 @@
-//! Stores a node's attachments, runs their operations one at a time for each sandbox, retries DEL and repeats CHECK.
+//! Persists a node's CNI attachments, serializes operations per sandbox, retries failed DELs and runs CHECK periodically.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -52,9 +52,9 @@ struct Entry {
     delete_at: Option<Instant>,
 }
 
-/// The attachments of a node. It also runs on a node without CNI, which may have attachments from an earlier configuration.
+/// Manages a node's CNI attachments. It also runs with CNI disabled, to clean up attachments left by a previous configuration.
 pub struct Manager {
-    /// On persistent storage, like the address allocations of `host-local`.
+    /// Directory of the attachment records. It must survive a reboot, because `host-local`'s address allocations do.
     directory: PathBuf,
     timeout: Duration,
     recorder: Option<Recorder>,
@@ -136,8 +136,9 @@ impl Manager {
         Ok(Added { addresses: addresses?, maps_ports: network.has_capability(PORT_MAPPINGS) })
     }
 
-    /// Completes the DELs of a pod before its next ADD, so that a failing plugin accumulates no attachments. Those of another
-    /// configuration are left to the background: DEL may never succeed with a configuration that had to be corrected.
+    /// Runs the pod's pending DELs before its next ADD, so that attachments do not accumulate while a plugin is failing. DELs for
+    /// a different network configuration are retried asynchronously, because they may never succeed if that configuration was
+    /// wrong.
     async fn delete_earlier_attempts(&self, next: &Attachment) -> Result<()> {
         let is_earlier = |entry: &Entry| {
             entry.delete_at.is_some() && entry.attachment.pod == next.pod && entry.attachment.network == next.network
@@ -148,7 +149,8 @@ impl Manager {
         Ok(())
     }
 
-    /// Runs DEL for a sandbox whose processes have exited, and frees its namespace. What fails is retried in the background.
+    /// Runs DEL for a sandbox whose processes have exited, and unpins its network namespace. Failures are retried in the
+    /// background.
     pub async fn release(self: &Arc<Self>, id: &str) {
         if !self.entries.lock().contains_key(id) {
             return;
@@ -185,7 +187,8 @@ impl Manager {
         tokio::join!(retry, check);
     }
 
-    /// A failure does not restart the pod: plugins report spurious ones, for example about changes by a later plugin.
+    /// Runs CHECK for one attachment. A failure only produces a warning and does not restart the pod, because plugins report
+    /// false positives, for example for changes made by a later plugin in the chain.
     async fn check(&self, id: &str) {
         let _guard = self.locks.lock(id).await;
         let Some(attachment) = self.get(id, |entry| entry.delete_at.is_none()) else { return };
@@ -194,7 +197,7 @@ impl Manager {
         }
     }
 
-    /// Runs DEL if the attachment exists and passes `is_selected` once no other operation runs for it.
+    /// Takes the sandbox's lock, then runs DEL if the attachment still exists and matches `is_selected`.
     async fn delete(&self, id: &str, is_selected: impl Fn(&Entry) -> bool) -> Result<()> {
         let _guard = self.locks.lock(id).await;
         let Some(mut attachment) = self.get(id, is_selected) else { return Ok(()) };

@@ -2,8 +2,8 @@
 //!
 //! The [`Watcher`] reads the network configuration and reports whether the network is ready. The [`Manager`] runs the plugins for
 //! each sandbox. <https://www.cni.dev/docs/spec/>
-//! Invariant: an attachment is on disk before its ADD starts and until each plugin's DEL has succeeded, so that DEL follows a
-//! failure, a timeout, a crash, a reboot or a change of the configuration.
+//! Invariant: an attachment is persisted before its ADD starts, and is kept until every plugin's DEL has succeeded or has been
+//! retried for 24 hours. DEL therefore still runs after a failure, a timeout, a crash, a reboot or a configuration change.
 
 mod attachment;
 mod config;
@@ -26,15 +26,15 @@ pub const NOT_INITIALIZED: &str = "cni plugin not initialized";
 /// How long a plugin may run by default.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Where the network configuration and the plugins are.
+/// CNI settings of a node.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Directory of the network configuration; it may appear later.
+    /// Directory of the network configuration. It need not exist at startup.
     pub conf_dir: PathBuf,
     /// Absolute paths of the directories that are searched for plugins, in order.
     pub bin_dirs: Vec<PathBuf>,
     /// Time after which a plugin is killed.
     pub timeout: Duration,
-    /// Whether bridged packets must pass nftables, as the service proxy and NetworkPolicies require.
+    /// Whether bridged packets must traverse nftables, as the service proxy and NetworkPolicies require.
     pub filters_bridges: bool,
 }

@@ -31,7 +31,8 @@ pub fn pin(pid: u32, at: &Path) -> Result<()> {
         .with_context(|| format!("mount the network namespace at {}", at.display()))
 }
 
-/// Does what `ip netns add` does. If that command did it later, its mount would cover the existing pins and prevent their removal.
+/// Makes `/run/netns` a shared mount, as `ip netns add` does. Otherwise a later `ip netns add` would mount over the pinned
+/// namespaces and prevent their removal.
 fn share_directory() -> Result<()> {
     static LOCK: Mutex<()> = Mutex::new(());
     let _guard = LOCK.lock();
@@ -46,7 +47,7 @@ fn share_directory() -> Result<()> {
     }
 }
 
-/// Whether a namespace is mounted there.
+/// Whether a namespace is bind-mounted at `at`.
 pub fn is_pinned(at: &Path) -> bool {
     statfs(at).is_ok_and(|found| found.filesystem_type() == NSFS_MAGIC)
 }

@@ -30,11 +30,11 @@ pub struct Invocation<'a> {
     pub bin_dirs: &'a [PathBuf],
     /// The other `CNI_*` variables.
     pub environment: Vec<(&'static str, String)>,
-    /// For each plugin.
+    /// Timeout of each plugin invocation.
     pub timeout: Duration,
 }
 
-/// The first executable file of that name.
+/// Finds the first executable named `kind` in `bin_dirs`.
 pub fn find(bin_dirs: &[PathBuf], kind: &str) -> Result<PathBuf> {
     let is_executable =
         |path: &PathBuf| path.metadata().is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0);
@@ -72,7 +72,7 @@ impl Invocation<'_> {
         };
         let finish = async {
             let ((), stdout, stderr) = tokio::join!(write, read(stdout), read(stderr));
-            // Reaped last, so that the process group's ID cannot be reused while the guard holds it.
+            // Reap the child last, so that its process group ID cannot be reused while `group` may still signal it.
             anyhow::Ok((stdout?, stderr?, child.wait().await?))
         };
         let Ok(finished) = tokio::time::timeout(self.timeout, finish).await else { bail!("timed out after {:?}", self.timeout) };
@@ -88,7 +88,7 @@ struct ProcessGroup(Option<Pid>);
 impl Drop for ProcessGroup {
     fn drop(&mut self) {
         if let Some(group) = self.0 {
-            // Its processes may have exited.
+            // The processes may have exited already.
             let _ = killpg(group, Signal::SIGKILL);
         }
     }
@@ -104,7 +104,7 @@ async fn read(stream: Option<impl AsyncRead + Unpin>) -> std::io::Result<Vec<u8>
     Ok(bytes)
 }
 
-/// The text of the specification's error result, or else the exit status and the output.
+/// Formats a plugin failure from its CNI error result, falling back to the exit status and the raw output.
 fn failure(status: ExitStatus, stdout: &[u8], stderr: &[u8]) -> String {
     let error: Value = serde_json::from_slice(stdout).unwrap_or_default();
     let (first, second) = match error["msg"].as_str() {
@@ -122,7 +122,7 @@ pub fn kill_orphans(container_id: &str) {
         let Some(pid) = process.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
         let environment = fs::read(process.path().join("environ")).unwrap_or_default();
         if environment.split(|byte| *byte == 0).any(|entry| entry == variable.as_bytes()) {
-            // It may have exited since it was listed.
+            // The process may have exited since it was listed.
             let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
         }
     }

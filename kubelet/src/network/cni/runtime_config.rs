@@ -17,15 +17,16 @@ use crate::{
 pub const PORT_MAPPINGS: &str = "portMappings";
 pub const IP_RANGES: &str = "ipRanges";
 const BANDWIDTH: &str = "bandwidth";
-/// containerd's extension.
+/// The capability that passes pod annotations to a plugin; a containerd extension.
 const ANNOTATIONS: &str = "io.kubernetes.cri.pod-annotations";
 
 /// The valid range of a bandwidth annotation, in bits per second, as in Kubernetes.
 const RATES: std::ops::RangeInclusive<i64> = 1000..=1_000_000_000_000_000;
-/// A burst is one second of traffic, within these bounds in bits. The lower one is the largest IP packet.
+/// Minimum and maximum burst size in bits. The burst is one second of traffic, clamped to this range; the minimum fits the
+/// largest IP packet.
 const BURSTS: (i64, i64) = (8 << 16, i32::MAX as i64);
 
-/// The values for a pod. Fails if the network would use an annotation that is invalid.
+/// Builds a pod's `runtimeConfig`. Fails if the network supports `bandwidth` and a bandwidth annotation is invalid.
 pub fn of(network: &Network, pod: &SandboxConfig, ranges: &[PodRange]) -> Result<Map<String, Value>> {
     let subnets =
         ranges.iter().map(PodRange::network).map(|(address, prefix)| json!([{ "subnet": format!("{address}/{prefix}") }]));

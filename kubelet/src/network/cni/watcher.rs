@@ -21,7 +21,7 @@ use super::{
 use crate::network::addresses::PodRange;
 
 const POLL_PERIOD: Duration = Duration::from_secs(1);
-/// How often STATUS runs, and how long it may take at most.
+/// Interval between STATUS calls, and the upper bound of each call's timeout.
 const STATUS_PERIOD: Duration = Duration::from_secs(5);
 /// Plugins that connect a node's pods with a Linux bridge.
 const BRIDGE_PLUGINS: [&str; 2] = ["bridge", "flannel"];
@@ -41,7 +41,8 @@ struct Status {
 }
 
 impl Watcher {
-    /// Returns after the first poll, so that a restart does not make a working node NotReady. Polls until it is dropped.
+    /// Starts polling until the watcher is dropped. Returns only after the first poll, so that a kubelet restart does not make a
+    /// working node NotReady.
     pub async fn start(options: Options, pod_ranges: watch::Receiver<Vec<PodRange>>) -> Arc<Self> {
         let watcher = Arc::new(Self { options, pod_ranges, state: Mutex::new(Err(String::new())) });
         let mut status = None;
@@ -127,8 +128,8 @@ fn load(options: &Options) -> Result<Network> {
     Ok(network)
 }
 
-/// Makes packets between pods on one bridge pass nftables. Loading `br_netfilter` would affect every bridge of the machine, so that
-/// is left to the operator.
+/// Enables nftables filtering of packets between pods on the same bridge. The operator must load `br_netfilter`, because the
+/// module affects every bridge on the machine.
 fn filter_bridges() {
     for tables in ["iptables", "ip6tables"] {
         let sysctl = format!("/proc/sys/net/bridge/bridge-nf-call-{tables}");

@@ -1,4 +1,5 @@
-//! Programs the tunnels' interfaces and the routes to other nodes' pods. It caches what it has set, so a sync without changes is cheap.
+//! Programs the tunnel interfaces and the routes to other nodes' pods. The applied state is cached, so a sync without changes is
+//! cheap.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,10 +32,11 @@ const RESYNC: Duration = Duration::from_secs(30);
 const LAST: u32 = 1 << 20;
 /// The table of the tunnels' firewall rules.
 const GUARD: [&str; 2] = ["inet", tunnel::NAME];
-/// The label of the probed address on the loopback interface.
+/// Label of the address on `lo` that other nodes probe.
 pub const PROBE_LABEL: &str = "lo:kontiki";
 
-/// The mode and the peer's address for each pod CIDR. `None` makes it unreachable, so that nothing takes the default route.
+/// The mode and the peer's address for each pod CIDR. `None` installs an unreachable route, so that traffic to the CIDR does not
+/// fall through to the default route.
 pub type Routes = BTreeMap<Range, Option<(Mode, IpAddr)>>;
 
 /// A route that the kernel has accepted.
@@ -87,7 +89,7 @@ impl Kernel {
         self.routes.values().filter_map(|route| route.tunnel).collect()
     }
 
-    /// Begins a sync, and invalidates what is outdated.
+    /// Starts a sync with the new endpoint settings, and invalidates stale cached state.
     pub async fn update(&mut self, end: End) -> Result<()> {
         self.is_guarded &= end.nodes == self.end.nodes;
         let is_due = (&end.sources, end.mtu) != (&self.end.sources, self.end.mtu)
@@ -164,9 +166,11 @@ impl Kernel {
         Ok(())
     }
 
-    /// Returns the first error, after it has tried every route. A route that cannot be replaced stays.
+    /// Reconciles the installed routes with `wanted`. Tries every route and returns the first error. If replacing a route fails,
+    /// the old route remains.
     pub async fn set_routes(&mut self, wanted: &Routes) -> Result<()> {
-        // An unreachable route has another metric, so it does not replace an ordinary one.
+        // Unreachable and ordinary routes have different metrics and do not replace each other, so delete a route whose type
+        // changes.
         let is_obsolete = |range: &Range, route: &mut Installed| {
             wanted.get(range).is_none_or(|path| path.is_some() != route.requested.is_some())
         };
@@ -192,7 +196,7 @@ impl Kernel {
         result
     }
 
-    /// Returns the tunnel that the route needs instead, if it needs one.
+    /// Installs a direct or unreachable route. If the path needs a tunnel, returns the tunnel's mode instead.
     async fn add_plain_route(&mut self, range: Range, path: Option<(Mode, IpAddr)>) -> Result<Option<Mode>> {
         let route = RouteMessageBuilder::<IpAddr>::new().destination_prefix(range.0, range.1)?;
         let route = match path {
@@ -234,7 +238,8 @@ impl Kernel {
         Ok(())
     }
 
-    /// Adds the probed address to `lo`. Host scope keeps the kernel from choosing it as the source of other traffic.
+    /// Adds the address that other nodes probe to `lo`. Host scope keeps the kernel from choosing it as the source of other
+    /// traffic.
     async fn set_probe_address(&self) -> Result<()> {
         let (loopback, label) = (index_of(&self.handle, "lo").await?, AddressAttribute::Label(PROBE_LABEL.to_owned()));
         if let Some(source) = self.end.sources.iter().find(|source| source.is_ipv4()) {
@@ -297,7 +302,7 @@ mod tests {
                 for _ in 0..2 {
                     kernel.update(End::default()).await?;
                     let done = kernel.set_routes(&wanted).await;
-                    assert!(done.is_err(), "there is no way to one");
+                    assert!(done.is_err(), "one peer is unreachable");
                     let found = ip("route show");
                     assert!(
                         found.contains("unreachable 10.244.0.0/24") && found.contains("10.244.1.0/24 via 10.0.0.2"),
@@ -375,7 +380,7 @@ data, (address, _) = heard.recvfrom(99); print(data.decode(), address)"#;
                     kernel.set_routes(&Routes::from([way])).await
                 })?;
             }
-            // The router may be a node as well.
+            // Install the firewall rules on the router too, because a router can itself be a cluster node.
             host_ports::apply(&tunnel::guard(&[1, 2].map(|link| address(format!("10.{link}.0.5")))))?;
             let said = run(&["python3", "-c", TALK]);
             for node in &mut nodes {

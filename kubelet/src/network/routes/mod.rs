@@ -1,7 +1,7 @@
-//! Connects this node's pods with those of the other nodes, in the cluster's [`Mode`].
+//! Connects this node's pods to the pods on other nodes, using the cluster's [`Mode`].
 //!
-//! A node sets up the mode's interface and then announces the mode on its Node. Both ends derive a path's mode from the same two
-//! announcements, so they agree on it.
+//! A node sets up the mode's interface and then announces the mode in an annotation on its Node. Two nodes derive the mode of the
+//! path between them from the same two announcements, so both choose the same mode.
 
 mod kernel;
 mod mode;
@@ -31,18 +31,18 @@ use self::{
 };
 use super::{addresses::PodRange, forwarding, namespace::mtu_of, tunnel::End, wireguard};
 
-/// The longest time between two syncs, and the deadline of a request within one.
+/// Maximum interval between syncs, and the timeout of an API request during a sync.
 const INTERVAL: Duration = Duration::from_secs(2);
 
 /// Whether Kontiki programs the routes and tunnels to other nodes' pod CIDRs: the value of `--pod-routes`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum PodRoutes {
-    /// Only for the built-in pod network.
+    /// Program routes only for the built-in pod network.
     #[default]
     Auto,
-    /// Also for CNI plugins that connect pods only within a node, such as `ptp` and `bridge`.
+    /// Also program routes for CNI plugins that connect pods only within a node, such as `ptp` and `bridge`.
     Always,
-    /// Something else connects the nodes' pod CIDRs.
+    /// Program no routes; an external component connects the nodes' pod CIDRs.
     Never,
 }
 
@@ -58,7 +58,7 @@ impl PodRoutes {
 pub struct State {
     /// The node's pod CIDRs, one of each family. Empty until pods can be connected.
     pub ranges: watch::Sender<Vec<PodRange>>,
-    /// The MTU of new pods; `None` for that of the node's interface.
+    /// The MTU of new pods. `None` uses the MTU of the node's interface.
     pub mtu: watch::Sender<Option<u32>>,
     /// The internal and external addresses of all nodes.
     pub node_addresses: watch::Sender<Arc<BTreeSet<IpAddr>>>,
@@ -87,7 +87,7 @@ pub struct Options {
     pub state: State,
 }
 
-/// Wakes the receivers only if the value differs, and returns whether it does.
+/// Stores `value` and notifies receivers only if it changed. Returns whether it changed.
 pub fn publish<T: PartialEq>(sender: &watch::Sender<T>, value: T) -> bool {
     sender.send_if_modified(|current| std::mem::replace(current, value) != *current)
 }
@@ -111,7 +111,8 @@ pub async fn run(options: Options, cancel: CancellationToken) -> Result<()> {
     Ok(())
 }
 
-/// Waits for the setting's ConfigMap. Servers of earlier releases have none, and forbid reading it.
+/// Waits until the pod network ConfigMap is synced or a read returns 403. Servers of earlier releases lack the ConfigMap and
+/// forbid reading it.
 async fn wait_for_setting(client: &Client, setting: &Reflector<Value>) {
     let forbidden = async {
         while !client
@@ -132,7 +133,7 @@ struct Router {
     options: Options,
     handle: Handle,
     kernel: Kernel,
-    /// False while the Nodes or the setting come from a checkpoint.
+    /// False while the Nodes or the ConfigMap come from a checkpoint instead of the API server.
     is_listed: bool,
     outcome: watch::Receiver<probe::Outcome>,
 }
@@ -160,7 +161,7 @@ impl Router {
             notify_on_change(&changed),
             cancel.clone(),
         );
-        // Running pods need forwarding even while no server responds. The loop reports a failure.
+        // Running pods need forwarding even while no API server is reachable. The loop below retries and reports any error.
         drop(self.enable_forwarding());
         tokio::join!(nodes.synced(), wait_for_setting(client, &setting));
         loop {
@@ -243,7 +244,7 @@ impl Router {
             self.announce(own, Some(&Announcement { mode, mtu: link_mtu, public_key, echo })).await;
         }
         updated.and(opened).and(routed)?;
-        // A peer that announces anything reports its own failure.
+        // Report only peers without an announcement; the other peers report their own failures.
         match peers.iter().find(|peer| setting == Mode::Wireguard && peer.node.is_ready() && peer.node.announcement().is_none()) {
             Some(peer) => bail!("traffic to {} is not encrypted; upgrade that node", peer.node.name()),
             None => Ok(()),
@@ -259,7 +260,7 @@ impl Router {
         let encrypted = encrypted.filter_map(|peer| Some((key(peer)?, peer.routes.clone()))).collect();
         self.kernel.set_routes(&routes).await.and(self.kernel.set_wireguard_peers(encrypted).await)?;
         for tunnel in Mode::TUNNELS {
-            // In `Auto`, the other end may use VXLAN although this one does not.
+            // In `Auto` mode a peer may send over VXLAN even if this node routes directly, so keep the interface.
             let uses = |mode: Mode| mode == tunnel || (mode, tunnel) == (Mode::Auto, Mode::Vxlan);
             if !uses(setting) && !peers.iter().any(|peer| uses(peer.mode)) {
                 self.kernel.close(tunnel).await?;
@@ -268,7 +269,8 @@ impl Router {
         Ok(())
     }
 
-    /// A failure is retried by the next sync, and the kubelet reports an unreachable API.
+    /// Updates the announcement on the Node if it changed. Errors are ignored: the next sync retries, and the kubelet already
+    /// reports an unreachable API server.
     async fn announce(&self, own: &Node, announcement: Option<&Announcement>) {
         if self.is_listed && own.announcement() != announcement {
             let text = announcement.map(|announcement| json!(announcement).to_string());

@@ -8,21 +8,21 @@ use crate::network::{tunnel, wireguard};
 
 /// The ConfigMap's namespace and name.
 pub const CONFIG_MAP: (&str, &str) = ("kube-system", "kontiki-pod-network");
-/// The key of the mode in its data.
+/// The ConfigMap data key that holds the mode.
 pub const MODE_KEY: &str = "mode";
-/// The remedy for a mode that does not work.
+/// Advice appended to error messages when the configured mode does not work.
 pub(super) const USE_VXLAN: &str = "set `mode: vxlan` in the ConfigMap kube-system/kontiki-pod-network";
 
 /// How pod traffic travels between two nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Mode {
-    /// For a cluster without the setting: each end routes directly to a neighbour, and otherwise uses VXLAN.
+    /// Used if the cluster has no setting: direct routes to nodes on the same link, and VXLAN to all other nodes.
     #[default]
     Auto,
     /// Unencapsulated. The nodes must share a link.
     Direct,
-    /// In VXLAN-GPE datagrams.
+    /// Encapsulated in VXLAN-GPE.
     Vxlan,
     /// Encrypted by the kernel's WireGuard.
     Wireguard,
@@ -50,7 +50,7 @@ impl Mode {
         }
     }
 
-    /// The most bytes that encapsulation adds: an IPv6 header, a UDP header and the tunnel's own.
+    /// Maximum encapsulation overhead in bytes: the IPv6, UDP and tunnel headers.
     pub(super) fn overhead(self) -> u32 {
         match self {
             Self::Auto | Self::Direct => 0,

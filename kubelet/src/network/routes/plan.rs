@@ -25,7 +25,7 @@ pub struct Announcement {
     /// The WireGuard public key, in base64.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub public_key: Option<String>,
-    /// Whether the first address of its pod CIDR responds to ICMP echo requests.
+    /// Whether the first address of the node's pod CIDR responds to ICMP echo requests.
     pub echo: bool,
 }
 
@@ -96,7 +96,7 @@ impl Node {
         &self.metadata.name
     }
 
-    /// `None` for a node of an earlier release, or one whose routes something else programs.
+    /// The node's announcement. `None` if the node runs an earlier release or its routes are managed externally.
     pub fn announcement(&self) -> Option<&Announcement> {
         self.metadata.annotations.announcement.as_ref()
     }
@@ -109,12 +109,12 @@ impl Node {
         self.status.is_ready
     }
 
-    /// Its addresses of one type, such as `InternalIP`.
+    /// The node's addresses of one type, such as `InternalIP`.
     pub fn addresses(&self, kind: &'static str) -> impl Iterator<Item = IpAddr> {
         self.status.addresses.iter().filter(move |one| one.kind == kind).filter_map(|one| one.address.parse().ok())
     }
 
-    /// Its pod CIDRs in the families of `addresses`.
+    /// The node's pod CIDRs in the IP families of `addresses`.
     pub fn ranges(&self, addresses: &[IpAddr]) -> Vec<PodRange> {
         let ranges = self.spec.pod_cidrs.iter().filter_map(|range| PodRange::parse(range));
         ranges.filter(|range| addresses.iter().any(|address| range.is_like(address))).collect()
@@ -124,19 +124,19 @@ impl Node {
 /// Another node that has pod CIDRs.
 pub struct Peer<'a> {
     pub node: &'a Node,
-    /// The mode of the path to it.
+    /// The mode of the path to this peer.
     pub mode: Mode,
     /// Each pod CIDR with the node's address of the same family. Not empty.
     pub routes: Vec<(PodRange, IpAddr)>,
 }
 
-/// The mode of a path, which is the same at both ends. A path keeps the mode of a node that has not switched, because that node's
-/// agent may be down.
+/// The mode of the path between two nodes; both compute the same result. Until both have announced `setting`, the path keeps the
+/// old mode, because the agent of the node that has not switched may be down.
 fn path_mode(setting: Mode, ends: [Mode; 2]) -> Mode {
     ends.into_iter().filter(|mode| *mode != setting).min().unwrap_or(setting)
 }
 
-/// The peers of `own`, which has `addresses`, ordered by name.
+/// The peers of the node `own`, ordered by name. `addresses` are the addresses of `own` and select the IP families.
 pub fn peers<'a>(own: &Node, addresses: &[IpAddr], setting: Mode, nodes: impl Iterator<Item = &'a Node>) -> Vec<Peer<'a>> {
     let peer = |node: &'a Node| {
         let route = |range: PodRange| Some((range, node.addresses("InternalIP").find(|address| range.is_like(address))?));
@@ -148,7 +148,8 @@ pub fn peers<'a>(own: &Node, addresses: &[IpAddr], setting: Mode, nodes: impl It
     peers
 }
 
-/// The MTU of pods and tunnels: it fits every node's link after encapsulation, so no path depends on ICMP.
+/// The MTU of pods and tunnels: the smallest link MTU minus the largest encapsulation overhead, so that paths do not depend on
+/// ICMP path MTU discovery.
 pub fn mtu(link: u32, addresses: &[IpAddr], peers: &[Peer<'_>], own_mode: Mode) -> u32 {
     let configured = peers.iter().filter(|peer| peer.mode != Mode::Auto);
     let smallest = configured.filter_map(|peer| Some(peer.node.announcement()?.mtu)).fold(link, u32::min);
@@ -174,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_switches_once_both_ends_have_announced_the_setting() {
+    fn path_mode_switches_after_both_nodes_announce_the_new_mode() {
         let addresses = ["10.0.0.1".parse().unwrap()];
         let announced = [Some((Mode::Wireguard, 9000)), Some((Mode::Wireguard, 1400)), Some((Mode::Vxlan, 1500)), None];
         let nodes: Vec<_> = (1..).zip(announced).map(|(number, announced)| node(number, announced)).collect();
@@ -186,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_has_a_route_for_each_family_that_both_have() {
+    fn peer_gets_one_route_per_shared_ip_family() {
         let nodes = [node(1, None), node(2, None), Node::default()];
         let addresses = ["10.0.0.1", "fd00::1"].map(|address| address.parse().unwrap());
         let routes = |addresses| {

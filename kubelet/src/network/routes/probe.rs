@@ -7,10 +7,11 @@ use std::{
 
 use super::{Mode, mode::USE_VXLAN, plan::Node};
 
-/// The nodes to probe. In the built-in pod network a node's probed address is the first of its pod CIDR, and otherwise its own.
+/// The nodes to probe. With built-in pod routes, a node is probed at the first address of its pod CIDR, and otherwise at its
+/// `InternalIP`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Targets {
-    /// This node's probed address.
+    /// The address at which this node is probed.
     pub own: Ipv4Addr,
     /// The other nodes, by probed address.
     pub peers: BTreeMap<Ipv4Addr, Target>,
@@ -18,7 +19,7 @@ pub struct Targets {
     pub mtu: Option<u32>,
 }
 
-/// Another node.
+/// A peer node to probe.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Target {
     pub name: String,
@@ -31,9 +32,9 @@ pub struct Target {
 /// The result of the recent probes.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Outcome {
-    /// Whether this node responds to its own probes; `None` before the first.
+    /// Whether this node responds to its own probes; `None` before the first probe.
     pub echo: Option<bool>,
-    /// The peers that full-size packets do not reach, and whether small ones do.
+    /// Peers that full-size packets do not reach. The value is whether small packets reach the peer.
     pub failed_paths: BTreeMap<Ipv4Addr, bool>,
 }
 
@@ -42,7 +43,7 @@ fn v4(address: IpAddr) -> Option<Ipv4Addr> {
 }
 
 impl Targets {
-    /// Each of `peers` has its probed address and the tunnel that leads there.
+    /// Each item of `peers` is a node, its probe address, and the tunnel used to reach it. Returns `None` if `own` is not IPv4.
     pub(super) fn new<'a>(
         own: IpAddr,
         peers: impl Iterator<Item = (&'a Node, IpAddr, Option<Mode>)>,

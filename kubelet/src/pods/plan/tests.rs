@@ -170,7 +170,7 @@ fn repeated_failures_cause_crash_loop_backoff() {
     let memory = WorkerState { restarts: BTreeMap::from([("a".into(), 2)]), ..WorkerState::default() };
     let plan = decide(&pod, &observed, &memory);
     assert_eq!(plan.actions, []);
-    assert_eq!(plan.wake, Some(at(21)), "ended at second 1, 20 s of waiting");
+    assert_eq!(plan.wake, Some(at(21)), "exit at second 1 plus a 20 s backoff");
     let message = "back-off 20s restarting failed container=a pod=p_n(u)".to_owned();
     assert_eq!(plan.waiting["a"], ("CrashLoopBackOff".to_owned(), message));
 }
@@ -236,12 +236,16 @@ fn container_stopped_for_restart_is_restarted_regardless_of_exit_code() {
     }
     let pod = pod(json!({"spec": {"restartPolicy": "OnFailure"}}));
     let ended = with(vec![container("a", 0, ContainerState::Exited, 0)]);
-    assert_eq!(decide(&pod, &ended, &memory).actions, [Action::StopSandbox { id: "s".into() }], "it had ended by itself");
+    assert_eq!(
+        decide(&pod, &ended, &memory).actions,
+        [Action::StopSandbox { id: "s".into() }],
+        "a container that exited successfully on its own is not restarted"
+    );
     memory.replaced.insert("a0".into());
     assert_eq!(decide(&pod, &ended, &memory).actions, [start("a", 1)]);
     memory.forget_gone(&with(vec![]));
     assert!(memory.replaced.is_empty() && memory.verdicts.is_empty());
-    // After a kubelet restart, this is recovered from the pod's status.
+    // After a kubelet restart, the pending container restart is recovered from the pod's status.
     let told = json!({
         "name": "a", "restartCount": 0, "containerID": "kontiki://a0", "image": "", "imageID": "", "ready": false,
         "state": {"waiting": {"reason": "CrashLoopBackOff"}}, "lastState": {"terminated": {"exitCode": 0, "containerID": "kontiki://a0"}},
@@ -267,7 +271,7 @@ fn image_change_restarts_the_container_without_backoff() {
     assert_eq!(decide(&pod, &running("b:2"), &memory).actions, []);
     memory.replaced.insert("a2".into());
     let ended = with(vec![made_of("b:1", ContainerState::Exited)]);
-    assert_eq!(decide(&pod, &ended, &memory).actions, [start("a", 3)], "whatever its policy, and at once");
+    assert_eq!(decide(&pod, &ended, &memory).actions, [start("a", 3)], "restarts immediately despite restartPolicy Never");
     let failure = Failure {
         image: "b:1".into(),
         reason: "ErrImagePull".into(),
@@ -277,7 +281,7 @@ fn image_change_restarts_the_container_without_backoff() {
         waiting: Default::default(),
     };
     memory.failures.insert("a".into(), failure.clone());
-    assert_eq!(decide(&pod, &ended, &memory).actions, [start("a", 3)], "the other image was at fault");
+    assert_eq!(decide(&pod, &ended, &memory).actions, [start("a", 3)], "the pull backoff of the old image does not apply");
     memory.failures.insert("a".into(), Failure { image: "b:2".into(), ..failure });
     assert_eq!(decide(&pod, &ended, &memory).actions, []);
 }
@@ -334,7 +338,11 @@ fn restart_count_continues_after_power_loss() {
     memory.count_known(&pod);
     assert_eq!(decide(&pod, &with(vec![]), &memory).actions, [start("a", 5)]);
     memory.count_runs(&with(vec![container("a", 5, ContainerState::Running, 0)]));
-    assert_eq!(decide(&pod, &with(vec![]), &memory).actions, [start("a", 6)], "its containers went with their sandbox");
+    assert_eq!(
+        decide(&pod, &with(vec![]), &memory).actions,
+        [start("a", 6)],
+        "the restart count survives the removal of the containers"
+    );
 }
 
 /// A pod that had run, on a node that has lost its containers.
@@ -427,8 +435,8 @@ fn matching_exit_code_restarts_all_containers() {
     assert_eq!(decide(6, &found), [start("a", 1), start("b", 1)]);
     let unstartable = Container { created_at: 7_000_000_000, started_at: 0, ..exited("b", 1, 128) };
     let also = [&found[..], &[since(7, running("a", 1)), unstartable]].concat();
-    assert_eq!(decide(8, &also), [], "who could not be started had its turn");
-    // A container that triggers this repeatedly backs off without delaying the others.
+    assert_eq!(decide(8, &also), [], "a container that failed to start counts as already restarted");
+    // A container that repeatedly triggers `RestartAllContainers` backs off without delaying the other containers.
     let tired = WorkerState {
         restarts: BTreeMap::from([("a".into(), 3)]),
         begun_anew: [("a0".into(), 3_000_000_000)].into(),

@@ -92,7 +92,7 @@ fn phase_after_exit_depends_on_restart_policy_and_exit_code() {
     deleted.metadata.deletion_timestamp = serde_json::from_value(json!("2026-01-01T00:00:00Z")).unwrap();
     for (exit_code, phase) in [(0, "Succeeded"), (143, "Failed")] {
         let found = build(&deleted, &observed(ContainerState::Exited, exit_code), &WorkerState::default(), &BTreeMap::new());
-        assert_eq!(found["phase"], phase, "nothing starts again in a pod that is about to go");
+        assert_eq!(found["phase"], phase, "containers of a deleted pod do not restart");
     }
 }
 
@@ -135,7 +135,11 @@ fn shut_down() -> model::Ended {
 
 #[test]
 fn pod_terminated_by_kubelet_fails_once_its_containers_exit() {
-    assert_eq!(told(&shut_down(), ContainerState::Running, 0), ["Running", "", "", "PodScheduled", ""], "not yet");
+    assert_eq!(
+        told(&shut_down(), ContainerState::Running, 0),
+        ["Running", "", "", "PodScheduled", ""],
+        "the pod stays Running until its containers exit"
+    );
     let over = ["Failed", "Terminated", "down", "DisruptionTarget", "TerminationByKubelet"];
     assert_eq!(told(&shut_down(), ContainerState::Exited, 143), over);
 }
@@ -145,7 +149,11 @@ fn pod_that_exits_cleanly_on_graceful_termination_succeeds() {
     let over = ["Succeeded", "", "", "DisruptionTarget", "TerminationByKubelet"];
     assert_eq!(told(&shut_down(), ContainerState::Exited, 0), over);
     let too_long = model::Ended { reason: "DeadlineExceeded".into(), ..model::Ended::default() };
-    assert_eq!(told(&too_long, ContainerState::Exited, 0)[..2], ["Failed", "DeadlineExceeded"], "it was not asked");
+    assert_eq!(
+        told(&too_long, ContainerState::Exited, 0)[..2],
+        ["Failed", "DeadlineExceeded"],
+        "a pod past its deadline fails even with exit code 0"
+    );
 }
 
 #[test]
@@ -154,7 +162,7 @@ fn pod_deleted_before_starting_fails() {
     deleted.metadata.deletion_timestamp = serde_json::from_value(json!("2026-01-01T00:00:00Z")).unwrap();
     let mut observed = observed(ContainerState::Running, 0);
     let phase = |observed: &Observed| build(&deleted, observed, &WorkerState::default(), &BTreeMap::new())["phase"].clone();
-    assert_eq!(phase(&observed), "Running", "it may end well");
+    assert_eq!(phase(&observed), "Running", "the phase stays Running while a container runs");
     observed.containers.clear();
     assert_eq!(phase(&observed), "Failed");
     let status = build(&deleted, &Observed::default(), &WorkerState::default(), &BTreeMap::new());
@@ -167,7 +175,11 @@ fn pod_deleted_before_starting_fails() {
     let status = build(&deleted, &Observed::default(), &WorkerState::default(), &BTreeMap::new());
     let states = |list: &str, at: usize| status[list][at]["state"].as_object().unwrap().keys().next().unwrap().clone();
     let found = [("initContainerStatuses", 0), ("initContainerStatuses", 1), ("containerStatuses", 0)];
-    assert_eq!(found.map(|(list, at)| states(list, at)), ["terminated", "waiting", "waiting"], "only one had its turn");
+    assert_eq!(
+        found.map(|(list, at)| states(list, at)),
+        ["terminated", "waiting", "waiting"],
+        "only the first init container was due to start"
+    );
 }
 
 #[test]
@@ -204,7 +216,7 @@ fn ready_to_start_containers_requires_mounted_volumes() {
     memory.failures.insert("a".into(), failure);
     assert_eq!(can_start(&observed, &memory), "False");
     observed.containers = containers;
-    assert_eq!(can_start(&observed, &memory), "True", "another one found them");
+    assert_eq!(can_start(&observed, &memory), "True", "an existing container shows that the volumes were mounted");
 }
 
 #[test]
@@ -221,7 +233,10 @@ fn status_reports_image_of_running_container() {
     let mut observed = observed(ContainerState::Running, 0);
     observed.containers[0].labels = BTreeMap::from([(config::IMAGE.to_owned(), "nginx:1.25".to_owned())]);
     let status = build(&pod, &observed, &WorkerState::default(), &BTreeMap::new());
-    assert_eq!(status["containerStatuses"][0]["image"], "docker.io/library/nginx:1.25", "the new one is not there yet");
+    assert_eq!(
+        status["containerStatuses"][0]["image"], "docker.io/library/nginx:1.25",
+        "the old image is reported until the container restarts"
+    );
 }
 
 #[test]
@@ -239,15 +254,19 @@ fn last_state_reports_container_lost_to_power_failure() {
     assert_eq!((&lost["reason"], &lost["exitCode"]), (&json!("ContainerStatusUnknown"), &json!(137)));
     let end = json!({"terminated": {"exitCode": 3, "containerID": "kontiki://before"}});
     assert_eq!(last(json!({"containerID": "kontiki://before", "state": end}))["exitCode"], 3);
-    assert_eq!(last(json!({"containerID": "kontiki://c", "state": running, "lastState": end}))["exitCode"], 3, "it stays");
+    assert_eq!(
+        last(json!({"containerID": "kontiki://c", "state": running, "lastState": end}))["exitCode"],
+        3,
+        "the reported lastState is preserved"
+    );
     assert!(last(json!({"containerID": "kontiki://c", "state": running, "lastState": {}})).is_null());
     let own = json!({"terminated": {"exitCode": 3, "containerID": "kontiki://c"}});
     let waited = json!({"containerID": "kontiki://c", "state": {"waiting": {}}, "lastState": own});
-    assert!(last(waited).is_null(), "its own end is not that of a run before");
+    assert!(last(waited).is_null(), "a container's own termination is not reported as its lastState");
 }
 
 #[test]
-fn a_lost_container_finishes_when_its_loss_is_noticed() {
+fn lost_container_finished_at_is_the_time_its_loss_was_detected() {
     let sync = |pod: &Pod, observed: &Observed, memory: &mut WorkerState, second: i64| {
         memory.note_losses(pod, observed, Timestamp::from_second(second).unwrap());
         build(pod, observed, memory, &BTreeMap::new())

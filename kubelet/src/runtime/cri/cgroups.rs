@@ -36,7 +36,8 @@ impl Cgroups<'_> {
         GROUPS.iter().map(|parent| format!("{parent}/pod{uid}")).find(exists)
     }
 
-    /// The path of a container's or sandbox's cgroup: `ID`, `cri-containerd-ID.scope` or `crio-ID`, but not CRI-O's monitor.
+    /// The path of a container's or sandbox's cgroup, named `ID`, `cri-containerd-ID.scope` or `crio-ID`. Skips CRI-O's conmon
+    /// cgroup.
     fn container(&self, uid: &str, id: &str) -> Option<String> {
         let pod = self.driver.path(&self.pod(uid)?);
         let mut names =
@@ -44,7 +45,7 @@ impl Cgroups<'_> {
         names.find(|name| name.contains(id) && !name.contains("conmon")).map(|name| format!("{pod}/{name}"))
     }
 
-    /// A process of a container or sandbox.
+    /// The PID of one process in a container or sandbox.
     pub fn process(&self, uid: &str, id: &str) -> Option<u32> {
         let directory = self.directory(&self.container(uid, id)?)?;
         // With systemd, crun moves the processes into a child cgroup.
@@ -54,7 +55,8 @@ impl Cgroups<'_> {
 }
 
 impl Cri {
-    /// Runs blocking work on the cgroups. Before the first contact with the runtime, its driver is assumed.
+    /// Runs blocking cgroup work on a separate thread. Until the runtime has been contacted, the configured or default cgroup
+    /// driver is used.
     pub(super) async fn with_cgroups<T: Send + 'static>(
         &self,
         operation: &'static str,
@@ -115,7 +117,8 @@ impl CgroupManager for Cri {
     }
 
     async fn limit_group(&self, group: &str, resources: Resources) -> Result<(), RuntimeError> {
-        // The cgroup's path depends on the runtime's driver. The sender lives as long as `self`.
+        // Wait for the runtime's info, because the cgroup's path depends on its driver. This cannot fail: `self` holds the
+        // sender.
         let _ = self.shared.info.subscribe().wait_for(Option::is_some).await.is_ok();
         let group = group.to_owned();
         let limit = move |cgroups: Cgroups<'_>| cgroups.driver.limit_parent(cgroups.hierarchies, &group, resources);
@@ -128,7 +131,7 @@ impl CgroupManager for Cri {
         self.with_cgroups("read stats", move |cgroups| {
             let uid = &cached.sandbox.pod_uid;
             let usage = cgroups.hierarchies.usage(&cgroups.driver.path(&cgroups.pod(uid).context("the pod has no cgroup")?));
-            // CRI-O runs no process for most sandboxes.
+            // Fall back to a container's process, because CRI-O runs no process for most sandboxes.
             let mut ids = std::iter::once(&cached.sandbox.id).chain(pod.containers.iter().map(|container| &container.id));
             let pid = if cached.host_network { None } else { ids.find_map(|id| cgroups.process(uid, id)) };
             let counters = pid.and_then(|pid| fs::read_to_string(format!("/proc/{pid}/net/dev")).ok());

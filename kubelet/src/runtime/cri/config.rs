@@ -33,7 +33,7 @@ pub(super) struct CgroupFeatures {
     pub has_swap: bool,
 }
 
-/// `first_user` is the first host ID of the pod's user namespace.
+/// Builds the CRI sandbox configuration. `first_user` is the first host ID of the pod's user namespace.
 pub(super) fn sandbox(config: &SandboxConfig, cgroup_parent: &Path, first_user: Option<u32>) -> api::PodSandboxConfig {
     let mut labels: HashMap<_, _> = config.labels.clone().into_iter().collect();
     let identity = [
@@ -76,7 +76,7 @@ pub(super) fn sandbox(config: &SandboxConfig, cgroup_parent: &Path, first_user: 
     }
 }
 
-/// `image_user` is the user in the image's configuration, which CRI leaves to the kubelet to apply.
+/// Builds the CRI container configuration. `image_user` is the image's default user, which CRI expects the kubelet to apply.
 pub(super) fn container(
     config: ContainerConfig,
     sandbox: &SandboxConfig,
@@ -88,7 +88,8 @@ pub(super) fn container(
         resources: Some(resources(&config.resources, cgroups)),
         security_context: Some(security_context(&config, namespaces(sandbox, &config.processes, first_user), image_user)),
     };
-    // A block volume is a device without a path together with a mount that has the path. CRI takes only the device.
+    // The kubelet represents a block volume as a device without a container path, plus a mount that supplies the path. CRI
+    // expects only a device.
     let is_block = |mount: &&Mount| {
         config.devices.iter().any(|device| device.container_path.is_none() && device.host_path == mount.host_path)
     };
@@ -267,7 +268,7 @@ fn resources(resources: &Resources, cgroups: CgroupFeatures) -> api::LinuxContai
 pub(super) fn updated_resources(resources: &Resources, cgroups: CgroupFeatures) -> api::LinuxContainerResources {
     api::LinuxContainerResources {
         cpu_quota: resources.cpu_quota.unwrap_or(-1),
-        // In cgroup v1 the limit on memory and swap together must move with the limit on memory.
+        // In cgroup v1, the combined memory and swap limit must be updated together with the memory limit.
         memory_swap_limit_in_bytes: resources.memory_limit.filter(|_| cgroups.has_swap).unwrap_or(0),
         ..limits(resources)
     }

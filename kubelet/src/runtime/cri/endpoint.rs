@@ -6,7 +6,7 @@ use std::{
     str::FromStr,
 };
 
-/// Limit of the kernel on the path of a Unix socket.
+/// The kernel's maximum length of a Unix socket path.
 const PATH_BYTES_MAX: usize = 107;
 
 /// A Unix socket, written `unix:///path` or `/path`.

@@ -6,7 +6,7 @@
 use super::monitor::RuntimeInfo;
 use crate::runtime::{ContainerConfig, RuntimeHandler, RuntimeStatus, SandboxConfig};
 
-/// A feature that CRI's `Status` does not report, and the first versions that have it.
+/// A feature that CRI's `Status` does not report, with the minimum version of each runtime that supports it.
 struct VersionedFeature {
     name: &'static str,
     since: [(&'static str, (u32, u32)); 2],
@@ -25,7 +25,7 @@ impl RuntimeInfo {
         format!("the container runtime {self} does not support {feature}")
     }
 
-    /// Another runtime, or an unknown version, is assumed to have the feature.
+    /// Fails if the runtime is too old for `feature`. Unlisted runtimes and unparsable versions are assumed to support it.
     fn require(&self, feature: &VersionedFeature) -> Result<(), String> {
         let mut numbers = self.version.split(|c: char| !c.is_ascii_digit()).map(|number| number.parse::<u32>().ok());
         let version = numbers.next().flatten().zip(numbers.next().flatten());

@@ -17,7 +17,7 @@ use crate::{
     runtime::{Image, ImageService, ImageVolume, RegistryAuth, RuntimeError, SandboxConfig},
 };
 
-/// Deadline of a pull. Runtimes cancel a pull that makes no progress much sooner.
+/// Timeout of an image pull. Runtimes cancel a stalled pull much sooner.
 const PULL_TIMEOUT: Duration = Duration::from_secs(2 * 3600);
 
 /// A pull with credentials that is in progress.
@@ -28,8 +28,9 @@ struct PrivatePull {
     visible: Mutex<BTreeSet<String>>,
 }
 
-/// CRI returns an image's ID only after the image is on the node. The image is hidden until the kubelet has recorded which
-/// credentials may use it, so that a pod without credentials has to pull it itself.
+/// Tracks in-progress pulls that use credentials. CRI returns an image's ID only after the image is on the node, so the image is
+/// hidden until the kubelet has recorded which credentials may use it. Otherwise a pod without credentials could use it in
+/// between.
 #[derive(Default)]
 pub(super) struct PrivatePulls(Mutex<Vec<Weak<PrivatePull>>>);
 
@@ -76,7 +77,8 @@ fn spec(image: &str) -> Option<api::ImageSpec> {
     })
 }
 
-/// Builds a pull request with the pod's newest sandbox, from which a runtime may select a snapshotter or a signature policy.
+/// Builds a `PullImageRequest` that includes the pod's newest sandbox, from which a runtime may select a snapshotter or a
+/// signature policy.
 fn pull_request(
     image: &str,
     auth: Option<api::AuthConfig>,
@@ -99,7 +101,7 @@ impl Cri {
         let sandbox_image = self.info().ok().and_then(|info| spec(info.sandbox_image.as_deref()?));
         let names = || image.repo_tags.iter().chain(&image.repo_digests);
         Image {
-            // Only `kontiki image import` gives an image its ID as a digest.
+            // Pin imported images: only `kontiki image import` creates a repo digest equal to the image ID.
             pinned: image.pinned
                 || image.repo_digests.iter().any(|name| name.split_once('@').is_some_and(|(_, digest)| digest == image.id))
                 || sandbox_image.is_some_and(|sandbox| names().any(|name| *name == sandbox.image)),
@@ -161,7 +163,7 @@ impl ImageService for Cri {
     }
 
     async fn list_images(&self) -> Result<Vec<Image>, RuntimeError> {
-        // The node's status, which lists the images, must not wait for a runtime that hangs.
+        // Fail fast, so that the node status update, which lists the images, does not block on a hung runtime.
         if self.shared.status.lock().runtime_not_ready.is_some() {
             return Err(self.not_connected());
         }
@@ -214,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pull_has_the_sandbox_configuration_and_the_runtime_handler() {
+    fn pull_request_includes_sandbox_config_and_runtime_handler() {
         let sandbox = Sandbox {
             id: "s".into(),
             pod_uid: "u".into(),

@@ -42,9 +42,9 @@ use crate::{
 
 /// Deadline of a call: Kubernetes' default `runtimeRequestTimeout`.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
-/// Limit on a response, as in Kubernetes.
+/// Maximum size of a response, as in Kubernetes.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
-/// How long the start waits for the runtime, so that a restart of the kubelet does not make a healthy node NotReady.
+/// How long startup waits for the runtime, so that a kubelet restart does not make a healthy node NotReady.
 const STARTUP_WAIT: Duration = Duration::from_secs(10);
 
 pub struct Options {
@@ -85,7 +85,7 @@ struct Shared {
 }
 
 impl Cri {
-    /// Starts to monitor the runtime, which need not be running: its status then reports the error.
+    /// Starts monitoring the runtime. Succeeds even if the runtime is down; the status then reports the error.
     pub async fn start(options: Options) -> Self {
         let shared = Shared {
             channel: plugin::channel(options.endpoint.socket()),
@@ -136,7 +136,7 @@ impl Cri {
         plugin::within(REQUEST_TIMEOUT, call).await.map_err(|status| self.error(operation, &status))
     }
 
-    /// Like [`Self::call`], but `None` if the call's object does not exist.
+    /// Like [`Self::call`], but with a custom deadline, and returns `None` on a `NotFound` error.
     async fn call_if_exists<T>(
         &self,
         operation: &'static str,

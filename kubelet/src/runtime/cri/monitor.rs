@@ -24,12 +24,12 @@ const IMAGE_FS_PERIOD: Duration = Duration::from_secs(10);
 /// Runtime properties that are read once per connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct RuntimeInfo {
-    /// Such as `containerd` or `cri-o`.
+    /// The runtime's name, such as `containerd` or `cri-o`.
     pub name: String,
-    /// Without a leading `v`.
+    /// The runtime's version, without a leading `v`.
     pub version: String,
     pub cgroup_driver: CgroupDriver,
-    /// The image of sandboxes, if the runtime reports it. containerd marks it as pinned only since 1.6.22.
+    /// The sandbox (pause) image, if the runtime reports it. containerd marks it as pinned only since 1.6.22.
     pub sandbox_image: Option<String>,
 }
 
@@ -162,7 +162,8 @@ impl Cri {
     }
 }
 
-/// The cgroup driver of the default handler in the configuration that containerd 1.x, which lacks `RuntimeConfig`, reports.
+/// Reads the default handler's cgroup driver from containerd's verbose status. Needed for containerd 1.x, which lacks the
+/// `RuntimeConfig` call.
 fn driver_in_config(config: &Value) -> Option<CgroupDriver> {
     let containerd = &config["containerd"];
     let handler = containerd["runtimes"].get(containerd["defaultRuntimeName"].as_str()?)?;
@@ -186,7 +187,7 @@ fn status_of(response: api::StatusResponse) -> RuntimeStatus {
         RuntimeHandler { name: handler.name, recursive_read_only_mounts, user_namespaces }
     };
     let mut handlers: Vec<_> = response.runtime_handlers.into_iter().map(handler).collect();
-    // Runtimes list them in random order, and every change of the status is sent to the API server.
+    // Runtimes list handlers in random order. Sort them to avoid needless node status updates.
     handlers.sort_by(|left, right| left.name.cmp(&right.name));
     RuntimeStatus {
         runtime_not_ready: not_ready("RuntimeReady"),

@@ -23,13 +23,13 @@ use crate::{
     runtime::{Container, ContainerState, ContainerUser, RuntimeError, Sandbox, SandboxState},
 };
 
-/// Label of every sandbox and container of a kubelet. Others, such as those of `crictl`, are left alone.
+/// Label on every sandbox and container that a kubelet creates. Unlabeled ones, for example from `crictl`, are ignored.
 pub(super) const POD_UID: &str = "io.kubernetes.pod.uid";
 /// Interval between listings.
 const RELIST_PERIOD: Duration = Duration::from_secs(1);
 /// Interval between listings while the runtime sends events.
 const EVENTED_RELIST_PERIOD: Duration = Duration::from_secs(5);
-/// Interval between attempts to open the event stream of a runtime that lacks it; it may have been upgraded.
+/// Retry interval for opening the event stream if the runtime does not implement it, in case the runtime is upgraded.
 const EVENTS_RETRY: Duration = Duration::from_secs(300);
 /// Limit on concurrent pod refreshes.
 const REFRESHES_MAX: usize = 8;
@@ -42,7 +42,7 @@ pub(super) struct CachedSandbox {
     pub sandbox: Sandbox,
     pub handler: String,
     pub host_network: bool,
-    /// First host ID of its user namespace.
+    /// First host ID of the sandbox's user namespace.
     pub first_user: Option<u32>,
 }
 
@@ -96,7 +96,7 @@ impl PodCache {
         self.pods.lock().get(uid).cloned().unwrap_or_default()
     }
 
-    /// `None` until the first complete listing.
+    /// All cached pods; `None` until the first complete listing.
     pub fn all(&self) -> Option<Vec<Arc<CachedPod>>> {
         self.is_synced.load(Ordering::Acquire).then(|| self.pods.lock().values().cloned().collect())
     }
@@ -185,7 +185,8 @@ impl Cri {
 
     /// Reads the state of a pod from the runtime, caches it, and sends an event if it has changed.
     pub(super) async fn refresh(&self, uid: &str) -> Result<Arc<CachedPod>, RuntimeError> {
-        // In a task of its own, because it holds a lock: a worker suspends one sync while it observes the pod for another.
+        // Run in a separate task to avoid a deadlock: the refresh holds the pod's lock, and a worker may stop polling one sync
+        // while it observes the same pod again.
         let (cri, uid) = (self.clone(), uid.to_owned());
         let refreshed = tokio::spawn(async move { cri.refresh_in_order(&uid).await }).await;
         refreshed.map_err(|error| failed("read the pod's state", error))?

@@ -13,10 +13,10 @@ use crate::runtime::{
     RuntimeError, RuntimeService, RuntimeStatus, Sandbox, SandboxConfig, embedded::users,
 };
 
-/// Limit on each output of [`RuntimeService::exec_sync`].
+/// Maximum bytes of stdout, and of stderr, returned by [`RuntimeService::exec_sync`].
 const OUTPUT_BYTES_MAX: usize = 16 << 10;
 
-/// Rounds up, because zero means "no timeout" or "kill at once".
+/// Converts to whole seconds, rounding up, because in CRI zero means "no timeout" or "kill immediately".
 fn seconds(duration: Duration) -> i64 {
     i64::try_from(duration.as_millis().div_ceil(1000)).unwrap_or(i64::MAX).min(i32::MAX.into())
 }
@@ -58,7 +58,7 @@ impl Cri {
         }
     }
 
-    /// Removes a new container whose runtime has dropped its `stopSignal`. CRI has no feature flag for it.
+    /// Removes a new container and fails if the runtime ignored its `stopSignal`. CRI has no feature flag for this field.
     async fn verify_stop_signal(&self, id: &str, requested: i32) -> Result<(), RuntimeError> {
         let request = api::ContainerStatusRequest { container_id: id.to_owned() };
         let response = self.call("create container", self.runtime_client().container_status(request)).await?;
@@ -196,7 +196,7 @@ impl RuntimeService for Cri {
     async fn exec_sync(&self, id: &str, command: Vec<String>, timeout: Duration) -> Result<ExecResult, RuntimeError> {
         let request = api::ExecSyncRequest { container_id: id.to_owned(), cmd: command, timeout: seconds(timeout) };
         let deadline = timeout.saturating_add(REQUEST_TIMEOUT);
-        // Only the runtime's own timeout fails a probe; a runtime that hangs must not get containers restarted.
+        // Only the runtime's own timeout counts as a probe failure, so that a hung runtime does not cause container restarts.
         let response = tokio::time::timeout(deadline, self.runtime_client().exec_sync(request)).await;
         match response.map_err(|_| failed("exec", "the container runtime does not respond"))? {
             Ok(response) => {

@@ -1,7 +1,7 @@
-//! The client of a runtime's streaming server, which carries exec, attach and port forwarding.
+//! Client for a runtime's streaming server, which serves exec, attach and port forwarding.
 //!
-//! It speaks SPDY, the only protocol with which every runtime can close standard input. The kubelet's own server speaks the
-//! client's protocol, so what a client can use does not depend on the runtime's version.
+//! It uses SPDY, the only protocol in which every runtime supports closing stdin. The kubelet's server terminates the API
+//! client's protocol itself, so the protocols available to clients do not depend on the runtime's version.
 
 use std::{io, time::Duration};
 
@@ -27,7 +27,7 @@ use crate::{
 
 /// Deadline for connecting and opening the streams.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
-/// Limit on an error message of the server.
+/// Maximum size of an error message from the streaming server.
 const MESSAGE_BYTES_MAX: usize = 64 << 10;
 /// Size of a chunk of forwarded data.
 const CHUNK_BYTES: usize = 32 << 10;
@@ -102,7 +102,7 @@ pub(super) async fn command(url: &str, has_stdin: bool, tty: bool) -> Result<Exe
     Ok(ExecSession { stdin, stdout: stdout.contents, stderr, resize, exit, ends_with_input: false })
 }
 
-/// A channel into a stream. The stream ends when the channel is dropped.
+/// Returns a channel whose items are encoded and sent to `stream`. The stream ends when the channel is dropped.
 fn forward<T: Send + 'static>(stream: spdy::Sender, encode: fn(T) -> Bytes) -> mpsc::Sender<T> {
     let (sender, mut receiver) = mpsc::channel(1);
     tokio::spawn(async move {
@@ -124,7 +124,7 @@ fn exit_code(message: &[u8]) -> Result<i32, RuntimeError> {
     }
     let cause = status["details"]["causes"].as_array().into_iter().flatten().find(|cause| cause["reason"] == "ExitCode");
     cause.and_then(|cause| cause["message"].as_str()?.parse().ok()).ok_or_else(|| {
-        // The kubelet's server adds the same prefixes.
+        // Strip these prefixes, because the kubelet's server adds them again.
         let prefixes = ["Internal error occurred: ", "error executing command in container: "];
         let message = status["message"].as_str().unwrap_or_default();
         failed("exec", prefixes.iter().fold(message, |message, prefix| message.strip_prefix(prefix).unwrap_or(message)))
@@ -165,7 +165,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_status_yields_an_exit_code() {
+    fn exit_code_is_decoded_from_status_and_missing_status_is_an_error() {
         let decode = |status: Value| exit_code(status.to_string().as_bytes()).map_err(|error| error.to_string());
         assert_eq!(decode(json!({ "status": "Success" })), Ok(0));
         assert_eq!(decode(json!({ "details": { "causes": [{ "reason": "ExitCode", "message": "3" }] } })), Ok(3));

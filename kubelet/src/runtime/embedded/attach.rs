@@ -46,7 +46,7 @@ impl Embedded {
                 Some(input) if stdin => (Some(self.input(input, &record)?), None),
                 _ => (None, None),
             };
-            // Matches containerd.
+            // As in containerd, closing stdin ends the session, except for a `stdinOnce` container without a TTY.
             let ends_with_input = record.tty || !record.stdin_once;
             let exit = self.end_of(id);
             anyhow::Ok(ExecSession { stdin, stdout: drain(out), stderr: drain(err), resize, exit, ends_with_input })

@@ -135,6 +135,6 @@ mod tests {
         assert_eq!(with(&["ALL"], &["KILL"]).len(), with(&["ALL"], &[]).len() - 1);
         let all = with(&["ALL"], &[]);
         assert!(all.contains(&"CAP_SYS_ADMIN".to_owned()));
-        assert!(!all.contains(&"CAP_SYS_RESOURCE".to_owned()), "the node does not have it");
+        assert!(!all.contains(&"CAP_SYS_RESOURCE".to_owned()), "a capability that the node lacks is not granted");
     }
 }

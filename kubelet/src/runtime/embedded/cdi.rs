@@ -22,7 +22,7 @@ const FOLDERS: [&str; 2] = ["/etc/cdi", "/var/run/cdi"];
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Description {
-    /// Such as `vendor.com/gpu`.
+    /// The device kind, such as `vendor.com/gpu`.
     kind: String,
     #[serde(default)]
     container_edits: Edits,
@@ -42,7 +42,7 @@ struct Described {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Edits {
-    /// `NAME=value`.
+    /// Environment variables as `NAME=value`.
     env: Vec<String>,
     device_nodes: Vec<DeviceNode>,
     mounts: Vec<Mount>,
@@ -70,7 +70,7 @@ struct Mount {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct Hook {
-    /// Such as `createContainer`.
+    /// The OCI hook name, such as `createContainer`.
     hook_name: String,
     path: String,
     args: Vec<String>,
@@ -124,7 +124,7 @@ fn is_description(file: &Path) -> bool {
 }
 
 fn read(file: &Path) -> Result<Description> {
-    // JSON is YAML as well.
+    // The YAML parser also accepts JSON.
     kontiki_yaml::from_slice(&fs::read(file)?).context("invalid CDI spec")
 }
 

@@ -134,7 +134,8 @@ impl Embedded {
         if users.is_some() {
             volumes::expose(&mut anonymous, &folder.join("volumes"))?;
         }
-        // Mount these first, so that a pod's mount shadows an image volume that a symlink resolves to the same path.
+        // Mount the image's anonymous volumes first, so that a pod's mount shadows them if a symlink resolves both to the same
+        // path.
         config.mounts.splice(..0, anonymous);
         let config = &config;
         let wanted = match (config.run_as_user, config.run_as_group) {
@@ -252,7 +253,7 @@ impl Embedded {
                     id: id.to_owned(),
                     started_at: 0,
                     finished_at: now(),
-                    // The code that containerd and Docker report for a program that cannot be run.
+                    // The exit code that containerd and Docker report for a program that cannot be run.
                     exit_code: 128,
                     reason: "StartError".to_owned(),
                     message: message.clone(),

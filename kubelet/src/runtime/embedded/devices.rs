@@ -1,4 +1,4 @@
-//! Host devices in containers: a privileged container gets all of them, any other only those allocated to it.
+//! Host devices in containers. A privileged container gets all of them; other containers get only their allocated devices.
 //!
 //! <https://kubernetes.io/docs/concepts/security/linux-kernel-security-constraints/#privileged-containers>
 
@@ -14,7 +14,7 @@ use serde::Serialize;
 
 use crate::runtime;
 
-/// Entries of /dev that every container has its own instance of.
+/// Entries of /dev that are created for each container instead of being copied from the host.
 const OWN: [&str; 15] = [
     "pts", "shm", "fd", "mqueue", "console", "ptmx", "null", "zero", "full", "random", "urandom", "tty", "stdin", "stdout",
     "stderr",
@@ -117,7 +117,10 @@ mod tests {
         assert_eq!((seen[0].path.as_path(), rules), (Path::new("/dev/x"), vec!["c 1:3 r".to_owned()]));
         assert!(with("/etc/passwd", None, "").unwrap_err().to_string().contains("is not a device"));
         let all = of_node(Path::new("/dev"), Vec::new());
-        assert!(all.iter().all(|device| device.path != Path::new("/dev/null")), "every container has its own");
+        assert!(
+            all.iter().all(|device| device.path != Path::new("/dev/null")),
+            "the host's /dev/null must not be passed through"
+        );
         assert!(of_node(Path::new("/etc"), Vec::new()).is_empty());
         let known = all.len();
         assert_eq!(of_node(Path::new("/dev"), seen).len(), known + 1);

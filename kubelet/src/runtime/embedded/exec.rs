@@ -20,7 +20,7 @@ use tokio::{
 use super::{Embedded, failed, shim::Replies};
 use crate::runtime::{ExecRequest, ExecResult, ExecSession, RuntimeError};
 
-/// Limit on each captured output of a synchronous command.
+/// Maximum bytes captured from each output stream of a synchronous command.
 const OUTPUT_BYTES_MAX: usize = 16 * 1024;
 /// Chunks buffered per stream for a slow reader.
 pub(super) const PIECES_MAX: usize = 16;

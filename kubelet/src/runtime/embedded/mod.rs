@@ -76,7 +76,7 @@ pub struct Options {
     pub shim: PathBuf,
     pub images: Arc<ImageStore>,
     pub puller: Puller,
-    /// Host paths hidden from plain processes; `None` disables the `process` handler.
+    /// Host paths hidden from containers of the `process` RuntimeClass handler; `None` disables the handler.
     pub process_hidden_paths: Option<Vec<PathBuf>>,
     /// The node's cgroup hierarchies.
     pub hierarchies: Hierarchies,
@@ -111,7 +111,7 @@ struct Shared {
     state: Arc<State>,
     addresses: Mutex<Addresses>,
     cni: Arc<cni::Manager>,
-    /// `None` with the built-in pod network.
+    /// Watches the CNI network configuration; `None` with the built-in pod network.
     cni_network: Option<Arc<cni::Watcher>>,
     /// The first host ID of each range allocated to a pod's user namespace.
     users: Mutex<BTreeSet<u32>>,

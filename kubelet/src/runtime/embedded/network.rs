@@ -7,7 +7,8 @@ use crate::{
 };
 
 impl Embedded {
-    /// Connects the network namespace of a sandbox's shim. Stores the addresses that plugins assign in `record`.
+    /// Connects the network namespace of a sandbox's shim to the pod network. Addresses assigned by CNI plugins are stored in
+    /// `record`.
     pub(super) async fn connect_network(&self, record: &mut SandboxRecord, config: &SandboxConfig) -> Result<(), RuntimeError> {
         let options = &self.shared.options;
         if let Some(watcher) = self.shared.cni_network.as_ref().filter(|_| record.uses_cni) {
@@ -31,7 +32,7 @@ impl Embedded {
         Ok(())
     }
 
-    /// Why pods cannot be connected yet.
+    /// Returns the reason that the pod network is not ready, or `None` if it is ready.
     pub(super) fn network_problem(&self) -> Option<String> {
         match &self.shared.cni_network {
             Some(watcher) => watcher.problem(),

@@ -1,5 +1,5 @@
-//! Maintains the host routes to the sandboxes' addresses. The kernel deletes them when the node's address is removed, and does
-//! not restore them when it returns.
+//! Maintains the host routes to the sandboxes' addresses. The kernel deletes these routes when the node's address is removed, and
+//! does not restore them when the address is added again.
 
 use std::{
     net::IpAddr,
@@ -18,7 +18,8 @@ fn ranges(pods: &[(String, Vec<IpAddr>)]) -> impl Iterator<Item = route_table::R
 }
 
 impl Embedded {
-    /// A Node that registers again may get another pod CIDR. Sandboxes with addresses of the former one are unreachable.
+    /// Retires sandboxes with addresses outside the current pod CIDRs, which are unreachable. This happens when a Node registers
+    /// again and gets a different pod CIDR.
     fn retire_unreachable_sandboxes(&self) {
         let (state, ranges) = (&self.shared.state, self.shared.options.pod_ranges.borrow().clone());
         let is_foreign = |address: &IpAddr| ranges.iter().any(|range| range.is_like(address) && !range.contains(*address));

@@ -25,17 +25,17 @@ pub struct SandboxRecord {
     pub attempt: u32,
     /// Host name inside the pod.
     pub hostname: String,
-    /// Whether its containers are plain processes.
+    /// Whether the pod uses the `process` RuntimeClass handler.
     #[serde(default)]
     pub runs_processes: bool,
-    /// Whether it shares the node's network.
+    /// Whether the pod shares the node's network namespace.
     pub host_network: bool,
     /// The primary IP; `None` with `hostNetwork`.
     pub address: Option<IpAddr>,
     /// The IP of the other family, for dual-stack pods.
     #[serde(default)]
     pub second_address: Option<IpAddr>,
-    /// Whether CNI plugins connect it; they also assign its addresses.
+    /// Whether CNI plugins set up the sandbox's network and assign its addresses.
     #[serde(default)]
     pub uses_cni: bool,
     /// Path of the pod's cgroup.
@@ -53,7 +53,7 @@ pub struct SandboxRecord {
 }
 
 impl SandboxRecord {
-    /// Whether it is on the built-in pod network.
+    /// Whether the sandbox is on the built-in pod network.
     pub fn has_veth(&self) -> bool {
         self.address.is_some() && !self.uses_cni
     }
@@ -85,14 +85,14 @@ pub struct ContainerRecord {
     pub created_at: i64,
     /// Signal number for graceful termination.
     pub stop_signal: i32,
-    /// Whether it has a terminal.
+    /// Whether the container has a terminal.
     pub tty: bool,
     /// Whether standard input stays open.
     pub stdin: bool,
     /// Whether stdin is closed when the first attached client detaches.
     #[serde(default)]
     pub stdin_once: bool,
-    /// Whether it shares a PID namespace, so that other processes can outlive its main process.
+    /// Whether the container shares a PID namespace, in which case its other processes can outlive its main process.
     #[serde(default)]
     pub shares_processes: bool,
     /// The user of the main process; `None` until resolved.

@@ -85,7 +85,8 @@ pub fn stack<'a>(
     let mounted = if options.len() <= MOUNT_OPTIONS_MAX {
         mount(&options)
     } else {
-        // With relative paths, the kernel's maximum of 500 layers fits. They need a thread with its own working directory.
+        // Relative paths are short enough for the kernel's maximum of 500 layers. Using them requires a thread with its own
+        // working directory.
         let relative = || {
             unshare(CloneFlags::CLONE_FS)?;
             nix::unistd::chdir(DESCRIPTORS)?;
@@ -153,7 +154,7 @@ pub fn user(wanted: &str, passwd: &str, group: &str) -> Result<User> {
         },
         (None, None) => entry.ok().and_then(|entry| entry.field(3).parse().ok()).unwrap_or(0),
     };
-    // containerd treats the group named after the user as the primary group, and skips it here.
+    // Like containerd, treat the group named after the user as the primary group, and omit it from the supplementary groups.
     let is_member = |group: &&Entry<'_>| {
         entry.is_ok_and(|user| group.name != user.name && group.field(3).split(',').any(|member| member == user.name))
     };

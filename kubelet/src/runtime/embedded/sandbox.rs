@@ -142,7 +142,7 @@ impl Embedded {
             } else {
                 host_ports::apply_with_digest(host_ports::IPV4_TABLE, &ruleset)
             }?;
-            // Only after the rules that block the pod's access to the node's loopback are in place.
+            // Enable loopback routing only after applying the rules that block the pod's access to the node's loopback addresses.
             if let Some(added) = added {
                 if added.has_veth() {
                     host_ports::allow_loopback(&pod::host_interface(&added.id))?;
@@ -164,7 +164,7 @@ impl Embedded {
         )
     }
 
-    /// Whether the kernel has the rules of the current host ports, and no others. Blocks.
+    /// Whether the kernel's hostPort rules exactly match the current host ports. Performs blocking I/O.
     fn has_host_port_rules(&self) -> anyhow::Result<bool> {
         let (_lock, ports) = (self.shared.host_ports.lock(), self.shared.state.host_ports());
         if ports.is_empty() {
@@ -202,7 +202,8 @@ impl Embedded {
                 tracing::debug!(sandbox = id, error = format!("{error:#}"), "the shim closed the connection");
             }
             state.shim_ended(&id);
-            // The kubelet does not stop the sandbox of a terminated pod whose shim has died.
+            // Release the CNI resources here, because the kubelet does not stop the sandbox of a terminated pod whose shim has
+            // died.
             cni.release(&id).await;
         });
     }
@@ -360,7 +361,7 @@ impl Embedded {
         let folders = folders.map_err(|error| failed("remove old containers", error))?.flatten();
         let is_left = |folder: &fs::DirEntry| self.shared.state.container(&folder.file_name().to_string_lossy()).is_none();
         let left: Vec<_> = folders.filter(is_left).map(|folder| folder.path()).collect();
-        // In the background: deletion may be slow, and IDs are never reused.
+        // Delete in the background, because it may be slow. This is safe because container IDs are never reused.
         tokio::task::spawn_blocking(move || {
             for folder in left {
                 if let Err(error) = rootfs::remove_folder(&folder) {

@@ -64,20 +64,21 @@ impl Shim {
             .spawn()
             .with_context(|| format!("start {}", program.display()))?;
         let pid = child.id().context("the shim has exited")?;
-        // Containers inherit the shim's limit. This is not racy, since none starts before a request.
+        // Containers inherit the shim's open file limit. Setting it after the spawn is not racy, because no container starts
+        // before the first request.
         open_files::give_back(pid).context("set the shim's limit of open files")?;
         let output = child.stdout.take().context("the shim has no output")?;
         let mut line = String::new();
         let mut output = BufReader::new(output);
         let read = tokio::time::timeout(START_DEADLINE, output.read_line(&mut line)).await;
         if !matches!(read, Ok(Ok(_))) || line.trim() != READY {
-            // It may have exited already.
+            // The shim may have exited already.
             let _ = child.start_kill();
             let log = fs::read_to_string(self.folder.join("shim.log")).unwrap_or_default();
             bail!("the shim did not start: {}", log.lines().last().unwrap_or("no message"));
         }
         tokio::spawn(async move {
-            // Only to reap it; the sandbox's state comes from its connection.
+            // Reap the shim. Its exit status is not needed.
             let _ = child.wait().await;
             ended();
         });

@@ -22,7 +22,7 @@ pub fn show(program: &Path, folder: &Path) -> anyhow::Result<PathBuf> {
         return Ok(at);
     }
     fs::create_dir_all(folder)?;
-    // The root user of a pod's user namespace must also be able to execute it.
+    // The root user of a pod's user namespace must also be able to execute the shim.
     fs::set_permissions(folder, fs::Permissions::from_mode(0o755))?;
     // Do not truncate an existing file: if the kubelet crashed before the read-only remount, it is the executable itself.
     if !at.try_exists()? {
@@ -57,7 +57,7 @@ mod tests {
         assert!(std::process::Command::new(&shown).status().unwrap().success());
         assert!(fs::set_permissions(&shown, fs::Permissions::from_mode(0o0)).is_err() && fs::write(&shown, "").is_err());
         umount2(&shown, MntFlags::MNT_DETACH).unwrap();
-        assert_eq!(fs::metadata(&shown).unwrap().len(), 0, "it was mounted once");
+        assert_eq!(fs::metadata(&shown).unwrap().len(), 0, "one unmount must remove the only bind mount");
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! Builds a container's OCI configuration (`config.json`) from the image's configuration, the kubelet's and the paths on the
-//! node. Pure.
+//! Builds a container's OCI configuration (`config.json`) from the image configuration, the kubelet's container configuration and
+//! the host paths. Performs no I/O.
 
 use std::path::{Path, PathBuf};
 
@@ -115,7 +115,7 @@ fn mounts(config: &ContainerConfig, place: &Place<'_>) -> Vec<Value> {
     if place.groups.is_empty() {
         mounts.push(mount("/sys/fs/cgroup", "cgroup", "cgroup", &["nosuid", "noexec", "nodev", "relatime", read]));
     } else {
-        // Mounted explicitly, because libcontainer would use the cgroups of whichever process has its parent's PID.
+        // Mount the cgroups explicitly. libcontainer looks them up by its parent's PID, which may refer to a different process.
         mounts.push(mount("/sys/fs/cgroup", "tmpfs", "tmpfs", &["nosuid", "noexec", "nodev", "mode=755"]));
     }
     for (name, folder) in &place.groups {
@@ -156,8 +156,8 @@ fn is_devices(mount: &Mount) -> bool {
     mount.container_path == Path::new("/dev")
 }
 
-/// Hooks that run after all other mounts: they bind the host's /dev, make mounts private when the root propagates, and create the
-/// working directory if it is missing.
+/// Builds the OCI hooks, which run after all other mounts. They bind-mount the host's /dev, restore private propagation on
+/// individual mounts when `rootfsPropagation` is not private, and create the working directory if it is missing.
 fn hooks(config: &ContainerConfig, working_dir: &str, place: &Place<'_>) -> Option<Value> {
     let hook = |args: &[&str]| {
         let args: Vec<&str> = std::iter::once("kontiki-shim").chain(args.iter().copied()).collect();
@@ -360,7 +360,7 @@ mod tests {
         let config = ContainerConfig { mounts: vec![mount], ..ContainerConfig::default() };
         let spec = spec(&ImageConfig::default(), &config, &User::default(), &place(PidNamespace::New));
         let mounts = spec["mounts"].as_array().cloned().unwrap_or_default();
-        assert!(mounts.iter().all(|mount| mount["source"] != "/dev"), "libcontainer would write to it");
+        assert!(mounts.iter().all(|mount| mount["source"] != "/dev"), "libcontainer would create files in the host's /dev");
         let hook = &spec["hooks"]["createContainer"][0];
         assert_eq!((&hook["path"], &hook["args"][3], &hook["args"][4]), (&json!("/shim"), &json!("/r/dev"), &json!("rprivate")));
     }

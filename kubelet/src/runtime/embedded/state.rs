@@ -17,7 +17,7 @@ const EVENTS_MAX: usize = 1024;
 struct SandboxEntry {
     record: SandboxRecord,
     ready: bool,
-    /// Its shim still runs, but it is reported as not ready, so that the kubelet replaces it.
+    /// Whether the sandbox is reported as not ready although its shim is running, so that the kubelet replaces it.
     is_retired: bool,
 }
 
@@ -88,7 +88,7 @@ impl State {
         ready.map(|entry| (entry.record.id.clone(), entry.record.addresses().collect())).collect()
     }
 
-    /// Makes the kubelet stop the sandbox's containers and create a new one.
+    /// Reports the sandbox as not ready, so that the kubelet stops its containers and creates a new sandbox.
     pub fn retire(&self, id: &str) {
         if let Some(entry) = self.tables.lock().sandboxes.get_mut(id).filter(|entry| !entry.is_retired) {
             tracing::info!(pod = entry.record.pod_name, "replacing a sandbox whose address is outside the node's pod CIDR");
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_whose_shim_died_is_unknown() {
+    fn container_state_is_unknown_after_shim_dies() {
         let state = state();
         let mut events = state.events();
         state.heard(status(0));
@@ -284,6 +284,6 @@ mod tests {
         assert!(state.is_over("c"));
         assert_eq!(events.try_recv().unwrap(), "u");
         state.heard(status(5));
-        assert_eq!(state.containers()[0].state, ContainerState::Exited, "it had told how the container ended");
+        assert_eq!(state.containers()[0].state, ContainerState::Exited, "a late exit event overrides the unknown state");
     }
 }

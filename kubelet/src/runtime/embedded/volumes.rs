@@ -17,7 +17,8 @@ use crate::{
     runtime::Mount,
 };
 
-/// The declared paths at which the pod mounts nothing, relative to the root. `/` and `/dev` belong to the runtime.
+/// Returns the declared `VOLUME` paths that have no pod mount, relative to the root. Excludes `/` and `/dev`, which the runtime
+/// mounts.
 pub fn needed(declared: &[String], mounts: &[Mount]) -> BTreeSet<PathBuf> {
     let mut paths: BTreeSet<PathBuf> = declared.iter().map(|path| tree::clean(Path::new(path))).collect();
     for taken in mounts.iter().map(|mount| mount.container_path.as_path()).chain(["/", "/dev"].map(Path::new)) {
@@ -26,7 +27,8 @@ pub fn needed(declared: &[String], mounts: &[Mount]) -> BTreeSet<PathBuf> {
     paths
 }
 
-/// Creates volumes in `directory` from the mounted image at `root`. `owner` owns those whose path the image lacks.
+/// Creates volumes in `directory` by copying from the image mounted at `root`. A path that is missing from the image becomes an
+/// empty directory owned by `owner`.
 pub fn create(paths: &BTreeSet<PathBuf>, root: &Path, directory: &Path, owner: u32) -> Result<Vec<Mount>> {
     let create = |number: usize, path: &Path| -> Result<Mount> {
         fs::create_dir_all(directory).with_context(|| format!("create {}", directory.display()))?;
@@ -47,7 +49,8 @@ pub fn create(paths: &BTreeSet<PathBuf>, root: &Path, directory: &Path, owner: u
         .collect()
 }
 
-/// Bind-mounts volumes below `directory`: the root of a user namespace may be unable to enter the node's data directory.
+/// Bind-mounts volumes below `directory`, because the root user of a user namespace may be unable to traverse the node's data
+/// directory.
 pub fn expose(volumes: &mut [Mount], directory: &Path) -> Result<()> {
     for (number, volume) in volumes.iter_mut().enumerate() {
         let at = directory.join(number.to_string());
@@ -67,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mount_of_the_pod_replaces_the_volume_at_the_same_path_only() {
+    fn pod_mount_replaces_only_the_image_volume_at_the_same_path() {
         let declared = ["/data/", "cache", "/cache", "/data/inner", "/"].map(str::to_owned);
         let mounts = [Mount { container_path: "/data".into(), ..Mount::default() }];
         assert_eq!(needed(&declared, &mounts), ["cache", "data/inner"].map(PathBuf::from).into());
@@ -75,7 +78,7 @@ mod tests {
 
     #[test]
     #[ignore = "needs root"]
-    fn a_volume_is_a_copy_of_the_images_directory() {
+    fn anonymous_volume_is_copied_from_image_directory() {
         let directory = tempfile::tempdir().unwrap();
         let (root, volumes) = (directory.path().join("root"), directory.path().join("volumes"));
         fs::create_dir_all(root.join("real")).unwrap();

@@ -1,7 +1,7 @@
-//! `/metrics/cadvisor`: cgroup usage under cAdvisor's metric names, for the values that are measured.
+//! `/metrics/cadvisor`: cgroup usage under cAdvisor's metric names. Metrics that Kontiki does not measure are omitted.
 //!
-//! As in cAdvisor, the cgroup `/` represents the node and a cgroup without a container represents the whole pod. Exclude these
-//! from sums.
+//! As in cAdvisor, the cgroup `/` represents the node, and a series with an empty `container` label represents the whole pod.
+//! Exclude both when summing over containers.
 
 use k8s_openapi::api::core::v1::Pod;
 

@@ -24,9 +24,9 @@ pub struct VolumeUsage {
     pub name: String,
     /// Bytes and inodes.
     pub size: (u64, u64),
-    /// Capacity and free space of its file system.
+    /// Capacity and free space of the volume's file system.
     pub room: FileSystem,
-    /// Whether it is stored on the node's disk and counts as ephemeral storage.
+    /// Whether the volume is stored on the node's disk and counts as ephemeral storage.
     pub takes_room: bool,
 }
 

@@ -1,4 +1,4 @@
-//! Renders stats as Prometheus metrics: `/metrics/resource`, which metrics-server reads, and the kubelet's own.
+//! Renders stats as Prometheus metrics for `/metrics/resource`, which metrics-server reads, and for the kubelet's `/metrics`.
 
 use std::{borrow::Cow, collections::BTreeMap, fmt::Write, sync::Arc};
 

@@ -45,7 +45,7 @@ pub struct PodStats {
     pub containers: Vec<(Container, ContainerStats)>,
     /// Nanoseconds since the epoch.
     pub started_at: i64,
-    /// Usage of its PVC volumes.
+    /// Usage of the pod's PVC volumes.
     pub claims: Vec<ClaimStats>,
     /// Log and volume usage; measured only for the Summary API.
     pub kept: EphemeralUsage,

@@ -6,7 +6,7 @@ use jiff::Timestamp;
 
 use crate::runtime::Usage;
 
-/// Minimum interval between samples. Within it, the previous rate is reused.
+/// Minimum interval between samples. A request that arrives sooner gets the previous rate.
 const LEAST: Duration = Duration::from_secs(1);
 
 /// The last sample of each cgroup, by a stable key.
@@ -56,7 +56,7 @@ mod tests {
         };
         assert_eq!(look(0, 5_000), None);
         assert_eq!(look(2_000, 1_000_005_000), Some(500_000_000));
-        assert_eq!(look(2_100, 9_000_000_000), Some(500_000_000), "too soon to say anything new");
+        assert_eq!(look(2_100, 9_000_000_000), Some(500_000_000), "the previous rate is reused within the minimum interval");
         assert_eq!(look(4_000, 1_000_005_000), Some(0));
     }
 }

@@ -56,7 +56,7 @@ fn network(at: &str, interfaces: &[(&str, Network)]) -> Value {
     summary
 }
 
-/// Every usage that needs a CPU rate, with a stable, unique key.
+/// Returns the `Usage` of every cgroup that needs a CPU rate, each with a stable, unique key.
 fn usages(figures: &mut Stats) -> impl Iterator<Item = (String, &mut Usage)> {
     let pods = figures.pods.iter_mut().flat_map(|one| {
         let pod = (model::uid(&one.pod).to_owned(), &mut one.sandbox.usage);
@@ -281,7 +281,7 @@ mod tests {
         assert_eq!(shown["pods"][0]["memory"]["workingSetBytes"], 7);
         let some = json!({"total": 9, "avg10": 1.25, "avg60": 0.0, "avg300": 0.0});
         assert_eq!(shown["pods"][0]["io"]["psi"]["some"], some);
-        assert!(shown["node"].get("io").is_none(), "the kernel did not say");
+        assert!(shown["node"].get("io").is_none(), "io is omitted when the kernel reports no PSI");
         assert_eq!(shown["node"]["memory"]["availableBytes"], 70);
         assert!(shown["pods"][0].get("network").is_none());
         assert_eq!(shown["pods"][0]["volume"][2]["pvcRef"]["name"], "c");
@@ -289,7 +289,10 @@ mod tests {
             (&shown["pods"][0]["volume"][0]["name"], &shown["pods"][0]["volume"][1]["usedBytes"]),
             (&json!("own"), &json!(5))
         );
-        assert_eq!(shown["pods"][0]["ephemeral-storage"]["usedBytes"], 20, "what lies in memory takes no room");
+        assert_eq!(
+            shown["pods"][0]["ephemeral-storage"]["usedBytes"], 20,
+            "memory-backed volumes do not count as ephemeral storage"
+        );
         assert!(shown["node"]["rlimit"]["curproc"].as_u64() > Some(0) && shown["node"]["startTime"].is_string());
     }
 }

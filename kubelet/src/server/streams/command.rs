@@ -172,14 +172,14 @@ mod tests {
 
     /// kubectl stops sending once the server closes its side of stdin.
     #[tokio::test]
-    async fn the_input_stays_open_while_the_client_sends() {
+    async fn stdin_stream_stays_open_while_client_sends() {
         let (frames, mut written) = mpsc::channel(MESSAGES_MAX);
         let ((typed, contents), (_, reset)) = (mpsc::channel(1), tokio::sync::oneshot::channel());
         let stdin = spdy::Stream { headers: Vec::new(), contents, sender: spdy::Sender { id: 3, frames }, reset };
         let mut remote = Streams { stdin: Some(stdin), ..Streams::default() }.join(PROTOCOLS[0]);
         typed.send("one".into()).await.unwrap();
         assert_eq!(remote.incoming.recv().await, Some(Incoming::Input("one".into())));
-        assert!(written.try_recv().is_err(), "something was said on the input stream");
+        assert!(written.try_recv().is_err(), "the server sent a frame on the stdin stream");
         drop(typed);
         assert_eq!(remote.incoming.recv().await, Some(Incoming::EndOfInput));
         assert!(matches!(written.recv().await, Some(spdy::Frame::Data { id: 3, fin: true, .. })));

@@ -103,8 +103,8 @@ pub fn answer(wanted: StreamOptions, mut request: Request<RequestBody>, begin: B
         };
         let Some(remote) = transport.connect(upgraded, wanted).await else { return };
         let begun = begin().await;
-        // Not sent earlier, because kubectl logs errors for data that arrives before it has created its streams. The client may
-        // have disconnected.
+        // Send `Begun` only after starting the session, because kubectl logs errors for data that arrives before it has created
+        // its streams. A send error means that the client has disconnected.
         let _ = remote.outgoing.send(Outgoing::Begun).await;
         match begun {
             Ok(session) => run(remote, session).await,

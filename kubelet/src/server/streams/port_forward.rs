@@ -24,8 +24,8 @@ const PROTOCOL: &str = "portforward.k8s.io";
 const TUNNELED: &str = "SPDY/3.1+portforward.k8s.io";
 /// Limit on streams waiting for the other stream of their pair.
 const PENDING_MAX: usize = 256;
-/// How long a pod may keep sending after the client's half-close. From then on, kubectl cannot signal that the response is
-/// unread. containerd waits one second.
+/// How long a pod may keep sending after the client half-closes. A limit is needed because, after the half-close, kubectl cannot
+/// signal that it has stopped reading. containerd waits one second.
 const ANSWER_MAX: Duration = Duration::from_secs(60);
 
 /// A pod whose ports are forwarded.
@@ -172,7 +172,7 @@ async fn copy(connection: impl PortStream, mut contents: mpsc::Receiver<Bytes>, 
                 break;
             }
         }
-        // The pod may have closed it already.
+        // The pod may have closed the connection already.
         let _ = to.shutdown().await;
         tokio::time::sleep(ANSWER_MAX).await;
     };
@@ -218,7 +218,7 @@ mod tests {
         // An endless download.
         let download = async { while pod.write_all(&[0; 1024]).await.is_ok() {} };
         let all = async { tokio::join!(unless_reset(copied, reset), client, download) };
-        assert!(tokio::time::timeout(Duration::from_secs(20), all).await.is_ok(), "the pod still sends");
+        assert!(tokio::time::timeout(Duration::from_secs(20), all).await.is_ok(), "the connection to the pod was not closed");
     }
 
     #[tokio::test(start_paused = true)]
@@ -230,7 +230,7 @@ mod tests {
         let copied = copy(connection, contents, Output::Stream(spdy::Sender { id: 1, frames }));
         let client = async { while written.recv().await.is_some() {} };
         let answer = async {
-            assert!(pod.read_u8().await.is_err(), "the pod hears that this is all");
+            assert!(pod.read_u8().await.is_err(), "the pod receives EOF");
             let mut seconds = 0;
             while pod.write_all(b"more").await.is_ok() && seconds < 10 * ANSWER_MAX.as_secs() {
                 tokio::time::sleep(Duration::from_secs(1)).await;

@@ -278,7 +278,7 @@ mod tests {
                 client.send(Message::binary(vec![INPUT; 1 + (1 << 20)])).await.unwrap();
             }
         };
-        assert!(tokio::time::timeout(LINGER, flood).await.is_err(), "all of it was taken");
+        assert!(tokio::time::timeout(LINGER, flood).await.is_err(), "all input was accepted without backpressure");
         let mut heard = 0;
         while heard < 1 << 20 {
             let Some(Incoming::Input(piece)) = remote.incoming.recv().await else { panic!("input is lost") };
@@ -307,7 +307,7 @@ mod tests {
         let failed = Outgoing::Result(json!({"status": "Failure", "message": "no"}));
         let [v5, _, _, old, old_base64] = PROTOCOLS;
         assert_eq!(v5.outgoing(&success).unwrap().into_data()[0], RESULT);
-        assert!(old.outgoing(&success).is_none(), "an old client takes any word for a failure");
+        assert!(old.outgoing(&success).is_none(), "pre-v4 clients treat any result message as a failure");
         assert_eq!(old.outgoing(&failed).unwrap().into_data(), "\u{3}no");
         assert_eq!(old_base64.outgoing(&Outgoing::Output("hi".into())).unwrap(), Message::text("1aGk="));
         assert_eq!(old_base64.incoming(Message::text("0aGk=")), Some(Incoming::Input("hi".into())));

@@ -21,7 +21,8 @@ const WEBHOOK: [(&str, &str); 2] =
 pub fn from_v1beta1(mut definition: Value) -> Value {
     definition["apiVersion"] = "apiextensions.k8s.io/v1".into();
     let Some(spec) = definition.get_mut("spec").and_then(Value::as_object_mut) else { return definition };
-    // It defaults to true in v1beta1 but false in v1, which would prune the objects' unknown fields.
+    // `preserveUnknownFields` defaults to true in v1beta1 but false in v1. Set it explicitly, or the objects' unknown fields
+    // would be pruned.
     match spec.get("preserveUnknownFields") {
         Some(Value::Bool(false)) => drop(spec.remove("preserveUnknownFields")),
         Some(_) => {}

@@ -1,4 +1,4 @@
-//! Conversion of Event between `events.k8s.io/v1` and the core group's type, which is the one that is stored.
+//! Conversion of Event between `events.k8s.io/v1` and the storage version, core `v1`.
 
 use serde_json::Value;
 

@@ -56,8 +56,8 @@ fn next_block(text: &str) -> Option<(&str, &str, &str)> {
     }
 }
 
-/// Whether the base64 has a certificate's outer structure: a single DER SEQUENCE that starts with another. The TLS client
-/// validates the contents.
+/// Whether the base64 decodes to a certificate's outer structure: a single DER SEQUENCE whose first element is also a SEQUENCE.
+/// The TLS client validates the contents.
 fn is_certificate(contents: &str) -> bool {
     let letters: String = contents.split_ascii_whitespace().collect();
     let bytes = BASE64_STANDARD.decode(letters).unwrap_or_default();

@@ -148,7 +148,7 @@ fn inner_object(object: &mut Map<String, Value>, path: &Path<'_>, unknown: &mut 
             Ok(found) => unknown.extend(found),
             Err(error) => {
                 let refusal = FieldError::invalid(path, &sent, error).to_string();
-                // Restore it, so that `repair_embedded` can keep the valid fields.
+                // Restore the original metadata, so that `repair_embedded` can keep its valid fields.
                 *metadata = sent;
                 return Err(refusal);
             }

@@ -57,7 +57,8 @@ pub fn apply(value: &mut Value, schema: &Schema) {
     }
 }
 
-/// Prunes unknown fields and invalid metadata from the defaults of a root schema. A valid CRD may contain them.
+/// Prunes unknown fields and invalid metadata from the defaults of a root schema. CRD validation does not reject all such
+/// defaults.
 pub fn clean(root: &mut Schema) {
     clean_below(root, true, None);
 }

@@ -273,7 +273,7 @@ impl Version {
         self.rules.get_or_init(|| rules::compile(self.schema()?, "").0).as_ref()
     }
 
-    /// Whether its rules were compiled.
+    /// Whether this version's CEL rules have been compiled yet.
     #[must_use]
     pub fn is_compiled(&self) -> bool {
         self.rules.get().is_some()

@@ -1,6 +1,6 @@
 //! The versions of a custom resource, for field management.
 //!
-//! A conversion webhook cannot be called from here, so field management treats all versions of a CRD that has one as identical.
+//! This module cannot call conversion webhooks. If a CRD uses one, field management treats all its versions as identical.
 
 use std::sync::Arc;
 

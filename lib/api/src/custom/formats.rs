@@ -83,7 +83,8 @@ fn is_date(text: &str) -> bool {
     text.len() == 10 && text.parse::<jiff::civil::Date>().is_ok()
 }
 
-/// 6, 8 or 20 bytes, as groups of two hex digits separated by colons or dashes, or of four separated by dots.
+/// Whether `text` is a 6, 8 or 20 byte MAC address: groups of two hex digits separated by colons or dashes, or groups of four
+/// separated by dots.
 fn is_mac(text: &str) -> bool {
     let (separator, digits) = match text {
         text if text.contains('.') => ('.', 4),

@@ -183,7 +183,7 @@ fn unquote(text: &str) -> Option<String> {
 
 fn bracket(inner: &str, is_in_filter: bool) -> Result<Step, String> {
     if let Some(filter) = inner.strip_prefix("?(").and_then(|filter| filter.strip_suffix(')')) {
-        // kubectl's parser does not support nesting either. Here it would allow unbounded recursion.
+        // Reject nested filters, which would allow unbounded recursion. kubectl's parser does not support them either.
         return if is_in_filter { Err("nested filters are not supported".to_owned()) } else { filter_step(filter) };
     }
     if inner == "*" {

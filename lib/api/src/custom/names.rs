@@ -111,7 +111,7 @@ mod tests {
         assert_eq!(next["status"]["acceptedNames"]["shortNames"], json!(["fo"]));
         assert_eq!(next["status"]["conditions"][0]["reason"], "NoConflicts");
         assert_eq!(next["status"]["conditions"][1]["reason"], "InitialNamesAccepted");
-        assert_eq!(reconcile(&next, &Taken::default(), now), next, "once is enough");
+        assert_eq!(reconcile(&next, &Taken::default(), now), next, "reconcile is idempotent");
     }
 
     #[test]
@@ -122,7 +122,7 @@ mod tests {
         let next = reconcile(&definition, &Taken::default(), now);
         let established = &next["status"]["conditions"][1];
         assert_eq!((&established["status"], &established["reason"]), (&json!("False"), &json!("InvalidCABundle")));
-        assert_eq!(reconcile(&next, &Taken::default(), now), next, "once is enough");
+        assert_eq!(reconcile(&next, &Taken::default(), now), next, "reconcile is idempotent");
     }
 
     #[test]
@@ -149,7 +149,7 @@ mod tests {
         assert_eq!(next["status"]["acceptedNames"]["kind"], "");
         let established = reconcile(&definition(), &Taken::default(), now);
         let later = reconcile(&established, &taken, now);
-        assert_eq!(later["status"]["conditions"][1]["status"], "True", "accepted names are not taken back");
+        assert_eq!(later["status"]["conditions"][1]["status"], "True", "accepted names are not revoked");
     }
 
     #[test]

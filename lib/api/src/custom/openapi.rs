@@ -23,7 +23,7 @@ pub fn schema(served: &Served, reference: &Value, v2: bool) -> Value {
     let definition = &served.definition;
     let preserves = |schema: &Value| schema["x-kubernetes-preserve-unknown-fields"] == true;
     let mut schema = match version.written_schema() {
-        // Declare no properties: given only some, kubectl would reject all others.
+        // Declare no properties at all. If only some were declared, kubectl would reject every other field.
         Value::Null => json!({ "type": "object" }),
         raw if v2 && (preserves(&raw) || definition.preserve_unknown_fields) => json!({ "type": "object" }),
         mut schema => {

@@ -70,7 +70,7 @@ fn values_of<'s>(schema: &'s Schema, name: &str) -> Option<Option<&'s Schema>> {
     }
 }
 
-/// Removes nulls from non-nullable fields, except from those that defaulting fills in later.
+/// Removes nulls from non-nullable fields. Nulls in fields that have a default are kept, because defaulting replaces them later.
 pub fn prune_nulls(value: &mut Value, schema: &Schema) {
     match value {
         Value::Object(map) => {

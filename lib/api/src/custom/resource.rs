@@ -1,9 +1,9 @@
 //! Registry entries for custom resources.
 //!
-//! Like every registry entry, these are `&'static`. There is one for each distinct shape (names, scope, version, subresources)
-//! that the server has seen. It lives as long as the server, and the CRD in its strategy is swapped on a change. Deleting and
+//! Like all registry entries, these are `&'static`. One entry is allocated for each distinct shape (names, scope, version,
+//! subresources) and is never freed. When a CRD changes, only the CRD inside the entry's strategy is replaced. Deleting and
 //! recreating a CRD with the same shape therefore uses no more memory, and there are at most [`SHAPES_MAX`] shapes. Each CRD has
-//! one more entry for its objects as they are stored, in any version.
+//! an additional entry for accessing its objects in their stored form, regardless of version.
 
 use std::{
     collections::HashMap,
@@ -27,7 +27,7 @@ use crate::{
 /// Limit on distinct shapes per server. Each takes about a kilobyte.
 pub const SHAPES_MAX: usize = 50_000;
 
-/// In discovery order.
+/// The supported verbs, in the order that discovery lists them.
 const VERBS: &[&str] = &["delete", "deletecollection", "get", "list", "patch", "create", "update", "watch"];
 const PART_VERBS: &[&str] = &["get", "patch", "update"];
 

@@ -88,8 +88,8 @@ pub(super) fn check_number(value: &Value, schema: &Schema, path: &Path<'_>) -> O
     outcome
 }
 
-/// Returns the effective bound or factor, and an error if it is invalid for the schema's type. A valid one is truncated when the
-/// value is an integer.
+/// Returns the effective minimum, maximum or `multipleOf` factor, and an error if it is invalid for the schema's type. A valid
+/// limit is truncated to an integer if the validated value is an integer.
 fn limit(name: &str, limit: f64, value: &Value, schema: &Schema, path: &Path<'_>) -> (f64, Option<FieldError>) {
     let mistake = out_of_range(name, whole(limit), schema, path);
     (if mistake.is_none() && value.is_i64() { limit.trunc() } else { limit }, mistake)

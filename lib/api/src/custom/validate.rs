@@ -103,7 +103,7 @@ fn check_type(value: &Value, schema: &Schema, path: &Path<'_>) -> Option<FieldEr
     (!fits).then(|| error(ErrorType::TypeInvalid, path, found.into(), detail()))
 }
 
-/// Whether a float counts as an integer. Those above `WHOLE_MAX` do not, because they are imprecise.
+/// Whether a float counts as an integer. Floats with a magnitude above `WHOLE_MAX` do not, because they are imprecise.
 fn is_whole(value: &Value) -> bool {
     value.as_f64().is_some_and(|number| number.fract() == 0.0 && number.abs() <= WHOLE_MAX)
 }
@@ -302,7 +302,7 @@ mod tests {
         {
             let found =
                 validate(&json!({"a": value}), None, &Schema::parse(&json!({"properties": {"a": {"multipleOf": factor}}})));
-            assert_eq!(found.is_empty(), fits, "{value} of {factor}");
+            assert_eq!(found.is_empty(), fits, "{value} with multipleOf {factor}");
         }
         let list =
             json!({"type": "array", "items": {"type": "string"}, "minItems": 2, "maxItems": 2, "x-kubernetes-list-type": "set"});

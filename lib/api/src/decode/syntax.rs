@@ -2,7 +2,7 @@
 
 use serde_json::error::Category;
 
-/// Translates a syntax error to Go's message. Other errors keep serde's.
+/// Translates a syntax error to Go's message. Other errors keep serde's message.
 #[must_use]
 pub fn go_syntax_error(error: &serde_json::Error, body: &[u8]) -> String {
     let text = error.to_string();

@@ -194,7 +194,11 @@ fn values_are_normalized_to_their_served_form() {
     let lease = clean("Lease", &json!({"spec": {"renewTime": "2026-01-02T03:04:05.678Z"}}));
     assert_eq!(lease["spec"]["renewTime"], "2026-01-02T03:04:05.678000Z");
     for kind in ["Lease", "Node"] {
-        assert_eq!(clean(kind, &json!({"metadata": {"name": "a"}}))["spec"], json!({}), "who reads it may look inside");
+        assert_eq!(
+            clean(kind, &json!({"metadata": {"name": "a"}}))["spec"],
+            json!({}),
+            "an absent spec is decoded as an empty object"
+        );
     }
     let claim = clean("ResourceClaim", &json!({"status": {"allocation": {}}}));
     assert_eq!(claim["status"]["allocation"], json!({"devices": {}}));
@@ -223,7 +227,11 @@ fn normalization_is_idempotent() {
 fn converter_dialect_truncates_int32_and_wraps_base64_errors() {
     let walked = |kind: &str, object: Value| walk_value(object, expected(kind).type_, Dialect::Converter);
     let (pod, findings) = walked("Pod", json!({"spec": {"priority": 2_147_483_648_i64}}));
-    assert_eq!((&pod["spec"]["priority"], findings.error), (&json!(i32::MIN), None), "cut off, for validation to refuse");
+    assert_eq!(
+        (&pod["spec"]["priority"], findings.error),
+        (&json!(i32::MIN), None),
+        "the value is truncated to 32 bits without a decoding error"
+    );
     let (_, findings) = walked("Secret", json!({"data": {"a": "%"}}));
     assert_eq!(findings.error.unwrap(), "error decoding from json: illegal base64 data at input byte 0");
 }

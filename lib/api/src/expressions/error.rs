@@ -12,7 +12,7 @@ use crate::{
 #[error("{message}")]
 pub struct CompileError {
     message: String,
-    /// kube-apiserver reports errors that it finds only when instantiating the program as internal errors.
+    /// Whether the error occurred while instantiating the program. kube-apiserver reports such errors as internal errors.
     is_internal: bool,
 }
 
@@ -28,7 +28,7 @@ impl CompileError {
     }
 }
 
-/// Compiles an expression whose result type `check_type` accepts.
+/// Compiles an expression and validates its result type with `check_type`.
 pub fn compile(
     source: &str,
     environment: &Environment,

@@ -134,7 +134,7 @@ fn is_request(text: &str) -> bool {
     })
 }
 
-/// Through `/approval` only the conditions change.
+/// Prepares an update through `/approval`: restores the spec and every status field except the conditions.
 fn approve(_part: &str, new: &mut Value, old: &Value) {
     let conditions = new.at("/status/conditions").cloned();
     keep(new, old, "spec");
@@ -313,7 +313,11 @@ mod tests {
         let old = with(
             json!([{"type": "Approved", "status": "True", "reason": "Theirs", "lastUpdateTime": NOW, "lastTransitionTime": NOW}]),
         );
-        assert_eq!(update(json!([approved]), &old), (old["status"]["conditions"][0].clone(), vec![]), "it stays as it was made");
+        assert_eq!(
+            update(json!([approved]), &old),
+            (old["status"]["conditions"][0].clone(), vec![]),
+            "the stored Approved condition is preserved"
+        );
         let (failed, errors) = update(json!([{"type": "Failed", "status": "True"}]), &with(json!([])));
         assert_eq!((&failed["lastUpdateTime"], &failed["lastTransitionTime"], errors), (&json!(NOW), &json!(NOW), vec![]));
     }

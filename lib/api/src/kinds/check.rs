@@ -331,7 +331,8 @@ impl<'a> At<'a> {
         }
     }
 
-    /// Checks that a selector requirement has values exactly if its operator takes them. Returns false for an unknown operator.
+    /// Checks that a selector requirement has values if and only if its operator takes them. Returns false for an unknown
+    /// operator.
     pub fn operands(&self, errors: &mut Errors) -> bool {
         let values = self.get("values");
         match self.get("operator").text() {
@@ -383,7 +384,7 @@ pub fn same_spec_but(new: &Value, old: &Value, fields: &[&str]) -> bool {
     rest(new) == rest(old)
 }
 
-/// Whether a condition of that type is true.
+/// Whether the object has a condition of type `type_` with status `True`.
 #[must_use]
 pub fn has_condition(object: &Value, type_: &str) -> bool {
     super::common::items(object, "/status/conditions")

@@ -230,7 +230,11 @@ mod tests {
             let errors: Vec<_> = EndpointSliceStrategy.validate(&slice).iter().map(ToString::to_string).collect();
             let wanted: Vec<_> = wanted.map(|wanted| format!("endpoints[0].addresses{wanted}")).into_iter().collect();
             assert_eq!(errors, wanted);
-            assert_eq!(EndpointSliceStrategy.validate_update(&slice, &slice), vec![], "it was so before");
+            assert_eq!(
+                EndpointSliceStrategy.validate_update(&slice, &slice),
+                vec![],
+                "errors in unchanged endpoints are tolerated"
+            );
         }
     }
 

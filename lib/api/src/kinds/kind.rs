@@ -22,7 +22,7 @@ pub struct Kind {
     pub status: bool,
     /// Metadata that a status update may not change.
     pub status_keeps: &'static [&'static str],
-    /// Whether `metadata.generation` counts changes.
+    /// Whether `metadata.generation` is incremented when the object changes.
     pub generation: bool,
     /// Validates an object name and returns the error messages.
     pub name: fn(&str) -> Vec<String>,

@@ -309,6 +309,6 @@ mod tests {
         let odd = json!({"metadata": {"name": "a"}, "spec": both("10.0.0.1/24")});
         let wanted = "spec.podCIDRs[0]: Invalid value: \"10.0.0.1/24\": must not have bits set beyond the prefix length";
         assert_eq!(NodeStrategy.validate(&odd)[0].to_string(), wanted);
-        assert_eq!(NodeStrategy.validate_update(&odd, &odd), vec![], "what a node has already may stay");
+        assert_eq!(NodeStrategy.validate_update(&odd, &odd), vec![], "an unchanged invalid pod CIDR is tolerated");
     }
 }

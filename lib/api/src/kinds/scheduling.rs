@@ -12,7 +12,7 @@ use crate::object::{meta, text};
 /// Maximum value of a user-defined PriorityClass.
 const USER_VALUE_MAX: i64 = 1_000_000_000;
 const SYSTEM_PREFIX: &str = "system-";
-/// Classes that every cluster has, and their values.
+/// The built-in system PriorityClasses and their values.
 const SYSTEM: [(&str, i64); 2] = [("system-node-critical", 2_000_001_000), ("system-cluster-critical", 2_000_000_000)];
 
 /// Whether `name` is one of the built-in system PriorityClasses.

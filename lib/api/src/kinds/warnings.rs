@@ -1,7 +1,6 @@
 //! `Warning:` headers, with Kubernetes' messages, for values that are valid but deprecated or ambiguous.
 //!
-//! Each function takes an object and its previous state and returns the warnings. Those for pods and Services are next to their
-//! validation.
+//! The `of_*` functions return the warnings for one kind. Warnings for pods and Services are in the `pod` and `service` modules.
 //!
 //! <https://kubernetes.io/blog/2020/09/03/warnings/>
 
@@ -87,7 +86,7 @@ pub(super) fn check_form(at: &At<'_>, found: &mut Vec<String>) {
     }
 }
 
-/// Warns about each deprecated annotation in `old` that the object has.
+/// Warns about deprecated annotations on the object. `old` lists the deprecated keys with their notices.
 pub(super) fn old_annotations(holder: &At<'_>, old: &[(&str, &str)], found: &mut Vec<String>) {
     for (key, since) in old.iter().filter(|(key, _)| meta::annotation(holder.value, key).is_some()) {
         found.push(format!("{}[{key}]: {since}", holder.get("metadata.annotations").path));
@@ -117,7 +116,7 @@ pub(super) fn of_persistent_volume(volume: &Value, _old: Option<&Value>) -> Vec<
     for term in spec.get("nodeAffinity.required").items("nodeSelectorTerms") {
         check_node_term(&term, false, &mut found);
     }
-    // Kubernetes warns about these two sources only in pods.
+    // Kubernetes warns about `flocker` and `quobyte` only in pods.
     let told = OLD_VOLUMES.iter().filter(|(source, ..)| !matches!(*source, "flocker" | "quobyte"));
     for (_, shown, since) in told.filter(|(source, ..)| spec.get(source).is_set()) {
         found.push(format!("{}: {since}", spec.get(shown).path));

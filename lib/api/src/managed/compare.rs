@@ -207,7 +207,8 @@ fn merge_members(node: Node<'_>, live: Option<&Map<String, Value>>, config: Opti
     Value::Object(merged)
 }
 
-/// Merges two lists in the configuration's order. A live-only item stays ahead of the shared item that it preceded.
+/// Merges two lists in the configuration's order. An item that is only in the live list keeps its position before the next item
+/// that is in both lists.
 fn merge_items(list: &dyn ListShape, live: &[Value], config: &[Value]) -> Vec<Value> {
     let named = |items: &[Value]| -> Vec<Option<Step<'static>>> { items.iter().map(|item| item_step(list, item).ok()).collect() };
     let (live_steps, config_steps) = (named(live), named(config));

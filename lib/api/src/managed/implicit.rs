@@ -19,8 +19,8 @@ use crate::{
 pub struct ImplicitFields {
     /// Granular structs, lists and maps, whose children are owned individually.
     containers: FieldSet,
-    /// Atomic values, which are unowned while they have their zero value: the JSON pointer, the field, and whether the zero value
-    /// is null. If it is, an empty value counts as explicitly set.
+    /// Atomic fields, which are unowned while they have their zero value. Each tuple holds the JSON pointer, the field's path as
+    /// a set, and whether the zero value is null. If the zero value is null, an empty value counts as explicitly set.
     values: Vec<(String, FieldSet, bool)>,
 }
 

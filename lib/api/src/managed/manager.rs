@@ -57,7 +57,7 @@ pub(super) fn validate_names(object: &Value) -> Vec<FieldError> {
     mistakes.take(TOLD_MAX).collect()
 }
 
-/// Letters, marks, numbers, punctuation, symbols and the space.
+/// Whether the character is a letter, mark, number, punctuation, symbol or the ASCII space.
 fn is_printable(letter: char) -> bool {
     let other_space = letter.is_whitespace() && letter != ' ';
     let unassigned_or_format = matches!(letter, '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}' | '\u{e000}'..='\u{f8ff}');

@@ -74,6 +74,6 @@ mod tests {
         }
         let owned = Owned::of(schema::find("io.k8s.api.certificates.v1.CertificateSigningRequest").unwrap());
         let request = json!({"spec": {"extra": {"a": ["b"]}}});
-        assert_eq!(mutate(&owned, &json!({"spec": {}}), &request), Ok(request), "keys of a map are no fields");
+        assert_eq!(mutate(&owned, &json!({"spec": {}}), &request), Ok(request), "map entries are not checked for atomic values");
     }
 }

@@ -1,4 +1,5 @@
-//! Managed fields of a `Scale`: its managers are those of the parent object's replicas field.
+//! Managed fields of the `scale` subresource. Ownership of its `spec.replicas` mirrors ownership of the parent object's replicas
+//! field.
 
 use serde_json::Value;
 

@@ -36,7 +36,7 @@ pub enum Kind<'s> {
 #[derive(Clone, Copy)]
 pub struct Node<'s> {
     pub kind: Kind<'s>,
-    /// Whether it is owned as a whole: `x-kubernetes-map-type: atomic`.
+    /// Whether the value is owned as a whole: `x-kubernetes-map-type: atomic`.
     pub atomic: bool,
 }
 

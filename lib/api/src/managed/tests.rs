@@ -128,7 +128,7 @@ fn oldest_update_entries_are_merged_above_the_limit() {
 }
 
 #[test]
-fn submitted_managers_keep_fields_that_create_does_not_set() {
+fn create_keeps_submitted_managed_fields_for_fields_it_does_not_set() {
     let mut object = deployment(json!({"replicas": 3}));
     object["status"] = json!({"replicas": 3});
     let brought = |manager: &str, fields: Value| json!({"manager": manager, "operation": "Update", "apiVersion": "apps/v1", "fieldsType": "FieldsV1", "fieldsV1": fields});
@@ -234,7 +234,7 @@ fn list_items_are_identified_by_defaulted_keys() {
     );
 }
 
-/// Requiring a name is left to validation.
+/// Apply accepts a list item without a name. Validation rejects the item later if the name is required.
 #[test]
 fn missing_name_key_defaults_to_empty_string() {
     let nameless = applied(None, &containers(json!([{"image": "a"}])), "one", 1, false).unwrap();
@@ -389,11 +389,15 @@ mod versions {
         assert_eq!(refused.code, 409);
         assert!(refused.message.contains(".spec.targetCPUUtilizationPercentage"), "{}", refused.message);
         let same = apply_in("v2", Some(&live), "two", &v2(50), false).unwrap();
-        assert_eq!(owners(&same).len(), 2, "what is wished for twice has two owners");
+        assert_eq!(owners(&same).len(), 2, "managers that apply the same value share ownership");
         let forced = apply_in("v2", Some(&live), "two", &v2(60), true).unwrap();
         assert_eq!(utilization(&forced), 60);
         let owners = owners(&forced);
-        assert_eq!(owners[0].1, json!({"f:spec": {"f:maxReplicas": {}, "f:scaleTargetRef": {}}}), "one has lost it");
+        assert_eq!(
+            owners[0].1,
+            json!({"f:spec": {"f:maxReplicas": {}, "f:scaleTargetRef": {}}}),
+            "the first manager loses ownership of the CPU target"
+        );
         assert_eq!(owners[1].1, json!({"f:spec": {"f:metrics": {}}}));
     }
 

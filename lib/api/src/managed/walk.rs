@@ -93,8 +93,8 @@ pub fn with_named(node: Node<'_>, set: &FieldSet) -> FieldSet {
     set.with_named(Some(node), &|node, element| (is_field(node, element), node.and_then(|node| node_below(node, element))))
 }
 
-/// Updates a set recorded under an older schema: ownership of part of a value that has become atomic turns into ownership of all
-/// of it.
+/// Updates a field set that was recorded under an older schema. If a value has become atomic, a manager that owned part of the
+/// value becomes an owner of the whole value.
 pub fn close_wholes(node: Node<'_>, set: &mut FieldSet) {
     let is_whole = |node: Node<'_>| match node.kind {
         Kind::List(_) => node.granular_list().is_none(),

@@ -67,8 +67,8 @@ pub fn before_update(new: &mut Value, old: &Value) {
     }
 }
 
-/// Increments the generation if anything outside the metadata changed, or if the metadata field `counted` did. For a kind with a
-/// status subresource, the old status has already been restored.
+/// Increments the generation if any field outside the metadata changed, or if the metadata field named by `counted` changed. For
+/// a kind with a status subresource, the caller has already restored the old status.
 pub fn count_generation(new: &mut Value, old: &Value, counted: Option<&str>) {
     let members =
         |object: &Value| object.as_object().map_or(0, |object| object.len() - usize::from(object.contains_key("metadata")));
@@ -124,7 +124,7 @@ mod tests {
         assert_eq!(moved, deleted);
         let mut begun = json!({"metadata": {"deletionTimestamp": "y"}});
         before_update(&mut begun, &json!({"metadata": {}}));
-        assert_eq!(begun["metadata"]["deletionTimestamp"], "y", "for validation to refuse");
+        assert_eq!(begun["metadata"]["deletionTimestamp"], "y", "a new deletionTimestamp is kept so that validation rejects it");
         let counted = |new: &Value, old: &Value, field: Option<&str>| {
             let mut new = new.clone();
             count_generation(&mut new, old, field);
@@ -134,11 +134,15 @@ mod tests {
         let labelled = json!({"metadata": {"labels": {"a": "b"}}, "spec": 1});
         assert_eq!(counted(&labelled, &old, None), Some(json!(3)));
         let with_status = json!({"metadata": {}, "spec": 1, "status": 2});
-        assert_eq!(counted(&with_status, &old, None), Some(json!(4)), "a status without a subresource counts");
+        assert_eq!(
+            counted(&with_status, &old, None),
+            Some(json!(4)),
+            "a status change increments the generation if there is no status subresource"
+        );
         assert_eq!(counted(&json!({"metadata": {}}), &old, None), Some(json!(4)));
         assert_eq!(counted(&labelled, &old, Some("annotations")), Some(json!(3)));
         assert_eq!(counted(&labelled, &old, Some("labels")), Some(json!(4)));
         let uncounted = json!({"metadata": {}, "spec": 1});
-        assert_eq!(counted(&labelled, &uncounted, None), None, "where nothing was counted yet nothing is");
+        assert_eq!(counted(&labelled, &uncounted, None), None, "a metadata-only change leaves an absent generation unset");
     }
 }

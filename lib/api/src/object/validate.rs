@@ -13,7 +13,7 @@ use crate::strategy::Strategy;
 const ANNOTATIONS_BYTES_MAX: usize = 256 * 1024;
 /// Maximum number of multiple-controller errors. Each quotes all owner references, so it can be as large as the object.
 const CONTROLLERS_TOLD_MAX: usize = 10;
-/// API groups that do not require domain-qualified finalizers. CRDs have an unqualified one.
+/// API groups that do not require domain-qualified finalizers. For example, the CRD cleanup finalizer has no domain prefix.
 const WITHOUT_DOMAINS: [&str; 4] =
     ["admissionregistration.k8s.io", "apiextensions.k8s.io", "apiregistration.k8s.io", "coordination.k8s.io"];
 /// Built-in finalizers, which need no domain prefix.

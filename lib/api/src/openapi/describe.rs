@@ -75,7 +75,7 @@ mod tests {
         assert!(others.is_empty(), "{others:?}");
     }
 
-    /// `kubectl explain` prints the description of a field directly above that of its type.
+    /// `kubectl explain` prints a field's description directly above the description of the field's type.
     #[test]
     fn field_descriptions_do_not_repeat_type_descriptions() {
         let sentences = |text: Option<&'static str>| text.into_iter().flat_map(|text| text.trim_end_matches('.').split(". "));

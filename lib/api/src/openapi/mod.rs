@@ -1,7 +1,7 @@
-//! OpenAPI documents, which kubectl reads to explain fields, to discover server capabilities and to learn how lists merge.
+//! OpenAPI documents, which kubectl reads to explain fields, to discover server capabilities and to determine how lists merge.
 //!
 //! They are generated on request from the registry and the schema table. OpenAPI v3 has one document for each group version, and
-//! v2 has a single document. Field descriptions are Kontiki's own and cover only what users look up.
+//! v2 has a single document. Field descriptions are written for Kontiki, not copied from Kubernetes.
 //!
 //! <https://kubernetes.io/docs/concepts/overview/kubernetes-api/#openapi-interface-definition>
 
@@ -31,7 +31,7 @@ pub fn index<'a>(documents: impl IntoIterator<Item = (&'a str, &'a str, &'a str)
     json!({ "paths": documents.into_iter().map(entry).collect::<Map<_, _>>() })
 }
 
-/// `/openapi/v3/api/VERSION` and `/openapi/v3/apis/GROUP/VERSION`; `None` if it is not served.
+/// `/openapi/v3/api/VERSION` and `/openapi/v3/apis/GROUP/VERSION`. Returns `None` if the group version is not served.
 #[must_use]
 pub fn document(custom: &[&'static Resource], group: &str, version: &str) -> Option<Value> {
     let mut served: Vec<&Resource> = registry::with_custom(custom);
@@ -54,7 +54,7 @@ pub fn document(custom: &[&'static Resource], group: &str, version: &str) -> Opt
     }))
 }
 
-/// `/openapi/v2`: everything, as a Swagger 2.0 document.
+/// `/openapi/v2`: all served resources in one Swagger 2.0 document.
 #[must_use]
 pub fn document_v2(custom: &[&'static Resource]) -> Value {
     let served: Vec<&Resource> = registry::with_custom(custom);

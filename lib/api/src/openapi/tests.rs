@@ -1,4 +1,4 @@
-//! Rendered documents compared with those of a v1.36 server.
+//! Compares the generated OpenAPI documents with the documents of a Kubernetes v1.36 server.
 #![allow(clippy::unwrap_used)]
 use super::*;
 use crate::reference;

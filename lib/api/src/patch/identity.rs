@@ -38,7 +38,8 @@ pub(super) fn check(patched: &mut Value, object: &Value) -> Result<(), Status> {
     }
     let ([version, kind], [own_version, own_kind]) = (type_of(patched), type_of(object));
     if version.is_empty() && !own_version.is_empty() {
-        // Without a version, Kubernetes decodes an object that has no name and reports that instead.
+        // If `apiVersion` is missing, Kubernetes decodes an object without a name, so its error is about the name rather than the
+        // version.
         return Err(nameless(meta::name(object)));
     }
     if (version, kind) == (own_version, own_kind) {

@@ -121,7 +121,8 @@ fn fails_test(document: &Value, operation: &PatchOperation) -> bool {
     document.pointer(parent).is_some()
 }
 
-/// Tracks the work that the size of the patch does not bound.
+/// Counts the bytes copied and items moved by a patch. These need their own limits, because a small patch can cause a lot of
+/// either.
 #[derive(Default)]
 struct Work {
     copied_bytes: usize,
@@ -195,8 +196,8 @@ fn read<'a>(document: &'a mut Value, path: &str) -> Option<&'a Value> {
     }
 }
 
-/// Whether placing `value` at `path` stays within the depth limit. Traverses the whole value on every move and charges that to
-/// `work`.
+/// Whether placing `value` at `path` stays within the depth limit. The check traverses the whole value, so each nested value is
+/// added to `work.moved_items`.
 fn is_within_depth(path: &str, value: &Value, work: &mut Work) -> bool {
     fn fits(value: &Value, levels: usize, work: &mut Work) -> bool {
         work.moved_items += 1;

@@ -90,7 +90,8 @@ pub fn apply(
         }
     };
     let (mut patched, findings) = walk_changes(patched, object, type_, dialect);
-    // Errors quote a strategic merge patch itself. For other patch types they quote the result, which is recomputed here.
+    // The error for a strategic merge patch quotes the patch. The errors for other patch types quote the patched object, which is
+    // recomputed here.
     let refused = |error: String| match &shown {
         Some(patch) => refuse(&go::print(patch), error),
         None => match apply_untyped(patch_type, object, body) {

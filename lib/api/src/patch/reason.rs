@@ -1,4 +1,5 @@
-//! Error messages for failed JSON patch operations, matching those that webhook and policy authors know from Kubernetes.
+//! Error messages for failed JSON patch operations. They match Kubernetes' messages, which webhook and policy authors are
+//! familiar with.
 
 use json_patch::PatchOperation;
 use serde_json::Value;

@@ -37,21 +37,22 @@ enum MergeError {
 
 type Merged<T> = Result<T, MergeError>;
 
-/// Tracks the work that the sizes of the patch and the object do not bound.
+/// Counts the cost of merging the same list item repeatedly. The size limits of the patch and the object do not bound this cost.
 #[derive(Default)]
 struct Work {
     merged_again: usize,
 }
 
 impl Work {
-    /// Charges for an item whose merge key already appeared in the patch.
+    /// Adds the item's size to the cost, and fails above `MERGED_AGAIN_MAX`. Called when the item's merge key already appeared in
+    /// the patch.
     fn merge_again(&mut self, item: &Value) -> Merged<()> {
         self.merged_again += size(item);
         if self.merged_again > MERGED_AGAIN_MAX { Err(MergeError::TooMuch) } else { Ok(()) }
     }
 }
 
-/// Counts the nested values. A long string counts as several.
+/// Counts a value and all values nested in it. Every 64 bytes of a string or key count as one more value.
 fn size(value: &Value) -> usize {
     const BYTES_A_VALUE: usize = 64;
     1 + match value {
@@ -215,7 +216,7 @@ fn unknown_directive(directive: &Value, patch: &Map<String, Value>) -> MergeErro
     MergeError::Other(format!("unknown patch type: {} in map: {map}", go::print(directive)))
 }
 
-/// Applies `$retainKeys`: removes unlisted keys from the object, and rejects a patch that sets any.
+/// Applies `$retainKeys`: removes unlisted keys from the object, and rejects a patch that sets an unlisted key.
 fn retain_keys(original: &mut Map<String, Value>, patch: &mut Map<String, Value>) -> Merged<()> {
     let Some(directive) = patch.remove(RETAIN_KEYS) else { return Ok(()) };
     let malformed = || MergeError::Malformed("invalid patch format of retainKeys");

@@ -60,7 +60,7 @@ fn merged_list_order_matches_kubernetes() {
 }
 
 #[test]
-fn directives_delete_and_replace() {
+fn patch_directive_deletes_or_replaces_list_items_and_maps() {
     for (patch, expected) in [
         (json!({"containers": [{"$patch": "delete", "name": "a"}]}), named("b")),
         (json!({"containers": [{"$patch": "replace"}, {"name": "z"}]}), json!([{"name": "z"}])),
@@ -133,7 +133,7 @@ fn retain_keys_removes_unlisted_keys() {
 }
 
 #[test]
-fn maps_merge_and_null_removes() {
+fn maps_are_merged_and_null_deletes_a_key() {
     let server = json!({"kind": "Pod", "metadata": {"labels": {"a": "1", "b": "2"}}});
     for patch_type in [PatchType::Strategic, PatchType::Merge] {
         let merged = patched(patch_type, &server, &json!({"metadata": {"labels": {"a": null, "c": "3"}}})).unwrap();
@@ -330,7 +330,7 @@ proptest! {
 
     /// A strategic merge patch that sets only scalars and maps is equivalent to a JSON merge patch.
     #[test]
-    fn without_lists_strategic_and_merge_agree(a in "[a-z]{0,3}", b in proptest::option::of("[a-z]{0,3}")) {
+    fn strategic_patch_without_lists_equals_json_merge_patch(a in "[a-z]{0,3}", b in proptest::option::of("[a-z]{0,3}")) {
         let server = json!({"kind": "Pod", "metadata": {"labels": {"a": "1", "b": "1"}}});
         let patch = json!({"metadata": {"labels": {"a": a, "b": b}, "name": "n"}});
         prop_assert_eq!(patched(PatchType::Strategic, &server, &patch).unwrap(), patched(PatchType::Merge, &server, &patch).unwrap());

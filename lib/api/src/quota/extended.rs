@@ -1,4 +1,5 @@
-//! Counts ResourceClaims as extended resources too, except for what is already charged to the pod that they were created for.
+//! Counts the devices of ResourceClaims against extended resource quotas. If a claim was created for a pod, the usage that is
+//! already charged to that pod is not counted again.
 //!
 //! <https://kubernetes.io/docs/concepts/policy/resource-quotas/#quota-for-extended-resources>
 

@@ -1,4 +1,4 @@
-//! Limited resources: those that the cluster administrator allows to be consumed only if a quota covers them.
+//! Limited resources: resources that the cluster administrator allows objects to consume only if a quota covers them.
 //!
 //! <https://kubernetes.io/docs/concepts/policy/resource-quotas/#limit-priority-class-consumption-by-default>
 
@@ -107,7 +107,7 @@ mod tests {
         assert_eq!(check(&pods, &pod, &Value::Null, &[quota(json!({"pods": "1"}))]), refused("count/pods"));
         let both = [quota(json!({"pods": "1"})), quota(json!({"count/pods": "1"}))];
         assert_eq!(check(&pods, &pod, &Value::Null, &both), Ok(()));
-        assert_eq!(check(&pods, &pod, &pod, &[]), Ok(()), "what is there uses no more");
+        assert_eq!(check(&pods, &pod, &pod, &[]), Ok(()), "an update that adds no usage needs no quota");
         assert_eq!(check(&limited(json!({"resource": "services", "matchContains": ["pods"]})), &pod, &Value::Null, &[]), Ok(()));
     }
 

@@ -46,7 +46,7 @@ impl fmt::Display for Amount {
 pub struct List(pub BTreeMap<String, Amount>);
 
 impl List {
-    /// Reads a map of quantities; anything else is empty.
+    /// Parses a JSON map of quantities. Returns an empty list if the value is not a map.
     #[must_use]
     pub fn parse(value: Option<&Value>) -> Self {
         let entries = value.and_then(Value::as_object).into_iter().flatten();

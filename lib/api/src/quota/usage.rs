@@ -150,7 +150,8 @@ fn missing(pod: &Value, name: &str) -> Option<String> {
     (!names.is_empty()).then(|| format!("{name} for: {}", names.join(",")))
 }
 
-/// Whether a pod counts against quota. It does not once it is terminal or its deletion grace period has expired.
+/// Whether a pod counts against quota. A pod stops counting once it is in a terminal phase or its deletion grace period has
+/// expired.
 #[must_use]
 pub fn is_charged(pod: &Value, now: Timestamp) -> bool {
     if matches!(text(pod, "/status/phase"), "Failed" | "Succeeded") {
@@ -159,7 +160,7 @@ pub fn is_charged(pod: &Value, now: Timestamp) -> bool {
     let deleted = meta::text(pod, "deletionTimestamp").parse::<Timestamp>();
     let grace = meta::get(pod, "deletionGracePeriodSeconds").and_then(Value::as_i64);
     match (deleted, grace) {
-        // A deadline that overflows has not passed.
+        // If computing the deadline overflows, treat the grace period as not expired.
         (Ok(deleted), Some(grace)) => !deleted.checked_add(SignedDuration::from_secs(grace)).is_ok_and(|end| now > end),
         _ => true,
     }
@@ -188,7 +189,8 @@ fn add_pod(list: &mut List, pod: &Value) {
     }
 }
 
-/// Whether a resource has a binary suffix at pod level, or else in the first container that specifies it.
+/// Whether the resource's quantity is written with a binary suffix. Uses the pod-level value if there is one, otherwise the value
+/// of the first container that specifies the resource.
 #[must_use]
 pub fn is_binary(spec: &Value, field: &str, name: &str) -> bool {
     let lists = ["containers", "initContainers"].into_iter();
@@ -226,7 +228,7 @@ fn add_claim(list: &mut List, claim: &Value) {
     let Some(asked) = claim.at("/spec/resources/requests/storage").map(Amount::parse) else { return };
     let allocated = claim.at("/status/allocatedResources/storage").map(Amount::parse).unwrap_or_default();
     let most = if allocated.quantity > asked.quantity { allocated } else { asked };
-    // Whole bytes only.
+    // Round up to whole bytes.
     add("requests.storage", Amount { quantity: crate::quantity::Quantity::from_whole(most.quantity.whole()), ..most });
 }
 

@@ -68,7 +68,7 @@ impl Entry {
 const ALL: &[&str] = &["all"];
 const EXTENSIONS: &[&str] = &["api-extensions"];
 
-/// All built-in resources: the stored ones, ComponentStatus (computed per request) and reviews.
+/// All built-in resources: stored resources, ComponentStatus (computed per request) and reviews.
 pub(super) const ENTRIES: &[Entry] = &[
     plain(r::COMPONENT_STATUSES).short(&["cs"]).verbs(&["get", "list"]),
     plain(r::CONFIG_MAPS).short(&["cm"]),

@@ -35,7 +35,8 @@ const ALIKE: [(&str, &[&str]); 13] = [
     ("storage.k8s.io", &["v1alpha1", "v1beta1"]),
 ];
 
-/// A label that no pod has. It lets a PDB selector match all pods, or none, where an empty selector means the opposite.
+/// A label key that no pod has. A PDB selector on it matches no pods (`Exists`) or all pods (`DoesNotExist`). It is needed
+/// because an empty selector has opposite meanings in v1beta1 and v1.
 const NO_POD_HAS: &str = "pdb.kubernetes.io/deprecated-v1beta1-empty-selector-match";
 
 impl Resource {
@@ -100,7 +101,7 @@ fn select_as_before(budget: &mut Value) {
     }
 }
 
-/// Copies `dataSource` to `dataSourceRef` in a PVC that predates the latter.
+/// Copies `dataSource` to `dataSourceRef` in a PVC that was stored before the `dataSourceRef` field existed.
 fn name_source_twice(claim: &mut Value) {
     let Some(spec) = claim.get_mut("spec").and_then(Value::as_object_mut) else { return };
     if let Some(source) = spec.get("dataSource").filter(|_| !spec.contains_key("dataSourceRef")).cloned() {

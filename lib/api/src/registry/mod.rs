@@ -1,8 +1,8 @@
 //! The registry: one entry for each resource that the API serves.
 //!
-//! Discovery, OpenAPI, the router, the gRPC service and tables are all derived from this list. A new kind needs one line here, a
-//! strategy in `kinds/` and its types in the schema table. Verbs, short names and categories are those of v1.36, and a test
-//! compares them with its discovery documents.
+//! Discovery, OpenAPI, the router, the gRPC service and tables are all derived from this list. A new kind needs one line in
+//! `entries.rs`, a strategy in `kinds/` and its types in the schema table. Verbs, short names and categories match Kubernetes
+//! v1.36, and a test compares them with the v1.36 discovery documents.
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
@@ -45,13 +45,13 @@ pub struct Resource {
     pub verbs: &'static [&'static str],
     /// Subresources, sorted by name.
     pub subresources: &'static [Subresource],
-    /// Behaviour of the kind.
+    /// Kind-specific behavior, such as defaulting and validation.
     pub strategy: &'static dyn Strategy,
-    /// Prefix of its objects' keys in the store, with a slash at the end.
+    /// Key prefix of this resource's objects in the store, with a trailing slash.
     pub prefix: String,
     /// The storage version. Equal to `key` unless another version is stored.
     pub stored_as: ResourceKey,
-    /// Conversion to and from the storage version, if that differs.
+    /// Conversion to and from the storage version. `None` if this is the storage version.
     pub conversion: Option<&'static dyn Conversion>,
     /// Schema type of the objects. Resolved lazily, because not every process needs the schema table.
     pub(crate) type_: OnceLock<Option<&'static Type>>,
@@ -63,7 +63,7 @@ impl fmt::Debug for Resource {
     }
 }
 
-/// A part of an object, or an action on it, with a path of its own.
+/// A subresource, such as `status` or `exec`: a part of an object, or an action on it, that has its own URL path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Subresource {
     /// Last segment of the path, such as `status`.
@@ -153,7 +153,7 @@ pub fn group_versions() -> Vec<(&'static str, &'static str)> {
     group_versions_of(&with_custom(&[]))
 }
 
-/// Group versions of a list, in its order.
+/// Returns the group versions of `resources` in order, without consecutive duplicates.
 #[must_use]
 pub fn group_versions_of(resources: &[&'static Resource]) -> Vec<(&'static str, &'static str)> {
     let mut list: Vec<_> = resources.iter().map(|resource| (resource.key.group, resource.key.version)).collect();
@@ -314,7 +314,7 @@ impl Resource {
         self.subresources.iter().find(|part| part.name == name)
     }
 
-    /// An object of this resource as protobuf; `None` for a custom one.
+    /// Encodes an object of this resource as protobuf. Returns `None` for a custom resource.
     #[must_use]
     pub fn protobuf(&self, object: &Encoded) -> Option<Enveloped> {
         protobuf::encode::object(&self.key.api_version(), self.key.kind, self.type_()?, &object.line())

@@ -1,9 +1,9 @@
 //! The key prefix and storage version of each resource.
 //!
 //! Several served resources can share one stored object: Events in the core group and in `events.k8s.io`, and
-//! HorizontalPodAutoscalers in v1 and v2. The store, the cache, validation and columns use only the stored resource; the others
-//! differ in how they are decoded, defaulted and presented. The prefixes are those of kube-apiserver, so that a cluster can
-//! migrate to Kontiki and back.
+//! HorizontalPodAutoscalers in v1 and v2. The store, the cache, validation and table columns use only the storage version. The
+//! other versions differ in how they are decoded, defaulted and presented. The key prefixes match kube-apiserver's, so that a
+//! cluster can migrate to Kontiki and back.
 
 use crate::conversion::{self, Conversion};
 use crate::resources::{self, ResourceKey};
@@ -34,7 +34,7 @@ pub(super) fn prefix(key: &ResourceKey) -> String {
         ("", "nodes") => "minions",
         ("", "services") => "services/specs",
         ("networking.k8s.io", "ingresses") => "ingress",
-        // These are separate servers within kube-apiserver, and their keys include the group.
+        // These groups are handled by separate servers within kube-apiserver, which include the group in their keys.
         ("apiextensions.k8s.io" | "apiregistration.k8s.io", plural) => return format!("/registry/{}/{plural}/", key.group),
         (_, plural) => plural,
     };

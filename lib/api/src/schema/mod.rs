@@ -1,8 +1,8 @@
 //! The schema table: every type of the served kinds, with its fields, their shapes and how lists merge.
 //!
-//! The data is that of v1.36 and is in the `kubernetes-1.36` directory, with one file per package and one line per field. It is
-//! parsed on first use into a compact static table that drives unknown-field checks, pruning, strategic merge, protobuf and
-//! OpenAPI. This is the only place where the types are defined.
+//! The data describes Kubernetes v1.36 and is stored in the `kubernetes-1.36` directory, with one file per package and one line
+//! per field. It is parsed on first use into a compact static table that drives unknown-field checks, pruning, strategic merge,
+//! protobuf and OpenAPI. This is the only place where the types are defined.
 
 use std::sync::LazyLock;
 
@@ -92,8 +92,8 @@ pub struct Field {
 }
 
 impl Field {
-    /// Returns the object type of a union field. In a CRD schema, such a field holds either a schema or a list of schemas, a
-    /// boolean or a list of strings.
+    /// Returns the `JSONSchemaProps` type if this is a union field of a CRD schema. Such a field holds either a schema or an
+    /// alternative, which is a list of schemas, a boolean or a list of strings.
     #[must_use]
     pub fn objects(&self) -> Option<&'static Type> {
         const SCHEMA: &str = "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSONSchemaProps";

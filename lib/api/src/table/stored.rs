@@ -1,7 +1,8 @@
 //! Tables and metadata-only lists of stored objects, as chunks that share the objects' bytes.
 //!
-//! Building a row requires decoding its object, so a row can be cached and records how long it stays valid. Cells depend only on
-//! the object, the columns and the time, and an age that is printed the same at two instants is also the same between them.
+//! Building a row requires decoding its object, so rows are cacheable and record how long they stay valid. Cells depend only on
+//! the object, the columns and the time. If a row has the same cells now and at a later time, it is valid for the whole interval,
+//! because ages only increase.
 
 use std::{ops::RangeInclusive, sync::Arc};
 

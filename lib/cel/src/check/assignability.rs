@@ -1,7 +1,7 @@
 //! Type assignability and overload resolution.
 //!
-//! Given argument types, determines whether a signature accepts them and what the result type is. Type parameters of signatures,
-//! and types that an expression leaves open, bind to the first type that they meet.
+//! Given argument types, determines whether a signature accepts them and what the result type is. A signature's type parameters,
+//! and unbound types such as the item type of `[]`, are bound to the first type that they are unified with.
 
 use crate::{
     signatures::{self, Signature},
@@ -119,7 +119,7 @@ fn apply(signature: &Signature, receiver: Option<&Type>, found: &[Type]) -> Opti
     fits.then(|| parameters.resolve(&signature.result))
 }
 
-/// Whether there is a function of that name at all.
+/// Whether a function with this name exists, regardless of argument types.
 pub fn is_known(function: &str) -> bool {
     COMPARISONS.contains(&function) || !signatures::of(function).is_empty()
 }

@@ -4,12 +4,13 @@
 use super::{Extent, Found, MAKING, Place, Size};
 use crate::types::Type;
 
-/// Cost per character: in tenths for string traversal, and (below) in hundredths for a regular expression.
+/// Cost per character of traversing a string, in tenths of a cost unit. `PATTERN_HUNDREDTHS` is the cost per character of a
+/// regular expression, in hundredths.
 const LETTER_TENTHS: u64 = 1;
 const PATTERN_HUNDREDTHS: u64 = 25;
 /// Maximum size of an IP address, for the cost of CIDR comparisons.
 const ADDRESS_BYTES: u64 = 16;
-/// Assumed length of a named format's regular expression, and (below) assumed size of the format value.
+/// Assumed length of a named format's regular expression. `FORMAT_SIZE` is the assumed size of a format value in comparisons.
 const FORMAT_LETTERS: u64 = 128;
 const FORMAT_SIZE: u64 = 64;
 
@@ -166,7 +167,8 @@ pub(super) fn sorting(size: Size, by: &Type) -> (u64, Size) {
     (cost.saturating_add(MAKING[0] + 1), size.squared())
 }
 
-/// Worst-case result size of `replace`: as many of the shortest matches as fit, each with the longest replacement.
+/// Worst-case result size of `replace`. Assumes that the string is filled with matches of minimum length, and that each
+/// replacement has the maximum length.
 fn replaced(text: Size, old: Size, new: Size) -> Size {
     let most = if old.least == 0 {
         text.most.saturating_add(1).saturating_mul(new.most).saturating_add(text.most)

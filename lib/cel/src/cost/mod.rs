@@ -1,7 +1,7 @@
 //! Static estimate of the worst-case cost of an evaluation.
 //!
 //! Takes a checked expression and the maximum size of the value that it reads. Returns the cost in the units of cel-go's
-//! estimator, which Kubernetes uses to limit the validation rules of custom resources. The estimator's blind spots are
+//! estimator, which Kubernetes uses to limit the validation rules of custom resources. The inaccuracies of cel-go's estimator are
 //! reproduced, so that a rule is accepted whenever Kubernetes accepts it.
 //!
 //! <https://kubernetes.io/docs/tasks/extend-kubernetes/custom-resources/custom-resource-definitions/#resource-use-by-validation-functions>
@@ -30,7 +30,7 @@ pub struct Extent {
     pub size: u64,
     /// Fields of an object, under the names that expressions use.
     pub fields: BTreeMap<String, Extent>,
-    /// Items of a list, values of a map.
+    /// Size bounds of a list's items or a map's values.
     pub items: Option<Box<Extent>>,
     /// Whether `items` also applies to map values that are accessed by field selection (`map.key`).
     pub has_named_items: bool,

@@ -21,7 +21,7 @@ use crate::{
     value::Value,
 };
 
-/// Cost of an authorization check. The per-expression limit allows two, as in Kubernetes.
+/// Cost of an authorization check. The per-expression cost limit allows two checks, as in Kubernetes.
 const AUTHORIZATION: u64 = 350_000;
 
 type Result = std::result::Result<Value, EvalError>;

@@ -1,11 +1,11 @@
-//! An NFA matcher over code points, for regular expressions that are too large for the byte-based engine.
+//! An NFA matcher over code points, for regular expressions that are too large for the `regex` crate.
 //!
-//! That engine has a state for every possible continuation of a code point's bytes: it compiles `\p{L}{0,62}` to about ten
-//! thousand states, which takes seconds. This matcher needs 62.
+//! The `regex` crate matches bytes, so it needs states for all the UTF-8 byte sequences in a character class: it compiles
+//! `\p{L}{0,62}` to about ten thousand states, which takes seconds. This matcher needs 62.
 //!
-//! The input is an expression in the byte-based engine's syntax, which that engine has already found to be valid. A search
-//! returns whether and where it matches, leftmost-first as in RE2. Search time is bounded by the length of the text times the
-//! number of states.
+//! The input is an expression in the `regex` crate's syntax, which the crate has already validated. A search returns whether and
+//! where the expression matches, leftmost-first as in RE2. Search time is bounded by the length of the text times the number of
+//! states.
 
 mod parse;
 
@@ -277,7 +277,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nfa_matches_agree_with_the_byte_based_engine() {
+    fn nfa_matches_agree_with_the_regex_crate() {
         let texts = ["", "a", "ab", "aab", "xaaby", "AB\nab", "a1_é", "éé", "foo bar", "a.b", "abcabc", "\n", "ab ab"];
         for expression in [
             "a",

@@ -82,7 +82,7 @@ async fn external_name_services_resolve_through_their_cname() {
     let outside = ask(&resolver, "outside.n.svc.cluster.local", RecordType::A).await;
     assert_eq!(texts(&outside.answers), ["outside.n.svc.cluster.local. example.org.", "example.org. 192.0.2.1"]);
     ask(&resolver, "EXAMPLE.org", RecordType::A).await;
-    assert_eq!(*count.lock(), 1, "the second answer comes from memory");
+    assert_eq!(*count.lock(), 1, "the second query is served from the cache");
     let round = ask(&resolver, "round.n.svc.cluster.local", RecordType::A).await;
     assert!(round.answers.len() <= 1 + CHASE_MAX);
     let alias = ask(&resolver, "outside.n.svc.cluster.local", RecordType::CNAME).await;

@@ -2,8 +2,8 @@
 
 use kontiki_proto::etcdserverpb as pb;
 
-/// The revision that all members have reached, if they agree and it is at least `answered`, the highest revision returned to a
-/// client. A member that is down has `None` in `revisions`.
+/// Returns the members' common revision, if all members are at the same revision and it is at least `answered`, the highest
+/// revision returned to a client. A member that is down has `None` in `revisions`.
 pub fn agreed(revisions: &[Option<i64>], answered: i64) -> Option<i64> {
     let highest = revisions.iter().flatten().copied().max().unwrap_or(1).max(answered);
     revisions.iter().all(|revision| *revision == Some(highest)).then_some(highest)

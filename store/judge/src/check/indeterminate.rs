@@ -1,8 +1,9 @@
-//! Resolves indeterminate requests (those without a response) from the events that watchers received.
+//! Resolves indeterminate requests (requests that got no response) from the events that watchers received.
 //!
-//! These requests are the only branch points of the linearizability search, and with hundreds of them it may never finish. Each
-//! is given the response it must have had, or is dropped; the search then follows one path, with one step per request.
-//! The watch events only suggest the resolution: any order found with it is a valid order of the original history.
+//! These requests are the only branch points of the linearizability search, and with hundreds of them the search may never
+//! finish. Each request is either assigned the response that it must have had, or dropped. The search then follows one path, with
+//! one step per request. This is sound because the watch events are only a hint: any linearization of the resolved history is
+//! also a linearization of the original history.
 
 use std::collections::BTreeMap;
 
@@ -30,12 +31,13 @@ pub fn settle(history: &[Operation], truth: &Truth) -> Result<Vec<Operation>, St
             fits(writer).ok_or_else(|| format!("watchers received {events:?}, which does not match {writer:?}"))?;
             last_begin = last_begin.max(writer.begin);
         } else {
-            // Values are unique, so only deletes are ambiguous, and the earliest matching one suffices.
+            // Written values are unique, so only deletes are ambiguous, and picking the earliest matching request suffices.
             let mut free = open.iter().enumerate().filter(|(_, operation)| may_have_made(operation, events, &puts));
             let found = free.find_map(|(place, operation)| Some((place, fits(operation)?)));
             let (place, answer) = found.ok_or_else(|| format!("watchers received {events:?}, which no request caused"))?;
             let Operation { call, begin, .. } = open.remove(place);
-            // The request must follow the writers of earlier revisions. Delaying its start keeps it out of the search until then.
+            // The request must be ordered after the writers of earlier revisions. Delaying its start time keeps the search from
+            // trying it before them.
             settled.push(Operation { call, begin: begin.max(last_begin), end: Some((u64::MAX, answer)) });
         }
         model = wanted;
@@ -113,7 +115,7 @@ mod tests {
         }
     }
 
-    /// On its own, the search would try every choice of 100 out of 300 requests before failing.
+    /// Without `settle`, the linearizability search would try every choice of 100 out of 300 requests before failing.
     #[test]
     fn stale_read_is_detected_despite_hundreds_of_indeterminate_requests() {
         let mut story = Story::default();
@@ -149,9 +151,9 @@ mod tests {
         let mut story = Story::default();
         story.done(&single(Step::Put(0, 1)));
         story.answered(single(Step::Get(0)));
-        assert!(story.judged().is_err(), "never asked for");
+        assert!(story.judged().is_err(), "no request caused the write");
         story.asked(single(Step::Put(0, 1)));
-        assert!(story.judged().is_err(), "asked for afterwards");
+        assert!(story.judged().is_err(), "the request was sent after the write was observed");
     }
 
     #[test]
@@ -165,6 +167,6 @@ mod tests {
         let mut story = Story::default();
         story.answered(single(Step::Put(0, 1)));
         story.history[0].call = single(Step::Put(0, 2));
-        assert!(story.judged().is_err(), "another value");
+        assert!(story.judged().is_err(), "the event's value differs from the request's value");
     }
 }

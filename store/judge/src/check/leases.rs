@@ -12,7 +12,7 @@ pub struct Lease {
     pub ttl_ms: u64,
     /// When the last acknowledged renewal, or the grant, was sent.
     pub renewed_ms: u64,
-    /// The client revokes the lease, so it may end at any time.
+    /// Whether the client revokes the lease, in which case it may end before its TTL.
     pub revoked: bool,
 }
 

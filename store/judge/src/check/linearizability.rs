@@ -2,7 +2,7 @@
 //! which a single copy of the store returns exactly the observed responses.
 //!
 //! This is Wing and Gong's search with Lowe's memoization. Every response carries the store's revision, so the search rarely
-//! branches, and a revision that no request wrote, or that is skipped, fits no order.
+//! branches. A history has no valid order if it skips a revision or contains a revision that no request wrote.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -110,7 +110,7 @@ impl<'a> Search<'a> {
                 }
             }
         }
-        // Reads keep the revision, so they sort before writes.
+        // Reads do not increment the revision, so they sort before writes.
         if let Some((_, number, _)) = fitting.iter().filter(|(.., begin)| *begin < first_end).min() {
             return vec![Next::Answered(*number)];
         }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::history::{Answer, Call, Entry, Key, Outcome, Step};
 
-/// All keys, and the revision.
+/// The state of the store: all keys and the current revision.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Model {
     /// The last revision.

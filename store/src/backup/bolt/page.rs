@@ -195,10 +195,10 @@ impl Draft {
     }
 
     /// Appends an element; keys must be in ascending order. `says` is the child page ID in a branch, or 1 for a bucket in a leaf.
-    /// Returns the completed page if the element starts a new one.
+    /// Returns the completed page if the element starts a new page.
     ///
-    /// As in bbolt's own files, a completed page has at least two elements, so that large ones share overflow pages. A new branch
-    /// also starts with two, because bbolt assumes that minimum when it modifies the file.
+    /// As in bbolt's own files, a completed page has at least two elements, so that large elements share overflow pages. After a
+    /// split, the new branch page also starts with two elements, because bbolt assumes that minimum when it modifies the file.
     pub fn add(&mut self, says: u64, key: &[u8], value: &[u8]) -> Option<Self> {
         let bytes = HEAD + (self.elements.len() + 1) * ELEMENT + self.data.len() + key.len() + value.len();
         let full = match self.kind {
@@ -231,7 +231,7 @@ impl Draft {
     pub fn encode(&self, id: u64) -> Vec<u8> {
         let bytes = HEAD + self.elements.len() * ELEMENT + self.data.len();
         let pages = bytes.div_ceil(PAGE_BYTES);
-        // Lengths fit in `u32`: a key is no larger than a request, and an overflowing page has at most three.
+        // Lengths fit in `u32`: a key is no larger than a request, and a page with overflow pages has at most three elements.
         let narrow = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
         let count = u16::try_from(self.elements.len()).unwrap_or(u16::MAX);
         let mut page = head(id, self.kind, count, narrow(pages - 1));

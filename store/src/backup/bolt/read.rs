@@ -41,7 +41,7 @@ enum Root {
 impl Reader {
     /// Opens a file using its newest valid meta page.
     pub fn open(file: File) -> Result<Self, Error> {
-        // The second meta page's offset is the page size, which is unknown if the first is corrupt, so try every size.
+        // The second meta page's offset is the page size, which is unknown if the first meta page is corrupt, so try every size.
         let places = [0].into_iter().chain(PAGE_BYTES);
         let found = places.filter_map(|place| {
             let mut page = [0; HEAD + 64];

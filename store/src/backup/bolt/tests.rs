@@ -35,7 +35,7 @@ fn read(bytes: &[u8]) -> Result<Buckets, Error> {
     for bucket in reader.buckets()? {
         let mut pairs = Pairs::new();
         reader.each(&bucket, |key, value| {
-            assert!(pairs.insert(key.to_vec(), value.to_vec()).is_none(), "a key comes once");
+            assert!(pairs.insert(key.to_vec(), value.to_vec()).is_none(), "each key is returned once");
             Ok::<_, Error>(())
         })?;
         buckets.insert(bucket.name, pairs);
@@ -63,7 +63,7 @@ fn every_branch_has_at_least_two_children() {
     let file = written(&sample());
     let kind = |page: &&[u8]| page::decode(page).is_ok_and(|node| matches!(node, page::Node::Branch(_)));
     let branches: Vec<_> = file.chunks(PAGE_BYTES).filter(kind).collect();
-    assert!(branches.len() > 2, "the sample has branches above branches");
+    assert!(branches.len() > 2, "the sample has more than one level of branch pages");
     assert!(branches.iter().all(|page| u16::from_le_bytes([page[10], page[11]]) > 1));
 }
 

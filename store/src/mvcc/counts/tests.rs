@@ -36,7 +36,7 @@ impl Store {
         &self.revisions[usize::try_from(revision).expect("a revision")]
     }
 
-    /// In one revision, deletes the given keys that exist and creates the others.
+    /// In one revision, deletes each given key if it exists and creates it otherwise.
     fn toggle(&mut self, numbers: impl IntoIterator<Item = u16>) {
         let (revision, mut keys) = (self.last() + 1, self.keys(self.last()).clone());
         for key in numbers.into_iter().map(key) {
@@ -93,7 +93,7 @@ fn later_pages_at_an_old_revision_scan_few_keys() {
 }
 
 #[test]
-fn only_a_span_with_evicted_steps_is_rescanned() {
+fn only_span_whose_count_history_was_evicted_is_rescanned() {
     let mut store = Store::with((0..100).map(key));
     let all = between(0, None);
     store.count(&all, 1);
@@ -106,7 +106,7 @@ fn only_a_span_with_evicted_steps_is_rescanned() {
 }
 
 #[test]
-fn spans_are_dropped_with_their_keys_and_never_start_at_long_keys() {
+fn spans_are_reset_after_mass_deletion_and_never_start_at_long_keys() {
     let mut store = Store::with((0..1000).map(key));
     store.count(&between(0, None), 1);
     store.toggle(0..990);

@@ -1,5 +1,6 @@
-//! Heartbeats to one peer. openraft waits for a response only until the next heartbeat is due. Work in flight must outlive that
-//! timeout, or a slightly slower peer would never be reached: every heartbeat would restart the same handshake.
+//! Heartbeats to one peer. openraft waits for a response only until the next heartbeat is due. The connection and any handshake
+//! in progress must survive that timeout. Otherwise every heartbeat would restart the handshake, and a slightly slow peer would
+//! never be reached.
 
 use std::collections::VecDeque;
 use std::io::Error as IoError;

@@ -32,7 +32,7 @@ pub use self::reverse as offers;
 #[doc(hidden)]
 pub use self::unary as questions;
 
-/// The connection preface, distinct from those of HTTP and TLS.
+/// The connection preface, which cannot be mistaken for the start of an HTTP or TLS connection.
 const BEGIN: [u8; 8] = *b"kontiki\x01";
 /// Size of the dialer's member ID and purpose byte, which follow the preface.
 const CALLER_BYTES: usize = 9;
@@ -66,8 +66,8 @@ impl Purpose {
 #[derive(Clone)]
 enum Other {
     Known(PeerCounters),
-    /// An unverified member ID. It gets counters only once it is known, as a joining member soon is, so that arbitrary IDs cannot
-    /// exhaust memory.
+    /// An unverified member ID. Counters are created only once the ID belongs to a known member (soon, for a joining member), so
+    /// that arbitrary IDs cannot exhaust memory.
     Claimed(Network, u64),
 }
 
@@ -193,7 +193,7 @@ mod tests {
                     found.push(message.batch.len());
                 }
             }
-            assert_eq!(found, [0, 5, 3 * READ_BYTES], "in pieces of {piece} bytes");
+            assert_eq!(found, [0, 5, 3 * READ_BYTES], "in chunks of {piece} bytes");
         }
     }
 

@@ -1,7 +1,7 @@
 //! Reverse connections, on which the dialing side serves requests, for networks that let members connect in one direction only.
 //!
-//! A leader dials its followers anyway, and offers each one an extra connection for requests. A follower that cannot dial its
-//! leader uses it; `service::reachability` detects that case.
+//! The leader, which dials its followers anyway, opens an extra connection to each follower. A follower that cannot dial the
+//! leader sends its requests over this connection; `service::reachability` detects that case.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Error as IoError;
@@ -26,7 +26,7 @@ struct Known {
 }
 
 impl Offers {
-    /// Stores a reverse connection from `member`. One is enough: a caller that finds it in use retries.
+    /// Stores a reverse connection from `member`. One connection per member is enough, because callers retry while it is in use.
     pub(super) fn add(&self, member: u64, line: Line<pb::Answer>) {
         self.0.lock().lines.insert(member, line);
     }

@@ -1,4 +1,5 @@
-//! The accepting side: separates framed connections from the others on the peer port, and serves them.
+//! Server side of the framed protocol: distinguishes framed connections from other connections on the peer port, and serves the
+//! framed connections.
 
 use std::collections::VecDeque;
 use std::io::{Error as IoError, ErrorKind};
@@ -97,7 +98,7 @@ struct Beside {
     is_cut_off: bool,
 }
 
-/// Passes appends to Raft and sends the responses, batching those that are ready.
+/// Passes appends to Raft and sends the responses. Responses that are ready at the same time share a write.
 async fn appends(core: Arc<Core>, raft: Raft, connection: Connection, caller: Other) -> Result<(), IoError> {
     let (read, write) = tokio::io::split(connection);
     let messages = FramedRead::new(read, Messages::<pb::AppendRequest>::new(caller.clone()));
@@ -109,7 +110,7 @@ async fn appends(core: Arc<Core>, raft: Raft, connection: Connection, caller: Ot
         saying.lock().push_back(Beside { is_unanswered: message.unanswered, is_cut_off: message.cut_off });
         to_append(message).ok()
     };
-    // A malformed message, or one for another cluster, closes the connection; the leader redials.
+    // Close the connection if a message is malformed or belongs to another cluster; the leader redials.
     let requests = messages.map(read).take_while(|message| future::ready(message.is_some())).filter_map(future::ready);
     let requests: Requests = Box::pin(requests);
     let told = if fault::makes(InjectedBug::EarlyAcknowledgement) {
@@ -156,7 +157,7 @@ fn acknowledge_at_once(raft: Raft, requests: Requests) -> Answers {
     }))
 }
 
-/// Serves unary requests sequentially. On the leader, also records that `caller` was able to reach it.
+/// Serves unary requests sequentially. On the leader, also records that `caller` can reach the leader.
 pub(super) async fn questions(core: &Core, mut line: Line<pb::Question>, caller: Option<u64>) -> Result<(), IoError> {
     while let Some(question) = line.next().await.transpose()? {
         if let Some(caller) = caller.filter(|caller| core.leads() && core.network.counters(*caller).is_some()) {

@@ -101,7 +101,7 @@ fn open<M: Message + Default>(key: &[u8], record: &[u8]) -> Result<M, Damaged> {
     if head[1..] != checksum(key, message).to_le_bytes() && !fault::makes(InjectedBug::BelievesRecords) {
         return Err(damaged(key, "its checksum does not match"));
     }
-    // One copy, so that the values inside are slices of it.
+    // Copy the message once, so that the decoded values are slices of that copy.
     M::decode(bytes::Bytes::copy_from_slice(message)).map_err(|_| damaged(key, "its message is malformed"))
 }
 

@@ -32,8 +32,8 @@ pub struct Held {
     pub last: Option<(u64, Vec<u8>)>,
 }
 
-/// Durable storage. A completed write, and all earlier ones, survive a power failure. An interrupted write survives entirely or
-/// not at all.
+/// Durable storage. Once a write completes, it and all earlier writes survive a power failure. An interrupted write survives
+/// entirely or not at all.
 #[async_trait]
 pub trait Device: Send + Sync + 'static {
     /// Writes records atomically and in order, and waits until they are durable.

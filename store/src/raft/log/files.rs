@@ -1,7 +1,7 @@
 //! The log's segment files: zero-filled in advance, one frame per write, and every write synced.
 //!
-//! Records are appended to the newest segment; segments are named `<number>.log`. The first frame of each holds the vote and the
-//! committed and purged positions, so that an earlier segment can be deleted once its last entry is purged.
+//! Records are appended to the newest segment; segments are named `<number>.log`. The first frame of each segment holds the vote
+//! and the committed and purged positions, so that an earlier segment can be deleted once its last entry is purged.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -313,7 +313,8 @@ fn read_segment(
     Ok(Newest { file: Arc::new(file), sequence, end: offset, capacity: bytes.len() })
 }
 
-/// Compares the previous segment's end with the offset in this segment's header, which detects writes missing from its tail.
+/// Compares the previous segment's end with the offset in this segment's header, to detect writes missing from the end of the
+/// previous segment.
 fn check_begin(parts: &[Part], before: Option<(u64, usize)>) -> Result<(), &'static str> {
     match (parts.first(), before) {
         (Some(Part::Begin(_)), None) => Ok(()),

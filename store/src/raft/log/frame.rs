@@ -1,11 +1,11 @@
 //! A frame: the encoding of one log write within a segment. No I/O.
 //!
 //! A frame is a 16-byte header (body length, body and header checksums, a marker), the body, and one byte that is never zero.
-//! Frames start at multiples of 16, and the rest of a segment is zeros. This distinguishes a torn last write, which leaves zeros
-//! in the part that was not written, from corruption, which does not. The header checksum covers the frame's position, so a frame
-//! copied from elsewhere is invalid.
-//! Invariant: a frame counts as a torn write only if part of it is missing and no later frame follows. (Corruption of the very
-//! last write also counts as one if that write contains a whole sector of zeros.)
+//! Frames start at multiples of 16, and the rest of a segment is zeros. A torn last write can therefore be distinguished from
+//! corruption, because its unwritten part is still zero. The header checksum covers the frame's position, so a frame copied from
+//! elsewhere is invalid.
+//! Invariant: a frame is treated as a torn write only if part of it is missing and no later frame follows. (A corrupt last write
+//! is also treated as torn if it contains a whole sector of zeros.)
 
 use super::device::Record;
 
@@ -143,7 +143,7 @@ pub const fn bytes_of(body: usize) -> usize {
     HEAD + body + 1 + ALIGNMENT
 }
 
-/// Segments are far smaller than 4 GiB, and so is everything in them.
+/// Converts a length or offset to `u32`. It always fits, because segments are far smaller than 4 GiB.
 fn length32(length: usize) -> u32 {
     u32::try_from(length).unwrap_or(u32::MAX)
 }
@@ -312,7 +312,11 @@ mod tests {
         assert_eq!(next, bytes.len());
         let (from, length) = (places[0].offset as usize, places[0].length as usize);
         assert_eq!(&bytes[from..from + length], b"entry");
-        assert_eq!(look(&bytes, 0, SEQUENCE + 1), Found::Damaged("its checksum does not match"), "of another segment");
+        assert_eq!(
+            look(&bytes, 0, SEQUENCE + 1),
+            Found::Damaged("its checksum does not match"),
+            "a frame from another segment is rejected"
+        );
     }
 
     #[test]
@@ -335,7 +339,7 @@ mod tests {
         for sector in (0..4).map(|number| number * SECTOR) {
             let mut bytes = whole.clone();
             bytes[sector.max(last)..sector + SECTOR].fill(0);
-            assert_eq!(look(&bytes, last, SEQUENCE), Found::Incomplete, "the sector at {sector}");
+            assert_eq!(look(&bytes, last, SEQUENCE), Found::Incomplete, "missing sector at offset {sector}");
         }
     }
 

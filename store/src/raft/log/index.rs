@@ -1,6 +1,6 @@
-//! The location of each log entry, derived from the writes in their order. No I/O.
+//! The location of each log entry, built by applying the log's writes in order. No I/O.
 //!
-//! Invariant: the entries are contiguous, and none is at or below the purged position.
+//! Invariant: the entries are contiguous, and no entry is at or below the purged position.
 
 use std::collections::VecDeque;
 
@@ -62,7 +62,8 @@ impl Index {
         }
     }
 
-    /// Indexes an entry of the newest segment, replacing any from its index on. `None` if it would leave a gap.
+    /// Indexes an entry of the newest segment, discarding existing entries with the same or a higher index. Returns `None` if the
+    /// entry would leave a gap.
     pub fn entry(&mut self, place: Place) -> Option<()> {
         let next = self.next();
         if next.is_some_and(|next| place.index < next) {
@@ -105,7 +106,7 @@ impl Index {
         [vote, purged, committed].into_iter().flatten().collect()
     }
 
-    /// The index after the last entry; none without entries.
+    /// The index after the last entry; `None` if there are no entries.
     fn next(&self) -> Option<u64> {
         self.runs.iter().rev().find(|run| !run.places.is_empty()).map(Run::next)
     }
@@ -200,7 +201,7 @@ mod tests {
         index.entry(place(13)).unwrap();
         assert_eq!(found(&index, 12, 20), [(3, 12), (5, 13)]);
         index.entry(place(12)).unwrap();
-        assert_eq!(found(&index, 11, 20), [(3, 11), (5, 12)], "an entry replaces what comes from it on");
+        assert_eq!(found(&index, 11, 20), [(3, 11), (5, 12)], "rewriting an entry discards all later entries");
         assert_eq!(index.entry(place(14)), None, "13 is missing");
     }
 
@@ -212,7 +213,7 @@ mod tests {
         assert_eq!(found(&index, 0, 20), [(4, 16), (5, 17)]);
         index.record(Record::Purged(16, b"p".to_vec()));
         assert_eq!(index.drop_useless(), [4]);
-        assert_eq!(index.drop_useless(), [0; 0], "the newest stays");
+        assert_eq!(index.drop_useless(), [0; 0], "the newest segment is kept");
         index.record(Record::Purged(40, b"p".to_vec()));
         assert_eq!(index.last(), None);
         index.entry(place(41)).unwrap();

@@ -167,7 +167,7 @@ pub struct Memory {
     bytes: usize,
     /// The first index that may not be on disk yet.
     unwritten: u64,
-    /// Number of truncations, used to ignore completions of writes that were queued before the latest one.
+    /// Number of truncations so far, used to ignore completions of writes that were queued before the latest truncation.
     cuts: u64,
 }
 
@@ -213,8 +213,8 @@ impl Memory {
         self.committed = Some(committed);
     }
 
-    /// The record of an unsaved committed position, to include in a write that ends with entry `last`. It is deferred if the
-    /// committed entry would not be on disk after that write.
+    /// Returns a record for the committed position if it is unsaved, to include in a write that ends with entry `last`. Returns
+    /// `None` if the committed entry would not be on disk after that write.
     fn committed_record(&mut self, last: Option<(u64, u64)>) -> Option<Record> {
         let committed = self.committed.filter(|_| self.committed_unsaved)?;
         let there = last.map_or(self.unwritten, |(last, _)| self.unwritten.max(last + 1));
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn completions_stay_in_order_behind_a_slow_write() {
+    async fn writes_queued_behind_a_slow_write_complete_in_order() {
         let device = Arc::new(SlowAtFirst::default());
         let memory = Arc::new(Mutex::new(Memory::load(&*device).unwrap()));
         let writer = Writer::start(device.clone(), memory, Arc::default()).unwrap();
@@ -361,7 +361,7 @@ mod tests {
             reports.push(async move { receiver.await.unwrap().map(|()| index).unwrap() });
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
-        assert_eq!(reports.next().now_or_never(), None, "the first is not on the disk yet");
+        assert_eq!(reports.next().now_or_never(), None, "the first write is not durable yet");
         assert_eq!(reports.collect::<Vec<_>>().await, [0, 1, 2, 3]);
         let wanted: Vec<_> = (0..4).map(|index| Record::Entry(index, codec::entry(&entry(1, index)))).collect();
         assert_eq!(*device.written.lock(), wanted);
@@ -375,7 +375,7 @@ mod tests {
         let after = memory.append(&[entry(2, 1)]);
         memory.commit(entry(2, 1).log_id);
         memory.written(2, before);
-        assert_eq!(memory.committed_record(None), None, "the disk has another entry there");
+        assert_eq!(memory.committed_record(None), None, "the disk still holds the truncated entry at the committed index");
         memory.written(1, after);
         assert!(memory.committed_record(None).is_some());
     }

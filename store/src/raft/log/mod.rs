@@ -92,7 +92,7 @@ impl LogStore {
     }
 
     /// Runs `read` inline if `start` is cached, and on the blocking pool otherwise. A lagging follower accepts appends as fast as
-    /// they are built, so inline disk reads would never yield to other writes.
+    /// they are built, so inline disk reads for it would starve other writes.
     async fn reading(
         &self,
         start: u64,
@@ -114,7 +114,8 @@ impl LogStore {
                 Ok(all) if next == start => return Ok(all),
                 Ok(rest) => {
                     entries.extend(rest);
-                    // A purge may not have reached the disk yet, which may then hold only some of the purged entries.
+                    // If a purge has not been written yet, the disk may still return some of the purged entries, so filter them
+                    // out.
                     let begin = self.begin();
                     entries.retain(|entry| entry.log_id.index >= begin);
                     return Ok(entries);
@@ -174,9 +175,9 @@ impl RaftLogReader<Config> for LogStore {
         self.reading(start, move |log| log.entries(start, end)).await
     }
 
-    /// The entries to replicate after `start - 1`, limited to one message. Returns none if `start` has been purged: openraft
-    /// would send the first entry returned, and the follower would treat it as the next one. An empty result becomes a heartbeat,
-    /// whose response triggers a snapshot.
+    /// Returns the entries to replicate from `start` on, limited to one message. Returns no entries if `start` has been purged,
+    /// because the follower would treat the first entry sent as the entry at `start`. An empty result becomes a heartbeat, whose
+    /// response triggers a snapshot.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, IoError> {
         self.reading(start, move |log| log.append_from(start, end)).await
     }
@@ -235,8 +236,8 @@ impl RaftLogStorage<Config> for LogStore {
     }
 
     /// Does not wait for the disk, because that would delay heartbeats. The purge stays ordered with other writes, so a crash
-    /// that loses it also loses all later ones. The log is then longer than necessary, or ends before the state, in which case it
-    /// is purged at the next start.
+    /// that loses the purge also loses all later writes. After such a crash, the log is either longer than necessary or ends
+    /// before the applied index; in the latter case it is purged at the next start.
     async fn purge(&mut self, log_id: LogId) -> Result<(), IoError> {
         self.shared.memory.lock().purge(log_id);
         let record = codec::log_id(codec::PURGED_KEY, &log_id);

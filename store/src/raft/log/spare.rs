@@ -1,8 +1,8 @@
-//! Preallocates the next segment while the newest one is being written.
+//! Preallocates the next segment while the current segment is being written.
 //!
-//! A write to unwritten blocks updates file system metadata, so its sync waits for the journal, including other writers' data in
-//! it. A segment is therefore filled with zeros before use, and each sync covers only the write itself. If the segment is needed
-//! sooner, the writer does not wait: space that is only reserved also reads as zeros.
+//! A write to unwritten blocks updates file system metadata, so its sync waits for a journal commit, which includes other
+//! writers' data. A segment is therefore filled with zeros before use, so that each sync covers only the log write. If the
+//! segment is needed before it is filled, the writer does not wait, because space that is only reserved also reads as zeros.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Error as IoError, Write};
@@ -84,7 +84,7 @@ impl Spare {
         Self { folder: folder.to_owned(), making: None }
     }
 
-    /// Starts preparing a segment, unless that has already been started.
+    /// Starts preparing the next segment, unless preparation has already started.
     pub fn prepare(&mut self) {
         if self.making.is_none() {
             let folder = self.folder.clone();
@@ -100,8 +100,8 @@ impl Spare {
         self.making = thread.ok().map(|thread| Making { is_over, thread });
     }
 
-    /// Returns a file of at least `bytes`: the prepared one if it is large enough, even if only partly filled, and otherwise a
-    /// new one.
+    /// Returns a file of at least `bytes`. Uses the prepared file if it is large enough, even if it is only partly zero-filled;
+    /// otherwise creates a new file.
     pub fn take(&mut self, bytes: usize) -> Result<Blank, IoError> {
         match self.making.take().and_then(Making::stop) {
             Some(blank) if blank.capacity >= bytes => Ok(blank),
@@ -146,7 +146,7 @@ mod tests {
         assert_eq!(blank.capacity, LOG_SEGMENT_BYTES);
         spare.prepare();
         let blank = spare.take(LOG_SEGMENT_BYTES + 1).unwrap();
-        assert_eq!(blank.capacity, LOG_SEGMENT_BYTES + 1, "a write larger than it gets a segment of its own");
+        assert_eq!(blank.capacity, LOG_SEGMENT_BYTES + 1, "a write larger than the prepared segment gets a new segment");
     }
 
     #[test]
@@ -165,7 +165,7 @@ mod tests {
             Blank::reserve(&path, capacity)?.fill(is_over)
         });
         let blank = spare.take(100).unwrap();
-        assert_eq!(blank.capacity, capacity, "it is the one that was under way");
+        assert_eq!(blank.capacity, capacity, "the segment that was being prepared is used");
         assert!(!is_written(&blank));
         assert_eq!(blank.file.metadata().unwrap().len(), capacity as u64);
     }

@@ -101,7 +101,7 @@ async fn purge_does_not_block_and_is_durable_before_later_appends() {
     disk.health.send_replace(Health::Working);
     last.await.unwrap().unwrap();
     assert_eq!(after_a_crash(folder.path()).await, (21, vec![21, 22]));
-    assert_eq!(*disk.writes.lock(), [2, 3], "all that waited shares one write");
+    assert_eq!(*disk.writes.lock(), [2, 3], "all queued commands share one write");
 }
 
 #[tokio::test(start_paused = true)]

@@ -96,10 +96,10 @@ async fn append_size_is_limited() {
     for start in [0, 4, 8, 60] {
         sent.push(log.limited_get_log_entries(start, 60).await.unwrap().len());
     }
-    assert_eq!(sent, [4, 4, 52, 0], "what begins with two large ones has room for all small ones");
+    assert_eq!(sent, [4, 4, 52, 0], "the last two large entries and all small entries fit in one append");
     let alone = Entry { payload: openraft::EntryPayload::Normal(Batch(vec![b'x'; 5 << 20].into())), ..entry(60) };
     log.blocking_append([alone, entry(61)]).await.unwrap();
-    assert_eq!(log.limited_get_log_entries(60, 62).await.unwrap().len(), 1, "one always goes");
+    assert_eq!(log.limited_get_log_entries(60, 62).await.unwrap().len(), 1, "an oversized entry is sent alone");
 }
 
 #[tokio::test]
@@ -127,7 +127,7 @@ fn record_with_wrong_checksum_is_rejected() {
     let key = codec::entry_key(7);
     let mut record = codec::entry(&entry(7));
     assert_eq!(codec::to_entry(&key, &record).unwrap(), entry(7));
-    assert!(codec::to_entry(&codec::entry_key(8), &record).is_err(), "a record under another key");
+    assert!(codec::to_entry(&codec::entry_key(8), &record).is_err(), "a record stored under the wrong key is rejected");
     let last = record.len() - 1;
     record[last] ^= 1;
     let error = codec::to_entry(&key, &record).unwrap_err();
@@ -157,7 +157,7 @@ async fn torn_last_write_is_truncated() {
     std::fs::write(&file, bytes).unwrap();
     let mut log = open(folder.path()).unwrap();
     assert_eq!(log.get_log_state().await.unwrap().last_log_id, Some(entry(8).log_id));
-    // Remnants of the torn write must not corrupt the next one.
+    // Remnants of the torn write must not corrupt the next write.
     log.blocking_append([entry(9)]).await.unwrap();
     drop(log);
     let mut log = reopen(folder.path());
@@ -190,7 +190,7 @@ fn refused(folder: &Path, expected: &str) {
 }
 
 #[tokio::test]
-async fn corrupt_segment_fails_open() {
+async fn open_fails_if_a_segment_is_corrupt() {
     let folder = tempfile::tempdir().unwrap();
     let file = ten_entries(folder.path()).await;
     let bytes = std::fs::read(&file).unwrap();
@@ -236,7 +236,11 @@ async fn purge_deletes_segments_but_keeps_vote_and_later_entries() {
     let folder = tempfile::tempdir().unwrap();
     many_segments(folder.path()).await;
     let mut log = reopen(folder.path());
-    assert_eq!(log.read_committed().await.unwrap(), Some(large(9).log_id), "it is saved at the end at the latest");
+    assert_eq!(
+        log.read_committed().await.unwrap(),
+        Some(large(9).log_id),
+        "the committed position is saved at shutdown at the latest"
+    );
     let before = segments(folder.path()).len();
     assert_eq!(before, 5);
     log.purge(large(6).log_id).await.unwrap();
@@ -248,7 +252,11 @@ async fn purge_deletes_segments_but_keeps_vote_and_later_entries() {
     let mut log = reopen(folder.path());
     let state = log.get_log_state().await.unwrap();
     assert_eq!((state.last_purged_log_id, state.last_log_id), (Some(large(6).log_id), Some(large(9).log_id)));
-    assert_eq!(log.read_vote().await.unwrap(), Some(Vote::new_committed(4, 1)), "the segment that it was written to is gone");
+    assert_eq!(
+        log.read_vote().await.unwrap(),
+        Some(Vote::new_committed(4, 1)),
+        "the vote survives the deletion of its original segment"
+    );
     log.truncate_after(Some(large(7).log_id)).await.unwrap();
     log.blocking_append([entry(8)]).await.unwrap();
     drop(log);
@@ -256,7 +264,7 @@ async fn purge_deletes_segments_but_keeps_vote_and_later_entries() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn truncated_or_missing_segment_fails_open() {
+async fn open_fails_if_a_segment_is_truncated_or_missing() {
     let folder = tempfile::tempdir().unwrap();
     many_segments(folder.path()).await;
     drop(reopen(folder.path()));

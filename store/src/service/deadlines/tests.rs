@@ -8,7 +8,7 @@ const FIRST: LeaderId = LeaderId { term: 1, node_id: 1 };
 const NEXT: LeaderId = LeaderId { term: 3, node_id: 1 };
 
 #[test]
-fn deadlines_start_when_first_seen_and_reset_with_new_leader() {
+fn deadline_starts_at_first_scan_of_lease_and_resets_on_leader_change() {
     let (mut deadlines, now) = (Deadlines::default(), Instant::now());
     let two = [((1, 7), 5, 5), ((2, 7), 60, 60)];
     assert!(deadlines.begin(FIRST));
@@ -54,7 +54,7 @@ fn regranted_lease_id_gets_a_new_deadline() {
     let (now, later) = (Instant::now(), Instant::now() + Duration::from_secs(6));
     assert!(deadlines.expired(&[((1, 7), 5, 5)], now).is_empty());
     assert_eq!(deadlines.expired(&[((1, 7), 5, 5)], later), vec![(1, 7)]);
-    assert!(deadlines.expired(&[((1, 9), 5, 5)], later).is_empty(), "it ended and was granted between two looks");
+    assert!(deadlines.expired(&[((1, 9), 5, 5)], later).is_empty(), "the lease was revoked and granted again between two scans");
 }
 
 #[test]
@@ -80,7 +80,7 @@ fn no_lease_expires_during_a_leader_stall() {
             assert_eq!(deadlines.end(FIRST, leases[1], true, later), Some(later + seconds(5)));
         }
         deadlines.look(true, later);
-        assert_eq!(deadlines.expired(&leases, later), [(1, 7)], "that one was over before");
+        assert_eq!(deadlines.expired(&leases, later), [(1, 7)], "only lease 1 had expired before the stall");
     }
 }
 
@@ -98,9 +98,12 @@ fn new_leader_resumes_long_leases_from_checkpoints() {
     );
     let mut next = Deadlines::default();
     assert!(next.expired(&[((2, 7), 1000, 701)], now).is_empty());
-    assert!(next.expired(&[((2, 7), 1000, 701)], now + Duration::from_secs(700)).is_empty(), "never early");
+    assert!(next.expired(&[((2, 7), 1000, 701)], now + Duration::from_secs(700)).is_empty(), "the lease does not expire early");
     assert_eq!(next.expired(&[((2, 7), 1000, 701)], now + Duration::from_secs(702)), vec![(2, 7)]);
-    assert!(deadlines.checkpoints(&[((2, 7), 1000, 701)], now + Duration::from_secs(300)).is_empty(), "noted already");
+    assert!(
+        deadlines.checkpoints(&[((2, 7), 1000, 701)], now + Duration::from_secs(300)).is_empty(),
+        "an up-to-date checkpoint is not repeated"
+    );
 }
 
 #[test]
@@ -143,14 +146,14 @@ proptest! {
     ) {
         let (mut deadlines, mut leader, mut now) = (Deadlines::default(), FIRST, Instant::now());
         let (whole, mut lease) = (seconds(ttl.into()), ((1, 7), i64::from(ttl), i64::from(ttl)));
-        // The deadline promised to the holder; the latest allowed expiry once this leader has seen the lease; whether it was
-        // reported as expired.
+        // `promised` is the deadline promised to the holder. `latest` is the latest allowed expiry, set once this leader has seen
+        // the lease. `was_over` is whether the lease was reported as expired.
         let (mut promised, mut latest, mut was_over) = (now + whole, None, false);
         for step in steps {
             match step {
                 Step::Pass(part) => now += part * ttl,
                 Step::Renew if deadlines.end(leader, lease, true, now).is_some() => {
-                    prop_assert!(!was_over, "renewed while its end is under way");
+                    prop_assert!(!was_over, "an expired lease was renewed");
                     (promised, latest, lease.2) = (now + whole, Some(now + whole), lease.1);
                 }
                 Step::Renew => prop_assert!(now >= promised, "refused early"),

@@ -42,7 +42,7 @@ fn everything() -> KeyRange {
     KeyRange::new(&key(0), &key(999))
 }
 
-/// Applies transactions as one entry and compares the responses with the model's.
+/// Applies transactions as one entry and compares the responses with the model's responses.
 fn apply_to_both(real: &mut Real, model: &mut Model, transactions: impl IntoIterator<Item = pb::TxnRequest>) {
     let transactions: Vec<_> = transactions.into_iter().collect();
     let answers = real.apply(&transactions.iter().cloned().map(Operation::Txn).collect::<Vec<_>>());
@@ -111,7 +111,7 @@ fn page_after_pending_write_reads_no_values_beyond_its_limit() {
 }
 
 #[test]
-fn a_sorted_range_with_a_limit_holds_few_keys() {
+fn sorted_range_with_limit_keeps_few_keys_in_memory() {
     let (real, model) = filled();
     let request = pb::RangeRequest { sort_target: SortTarget::Create as i32, ..first(1) };
     let found = found(&real.state.as_ref().unwrap().database(), &Overlay::new(), &request, model.revision()).unwrap();

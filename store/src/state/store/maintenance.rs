@@ -16,8 +16,8 @@ use crate::state::directories;
 impl State {
     /// Runs physical compaction. Blocks, but returns immediately if another thread is running it.
     pub fn clean(&self, pace: &Pace) {
-        // Loop, because callers for newer compactions return without cleaning while the lock is held. Their data would otherwise
-        // remain until the next compaction, and so could a NOSPACE alarm that blocks all writes.
+        // Repeat until clean, because a call for a newer compaction returns immediately while this thread holds the lock. That
+        // compaction's data would otherwise remain until the next compaction, and could keep a NOSPACE alarm blocking all writes.
         while !self.is_clean()
             && let Some(_alone) = self.cleaning.try_lock()
             && self.clean_alone(pace)
@@ -195,7 +195,7 @@ mod tests {
             state.install(checkpoint.path()).unwrap();
             state.tokens().read("t", std::time::Instant::now()).is_ok()
         };
-        assert!(counts_after_snapshot(&sender), "the users are as they were");
+        assert!(counts_after_snapshot(&sender), "the token stays valid if the auth state is unchanged");
         let change = pb::AuthUserChangePasswordRequest { name: "u".into(), ..Default::default() };
         sender.apply(&[auth(Change::UserChangePassword(change))]);
         assert!(!counts_after_snapshot(&sender));

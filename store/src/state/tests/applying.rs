@@ -47,8 +47,8 @@ fn alarm_of_removed_member_stays_cleared_after_restart() {
     real.index += 1;
     real.apply_entry(membership(&[1]));
     real.apply(&[raise()]);
-    assert!(real.state.as_ref().unwrap().alarms().is_empty(), "what it said last is heard when it has gone");
-    assert!(real.open().alarms().is_empty(), "members that start again must apply what the others do");
+    assert!(real.state.as_ref().unwrap().alarms().is_empty(), "an alarm applied after its member's removal is ignored");
+    assert!(real.open().alarms().is_empty(), "the alarm stays cleared after a restart, as on the other members");
 }
 
 #[test]
@@ -63,8 +63,8 @@ fn lease_expiry_does_not_revoke_later_lease_with_same_id() {
     assert_eq!(granted(&real), None);
     real.apply(&[grant()]);
     real.open();
-    assert_eq!(real.apply(&[end(first)]), [Err(Error::LeaseNotFound)], "it was proposed twice");
+    assert_eq!(real.apply(&[end(first)]), [Err(Error::LeaseNotFound)], "a duplicate expiry of the first grant is rejected");
     let second = granted(&real).unwrap();
     assert_ne!(first, second);
-    assert_eq!(real.apply(&[end(0)]), [Ok("()".to_owned())], "a client means whichever there is");
+    assert_eq!(real.apply(&[end(0)]), [Ok("()".to_owned())], "a client's revoke matches any grant of the ID");
 }

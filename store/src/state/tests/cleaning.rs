@@ -19,9 +19,9 @@ fn physical_compaction_resumes_after_interruption() {
     stopped.stop.cancel();
     state.clean(&stopped);
     let some = bytes();
-    assert!(some < all && some > all / 3, "{some} of {all} are left after the first step");
+    assert!(some < all && some > all / 3, "{some} of {all} bytes remain after the first batch");
     state.clean(&Pace::default());
-    assert_eq!(bytes(), all / 3, "one version of three is left");
+    assert_eq!(bytes(), all / 3, "one of each key's three versions remains");
 }
 
 #[tokio::test]
@@ -62,5 +62,5 @@ fn replaced_state_is_deleted_after_its_last_reader() {
     drop(reader);
     assert_eq!(real.folders().len(), 1);
     drop(state);
-    assert_eq!(real.open().current_revision(), 3, "the new one stays");
+    assert_eq!(real.open().current_revision(), 3, "the installed state survives a restart");
 }

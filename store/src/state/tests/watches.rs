@@ -27,10 +27,14 @@ fn live_watch_loses_no_events_to_compaction() {
     assert!(!heard.canceled, "{}", heard.cancel_reason);
     assert_eq!(heard.events.iter().map(|event| event.kv.as_ref().unwrap().mod_revision).collect::<Vec<_>>(), [2, 3, newest]);
     let late = runtime.block_on(watch(2).read()).unwrap();
-    assert_eq!((late.canceled, late.compact_revision), (true, newest), "a new watch from that revision is compacted");
+    assert_eq!((late.canceled, late.compact_revision), (true, newest), "a new watch from a compacted revision is cancelled");
     let oldest = runtime.block_on(watch(newest).read()).unwrap();
     let previous = |events: &[Event]| events.last().unwrap().prev_kv.as_ref().map(|kv| kv.mod_revision);
-    assert_eq!((previous(&heard.events), previous(&oldest.events)), (Some(newest - 1), None), "what was before is gone");
+    assert_eq!(
+        (previous(&heard.events), previous(&oldest.events)),
+        (Some(newest - 1), None),
+        "only the live watch receives the compacted previous value"
+    );
 }
 
 #[test]

@@ -13,8 +13,8 @@ const SETTLE_MS: u64 = 20;
 /// Duration of a disk stall or stream delay.
 const HELD_MS: u64 = 1000;
 
-/// The leader has synced one entry, a follower overtakes it with a second, and then a third voter receives both. A leader that
-/// does not keep its voters sorted by progress wrongly counts itself as having the second.
+/// The leader has synced only the first entry when a follower syncs the second; then a third voter receives both entries. A
+/// leader that does not keep its voters sorted by progress wrongly counts itself towards the second entry's quorum.
 pub fn two_of_five_voters_cannot_commit_in_any_ack_order(root: &Path) -> Result<()> {
     let (mut cluster, voters @ [leader, _, third, fourth, fifth]) = Cluster::led(root, patient)?;
     let before = cluster.synced(leader);
@@ -28,13 +28,13 @@ pub fn two_of_five_voters_cannot_commit_in_any_ack_order(root: &Path) -> Result<
     let second = cluster.begin_put(leader, "second")?;
     cluster.pass(SETTLE_MS);
     ensure!(ahead(&cluster) == [1, 2, 0, 0, 0], "no follower has overtaken the leader: {:?}", ahead(&cluster));
-    ensure!(first.take().is_none(), "a write is answered before a third voter has anything");
+    ensure!(first.take().is_none(), "a write was acknowledged before a third voter received it");
 
     cluster.network.set_cut(leader, third, false);
     cluster.pass(SETTLE_MS);
     ensure!(ahead(&cluster) == [1, 2, 2, 0, 0], "the third voter has not followed: {:?}", ahead(&cluster));
     first.take().context("what three disks have is not answered")??;
-    ensure!(second.take().is_none(), "a write is answered that two disks of five have");
+    ensure!(second.take().is_none(), "a write was acknowledged while on only two of five disks");
 
     cluster.network.set_cut(leader, fourth, false);
     cluster.pass(SETTLE_MS);
@@ -59,7 +59,7 @@ pub fn ack_from_before_follower_log_reversion_is_ignored(root: &Path) -> Result<
     let write = cluster.begin_put(leader, "stale")?;
     cluster.pass(5);
     cluster.stop(follower)?;
-    ensure!(cluster.synced(follower) < counted, "the follower's log has not gone back");
+    ensure!(cluster.synced(follower) < counted, "the follower did not lose any acknowledged entries");
     cluster.network.delay(follower, leader, HELD_MS);
     cluster.network.mend();
     disk.lies.store(false, Ordering::SeqCst);
@@ -68,17 +68,17 @@ pub fn ack_from_before_follower_log_reversion_is_ignored(root: &Path) -> Result<
     // Stall the disk, so that retransmitted entries cannot complete the write.
     *disk.stall_ms.lock() = 2 * HELD_MS;
     cluster.pass(back + HELD_MS - SETTLE_MS - cluster.trace.now_ms());
-    ensure!(cluster.network.late(follower, leader) == 1, "the leader does not wait for the acknowledgement");
+    ensure!(cluster.network.late(follower, leader) == 1, "the delayed acknowledgement is not in flight to the leader");
 
     cluster.pass(HELD_MS / 2);
     ensure!(cluster.network.late(follower, leader) == 0, "the acknowledgement has not arrived");
-    ensure!(write.take().is_none(), "a write is answered that one disk of three has");
+    ensure!(write.take().is_none(), "a write was acknowledged while on only one of three disks");
 
     *disk.stall_ms.lock() = 0;
     cluster.wait("answer", |_| write.take())?.context("the follower is not given again what it has lost")?;
-    ensure!(cluster.synced(follower) > counted, "the write is answered before the follower has it");
+    ensure!(cluster.synced(follower) > counted, "the write was acknowledged before the follower synced it");
     cluster.restart(third, patient)?;
     cluster.agree()?;
-    ensure!(cluster.terms() == terms, "it took another leader");
+    ensure!(cluster.terms() == terms, "an election occurred during recovery");
     Ok(())
 }

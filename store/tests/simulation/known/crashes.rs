@@ -1,4 +1,4 @@
-//! Power failures of a single-member cluster at the worst moments.
+//! Power failures of a single-member cluster during a write and during a flush.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use crate::cluster::Cluster;
 
 /// How long a sync takes.
 const SYNC_MS: u64 = 8;
-/// Number of steps in which the flush's MANIFEST update is truncated.
+/// The flush's MANIFEST update is truncated at each multiple of 1/`PARTS` of its length.
 const PARTS: u64 = 8;
 
 /// Cuts the power at each millisecond from a request until after its response. Every write that a client could have observed must
@@ -30,11 +30,11 @@ pub fn single_member_keeps_acknowledged_writes_after_power_loss(root: &Path) -> 
         cluster.stop(lone)?;
         cluster.restart(lone, |_| {})?;
         let (after, _) = cluster.contents(lone)?;
-        ensure!(after >= told, "revision {told} was told {moment} ms after a write, and {after} is left");
+        ensure!(after >= told, "revision {told} was visible {moment} ms after a write, but only revision {after} survived");
         lost += u32::from(after == before);
         answered += u32::from(is_answered);
     }
-    ensure!(lost > 0 && answered > 0, "the cuts are not on both sides of the sync: {lost} lost, {answered} answered");
+    ensure!(lost > 0 && answered > 0, "expected power cuts both before and after the sync: {lost} lost, {answered} acknowledged");
     Ok(())
 }
 
@@ -62,9 +62,9 @@ pub fn crash_during_defragmentation_applies_entries_exactly_once(root: &Path) ->
         found.insert(open_state(&data_dir)?.current_revision());
         cluster.restart(lone, |_| {})?;
         let after = cluster.contents(lone)?;
-        ensure!(after == before, "revision and hash {before:?} are {after:?} after {part} parts of {PARTS}");
+        ensure!(after == before, "revision and hash changed from {before:?} to {after:?} with {part}/{PARTS} of the update");
     }
-    ensure!(found == BTreeSet::from([4, 7]), "the crashes have left states at {found:?}, not before and after the flush");
+    ensure!(found == BTreeSet::from([4, 7]), "expected states from before and after the flush, found revisions {found:?}");
     Ok(())
 }
 

@@ -56,12 +56,15 @@ pub fn conflicting_snapshot_stops_the_member_and_is_not_installed(root: &Path) -
         let mut peer = PeerClient::new(connector.channel(&format!("http://{}:1", host(follower))));
         peer.snapshot(futures::stream::iter(parts)).await
     })?;
-    ensure!(answer.is_err(), "the snapshot is taken");
+    ensure!(answer.is_err(), "the conflicting snapshot was accepted");
     let handle = cluster.at(follower)?;
     cluster.wait("end of the follower", |_| handle.failed().now_or_never())?;
     let said = std::mem::take(&mut *PANICS.lock());
-    ensure!(matches!(&said[..], [why] if why.contains("contradicts locally committed")), "it ends for another reason: {said:?}");
-    ensure!(handle.revision() == revision, "its state is replaced");
+    ensure!(
+        matches!(&said[..], [why] if why.contains("contradicts locally committed")),
+        "the follower stopped for another reason: {said:?}"
+    );
+    ensure!(handle.revision() == revision, "the follower's state was replaced");
     drop(handle);
 
     cluster.write(leader, "key", 1)?;
@@ -79,7 +82,10 @@ pub fn member_does_not_start_if_state_conflicts_with_last_entry(root: &Path) -> 
     cluster.stop(follower)?;
     forge(&cluster.members[follower].data_dir(), log_id)?;
     let started = cluster.restart(follower, patient);
-    ensure!(started.as_ref().is_err_and(|why| why.to_string().contains("not at a greater index")), "its start: {started:?}");
+    ensure!(
+        started.as_ref().is_err_and(|why| why.to_string().contains("not at a greater index")),
+        "unexpected startup result: {started:?}"
+    );
     Ok(())
 }
 
@@ -94,7 +100,7 @@ pub fn member_authorizes_with_users_and_roles_from_snapshot(root: &Path) -> Resu
     let add = |name: &str| Change::UserAdd(pb::AuthUserAddRequest { name: name.into(), ..Default::default() });
     change(&mut cluster, leader, [add(ROOT), grant(ROOT, ROOT), add(USER), Change::Enable(pb::AuthEnableRequest {})])?;
     change(&mut cluster, leader, role("old"))?;
-    ensure!(may(&mut cluster, follower, "old")? == [true; 2], "the first role allows nothing");
+    ensure!(may(&mut cluster, follower, "old")? == [true; 2], "the initial role does not grant read and write access");
 
     // Reset the connections, so that no entries are buffered for the follower during the partition.
     cluster.network.reset(leader, follower);
@@ -107,13 +113,13 @@ pub fn member_authorizes_with_users_and_roles_from_snapshot(root: &Path) -> Resu
     cluster.write(leader, "key", 20)?;
     let handle = cluster.at(leader)?;
     cluster.wait("purge of the changes", |_| handle.log_begin().ok().filter(|begin| *begin > changed))?;
-    ensure!(cluster.synced(follower) == last, "the follower has heard of the changes");
+    ensure!(cluster.synced(follower) == last, "the follower received the changes during the partition");
     cluster.network.mend();
     cluster.wait("snapshot", |cluster| cluster.at(follower).ok().filter(|behind| behind.revision() == handle.revision()))?;
 
     for number in [follower, leader] {
-        ensure!(may(&mut cluster, number, "old")? == [false; 2], "member {number} goes by the role that was taken");
-        ensure!(may(&mut cluster, number, "new")? == [true; 2], "member {number} does not go by the role that was given");
+        ensure!(may(&mut cluster, number, "old")? == [false; 2], "member {number} still honors the revoked role");
+        ensure!(may(&mut cluster, number, "new")? == [true; 2], "member {number} does not honor the newly granted role");
     }
     cluster.agree()
 }

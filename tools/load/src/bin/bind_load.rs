@@ -105,7 +105,8 @@ async fn measure(client: &Client, pods: usize) -> Result<()> {
     cpu.print("bind", pods)
 }
 
-/// Tolerates every taint, because the nodes send no heartbeats and the peer has no controller to remove the `not-ready` taint.
+/// A pod that tolerates every taint, because the nodes send no heartbeats and the comparison cluster has no controller to remove
+/// the `not-ready` taint.
 fn pod(number: usize) -> Value {
     let resources = json!({"requests": {"cpu": "100m", "memory": "128Mi"}});
     json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": format!("pod-{number}")}, "spec": {

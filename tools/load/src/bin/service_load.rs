@@ -1,11 +1,11 @@
 //! Measures a service proxy: `service_load KUBECONFIG fill COUNT`, or `service_load KUBECONFIG change COUNT NODE_IP`.
 //!
-//! `fill` creates the Services `service-0` and so on, each with an EndpointSlice of two endpoints that do not exist.
+//! `fill` creates the Services `service-0` and so on, each with an EndpointSlice of two placeholder endpoints.
 //!
-//! `change` runs in the node's network namespace. It points `service-0` at a listener of its own, and prints the time until a
-//! connection to the cluster IP first arrives there (`first`). Then it moves the endpoint to a new port COUNT times (`change`).
-//! Latency runs from just before the patch to the first connection that arrives at the new port. `SERVER_PIDS` adds a line
-//! with the proxy's CPU time per change.
+//! `change` runs in the node's network namespace. It points `service-0` at a local listener, and prints the time until a
+//! connection to the cluster IP first reaches that listener (`first`). Then it moves the endpoint to a new port COUNT times
+//! (`change`). Latency runs from just before the patch to the first connection that arrives at the new port. `SERVER_PIDS` adds a
+//! line with the proxy's CPU time per change.
 
 use std::{
     net::{Ipv4Addr, SocketAddr},
@@ -28,13 +28,15 @@ const NAMESPACE: &str = "default";
 const PROBED: &str = "service-0";
 const PORT: u16 = 80;
 const CONCURRENCY: usize = 32;
-/// The first address of the endpoints that do not exist.
+/// The first IP address of the placeholder endpoints.
 const ENDPOINTS: Ipv4Addr = Ipv4Addr::new(10, 128, 0, 1);
-/// Between changes: longer than kube-proxy's `minSyncPeriod` of 1 s, so that its rate limit does not count as latency.
+/// Delay between endpoint changes. Longer than kube-proxy's `minSyncPeriod` of 1 s, so that its rate limit does not count as
+/// latency.
 const CHANGE_PAUSE: Duration = Duration::from_millis(1500);
-/// Between connection attempts, which is the resolution of the measurement.
+/// Delay between connection attempts, which is also the resolution of the measurement.
 const PROBE_PAUSE: Duration = Duration::from_millis(1);
-/// Until the proxy has any rules, packets for a cluster IP are lost.
+/// Timeout of one connection attempt. Kept short, because packets to a cluster IP are dropped until the proxy has installed its
+/// rules.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(20);
 const DEADLINE: Duration = Duration::from_secs(900);
 

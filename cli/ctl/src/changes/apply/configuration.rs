@@ -18,7 +18,7 @@ pub fn annotate(manifest: &Value) -> Value {
     let mut recorded = String::new();
     for character in annotated.to_string().chars() {
         match character {
-            // Go's encoder escapes these.
+            // Go's JSON encoder escapes these characters.
             '<' | '>' | '&' | '\u{2028}' | '\u{2029}' => recorded += &format!("\\u{:04x}", u32::from(character)),
             _ => recorded.push(character),
         }
@@ -33,14 +33,14 @@ pub fn patch(annotated: &Value, live: &Value) -> Result<Patch> {
         Some(recorded) => serde_json::from_str(recorded).with_context(|| format!("the annotation {LAST_APPLIED} is not JSON"))?,
         None => Value::Null,
     };
-    // An exported manifest has these, and the server refuses or ignores their removal.
+    // A manifest exported from the cluster contains these fields, and the server rejects or ignores their removal.
     for field in ["uid", "resourceVersion", "managedFields"] {
         meta::remove(&mut original, field);
     }
     Ok(three_way::patch(&original, annotated, live))
 }
 
-/// Removes the members that are null, which mean "absent" in a new object. Returns whether there were any.
+/// Recursively removes null fields, since null means "absent" in a new object. Returns whether any were removed.
 pub fn prune_nulls(value: &mut Value) -> bool {
     match value {
         Value::Object(members) => {

@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use crate::{changes::readiness::true_condition, object::items};
 
-/// Reasons of a waiting container that mean that its image cannot be pulled.
+/// The `waiting.reason` values that indicate that a container's image cannot be pulled.
 const IMAGE_ERRORS: [&str; 5] =
     ["ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull", "InvalidImageName", "ImageInspectError"];
 
@@ -15,7 +15,7 @@ pub fn cause(workload: &Value, pods: &[Value], events: &[Value]) -> Option<Strin
         .iter()
         .filter(|pod| !meta::is_deleting(pod) && true_condition(pod, "Ready").is_none() && pod["status"]["phase"] != "Succeeded")
         .collect();
-    // The newest pods have the applied template.
+    // Check the newest pods first, because they use the applied template.
     unready.sort_by_key(|pod| std::cmp::Reverse(meta::text(pod, "creationTimestamp")));
     let of_pod = |pod: &&Value| Some(format!("pod {}: {}", meta::name(pod), pod_cause(pod, events)?));
     unready.iter().find_map(of_pod).or_else(|| {
@@ -55,7 +55,7 @@ fn pod_cause(pod: &Value, events: &[Value]) -> Option<String> {
 }
 
 fn unscheduled(pod: &Value, message: &str) -> String {
-    // The scheduler's advice on preemption follows the cause.
+    // Strip the preemption details that the scheduler appends to the cause.
     let message = message.split(" preemption:").next().unwrap_or(message);
     if !message.contains("unbound") {
         return format!("unschedulable: {message}");

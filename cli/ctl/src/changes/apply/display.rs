@@ -7,7 +7,7 @@ use indicatif::{MultiProgress, ProgressBar, ProgressFinish, ProgressStyle};
 use crate::output;
 
 const SPINNER_INTERVAL: Duration = Duration::from_millis(120);
-/// With more workloads the rows may not fit the terminal, and plain lines are printed.
+/// Maximum number of workloads shown in place. More rows may not fit the terminal, so plain lines are printed instead.
 const ROWS_MAX: usize = 20;
 
 /// One row per workload.

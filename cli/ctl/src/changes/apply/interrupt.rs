@@ -23,7 +23,7 @@ impl Interrupts {
         Ok(Self { signals, ..Self::default() })
     }
 
-    /// Waits for a signal that no earlier call has seen.
+    /// Waits for the next unhandled signal.
     pub async fn next(&mut self) {
         if self.signals.is_empty() {
             return future::pending().await;
@@ -44,7 +44,8 @@ impl Interrupts {
         }
     }
 
-    /// Completes `work` despite a first signal, because the result of an abandoned write is unknown. `None` after a second one.
+    /// Runs `work` to completion despite a first signal, because the result of an abandoned write is unknown. Returns `None`
+    /// after a second SIGINT or SIGTERM.
     pub async fn defer<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             result = work => Some(result),

@@ -7,7 +7,8 @@ use serde_json::{Value, json};
 use super::configuration::LAST_APPLIED;
 use crate::{changes::three_way::Patch, object::items};
 
-/// The patch of `managedFields`, if the manager that wrote the last applied configuration owns other fields too.
+/// Returns the `managedFields` patch that transfers the client-side apply manager's fields to `manager`, or `None` if there is
+/// nothing to transfer.
 pub fn patch(object: &Value, manager: &str) -> Option<Patch> {
     meta::annotation(object, LAST_APPLIED)?;
     let annotation = FieldSet::of(&[&["metadata", "annotations", LAST_APPLIED]]);
@@ -28,7 +29,8 @@ pub fn patch(object: &Value, manager: &str) -> Option<Patch> {
     Some(Patch { type_: PatchType::MergePatch, body })
 }
 
-/// Predicts the result of the apply that follows [`patch`], which removes the fields that only the client-side manager owns.
+/// Predicts the result of the server-side apply that follows [`patch`]. That apply removes the fields that only the client-side
+/// manager owns.
 pub fn without_dropped_fields(object: &Value) -> Value {
     let annotation = FieldSet::of(&[&["metadata", "annotations", LAST_APPLIED]]);
     let (mut dropped, mut kept) = (FieldSet::default(), annotation.clone());
@@ -64,7 +66,7 @@ fn prune(value: &mut Value, dropped: &Value, kept: &Value) -> bool {
     true
 }
 
-/// Whether a step, `k:{...}` or `v:...`, refers to this item of a list.
+/// Whether a FieldsV1 path element, `k:{...}` or `v:...`, refers to the list item `item`.
 fn selects(step: &str, item: &Value) -> bool {
     match step.split_once(':').map(|(kind, json)| (kind, serde_json::from_str::<Value>(json))) {
         Some(("k", Ok(Value::Object(keys)))) => keys.iter().all(|(key, value)| item[key] == *value),

@@ -96,7 +96,7 @@ pub async fn wait(session: &Session, applied: Vec<Object>, has_changed: bool, ti
     progress.workloads.iter().filter_map(error).collect()
 }
 
-/// An object's reference, with its namespace if that is not the default.
+/// Formats an object as `kind/name`, adding the namespace unless it is `default_namespace`.
 pub fn display_name(object: &Object, default_namespace: &str) -> String {
     match object.namespace() {
         namespace if namespace.is_empty() || namespace == default_namespace => object.reference(),
@@ -195,7 +195,8 @@ impl Progress {
         self.display.set(index, mark, workload.describe());
     }
 
-    /// Updates the causes of failed workloads and of those that were diagnosed longest ago. A failed read keeps the last cause.
+    /// Diagnoses up to `DIAGNOSES_MAX` unready workloads: failed workloads first, then the least recently diagnosed. If a read
+    /// fails, the previous cause is kept.
     async fn diagnose(&mut self, session: &Session) {
         let mut stuck: Vec<&mut Workload> = self.workloads.iter_mut().filter(|workload| !workload.is_ready()).collect();
         stuck.sort_by_key(|workload| (matches!(workload.state, State::Pending(_)), workload.diagnosed));
@@ -212,7 +213,7 @@ impl Progress {
                     _ => requests::selected(session, live, &ResourceType::builtin(&PODS)).await.unwrap_or_default(),
                 };
                 let pods: Vec<Value> = pods.into_iter().map(|pod| pod.value).collect();
-                // Keep the previous cause: a crash-looping container shows none while it is briefly running.
+                // Keep the previous cause, because a crash-looping container reports no error while it is briefly running.
                 workload.cause = diagnosis::cause(&live.value, &pods, &events[&namespace]).or(workload.cause.take());
             }
         };

@@ -32,7 +32,8 @@ use crate::{
 /// kubectl's field managers. The server and kubectl recognize both when an object switches between client- and server-side apply.
 const SERVER_SIDE_MANAGER: &str = "kubectl";
 const CLIENT_SIDE_MANAGER: &str = "kubectl-client-side-apply";
-/// Server-side apply silently drops an annotation that exceeds the limit of 256 KiB, and Create reports it.
+/// Size from which a last-applied annotation is sent with Create instead of ApplyMany. Server-side apply silently drops an
+/// annotation over the 256 KiB limit, whereas Create returns an error.
 const ANNOTATION_BYTES_SAFE: usize = 120 << 10;
 /// Maximum number of retries of a conditional write after a conflict.
 const RETRIES_MAX: u32 = 20;
@@ -58,9 +59,9 @@ pub struct Options {
     pub dry_run: DryRun,
     /// `--validate`.
     pub validation: Validation,
-    /// Whether the manifest is recorded in the object. A diff would show every change a second time in the annotation.
+    /// Whether to write the last-applied annotation. `diff` disables this, because the annotation would repeat every change.
     pub annotates: bool,
-    /// Whether the caller reads [`Done::before`], and more of [`Done::after`] than the name.
+    /// Whether the caller needs the full objects in [`Done::before`] and [`Done::after`], rather than only the name.
     pub needs_states: bool,
     /// Whether [`Done::before`] must be exactly the version that the write replaced.
     pub is_conditional: bool,
@@ -98,12 +99,12 @@ impl Done {
     }
 }
 
-/// A manifest with the state that it is applied to.
+/// A manifest and the live object that it is applied to.
 struct Task<'a> {
     source: &'a Source,
     object: Object,
     live: Option<Object>,
-    /// Whether it goes through ApplyMany.
+    /// Whether the object is sent on the ApplyMany stream.
     is_streamed: bool,
 }
 
@@ -146,7 +147,7 @@ impl<'a> Writer<'a> {
         self.write_options(if self.method.server_side { SERVER_SIDE_MANAGER } else { CLIENT_SIDE_MANAGER }).field_manager
     }
 
-    /// Makes a manifest or a patch apply only to `live`, if writes are conditional.
+    /// If writes are conditional, adds the resourceVersion of `live` to a manifest or patch that has none.
     fn add_precondition(&self, body: &mut Value, live: Option<&Object>) {
         if let Some(live) = live.filter(|_| self.options.is_conditional && meta::resource_version(body).is_empty()) {
             body["metadata"]["resourceVersion"] = live.resource_version().into();
@@ -215,7 +216,8 @@ impl<'a> Writer<'a> {
         {
             annotations.remove(LAST_APPLIED);
         }
-        // The server would rewrite the annotation of an object whose nulls were pruned, and rejects the fields of an export.
+        // Use Create instead of ApplyMany if nulls were pruned, because server-side apply would rewrite the last-applied
+        // annotation, or if the manifest has server-generated metadata, which server-side apply rejects.
         let is_streamed = live.is_none()
             && !configuration::prune_nulls(value)
             && ["uid", "resourceVersion", "managedFields"].iter().all(|field| meta::get(value, field).is_none())
@@ -242,14 +244,16 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Decoding is most of the client's work for a small object, so it is skipped if nothing reads the result.
+    /// Builds the result of a write. The response is decoded only if the caller needs it, because decoding dominates the client's
+    /// cost for small objects.
     fn written(&self, operation: &'static str, object: &Object, response: &api::WriteResponse) -> Result<Written> {
         let after = self.options.needs_states.then(|| requests::decode(object, response)).transpose()?;
         Ok((operation, response.outcome(), after))
     }
 
     async fn create(&self, object: &Object, streamed: Option<Result<api::WriteResponse>>) -> Result<Written> {
-        // Server-side apply is stricter than Create, for example about repeated variable names, and needs the verb `patch`.
+        // Fall back to Create: server-side apply is stricter, for example about duplicate environment variables, and needs the
+        // `patch` verb.
         let may_create =
             |error: &Error| error::status(error).is_some_and(|status| matches!(status.code, 400 | 403 | 405 | 409 | 415 | 500));
         let response = match streamed {
@@ -283,7 +287,8 @@ impl<'a> Writer<'a> {
         self.written("configured", object, &response)
     }
 
-    /// Completes a server-side apply: fields that only a client-side apply owned are taken over, and removed if they were dropped.
+    /// Completes a server-side apply by taking ownership of fields from an earlier client-side apply, so that fields dropped from
+    /// the manifest are removed.
     async fn applied_on_server(&self, object: &Object, response: Result<api::WriteResponse>) -> Result<Written> {
         let response = response?;
         let (mut after, mut outcome) = (requests::decode(object, &response)?, response.outcome());
@@ -303,7 +308,8 @@ impl<'a> Writer<'a> {
         Ok(("serverside-applied", outcome, Some(after)))
     }
 
-    /// Retries after conflicts with controllers, which react to the first apply by writing the object's status.
+    /// Migrates field ownership from client-side to server-side apply. Retries on conflict, because controllers react to the
+    /// first apply by updating the object's status.
     async fn migrate(&self, object: &Object, applied: &Object, options: &api::WriteOptions) -> Result<Object> {
         let (mut live, mut attempts) = (applied.clone(), 0);
         loop {
@@ -327,7 +333,8 @@ impl<'a> Writer<'a> {
         requests::decode(&object, &response.context("the server sent no response")??)
     }
 
-    /// The second apply depends on a stored first one, so a dry run removes the fields itself and has the server default the rest.
+    /// Simulates the ownership migration in a dry run. The real migration needs the first apply to be stored, so this removes the
+    /// dropped fields locally and sends a dry-run patch to get the server's defaults.
     async fn preview_migration(&self, applied: &Object, options: api::WriteOptions) -> Result<Object> {
         let mut live = requests::read(self.session, applied).await?.context("it was deleted")?;
         let mut migrated = migration::without_dropped_fields(&applied.value);

@@ -70,7 +70,7 @@ pub fn annotated_template(revision: &Object) -> Value {
     template
 }
 
-/// The revision with a number, or for 0 the one before the latest.
+/// Returns revision `number`, or the previous revision if `number` is 0.
 pub fn target<'a>(revisions: &'a Revisions, number: i64, workload: &Object) -> Result<&'a Object> {
     match (number, workload.resource.kind.as_str()) {
         (0, "Deployment") => revisions

@@ -84,7 +84,7 @@ pub enum Command {
 }
 
 impl Command {
-    /// Runs the subcommand for each workload, and continues after one that fails.
+    /// Runs the subcommand for each workload, continuing past failures.
     pub async fn run(self, session: &Session) -> Result<ExitCode> {
         let (selection, flags, dry_run) = match &self {
             Self::Status { selection, .. } => (selection, &OutputFlags::default(), DryRun::None),
@@ -174,7 +174,7 @@ async fn restart(session: &Session, workload: &Object, field_manager: &str) -> R
     ensure!(workload.value["spec"]["paused"] != true, "can't restart paused {}; resume it first", workload.reference());
     let now = Zoned::now();
     let last = text(&workload.value["spec"]["template"]["metadata"]["annotations"][RESTARTED_AT], "");
-    // The value must differ from that of a restart in the same second.
+    // Use sub-second precision if the last restart was in the same second, so that the annotation still changes.
     let is_recent = last.parse::<jiff::Timestamp>().is_ok_and(|last| last.as_second() == now.timestamp().as_second());
     let time = if is_recent { now.timestamp().to_string() } else { now.strftime("%Y-%m-%dT%H:%M:%S%:z").to_string() };
     let body = json!({"spec": {"template": {"metadata": {"annotations": {RESTARTED_AT: time}}}}});

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::changes::readiness::{self, count, is_observed};
 
-/// The current line, and whether the rollout is complete. `revision` is 0 or the revision that a Deployment must have.
+/// Returns the status message and whether the rollout is complete. A nonzero `revision` must match the Deployment's revision.
 pub fn describe(workload: &Value, revision: i64) -> Result<(String, bool)> {
     let kind = text(workload, "/kind");
     if kind == "Deployment" {

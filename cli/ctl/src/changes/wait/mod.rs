@@ -98,7 +98,7 @@ async fn wait(session: &Session, mut object: Object, conditions: &[Condition], d
             if matches!(condition, Condition::Delete) {
                 return requests::wait_until_gone(session, &object).await.map(|()| object.value.clone());
             }
-            // An object that is deleted may be created again, as the pod of a StatefulSet is.
+            // Keep waiting after a deletion: the object may be recreated, like a StatefulSet's pod.
             let check = |live: Option<Value>| match live {
                 Some(live) => Ok(condition.is_met(&live)?.then_some(live)),
                 None => Ok(None),

@@ -11,7 +11,7 @@ use super::json;
 
 /// A scalar is folded at the first space after this column.
 const WIDTH: usize = 80;
-/// A longer key, in bytes, needs the explicit `? key` form.
+/// Maximum length of a simple key, in bytes. Longer keys need the explicit `? key` form.
 const SIMPLE_KEY_MAX: usize = 128;
 
 /// One document, with a final newline.

@@ -99,7 +99,7 @@ fn external_hostname_sets_external_address_and_default_jwks_uri() {
 #[test]
 fn flags_without_effect_are_accepted() {
     let plan = given(&["--runtime-config=api/v1,apps/v1=true", "--audit-log-path=a"]).unwrap().server;
-    assert!(plan.audit.is_none(), "there is no policy");
+    assert!(plan.audit.is_none(), "auditing is disabled without a policy");
 }
 
 #[test]
@@ -146,7 +146,7 @@ fn generated_certificate_is_reused_and_includes_its_ca() {
     let (first, second) = (made(()).unwrap(), made(()).unwrap());
     std::fs::remove_dir_all(&folder).unwrap();
     assert_eq!(first, second);
-    assert_eq!(String::from_utf8(first).unwrap().matches("BEGIN CERTIFICATE").count(), 2, "its authority is in it");
+    assert_eq!(String::from_utf8(first).unwrap().matches("BEGIN CERTIFICATE").count(), 2, "the certificate file includes its CA");
 }
 
 #[test]
@@ -156,7 +156,7 @@ fn empty_tls_file_flags_trigger_certificate_generation() {
 }
 
 #[test]
-fn a_required_claim_may_have_commas() {
+fn oidc_required_claim_is_not_split_at_commas() {
     let issuer = ["--oidc-issuer-url=https://a.example", "--oidc-client-id=c"];
     let claims = ["--oidc-required-claim=teams=a,b", "--oidc-required-claim=c,d"];
     let mistakes = given(&[issuer, claims].concat()).err().unwrap();

@@ -8,7 +8,7 @@ use crate::flags::Settings;
 
 /// etcd's default quota.
 pub const QUOTA_BYTES: u64 = 2 << 30;
-/// A count below this is assumed to be intended to force snapshot transfers, as in tests.
+/// Snapshot request counts below this threshold are assumed to be meant to force snapshot transfers, as in tests.
 const FEW_REQUESTS: u64 = 1000;
 
 pub(super) fn auto_compaction(settings: &Settings) -> Result<Option<AutoCompaction>, String> {
@@ -48,8 +48,8 @@ pub(super) fn numbers(settings: &Settings, options: &mut Options, mistakes: &mut
         }
     };
     let size = |number: u64| usize::try_from(number).unwrap_or(usize::MAX);
-    // One log entry batches concurrent requests. Halve small counts so that a member that lags by that many requests needs a
-    // snapshot.
+    // The flags count requests, but one log entry can batch several. Halve small counts, so that a member that lags by the
+    // configured number of requests still needs a snapshot.
     let entries = |requests: u64| if requests < FEW_REQUESTS { requests.div_ceil(2) } else { requests };
     options.flush_entries = entries(or_usual("snapshot-count", mistakes));
     options.keep_entries = entries(or_usual("snapshot-catchup-entries", mistakes));
@@ -90,7 +90,7 @@ pub(super) fn elections(settings: &Settings, options: &mut Options, errors: &mut
     let milliseconds = |flag: &str| Duration::from_millis(u64::try_from(settings.number(flag)).unwrap_or(0));
     match Timing::new(milliseconds("heartbeat-interval"), milliseconds("election-timeout")) {
         Ok(timing) if settings.is_given("heartbeat-interval") || settings.is_given("election-timeout") => timing.apply(options),
-        // The store's own defaults are shorter than etcd's.
+        // Neither flag is set: keep the store's defaults, which are shorter than etcd's.
         Ok(_) => {}
         Err(found) => errors.extend(found),
     }

@@ -183,7 +183,7 @@ async fn list_and_watch_lists_again_after_an_expired_version() {
 }
 
 #[test]
-fn every_encoding_decodes() {
+fn from_object_decodes_protobuf_and_struct_encodings() {
     let map = json!({ "apiVersion": "v1", "kind": "ConfigMap", "data": { "key": "value" } });
     let protobuf = kontiki_api::protobuf::encode::encode_any(&map).unwrap().to_vec().into();
     assert_eq!(from_object::<Value>(&Object { protobuf, ..Default::default() }).unwrap()["data"], map["data"]);

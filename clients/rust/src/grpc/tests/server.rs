@@ -20,7 +20,7 @@ use crate::grpc::{Config, Status, proto};
 
 #[expect(clippy::large_enum_variant, reason = "a script has a handful of replies")]
 pub enum Reply {
-    /// These encoded messages, then the end of the call.
+    /// Sends the encoded messages, then ends the call with the given result.
     Messages(Vec<Vec<u8>>, Result<(), Status>),
     /// A plain HTTP response.
     Http(u16),

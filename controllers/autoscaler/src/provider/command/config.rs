@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use crate::provider::{GROUP_LABEL, Labels, Node, parse_yaml, read_config, template_node};
 
-/// Leaves room for the suffix of a node's name, which must fit the 63 characters of its hostname label.
+/// Maximum length of a group name. With the random suffix, a node's name must fit the 63-character limit of its hostname label.
 const NAME_MAX: usize = 54;
 const SIZE_MAX: usize = 5000;
 
@@ -199,7 +199,7 @@ nodeGroups:
 ";
 
     #[test]
-    fn a_group_becomes_a_template_and_agent_settings() {
+    fn group_config_yields_node_template_and_agent_flags() {
         let group = Config::parse(GROUP.as_bytes(), Path::new("/etc/kontiki")).unwrap().groups.remove(0);
         assert_eq!(
             (group.program.to_str().unwrap(), &group.arguments[..]),

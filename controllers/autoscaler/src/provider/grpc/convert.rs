@@ -1,4 +1,4 @@
-//! Converts between the messages of the `externalgrpc` protocol, in both its generations, and the autoscaler's types. Pure.
+//! Converts between `externalgrpc` messages, in both the older and the current protocol version, and the autoscaler's types.
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ pub fn template(response: pb::NodeGroupTemplateNodeInfoResponse) -> Result<Optio
     template_node(node.metadata.unwrap_or_default().labels.into_iter().collect(), &taints, amounts).map(Some)
 }
 
-/// The defaults to send, with each duration in both its forms.
+/// Encodes the default options, setting both the older and the current field of each duration.
 pub fn options(settings: &GroupSettings) -> pb::NodeGroupAutoscalingOptions {
     let older = |duration: Duration| Some(pb::MetaDuration { duration: i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX) });
     let current = |duration: Duration| prost_types::Duration::try_from(duration).ok();
@@ -45,8 +45,8 @@ pub fn options(settings: &GroupSettings) -> pb::NodeGroupAutoscalingOptions {
     }
 }
 
-/// A group's settings. A provider may echo the duration field that it does not support, so the one that differs from the default
-/// wins.
+/// Decodes a group's settings. Each duration has an older and a current field, and a provider may return the unsupported field
+/// unchanged, so the value that differs from the default is used.
 pub fn settings(options: &pb::NodeGroupAutoscalingOptions, defaults: &GroupSettings) -> GroupSettings {
     let duration = |current: Option<prost_types::Duration>, older: Option<pb::MetaDuration>, default: Duration| {
         let current = current.and_then(|current| Duration::try_from(current).ok());

@@ -217,7 +217,7 @@ impl Run<'_> {
         }
     }
 
-    /// Waits until the cluster has stayed recovered for `STEADY`, and returns when it recovered. `None` on timeout.
+    /// Waits until the cluster has stayed recovered for `STEADY`. Returns the time at which it recovered, or `None` on timeout.
     fn wait_for_recovery(&mut self) -> Result<Option<Duration>> {
         let end = self.load.now() + RECOVERED;
         let mut since = None;

@@ -93,7 +93,7 @@ pub struct Scenario {
     pub name: &'static str,
     /// A one-line description.
     pub about: &'static str,
-    /// The seed determines their order.
+    /// The faults to inject, in an order that the seed determines.
     pub faults: &'static [(Fault, Target)],
 }
 
@@ -208,7 +208,7 @@ mod tests {
             assert_eq!(steps.len(), scenario.faults.iter().map(|(_, at)| count(at)).sum::<usize>(), "{}", scenario.name);
         }
         let orders: Vec<_> = (0..5).map(|seed| schedule(&SCENARIOS[0], &spec(3, 2), seed)).collect();
-        assert!(orders.iter().any(|order| *order != orders[0]), "every seed gives the same");
+        assert!(orders.iter().any(|order| *order != orders[0]), "all seeds produced the same schedule");
     }
 
     #[test]

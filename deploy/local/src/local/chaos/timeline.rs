@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn degraded_state_is_reported_and_is_not_recovered() {
+    fn degraded_state_is_reported_and_does_not_count_as_recovered() {
         assert!(has_recovered(&well(), &well()) && changes(&well(), &well()).is_empty());
         check(|now| now.host.nodes[1].process = Process::Paused, &["agent-1 is paused"]);
         check(|now| now.host.nodes[0].api_ready = false, &["server-1: the API server is not ready"]);
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_requests_are_counted_with_their_time() {
+    fn probe_summary_reports_failure_count_and_time_range() {
         let mut asked = ProbeResults { address: "http://a/".into(), requests: 9, failures: vec![] };
         assert_eq!(probe_summary(&asked), "http://a/: all 9 requests succeeded");
         asked.failures = vec![(Duration::from_secs(2), "refused".into()), (Duration::from_secs(3), "timed out".into())];

@@ -1,4 +1,5 @@
-//! A node's containerd configuration and the template of its CNI network. Pure, except for whether the template exists.
+//! Renders a node's containerd configuration and its CNI network template. The only I/O is a check for whether the template file
+//! exists.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -18,7 +19,7 @@ pub const CNI_BIN_DIR: &str = CNI_BIN_DIRS[0];
 pub const GENERATED_NETWORK: &str = "10-containerd-net.conflist";
 const CRI: &str = r#"plugins."io.containerd.grpc.v1.cri""#;
 
-/// Version 2 of the format, which containerd 2 reads too.
+/// Renders `config.toml` in version 2 of the format, which containerd 2 also accepts.
 pub fn render(root: &Path, programs: &Programs, credentials: &BTreeMap<String, RegistryAuth>) -> String {
     let path = |path: &Path| quote(&path.to_string_lossy());
     let (root, image) = (path(root), pause::IMAGE);
@@ -63,8 +64,8 @@ default_runtime_name = "{default}"
     text
 }
 
-/// A Go template of a network with one veth pair for each pod. The agent routes between the nodes and masquerades. Host ports
-/// leave out the node's local addresses that belong to Services.
+/// Renders the Go template of a CNI network with one veth pair per pod. The agent handles routing between nodes and masquerading.
+/// Host port mappings exclude the LoadBalancer and cluster DNS addresses, which are local to the node but belong to Services.
 pub fn network_template(spec: &ClusterSpec) -> String {
     let each = |list: &str, item: &str| ["{{range $i, $cidr := .", list, "}}{{if $i}}, {{end}}", item, "{{end}}"].concat();
     let (ranges, routes) = (each("PodCIDRRanges", r#"[{"subnet": "{{$cidr}}"}]"#), each("Routes", r#"{"dst": "{{$cidr}}"}"#));

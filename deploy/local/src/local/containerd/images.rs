@@ -1,7 +1,8 @@
 //! `kontiki image` for nodes that run containerd.
 //!
 //! The cluster keeps the archive of each imported image, so that nodes that are stopped or added later load it when they start.
-//! An archive is named `TIME-KEY.tar`: archives are loaded in the order of their names, and replace older ones with the same key.
+//! An archive is named `TIME-KEY.tar`. Archives are loaded in name order, and a new archive replaces older archives with the same
+//! key.
 
 use std::{
     fs::{self, File},
@@ -38,13 +39,13 @@ fn archives(paths: &Paths) -> Result<Vec<String>> {
     Ok(names)
 }
 
-/// The end of an archive's name. Images with the same tags have the same key.
+/// The `-KEY.tar` suffix of an image's archive name. Images with the same tags have the same key.
 fn key(image: &ImageRecord) -> String {
     let names = if image.tags.is_empty() { image.id.clone() } else { image.tags.join(" ") };
     format!("-{}.tar", hex::encode(&Sha256::digest(names)[..12]))
 }
 
-/// Imports the images of an archive into the running nodes, and keeps them for the others.
+/// Imports the images of an archive into the running nodes, and stores them for nodes that start later.
 pub fn import(paths: &Paths, spec: &ClusterSpec, import: &Import<'_>, source: Source<'_>) -> Result<Imported> {
     let staging = super::shared_directory(paths).join(format!("staging-{}", std::process::id()));
     create_directory(&staging)?;
@@ -83,13 +84,13 @@ fn publish(paths: &Paths, spec: &ClusterSpec, staging: &Path, images: &[ImageRec
     loaded
 }
 
-/// Loads the archives that a node lacks. Runs in the node, beside a containerd that is starting.
+/// Loads the archives that a node has not loaded yet. Runs inside the node while containerd is starting.
 pub fn load_missing(paths: &Paths, node: &str) -> Result<()> {
     let results: Vec<Result<()>> = archives(paths)?.iter().map(|name| load(paths, node, SOCKET, name)).collect();
     results.into_iter().collect()
 }
 
-/// Loads one archive, unless the node has done so before.
+/// Loads one archive into a node, unless a marker file shows that it is already loaded.
 fn load(paths: &Paths, node: &str, socket: &str, name: &str) -> Result<()> {
     let markers = super::root(paths, node).join("kontiki-imported");
     create_directory(&markers)?;

@@ -1,7 +1,7 @@
-//! `kontiki up --runtime containerd`: every node runs its own containerd, from the host's programs.
+//! `kontiki up --runtime containerd`: every node runs its own containerd, using the binaries installed on the host.
 //!
-//! A node's init starts two more processes, both as `kontiki node-containerd`: one writes containerd's configuration and becomes
-//! containerd, and the other loads the imported images before the agent starts.
+//! A node's init starts two additional `kontiki node-containerd` processes. The first writes containerd's configuration and execs
+//! containerd. The second loads the imported images before the agent starts.
 
 mod config;
 pub mod images;
@@ -30,7 +30,7 @@ use crate::{
     spec::{CNI_CONF_DIR, ClusterSpec, Mount, Runtime},
 };
 
-/// Name of the node's process, and of its log.
+/// Name of a node's containerd process and of its log.
 pub const PROCESS: &str = "containerd";
 /// Name of the process that loads the images; it runs once for each boot.
 pub(super) const IMPORT_PROCESS: &str = "image-import";
@@ -42,7 +42,7 @@ fn shared_directory(paths: &Paths) -> PathBuf {
     paths.layers().join("containerd")
 }
 
-/// containerd's images and containers on a node.
+/// containerd's root directory on a node, which holds its images and containers.
 #[must_use]
 pub fn root(paths: &Paths, node: &str) -> PathBuf {
     paths.node(node).join("containerd")
@@ -59,13 +59,13 @@ pub(super) fn provision(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
 
 /// The host files that a node needs, opened before the node's init switches to the node's file system.
 pub(super) struct NodeSetup {
-    /// The directories of the programs.
+    /// Mounts of the host directories that contain the containerd and OCI runtime binaries.
     pub mounts: Vec<Mount>,
     plugins: Vec<(String, File)>,
 }
 
 impl NodeSetup {
-    /// `None` for the embedded runtime.
+    /// Opens the host files. Returns `None` if the cluster does not use containerd.
     pub fn open(paths: &Paths, spec: &ClusterSpec) -> Result<Option<Self>> {
         if spec.runtime != Runtime::Containerd {
             return Ok(None);
@@ -79,18 +79,20 @@ impl NodeSetup {
 
     /// Installs the CNI plugins and the template of the network configuration in the node's file system.
     pub fn apply(self, spec: &ClusterSpec) -> Result<()> {
-        // containerd requires this of the source of a mount with propagation, as systemd sets it up on a real machine.
+        // containerd requires the source of a mount with propagation to be a shared mount. On a real machine, systemd makes `/`
+        // shared.
         let none = None::<&str>;
         mount(none, "/", none, MsFlags::MS_SHARED | MsFlags::MS_REC, none).context("make the node's mounts shared")?;
         for (name, mut source) in self.plugins {
-            // Copies, because containerd 1.6 searches one directory, in which the installers of CNI networks replace files.
+            // Copy the plugins instead of mounting them: containerd 1.6 searches only one directory, and CNI installers must be
+            // able to replace files in it.
             let (target, mut program) = (Path::new(config::CNI_BIN_DIR).join(&name), Vec::new());
             if !target.exists() {
                 source.read_to_end(&mut program).with_context(|| format!("read the CNI plugin {name}"))?;
                 write_atomically(&target, &program, 0o755)?;
             }
         }
-        // The node may have another pod CIDR than at its last boot.
+        // Remove the generated network configuration, because the node's pod CIDR may have changed since its last boot.
         remove_if_exists(&Path::new(CNI_CONF_DIR).join(config::GENERATED_NETWORK))?;
         if spec.settings.disable_default_cni {
             return Ok(());
@@ -110,7 +112,7 @@ pub fn exec(paths: &Paths, node: &str) -> Result<()> {
     registries.files.iter().try_for_each(|(path, contents)| write_atomically(path, contents, SECRET))?;
     let text = config::render(&root(paths, node), &programs, &registries.credentials);
     write_atomically(Path::new(config::FILE), text.as_bytes(), SECRET)?;
-    // Containers would inherit the signals that the init blocks.
+    // Clear the signal mask, or containers would inherit the signals that the init blocks.
     SigSet::empty().thread_set_mask().context("unblock signals")?;
     let mut command = Command::new(&programs.containerd);
     command.args(["--config", config::FILE]).env("PATH", programs.search_path()).env_remove("NOTIFY_SOCKET");

@@ -8,9 +8,9 @@ use kontiki_kubelet::images::docker_archive;
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
-/// Under `localhost`, so that containerd never pulls it from a third-party registry.
+/// The image name is under `localhost`, so that containerd never pulls it from a third-party registry.
 pub const IMAGE: &str = "localhost/kontiki/pause:1";
-/// Sorts before the archives of imported images.
+/// The archive's file name, chosen to sort before the archives of imported images.
 pub const ARCHIVE: &str = "0-pause1.tar";
 
 const X86_64: [&[u8]; 11] = [
@@ -45,7 +45,7 @@ const AARCH64: [u32; 15] = [
     0x17ff_fffb, // b sleep
 ];
 
-/// A 64-bit little-endian ELF executable with one segment: the file itself.
+/// Builds a 64-bit little-endian ELF executable whose single segment maps the whole file.
 fn executable(machine: u16, code: &[u8]) -> Vec<u8> {
     const ADDRESS: u64 = 0x40_0000;
     const FILE_HEADER: u16 = 64;

@@ -16,19 +16,20 @@ use crate::{
     spec::Mount,
 };
 
-/// OCI runtimes, each of which becomes a handler if it is installed. The first one is the default.
+/// Supported OCI runtimes. Each installed runtime becomes a containerd runtime handler, and the first installed one is the
+/// default.
 const RUNTIMES: [&str; 2] = ["runc", "crun"];
 const PLUGINS: [&str; 4] = ["loopback", "ptp", "host-local", "portmap"];
 /// Searched after the directories in `CNI_PATH`.
 const PLUGIN_DIRECTORIES: [&str; 3] = ["/usr/lib/cni", "/usr/libexec/cni", "/opt/cni/bin"];
 
-/// Paths on the host. A node sees the programs at the same paths, and has copies of the plugins.
+/// Host paths of the required binaries. The programs are mounted into nodes at the same paths, and the CNI plugins are copied.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Programs {
     pub containerd: PathBuf,
     pub ctr: PathBuf,
     shim: PathBuf,
-    /// By handler name; the default first.
+    /// The handler name and path of each OCI runtime, with the default runtime first.
     pub runtimes: Vec<(String, PathBuf)>,
     pub plugins: BTreeMap<String, PathBuf>,
 }
@@ -38,7 +39,8 @@ fn file(paths: &Paths) -> PathBuf {
 }
 
 impl Programs {
-    /// Searches `PATH` and `CNI_PATH`, then where the cluster's last start found the programs. The error lists all that is missing.
+    /// Searches `PATH` and `CNI_PATH`, then the directories recorded at the cluster's last start. The error lists every missing
+    /// program.
     pub fn find(paths: &Paths) -> Result<Self> {
         let previous = Self::read(paths).ok();
         let split = |list: OsString| std::env::split_paths(&list).filter(|directory| directory.is_absolute()).collect::<Vec<_>>();
@@ -66,7 +68,7 @@ impl Programs {
             ["containerd", "ctr", "containerd-shim-runc-v2"].map(|name| require(program_directories, name, "containerd"));
         let plugins =
             PLUGINS.map(|name| (name.to_owned(), require(plugin_directories, name, "containernetworking-plugins"))).into();
-        // The portmap plugin runs it.
+        // The portmap plugin needs iptables.
         require(program_directories, "iptables", "iptables");
         let runtimes: Vec<_> =
             RUNTIMES.iter().filter_map(|name| Some(((*name).to_owned(), locate(program_directories, name)?))).collect();

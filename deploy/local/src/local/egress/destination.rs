@@ -1,4 +1,4 @@
-//! Decides which destination addresses are relayed to the host's network. Pure.
+//! Decides which destination addresses are relayed to the host's network. No I/O.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -7,8 +7,8 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
 use crate::spec::{ClusterSpec, LINK_ADDRESS, LINK_NETWORK_V6, LINK_PREFIX, LINK_PREFIX_LENGTH, LINK_PREFIX_LENGTH_V6};
 
-/// The address on the link that stands for the host. It differs from [`LINK_ADDRESS`] so that ports 53 and 3128 of the
-/// host stay reachable.
+/// The link address at which pods and nodes reach the host. It differs from [`LINK_ADDRESS`], where the egress DNS server and
+/// proxy listen, so that ports 53 and 3128 of the host stay reachable.
 pub const HOST_ADDRESS: Ipv4Addr = Ipv4Addr::new(LINK_PREFIX[0], LINK_PREFIX[1], LINK_PREFIX[2], 254);
 /// The names of [`HOST_ADDRESS`].
 pub const HOST_NAMES: [&str; 2] = ["host.kontiki.internal", "host.docker.internal"];
@@ -64,7 +64,8 @@ impl Networks {
     }
 }
 
-/// Whether an address is unicast and is not one of the spellings of loopback.
+/// Whether an address is routable unicast. Excludes every form that could reach loopback, such as 0.0.0.0 and IPv4-mapped
+/// addresses.
 pub fn is_routable(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(v4) => v4.octets()[0] != 0 && !v4.is_loopback() && !v4.is_multicast() && !v4.is_broadcast(),

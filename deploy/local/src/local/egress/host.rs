@@ -12,7 +12,8 @@ use tokio::net::TcpStream;
 use super::{destination::is_routable, socket_table};
 use crate::spec::LINK_PREFIX;
 
-/// Used on a host whose only IPv4 address is loopback. No server binds to it, so it reaches only wildcard listeners.
+/// The address used if the host's only IPv4 address is loopback. No server binds to this address explicitly, so connections to it
+/// reach only wildcard listeners.
 pub const FALLBACK: IpAddr = IpAddr::V4(Ipv4Addr::new(127, LINK_PREFIX[1], LINK_PREFIX[2], 254));
 
 /// Tries `port` on each of the host's addresses and returns the first successful connection.
@@ -25,7 +26,7 @@ pub async fn connect(port: u16) -> io::Result<TcpStream> {
 pub async fn udp_target(port: u16) -> io::Result<SocketAddr> {
     let addresses = addresses().await?;
     let mut tables = tokio::fs::read_to_string("/proc/net/udp").await?;
-    // Missing on a kernel without IPv6.
+    // This file is missing on a kernel without IPv6.
     tables += &tokio::fs::read_to_string("/proc/net/udp6").await.unwrap_or_default();
     let mut bound = socket_table::parse(&tables).filter(|entry| entry.remote.port() == 0).map(|entry| entry.local);
     let server = bound.find(|local| local.port() == port && addresses.contains(&local.ip()));

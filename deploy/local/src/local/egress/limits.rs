@@ -9,7 +9,7 @@ pub struct Limits {
     pub tcp_connections: usize,
     /// Relayed UDP flows; two descriptors each.
     pub udp_flows: usize,
-    /// DNS queries over UDP, and separately DNS connections; up to four descriptors each.
+    /// Limit for DNS queries over UDP and, separately, for DNS connections over TCP; up to four descriptors each.
     pub dns_queries: usize,
     /// Connections to the HTTP proxy; two descriptors each.
     pub proxy_connections: usize,

@@ -1,6 +1,6 @@
-//! Creates sockets in the link namespace for tasks that run in the host's.
+//! Creates sockets in the link namespace for tasks that run in the host's network namespace.
 //!
-//! A socket stays in the namespace it was created in, so only `socket(2)` has to run on a thread inside the link.
+//! A socket stays in the namespace it was created in, so only `socket(2)` has to run on a thread in the link namespace.
 
 use std::{fs::File, io, net::SocketAddr, path::Path, time::Duration};
 
@@ -22,7 +22,7 @@ const KEEPALIVE: TcpKeepalive =
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// Handle of a thread in the link namespace. The thread ends with the last clone.
+/// A handle to a thread in the link namespace. The thread exits when the last clone is dropped.
 #[derive(Clone)]
 pub struct LinkSockets {
     jobs: mpsc::Sender<Job>,
@@ -61,12 +61,13 @@ impl LinkSockets {
         TcpListener::from_std(socket.into())
     }
 
-    /// Binds a UDP socket. Several may have the same address.
+    /// Binds a UDP socket. Several sockets may be bound to the same address.
     pub async fn bind_udp(&self, address: SocketAddr) -> io::Result<UdpSocket> {
         UdpSocket::from_std(self.bind(address, Type::DGRAM).await?.into())
     }
 
-    /// The socket is transparent: it can be the target of a `tproxy` rule, and bind to an address outside the cluster.
+    /// Binds a socket with `IP_TRANSPARENT`, so that it can be the target of a `tproxy` rule and can use an address outside the
+    /// cluster.
     async fn bind(&self, address: SocketAddr, kind: Type) -> io::Result<Socket> {
         let socket = self.socket(Domain::for_address(address), kind, None).await?;
         socket.set_reuse_address(address.port() != 0)?;
@@ -96,7 +97,7 @@ pub async fn back_off(action: &str, error: &io::Error) {
     tokio::time::sleep(ERROR_BACKOFF).await;
 }
 
-/// Disables Nagle's algorithm, which the endpoints already apply if they want it, and enables keepalive.
+/// Enables keepalive and disables Nagle's algorithm, which is left to the two endpoints of a relayed connection.
 pub fn tune(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     SockRef::from(stream).set_tcp_keepalive(&KEEPALIVE)

@@ -39,8 +39,9 @@ pub fn check_environment() -> Result<()> {
     ProxyEnvironment::from_process().map(drop)
 }
 
-/// Starts the egress services of a cluster whose link exists. The task ends after `cancel`. A failure triggers `cancel`:
-/// the supervisor's runtime waits for the forwarder's thread before the error is printed.
+/// Starts the egress services of a cluster whose link namespace exists. The returned task ends when `cancel` fires. A startup
+/// failure also fires `cancel`, because the supervisor's runtime waits for the forwarder thread to exit before the error is
+/// printed.
 pub async fn start(paths: &Paths, spec: &ClusterSpec, cancel: &CancellationToken) -> Result<JoinHandle<()>> {
     let cancel_on_failure = cancel.clone().drop_guard();
     let environment = ProxyEnvironment::from_process()?;
@@ -69,9 +70,10 @@ pub fn prepare_node(_spec: &ClusterSpec) -> Result<()> {
     host_ports::apply(&table).context("close the egress proxy to pods")
 }
 
-/// Sets the environment of a node's `server` or `agent` process, which otherwise inherits that of `kontiki up`.
+/// Sets the proxy variables of a node's `server` or `agent` process, which would otherwise inherit them from `kontiki up`.
 pub fn configure_process(spec: &ClusterSpec, name: &str, command: &mut Command) {
-    // The host's values are applied by the supervisor's proxy. In a node, `localhost:3128` would be the node itself.
+    // Remove the host's proxy variables, which the supervisor's proxy applies instead. Inside a node, a value such as
+    // `localhost:3128` would refer to the node itself.
     for variable in ["HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY"] {
         command.env_remove(variable).env_remove(variable.to_lowercase());
     }

@@ -1,4 +1,4 @@
-//! Parses the kernel's socket tables, `/proc/net/{tcp,udp}{,6}`. Pure.
+//! Parses the kernel's socket tables, `/proc/net/{tcp,udp}{,6}`. No I/O.
 
 use std::net::{IpAddr, SocketAddr};
 

@@ -40,7 +40,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 pub struct UdpListener {
     socket: std::net::UdpSocket,
     node_port: u16,
-    /// The node of a port mapping; a Service is reached through any node.
+    /// The target node of a port mapping. `None` for a Service, which is reachable through any node.
     node: Option<SocketAddr>,
     stop: CancellationToken,
 }
@@ -64,7 +64,7 @@ impl UdpListener {
     }
 }
 
-/// Serves the `mapped` ports, and those of Services as they arrive, until `cancel`.
+/// Serves the `mapped` listeners and each Service listener received from `doors`, until `cancel` fires.
 pub(super) async fn serve(
     mapped: Vec<UdpListener>,
     mut doors: mpsc::Receiver<UdpListener>,
@@ -148,7 +148,8 @@ async fn session(
     (nodes, silent): (Vec<SocketAddr>, Silent),
     failover_timeout: Duration,
 ) {
-    // With one node a new socket would only change the source port, which breaks one-way streams.
+    // With a single node there is nothing to fail over to, and a new socket would change the source port, which breaks one-way
+    // streams.
     let has_fallback = nodes.len() > 1;
     let mut nodes = nodes.into_iter().cycle();
     let Some(mut node) = nodes.next() else { return };

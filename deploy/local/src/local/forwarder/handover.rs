@@ -1,7 +1,7 @@
-//! Passes an accepted connection to a server's process as a file descriptor. The server is on the same machine, so it can
-//! respond directly, without going through the supervisor and the link.
+//! Passes an accepted connection to a server's process as a file descriptor. The server is on the same machine, so it can respond
+//! directly, without going through the supervisor and the link.
 //!
-//! The forwarder keeps its own descriptor of the connection: if the server is paused, no other process could close it.
+//! The forwarder keeps its own descriptor of the connection, so that it can shut the connection down if the server is paused.
 
 use std::io::{Error, IoSlice, Result};
 use std::mem::MaybeUninit;
@@ -80,7 +80,7 @@ mod tests {
 
         let over = given.closed();
         tokio::pin!(over);
-        assert!(futures::poll!(over.as_mut()).is_pending(), "it is in use");
+        assert!(futures::poll!(over.as_mut()).is_pending(), "the handover stays open while the server uses the connection");
         drop(receipt);
         tokio::time::timeout(std::time::Duration::from_secs(5), over).await.unwrap();
     }

@@ -18,7 +18,7 @@ pub struct Range {
 }
 
 impl Range {
-    /// The range in CIDR notation, as the nodes need it to route these addresses from pods.
+    /// The range in CIDR notation. Nodes need it to route traffic from pods to these addresses.
     pub fn cidr(self) -> String {
         format!("{}/24", self.address(0))
     }

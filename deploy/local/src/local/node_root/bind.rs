@@ -15,7 +15,7 @@ use nix::{
 use super::set_propagation;
 use crate::spec::Mount;
 
-/// A file or directory of the host that stays reachable whatever is mounted over it.
+/// An `O_PATH` handle to a host file or directory, which stays reachable even if its path is mounted over.
 pub(super) struct Source {
     file: File,
     pub(super) is_directory: bool,
@@ -30,7 +30,7 @@ impl Source {
         open().with_context(|| format!("open {}", path.display()))
     }
 
-    /// A path to it, free of characters that are special in mount options.
+    /// The source's `/proc/self/fd` path, which contains no characters that are special in mount options.
     pub(super) fn path(&self) -> PathBuf {
         format!("/proc/self/fd/{}", self.file.as_raw_fd()).into()
     }

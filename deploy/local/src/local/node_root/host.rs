@@ -1,7 +1,8 @@
-//! Uses the host's root file system for a node. Clusters created by 0.1.0 do so, because their `hostPath` data is on the host.
+//! Uses the host's root file system for a node. This applies to clusters created by 0.1.0, because their `hostPath` data is on
+//! the host.
 //!
-//! A missing mount point has to be created on the host. It is recorded first, so that [`remove_mount_points`] removes it even
-//! after a crash.
+//! A missing mount point has to be created on the host. Its path is recorded before it is created, so that
+//! [`remove_mount_points`] removes it even after a crash.
 
 use std::{
     fs,

@@ -1,7 +1,7 @@
-//! `/var/lib/kubelet` on the host, as a mount point for nodes that share the host's root file system.
+//! Manages `/var/lib/kubelet` on the host, which is a mount point for nodes that share the host's root file system.
 //!
-//! The first such cluster creates it and the last one removes it. Each leaves a marker file in it, because removing a
-//! mount point on the host unmounts it in every node.
+//! Removing a mount point on the host unmounts it in every node, so each cluster that uses the directory keeps a marker file in
+//! it. The first cluster creates the directory and the last cluster removes it.
 
 use std::{fs, io, path::Path};
 
@@ -20,7 +20,7 @@ const MARK: &str = ".kontiki-";
 pub fn bind(paths: &Paths, node: &str) -> Result<()> {
     let place = Path::new(PLACE);
     if let Err(error) = keep(place, &mark(paths), node) {
-        // Not fatal: only CSI drivers that assume this path need it.
+        // Not fatal: the mount is needed only by CSI drivers that hard-code this path.
         tracing::warn!(%error, "cannot create {PLACE}: CSI drivers must be configured with the kubelet's directory");
         return Ok(());
     }
@@ -42,7 +42,8 @@ fn mark(paths: &Paths) -> String {
 /// Creates the directory, or adds this cluster's marker to it. A directory that Kontiki did not create is left unchanged. A
 /// cluster's nodes may call this concurrently.
 fn keep(place: &Path, mark: &str, node: &str) -> io::Result<()> {
-    // Rename it into place with the marker inside, so that another cluster cannot remove it in between.
+    // Create the directory under a temporary name with the marker inside, then rename it, so that another cluster never finds it
+    // empty and removes it.
     let fresh = place.with_file_name(format!("{mark}-{node}"));
     fs::create_dir_all(&fresh)?;
     fs::write(fresh.join(mark), "")?;
@@ -56,7 +57,7 @@ fn keep(place: &Path, mark: &str, node: &str) -> io::Result<()> {
 
 fn give_up(place: &Path, mark: &str) {
     if fs::remove_file(place.join(mark)).is_ok() {
-        // Fails while it contains another cluster's marker.
+        // This fails harmlessly while the directory contains another cluster's marker.
         let _ = fs::remove_dir(place);
     }
 }

@@ -1,7 +1,8 @@
-//! The file system that a node sees.
+//! Sets up a node's file system.
 //!
-//! A node has a root file system of its own ([`private`]), except in a cluster created by 0.1.0, whose nodes see the
-//! host's ([`host`]). Either way it has its own `/proc`, `/run`, `/var/log` and `/var/lib/kubelet`, and its `extraMounts`.
+//! A node has its own root file system ([`private`]), except in a cluster created by 0.1.0, whose nodes share the host's root
+//! file system ([`host`]). In both cases a node has its own `/proc`, `/run`, `/var/log` and `/var/lib/kubelet`, plus its
+//! `extraMounts`.
 
 mod bind;
 mod host;
@@ -27,8 +28,8 @@ pub(super) fn check(spec: &ClusterSpec) -> Result<()> {
     }
 }
 
-/// Sets up a node's mounts. To be called by its init, in the node's mount namespace. `setting_mounts` are files of the host
-/// that settings in the environment refer to; the node sees them at the same paths.
+/// Sets up a node's mounts. Must be called by the node's init, in the node's mount namespace. `setting_mounts` are the host files
+/// named by settings in environment variables, which appear at the same paths in the node.
 pub(super) fn enter(paths: &Paths, spec: &ClusterSpec, node: &str, setting_mounts: &[Mount]) -> Result<()> {
     let unified = Hierarchies::mounted()?.unified().map(Path::to_owned);
     let logs = Mount { from: paths.pod_logs(node), to: "/var/log".into(), read_only: false, receives_mounts: false };
@@ -41,7 +42,7 @@ pub(super) fn enter(paths: &Paths, spec: &ClusterSpec, node: &str, setting_mount
     if spec.settings.disable_default_cni {
         [CNI_CONF_DIR, CNI_BIN_DIRS[0]].iter().try_for_each(|directory| create_directory(Path::new(directory)))?;
     }
-    // A new mount shows the root of the node's cgroup namespace, so the node cannot change the host's cgroups.
+    // Remount cgroup2: a new mount is rooted at the node's cgroup namespace, so the node cannot change the host's cgroups.
     unified.map_or(Ok(()), |at| {
         umount2(&at, MntFlags::MNT_DETACH).with_context(|| format!("unmount {}", at.display()))?;
         mount_new("cgroup2", &at, MsFlags::MS_NOEXEC, "")

@@ -71,7 +71,7 @@ pub(super) fn enter(paths: &Paths, node: &str, mounts: &[Mount], setting_mounts:
     for directory in [&root.join(OLD_ROOT), &paths.kubelet(node), &paths.layers()] {
         create_directory(directory)?;
     }
-    // Pods may create setuid programs in it.
+    // Restrict the directory to root, because pods may create setuid programs in it.
     set_mode(&storage, 0o700)?;
 
     let system =
@@ -125,7 +125,7 @@ fn files(paths: &Paths, node: &str) -> Result<Vec<(PathBuf, Vec<u8>)>> {
 fn pivot(root: &Path) -> Result<()> {
     let pivot = || {
         mount(Some(root), root, None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
-        // Keeps it out of the recursive bind mounts of directories that contain it.
+        // Make the new root unbindable, so that recursive bind mounts of its parent directories exclude it.
         set_propagation(root, MsFlags::MS_UNBINDABLE)?;
         pivot_root(root, &root.join(OLD_ROOT))?;
         anyhow::Ok(chdir("/")?)
@@ -153,7 +153,7 @@ fn populate(files: &[(PathBuf, Vec<u8>)]) -> Result<()> {
     files.iter().try_for_each(|(path, contents)| write_atomically(path, contents, PUBLIC))
 }
 
-/// One of [`SYSTEM_DIRECTORIES`], opened before the switch.
+/// An entry of [`SYSTEM_DIRECTORIES`], opened before `pivot_root`.
 enum SystemDirectory<'a> {
     /// A symbolic link such as `/bin`, which points to `usr/bin` on most hosts.
     Link {
@@ -190,7 +190,7 @@ impl<'a> SystemDirectory<'a> {
             Self::Overlay { at, lower, upper, work } => {
                 create_directory(at)?;
                 let [lower, upper, work] = [lower, upper, work].map(|layer| layer.path().display().to_string());
-                // With an index the kernel refuses an upper layer that a killed node's mounts still hold.
+                // With `index=on`, overlayfs rejects an upper layer that is still in use by the mounts of a killed node.
                 let options = format!("lowerdir={lower},upperdir={upper},workdir={work},index=off");
                 mount(Some("overlay"), *at, Some("overlay"), MsFlags::empty(), Some(options.as_str())).with_context(|| {
                     format!(

@@ -22,7 +22,8 @@ pub(super) fn file(paths: &Paths, spec: &ClusterSpec, server: &Node) -> PathBuf 
     }
 }
 
-/// A server that has not joined yet receives its keys from the cluster.
+/// The encryption configuration files of the servers that have joined. Other servers receive the keys from the cluster when they
+/// join.
 fn joined_files(paths: &Paths, spec: &ClusterSpec) -> Vec<PathBuf> {
     spec.server_nodes().iter().filter(|server| join::has_joined(paths, server)).map(|server| file(paths, spec, server)).collect()
 }
@@ -49,9 +50,11 @@ pub(super) fn recover(paths: &Paths) -> Result<()> {
         .map_or(Ok(()), |text| write_atomically(&own, &text, SECRET))
 }
 
-/// Gives the servers `text`, the contents of `pki/encryption.yaml`, if it was edited or they have no file.
+/// Writes `text`, the contents of `pki/encryption.yaml`, to every joined server if the user has edited that file. Otherwise
+/// writes it only to joined servers whose copy is missing.
 pub(super) fn distribute(paths: &Paths, spec: &ClusterSpec, text: &str, _held: &Lock) -> Result<()> {
-    // If `pki` differs from `text`, the supervisor has collected a rotation since the caller read it.
+    // If the file in `pki` differs from `text`, the supervisor has copied in a rotated key since the caller read it. The stale
+    // `text` must not be treated as an edit.
     let has_text = |path: PathBuf| fs::read_to_string(path).is_ok_and(|found| found == text);
     let is_edited = !has_text(paths.synced_encryption()) && has_text(paths.pki().join(ENCRYPTION));
     let mut files = joined_files(paths, spec);

@@ -37,7 +37,8 @@ pub fn resolve(paths: &Paths, request: Request, sources: &RegistrySources) -> Re
         }
         None => {
             allocate_host_ports(&mut spec)?;
-            // `kontiki snapshot restore` has made the servers members already.
+            // A server that has store data but has never joined was set up by `kontiki snapshot restore`, which already made it a
+            // member.
             let has_store = |node: &Node| fs::read_dir(paths.store(&node.name)).is_ok_and(|mut entries| entries.next().is_some());
             if spec.server_nodes().iter().any(|node| has_store(node) && !join::has_joined(paths, node)) {
                 spec.formation = Formation::Explicit;
@@ -53,7 +54,8 @@ pub fn resolve(paths: &Paths, request: Request, sources: &RegistrySources) -> Re
     Ok(spec)
 }
 
-/// Creates the sources of mounts that do not exist, as directories, as Docker does for kind. Returns a note for each.
+/// Creates each missing `extraMounts` host path as a directory, as Docker does for kind. Returns a note for each created
+/// directory.
 pub fn create_host_paths(spec: &ClusterSpec) -> Result<Vec<String>> {
     let mut notes = Vec::new();
     for path in spec.extras.values().flat_map(|extras| &extras.mounts).map(|mount| &mount.from) {
@@ -105,7 +107,7 @@ pub(super) fn check_existing(paths: &Paths, stored: &ClusterSpec, requested: &Cl
     Ok(())
 }
 
-/// Validates a `kubelet.yaml`, which the user may have edited, as the node's agent will.
+/// Applies the agent's validation to a node's `kubelet.yaml`, which the user may have edited.
 fn check_kubelet_config(paths: &Paths, spec: &ClusterSpec, node: &str) -> Result<()> {
     let path = paths.kubelet_config(node);
     let text = match fs::read_to_string(&path) {

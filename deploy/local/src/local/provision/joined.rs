@@ -13,7 +13,8 @@ use crate::{
     spec::{ClusterSpec, Node, Role},
 };
 
-/// The settings of a node that joins through `entry`, or creates the cluster without one.
+/// Returns the identity settings of a node that joins through the server `entry`, or that creates the cluster if `entry` is
+/// `None`.
 pub fn provision(paths: &Paths, spec: &ClusterSpec, node: &Node, entry: Option<&Node>, keys: &Keys) -> Result<Identity> {
     let mut membership = match entry {
         Some(server) => json!({ "join": server.api_server(), "token-file": paths.token(&node.name) }),
@@ -24,7 +25,7 @@ pub fn provision(paths: &Paths, spec: &ClusterSpec, node: &Node, entry: Option<&
     }
     if entry.is_none() && !join::has_joined(paths, node) {
         seed_keys(paths, node, keys)?;
-        // The nodes share a bridge, so a tunnel would only cost time.
+        // The nodes share a bridge, so a tunnel would only add overhead.
         membership["pod-network"] = "direct".into();
     }
     let server = json!({
@@ -36,7 +37,8 @@ pub fn provision(paths: &Paths, spec: &ClusterSpec, node: &Node, entry: Option<&
         "disable-agent": true,
         // The supervisor gives LoadBalancer Services addresses on the host.
         "disable-load-balancer": true,
-        // Backups outlive `kontiki down`, and a disposable cluster must leave nothing unrequested behind.
+        // Disable automatic backups: they outlive `kontiki down`, and a disposable cluster should not leave files that the user
+        // did not request.
         "backup-interval": "off",
     });
     let certificate = join::kubelet_certificate(paths, node);
@@ -49,7 +51,8 @@ fn seed_keys(paths: &Paths, server: &Node, keys: &Keys) -> Result<()> {
     let pki = join::state_directory(paths, server).join("pki");
     write_atomically(&pki.join("service-account.key"), keys.service_account.0.as_bytes(), SECRET)?;
     write_atomically(&pki.join(ENCRYPTION), keys.encryption.as_bytes(), SECRET)?;
-    // Nodes are signed by the cluster's CA, so that a scraper can verify kubelets with its ServiceAccount's `ca.crt`.
+    // The cluster CA also serves as the node CA, so that a metrics scraper can verify kubelet certificates with its
+    // ServiceAccount's `ca.crt`.
     for (name, ca) in
         [("store-ca", &keys.store), ("front-proxy-ca", &keys.front_proxy), ("node-ca", &keys.cluster), ("ca", &keys.cluster)]
     {

@@ -44,12 +44,12 @@ struct Source {
 }
 
 impl Source {
-    /// Validates a document whose relative paths start at `directory`, and returns it with its warnings. The names of the
+    /// Validates a document, resolving relative paths against `directory`, and returns it with its warnings. The paths of the
     /// copied TLS files start with `prefix`.
     fn load(text: String, directory: &Path, prefix: &str) -> Result<(Self, Vec<String>)> {
         let registries = Registries::parse(&text, directory)?;
         let (rewritten, tls_files) = registries.bundle(Path::new(&format!("{prefix}.tls")));
-        // The original has the user's comments.
+        // Keep the original text if no paths had to be rewritten, to preserve the user's comments.
         let text = if tls_files.is_empty() { text } else { rewritten };
         let containerd_error = registries.for_containerd(Path::new("")).err().map(|error| error.to_string());
         Ok((Self { text: text.into_bytes(), tls_files, containerd_error }, registries.warnings().to_vec()))
@@ -72,7 +72,8 @@ impl RegistrySources {
         Ok(warnings)
     }
 
-    /// Validates the settings of a kind configuration: for each node that has any, a document in the format of `registries.yaml`.
+    /// Validates and stores the registry settings from a kind configuration. `nodes` maps node names to documents in the format
+    /// of `registries.yaml`.
     pub fn set_kind(&mut self, nodes: BTreeMap<String, Value>) -> Result<()> {
         let load = |(node, document): (String, Value)| {
             anyhow::Ok((node, Source::load(serde_norway::to_string(&document)?, Path::new(""), FROM_KIND)?.0))
@@ -82,12 +83,12 @@ impl RegistrySources {
     }
 }
 
-/// Every file that [`provision`] writes into a node's `etc` directory.
+/// The paths of `registries.yaml` and its two stored sources in a node's `etc` directory.
 pub(super) fn files(etc: &Path) -> [PathBuf; 3] {
     [FILE, FROM_KIND, FROM_FLAG].map(|name| etc.join(name))
 }
 
-/// Validates a node's file, which the user may have edited, unless `--registries` replaces it.
+/// Validates a node's existing `registries.yaml`, which the user may have edited, unless `--registries` replaces it.
 pub(super) fn check_kept(paths: &Paths, node: &str, sources: &RegistrySources) -> Result<()> {
     let path = paths.node_etc(node).join(FILE);
     if sources.flag.is_none() && path.exists() {
@@ -96,7 +97,8 @@ pub(super) fn check_kept(paths: &Paths, node: &str, sources: &RegistrySources) -
     Ok(())
 }
 
-/// Updates a node's file. It keeps its contents if `--registries` is not given and the kind configuration has not changed.
+/// Updates a node's `registries.yaml`. The file is unchanged if `--registries` is not given and the kind configuration has not
+/// changed.
 pub(super) fn provision(paths: &Paths, node: &str, sources: Option<&RegistrySources>) -> Result<()> {
     let [file, kind_file, flag_file] = files(&paths.node_etc(node));
     let (current, stored_kind) = (read_optional(&file)?, read_optional(&kind_file)?.unwrap_or_default());
@@ -112,7 +114,7 @@ pub(super) fn provision(paths: &Paths, node: &str, sources: Option<&RegistrySour
     let flag = match (given_flag.map(|source| source.text.clone()), current) {
         (Some(given), _) => given,
         (None, Some(current)) if kind == stored_kind => return write(&file, &current),
-        // Without settings from kind, the node's file is the other source.
+        // No kind settings have been merged into the node's file, so treat its contents as the `--registries` source.
         (None, Some(current)) if stored_kind.is_empty() => current,
         (None, _) => read_optional(&flag_file)?.unwrap_or_else(|| b"mirrors: {}\n".to_vec()),
     };
@@ -122,11 +124,12 @@ pub(super) fn provision(paths: &Paths, node: &str, sources: Option<&RegistrySour
     let merged = merge(&kind, &flag).with_context(|| format!("merge the registry settings for {}", file.display()))?;
     write_atomically(&flag_file, &flag, SECRET)?;
     write(&file, merged.as_bytes())?;
-    // Written last: if the process is interrupted, the next run still sees a change.
+    // Write the kind source last, so that after an interruption the next run still detects the change.
     write_atomically(&kind_file, &kind, SECRET)
 }
 
-/// Gives a new node the settings of another: the files above, and the directories of the TLS files that they reference.
+/// Copies one node's registry settings to a new node: `registries.yaml`, its stored sources and the TLS files that they
+/// reference.
 pub(super) fn copy(from_etc: &Path, to_etc: &Path) -> Result<()> {
     let tls = [FROM_KIND, FROM_FLAG].map(|prefix| from_etc.join(format!("{prefix}.tls")));
     let tls_files = tls.iter().flat_map(|directory| fs::read_dir(directory).into_iter().flatten().flatten());
@@ -177,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn the_flag_overrides_kind_and_a_source_that_is_not_given_is_kept() {
+    fn registries_flag_overrides_kind_config_and_omitted_source_is_retained() {
         let directory = tempfile::tempdir().unwrap();
         let paths = Paths::below(directory.path(), "c").unwrap();
         let file = paths.node_etc("n").join(FILE);

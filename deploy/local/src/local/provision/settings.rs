@@ -34,7 +34,7 @@ pub fn extra_sans(spec: &ClusterSpec) -> Vec<String> {
     addresses.into_iter().chain(spec.settings.cert_sans.iter().cloned()).collect()
 }
 
-/// The identity of an agent that is given its servers and its certificate.
+/// The identity settings of an agent with an explicit server list and certificate instead of a join token.
 pub fn explicit_agent(paths: &Paths, spec: &ClusterSpec, node: &Node, certificate: &Path, key: &Path) -> Value {
     let ca = paths.node_etc(&node.name).join("ca.crt");
     json!({ "servers": spec.api_servers().join(","), "ca-file": ca, "cert-file": certificate, "key-file": key })
@@ -94,7 +94,8 @@ pub fn agent(paths: &Paths, spec: &ClusterSpec, node: &Node, identity: Value) ->
     merged(merged(settings, process_runtime(paths, spec)), identity)
 }
 
-/// The cluster's directory holds the keys of the node's server, and the other nodes' files.
+/// The agent's process runtime flags. The cluster's directory is hidden from process pods, because it holds the server's keys and
+/// the other nodes' files.
 fn process_runtime(paths: &Paths, spec: &ClusterSpec) -> Value {
     match spec.process_runtime {
         Some(true) => json!({ "enable-process-runtime": true, "process-hidden-paths": paths.root() }),
@@ -103,8 +104,8 @@ fn process_runtime(paths: &Paths, spec: &ClusterSpec) -> Value {
     }
 }
 
-/// The agent's flags for the parts of the network that the cluster's configuration replaces. The others have no key, so that the
-/// environment can set them.
+/// The agent's flags for the network components that the cluster's configuration replaces or disables. Other flags are omitted,
+/// so that environment variables can set them.
 fn network(spec: &ClusterSpec) -> Value {
     let settings = &spec.settings;
     let mut flags = match (spec.runtime, settings.disable_default_cni) {

@@ -1,4 +1,4 @@
-//! The provider of a local cluster. It has one group, of all agents, and the supervisor adds and removes them.
+//! The autoscaler provider for a local cluster. All agents form a single node group, and the supervisor adds and removes them.
 
 use std::{path::PathBuf, sync::Arc};
 
@@ -21,7 +21,8 @@ pub(super) struct LocalProvider {
     pub tokens: Arc<Tokens>,
 }
 
-/// A new agent has the resources of `model`, because all nodes share one machine, but not its labels, taints or devices.
+/// Builds the template Node for a new agent. It has the same resources as `model`, because all nodes share one machine, but does
+/// not inherit custom labels, taints or devices.
 fn template(model: &Node, labels: &Labels) -> Node {
     let mut node = Node { status: model.status.clone(), ..Node::default() };
     node.status.allocatable.amounts.others.retain(|resource, _| resource.starts_with("hugepages-"));

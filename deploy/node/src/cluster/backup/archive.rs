@@ -39,7 +39,7 @@ pub fn pack(manifest: &Manifest, snapshot: &Path, secret: &[u8], target: &Path) 
 
 /// Writes the snapshot of a backup to `snapshot`, and succeeds only if the whole backup is authentic. Blocks.
 pub fn unpack(backup: File, secret: &[u8], snapshot: &Path) -> Result<Manifest> {
-    // Unlike `GzDecoder`, this one reads its input to the end, and so through the last chunk.
+    // Unlike `GzDecoder`, `MultiGzDecoder` reads its input to the end, so the last encrypted chunk is authenticated too.
     let mut input = BufReader::new(MultiGzDecoder::new(Decryptor::new(backup, secret)?));
     let mut line = Vec::new();
     input.read_until(b'\n', &mut line)?;

@@ -29,7 +29,7 @@ use crate::{
 /// Must be shorter than the API request timeout.
 const LIST_DEADLINE: Duration = Duration::from_secs(20);
 const BACKUP_DEADLINE: Duration = Duration::from_hours(1);
-/// A key rotation changes the keys three times.
+/// A snapshot is retried if the keys change while it is taken, which happens three times during a key rotation.
 const SNAPSHOT_ATTEMPTS_MAX: usize = 5;
 
 impl Enrolled {
@@ -38,7 +38,7 @@ impl Enrolled {
         self.options.backups.secret_file.clone().unwrap_or_else(|| self.options.directory().join("backup-secret"))
     }
 
-    /// Writes the generated secret, unless it exists or the operator has supplied one.
+    /// Generates the backup secret file, unless it already exists or the operator has supplied a secret.
     pub(in crate::cluster) fn generate_backup_secret(&self) -> Result<()> {
         match self.options.backups.secret_file {
             Some(_) => Ok(()),
@@ -46,7 +46,7 @@ impl Enrolled {
         }
     }
 
-    /// The name of a backup that begins now. A reset and a restore replace the store's CA, and with it [`Name::cluster`].
+    /// The name for a backup taken now. [`Name::cluster`] is derived from the store's CA, so it changes after a reset or restore.
     pub(in crate::cluster) fn backup_name(&self, kind: Kind) -> Result<Name> {
         let cluster = token::hash(&read_text(&self.options.pki().join("store-ca.crt"))?)[..CLUSTER_DIGITS].to_owned();
         Ok(Name { time: Timestamp::from_second(Timestamp::now().as_second())?, cluster, server: self.name(), kind })
@@ -61,10 +61,11 @@ pub async fn list(running: &Running) -> Result<Vec<Stored>> {
     listed.with_context(|| format!("list {location}"))?
 }
 
-/// Takes and stores a backup. The caller runs one at a time.
+/// Takes and stores a backup. The caller must not take backups concurrently.
 pub async fn take(running: &Arc<Running>, name: Name) -> Result<Stored> {
     let (running, main) = (Arc::clone(running), tokio::runtime::Handle::current());
-    // The timeout runs inside the thread, so that no second thread starts while one hangs in a system call.
+    // Apply the timeout inside the backup thread, so that another backup cannot start while this thread is blocked in a system
+    // call.
     on_own_thread(async move || {
         let taken = tokio::time::timeout(BACKUP_DEADLINE, Box::pin(write(&running, &main, name))).await;
         taken.context("the backup did not finish within an hour")?
@@ -98,12 +99,13 @@ async fn write(running: &Arc<Running>, main: &tokio::runtime::Handle, name: Name
     Ok(Stored { name, bytes: packed.metadata()?.len() })
 }
 
-/// Saves a snapshot, and returns the keys that can read it.
+/// Saves a snapshot, and returns the exported cluster keys, which can decrypt its Secrets.
 async fn save_snapshot(running: &Arc<Running>, main: &tokio::runtime::Handle, path: &Path) -> Result<String> {
     let client = running.server.store_client();
     for _ in 0..SNAPSHOT_ATTEMPTS_MAX {
-        // A rotation adds a key before any Secret uses it, and removes one after all were rewritten. Keys that stay the same from
-        // before the member catches up until after the snapshot can therefore read every Secret in it.
+        // A rotation adds the new key before any Secret uses it, and removes the old key only after all Secrets are rewritten. So
+        // if the keys are unchanged from before the member catches up until after the snapshot, they can decrypt every Secret in
+        // the snapshot.
         let keys = keys_in_use(&running.server)?;
         main.spawn(check_member(Arc::clone(running))).await??;
         client.save(path).await.context("save a snapshot of the store")?;
@@ -114,7 +116,7 @@ async fn save_snapshot(running: &Arc<Running>, main: &tokio::runtime::Handle, pa
     bail!("the cluster's keys changed during each of {SNAPSHOT_ATTEMPTS_MAX} snapshots")
 }
 
-/// Flags may replace two of the cluster's keys with the operator's own files.
+/// Exports the cluster's keys, using the operator's ServiceAccount key and encryption configuration if flags override them.
 fn keys_in_use(server: &Enrolled) -> Result<Vec<u8>> {
     let credentials = server.credentials();
     let mut replaced = vec![(keys::SERVICE_ACCOUNT_KEY, credentials.service_account_key.as_path())];
@@ -122,7 +124,8 @@ fn keys_in_use(server: &Enrolled) -> Result<Vec<u8>> {
     keys::export_with(&server.options.pki(), &replaced)
 }
 
-/// Waits until the member has every acknowledged write. Stale or unreadable backups would displace the good ones.
+/// Waits until this member has every acknowledged write, and checks that it can read Secrets. Otherwise retention would
+/// eventually replace good backups with stale or unreadable backups.
 async fn check_member(running: Arc<Running>) -> Result<()> {
     running.store.read_index().await.context("the store has no quorum")?;
     records::list::<NodeRecord>(&running.client).await.map(drop).context("this server cannot read the cluster's Secrets")

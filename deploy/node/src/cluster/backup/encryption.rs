@@ -1,9 +1,9 @@
 //! Authenticated encryption of a stream of any length.
 //!
-//! The header is a magic line, a random salt, a value that verifies the secret, and a checksum, which distinguishes a damaged
-//! header from a wrong secret. PBKDF2 derives the file's key from the secret and the salt. The data follows in AES-256-GCM chunks
-//! of a fixed size, and ends with a shorter one. A chunk's nonce is its index and whether it is the last, so chunks cannot be
-//! reordered, dropped or appended.
+//! The header consists of a magic line, a random salt, a verifier for the secret, and a checksum that distinguishes a damaged
+//! header from a wrong secret. PBKDF2 derives the file's key from the secret and the salt. The data follows in fixed-size
+//! AES-256-GCM chunks, terminated by a shorter chunk. Each nonce encodes the chunk's index and a last-chunk flag, so chunks
+//! cannot be reordered, dropped or appended.
 
 use std::{
     io::{self, ErrorKind, Read, Write},
@@ -93,7 +93,7 @@ impl<W: Write> Write for Encryptor<W> {
     }
 }
 
-/// Returns only authenticated data, and reports the end only after the last chunk.
+/// A decrypting reader. It returns only authenticated data, and returns EOF only after the last chunk has been authenticated.
 pub struct Decryptor<R> {
     input: R,
     key: aead::LessSafeKey,
@@ -150,7 +150,7 @@ mod tests {
     const SECRET: &[u8] = b"0123456789abcdef";
 
     #[test]
-    fn only_the_whole_unchanged_stream_decrypts() {
+    fn decryption_rejects_modified_truncated_or_reordered_streams() {
         // Deriving a key is slow, so these cases share one.
         let (key, _) = derive(SECRET, &[0; SALT_BYTES]).unwrap();
         let encrypt = |data: &[u8]| {

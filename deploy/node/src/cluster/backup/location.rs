@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Name, s3};
 
-/// A path or an S3 URL: of a directory of backups, or of one backup.
+/// A local path or S3 URL that names either a directory of backups or a single backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Location {
     /// An absolute path.
@@ -65,7 +65,7 @@ impl Location {
         Ok(())
     }
 
-    /// The backups of all clusters, in no particular order. A directory that does not exist has none.
+    /// Lists the backups of all clusters, in no particular order. A missing directory is treated as empty.
     pub async fn list(&self) -> Result<Vec<Stored>> {
         let files = match self {
             Self::Local(directory) => list_directory(directory).map_err(Into::into),
@@ -120,7 +120,7 @@ fn list_directory(directory: &Path) -> io::Result<Vec<(String, u64)>> {
 
 fn copy_into(directory: &Path, name: &Name, file: &Path) -> Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
-    // A server always uses the same name, so crashes leave at most one such file.
+    // Each server always uses the same temporary name, so crashes leave at most one partial file per server.
     let partial = directory.join(format!(".kontiki-{}-{}.partial", name.cluster, name.server));
     remove_if_exists(&partial)?;
     let copy = || {

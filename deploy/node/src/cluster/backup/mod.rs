@@ -1,8 +1,8 @@
-//! Backups: one encrypted file with a snapshot of the store and the cluster's keys and settings.
+//! Backups. A backup is one encrypted file with a snapshot of the store and the cluster's keys and settings.
 //!
-//! Every server takes its own, so that a directory on one machine is never the only copy. `archive` and `encryption` define the
-//! file's format, a [`Location`] stores it under a [`Name`], `schedule` decides when to take and to delete one, and [`restore`]
-//! turns one into the data directory of a cluster's first server.
+//! Every server takes its own backups, so that they are not all on one machine. `archive` and `encryption` define the file
+//! format, and a [`Location`] stores each file under a [`Name`]. `schedule` decides when backups are taken and deleted, and
+//! [`restore`] turns a backup into the data directory of a cluster's first server.
 
 mod archive;
 pub(super) mod create;
@@ -34,12 +34,13 @@ pub struct Options {
     pub interval: Option<Duration>,
     /// Number of scheduled backups to keep for this server.
     pub retention: NonZeroUsize,
-    /// The operator's own secret, instead of the generated one.
+    /// File with an operator-supplied backup secret, which replaces the generated secret.
     pub secret_file: Option<PathBuf>,
 }
 
 impl Options {
-    /// Checks the secret and the S3 settings. It sends no request: a server has to start while its backup location is down.
+    /// Validates the secret and the S3 settings. Sends no request, because a server must be able to start while its backup
+    /// location is down.
     pub fn check(&self) -> Result<()> {
         if let Some(path) = &self.secret_file {
             secret::read(path).context("--backup-secret-file")?;
@@ -68,7 +69,7 @@ pub(super) async fn on_own_thread<T: Send + 'static>(work: impl AsyncFnOnce() ->
     receiver.await.context("the backup thread panicked")?
 }
 
-/// A directory for temporary files. It starts empty, whatever a crash left in it, and is removed on drop.
+/// A directory for temporary files. Any files left by a crash are deleted on creation, and the directory is removed on drop.
 struct Staging(PathBuf);
 
 impl Staging {

@@ -1,12 +1,12 @@
-//! The file name of a backup: `kontiki-CLUSTER-SERVER-TIME-KIND.backup`. Listing and retention use nothing else, so they need no
-//! secret, and they ignore every file that is named differently.
+//! The file name of a backup: `kontiki-CLUSTER-SERVER-TIME-KIND.backup`. Listing and retention use only file names, so they do
+//! not need the backup secret. They ignore files whose names do not match this format.
 
 use std::fmt;
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-/// Hexadecimal digits of [`Name::cluster`].
+/// Number of hexadecimal digits in [`Name::cluster`].
 pub(super) const CLUSTER_DIGITS: usize = 8;
 
 /// The trigger of a backup.
@@ -30,9 +30,10 @@ impl Kind {
 pub struct Name {
     /// When the backup began, in whole seconds.
     pub time: Timestamp,
-    /// Identifies the cluster until it is reset or restored, so that a restored cluster never deletes the original's backups.
+    /// Identifies the cluster. It changes on a reset or restore, so that a restored cluster never deletes the original cluster's
+    /// backups.
     pub cluster: String,
-    /// The server that took it.
+    /// Name of the server that took the backup.
     pub server: String,
     pub kind: Kind,
 }
@@ -48,7 +49,7 @@ impl Name {
         (cluster.len() == CLUSTER_DIGITS && hex::decode(cluster).is_ok() && name.to_string() == text).then_some(name)
     }
 
-    /// Whether the same server of the same cluster took both.
+    /// Whether both backups were taken by the same server of the same cluster.
     pub(in crate::cluster) fn has_owner_of(&self, other: &Self) -> bool {
         self.cluster == other.cluster && self.server == other.server
     }
@@ -66,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_exact_names_are_backups() {
+    fn parse_accepts_only_the_exact_backup_name_format() {
         let text = "kontiki-99bfb3b8-cp-1.example.com-20261227T101500Z-scheduled.backup";
         let name = Name::parse(text).unwrap();
         assert_eq!((name.server.as_str(), name.time.to_string().as_str()), ("cp-1.example.com", "2026-12-27T10:15:00Z"));

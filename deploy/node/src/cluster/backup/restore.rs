@@ -60,7 +60,7 @@ pub struct Restored {
     pub time: Timestamp,
     /// The server's name.
     pub name: String,
-    /// The URL of its API.
+    /// The URL of the server's API.
     pub url: String,
     /// The cluster's VIP, which the server will hold.
     pub vip: Option<Ipv4Addr>,
@@ -90,7 +90,8 @@ pub async fn restore_local(
         address: None,
         store_peer_port: STORE_PEER_PORT,
     };
-    // Each local cluster has its own network, so two copies of one cannot compete.
+    // Skip the check for running servers: each local cluster has its own network, so the restored cluster cannot conflict with
+    // the original.
     let restored = restore_server(&options, target.server().address.into(), async |_, _| Ok(()), on_step).await?;
     Ok((restored, target.install()?))
 }
@@ -119,14 +120,15 @@ async fn restore_server(
     on_step("Reading and verifying the backup");
     let unpack = async { archive::unpack(options.backup.open(&download).await?, &secret, &snapshot) };
     let manifest = unpack.await.with_context(|| options.backup.to_string())?;
-    // The next start may change the VIP, and checks it.
+    // Do not check against the VIP here: the next server start may change the VIP, and validates it then.
     admission::check_addresses(&[address], &[], &Settings { vip: None, ..manifest.settings.clone() })?;
     keys::import(&pki, manifest.keys.as_bytes())?;
     check(&manifest, &read_text(&pki.join("ca.crt"))?).await?;
     keys::replace_store_ca(&pki)?;
 
     on_step("Restoring the store");
-    // The store comes first: a server refuses to start with a store and no state, but would reuse keys for an empty cluster.
+    // Restore the store before the keys, in case of an interruption. A server refuses to start with a store but no `node.json`,
+    // whereas with only the keys it would create an empty cluster.
     restore_store(&snapshot, &store, &name, (address, options.store_peer_port).into())?;
     move_into(&pki, &directory)?;
     let (url, vip) = (protocol::url(address, manifest.settings.api_port), manifest.settings.vip);
@@ -165,14 +167,16 @@ async fn check_stopped(manifest: &Manifest, ca: &str) -> Result<()> {
     Ok(())
 }
 
-/// At its first start the store continues with a revision that is higher than any that a client has seen.
+/// Restores a snapshot as a single-member store. On its first start, the store bumps its revision above any revision that a
+/// client has seen.
 fn restore_store(snapshot: &Path, directory: &Path, name: &str, peer: SocketAddr) -> Result<()> {
     // Stage inside the directory, which may be a separate file system.
     let staging = Staging::create(directory.join(STAGING))?;
     crate::files::restrict(directory);
     let mut options = kontiki_store::Options::new(name, staging.0.clone(), peer, peer);
     options.initial_cluster = vec![(name.to_owned(), format!("https://{peer}"))];
-    // The member and cluster IDs are derived from it, and must differ from those of a former member at this address.
+    // Use a random token: the member and cluster IDs are derived from it, and must differ from the IDs of any former member at
+    // this address.
     options.initial_cluster_token = hex::encode(rand::random::<[u8; 16]>());
     let defaults = kontiki_store::backup::RestoreOptions::default();
     kontiki_store::backup::restore(snapshot, defaults, &options).context("restore the store")?;

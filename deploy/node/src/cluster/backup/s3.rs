@@ -54,7 +54,7 @@ impl Url {
             // Not every server implements `DeleteObjects`.
             .with_disable_bulk_delete(true)
             .with_retry(RetryConfig { max_retries: RETRIES_MAX, ..RetryConfig::default() })
-            // The default of 30 s would have to cover the whole download.
+            // Raise the request timeout from its default of 30 s, because it covers the whole download.
             .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), "1h")
             .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::ReadTimeout), "2min");
         let setting = |key| builder.get_config_value(&key);
@@ -92,7 +92,7 @@ impl Url {
         let mut upload = self.client()?.put_multipart(&self.child(name)?).await.map_err(describe)?;
         let uploaded = upload_parts(upload.as_mut(), path).await;
         if uploaded.is_err() {
-            // The first error is the one to report.
+            // Ignore a failed abort, so that the upload error is reported.
             drop(upload.abort().await);
         }
         uploaded
@@ -123,7 +123,8 @@ fn builder_from_env() -> AmazonS3Builder {
     const CHECKSUM: &str = "AWS_CHECKSUM_ALGORITHM";
     match std::env::var(CHECKSUM).as_deref() {
         Err(_) | Ok("") => AmazonS3Builder::from_env().with_checksum_algorithm(Checksum::SHA256),
-        // object_store rejects this value, and a builder's setting cannot be unset.
+        // object_store rejects `none`, and a builder setting cannot be unset, so apply all other `AWS_*` variables to an empty
+        // builder.
         Ok("none") => std::env::vars_os()
             .filter_map(|(name, value)| {
                 let name = name.to_str().filter(|name| name.starts_with("AWS_") && *name != CHECKSUM)?;
@@ -145,7 +146,8 @@ async fn upload_parts(upload: &mut dyn MultipartUpload, path: &Path) -> Result<(
     }
 }
 
-/// object_store's messages repeat their sources, except for the root cause, such as a refused connection.
+/// Flattens an object_store error into one line. Its message already includes most of the error chain, but may omit the root
+/// cause, such as a refused connection.
 fn describe(error: object_store::Error) -> anyhow::Error {
     let error = anyhow::Error::from(error);
     let (mut text, cause) = (error.to_string(), error.root_cause().to_string());

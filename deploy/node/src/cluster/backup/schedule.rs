@@ -1,7 +1,7 @@
-//! Decides when a server's next backup is due, when it is overdue, and which ones retention deletes. Pure.
+//! Decides when a server's next backup is due or overdue, and which backups retention deletes. No I/O.
 //!
-//! The schedule follows from the names in the location and not from a timer, so a restart neither postpones a backup nor adds one.
-//! In each function, `current` names a scheduled backup of this server at the present time.
+//! The schedule is derived from the names of the stored backups rather than from a timer, so a restart neither delays a backup
+//! nor triggers an extra backup. In each function, `current` is the name that a scheduled backup of this server would get now.
 
 use std::{num::NonZeroUsize, time::Duration};
 
@@ -34,12 +34,13 @@ pub fn until_due(stored: &[Stored], current: &Name, interval: Duration) -> Durat
     scheduled(stored, current).next().map_or(Duration::ZERO, |last| interval.saturating_sub(age(last.time, current.time)))
 }
 
-/// The backups to delete. Only complete backups have a name, so failures never displace a good one.
+/// The scheduled backups in excess of `retention`. A backup gets its final name only when complete, so failed attempts never
+/// cause a good backup to be deleted.
 pub fn expired(stored: &[Stored], current: &Name, retention: NonZeroUsize) -> Vec<Name> {
     scheduled(stored, current).skip(retention.get()).cloned().collect()
 }
 
-/// Whether a backup should have been completed by `now`. Without a `last` one, the first was due when the server `started`.
+/// Whether a backup is overdue at `now`. If there is no `last` backup, the first backup was due when the server started.
 pub fn is_overdue(last: Option<Timestamp>, started: Timestamp, interval: Duration, now: Timestamp) -> bool {
     let late = last.map_or_else(|| age(started, now), |last| age(last, now).saturating_sub(interval));
     late > interval.clamp(GRACE.0, GRACE.1)
@@ -59,7 +60,7 @@ mod tests {
         Name { time: at(hour), cluster: "aaaaaaaa".to_owned(), server: "s1".to_owned(), kind: Kind::Scheduled }
     }
 
-    /// Scheduled backups of this server at `hours`, and at hour 1 some that its schedule has to ignore.
+    /// Scheduled backups of this server at `hours`, plus backups at hour 1 that the schedule must ignore.
     fn stored(hours: &[i64]) -> Vec<Stored> {
         let others = [
             Name { kind: Kind::Manual, ..name(1) },

@@ -1,7 +1,8 @@
-//! The API server's view of the store, in which a write with a fenced encryption key fails.
+//! A store wrapper for the API server that rejects writes encrypted with a fenced (superseded) key.
 //!
-//! A request may be encrypted before its server switches keys and reach the store after the rewrite, and a server may start with
-//! an outdated file. Either would store a Secret that no server can decrypt, so the check is part of the write's transaction.
+//! A Secret may be encrypted before its server switches keys and reach the store only after the re-encryption pass, or a server
+//! may start with an outdated `encryption.yaml`. In both cases the Secret would become undecryptable once the old key is removed,
+//! so the fence is checked in the write's transaction.
 
 use std::sync::Arc;
 
@@ -20,7 +21,7 @@ pub(super) fn marker(name: &str) -> String {
     format!("/kontiki/encryption/fenced/{name}")
 }
 
-/// Wraps the store for an API server, which writes objects only with transactions.
+/// Wraps the store for an API server. Only transactions are checked, because the API server writes all objects in transactions.
 pub fn around(store: impl Kv) -> Arc<dyn Kv> {
     Arc::new(Fenced(store))
 }

@@ -1,4 +1,4 @@
-//! The keys in a server's `encryption.yaml`. The first one encrypts, and all of them decrypt.
+//! The keys in a server's `encryption.yaml`. The first key is used for encryption, and every key can be used for decryption.
 
 use std::path::Path;
 
@@ -15,12 +15,13 @@ const VALUE_PREFIX: &[u8] = b"k8s:enc:aesgcm:v1:";
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Key {
     pub name: String,
-    /// Base64.
+    /// The base64-encoded key material.
     pub secret: String,
 }
 
 impl Key {
-    /// The name is random, so that a cluster that was restored to an earlier state does not give one name to two keys.
+    /// Generates a key. Its name is random rather than sequential, so that a cluster restored to an earlier state does not reuse
+    /// a name for a different key.
     pub fn generate() -> Self {
         Self { name: format!("key-{:08x}", rand::random::<u32>()), secret: BASE64_STANDARD.encode(rand::random::<[u8; 32]>()) }
     }
@@ -39,7 +40,8 @@ fn configuration(keys: &[Key]) -> Value {
     })
 }
 
-/// Returns `None` for a configuration that differs from Kontiki's in more than its keys.
+/// Extracts the keys. Returns `None` if the configuration differs from Kontiki's generated configuration in anything but the
+/// keys.
 fn parse(text: &[u8]) -> Option<Vec<Key>> {
     let file: Value = serde_norway::from_slice(text).ok()?;
     let keys: Vec<Key> = serde_json::from_value(file.pointer("/resources/0/providers/0/aesgcm/keys")?.clone()).ok()?;
@@ -62,7 +64,8 @@ pub fn write(path: &Path, keys: &[Key]) -> Result<()> {
     write_atomically(path, serde_norway::to_string(&configuration(keys))?.as_bytes(), SECRET)
 }
 
-/// The cluster's keys, followed by the local ones that no rotation has retired: data may still depend on those.
+/// Returns the cluster's keys followed by any other local keys that no rotation has retired, because stored data may still be
+/// encrypted with them.
 pub fn merge(cluster: &[Key], local: &[Key], retired: &[String]) -> Vec<Key> {
     let unknown = local.iter().filter(|key| !cluster.contains(key) && !retired.contains(&key.name));
     cluster.iter().chain(unknown).cloned().collect()
@@ -83,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn a_local_key_stays_until_it_is_retired() {
+    fn merge_keeps_local_keys_unless_retired() {
         let [new, old, added] = [(); 3].map(|()| Key::generate());
         let same_name = Key { name: new.name.clone(), ..Key::generate() };
         let local = [added.clone(), old.clone(), new.clone(), same_name.clone()];

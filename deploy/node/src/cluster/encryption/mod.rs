@@ -1,11 +1,12 @@
 //! Rotation of the key that encrypts Secrets.
 //!
-//! The store holds the rotation's [`record`], with the keys sealed. Every server installs those keys in its `encryption.yaml` and
-//! acknowledges each step. The leader takes the next step once all voters have done so, and [`rewrite`]s the Secrets. No progress
-//! depends on the operator's command or on one server, so either may be interrupted at any time.
+//! The store holds the rotation's [`record`], which contains the keys in sealed form. At each step, every server installs these
+//! keys in its `encryption.yaml` and acknowledges the step. The leader advances once all voters have acknowledged, and
+//! re-encrypts the Secrets ([`rewrite`]). All state is in the store, so the operator's command or any server can be interrupted
+//! at any time.
 //!
-//! Invariants: a key is used for writes only after every voter has it on disk, and is removed only after a complete rewrite. The
-//! [`fence`] rejects writes with an old key from the start of that rewrite, however late they arrive.
+//! Invariants: a key is used for writes only after every voter has it on disk, and is removed only after all Secrets have been
+//! re-encrypted. From the start of re-encryption, the [`fence`] rejects writes with an old key, however late they arrive.
 
 pub(super) mod fence;
 mod keyring;
@@ -30,7 +31,7 @@ use super::{
 use crate::files::read_text;
 
 const TASK: &str = "sync the encryption keys";
-/// How often a server syncs while the record does not change, and retries after a failure.
+/// Resync interval while the rotation record is unchanged, and the retry delay after a failure.
 const INTERVAL: Duration = Duration::from_secs(2);
 /// How long a starting server waits for the record before it opens its API with the keys that it has.
 const START_DEADLINE: Duration = Duration::from_secs(5);
@@ -39,7 +40,7 @@ fn file(server: &Enrolled) -> PathBuf {
     server.options.pki().join(keys::ENCRYPTION)
 }
 
-/// Whether the API server's configuration is the file that the cluster manages.
+/// Whether the API server uses the cluster-managed `encryption.yaml`, with automatic reload enabled.
 pub(super) fn is_managed(server: &Enrolled, configuration: Option<&(PathBuf, bool)>) -> bool {
     configuration.is_some_and(|(path, reloads)| *reloads && *path == file(server))
 }
@@ -55,8 +56,8 @@ fn write_file(server: &Enrolled, record: &Record) -> Result<()> {
     if merged == local { Ok(()) } else { keyring::write(&path, &merged) }
 }
 
-/// Updates the file before the API starts, for a server that received its keys before a rotation and became a voter after it.
-/// [`run`] repeats this and reports a failure.
+/// Updates `encryption.yaml` from the rotation record before the API starts. This is needed if a rotation took place between the
+/// server receiving its keys and becoming a voter. Errors are ignored, because [`run`] retries the update and reports them.
 pub(super) async fn catch_up(server: &Enrolled, store: &kontiki_store::Handle) {
     if store.leadership().borrow().leader_id.is_some()
         && let Ok(Ok(Stored { record: Some(record), .. })) = tokio::time::timeout(START_DEADLINE, storage::read(store)).await
@@ -65,7 +66,7 @@ pub(super) async fn catch_up(server: &Enrolled, store: &kontiki_store::Handle) {
     }
 }
 
-/// Does this server's part of every rotation.
+/// Runs this server's sync loop for key rotations. Never returns.
 pub(super) async fn run(running: Arc<Running>) {
     let mut is_stalled = false;
     loop {
@@ -84,17 +85,18 @@ pub(super) async fn run(running: Arc<Running>) {
     }
 }
 
-/// Returns the store revision that it acted on and, on the leader, the servers that hold up the rotation.
+/// Performs one sync. Returns the store revision that was read and, on the leader, the servers that have not acknowledged the
+/// current step.
 async fn sync(running: &Running) -> Result<(i64, Vec<String>)> {
     let (store, stored) = (&running.store, storage::read(&running.store).await?);
     let Some(record) = &stored.record else { return Ok((stored.revision, Vec::new())) };
-    // Between rotations the operator may take over the configuration.
+    // Between rotations, do nothing if the operator has replaced or edited the encryption configuration.
     if record.step == RotationStep::Done && (!running.manages_encryption || keyring::read(&file(&running.server)).is_err()) {
         return Ok((stored.revision, Vec::new()));
     }
     ensure!(running.manages_encryption, "this server has its own --encryption-provider-config");
     let api = running.api.server();
-    // The watch cache decrypts older changes with the keys that this step may remove.
+    // Wait for the watch cache to catch up, because it needs keys that this step may remove to decrypt earlier changes.
     api.storage.wait_for(stored.version).await.map_err(|status| anyhow!(status.message))?;
     write_file(&running.server, record)?;
     api.storage.encryption.reload().await.map_err(anyhow::Error::msg).context("reload encryption.yaml")?;
@@ -111,8 +113,8 @@ async fn sync(running: &Running) -> Result<(i64, Vec<String>)> {
     Ok((stored.revision, waiting_for))
 }
 
-/// The voters that have not acknowledged the step. The members are read after the record, so a server that is missing from them
-/// is promoted after this step was stored, and installs it before its API starts.
+/// The voters that have not acknowledged the current step. The member list is read after the record, so any server that is not
+/// yet a voter is promoted after this step was stored, and installs the step's keys before its API starts.
 fn pending_servers(running: &Running, stored: &Stored) -> Vec<String> {
     let is_needed = stored.record.as_ref().is_some_and(|record| record.step.needs_acknowledgements());
     let mut members = running.store.members();
@@ -133,7 +135,8 @@ async fn advance(running: &Running, version: i64, record: &Record) -> Result<()>
     Ok(())
 }
 
-/// Returns the keys that a new rotation replaces. They must be the right ones, because all servers adopt them.
+/// Returns the local keys that a new rotation replaces. Fails if this server cannot decrypt the stored Secrets, because all
+/// servers will adopt these keys.
 fn keys_to_replace(running: &Running) -> Result<Vec<Key>> {
     ensure!(
         running.manages_encryption,
@@ -148,7 +151,8 @@ fn keys_to_replace(running: &Running) -> Result<Vec<Key>> {
     }
 }
 
-/// Starts a rotation, unless one is in progress. The inner error is a refusal; the outer one may be retried.
+/// Starts a rotation, unless one is in progress. The inner error means that the request is rejected. The outer error is transient
+/// and may be retried.
 pub(super) async fn start(running: &Running) -> Result<Result<KeyRotation>> {
     let stored = storage::read(&running.store).await?;
     let mut is_new = false;
@@ -160,7 +164,7 @@ pub(super) async fn start(running: &Running) -> Result<Result<KeyRotation>> {
         };
         let sealing_key = sealing_key(&running.server)?;
         let record = Record::begin(stored.record.as_ref(), &local, Key::generate(), &sealing_key, Timestamp::now())?;
-        // If two requests race, the second fails here and returns the first one's rotation.
+        // If two requests race, the second loses this compare-and-swap and returns the rotation that the first started.
         is_new = storage::replace(&running.store, stored.version, &record, &[]).await?;
     }
     let rotation = status(running).await?.context("the rotation's record has disappeared")?;

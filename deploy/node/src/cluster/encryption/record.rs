@@ -20,8 +20,8 @@ pub struct Record {
     sealed_keys: String,
 }
 
-/// The key that seals a record's keys. It derives from the CA's private key, which every server has and the store does not. An
-/// old encryption key therefore does not reveal its successor, and a server needs no other one to catch up.
+/// Derives the key that seals a record's keys from the CA's private key, which is on every server but not in the store. A leaked
+/// old encryption key therefore does not reveal the new key, and a server can catch up without contacting another server.
 pub fn sealing_key(ca_key: &str) -> String {
     hex::encode(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, ca_key.trim().as_bytes()), b"kontiki encryption keyring v1"))
 }
@@ -34,7 +34,8 @@ impl RotationStep {
 }
 
 impl Record {
-    /// The first step of a rotation to `new`, after the finished rotation `previous`, on a server that has the keys `local`.
+    /// Creates the record for the first step of a rotation to `new`. `previous` is the last finished rotation, and `local` holds
+    /// this server's current keys.
     pub fn begin(previous: Option<&Self>, local: &[Key], new: Key, sealing_key: &str, now: Timestamp) -> Result<Self> {
         let retired = previous.map(|record| record.retired.clone()).unwrap_or_default();
         let current = previous.map(|record| record.keys(sealing_key)).transpose()?.unwrap_or_default();

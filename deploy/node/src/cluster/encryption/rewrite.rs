@@ -1,6 +1,6 @@
 //! Re-encrypts the Secrets directly in the store, so that no admission webhook or quota can block a rotation.
 //!
-//! One pass is enough: the old keys are fenced, so a Secret that changes meanwhile gets the new key from its writer.
+//! One pass is enough: the old keys are fenced, so any concurrent write of a Secret must use the new key.
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
@@ -12,7 +12,7 @@ use kontiki_store::kv::Kv;
 use super::{keyring, storage};
 use crate::cluster::server::Running;
 
-/// Secrets per batch. Each may be larger than a megabyte.
+/// Secrets per batch. The batch is small because a single Secret may be larger than a megabyte.
 const PAGE: i64 = 32;
 
 /// Encrypts every Secret with the key `name`. Returns false if the record has changed since `version`, and fails if a Secret

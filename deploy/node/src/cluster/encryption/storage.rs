@@ -1,6 +1,7 @@
-//! A rotation's keys in the store. They are not Secrets, so a server can read them whichever encryption keys it has.
+//! The store entries that hold a rotation's state. They are not Secrets, so a server can read them regardless of which encryption
+//! keys it has.
 //!
-//! Every write compares the record's version, so a request that was delayed past its step has no effect.
+//! Every write is conditional on the record's version, so a delayed request from an earlier step has no effect.
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
@@ -12,7 +13,7 @@ use super::{fence, record::Record};
 
 const PREFIX: &str = "/kontiki/encryption/rotation/";
 const RECORD: &str = "/kontiki/encryption/rotation/record";
-/// Prefix of the current step's keys: [`PROGRESS`], and one acknowledgement per member.
+/// Prefix of the store keys that belong to the current step: [`PROGRESS`], and one acknowledgement per member.
 const STEP_PREFIX: &str = "/kontiki/encryption/rotation/step/";
 const PROGRESS: &str = "/kontiki/encryption/rotation/step/progress";
 
@@ -47,7 +48,7 @@ pub async fn read(store: &dyn Kv) -> Result<Stored> {
     Ok(stored)
 }
 
-/// Returns when one of the keys has changed after `revision`, and never if the watch fails.
+/// Waits until any rotation entry changes after `revision`. Never completes if the watch fails.
 pub async fn changed(store: &dyn Kv, revision: i64) {
     let request = pb::WatchCreateRequest {
         key: PREFIX.into(),
@@ -81,7 +82,7 @@ pub async fn replace(store: &dyn Kv, version: i64, record: &Record, fenced: &[St
     commit(store, version, requests).await
 }
 
-/// Applies `requests` if the record is at `version`, and returns whether it was.
+/// Applies `requests` if the record is at `version`. Returns whether they were applied.
 pub async fn commit(store: &dyn Kv, version: i64, requests: Vec<Request>) -> Result<bool> {
     Ok(store.txn(transaction(vec![is_at(RECORD, version)], requests)).await?.succeeded)
 }
@@ -91,7 +92,7 @@ pub fn transaction(compare: Vec<pb::Compare>, requests: Vec<Request>) -> pb::Txn
     pb::TxnRequest { compare, success, failure: Vec::new() }
 }
 
-/// A comparison that succeeds if `key` was last modified at `revision`, or for 0, if it does not exist.
+/// A comparison that succeeds if `key` was last modified at `revision`. A `revision` of 0 requires that the key does not exist.
 pub fn is_at(key: impl Into<Bytes>, revision: i64) -> pb::Compare {
     pb::Compare {
         result: pb::compare::CompareResult::Equal as i32,

@@ -13,9 +13,9 @@ use crate::cluster::{
     machine, protocol,
 };
 
-/// How long the server may fail to report before it counts as lost.
+/// How long the server's backup status may be unavailable before the command gives up.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
-/// A scheduled backup may be running first, and the server allows each an hour.
+/// The requested backup may have to wait for a running scheduled backup, and each backup may take up to an hour.
 const BACKUP_DEADLINE: Duration = Duration::from_hours(2);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -58,7 +58,8 @@ impl Cluster {
         bail!("the backup on {server} has not finished; read that server's log")
     }
 
-    /// Any server can report this status, so the kubeconfig may point to a load balancer.
+    /// Reads a server's backup status from the member list. Any server can serve that list, so the kubeconfig may point to a load
+    /// balancer.
     async fn backup_status(&self, server: &str) -> Result<Status> {
         let member = self.members().await?.into_iter().find(|member| member.name == server);
         member.and_then(|member| member.status?.backups).with_context(|| format!("{server} does not respond"))

@@ -22,7 +22,7 @@ use crate::{client, files};
 
 /// Where a server writes the admin kubeconfig by default.
 pub const ADMIN_KUBECONFIG: &str = "/etc/kontiki/admin.kubeconfig";
-/// Name of the cluster and the context in the kubeconfigs that are written here.
+/// Name of the cluster and the context in generated kubeconfigs.
 const NAME: &str = "kontiki";
 /// Cluster extension in the admin kubeconfig that lists each server's URL, as a fallback when no server holds the VIP.
 const SERVERS_EXTENSION: &str = "kontiki.io/servers";
@@ -38,7 +38,7 @@ pub fn find_kubeconfig() -> Option<PathBuf> {
 
 /// A cluster, as the current context of a kubeconfig describes it.
 pub struct Cluster {
-    /// URL of its API.
+    /// URL of the cluster's API.
     pub url: String,
     /// Whether the current context has the name used in Kontiki's generated kubeconfigs.
     pub is_kontiki: bool,
@@ -65,7 +65,7 @@ impl Credentials {
 }
 
 impl Cluster {
-    /// Reads the kubeconfig at `path`; by default that of [`find_kubeconfig`], or else `~/.kube/config`.
+    /// Reads the kubeconfig at `path`. Defaults to the result of [`find_kubeconfig`], or else `~/.kube/config`.
     pub fn open(path: Option<&Path>) -> Result<Self> {
         let in_home = || {
             let is_default = std::env::var_os("KUBECONFIG").is_none_or(|list| list.is_empty());
@@ -115,7 +115,7 @@ impl Cluster {
         &self.credentials.config.authority_pem
     }
 
-    /// A client of particular servers, with the same credentials.
+    /// Creates a client for the given server URLs with the kubeconfig's credentials.
     pub fn client_of(&self, servers: Vec<String>) -> Result<Client> {
         self.credentials.client_of(servers)
     }

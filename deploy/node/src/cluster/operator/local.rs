@@ -1,4 +1,4 @@
-//! The operator of local clusters: `kontiki up` and `kontiki node add|remove` change the membership through it.
+//! The `Operator` implementation that `kontiki up` and `kontiki node add|remove` use to change a local cluster's membership.
 
 use std::{net::IpAddr, path::Path};
 
@@ -63,7 +63,7 @@ impl Operator for LocalOperator {
 
     async fn remove_member(&self, kubeconfig: &Path, node: &spec::Node) -> Result<()> {
         let cluster = Cluster::open(Some(kubeconfig))?;
-        // A learner that never started has no name.
+        // Match members by address, because a learner that never started has no name.
         for member in cluster.members().await?.iter().filter(|member| member.peer.ip() == node.address) {
             let wanted = if member.name.is_empty() { format!("{:x}", member.id) } else { member.name.clone() };
             cluster.remove_member(&wanted).await?;
@@ -84,7 +84,8 @@ impl Operator for LocalOperator {
 pub(in crate::cluster) async fn release_name(client: &Client, name: &str) -> Result<()> {
     let gone = |result: Result<(), Error>| result.or_else(|error| if error.is_not_found() { Ok(()) } else { Err(error) });
     gone(client.delete(NODES, "", name, &DeleteOptions::default()).await)?;
-    // The pod garbage collector would wait most of a minute, and a new node of this name would run them meanwhile.
+    // Delete the node's pods immediately. The pod garbage collector takes about a minute, during which a new node with the same
+    // name would run them.
     let on_node = ListParams { field_selector: format!("spec.nodeName={name}"), ..ListParams::default() };
     let at_once = DeleteOptions { grace_period_seconds: Some(0), ..DeleteOptions::default() };
     for pod in client.list::<Value>(PODS, "", &on_node).await?.items {

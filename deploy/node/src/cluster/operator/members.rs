@@ -38,13 +38,13 @@ pub fn lag(member: &Member, members: &[Member]) -> Option<i64> {
 pub struct Summary {
     /// Empty until the member has started.
     pub name: String,
-    /// Its Raft ID, hexadecimal.
+    /// The member's Raft ID in hexadecimal.
     pub id: String,
     /// The server's address.
     pub address: IpAddr,
     /// See [`state`].
     pub state: &'static str,
-    /// The revision that it has applied.
+    /// The store revision that the member has applied.
     pub revision: Option<i64>,
     /// See [`lag`].
     pub lag: Option<i64>,

@@ -56,7 +56,7 @@ impl Cluster {
         }
     }
 
-    /// Creates a join token, which expires after `ttl` if there is one.
+    /// Creates a join token that expires after `ttl`, or never if `ttl` is `None`.
     pub async fn create_token(&self, role: Role, ttl: Option<Duration>) -> Result<Token> {
         create_token(&self.client, &self.info().await?.ca, role, ttl, None).await
     }
@@ -72,7 +72,8 @@ impl Cluster {
         records::list(&self.client).await
     }
 
-    /// Deletes a token, given by its ID or in full, and returns its ID. Machines that joined with it stay.
+    /// Deletes a token, given by its ID or in full, and returns its ID. Machines that joined with the token remain in the
+    /// cluster.
     pub async fn delete_token(&self, token: &str) -> Result<String> {
         let id = token.parse::<Token>().map_or_else(|_| token.to_owned(), |token| token.id());
         ensure!(id.len() == 8 && hex::decode(&id).is_ok(), "expected a token or its ID, which `kontiki token list` shows");
@@ -95,7 +96,7 @@ impl Cluster {
         let members = self.members().await?;
         let member = members.iter().find(|member| member.name == wanted || format!("{:x}", member.id) == wanted);
         let member = member.with_context(|| format!("the cluster has no member {wanted}; `kontiki member list` shows them"))?;
-        // A server stops once it is removed, so another one has to do it.
+        // Send the request to a different server, because the removed server stops as soon as it is removed.
         let others = members.iter().filter(|other| other.id != member.id && other.status.is_some());
         let client = self.client_of(others.map(|other| other.url.clone()).chain([self.url.clone()]).collect())?;
         let volumes = match member.name.as_str() {
@@ -125,8 +126,8 @@ impl Cluster {
         Ok(records)
     }
 
-    /// Requests certificate renewal on every machine, and calls `on_renewed` for each that renews within `timeout`. Returns the
-    /// names of the others, which renew when they reconnect.
+    /// Requests certificate renewal on every machine, and calls `on_renewed` for each machine that renews within `timeout`.
+    /// Returns the names of the remaining machines, which renew when they reconnect.
     pub async fn rotate_certificates(
         &self,
         timeout: Duration,

@@ -18,8 +18,9 @@ const POLL_DEADLINE: Duration = Duration::from_secs(5);
 const CONTINUES: &str = "The servers continue the rotation when they can; run this command again to follow it";
 
 impl Cluster {
-    /// Starts a rotation unless one is in progress, and returns the new key's name when it is done. Calls `on_poll` with each
-    /// state that it reads and the time for which that state has not changed. Fails when that time exceeds `timeout`.
+    /// Starts a rotation unless one is in progress, waits for it to finish, and returns the new key's name. On each poll, calls
+    /// `on_poll` with the rotation's state and the time since that state last changed. Fails if the state does not change for
+    /// `timeout`.
     pub async fn rotate_key(
         &self,
         timeout: Duration,
@@ -52,7 +53,8 @@ impl Cluster {
     }
 
     async fn start_key_rotation(&self) -> Result<KeyRotation> {
-        // `INFO` is public, so its absence is not mistaken for a lack of permission.
+        // Probe `INFO` first. It needs no authorization, so a 403 or 404 means that the cluster lacks these routes, not that the
+        // user lacks permission.
         if let Err(error) = self.client.request(Method::GET, protocol::INFO.to_owned(), "", Bytes::new()).await {
             if error.status().is_some_and(|status| matches!(status.code, 403 | 404)) {
                 bail!(

@@ -62,7 +62,8 @@ impl Cluster {
     }
 }
 
-/// A PKCS #10 request as PEM, for an ECDSA P-256 key. rcgen's own requests hold one organization, and so one group, at most.
+/// Builds a PEM-encoded PKCS #10 request for an ECDSA P-256 key. It is encoded manually because rcgen supports only one
+/// organization per request, which would allow only one group.
 fn signing_request(key: &KeyPair, user: &str, groups: &[String]) -> Result<String> {
     const COMMON_NAME: [u64; 4] = [2, 5, 4, 3];
     const ORGANIZATION: [u64; 4] = [2, 5, 4, 10];

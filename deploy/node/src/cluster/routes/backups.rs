@@ -10,7 +10,8 @@ use crate::cluster::{
 };
 
 impl Routes {
-    /// Forwards the request if it names another server, which the client may be unable to reach.
+    /// Requests a manual backup. A request for another server is forwarded, because the client may be unable to reach that
+    /// server.
     pub(super) async fn request_backup_on(&self, server: Option<&str>) -> Result<Ticket, Status> {
         let Some(name) = server.filter(|name| *name != self.running.server.name()) else { return Ok(self.request_backup()) };
         let member = of_store(&self.running).into_iter().find(|member| member.name == name);
@@ -24,7 +25,7 @@ impl Routes {
         Ticket { server: self.running.server.name(), number: self.running.backups.request() }
     }
 
-    /// One listing for each voting member, or with `is_local` only this server's.
+    /// Returns a listing for each voting member, or only for this server if `is_local` is set.
     pub(super) async fn list_backups(&self, is_local: bool) -> Vec<Listing> {
         let own = async {
             let result = create::list(&self.running).await.map_err(|error| format!("{error:#}"));

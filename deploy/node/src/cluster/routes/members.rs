@@ -20,7 +20,7 @@ use crate::cluster::{
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The members as this server has applied them, sorted by name and without their status.
+/// The member list from this server's local store state, sorted by name and without statuses.
 pub(in crate::cluster) fn of_store(running: &Running) -> Vec<Member> {
     let port = running.server.settings().api_port;
     let convert = |member: kontiki_proto::etcdserverpb::Member| {
@@ -39,7 +39,8 @@ impl Routes {
         self.running.store.read_index().await.map(drop).map_err(|error| unavailable(format!("the store has no quorum: {error}")))
     }
 
-    /// With `is_consistent` the list needs a quorum and has no statuses.
+    /// Lists the members with their statuses. If `is_consistent` is set, the read is linearizable, which requires a quorum, and
+    /// statuses are omitted.
     pub(super) async fn list_members(&self, is_consistent: bool) -> Result<Vec<Member>, Status> {
         if is_consistent {
             self.catch_up().await?;

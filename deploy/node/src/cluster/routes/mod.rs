@@ -64,7 +64,7 @@ impl Routes {
         problems.extend(tasks::backups::unreported_problem(&self.running));
         let alarms = self.running.store.alarm(AlarmRequest::default()).await.unwrap_or_default();
         if alarms.iter().any(|alarm| alarm.alarm() == AlarmType::Nospace) {
-            // These errors are symptoms; the member with the alarm reports their cause.
+            // Omit `database space exceeded` errors, which are only symptoms. The member that raised the alarm reports the cause.
             problems.retain(|problem| !problem.contains("database space exceeded"));
         }
         for alarm in alarms.iter().filter(|alarm| alarm.member_id == self.running.store.member_id()) {
@@ -111,7 +111,8 @@ impl Routes {
         }
     }
 
-    /// Charges an attempt to the client's address, and refunds it unless it is denied.
+    /// Runs `attempt` under the rate limit of the client's address. Only attempts that are denied with 403 count towards the
+    /// limit.
     async fn rate_limited<T>(&self, call: &Call, attempt: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
         let Some(peer) = call.peer else { return attempt.await };
         if !self.failures.lock().take(peer, std::time::Instant::now()) {

@@ -1,4 +1,4 @@
-//! Limits the failed join attempts of each client address, with a token bucket. Pure.
+//! Limits the failed join attempts of each client address with a token bucket. No I/O.
 
 use std::{
     collections::HashMap,

@@ -30,7 +30,7 @@ const STORE: &str = "store";
 /// Bundle of the cluster CA and node CA certificates.
 const CLIENT_CAS: &str = "client-ca.crt";
 const ADMIN: &str = "admin";
-/// Several servers may join at once.
+/// Maximum number of Raft learners, which allows several servers to join at once.
 const LEARNERS_MAX: usize = 8;
 
 impl Enrolled {
@@ -98,7 +98,7 @@ impl Enrolled {
         Ok((names, addresses))
     }
 
-    /// Replaces all of the server's certificates and the admin kubeconfig. Their users reload them.
+    /// Reissues all of the server's certificates and the admin kubeconfig. Components reload the certificate files automatically.
     pub(in crate::cluster) fn sign_certificates(&self) -> Result<()> {
         let (state, pki) = (self.state.get(), self.options.pki());
         let validity = Validity::starting(Timestamp::now(), self.options.certificate_lifetime)?;
@@ -135,7 +135,7 @@ impl Enrolled {
         read_text(&self.options.pki().join("ca.crt"))
     }
 
-    /// A client of other servers, with all permissions.
+    /// An admin client that connects to the given servers.
     pub(in crate::cluster) fn admin_client(&self, servers: Vec<String>) -> Result<Client> {
         let identity = files::reloading_certificate(&certificates::paths(&self.options.pki(), ADMIN))?;
         let config = HttpsConfig { servers, authority_pem: self.ca_certificate()?, identity: Some(identity), token_file: None };

@@ -25,8 +25,8 @@ use crate::{
 
 const ADDRESS_FLAG: &str = "--advertise-address";
 
-/// Obtains the cluster's keys and signs the server's certificates. Only the first start with a [`Join`] contacts a server, so a
-/// cluster that was off for longer than its certificates last starts again.
+/// Obtains the cluster's keys and signs the server's certificates. Only the first start with a [`Join`] contacts another server,
+/// so a cluster can restart even if its certificates expired while it was off.
 pub async fn enroll(options: Options) -> Result<Enrolled> {
     if options.kubelet_port.is_some() {
         machine::check_can_run_pods()?;
@@ -36,7 +36,7 @@ pub async fn enroll(options: Options) -> Result<Enrolled> {
     exclusion::check(&directory)?;
     let state = match (State::read(&directory)?, &options.join) {
         (Some(state), _) => restart(&options, state)?,
-        // An empty directory may be the mount point of a new disk.
+        // Reject only a store directory that has data: an empty directory may be the mount point of a new disk.
         (None, _) if std::fs::read_dir(options.store_directory()).is_ok_and(has_data) => bail!(
             "{} holds a store, but {} has no node.json; restore that file, or delete both directories",
             options.store_directory().display(),

@@ -1,7 +1,8 @@
-//! The marker file of a server that has detected its removal, or a reset or restore without it.
+//! The marker file that a server writes when it detects that it was removed, or that the cluster was reset or restored without
+//! it.
 //!
-//! Former members can have a quorum among themselves, and the server that excluded them may be off when they restart. The marker
-//! keeps them from acknowledging writes that the real cluster never receives.
+//! Former members can form a quorum among themselves, and the current cluster may be unreachable when they restart. The marker
+//! prevents them from starting and acknowledging writes that the current cluster never receives.
 
 use std::{fs, io::ErrorKind, path::Path};
 

@@ -32,7 +32,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const RETRY_INTERVAL: Duration = Duration::from_millis(400);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Fails if a known server reports that the cluster was reset or restored without this one.
+/// Fails if another server reports a higher epoch, which means that the cluster was reset or restored without this server.
 pub(in crate::cluster) async fn check_epoch(server: &Enrolled) -> Result<()> {
     let (state, tls) = (server.state.get(), join_client::trusting(&server.ca_certificate()?)?);
     let is_ahead = async |address| {
@@ -52,7 +52,7 @@ pub(in crate::cluster) async fn check_epoch(server: &Enrolled) -> Result<()> {
     }
 }
 
-/// Starts the store and returns once the member votes, or with `None` after `cancel`.
+/// Starts the store and waits until the member is a voter. Returns `None` if `cancel` fires first.
 pub(super) async fn start(server: &Enrolled, prepared: Prepared, cancel: &CancellationToken) -> Result<Option<server::Member>> {
     let Some(added) = cancel.run_until_cancelled(ensure_added(server)).await else { return Ok(None) };
     added?;
@@ -72,7 +72,8 @@ pub(super) async fn start(server: &Enrolled, prepared: Prepared, cancel: &Cancel
         }
         Some(Err(error)) => {
             let path = format!("{}/{:x}", protocol::MEMBERS, member.store.member_id());
-            // If this fails, the leader removes the learner later. The next start discards its data.
+            // Best effort: if this request fails, the leader removes the learner later. The next start discards the learner's
+            // data.
             drop(cluster_client(server)?.request(Method::DELETE, path, "", Bytes::new()).await);
             member.store.shutdown().await;
             Err(error)
@@ -100,7 +101,8 @@ async fn ensure_added(server: &Enrolled) -> Result<()> {
             server.options.directory().display()
         ),
         (Phase::Joining, Some(known)) => {
-            // The promotion may have been committed just before a crash, so only a quorum can confirm that the data is unused.
+            // Discard the store data only if a quorum confirms that the member does not exist: its promotion may have been
+            // committed just before a crash.
             if !is_unknown(&cluster_client(server)?, known.member_id).await {
                 return Ok(());
             }
@@ -143,7 +145,8 @@ async fn add(client: &Client, request: &AddMember) -> Result<MemberAdded> {
     }
 }
 
-/// The leader promotes a learner that has caught up. Catching up has no deadline, since it depends on the store's size.
+/// Waits until the leader promotes this learner to a voter. There is no deadline for catching up, because the time depends on the
+/// store's size.
 async fn wait_for_promotion(server: &Enrolled, store: &kontiki_store::Handle) -> Result<()> {
     let wait = async {
         let mut leadership = store.leadership();

@@ -56,15 +56,16 @@ pub struct Options {
     pub data_dir: PathBuf,
     /// Directory of the store; `server/store` by default.
     pub store_dir: Option<PathBuf>,
-    /// The operator's own EncryptionConfiguration instead of the cluster's, and whether it is reloaded when it changes.
+    /// Path of an operator-supplied EncryptionConfiguration that replaces the cluster-managed file, and whether it is reloaded
+    /// when it changes.
     pub encryption: Option<(PathBuf, bool)>,
-    /// The operator's own key for signing ServiceAccount tokens, instead of the cluster's.
+    /// An operator-supplied ServiceAccount signing key that replaces the cluster's generated key.
     pub service_account_key: Option<PathBuf>,
     /// The server's name; the host name by default.
     pub name: Option<String>,
     /// The server's address, optionally followed by its node's IPv6 address; detected if empty.
     pub addresses: Vec<IpAddr>,
-    /// The cluster to join. Without it, the first start creates one.
+    /// The cluster to join. If `None`, the first start creates a new cluster.
     pub join: Option<Join>,
     /// The settings of a new cluster.
     pub initial: Settings,
@@ -138,7 +139,7 @@ pub struct Enrolled {
 pub struct EmbeddedAgent {
     /// Built from [`Enrolled::agent_identity`].
     pub options: agent::Options,
-    /// A runtime of its own, so that the kubelet's work does not delay requests.
+    /// A separate Tokio runtime for the agent, so that the kubelet's work does not delay API requests.
     pub runtime: tokio::runtime::Handle,
     /// See [`agent::run`].
     pub machine_stops: CancellationToken,
@@ -196,13 +197,13 @@ impl Enrolled {
         Ok((identity, self.options.data_dir.join("agent")))
     }
 
-    /// The URL for clients: that of the VIP if there is one, otherwise this server's.
+    /// The API URL for clients. Uses the VIP if there is one, and otherwise this server's address.
     pub(super) fn url(&self) -> String {
         let settings = self.settings();
         protocol::url(settings.vip.map_or_else(|| self.address(), IpAddr::V4), settings.api_port)
     }
 
-    /// This server's URL, then those of the others.
+    /// The API URLs of all servers, starting with this server.
     pub(super) fn server_urls(&self) -> Vec<String> {
         let state = self.state.get();
         [vec![protocol::url(state.address(), state.settings.api_port)], state.other_servers()].concat()
@@ -216,7 +217,7 @@ impl Enrolled {
         on_created: fn(&Created),
         cancel: CancellationToken,
     ) -> Result<()> {
-        // The VIP and 127.0.0.1 have to reach the API too.
+        // Listen on all addresses, so that the API is also reachable at the VIP and 127.0.0.1.
         options.api_server.entrances.address.set_ip(Ipv4Addr::UNSPECIFIED.into());
         let manages_encryption = encryption::is_managed(&self, options.api_server.encryption.as_ref());
         let prepared = server::prepare(options)?;
@@ -225,7 +226,7 @@ impl Enrolled {
         let Some(member) = membership::start(&self, prepared, &cancel).await? else { return Ok(()) };
         let store = member.store.clone();
         encryption::catch_up(&self, &store).await;
-        // The operator's own keys may have the names of fenced ones.
+        // Do not apply the fence to an operator-supplied configuration, whose keys may have the same names as fenced keys.
         let kv = if manages_encryption { encryption::fence::around(store.clone()) } else { Arc::new(store.clone()) };
         let api = member.start_api(kv, &cancel).await?;
         let running = Arc::new(Running {
@@ -240,7 +241,7 @@ impl Enrolled {
         });
         api.handle().add_routes(Arc::new(Routes::new(Arc::clone(&running))?));
 
-        // Each of these runs until `cancel`; one that returns earlier stops the server.
+        // Each task runs until `cancel` fires. If a task returns earlier, the server stops.
         let mut parts: JoinSet<Result<()>> = JoinSet::new();
         let transport = agent.as_ref().map(|agent| agent::connect(&agent.options)).transpose()?;
         let (bootstrapped, stop) = (api.handle().clone(), cancel.clone());
@@ -266,7 +267,8 @@ impl Enrolled {
     }
 }
 
-/// Runs a server's agent. If it fails the server keeps running, because the quorum may depend on it.
+/// Runs a server's embedded agent. If the agent fails, the server keeps running, because the store's quorum may depend on this
+/// server.
 async fn run_agent(
     mut agent: EmbeddedAgent,
     transport: Arc<HttpsTransport>,
@@ -278,7 +280,8 @@ async fn run_agent(
     let (reserved, server) = (&mut agent.options.reserved, &running.server);
     reserved.servers.extend(server.settings().vip.map(IpAddr::V4));
     reserved.ports.extend([("TCP", server.options.store_client_port), ("TCP", server.options.store_peer_port)]);
-    // Without a quorum the API never finishes bootstrapping. After a restart, DNS queries are waiting for the agent.
+    // Limit the wait, because the API never finishes bootstrapping without a quorum. After a restart the limit is short, because
+    // pods' DNS queries are blocked until the agent runs.
     let wait = if agent::checkpoint_directory(&agent.options.data_dir).exists() { RESTART_WAIT } else { BOOTSTRAP_WAIT };
     drop(tokio::time::timeout(wait, cancel.run_until_cancelled(api.bootstrapped())).await);
     if let Err(error) = agent::run_with(agent.options, transport, None, cancel.child_token(), agent.machine_stops).await {

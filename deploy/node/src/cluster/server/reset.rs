@@ -1,7 +1,7 @@
-//! `--cluster-reset`: makes a surviving server the only member of its cluster, with all the data that it has.
+//! `--cluster-reset`: makes a surviving server the only member of its cluster, keeping its data.
 //!
-//! The survivor replaces the store's CA, so the former members can never replicate to it, and raises the cluster's epoch, so
-//! that they stop as soon as they reach it.
+//! The surviving server replaces the store's CA, so that former members can never replicate to it. It also increases the
+//! cluster's epoch, so that former members exit as soon as they contact it.
 
 use std::time::Duration;
 

@@ -18,7 +18,7 @@ pub struct Objects {
     pub claims: Vec<Object>,
     pub volumes: Vec<NodeVolume>,
     pub records: Option<Vec<NodeRecord>>,
-    /// A line for each of the autoscaler's groups, and its problems.
+    /// A status line for each of the autoscaler's node groups, and the autoscaler's problems.
     pub autoscaler: (Vec<String>, Vec<String>),
 }
 

@@ -22,7 +22,7 @@ use crate::cluster::{
     records,
 };
 
-/// Exceeds the time for which a server waits for the other members.
+/// Must be longer than the time that a server waits for the other members' statuses.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for listing a large cluster's objects, once the API is known to respond.
@@ -34,7 +34,7 @@ pub struct Target<'a> {
     pub url: String,
     /// URLs of individual servers, which are tried if `url` is unreachable or reports no leader.
     pub servers: Vec<String>,
-    /// Creates a client of one URL.
+    /// Creates a client for the given URL.
     pub connect: &'a (dyn Fn(&str) -> Result<Client> + Sync),
 }
 
@@ -48,7 +48,7 @@ pub(super) struct Observed {
     pub host: Option<Processes>,
     /// Empty if the members could not be listed.
     pub members: Vec<Member>,
-    /// Absent if not even the Nodes could be read.
+    /// `None` if the Nodes could not be read.
     pub objects: Option<Objects>,
     /// The resources that could not be read, each with its error.
     pub unknown: Vec<(&'static str, String)>,
@@ -83,7 +83,8 @@ pub(super) async fn observe(target: &Target<'_>) -> Result<Observed> {
     match get(&client, protocol::MEMBERS, REQUEST_TIMEOUT).await {
         Ok(members) => observed.members = members,
         Err(error) if code(&error).is_none() => observed.url_error = Some(format!("{error:#}")),
-        // Servers with explicit flags have none of the routes.
+        // Servers that were configured with explicit certificate flags do not serve the `/kontiki/v1/` routes, so fall back to
+        // `/readyz`.
         Err(error) if code(&error) == Some(404) => {
             let ready = client.request(http::Method::GET, "/readyz".to_owned(), "", Bytes::new());
             observed.url_error =

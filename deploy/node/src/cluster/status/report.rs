@@ -20,7 +20,7 @@ pub struct Report {
     pub problems: Vec<Problem>,
     /// The servers that are part of a quorum.
     pub servers: Option<Ready>,
-    /// Empty for a cluster with explicit flags.
+    /// The store's members. Empty for a cluster that was configured with explicit certificate flags instead of `--cluster-init`.
     pub members: Vec<Summary>,
     pub nodes: Option<Ready>,
     /// The pods of all namespaces.
@@ -33,7 +33,7 @@ pub struct Report {
     pub last_backup: Option<Backup>,
     /// Whether any responding server takes scheduled backups.
     pub backups_scheduled: bool,
-    /// The nodes of a local cluster, by name; empty for any other.
+    /// The process state of each node of a local cluster, by node name. Empty for other clusters.
     pub processes: BTreeMap<String, Process>,
 }
 

@@ -25,12 +25,13 @@ pub struct Backups {
     status: Mutex<Status>,
     started: Timestamp,
     requested: Notify,
-    /// The error of a manual backup, until any later backup succeeds.
+    /// The error of the last manual backup. It is cleared when any later backup succeeds.
     failure: Mutex<Option<String>>,
 }
 
 impl Backups {
-    /// Also writes the generated secret, so that the operator can copy it before the first backup.
+    /// Creates the state and writes the generated backup secret, so that the operator can copy the secret before the first
+    /// backup.
     pub fn new(server: &Enrolled) -> Result<Self> {
         server.generate_backup_secret()?;
         let status = Status {
@@ -46,7 +47,8 @@ impl Backups {
         self.status.lock().clone()
     }
 
-    /// Requests a manual backup and returns the ticket's number. Requests that wait together share one backup.
+    /// Requests a manual backup and returns the ticket number. Requests that are queued at the same time are served by a single
+    /// backup.
     pub fn request(&self) -> u64 {
         let mut status = self.status.lock();
         let latest = status.pending.or_else(|| status.finished.as_ref().map(|finished| finished.number));
@@ -104,7 +106,7 @@ pub async fn run(running: Arc<Running>) {
                 backoff.mul_f64(rand::random_range(0.5..1.0))
             }
         };
-        // Either the time has passed or a request has arrived.
+        // Sleep until the delay expires or a manual backup is requested.
         drop(tokio::time::timeout(wait, running.backups.requested.notified()).await);
     }
 }
@@ -136,7 +138,7 @@ async fn sync(running: &Arc<Running>) -> Result<Duration> {
     running.backups.status.lock().last = schedule::own(&stored, &current).first().copied().cloned();
     let Some(interval) = running.server.options.backups.interval else { return Ok(SYNC_INTERVAL_MAX) };
     if schedule::until_due(&stored, &current, interval).is_zero() {
-        // A missing quorum is reported as a problem of its own.
+        // Retry without an error, because a missing quorum is reported as a separate problem.
         if running.server.state.get().phase != Phase::Member || running.store.read_index().await.is_err() {
             return Ok(BACKOFF_MIN);
         }

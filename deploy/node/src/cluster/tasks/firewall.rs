@@ -1,8 +1,8 @@
-//! Lets pod traffic through a host's iptables, in which Docker and ufw set the FORWARD policy to DROP.
+//! Allows pod traffic in the host's iptables, where Docker and ufw set the FORWARD policy to DROP.
 //!
-//! A packet has to be accepted by every table, so rules in Kontiki's own nftables tables cannot do this. For the same reason
-//! these rules do not bypass NetworkPolicies. They are appended, so they override a chain's policy but none of the operator's rules,
-//! and checked periodically, because a firewall reload removes them.
+//! A packet must be accepted by every table, so Kontiki's own nftables tables cannot override that policy. For the same reason,
+//! these iptables rules do not bypass NetworkPolicies. The rules are appended, so they override a chain's policy but none of the
+//! operator's rules. They are checked periodically, because a firewall reload removes them.
 
 use std::{process::Stdio, time::Duration};
 
@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rule_is_added_once_and_only_to_a_chain_that_drops() {
+    fn rule_is_needed_only_if_chain_policy_is_drop_and_rule_is_missing() {
         let needs = |listing: &str| needs_rule(listing, "FORWARD", "-s", "10.244.0.0/16");
         assert!(!needs("-P FORWARD ACCEPT\n"));
         assert!(needs("-P FORWARD DROP\n"));

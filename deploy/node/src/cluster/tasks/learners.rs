@@ -1,4 +1,4 @@
-//! The leader promotes each learner that has caught up, and removes those that never start.
+//! On the leader, promotes learners that have caught up and removes learners that never start.
 
 use std::{
     collections::HashMap,
@@ -11,7 +11,7 @@ use kontiki_proto::kontiki::store::v1::change_membership_request::Change;
 use crate::cluster::server::Running;
 
 const INTERVAL: Duration = Duration::from_millis(200);
-/// The interval during a learner's first seconds, in which it usually catches up.
+/// The poll interval during a new learner's `FAST_PERIOD`, within which it usually catches up.
 const FAST_INTERVAL: Duration = Duration::from_millis(20);
 const FAST_PERIOD: Duration = Duration::from_secs(5);
 /// How long a learner may take to start. That includes receiving a snapshot of the whole store.
@@ -30,7 +30,7 @@ pub async fn run(running: Arc<Running>) {
             let (change, outcome) = match learner.name.as_str() {
                 "" if waited < START_DEADLINE => continue,
                 "" => (Change::Remove(learner.id), "removed a learner that never started"),
-                // A voter that is down could cost the quorum.
+                // Do not promote a learner that is down, because an unavailable voter could break the quorum.
                 _ if !is_running(&learner.peer_ur_ls).await => continue,
                 _ => (Change::Promote(learner.id), "promoted a learner"),
             };

@@ -25,11 +25,11 @@ use crate::cluster::server::Running;
 
 const CONDITION: &str = "kontiki.io/NodeAddresses";
 const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
-/// Bounds the size of a Service in a large cluster.
+/// Maximum number of nodes whose addresses are published, which bounds the size of a Service in a large cluster.
 const NODES_MAX: usize = 100;
-/// Catches a change of leader, and retries failed updates.
+/// Interval of the periodic resync, which picks up a change of leader and retries failed updates.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(5);
-/// Collects a burst of changes into one pass.
+/// Delay that coalesces a burst of changes into one sync.
 const DEBOUNCE: Duration = Duration::from_millis(200);
 
 #[derive(Default, Deserialize)]
@@ -70,7 +70,7 @@ struct Node {
     status: Status,
 }
 
-/// The fields of a Service's and of a Node's status.
+/// The union of the Service and Node status fields that this controller reads.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct Status {
@@ -121,7 +121,8 @@ pub async fn run(running: Arc<Running>, cancel: CancellationToken) {
     }
 }
 
-/// The Services whose status has to change. On a port conflict, the Service that has addresses wins, or else the older one.
+/// The Services whose status must change. On a port conflict, a Service that already has addresses takes precedence, and
+/// otherwise the older Service does.
 fn plan(
     mut services: Vec<(ObjectKey, Arc<Service>)>,
     mut nodes: Vec<(ObjectKey, Arc<Node>)>,
@@ -144,7 +145,7 @@ fn plan(
         let outcome = if !service.is_balanced() {
             Outcome::Released
         } else if service.condition().is_none() && !service.ingress().is_empty() {
-            // Another load balancer has assigned it.
+            // Another load balancer implementation has assigned this Service's address.
             continue;
         } else if let Some((Port { protocol, port }, owner)) =
             service.spec.ports.iter().find_map(|port| owners.get_key_value(port))
@@ -164,7 +165,8 @@ fn plan(
 }
 
 impl Node {
-    /// One address of each family, an external one if it has any. The node reports them itself, so their number is not trusted.
+    /// At most one address per IP family, preferring `ExternalIP` over `InternalIP`. The number is capped because a node can
+    /// report any number of addresses.
     fn addresses(&self) -> impl Iterator<Item = IpAddr> {
         let of_type = |kind: &'static str| self.status.addresses.iter().filter(move |entry| entry.r#type == kind);
         let all = || of_type("ExternalIP").chain(of_type("InternalIP")).flat_map(|entry| entry.address.parse());
@@ -237,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn services_get_the_ready_nodes_unless_their_port_is_taken() {
+    fn services_get_ready_node_addresses_unless_their_port_conflicts() {
         let ingress = json!({ "ingress": [{ "ip": "192.0.2.1" }] });
         let assigned = json!({ "loadBalancer": ingress, "conditions": [{ "type": CONDITION, "status": "True" }] });
         let services = vec![

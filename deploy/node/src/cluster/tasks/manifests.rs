@@ -21,7 +21,7 @@ use crate::cluster::{server::Running, sleep_with_jitter};
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// Unchanged files are applied again this often, which restores objects that were edited or deleted.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(15);
-/// After a failure: an object may need a namespace or a CRD from a later file.
+/// Retry interval after a failure. An object may depend on a namespace or CRD that a later file creates.
 const RETRY_INTERVAL: Duration = Duration::from_secs(3);
 const QUERY: &str = "fieldManager=kontiki-manifests&force=true&fieldValidation=Strict";
 const TASK: &str = "apply the manifests";
@@ -58,7 +58,7 @@ fn scan(directory: &Path) -> Result<BTreeMap<PathBuf, Option<kontiki_store::tls:
     Ok(paths.map(|path| (path.clone(), kontiki_store::tls::stamp(&path))).collect())
 }
 
-/// Returns the errors. A file that cannot be parsed is not applied at all.
+/// Applies each object in a file and returns the errors. A file that cannot be parsed is not applied at all.
 async fn apply_file(client: &Client, path: &Path) -> Vec<anyhow::Error> {
     let objects = match fs::read(path).map_err(anyhow::Error::from).and_then(|text| parse(&text)) {
         Ok(objects) => objects,

@@ -1,4 +1,5 @@
-//! The background tasks of a server. Those that change the cluster act only on the store's leader.
+//! The background tasks of a server. Tasks that must run on only one server, such as learner promotion and the VIP, act only on
+//! the store's leader.
 
 pub(super) mod backups;
 pub(super) mod firewall;
@@ -50,7 +51,8 @@ pub(super) async fn run(
         tasks.spawn(backups::run(Arc::clone(&running)));
         tasks.spawn(manifests::run(Arc::clone(&running)));
         if let Some(options) = &running.server.options.autoscaler {
-            // Not in `tasks`, which are aborted: it releases its Lease when it is cancelled.
+            // Spawn the autoscaler outside `tasks`, which is aborted on shutdown, so that it can release its Lease on
+            // cancellation.
             tokio::spawn(autoscaler::run(&running, options, cancel.clone()));
         }
         if settings.load_balancer {
@@ -70,7 +72,8 @@ pub(super) async fn run(
     tokio::join!(until_stopped, vip::run(&running, &api, &cancel)).0
 }
 
-/// Former members may have a quorum among themselves, so a server keeps polling even while it has a leader.
+/// Polls the other servers for a higher epoch. Polling continues even while this server has a leader, because former members may
+/// form a quorum among themselves.
 async fn watch_epoch(running: &Running) -> Result<()> {
     loop {
         sleep_with_jitter(EPOCH_INTERVAL).await;
@@ -83,7 +86,7 @@ impl Running {
         self.store.leadership().borrow().leader_id == Some(self.store.member_id())
     }
 
-    /// Sets the problems of a task, which `kontiki status` shows, and logs those that are new.
+    /// Replaces a task's list of problems, which `kontiki status` shows, and logs each new problem.
     pub(super) fn report(&self, task: &'static str, problems: Vec<String>) {
         let known = self.problems.lock().insert(task, problems.clone()).unwrap_or_default();
         problems.iter().filter(|problem| !known.contains(problem)).for_each(|problem| tracing::warn!("{problem}"));

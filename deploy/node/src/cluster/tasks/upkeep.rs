@@ -65,7 +65,8 @@ pub async fn remember_servers(running: Arc<Running>, agent: Option<Arc<HttpsTran
     }
 }
 
-/// Completes a new cluster, reads the latest rotation, and keeps the server's record and its Node's role label current.
+/// Finishes the setup of a new cluster, polls for certificate rotation requests, and keeps the server's record and its Node's
+/// role label up to date.
 pub async fn publish(running: Arc<Running>, has_node: bool, on_created: fn(&Created)) {
     let (mut published, mut needs_label) = (None, has_node);
     loop {
@@ -75,7 +76,8 @@ pub async fn publish(running: Arc<Running>, has_node: bool, on_created: fn(&Crea
                 on_created(&complete_cluster(&running).await?);
             }
             *running.rotation.lock() = Some(records::rotation(&running.client).await?);
-            // The rotation is read first: it is saved only after the certificates that satisfy it.
+            // Read the rotation ID before the expiry. The ID is saved only after the new certificates, so it is never published
+            // with an outdated expiry.
             let current = (running.server.state.get().rotation, running.server.validity.lock().not_after);
             if published.as_ref() != Some(&current) {
                 publish_record(&running, &current.0, current.1).await?;

@@ -29,11 +29,13 @@ use crate::cluster::{
 
 const INTERVAL: Duration = Duration::from_millis(250);
 const LIFETIME_SECONDS: u32 = 2;
-/// A new holder sends gratuitous ARP in each of its first N intervals, and then in every Nth.
+/// A new VIP holder sends gratuitous ARP in each of its first `ANNOUNCEMENTS` intervals, and then once every `ANNOUNCEMENTS`
+/// intervals.
 const ANNOUNCEMENTS: u32 = 8;
 const TASK: &str = "hold the control-plane VIP";
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
-/// How long a leader may take the VIP after a probe last found it free or held by this cluster.
+/// How long a probe result stays valid. The leader holds the VIP only if a probe within this time found it free or held by this
+/// cluster.
 const CLEARANCE: Duration = Duration::from_secs(10);
 
 /// Holds the VIP whenever this server leads and its API is ready; releases it after `cancel`.
@@ -45,7 +47,8 @@ pub async fn run(running: &Running, api: &Handle, cancel: &CancellationToken) {
     };
     let _connection = tokio_util::task::AbortOnDropHandle::new(tokio::spawn(connection));
     let (own, mut held_for) = (running.server.address(), 0_u32);
-    // A process that was killed a moment ago may have left the address here. Usually there is nothing to release.
+    // Remove the VIP in case a recently killed server process left it on the interface. The error is ignored, because usually the
+    // address is absent.
     drop(release(&netlink, own, vip).await);
     let cleared = Mutex::new(None::<Instant>);
     let keep = async {
@@ -65,7 +68,7 @@ pub async fn run(running: &Running, api: &Handle, cancel: &CancellationToken) {
     cancel
         .run_until_cancelled(async { tokio::join!(keep, watch_holder(running, vip, &cleared), yield_leadership(running)) })
         .await;
-    // If this fails, the address expires.
+    // Best effort: the kernel removes the address anyway when its lifetime expires.
     drop(release(&netlink, own, vip).await);
 }
 
@@ -90,7 +93,7 @@ fn can_decrypt(running: &Running) -> bool {
     health::unreadable_secrets(running.api.server()).is_none_or(|secrets| !secrets.is_majority)
 }
 
-/// Transfers the leadership, and with it the VIP, to a ready server while this one cannot decrypt its Secrets.
+/// If this server is the leader and cannot decrypt its Secrets, transfers the leadership, and with it the VIP, to a ready server.
 async fn yield_leadership(running: &Running) {
     loop {
         sleep_with_jitter(PROBE_INTERVAL / 2).await;
@@ -110,7 +113,7 @@ async fn yield_leadership(running: &Running) {
     }
 }
 
-/// The link-layer address of the interface that has `own`.
+/// The link-layer address of the interface that has the IP address `own`.
 fn interface_of(own: IpAddr) -> Result<LinkAddr> {
     let interfaces: Vec<_> = getifaddrs()?.filter_map(|interface| Some((interface.interface_name, interface.address?))).collect();
     let has_own = interfaces.iter().find(|(_, address)| address.as_sockaddr_in().is_some_and(|address| own == address.ip()));
@@ -141,7 +144,7 @@ async fn release(netlink: &rtnetlink::Handle, own: IpAddr, vip: Ipv4Addr) -> Res
 
 /// An Ethernet frame with an ARP announcement (RFC 5227, section 2.3).
 fn gratuitous_arp(mac: [u8; 6], address: Ipv4Addr) -> Vec<u8> {
-    // EtherType ARP; Ethernet and IPv4 with their address lengths; a request.
+    // EtherType ARP, hardware type Ethernet, protocol type IPv4, address lengths 6 and 4, and opcode 1 (request).
     const HEADER: [u8; 10] = [0x08, 0x06, 0, 1, 0x08, 0, 6, 4, 0, 1];
     [&[0xff; 6][..], &mac, &HEADER, &mac, &address.octets(), &[0; 6], &address.octets()].concat()
 }

@@ -116,7 +116,11 @@ fn foreign_architecture_syscalls_kill_the_process() {
     if cfg!(target_arch = "x86_64") {
         assert_eq!(run(&program, &told(ARCHITECTURE, FOREIGN_FROM | 1, [0; 6])), libc::SECCOMP_RET_KILL_PROCESS);
     }
-    assert_eq!(run(&program, &told(ARCHITECTURE, u32::MAX, [0; 6])), ALLOW, "a call that a tracer skips");
+    assert_eq!(
+        run(&program, &told(ARCHITECTURE, u32::MAX, [0; 6])),
+        ALLOW,
+        "a syscall skipped by a tracer (-1) gets the default action"
+    );
 }
 
 #[test]

@@ -1,6 +1,6 @@
-//! Decides which of the node's mounts a plain process sees, and which paths are hidden in each. Pure.
+//! Decides which of the node's mounts are visible to a plain process, and which paths are hidden in each. Performs no I/O.
 //!
-//! A hidden path is also hidden wherever a bind mount shows the same directory under another name.
+//! A hidden path is also hidden wherever a bind mount exposes the same directory at another path.
 
 use std::{
     collections::BTreeSet,
@@ -93,16 +93,17 @@ fn aliases(mounts: &[MountInfo], path: &Path) -> Vec<PathBuf> {
             Err(_) if mount.root.starts_with(&location) => mount.point.clone(),
             Err(_) => return None,
         };
-        // The root of a local cluster's node is stored in that node's hidden directory.
+        // Never hide `/` as an alias: in a local cluster, a node's root file system is stored inside that node's hidden
+        // directory.
         let is_other = alias.parent().is_some() && !alias.starts_with(path);
         (is_other && mount_of(mounts, &alias)?.id == mount.id).then_some(alias)
     };
     mounts.iter().filter(|mount| mount.device == own.device).filter_map(alias).collect()
 }
 
-/// The layers of a container's root, each after the one that contains it. Paths are absolute and have no symbolic links.
+/// Returns the layers of a container's root, parents before children. Paths are absolute and have no symbolic links.
 ///
-/// `hidden` paths are hidden under all their names, `replaced` ones only under the given name.
+/// `hidden` paths are also hidden at all their bind-mount aliases. `replaced` paths are hidden only at the given path.
 pub fn plan(mounts: &[MountInfo], hidden: &[PathBuf], replaced: &[PathBuf]) -> Vec<Layer> {
     let aliases = hidden.iter().flat_map(|path| aliases(mounts, path));
     let excluded: BTreeSet<PathBuf> = hidden.iter().chain(replaced).cloned().chain(aliases).collect();

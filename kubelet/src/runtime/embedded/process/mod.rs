@@ -16,7 +16,7 @@ use crate::{
     runtime::{ContainerConfig, PROCESS_HANDLER},
 };
 
-/// The paths to hide from plain processes, or the error for a node that does not run any.
+/// Returns the paths to hide from plain processes, or an error if the process runtime is disabled on this node.
 pub fn hidden_paths(options: &Options) -> Result<&[PathBuf]> {
     let disabled = || anyhow::anyhow!("this node does not run plain processes; start its agent with --enable-process-runtime");
     options.process_hidden_paths.as_deref().ok_or_else(disabled)

@@ -1,8 +1,9 @@
 //! Mounts the root file system of a plain process: one overlay for each of the node's mounts.
 //!
-//! Writes and new mount points go to the container's writable layer, so the node never changes. Hidden paths are whiteouts in
-//! that layer, which the container cannot undo. A socket or FIFO of the node is not connected to its peer through an overlay.
-//! Users of the node can change the lower layers at any time, so the kernel follows no symbolic link in them here.
+//! Writes and new mount points go to the container's writable layer, so the node's files never change. Hidden paths are whiteouts
+//! in that layer, which the container cannot undo. A host socket or FIFO opened through an overlay is not connected to its peer.
+//! Users of the node can change the lower layers at any time, so this module opens paths in them without following symbolic
+//! links.
 
 use std::{
     fs::{self, File, Permissions},
@@ -29,7 +30,7 @@ use crate::{
 
 /// Kernel file systems, which the container mounts for itself.
 const KERNEL: [&str; 3] = ["/dev", "/proc", "/sys"];
-/// Holds the node's sockets. The container gets an empty one.
+/// The directory that holds the node's sockets. It is replaced by an empty directory in the container.
 const RUN: &str = "/run";
 /// Replaced by empty, world-writable directories in the container.
 const TEMPORARY: [&str; 2] = ["/tmp", "/var/tmp"];
@@ -81,7 +82,7 @@ impl Root<'_> {
         Ok(())
     }
 
-    /// Returns whether the layer is an overlay. Otherwise it is a read-only bind mount, or left out.
+    /// Mounts a layer. Returns `true` if it was mounted as an overlay, and `false` if it was bind-mounted read-only or skipped.
     fn mount_layer(&self, index: usize, layer: &Layer) -> Result<bool> {
         let skip = |error: anyhow::Error| {
             tracing::warn!(mount = %layer.point.display(), error = format!("{error:#}"), "plain processes lack a mount");
@@ -106,7 +107,7 @@ impl Root<'_> {
             }
         }
         mount(Some(&descriptor(&source)), &descriptor(&target), NONE, MsFlags::MS_BIND, NONE).context("bind-mount it")?;
-        // Otherwise the mounts below it would propagate to the node.
+        // Make the bind mount private, so that mounts below it do not propagate to the node.
         let bound = self.open(&layer.point)?;
         mount(NONE, &descriptor(&bound), NONE, MsFlags::MS_PRIVATE, NONE).context("make it private")?;
         self.make_read_only(layer).map(|()| false)
@@ -132,8 +133,8 @@ impl Root<'_> {
         mount(NONE, &descriptor(&mounted), NONE, flags, NONE).with_context(|| format!("make {} read-only", layer.point.display()))
     }
 
-    /// libcontainer cannot create mount points in a read-only layer or, for a pod with a user namespace, in the node's
-    /// directories.
+    /// Creates the mount points in advance. libcontainer cannot create them in a read-only layer or, for a pod with a user
+    /// namespace, in directories owned by host users.
     fn create_mount_points(&self, config: &ContainerConfig) -> Result<()> {
         let directories = KERNEL.into_iter().chain([RUN]).map(|path| (path, 0o755));
         for (path, mode) in directories.chain(TEMPORARY.map(|path| (path, 0o1777))) {
@@ -150,7 +151,7 @@ impl Root<'_> {
         Ok(())
     }
 
-    /// Opens a path of the container that has no symbolic links.
+    /// Opens a path in the container's root. Fails if the path contains a symbolic link.
     fn open(&self, path: &Path) -> Result<File> {
         open_below(&File::open(self.path)?, path)
     }
@@ -200,7 +201,7 @@ fn plan(hidden: &[PathBuf]) -> Result<Vec<Layer>> {
     Ok(layout::plan(&layout::parse(&table), &hidden, &replaced))
 }
 
-/// Opens a path of the node that has no symbolic links.
+/// Opens a host path. Fails if the path contains a symbolic link.
 fn open(path: &Path) -> Result<File> {
     open_below(&File::open("/")?, path)
 }
@@ -211,7 +212,7 @@ fn open_below(directory: &File, path: &Path) -> Result<File> {
     Ok(opened.with_context(|| format!("open {}", path.display()))?.into())
 }
 
-/// A path for an open file, for calls that take no descriptor.
+/// Returns the `/proc/self/fd` path of an open file, for system calls that do not accept a descriptor.
 fn descriptor(file: &File) -> PathBuf {
     format!("/proc/self/fd/{}", file.as_raw_fd()).into()
 }

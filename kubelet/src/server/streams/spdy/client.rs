@@ -33,7 +33,8 @@ pub struct ClientStream {
 }
 
 impl Client {
-    /// Opens one stream for each list of headers. Returns once the server has accepted all: it drops data that comes earlier.
+    /// Opens one stream for each list of headers. Waits until the server has accepted all streams, because it discards data sent
+    /// before that.
     pub async fn open<S>(io: S, headers: Vec<Headers>) -> io::Result<(Self, Vec<ClientStream>)>
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -91,7 +92,7 @@ async fn read(
             }
             Frame::Reset { id, .. } if pending.contains(&id) => return Ok(()),
             Frame::Reset { id, .. } => drop(inputs.remove(&id)),
-            // A full queue must not stop the reading; the server sends another ping.
+            // Drop the reply if the queue is full, so that reading never blocks. The server sends another ping.
             Frame::Ping(id) => drop(frames.try_send(Frame::Ping(id))),
             // Open streams continue after `GoAway`.
             Frame::GoAway | Frame::SynStream { .. } | Frame::Other => {}
@@ -104,7 +105,7 @@ mod tests {
     use super::{super::serve, *};
 
     #[tokio::test]
-    async fn data_goes_both_ways_until_the_client_is_dropped() {
+    async fn data_flows_in_both_directions_until_client_is_dropped() {
         let (near, far) = tokio::io::duplex(4096);
         let mut accepted = serve(far);
         let (client, mut streams) = Client::open(near, vec![vec![("streamtype".into(), "data".into())]]).await.unwrap();

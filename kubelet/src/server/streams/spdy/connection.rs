@@ -88,7 +88,7 @@ where
             // The receiver was dropped. Open streams can keep sending until their senders are dropped.
             () = closed.closed() => {}
         }
-        // Sessions end when this channel closes, and the writer ends only after them.
+        // Close the channel first: that ends the sessions, and the writer task exits only after they have ended.
         drop(closed);
         let linger = async {
             // The writer neither panics nor is aborted.

@@ -97,7 +97,7 @@ fn check_names(resources: &At<'_>, errors: &mut Errors) {
         let Some((resource, part)) = at.text().split_once('/') else {
             match at.text() {
                 "" => at.required("", errors),
-                // As in Kubernetes, only the last entry without a subresource counts.
+                // As in Kubernetes, only the last entry without a subresource is checked for a conflict with `*`.
                 name => is_last_plain = name != "*",
             }
             continue;

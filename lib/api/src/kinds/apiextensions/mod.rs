@@ -218,7 +218,7 @@ fn is_same_in_schema(new: &FieldError, old: &FieldError) -> bool {
     in_schema(&new.field).is_some_and(|path| in_schema(&old.field) == Some(path)) && said(new) == said(old)
 }
 
-/// Returns the path relative to the schema, whose prefix depends on whether all versions share one schema.
+/// Returns an error's field path relative to the schema. The stripped prefix depends on whether all versions share one schema.
 fn in_schema(path: &str) -> Option<&str> {
     let of_version =
         || path.strip_prefix("spec.versions[")?.split_once("].").map(|(_, rest)| rest.strip_prefix("schema.").unwrap_or(rest));
@@ -344,6 +344,6 @@ mod tests {
         next["spec"]["versions"].as_array_mut().unwrap().push(json!({"name": "v2", "served": true, "storage": false,
             "schema": {"openAPIV3Schema": {"type": "object"}}}));
         let refused = CUSTOM_RESOURCE_DEFINITION.validate_update(&next, &dear);
-        assert_eq!(refused, [], "the mistake is as old when each version has a schema of its own");
+        assert_eq!(refused, [], "an existing error is still ratcheted when the versions stop sharing one schema");
     }
 }

@@ -81,7 +81,8 @@ pub static STATEFUL_SET: Kind = Kind {
     ..Kind::COUNTED_WITH_STATUS
 };
 
-/// Whether an error is reported on update too. Errors in these fields are not, because the fields are immutable.
+/// Whether an error is also reported on update. Errors in `volumeClaimTemplates` and `serviceName` are not, because these fields
+/// are immutable.
 fn applies_to_update(error: &FieldError) -> bool {
     !["spec.volumeClaimTemplates", "spec.serviceName"].iter().any(|field| error.field.starts_with(field))
 }
@@ -260,7 +261,7 @@ mod tests {
             wrong
         };
         assert_eq!(STATEFUL_SET.validate_update(&wrong(1), &old).len(), 1);
-        assert_eq!(STATEFUL_SET.validate_update(&wrong(0), &wrong(1)), vec![], "it was so before");
+        assert_eq!(STATEFUL_SET.validate_update(&wrong(0), &wrong(1)), vec![], "existing template errors are tolerated");
     }
 
     #[test]

@@ -174,10 +174,14 @@ mod tests {
         assert_eq!(HORIZONTAL_POD_AUTOSCALER.validate(&object), vec![]);
         let old = object.clone();
         object["spec"]["scaleTargetRef"] = json!({"apiVersion": "v1", "kind": "ReplicationController", "name": "web"});
-        assert_eq!(HORIZONTAL_POD_AUTOSCALER.validate(&object), vec![], "the one kind without a group");
+        assert_eq!(HORIZONTAL_POD_AUTOSCALER.validate(&object), vec![], "ReplicationController needs no API group");
         object["spec"]["scaleTargetRef"]["kind"] = json!("Pod");
         assert_eq!(HORIZONTAL_POD_AUTOSCALER.validate_update(&object, &old)[0].field, "spec.scaleTargetRef.apiVersion");
-        assert_eq!(HORIZONTAL_POD_AUTOSCALER.validate_update(&object, &object), vec![], "it was so before");
+        assert_eq!(
+            HORIZONTAL_POD_AUTOSCALER.validate_update(&object, &object),
+            vec![],
+            "an unchanged scale target is not revalidated"
+        );
         object = old;
         object["spec"]["minReplicas"] = json!(5);
         let error = "spec.maxReplicas: Invalid value: 3: must be greater than or equal to `minReplicas`";

@@ -178,7 +178,7 @@ mod tests {
             "spec.timeZone: Invalid value: \"Nowhere/At-All\": unknown time zone Nowhere/At-All"
         );
         object["spec"]["timeZone"] = json!("europe/berlin");
-        assert_eq!(CRON_JOB.validate(&object).len(), 1, "zones have one name");
+        assert_eq!(CRON_JOB.validate(&object).len(), 1, "time zone names are case-sensitive");
         object["spec"]["timeZone"] = json!("Europe/Berlin");
         assert_eq!(CRON_JOB.validate(&object), vec![]);
         assert_eq!(CRON_JOB.validate(&cron_job("never"))[0].field, "spec.schedule");

@@ -168,7 +168,7 @@ fn interval_of(text: &str, completions: i64) -> Result<(i64, i64), String> {
     Ok((first, end))
 }
 
-/// Returns the lowest index in both sorted index lists. Invalid intervals are skipped.
+/// Returns the lowest index that occurs in both sorted index lists. Invalid intervals are skipped.
 pub(super) fn common_index(one: &str, other: &str, completions: i64) -> Option<i64> {
     let intervals = |text: &str| -> Vec<(i64, i64)> {
         text.split(',').filter_map(|interval| interval_of(interval, completions).ok()).collect()

@@ -401,7 +401,11 @@ mod tests {
         new["spec"]["template"]["spec"]["affinity"] = json!({});
         assert_eq!(JOB.validate_update(&new, &old), vec![]);
         old["status"]["active"] = json!(1);
-        assert_eq!(JOB.validate_update(&new, &old)[0].field, "spec.template", "its pods are still there");
+        assert_eq!(
+            JOB.validate_update(&new, &old)[0].field,
+            "spec.template",
+            "the template is immutable while the Job has active pods"
+        );
         old["status"]["active"] = json!(0);
         new["spec"]["template"]["spec"]["containers"][0]["image"] = json!("perl:6");
         assert_eq!(JOB.validate_update(&new, &old)[0].field, "spec.template.spec");

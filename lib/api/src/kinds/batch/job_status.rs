@@ -232,13 +232,13 @@ mod tests {
         let over = json!({"conditions": [{"type": "SuccessCriteriaMet", "status": "True"}, {"type": "Complete", "status": "True"}],
             "completionTime": "2026-01-01T00:00:00Z"});
         assert_eq!(texts(over.clone(), json!({})), ["status.startTime: Required value: startTime is required for finished job"]);
-        assert_eq!(texts(over.clone(), over.clone()), Vec::<String>::new(), "it was so before");
+        assert_eq!(texts(over.clone(), over.clone()), Vec::<String>::new(), "an existing violation is tolerated");
         let mut errors = Vec::new();
         check(&json!({"spec": {"suspend": true, "completions": 0}, "status": over}), &json!({}), &mut errors);
-        assert_eq!(errors, vec![], "a job that wants nothing never began");
+        assert_eq!(errors, vec![], "a suspended Job with zero completions needs no startTime");
         let elastic = |succeeded: i64| json!({"spec": {"completionMode": "Indexed", "completions": 1, "parallelism": 1}, "status": {"succeeded": succeeded}});
         check(&elastic(1), &elastic(2), &mut errors);
-        assert_eq!(errors, vec![], "it was made smaller");
+        assert_eq!(errors, vec![], "scaling down an elastic indexed Job may decrease succeeded");
         let indexed = json!({"completionMode": "Indexed", "completions": 5, "parallelism": 1, "backoffLimitPerIndex": 1});
         check(&json!({"spec": indexed, "status": {"completedIndexes": "0-2", "failedIndexes": "2"}}), &json!({}), &mut errors);
         let overlap = "status.failedIndexes: Invalid value: \"2\": failedIndexes and completedIndexes overlap at index: 2";

@@ -94,8 +94,8 @@ fn check_names(limit: &At<'_>, field: &str, errors: &mut Errors) {
     }
 }
 
-/// Ordering constraints: the lower field, the upper field, the field that the error is reported on, and the names of the first
-/// two in the message.
+/// Ordering constraints. Each entry has the lower field, the upper field, the field that the error is reported on, and the
+/// descriptions of the lower and upper field in the error message.
 const ORDER: [(&str, &str, &str, &str, &str); 6] = [
     ("min", "max", "min", "min value", "max value"),
     ("min", "defaultRequest", "defaultRequest", "min value", "default request value"),

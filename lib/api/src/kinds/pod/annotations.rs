@@ -1,5 +1,5 @@
-//! Validation of well-known pod annotations: the mirror pod marker, the deletion cost, and the seccomp and AppArmor profiles that
-//! fields have superseded.
+//! Validation of well-known pod annotations: the mirror pod marker, the deletion cost, and the legacy seccomp and AppArmor
+//! annotations.
 //!
 //! <https://kubernetes.io/docs/reference/labels-annotations-taints/>
 

@@ -1,6 +1,7 @@
-//! The legacy AppArmor and seccomp annotations, which fields have superseded.
+//! The legacy AppArmor and seccomp annotations, which are superseded by `securityContext` fields.
 //!
-//! For a pod or pod template, derives the fields that correspond to the AppArmor annotations and produces warnings.
+//! Copies a new pod's AppArmor annotations to the corresponding fields, and produces warnings for pods and pod templates that use
+//! the annotations.
 //!
 //! <https://kubernetes.io/docs/tutorials/security/apparmor/#api-reference>
 

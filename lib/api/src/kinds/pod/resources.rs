@@ -49,8 +49,9 @@ pub(super) fn shown(name: &str, amount: Quantity) -> String {
     if name == "cpu" { amount.to_string() } else { amount.to_binary() }
 }
 
-/// A pod's effective requests: the greater of all containers plus sidecars, and the largest init container plus the sidecars
-/// before it. Pod-level requests take precedence, and pod overhead is added.
+/// Returns a pod's effective requests. For each resource, this is the larger of two values: the sum over regular containers and
+/// sidecars, and the peak during initialization (one init container plus the sidecars started before it). Pod-level requests take
+/// precedence, and pod overhead is added.
 #[must_use]
 pub fn pod_requests(spec: &Value) -> Amounts {
     total(spec, "requests", &Amounts::new())
@@ -68,8 +69,8 @@ pub fn pod_limits(spec: &Value) -> Amounts {
     total(spec, "limits", &Amounts::new())
 }
 
-/// A pod's effective requests or limits during an in-place resize. Each container counts with the maximum of its desired,
-/// allocated and actual resources. Desired resources are ignored if the resize is infeasible.
+/// Returns a pod's effective requests or limits during an in-place resize. For each regular container and sidecar, uses the
+/// maximum of its desired, allocated and actual resources. Desired resources are ignored if the resize is infeasible.
 #[must_use]
 pub fn pod_takes(pod: &Value, field: &str) -> Amounts {
     let told = ["/status/containerStatuses", "/status/initContainerStatuses"].into_iter().flat_map(|list| items(pod, list));
@@ -267,7 +268,7 @@ mod tests {
         };
         assert_eq!(counted("1000", "Infeasible"), [3_000, 2_000]);
         assert_eq!(counted("1000", "Deferred"), [1_000_000, 1_000_000]);
-        assert_eq!(counted("1", ""), [3_000, 2_000], "it has yet to shrink");
+        assert_eq!(counted("1", ""), [3_000, 2_000], "the larger current resources count until a decrease is applied");
     }
 
     #[test]

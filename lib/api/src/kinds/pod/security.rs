@@ -157,7 +157,8 @@ fn is(at: &At<'_>, field: &str, wanted: bool) -> bool {
     *at.get(field).value == json!(wanted)
 }
 
-/// Returns the pod field (`hostNetwork` or `hostIPC`) that shares the sysctl's Linux namespace with the host.
+/// Returns the pod field (`hostNetwork` or `hostIPC`) that, if true, makes the pod share this sysctl's Linux namespace with the
+/// host.
 /// <https://kubernetes.io/docs/tasks/administer-cluster/sysctl-cluster/#safe-and-unsafe-sysctls>
 fn field_of_sysctl(name: &str) -> Option<&'static str> {
     const IPC: [&str; 10] = ["sem", "shmall", "shmmax", "shmmni", "shm_rmid_forced", "shm", "msgmax", "msgmnb", "msgmni", "msg"];

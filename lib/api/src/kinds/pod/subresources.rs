@@ -35,7 +35,7 @@ pub fn prepare(part: &str, new: &mut Value, old: &Value) {
                 }
             }
         }
-        // Keep the submitted spec, so that validation reports the mismatch.
+        // The container lists differ. Keep the submitted spec, so that validation reports the mismatch.
         _ => new["spec"] = sent["spec"].clone(),
     }
 }

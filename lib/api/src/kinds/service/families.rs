@@ -1,7 +1,7 @@
-//! Infers the IP family fields of a Service that a client omitted. The module is pure.
+//! Infers the IP family fields that a client omitted from a Service. Performs no I/O.
 //!
-//! Given a Service, its previous state and the IP families that the cluster is configured for, sets the families, the family
-//! policy and the explicitly requested IPs. Each family that is left without an IP needs one allocated.
+//! Given a Service, its previous state and the cluster's configured IP families, sets the families, the family policy and the
+//! explicitly requested IPs. The caller must allocate a cluster IP for each family that is left without one.
 //!
 //! <https://kubernetes.io/docs/concepts/services-networking/dual-stack/#services>
 

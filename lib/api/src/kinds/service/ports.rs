@@ -43,7 +43,8 @@ pub(super) fn keep(new: &mut Value, old: &Value) {
     }
 }
 
-/// Clears the node ports on a change to a type without them, unless the client explicitly requested new ones.
+/// Clears the node ports when a Service changes to a type that does not use them, unless the client explicitly requested new node
+/// ports.
 pub(super) fn give_back(new: &mut Value, old: &Value) {
     let numbers = |service: &Value| items(service, "/spec/ports").map(node_port).filter(|port| *port != 0).collect();
     let (asked, had): (BTreeSet<u64>, BTreeSet<u64>) = (numbers(new), numbers(old));

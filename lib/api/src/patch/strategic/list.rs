@@ -128,7 +128,8 @@ fn merge_items(mut server: Vec<Value>, patch: Vec<Value>, key: &str, schema: Sch
     Ok(server)
 }
 
-/// Sorts merged items: those listed in `order` follow it, and the rest keep the server's order.
+/// Sorts the merged items. Items that are listed in `order` are sorted by their position there; the other items keep the server's
+/// order.
 fn arrange(merged: Vec<Value>, order: &[Value], server: &[Value], key: &str) -> Merged<Vec<Value>> {
     if !key.is_empty() {
         for item in merged.iter().chain(order).chain(server) {

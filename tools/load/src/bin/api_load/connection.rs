@@ -50,9 +50,9 @@ impl Request {
 
 /// A connection to the first of a cluster's servers.
 pub enum Connection {
-    /// The client of `kontiki_load::http2`.
+    /// The minimal client from `kontiki_load::http2`.
     Minimal(Box<Http2<TlsStream<TcpStream>>>),
-    /// reqwest.
+    /// The stock client, based on reqwest.
     Stock(Stock),
 }
 

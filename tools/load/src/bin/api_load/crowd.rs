@@ -25,7 +25,8 @@ pub const WORKLOADS: [&str; 7] = ["named", "labelled", "node", "page", "discover
 
 const GROUPS: usize = 50;
 const DEFINITIONS: usize = 500;
-/// Number of mutating webhook configurations, of validating ones, and of admission policies.
+/// Number of objects of each of these kinds: mutating webhook configuration, validating webhook configuration and admission
+/// policy.
 const EXTENSIONS: usize = 10;
 const NODES_COUNT: usize = 200;
 /// Number of distinct values of the pods' `app` label.
@@ -98,7 +99,7 @@ fn group(number: usize) -> String {
     format!("{}.load.kontiki.io", name(number % GROUPS))
 }
 
-/// Tolerates every taint, because its node sends no heartbeats.
+/// A pod that tolerates every taint, because its node sends no heartbeats.
 fn pod(number: usize) -> Value {
     json!({"metadata": {"name": name(number), "labels": {"app": name(number % APPLICATIONS)}}, "spec": {
         "nodeName": name(number % NODES_COUNT),

@@ -33,7 +33,8 @@ impl EventAges {
     /// Processes the next response chunk; returns whether more events are expected.
     pub fn look(&mut self, piece: &[u8]) -> bool {
         let now = now_micros();
-        // Each side is shorter than a full marker, so `rest` only matches timestamps that span the chunk boundary.
+        // The previous tail and `beginning` are each shorter than a full marker, so `rest` only matches timestamps that span the
+        // chunk boundary.
         let (beginning, more) = piece.split_at(piece.len().min(MARK_BYTES - 1));
         self.rest.extend_from_slice(beginning);
         self.times.extend(ages(&self.rest, now).chain(ages(piece, now)));
@@ -72,7 +73,7 @@ mod tests {
         for length in 1..=events.len() {
             let mut seen = EventAges::of(5);
             let wants_more = events.as_bytes().chunks(length).fold(true, |_, piece| seen.look(piece));
-            assert_eq!((wants_more, seen.times().len()), (false, 5), "pieces of {length}");
+            assert_eq!((wants_more, seen.times().len()), (false, 5), "chunks of {length} bytes");
         }
     }
 }

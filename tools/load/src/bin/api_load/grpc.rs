@@ -6,14 +6,14 @@ use prost::Message;
 
 use crate::{connection::Request, subject::JSON, workloads::Run};
 
-/// The prefix of the workloads' names.
+/// The name prefix of the gRPC workloads.
 pub const PREFIX: &str = "grpc-";
 /// The workloads that can use gRPC.
 pub const WORKLOADS: [&str; 3] = ["create", "get", "watch"];
-/// The content type of a call.
+/// The content type of a gRPC request.
 pub const MEDIA_TYPE: &str = "application/grpc";
 
-/// Creates an encoded object.
+/// Builds a `Create` request for an already encoded object.
 pub fn create(run: &Run, bytes: Vec<u8>) -> Request {
     let object = match encoding(run) {
         Encoding::Json => Object { json: bytes.into(), ..Default::default() },
@@ -22,12 +22,12 @@ pub fn create(run: &Run, bytes: Vec<u8>) -> Request {
     call("Create", &CreateRequest { resource: resource(run), object: Some(object), ..Default::default() })
 }
 
-/// Reads one object.
+/// Builds a `Get` request for one object.
 pub fn get(run: &Run, name: String) -> Request {
     call("Get", &GetRequest { resource: resource(run), name, encoding: encoding(run).into(), ..Default::default() })
 }
 
-/// Watches the objects that match a label selector.
+/// Builds a `Watch` request for the objects that match a label selector.
 pub fn watch(run: &Run, selector: &str) -> Request {
     let (label_selector, encoding) = (selector.to_owned(), encoding(run).into());
     call("Watch", &WatchRequest { resource: resource(run), label_selector, encoding, ..Default::default() })
@@ -43,7 +43,7 @@ fn encoding(run: &Run) -> Encoding {
     if run.subject.media() == JSON { Encoding::Json } else { Encoding::Protobuf }
 }
 
-/// A call that fails has no response body, which the connection reports as an error.
+/// Frames a message as a gRPC request. A failed call has no response body, which the connection reports as an error.
 fn call(method: &str, message: &impl Message) -> Request {
     let length = message.encoded_len();
     let mut body = Vec::with_capacity(5 + length);

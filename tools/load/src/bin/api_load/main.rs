@@ -42,7 +42,8 @@ use workloads::{Run, WORKLOADS};
 const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Poll interval during namespace deletion.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Delay after creating the CRD: kube-apiserver delays writes during its first five seconds. The CRD is kept for later runs.
+/// Delay after creating the CRD, because kube-apiserver delays writes of custom resources during a CRD's first five seconds. The
+/// CRD is kept for later runs.
 const ESTABLISHING: Duration = Duration::from_secs(6);
 
 #[tokio::main]

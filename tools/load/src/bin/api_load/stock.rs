@@ -24,7 +24,8 @@ impl Stock {
         Ok(Self { client, server })
     }
 
-    /// Passes an empty chunk to `visit` for the response headers, then the chunks of the body while it returns true.
+    /// Sends a request. Passes an empty chunk to `visit` for the response headers, then passes body chunks until `visit` returns
+    /// false.
     pub async fn read(&self, request: &Request, mut visit: impl FnMut(&[u8]) -> bool) -> Result<()> {
         let Request { method, path, media, body, accept, is_compressed } = request;
         ensure!(*media != grpc::MEDIA_TYPE, "the gRPC workloads need LOAD_CLIENT=minimal");

@@ -80,7 +80,7 @@ impl Run {
         Ok(())
     }
 
-    /// The prefix of its workloads' names.
+    /// The name prefix of this run's workloads, such as `grpc-pod-`.
     pub fn prefix(&self) -> String {
         format!("{}{}", if self.is_grpc { grpc::PREFIX } else { "" }, self.subject.prefix())
     }

@@ -1,6 +1,6 @@
-//! An API client with one multiplexed HTTP/2 connection, which moves to another server when it fails.
+//! An API client with one multiplexed HTTP/2 connection. If the connection fails, the client fails over to another server.
 //!
-//! It records the latency or the error of every request. The caller decides whether to retry.
+//! The client records the latency or the error of every request. The caller decides whether to retry.
 
 use std::{
     fmt,
@@ -27,7 +27,7 @@ use crate::stats::{SharedStats, Verb};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The API server's default `--request-timeout`.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
-/// Flow-control windows. That of a node is small, because it bounds what thousands of connections can buffer.
+/// HTTP/2 flow-control windows. A node's window is small, to bound the data that thousands of connections can buffer.
 const NODE_WINDOW: u32 = 256 << 10;
 const ADMIN_WINDOW: u32 = 8 << 20;
 
@@ -55,7 +55,7 @@ pub struct Client {
 }
 
 struct State {
-    /// Index of the server in use, or of the one to try next.
+    /// Index of the connected server or, while disconnected, of the next server to try.
     server: usize,
     connection: Option<Connection>,
 }
@@ -155,7 +155,7 @@ impl Cluster {
         self.servers.len()
     }
 
-    /// A random server other than `failed`, so that its clients spread over the remaining ones.
+    /// Picks a random server other than `failed`, so that the failed server's clients spread over the remaining servers.
     fn other_server(&self, failed: usize) -> usize {
         let count = self.servers.len();
         (failed + rand::random_range(1..count.max(2))) % count
@@ -183,7 +183,7 @@ impl Client {
             Some(identity) => builder.with_client_cert_resolver(identity),
             None => builder.with_no_client_auth(),
         };
-        // Like a kubelet, a node pays for a full handshake at every reconnect.
+        // Disable TLS session resumption, so that every reconnect needs a full handshake, as with a kubelet.
         tls.resumption = Resumption::disabled();
         tls.alpn_protocols = vec![b"h2".to_vec()];
         let state = Mutex::new(State { server: index % cluster.servers.len(), connection: None });
@@ -229,11 +229,13 @@ impl Client {
         }
     }
 
-    /// The callers box `request`, which keeps the task of an idle watch small.
+    /// Awaits `request` with the call's timeout and records its latency or error. Callers box `request` to keep the task of an
+    /// idle watch small.
     async fn measure<T>(&self, call: &Call, request: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
         let began = Instant::now();
         let result = timeout(call.timeout, request).await.unwrap_or(Err(Error::Timeout));
-        // As the kubelet does after a failed heartbeat: the server may be gone without having closed the connection.
+        // Drop the connection after a timeout, as the kubelet does after a failed heartbeat: the server may have died without
+        // closing it.
         if matches!(result, Err(Error::Timeout))
             && let Ok(mut state) = self.state.try_lock()
         {
@@ -296,7 +298,7 @@ impl Client {
         self.disconnect(&mut state);
         let index = state.server;
         let server = &self.cluster.servers[index];
-        // Set first, so that a cancelled attempt also moves on.
+        // Select the next server before connecting, so that a cancelled attempt also fails over.
         state.server = self.cluster.other_server(index);
         let connected = timeout(CONNECT_TIMEOUT, Box::pin(self.connect(server))).await;
         let connection = connected.unwrap_or_else(|_| Err(anyhow!("timed out")));

@@ -28,7 +28,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::{options::Options, processes::Processes, report::Phase, stats::SharedStats, workload::Workload};
 
-/// File descriptors beyond the one of each node.
+/// File descriptors needed in addition to one connection per node.
 const SPARE_FILES: u64 = 128;
 /// Seconds between progress lines. Processes are sampled every second.
 const PROGRESS_SECONDS: u32 = 5;
@@ -66,7 +66,7 @@ async fn main() -> Result<()> {
     outcome.and(removed)
 }
 
-/// Runs the phases in order, with progress lines. Appends the result of each to `phases`, also that of one that fails.
+/// Runs the phases in order and prints progress lines. Appends each phase's result to `phases`, even if the phase fails.
 async fn run(workload: &Workload<'_>, processes: &Processes, phases: &mut Vec<Phase>) -> Result<()> {
     for step in workload.steps() {
         let (began, before) = (Instant::now(), processes.begin());
@@ -92,7 +92,8 @@ async fn run(workload: &Workload<'_>, processes: &Processes, phases: &mut Vec<Ph
     Ok(())
 }
 
-/// Runs as a task, so that it waits in the same queues as the nodes.
+/// Measures how late the generator's timers fire. Must be spawned as a task, so that it waits in the same run queues as the
+/// simulated nodes.
 async fn measure_scheduling_delay(stats: SharedStats) {
     let mut ticks = tokio::time::interval(Duration::from_millis(100));
     loop {

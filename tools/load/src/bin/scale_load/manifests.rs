@@ -22,7 +22,8 @@ pub fn namespace(run: &str, number: u32) -> Value {
     json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name, "labels": {RUN_LABEL: run}}})
 }
 
-/// Lets nodes watch EndpointSlices. In Kubernetes only kube-proxy may, but a simulated node has one identity.
+/// A ClusterRoleBinding that lets nodes watch EndpointSlices. Normally kube-proxy has this permission and the kubelet does not,
+/// but a simulated node uses one identity for both.
 pub fn proxy_binding(run: &str) -> Value {
     json!({
         "apiVersion": "rbac.authorization.k8s.io/v1",
@@ -70,7 +71,7 @@ pub fn rollout() -> Value {
     json!({"spec": {"template": {"metadata": {"labels": {"revision": "2"}}}}})
 }
 
-/// The EndpointSlices inherit its labels.
+/// The Deployment's Service. Its EndpointSlices inherit the Service's labels.
 pub fn service(run: &str, app: &App) -> Value {
     json!({
         "apiVersion": "v1",

@@ -37,7 +37,7 @@ const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct Node {
     pub name: String,
     pub client: Arc<Client>,
-    /// Below 32,768; it determines the addresses.
+    /// The node's index, below 32,768. Determines the node's IP address and pod subnet.
     index: u32,
     /// When the last successful renewal of the Lease was sent.
     renewed: Mutex<Option<Instant>>,
@@ -45,14 +45,14 @@ pub struct Node {
     status_changed: Notify,
 }
 
-/// A node and its tasks, which stop when it is dropped.
+/// A node and its tasks. Dropping this value stops the tasks.
 pub struct RunningNode {
     node: Arc<Node>,
     slices_version: Arc<AtomicU64>,
     _tasks: JoinSet<()>,
 }
 
-/// The projection of a Node.
+/// The fields of a Node that the test reads.
 #[derive(Deserialize)]
 pub struct NodeObject {
     pub metadata: Metadata,
@@ -73,7 +73,7 @@ struct Taint {
     key: String,
 }
 
-/// The status of a Node or a Pod.
+/// The status conditions of a Node or a Pod.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub struct Conditions {
@@ -97,7 +97,7 @@ impl NodeObject {
         self.status.is_true("Ready")
     }
 
-    /// Whether it is Ready, and the node lifecycle controller has removed its taints.
+    /// Whether the node is Ready and the node lifecycle controller has removed its `node.kubernetes.io/` taints.
     pub fn is_schedulable(&self) -> bool {
         self.is_ready() && !self.spec.taints.iter().any(|taint| taint.key.starts_with("node.kubernetes.io/"))
     }
@@ -151,7 +151,7 @@ impl RunningNode {
         self.node.renewed.lock().is_some_and(|renewed| renewed >= time)
     }
 
-    /// The resource version up to which its proxy has received the EndpointSlices.
+    /// The resource version up to which the node's simulated service proxy has received EndpointSlice events.
     pub fn slices_version(&self) -> u64 {
         self.slices_version.load(Ordering::Relaxed)
     }

@@ -24,14 +24,14 @@ use crate::{
 
 pub struct Observer {
     pub state: Mutex<State>,
-    /// For each Deployment, notified when its counts may have changed.
+    /// One notifier per Deployment, signalled when the Deployment's counts may have changed.
     changed: Vec<Notify>,
     stats: SharedStats,
 }
 
 #[derive(Default)]
 pub struct State {
-    /// By [`App::index`].
+    /// Counts per Deployment, indexed by [`App::index`].
     pub apps: Vec<Counts>,
     /// Pods and EndpointSlices by UID.
     pods: HashMap<Box<str>, Pod>,
@@ -44,7 +44,7 @@ pub struct State {
     pub evicted_pods: BTreeSet<String>,
 }
 
-/// The objects of one Deployment.
+/// Pod, EndpointSlice and endpoint counts of one Deployment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     pub pods: u32,
@@ -53,7 +53,8 @@ pub struct Counts {
     slices: u32,
     endpoints: u32,
     ready_endpoints: u32,
-    /// Whether it has converged and is not being changed, so that no ready pod has a reason to terminate.
+    /// Whether the Deployment has converged and is not being changed. A ready pod that terminates in this state counts as
+    /// evicted.
     pub is_settled: bool,
 }
 
@@ -69,7 +70,7 @@ struct Pod {
     app: usize,
     revision: usize,
     is_ready: bool,
-    /// `None` once the pod has started.
+    /// The estimated creation time; `None` once the pod's startup latency has been recorded.
     created: Option<Timestamp>,
 }
 
@@ -146,7 +147,8 @@ impl State {
         if is_lost || status.is_true("DisruptionTarget") {
             self.evicted_pods.insert(metadata.name);
         }
-        // creationTimestamp is truncated to seconds. It is the better bound only if this watch lags.
+        // Estimate the creation time as the first watch event, but no later than one second after creationTimestamp, which is
+        // truncated to seconds. The cap applies only if the watch lags.
         let latest = metadata.creation_timestamp.checked_add(Duration::from_secs(1)).unwrap_or(now);
         let mut created = previous.map_or(Some(now.min(latest)), |pod| pod.created);
         let (is_ready, revision) = (status.is_true("Ready") && !is_terminating, usize::from(metadata.labels.revision == "2"));
@@ -247,7 +249,7 @@ struct NodeHandler(Arc<Observer>);
 struct PodHandler(Arc<Observer>);
 struct SliceHandler(Arc<Observer>);
 
-/// The keys of `known` that are not in a list.
+/// The UIDs in `known` that are missing from `listed`.
 fn missing<'a, T>(known: &HashMap<Box<str>, T>, listed: impl Iterator<Item = &'a Metadata>) -> Vec<Box<str>> {
     let listed: HashSet<&str> = listed.map(|metadata| &*metadata.uid).collect();
     known.keys().filter(|uid| !listed.contains(&***uid)).cloned().collect()
@@ -299,7 +301,7 @@ impl Handler for PodHandler {
 }
 
 impl SliceHandler {
-    /// Records the object's version, and returns its Deployment.
+    /// Records an EndpointSlice's resource version and returns the index of its Deployment.
     fn receive(&self, metadata: &Metadata) -> Option<usize> {
         let mut state = self.0.state.lock();
         state.slices_version = state.slices_version.max(metadata.resource_version.parse().unwrap_or_default());
@@ -354,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn startup_is_measured_once_and_includes_the_lag_of_the_watch() {
+    fn pod_startup_latency_is_recorded_once_and_includes_watch_lag() {
         let mut state = state();
         assert_eq!(state.update_pod(pod("a", "1", "PodScheduled", false), at(300)), None);
         assert_eq!(state.update_pod(pod("a", "1", "Ready", false), at(500)), Some(Duration::from_millis(200)));
@@ -377,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn disrupted_pods_and_pods_that_leave_a_settled_deployment_are_evicted() {
+    fn disrupted_pods_and_pods_lost_from_settled_deployment_count_as_evicted() {
         let mut state = state();
         state.update_pod(pod("disrupted", "1", "DisruptionTarget", false), at(0));
         state.update_pod(pod("terminating", "1", "Ready", false), at(0));

@@ -1,4 +1,4 @@
-//! The command line, and the shape of the workload that follows from it.
+//! Command-line options, and the workload sizes derived from them.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -61,9 +61,9 @@ pub struct Options {
 /// One Deployment of the workload.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct App {
-    /// Position in [`Options::apps`], and the value of its `app` label.
+    /// The Deployment's position in [`Options::apps`], which is also the value of its `app` label.
     pub index: usize,
-    /// Number of its namespace.
+    /// Index of the Deployment's namespace.
     pub namespace: u32,
     pub replicas: u32,
     pub has_service: bool,
@@ -104,7 +104,7 @@ impl Options {
         Ok(())
     }
 
-    /// The Deployments. The Services are spread evenly over them, and the last one takes the remainder of the pods.
+    /// The workload's Deployments. The Services are spread evenly over them, and the last Deployment gets the remaining pods.
     pub fn apps(&self) -> Vec<App> {
         let (services, deployments) = (u64::from(self.services()), u64::from(self.deployments()));
         let app = |index: u32| App {
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn the_deployments_add_up_to_the_requested_sizes() {
+    fn deployments_add_up_to_requested_pod_and_service_counts() {
         let cases = [("--nodes 5000", 150_000, 500), ("--pods 100 --services 3", 100, 3), ("--pods 1 --services 0", 1, 0)];
         for (flags, pods, services) in cases {
             let apps = options(flags).apps();

@@ -29,11 +29,12 @@ pub struct Pods {
 
 #[derive(Default)]
 struct State {
-    /// By UID.
+    /// The node's pods by UID.
     pods: BTreeMap<String, Pod>,
     /// UIDs of the pods that may need a request.
     queue: VecDeque<String>,
-    /// For each namespace with a pod on this node, the watch of the ConfigMap in the pods' token volume.
+    /// Watches of the `kube-root-ca.crt` ConfigMap, which the pods' token volume projects: one per namespace that has a pod on
+    /// this node.
     volume_watches: BTreeMap<String, JoinSet<()>>,
 }
 
@@ -41,7 +42,7 @@ struct State {
 struct Pod {
     namespace: String,
     name: String,
-    /// The last byte of its IP address.
+    /// The last byte of the pod's IP address.
     host: u8,
     stage: Stage,
     is_terminating: bool,
@@ -79,7 +80,7 @@ impl Pods {
         Self { node, records_events, state: Mutex::default(), queued: Notify::new() }
     }
 
-    /// The worker; it runs until it is dropped.
+    /// Advances queued pods through their lifecycle until the future is dropped.
     pub async fn run(self: Arc<Self>) {
         let new_backoff = || Backoff::new(200, 10_000);
         let mut backoff = new_backoff();

@@ -15,7 +15,7 @@ pub struct Processes {
 pub struct Usage {
     pub name: String,
     pub cpu_seconds: f64,
-    /// The highest sample of the phase.
+    /// Peak resident memory sampled during the phase.
     pub resident_kib: u64,
 }
 
@@ -39,7 +39,7 @@ impl Processes {
         }
     }
 
-    /// Starts a phase, and returns the argument for [`Self::since`].
+    /// Starts a phase and returns the baseline usage to pass to [`Self::since`].
     pub fn begin(&self) -> Vec<Usage> {
         self.all.lock().iter_mut().for_each(|(_, usage)| usage.resident_kib = 0);
         self.sample();

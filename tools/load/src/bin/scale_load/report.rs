@@ -8,7 +8,7 @@ use crate::{
     stats::{Histogram, Requests, Stats, Verb},
 };
 
-/// Kubernetes' objectives for the 99th percentile.
+/// Kubernetes' scalability SLOs for 99th-percentile latency.
 const SINGLE_OBJECT_SLO: Duration = Duration::from_secs(1);
 const LIST_SLO: Duration = Duration::from_secs(30);
 const STARTUP_SLO: Duration = Duration::from_secs(5);
@@ -61,7 +61,7 @@ fn milliseconds(duration: Option<Duration>) -> String {
     duration.map_or_else(|| "-".to_owned(), |duration| format!("{:.1} ms", duration.as_secs_f64() * 1e3))
 }
 
-/// The highest p99 among the calls on single objects, or among the lists.
+/// The highest p99 latency among list requests if `lists` is set, otherwise among single-object requests.
 fn worst_p99(requests: &BTreeMap<(&str, Verb), Requests>, lists: bool) -> Option<Duration> {
     let selected = requests.iter().filter(|((_, verb), _)| *verb != Verb::Watch && (*verb == Verb::List) == lists);
     selected.filter_map(|(_, requests)| requests.latency.quantile(0.99)).max()

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 
-/// Ratio between the bounds of adjacent buckets, which is also the error of a quantile.
+/// Ratio between the bounds of adjacent buckets. A reported quantile is therefore at most 2% too high.
 const GROWTH: f64 = 1.02;
 
 /// Durations in logarithmic buckets.
@@ -55,7 +55,7 @@ pub enum Verb {
     Delete,
 }
 
-/// The requests with one verb on one resource.
+/// Statistics for the requests with one verb on one resource.
 #[derive(Default)]
 pub struct Requests {
     /// Latency of requests that got a response or timed out. For a watch, the time until the response headers.
@@ -73,7 +73,8 @@ pub struct Stats {
     pub watch_bytes: u64,
     /// The longest time between two renewals of one node's Lease.
     pub heartbeat_gap: Duration,
-    /// How late the generator's own timers fire. A high value means that the latencies include its wait for a CPU.
+    /// How late the generator's own timers fire. A high value means that the measured latencies include time that the generator
+    /// spent waiting for a CPU.
     pub scheduling_delay: Histogram,
 }
 

@@ -1,7 +1,7 @@
-//! List and watch, as client-go's reflector does: resume at the last resource version, and list again if it has expired.
+//! List and watch, as client-go's reflector does: resume at the last resource version, and relist if that version has expired.
 //!
-//! A [`Handler`] receives a projection of each object. Without one, events are only counted: the cost is a search for newlines,
-//! and for the resource version in the first bytes of each event.
+//! A [`Handler`] receives selected fields of each object. A watch without a handler only counts events, which requires just a
+//! search for newlines and for the resource version in the first bytes of each event.
 
 use std::{
     sync::{
@@ -25,7 +25,7 @@ const PAGE_SIZE: usize = 500;
 
 /// Receives the objects of a watch.
 pub trait Handler: Send + Sync + 'static {
-    /// The fields that it needs; the others are skipped.
+    /// The object fields that the handler needs. All other fields are skipped during decoding.
     type Object: DeserializeOwned + Send;
 
     /// Replaces all objects with the result of a list.
@@ -56,7 +56,7 @@ pub struct Watch {
 
 /// How the watch processes response bodies.
 trait Decoder: Send + Sync {
-    /// Bytes to keep of each event.
+    /// Maximum number of bytes buffered per event.
     const LINE_BYTES: usize;
 
     /// Lists the collection and returns the list's resource version.
@@ -74,7 +74,8 @@ impl Watch {
         Self { client: Arc::clone(client), resource, path, is_observer: false, version: Arc::default() }
     }
 
-    /// Lists in pages and reconnects quickly, because the test measures through this watch.
+    /// Configures the watch for the observer: paginated lists and a short reconnect backoff, because the test's measurements
+    /// depend on this watch.
     pub fn for_observer(self) -> Self {
         Self { is_observer: true, ..self }
     }
@@ -83,12 +84,12 @@ impl Watch {
         Arc::clone(&self.version)
     }
 
-    /// Counts events until it is dropped.
+    /// Counts events until the returned future is dropped.
     pub fn count(self) -> impl Future<Output = ()> + Send {
         self.run(Counting)
     }
 
-    /// Feeds `handler` until it is dropped.
+    /// Passes objects to `handler` until the returned future is dropped.
     pub fn handle<H: Handler>(self, handler: Arc<H>) -> impl Future<Output = ()> + Send {
         self.run(Parsing(handler))
     }
@@ -120,7 +121,8 @@ impl Watch {
         }
     }
 
-    /// A node lists from the watch cache, at a version no older than the last that it received.
+    /// Builds the list request. The observer lists in pages; a node lists from the watch cache, at or after the last resource
+    /// version that it received.
     fn list_call(&self) -> Call {
         let path = if self.is_observer {
             format!("{}limit={PAGE_SIZE}", self.path)
@@ -208,7 +210,7 @@ impl<H: Handler> Decoder for Parsing<H> {
                 self.0.replace(objects);
                 return Ok(version);
             }
-            // The token is URL-safe Base64.
+            // The continue token is URL-safe Base64, so it needs no escaping.
             call.path = format!("{first}&continue={}", page.metadata.r#continue);
         }
     }
@@ -242,14 +244,14 @@ fn append(buffer: &mut Vec<u8>, bytes: &[u8], limit: usize) {
     buffer.extend_from_slice(&bytes[..bytes.len().min(limit.saturating_sub(buffer.len()))]);
 }
 
-/// Splits chunks into lines. It copies only a line that spans chunks, and holds no memory between lines.
+/// Splits chunks into lines. Only a line that spans chunks is copied, and the buffer is freed after each line.
 #[derive(Default)]
 struct Lines {
     partial: Vec<u8>,
 }
 
 impl Lines {
-    /// Calls `on_line` with at least the first `limit` bytes of each completed line, and returns their number.
+    /// Calls `on_line` with at least the first `limit` bytes of each completed line. Returns the number of completed lines.
     fn feed(&mut self, chunk: &[u8], limit: usize, mut on_line: impl FnMut(&[u8]) -> Result<(), Error>) -> Result<u64, Error> {
         let (mut start, mut count) = (0, 0);
         for end in memchr::memchr_iter(b'\n', chunk) {
@@ -271,7 +273,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_are_found_wherever_the_chunks_end() {
+    fn resource_versions_are_parsed_for_any_chunk_size() {
         let event = |version: u64| {
             let padding = "x".repeat(200);
             format!(r#"{{"type":"ADDED","object":{{"metadata":{{"resourceVersion":"{version}"}},"data":"{padding}"}}}}"#) + "\n"
@@ -288,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn a_truncated_version_is_an_error() {
+    fn truncated_resource_version_is_an_error() {
         assert!(resource_version(br#"{"metadata":{"resourceVersion":"12"#).is_err());
     }
 }

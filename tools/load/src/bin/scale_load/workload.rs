@@ -28,7 +28,7 @@ use crate::{
 
 const NAMESPACES: &str = "/api/v1/namespaces";
 const BINDINGS: &str = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings";
-/// Nodes that register, or are deleted, at the same time.
+/// Maximum number of concurrent node registrations or cleanup requests.
 const NODE_CONCURRENCY: usize = 32;
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// How long a request is retried at the start and during cleanup, when the cluster may be unreachable.
@@ -209,7 +209,7 @@ impl<'a> Workload<'a> {
     /// Runs `--fault` when half of the new pods are ready, and waits until every node has renewed its Lease afterwards.
     async fn inject_fault(&self) -> Result<()> {
         let Some(command) = &self.options.fault else { return Ok(()) };
-        // The rollout's deadlines bound this wait.
+        // No timeout is needed here, because the concurrent rollout has its own deadlines.
         while self.observer.state.lock().apps.iter().map(|counts| counts.ready[1]).sum::<u32>() < self.options.pods() / 2 {
             tokio::time::sleep(POLL_INTERVAL).await;
         }

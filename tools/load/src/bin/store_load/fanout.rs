@@ -30,7 +30,8 @@ const DEADLINE: Duration = Duration::from_secs(60);
 /// Length of the send timestamp at the start of each value.
 const STAMP_BYTES: usize = 8;
 
-/// Embeds the time since the start of the run in values, and reads it back from their events.
+/// Prefixes values with a timestamp relative to the start of the run, and computes each watch event's latency from that
+/// timestamp.
 #[derive(Clone, Copy)]
 struct Clock(Instant);
 

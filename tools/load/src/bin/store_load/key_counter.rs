@@ -63,7 +63,7 @@ mod tests {
         for size in [1, 5, 64, 4096] {
             let mut passing = KeyCounter::new();
             message.chunks(size).for_each(|piece| passing.look(piece));
-            assert_eq!(passing.keys, 7, "in pieces of {size} bytes");
+            assert_eq!(passing.keys, 7, "in chunks of {size} bytes");
         }
     }
 }

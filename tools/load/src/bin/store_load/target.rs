@@ -48,7 +48,7 @@ impl Target {
     }
 }
 
-/// A client's connection, opened when first used, which can be replaced by one to the next endpoint.
+/// A client's connection to one endpoint, opened on first use. `next` fails over to the next endpoint.
 pub struct Link {
     target: Arc<Target>,
     endpoint: usize,

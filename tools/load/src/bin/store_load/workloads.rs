@@ -167,7 +167,7 @@ pub async fn fill(target: &Arc<Target>, clients: usize, plan: Plan, keys: usize)
     Ok(())
 }
 
-/// Lists as Kubernetes does: in pages, all at the revision of the first.
+/// Lists keys as Kubernetes does: in pages, all at the revision of the first page.
 struct Pager {
     link: Link,
     next: pb::RangeRequest,

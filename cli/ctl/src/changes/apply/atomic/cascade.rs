@@ -17,7 +17,7 @@ use crate::{
     object::{Object, items},
 };
 
-/// The state on which the decisions are based.
+/// The cluster and undo state used to decide whether an object may be deleted.
 pub struct Cascade<'a> {
     pub inventory: &'a Inventory,
     pub baseline: &'a Baseline,
@@ -29,11 +29,11 @@ pub struct Cascade<'a> {
 
 /// How to delete an object.
 pub struct Deletion {
-    /// Whether its dependents are orphaned, after which the caller deletes the generated ones.
+    /// Whether to use the `Orphan` propagation policy. The caller then deletes the `generated` dependents itself.
     pub orphans: bool,
-    /// The direct and indirect dependents that controllers created for it.
+    /// The direct and indirect dependents that controllers created for the object.
     pub generated: Vec<Object>,
-    /// A dependent that must stay.
+    /// The `kind/name` of a dependent that must not be deleted, if any.
     pub foreign: Option<String>,
 }
 
@@ -57,7 +57,7 @@ fn is_custom(object: &Value) -> bool {
     three_way::type_of(object).is_none() && !["CustomResourceDefinition", "APIService"].contains(&text(object, "/kind"))
 }
 
-/// The ordinal of the StatefulSet's pod that a claim is named for.
+/// Parses the pod ordinal from the name of a StatefulSet's PVC; `None` if the name matches none of the set's claim templates.
 pub fn claim_ordinal(set: &Value, claim: &Object) -> Option<i64> {
     let mut templates = items(&set["spec"]["volumeClaimTemplates"]).iter().filter(|_| claim.resource.kind == CLAIM);
     templates
@@ -148,17 +148,17 @@ impl Cascade<'_> {
         if let Some(dependent) = foreign.as_ref().filter(|_| needs_all || matches!(kind, "Service" | "ServiceAccount")) {
             return Err(format!("deleting it would delete {dependent}"));
         }
-        // Few users may delete the EndpointSlices that a Service would leave behind.
+        // Do not orphan a Service's dependents, because few users have permission to delete the leftover EndpointSlices.
         let orphans = foreign.is_some() || !inventory.unlisted.is_empty() && kind != "Service";
         Ok(Deletion { orphans, generated, foreign })
     }
 
-    /// Whether a controller created `object` after `root`, and no client has written it.
+    /// Whether `object` was created by a controller no earlier than `root`, and has not been written by another client.
     fn is_generated(&self, object: &Object, root: &Object) -> bool {
         let is_older = meta::text(&object.value, "creationTimestamp") < meta::text(&root.value, "creationTimestamp");
         let is_automatic = match (ownership::clients(&object.value).count(), controller(object)) {
             (0, Some(_)) => true,
-            // An object without content has no field manager.
+            // Objects created without content, such as the default ServiceAccount, have no `managedFields`.
             (0, None) => {
                 !ownership::entries(&object.value).is_empty()
                     || object.reference() == "serviceaccount/default"
@@ -177,7 +177,7 @@ impl Cascade<'_> {
     }
 
     fn check_empty(&self, container: &Object) -> Result<(), String> {
-        // A generated object's owner is in the namespace too, and is checked itself.
+        // Generated objects can be ignored: their owners are in the same namespace and are checked separately.
         let is_incidental = |object: &Object| {
             container.resource.kind == "Namespace" && object.resource.kind != CLAIM && self.is_generated(object, container)
         };
@@ -186,7 +186,7 @@ impl Cascade<'_> {
         content.map_or(Ok(()), |object| Err(format!("it holds {}", object.reference())))
     }
 
-    /// Checks that a PersistentVolume may be deleted. Its backing storage predates it and must survive.
+    /// Checks that a PersistentVolume may be deleted. The backing storage existed before the apply and must be preserved.
     fn check_volume(&self, volume: &Value) -> Result<(), String> {
         let claim = text(volume, "/spec/claimRef/uid");
         if !is_retained(volume) {
@@ -211,7 +211,8 @@ impl Cascade<'_> {
         let Some(volumes) = &self.inventory.volumes else {
             return if bound == provisioned { Ok(()) } else { Err("cannot list the volumes that it may be bound to".to_owned()) };
         };
-        // The binder reserves a volume before it updates the claim, so no precondition on the claim excludes a new binding.
+        // Also consider volumes that could still be bound. The binder reserves a volume before it updates the claim, so a
+        // precondition on the claim cannot rule out a concurrent binding.
         let is_at_stake = |volume: &&Object| {
             let (reserved, class) = (&volume.value["spec"]["claimRef"], "/spec/storageClassName");
             let is_reserved = reserved["name"] == claim.name()
@@ -237,7 +238,7 @@ impl Cascade<'_> {
             && (is_dependent(pod, root) || chain.any(|uid| uid == root.uid() || self.undone.contains(uid)))
     }
 
-    /// Fails if giving a StatefulSet the spec of `target` could scale away a claim that must stay.
+    /// Fails if reverting a StatefulSet to the spec of `target` would scale it down and delete a PVC that must be kept.
     pub fn check_scale(&self, set: &Object, target: &Value) -> Result<(), String> {
         self.inventory.require(|kind| kind == CLAIM).map_err(|_| "its claims cannot be listed")?;
         let start = count(target, "spec.ordinals.start");

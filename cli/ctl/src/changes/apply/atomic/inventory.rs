@@ -21,7 +21,8 @@ use crate::{
 
 pub const CLAIM: &str = "PersistentVolumeClaim";
 
-/// The objects that a workload could adopt, as of before the apply. Creation timestamps are too coarse to identify them later.
+/// The pre-existing objects that a workload could adopt, recorded before the apply. Creation timestamps are too coarse to
+/// identify them later.
 #[derive(Default)]
 pub struct Baseline {
     uids: HashSet<String>,
@@ -54,7 +55,7 @@ impl Baseline {
 /// The scope in which to list an object's dependents.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub enum Scope {
-    /// Empty for the whole cluster.
+    /// A namespace, or the whole cluster if the name is empty.
     Namespace(String),
     /// The objects of the CRD with this name.
     Instances(String),
@@ -85,7 +86,7 @@ pub struct Inventory {
 }
 
 impl Inventory {
-    /// Fails if the API server is unavailable.
+    /// Lists the objects in `scope`. Fails if the API server is unavailable.
     pub async fn read(session: &Session, scope: &Scope) -> Result<Self> {
         let discovery = Discovery::fetch(&session.client).await?;
         let stored = discovery.preferred().filter(|resource| resource.supports("list") && resource.supports("delete"));
@@ -122,7 +123,7 @@ impl Inventory {
         self.objects.iter().filter(move |object| object.resource.kind == kind)
     }
 
-    /// Fails, with the reason to keep an object, unless these kinds were listed.
+    /// Fails if a kind selected by `is_needed` could not be listed. The error explains why the object must be kept.
     pub fn require(&self, is_needed: impl Fn(&str) -> bool) -> Result<(), String> {
         let missing = self.unlisted.iter().find(|kind| is_needed(kind));
         missing.map_or(Ok(()), |kind| Err(format!("cannot list the {kind} objects that its deletion may affect")))

@@ -72,7 +72,7 @@ impl Journal {
         (first.after, first.is_certain) = (write.after, write.is_certain);
     }
 
-    /// Undoes the writes and reports each on standard error. A further interrupt stops it.
+    /// Undoes the writes and reports each on standard error. A second SIGINT or SIGTERM aborts the undo.
     pub async fn restore(self, session: &Session, interrupts: &mut Interrupts) {
         if self.writes.is_empty() {
             return output::note("Nothing was changed.");

@@ -1,4 +1,4 @@
-//! Uses `managedFields` to distinguish other clients' writes from those of Kubernetes' controllers, and computes the field
+//! Uses `managedFields` to distinguish writes by other clients from writes by Kubernetes controllers, and computes the field
 //! ownership to restore. Performs no I/O.
 
 use kontiki_api::{managed::FieldSet, object::meta};
@@ -22,7 +22,7 @@ fn is_same_manager(one: &Value, other: &Value) -> bool {
         && (one["operation"] == "Apply" || one["apiVersion"] == other["apiVersion"])
 }
 
-/// The fields that the manager of `entry` owns in a version of the object.
+/// The fields that the field manager of `entry` owns in `object`.
 fn owned(object: &Value, entry: &Value) -> FieldSet {
     entries(object).iter().find(|other| is_same_manager(entry, other)).map(fields).unwrap_or_default()
 }
@@ -31,7 +31,7 @@ fn is_system(entry: &Value) -> bool {
     SYSTEM.contains(&text(&entry["manager"]))
 }
 
-/// The entries of the users and operators that have written more than the status.
+/// The `managedFields` entries of users and operators, excluding built-in components and the status subresource.
 pub fn clients(object: &Value) -> impl Iterator<Item = &Value> {
     entries(object).iter().filter(|entry| !is_system(entry) && entry["subresource"] != "status")
 }
@@ -75,7 +75,8 @@ pub fn has_client_gained_fields(earlier: &Value, live: &Value) -> bool {
     clients(live).any(|entry| !fields(entry).difference(&owned(earlier, entry)).without(&finalizers).is_empty())
 }
 
-/// Whether another manager has since applied the same value to a field of `manager`, which leaves no trace in the content.
+/// Whether another field manager has become a co-owner of one of `manager`'s fields since `earlier`. This happens when it applies
+/// the same value, which leaves the object's content unchanged.
 pub fn is_shared_since(earlier: &Value, live: &Value, manager: &str) -> bool {
     let own = || clients(live).filter(|entry| entry["manager"] == manager);
     clients(live).filter(|entry| entry["manager"] != manager).any(|entry| {
@@ -84,7 +85,7 @@ pub fn is_shared_since(earlier: &Value, live: &Value, manager: &str) -> bool {
     })
 }
 
-/// The entries of `base`, with the changes of ownership between `from` and `to`.
+/// Returns the `managedFields` entries of `base`, with the ownership changes between `from` and `to` applied.
 pub fn rebase(base: &Value, from: &Value, to: &Value) -> Vec<Value> {
     let added = entries(to).iter().filter(|entry| !entries(base).iter().any(|known| is_same_manager(entry, known)));
     let rebase = |entry: &Value| {

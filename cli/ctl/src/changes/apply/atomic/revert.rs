@@ -24,7 +24,7 @@ pub fn revert(before: &Value, after: &Value, live: &Value, manager: &str) -> Res
     if meta::uid(live) != meta::uid(before) {
         return Err("another client has replaced it");
     }
-    // A later apply also claims the values that it left unchanged.
+    // Do not revert if another client has applied the object since: that apply also claims the values that it left unchanged.
     let is_reapplied =
         [before, after].iter().all(|known| meta::annotation(known, LAST_APPLIED) != meta::annotation(live, LAST_APPLIED));
     if is_reapplied || ownership::is_shared_since(after, live, manager) {
@@ -77,7 +77,8 @@ fn merge(versions: [&Value; 3], path: &str, kept: &mut Vec<String>) -> Value {
     if after == live {
         return before.clone();
     }
-    // The members of a new structure depend on each other, unlike those of a map.
+    // Only these maps are merged key by key when absent in one version. Any other added or removed object is treated as a unit,
+    // because its fields depend on each other.
     let is_map = ["metadata.labels", "metadata.annotations", "data", "binaryData"].contains(&path);
     if versions.iter().all(|version| version.is_object() || version.is_null() && is_map) {
         let keys: BTreeSet<&String> = versions.iter().filter_map(|version| version.as_object()).flat_map(Map::keys).collect();
@@ -116,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn released_volume_does_not_return_to_the_delete_policy() {
+    fn released_volume_is_not_reverted_to_delete_reclaim_policy() {
         for (phase, expected) in [("Bound", "Delete"), ("Released", "Retain")] {
             let volume = |policy: &str| json!({"spec": {"persistentVolumeReclaimPolicy": policy}, "status": {"phase": phase}});
             let reverted = revert(&volume("Delete"), &volume("Retain"), &volume("Retain"), "m").unwrap();

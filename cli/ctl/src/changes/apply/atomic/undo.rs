@@ -1,4 +1,4 @@
-//! Undoes the writes of a journal. Every undo request has a precondition, and is replanned if that fails.
+//! Undoes the writes of a journal. Every undo request has a precondition, and is replanned if the precondition fails.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet},
@@ -48,9 +48,9 @@ pub struct Undo<'a> {
     undone: HashSet<String>,
     new_volumes: HashSet<String>,
     terminating: Vec<Object>,
-    /// The UIDs of the claims that a scheduled pod was seen to refer to.
+    /// UIDs of the PVCs that were observed in use by a scheduled pod.
     used_claims: HashSet<String>,
-    /// Why each write is not undone, by its index in the journal.
+    /// The writes that have not been undone: the reason for each, keyed by journal index.
     remaining: BTreeMap<usize, String>,
     /// Descriptions of the objects that controllers created for the apply and that were not deleted.
     leftovers: BTreeSet<String>,
@@ -194,7 +194,8 @@ impl<'a> Undo<'a> {
     async fn revert(&mut self, before: &Value, write: &Write, live: &Object) -> Result<String> {
         let mut after = write.after.clone();
         if !write.is_certain {
-            // Whether or not the write took effect, only fields that have its values are restored.
+            // The write's outcome is unknown, so compute its result locally. Only fields that still hold the written values are
+            // reverted.
             after = patch_locally(&Object::new(&live.resource, before.clone()), &configuration::patch(&after.value, before)?)?;
             meta::copy(&mut after.value, &live.value, "managedFields");
         }
@@ -233,8 +234,8 @@ impl<'a> Undo<'a> {
         )
     }
 
-    /// Restores `managedFields`. The reverting patch took fields from their managers, whose next server-side apply would
-    /// conflict.
+    /// Restores `managedFields`. The reverting patch took ownership of fields from their original managers, which would cause
+    /// conflicts in those managers' next server-side apply.
     async fn restore_ownership(&self, entries: Vec<Value>, restored: &Object) -> Result<()> {
         let (base, mut live, mut attempts) = (json!({"metadata": {"managedFields": entries}}), restored.clone(), 0);
         let deadline = Instant::now() + TIMEOUT;
@@ -243,7 +244,7 @@ impl<'a> Undo<'a> {
             if entries == ownership::entries(&live.value) {
                 return Ok(());
             }
-            // One empty entry clears the list, and an empty list changes nothing.
+            // Clearing `managedFields` requires a single empty entry; the server ignores an empty list.
             entries.resize(entries.len().max(1), json!({}));
             let patch = Patch {
                 type_: PatchType::MergePatch,
@@ -272,7 +273,8 @@ impl<'a> Undo<'a> {
         if phase(write) == 2 {
             self.check_no_other_user(&live).await?;
         }
-        // Orphaned pods that cannot be deleted would run without their controller.
+        // First check with a dry run that the dependents can be deleted. Otherwise orphaned pods would keep running without a
+        // controller.
         for dependent in deletion.generated.iter().filter(|one| deletion.orphans && readiness::is_workload(&one.resource)) {
             self.send_delete(dependent, api::DeleteOptions { dry_run: true, ..Default::default() }).await?;
         }
@@ -301,7 +303,8 @@ impl<'a> Undo<'a> {
         Ok(())
     }
 
-    /// Fails if another client's object refers to this one, or if only another client can have caused a claim's provisioning.
+    /// Fails if another client's object refers to `object`, or if `object` is a provisioned PVC that no observed pod has used,
+    /// which suggests that another client used it.
     async fn check_no_other_user(&mut self, object: &Object) -> Result<()> {
         let Cascade { inventory, undone, .. } = self.cascade(object).await?;
         let is_foreign = |other: &&Object| !undone.contains(other.uid()) && ownership::clients(&other.value).next().is_some();
@@ -377,7 +380,7 @@ impl<'a> Undo<'a> {
     }
 }
 
-/// Polls, because the user may not be allowed to watch.
+/// Waits until the object is deleted. Polls, because the user may not have permission to watch.
 async fn wait_until_gone(session: &Session, object: &Object) -> Result<()> {
     let mut attempts = 0;
     loop {
@@ -389,7 +392,8 @@ async fn wait_until_gone(session: &Session, object: &Object) -> Result<()> {
     }
 }
 
-/// The StatefulSet controller does not replace a pod that is not ready, even after its template was reverted.
+/// Deletes the unready pods of a failed StatefulSet revision. The controller does not replace an unready pod, even after the
+/// template is reverted.
 ///
 /// <https://kubernetes.io/docs/concepts/workloads/controllers/statefulset/#forced-rollback>
 async fn replace_broken_pods(session: &Session, before: &Value, after: &Object) -> Result<()> {
@@ -408,7 +412,7 @@ async fn replace_broken_pods(session: &Session, before: &Value, after: &Object) 
         if is_new && requests::is_owned_by(&pod, after) && readiness::true_condition(&pod.value, "Ready").is_none() {
             let deleted =
                 requests::delete(session, &pod, api::DeleteOptions { uid: pod.uid().to_owned(), ..Default::default() }).await;
-            // With parallel pod management, the controller may have replaced it.
+            // With parallel pod management, the controller may already have replaced the pod.
             if !deleted.as_ref().is_err_and(|error| error::status(error).is_some_and(|status| matches!(status.code, 404 | 409))) {
                 deleted?;
             }

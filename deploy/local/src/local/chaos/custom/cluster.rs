@@ -1,4 +1,4 @@
-//! A scenario's reads of the cluster. They block, run in the link namespace and have a deadline.
+//! The cluster queries that a scenario makes. Each query blocks, runs in the link namespace and has a timeout.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -26,7 +26,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Tries the victim's API server last.
+    /// Runs `read` with an API client that tries the victim's API server last.
     fn query<T: Send + 'static>(
         &self,
         victim: Option<&str>,
@@ -40,7 +40,8 @@ impl Cluster {
         })
     }
 
-    /// The node of each Ready pod of a selector, except for the pods on `victim`. Fails if there is none.
+    /// Returns the node name of each Ready pod that matches `selector`, excluding pods on `victim`. Fails if there is no such
+    /// pod.
     pub fn ready_pods(&self, selector: &str, victim: Option<&str>) -> Result<Vec<String>> {
         let (namespace, params) =
             (self.namespace.clone(), ListParams { label_selector: selector.to_owned(), ..ListParams::default() });
@@ -69,7 +70,8 @@ impl Cluster {
         Ok(SocketAddr::new(ip.with_context(|| format!("Service {host} has no cluster IP"))?, port))
     }
 
-    /// Whether a node's kubelet listens. After a short fault, the Node's Ready condition is stale.
+    /// Whether a node's kubelet accepts connections. The Node's Ready condition is not used, because it is stale after a short
+    /// fault.
     pub fn has_kubelet(&self, node: &Node) -> bool {
         let address = (node.address, KUBELET_PORT);
         link::inside(&self.paths.link(), async move |_| Ok(timeout(TIMEOUT, TcpStream::connect(address)).await?.is_ok()))

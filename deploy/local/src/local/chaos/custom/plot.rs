@@ -1,7 +1,7 @@
-//! Plots requests and faults over time as SVG. Pure.
+//! Plots requests and faults over time as SVG. No I/O.
 //!
-//! Each probe has a row of bars that show the failed share of the requests that started in an interval. The size does not depend
-//! on the number of requests, and the colors are readable on light and dark backgrounds.
+//! Each probe has a row of bars, and each bar shows the fraction of requests started in its interval that failed. The SVG's size
+//! does not depend on the number of requests, and the colors are readable on light and dark backgrounds.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -9,7 +9,7 @@ use super::{report::escape, results::Injection, scenario::Probe};
 
 const MARGIN: f64 = 20.0;
 const WIDTH: f64 = 720.0;
-/// Height of the legend and the faults.
+/// Height of the area that holds the legend and the fault markers.
 const HEADER: f64 = 56.0;
 const ROW: f64 = 84.0;
 const BAR: f64 = 60.0;
@@ -50,7 +50,7 @@ pub fn svg(probes: &[Probe], injections: &[Injection]) -> String {
         let left = x(injection.began);
         let band = rectangle(left, 44.0, (x(injection.ended) - left).max(2.0), 8.0);
         svg += &format!("<g><title>{}</title>{}</g>\n", escape(&injection.name), path(FAULT, &band));
-        // A label that would overlap the previous one is left to the tooltip.
+        // Omit a label that would overlap the previous label. The tooltip still shows the name.
         let length = 7.0 * injection.name.len() as f64;
         let start = left.min(WIDTH - length);
         if start >= label_end {
@@ -61,7 +61,7 @@ pub fn svg(probes: &[Probe], injections: &[Injection]) -> String {
             svg += &path(READY, &rectangle(x(injection.began + after), 44.0, 2.0, bottom - 44.0));
         }
     }
-    // The axis counts from the first fault.
+    // The time axis has its origin at the start of the first fault.
     let origin = injections.first().map_or(0.0, |injection| x(injection.began));
     let mut steps = (0..7).flat_map(|power| [1_u32, 2, 5].map(|digit| f64::from(digit * 10_u32.pow(power))));
     let step = steps.find(|step| step * scale >= 60.0).unwrap_or(f64::MAX);
@@ -87,7 +87,7 @@ fn bars(requests: impl Iterator<Item = (f64, bool)>, step: f64, top: f64) -> Str
     for (index, (total, failed)) in counts {
         let (left, mut height) = (f64::from(index) * step, 0.0);
         if failed > 0 {
-            // A single failure stays visible.
+            // Enforce a minimum height so that a single failure is visible.
             height = (BAR * f64::from(failed) / f64::from(total)).max(3.0);
             failures += &rectangle(left, top, step - 1.0, height);
         }
@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bar_is_split_by_the_failed_share() {
+    fn bar_is_split_in_proportion_to_failed_requests() {
         let expected = [path(SUCCEEDED, "M0.0 30h4.0V60H0.0z"), path(FAILED, "M0.0 0h4.0V30H0.0z")].concat();
         assert_eq!(bars([(1.0, true), (2.0, false)].into_iter(), 5.0, 0.0), expected);
     }

@@ -1,4 +1,5 @@
-//! Open-loop requests from a node's network namespace, where its proxy's rules apply. Each has its own connection and no retry.
+//! Sends open-loop probe requests from a node's network namespace, so that they pass through the node's Service proxy rules. Each
+//! request uses a new connection and is not retried.
 
 use std::{
     hash::{DefaultHasher, Hasher},
@@ -40,7 +41,7 @@ pub struct Endpoint {
 /// A running probe. Dropping it stops the requests.
 pub struct Prober {
     pub probe: Probe,
-    /// Completed requests in the order of their starts, without gaps.
+    /// Completed requests, ordered by start time. A request is appended only after all earlier requests have completed.
     requests: Arc<Mutex<Vec<Request>>>,
     thread: JoinHandle<Result<()>>,
     stop: DropGuard,
@@ -60,7 +61,8 @@ impl Prober {
         Self { probe, requests, thread, stop }
     }
 
-    /// Fails unless the probe has become steady after `since`, with at least `responses` different responses.
+    /// Checks that the requests started after `since` end in a steady run of successes with at least `responses` distinct
+    /// responses.
     pub fn check_steady(&self, since: Duration, responses: usize) -> Result<()> {
         let (name, requests) = (self.probe.name(), self.requests.lock());
         let last_error =
@@ -82,7 +84,7 @@ impl Endpoint {
     async fn run(&self, epoch: Instant, record: &Mutex<Vec<Request>>, cancel: &CancellationToken) {
         let mut ticks = tokio::time::interval(self.probe.period());
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        // The rate and the timeout bound its length.
+        // The probe's rate and timeout bound the number of requests in flight.
         let mut in_flight = FuturesOrdered::new();
         loop {
             tokio::select! {

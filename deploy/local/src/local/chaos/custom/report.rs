@@ -1,4 +1,5 @@
-//! Renders the reports of a run. Pure. All text from the scenario or the cluster passes through [`escape`].
+//! Renders the reports of a run. No I/O. Text from the scenario or the cluster passes through [`escape`] before it is embedded in
+//! XML, HTML or SVG.
 
 use serde_json::{Value, json};
 
@@ -36,7 +37,7 @@ pub fn verdict(check: &Check) -> &'static str {
     if check.passed { "ok" } else { "FAILED" }
 }
 
-/// For element text and double-quoted attributes. Characters that XML forbids become spaces.
+/// Escapes text for XML element content and double-quoted attributes. Characters that XML forbids become spaces.
 pub fn escape(text: &str) -> String {
     let text = text.replace(|character: char| character.is_control() || matches!(character, '\u{fffe}' | '\u{ffff}'), " ");
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")

@@ -1,12 +1,13 @@
-//! The measurements of a run and their comparison with the limits. Pure. Times are relative to the start of the run.
+//! The measurements of a run and their comparison with the limits. No I/O. Times are relative to the start of the run.
 
 use std::{collections::BTreeSet, time::Duration};
 
 use super::scenario::{Limits, Probe};
 
-/// A probe is steady after this many successes in a row, which are unlikely while a dead endpoint still gets a share of the traffic.
+/// A probe is steady after this many consecutive successes. Such a run is unlikely while a dead endpoint still receives part of
+/// the traffic.
 const STEADY_REQUESTS: usize = 30;
-/// The successes must also span this time.
+/// Minimum time that the consecutive successes must span for a probe to be steady.
 const STEADY_TIME: Duration = Duration::from_secs(1);
 
 pub struct Request {
@@ -19,14 +20,14 @@ pub struct Request {
 /// One injection of a fault, with the recovery from it.
 #[derive(Default)]
 pub struct Injection {
-    /// Such as `power-cut of agent-1`.
+    /// Display name, such as `power-cut of agent-1`.
     pub name: String,
     pub limits: Limits,
     pub began: Duration,
     pub ended: Duration,
-    /// Time from `began` until the pods of the `podsReady` limit were Ready on other nodes.
+    /// Time from `began` until the pods selected by the `podsReady` limit were Ready on other nodes.
     pub pods_ready: Option<Duration>,
-    /// The requests of each probe, ordered by their starts.
+    /// The requests of each probe, ordered by start time.
     pub requests: Vec<Vec<Request>>,
 }
 
@@ -37,12 +38,12 @@ pub struct Summary {
     /// Failed requests that started after the fault was undone.
     pub failed_in_recovery: usize,
     pub longest_outage: Duration,
-    /// Time from the fault's start to the start of the last request that failed while it lasted.
+    /// Time from the start of the fault to the start of the last failed request that was sent during the fault.
     pub last_failure: Duration,
     pub last_error: Option<String>,
 }
 
-/// A test case of the reports.
+/// The result of one check, shown as a test case in the reports.
 pub struct Check {
     pub name: String,
     pub message: String,
@@ -53,14 +54,15 @@ fn is_steady(successes: &[Request]) -> bool {
     matches!(successes, [first, .., last] if successes.len() >= STEADY_REQUESTS && last.started >= first.started + STEADY_TIME)
 }
 
-/// If the requests after `since` end in a steady series, the number of different responses in it.
+/// The number of distinct responses in the trailing run of successful requests started after `since`. `None` if that run is too
+/// short to be steady.
 pub fn steady_responses(requests: &[Request], since: Duration) -> Option<usize> {
     let series = requests.rsplit(|request| request.outcome.is_err() || request.started < since).next()?;
     is_steady(series).then(|| series.iter().map(|request| &request.outcome).collect::<BTreeSet<_>>().len())
 }
 
 impl Injection {
-    /// Ignores the requests that completed before the fault.
+    /// Summarizes one probe's requests, ignoring requests that completed before the fault.
     pub fn summarize(&self, probe: &Probe, requests: &[Request]) -> Summary {
         let counted = || requests.iter().enumerate().filter(|(_, request)| request.ended >= self.began);
         let failed: Vec<usize> = counted().filter(|(_, request)| request.outcome.is_err()).map(|(index, _)| index).collect();
@@ -78,7 +80,8 @@ impl Injection {
         }
     }
 
-    /// `number` counts the injections from 1. A probe's measurement without a limit passes.
+    /// Compares the measurements with the limits. `number` is the 1-based index of this injection. A measurement without a limit
+    /// always passes.
     pub fn checks(&self, number: usize, probes: &[Probe]) -> Vec<Check> {
         let mut checks = Vec::new();
         let mut add = |subject: String, found: String, limit: Option<(String, bool)>| {
@@ -114,7 +117,8 @@ fn seconds(time: Duration) -> String {
 pub(super) mod tests {
     use super::{super::Scenario, *};
 
-    /// 200 requests in 10 s, of which the `failed` ones fail, and a fault from 1 s to 5 s.
+    /// An injection with a fault from 1 s to 5 s and 200 requests over 10 s. `failed` lists the indexes of the requests that
+    /// fail.
     pub fn injection(failed: &[u64]) -> Injection {
         let request = |number: u64| {
             let started = Duration::from_millis(50 * number);
@@ -137,7 +141,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn steady_needs_enough_recent_successes() {
+    fn probe_is_steady_only_after_enough_recent_consecutive_successes() {
         let steady = |failed, since| steady_responses(&injection(&[failed]).requests[0], Duration::from_secs(since));
         assert_eq!([steady(169, 0), steady(170, 0), steady(0, 9)], [Some(2), None, None]);
     }

@@ -28,7 +28,7 @@ use crate::{
 };
 
 const POLL: Duration = Duration::from_millis(100);
-/// How long each precondition of a fault may take.
+/// Timeout for each precondition that must be met before a fault is injected.
 const START_DEADLINE: Duration = Duration::from_secs(60);
 const RECOVERY_DEADLINE: Duration = Duration::from_secs(180);
 
@@ -67,7 +67,8 @@ pub fn run(scenario: &Scenario, options: &Options, cancel: &CancellationToken) -
     kontiki_kubelet::open_files::raise().context("raise the limit on open files")?;
     let mut runner =
         Runner { scenario, options, cancel, cluster, epoch: Instant::now(), injections: Vec::new(), checks: Vec::new() };
-    // Finds an unwritable directory early, and leaves no stale success behind if this process is killed.
+    // Write failing reports first. This detects an unwritable directory early, and ensures that no passing report from an earlier
+    // run remains if this process is killed.
     runner.write_reports(Some("the run did not finish"))?;
     let outcome = runner.run_faults().with_context(|| scenario.name.clone());
     let written = runner.write_reports(outcome.as_ref().err().map(|error| format!("{error:#}")).as_deref());
@@ -150,7 +151,8 @@ impl Runner<'_> {
         self.cluster.spec.find_node(&name)
     }
 
-    /// The Ready pods of the limit `podsReady` that are not on `victim`; 0 without that limit.
+    /// Counts the Ready pods that match the `podsReady` selector and are not on `victim`. Returns 0 if the fault has no such
+    /// limit.
     fn count_pods(&self, fault: &Fault, victim: Option<&str>) -> Result<usize> {
         fault.limits.pods_ready.as_ref().map_or(Ok(0), |pods| Ok(self.cluster.ready_pods(&pods.selector, victim)?.len()))
     }
@@ -163,7 +165,8 @@ impl Runner<'_> {
 
     fn inject(&mut self, fault: &Fault, victim: &Node, endpoints: &[Endpoint], before: &Observed) -> Result<()> {
         let (action, undo) = fault.actions()?;
-        // A fault of a node that gets no traffic would pass every limit.
+        // Wait until every node routes traffic to the victim: a fault on a node that receives no traffic would trivially pass
+        // every limit.
         self.wait(START_DEADLINE, || {
             for node in self.cluster.spec.nodes() {
                 ensure!(!faults::avoids(&self.cluster.paths, &node, &victim.name)?, "{} cannot reach {}", node.name, victim.name);
@@ -195,7 +198,7 @@ impl Runner<'_> {
             std::thread::sleep(POLL);
         }
         let ended = self.epoch.elapsed();
-        // A failed injection may have been applied in part.
+        // Undo the fault even if its injection failed, because it may have been partially applied.
         let undone = undo.map_or(Ok(()), |undo| faults::act(&self.options.cluster, &victim.name, undo));
         self.note(format_args!("{name} {}", if undone.is_ok() { "has ended" } else { "could not be undone" }));
 

@@ -1,4 +1,4 @@
-//! The format of a scenario file. Parsing rejects every error that is visible without a cluster, and names its key.
+//! The format of a scenario file. Parsing performs all validation that needs no cluster, and each error names the offending key.
 
 use std::{fmt, path::Path, time::Duration};
 
@@ -26,7 +26,7 @@ pub struct Scenario {
     pub(super) settle: Duration,
     pub(super) probes: Vec<Probe>,
     pub(super) faults: Vec<Fault>,
-    /// Parsing merges these into each fault's limits.
+    /// Default limits, which parsing merges into each fault's limits.
     limits: Limits,
 }
 
@@ -55,7 +55,7 @@ impl Default for Probe {
     }
 }
 
-/// The request of a probe. The host of a URI names a Service.
+/// The request that a probe sends. The host in a URI is a Service name.
 #[derive(Clone)]
 pub enum Protocol {
     Http(Uri),
@@ -181,7 +181,8 @@ impl Probe {
 }
 
 impl Fault {
-    /// The action that injects the fault, and the one that undoes it unless the node recovers by itself.
+    /// Returns the action that injects the fault and the action that undoes it. The undo action is `None` if the node recovers by
+    /// itself.
     pub fn actions(&self) -> Result<(Action, Option<Action>)> {
         Ok(match self.kind.as_str() {
             "power-cut" => (Action::PowerCut, Some(Action::Start)),
@@ -214,7 +215,7 @@ impl Fault {
     }
 }
 
-/// Parses a string inside the deserializer, which adds the key to an error.
+/// A visitor that parses a string during deserialization, so that the deserializer adds the key to any parse error.
 struct Parser<T>(fn(&str) -> Result<T, String>);
 
 impl<T> de::Visitor<'_> for Parser<T> {

@@ -1,4 +1,4 @@
-//! A parsed file of the host that is read again whenever it changes.
+//! Caches the parsed contents of a host file, and reloads the file when it changes.
 
 use std::{fs, os::unix::fs::MetadataExt, path::Path, sync::Arc};
 
@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 /// Device, inode, size and change time; `None` if the file is missing.
 type Version = Option<(u64, u64, u64, i64, i64)>;
 
-/// Costs one `stat` per use while the file is unchanged.
+/// A parsed file. Each access costs one `stat` while the file is unchanged.
 pub struct CachedFile<T> {
     path: &'static str,
     parse: fn(&str) -> T,
@@ -19,7 +19,7 @@ impl<T> CachedFile<T> {
         Self { path, parse, cached: Mutex::new((None, Arc::new(parse("")))) }
     }
 
-    /// The file's present contents.
+    /// The parsed contents, reloaded first if the file has changed.
     pub fn current(&self) -> Arc<T> {
         let version =
             fs::metadata(self.path).ok().map(|file| (file.dev(), file.ino(), file.len(), file.ctime(), file.ctime_nsec()));
@@ -31,7 +31,7 @@ impl<T> CachedFile<T> {
     }
 }
 
-/// Reads a resolver file. As in the C library, one that cannot be read counts as empty.
+/// Reads a resolver file. As in the C library, an unreadable file is treated as empty.
 pub fn read(path: &Path) -> String {
     match fs::read(path) {
         Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
@@ -42,7 +42,7 @@ pub fn read(path: &Path) -> String {
     }
 }
 
-/// The words of each line, without comments.
+/// Splits each line into whitespace-separated fields, dropping comments.
 pub fn lines(text: &str) -> impl Iterator<Item = impl Iterator<Item = &str>> {
     text.trim_start_matches('\u{feff}').lines().map(|line| line.split(['#', ';']).next().unwrap_or_default().split_whitespace())
 }

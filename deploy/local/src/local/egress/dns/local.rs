@@ -1,4 +1,4 @@
-//! Answers the queries that need no nameserver: the host's aliases and the names in its `/etc/hosts`. Pure.
+//! Answers the queries that need no upstream nameserver: the host aliases and the names in the host's `/etc/hosts`. No I/O.
 
 use std::{collections::HashMap, net::IpAddr};
 
@@ -13,10 +13,10 @@ use crate::{
     spec::CLUSTER_DOMAIN,
 };
 
-/// Seconds; short, because the file may be edited at any time.
+/// TTL of local records in seconds. It is short because `/etc/hosts` may be edited at any time.
 const TTL: u32 = 5;
 
-/// Names are in lower case, without the final dot.
+/// A parsed hosts file. Names are stored in lower case, without a trailing dot.
 pub struct Hosts {
     addresses: HashMap<String, Vec<IpAddr>>,
     /// The first name of each address.
@@ -24,7 +24,8 @@ pub struct Hosts {
 }
 
 impl Hosts {
-    /// Parses a hosts file. The aliases override it: Docker Desktop writes its own `host.docker.internal` there.
+    /// Parses a hosts file. The built-in host aliases override the file's entries, because Docker Desktop adds its own
+    /// `host.docker.internal` entry.
     pub fn parse(text: &str) -> Self {
         let mut hosts = Self { addresses: HashMap::new(), names: HashMap::new() };
         for mut words in host_files::lines(text) {
@@ -42,7 +43,7 @@ impl Hosts {
         hosts
     }
 
-    /// Returns `None` if the query is for the host's nameservers.
+    /// Answers a query locally. Returns `None` if it must be forwarded to the host's nameservers.
     pub fn respond(&self, query: &Message) -> Option<Message> {
         let [question] = query.queries.as_slice() else { return None };
         if query.metadata.op_code != OpCode::Query || question.query_class != DNSClass::IN {
@@ -85,8 +86,9 @@ fn normalize(name: &str) -> String {
     name.trim_end_matches('.').to_ascii_lowercase()
 }
 
-/// Whether a name is an alias or a cluster name followed by a search domain. With `ndots:5`, pods try these first, and neither
-/// an unreachable nameserver nor a wildcard record may keep them from the real name.
+/// Whether a name is a host alias or a cluster name with a search domain appended. With `ndots:5`, pods query such names first.
+/// They get a local NXDOMAIN, so that an unreachable nameserver or a wildcard record cannot prevent the lookup of the intended
+/// name.
 fn is_search_expansion(name: &str) -> bool {
     let is_after_alias = HOST_NAMES.iter().any(|alias| name.strip_prefix(alias).is_some_and(|rest| rest.starts_with('.')));
     is_after_alias || name.contains(&format!(".{CLUSTER_DOMAIN}."))

@@ -34,7 +34,8 @@ const PORT: u16 = 53;
 const QUERY_BYTES_MAX: usize = 4096;
 /// How long a TCP client may take to send a query or to read a response.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// A TCP connection is closed after this time even if it is busy, so that waiting clients get their turn.
+/// A TCP connection is closed after this time even if it is active, so that clients waiting for a connection slot are not
+/// starved.
 const CONNECTION_LIFETIME: Duration = Duration::from_secs(60);
 
 struct Resolver {
@@ -74,7 +75,7 @@ impl Resolver {
             let (resolver, socket) = (Arc::clone(&self), Arc::clone(&socket));
             tokio::spawn(async move {
                 if let Some(response) = resolver.resolve(&query, Transport::Udp, permit).await {
-                    // After a failure the client retries.
+                    // Ignore send errors: the client retries.
                     let _ = socket.send_to(&response, client).await;
                 }
             });

@@ -1,4 +1,4 @@
-//! The host's `/etc/resolv.conf`, and the one that nodes get in its place.
+//! Parses the host's `/etc/resolv.conf` and generates the nodes' `resolv.conf` from it.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs};
 
@@ -6,7 +6,7 @@ use super::{PORT, host_files};
 use crate::spec::LINK_ADDRESS;
 
 pub const PATH: &str = "/etc/resolv.conf";
-/// The C library ignores further nameservers.
+/// The C library uses at most this many nameservers.
 const NAMESERVERS_MAX: usize = 3;
 
 /// The `resolv.conf` settings that a cluster uses.

@@ -1,6 +1,7 @@
 //! Forwards a query, unchanged, to the host's nameservers.
 //!
-//! The cluster DNS waits only two seconds, so the next nameserver is queried while the previous one may still respond.
+//! The cluster DNS times out after two seconds, so the next nameserver is queried without waiting for the previous query to time
+//! out.
 
 use std::{
     collections::HashMap,
@@ -23,7 +24,7 @@ use tokio::{
 const FAILOVER_DELAY: Duration = Duration::from_millis(750);
 /// Timeout after which a nameserver counts as unresponsive.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
-/// How long an unresponsive nameserver is queried last.
+/// How long an unresponsive nameserver stays at the end of the query order.
 const DEMOTION: Duration = Duration::from_secs(15);
 const HEADER_BYTES: usize = 12;
 /// Response codes after which the C library tries the next nameserver: SERVFAIL, NOTIMP and REFUSED.
@@ -56,7 +57,8 @@ impl Upstream {
         loop {
             if let Some(nameserver) = waiting.next() {
                 let (query, demoted_until, permit) = (query.to_vec(), Arc::clone(&self.demoted_until), Arc::clone(&permit));
-                // The task outlives the winning attempt, to distinguish a slow nameserver from a dead one.
+                // Spawn a task, so that this attempt continues even if another nameserver responds first. Its result
+                // distinguishes a slow nameserver from a dead one.
                 attempts.push(tokio::spawn(async move {
                     let result = timeout(RESPONSE_TIMEOUT, exchange(nameserver, &query, transport)).await;
                     drop(permit);
@@ -88,7 +90,7 @@ impl Upstream {
     }
 }
 
-/// The response has at least a whole header.
+/// Sends a query to one nameserver. The returned response contains at least a complete DNS header.
 async fn exchange(nameserver: SocketAddr, query: &[u8], transport: Transport) -> io::Result<Vec<u8>> {
     let is_response = |message: &[u8]| message.len() >= HEADER_BYTES && message.get(..2) == query.get(..2);
     if transport == Transport::Tcp {
@@ -131,7 +133,7 @@ mod tests {
     const NXDOMAIN: u8 = 3;
     const REFUSED: u8 = 5;
 
-    /// Responds to every query with this code, or never.
+    /// Starts a nameserver that responds to every query with `code`, or never responds if `code` is `None`.
     async fn nameserver(code: Option<u8>) -> SocketAddr {
         let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let address = socket.local_addr().unwrap();

@@ -1,7 +1,8 @@
 //! Authenticates a client of the proxy by the process that owns its socket.
 //!
-//! A `hostNetwork` pod has its node's address, and with the default `CAP_NET_RAW` it could read a password off the link or set
-//! a packet mark. It cannot make one of the node's own processes hold its socket.
+//! Addresses, passwords and packet marks are not enough: a `hostNetwork` pod shares its node's address, and with the default
+//! `CAP_NET_RAW` it could sniff a password on the link or set a mark. However, a pod cannot make one of the node's own processes
+//! hold its socket.
 
 use std::{
     fs,
@@ -16,25 +17,27 @@ use crate::{
     spec::Node,
 };
 
-/// The kernel's table is not a snapshot: a read can skip a socket while others are being closed.
+/// Number of attempts to find a socket in `/proc/PID/net/tcp`. The table is not a snapshot, so a read can skip a socket while
+/// other sockets are being closed.
 const TABLE_READS: usize = 3;
 
-/// Succeeds if the connection from `peer` to `proxy` belongs to a process of a node that is not in a container. Blocks.
+/// Succeeds if the connection from `peer` to `proxy` is owned by one of a node's own processes rather than by a container. Does
+/// blocking I/O.
 pub fn check(paths: &Paths, nodes: &[Node], peer: SocketAddr, proxy: SocketAddr) -> Result<()> {
     let node = nodes.iter().find(|node| node.address == peer.ip()).context("the client is not a node")?;
     let init = faults::running(paths, node).context("the client's node is not running")?;
     let inode = (0..TABLE_READS).find_map(|_| socket_inode(init, peer, proxy)).context("the client's socket is closed")?;
     let socket = PathBuf::from(format!("socket:[{inode}]"));
     let node_mounts = mount_namespace(init).context("the client's node has stopped")?;
-    // With cgroup v1 a container stays in this cgroup in hierarchies that the runtime does not manage, but it always has a
-    // mount namespace of its own.
+    // Cgroup membership is not enough: with cgroup v1, a container stays in the `system` cgroup in hierarchies that the runtime
+    // does not manage. Also compare mount namespaces, because a container always has its own.
     let mut processes = Cgroup::system(paths, &node.name).processes()?.into_iter();
     let is_owner = |pid: i32| mount_namespace(pid).as_ref() == Some(&node_mounts) && has_open(pid, &socket);
     ensure!(processes.any(is_owner), "the client is a pod on {}", node.name);
     Ok(())
 }
 
-/// Looks a connection up in the network namespace of a process.
+/// Finds the inode of a TCP connection's socket in the network namespace of a process.
 fn socket_inode(pid: i32, local: SocketAddr, remote: SocketAddr) -> Option<u64> {
     ["tcp", "tcp6"].into_iter().find_map(|table| {
         let table = fs::read_to_string(format!("/proc/{pid}/net/{table}")).ok()?;

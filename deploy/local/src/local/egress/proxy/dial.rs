@@ -26,10 +26,10 @@ use tower::ServiceExt;
 use super::environment::{Parent, Scheme, Target};
 use crate::local::egress::{host, link_sockets::tune};
 
-/// Shared among the addresses of a name.
+/// Total connect timeout, divided among all addresses that a name resolves to.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The host's trusted CAs, for a parent with an `https` URL.
+/// The host's trusted CAs, used to verify a parent proxy with an `https` URL.
 static ROOTS: LazyLock<Arc<RootCertStore>> = LazyLock::new(|| {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
@@ -40,7 +40,7 @@ static ROOTS: LazyLock<Arc<RootCertStore>> = LazyLock::new(|| {
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
-/// Returns a connection whose other end is `target`.
+/// Connects to `target`, through the `parent` proxy if there is one.
 pub async fn connect(target: &Target, parent: Option<&Parent>) -> Result<Box<dyn Stream>> {
     match parent {
         None => Ok(Box::new(direct(target).await?)),
@@ -49,7 +49,7 @@ pub async fn connect(target: &Target, parent: Option<&Parent>) -> Result<Box<dyn
     }
 }
 
-/// Returns a connection to an HTTP or HTTPS parent itself.
+/// Connects to an HTTP or HTTPS parent proxy without opening a tunnel.
 pub async fn connect_to_parent(parent: &Parent) -> Result<Box<dyn Stream>> {
     let stream = direct(&parent.target).await?;
     if parent.scheme != Scheme::Https {

@@ -20,7 +20,7 @@ pub struct Target {
 }
 
 impl Target {
-    /// `host` is as in a URL.
+    /// Normalizes `host`, which is written as in a URL, with brackets around an IPv6 address.
     pub fn new(host: &str, port: u16) -> Self {
         Self { host: host.trim_matches(['[', ']']).trim_end_matches('.').to_ascii_lowercase(), port }
     }
@@ -30,7 +30,7 @@ impl Target {
         self.host.parse::<IpAddr>().ok().map(|address| address.to_canonical())
     }
 
-    /// Whether the name is `localhost` or below it (RFC 6761).
+    /// Whether the name is `localhost` or a subdomain of it (RFC 6761).
     pub fn is_localhost(&self) -> bool {
         self.host.rsplit('.').next() == Some("localhost")
     }
@@ -115,7 +115,7 @@ impl ProxyEnvironment {
         Ok(environment)
     }
 
-    /// The upper-case variable wins unless it is empty.
+    /// Parses the proxy variables. An upper-case variable takes precedence over its lower-case form unless it is empty.
     pub fn parse(variable: impl Fn(&str) -> Option<String>) -> Result<Self> {
         let first = |names: [&'static str; 2]| {
             let mut values = names.into_iter().filter_map(|name| Some((name, variable(name)?.trim().to_owned())));
@@ -151,7 +151,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn the_parent_depends_on_the_request_and_its_target() {
+    fn parent_proxy_is_selected_by_request_type_and_target() {
         let variables = [
             ("HTTPS_PROXY", "secure.test:3128"),
             ("https_proxy", "ignored.test"),

@@ -16,7 +16,7 @@ use super::{
 };
 use crate::local::egress::destination::Networks;
 
-/// Covers name resolution, the connection and the parent's handshake.
+/// Timeout for name resolution, connecting and the parent proxy's handshake combined.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(25);
 const TUNNEL_BUFFER_BYTES: usize = 64 * 1024;
 /// Headers that apply to one connection and are not forwarded (RFC 9110, section 7.6.1).
@@ -55,14 +55,14 @@ impl Forwarder {
         result.unwrap_or_else(|error| {
             let route = parent.map_or_else(|| "from the host".to_owned(), |parent| format!("through {parent}"));
             let cause = format!("cannot reach {target} {route}: {error:#}");
-            // HTTP clients discard the body of a failed CONNECT.
+            // Also log the cause, because HTTP clients discard the response body of a failed CONNECT.
             tracing::warn!("{cause}");
             failure(StatusCode::BAD_GATEWAY, &cause)
         })
     }
 }
 
-/// A response whose body is the cause.
+/// An error response with `cause` as its plain-text body.
 pub fn failure(status: StatusCode, cause: &str) -> Response<Body> {
     let mut response = Response::new(Either::Right(Full::from(format!("{cause}\n"))));
     *response.status_mut() = status;
@@ -111,7 +111,7 @@ async fn send(mut request: Request<Incoming>, target: &Target, parent: Option<&P
         in_time(dial::connect(target, parent)).await?
     };
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-    // Ends with the response's body, or when the client disconnects.
+    // The connection task ends when the response body is complete or the client disconnects.
     tokio::spawn(connection);
     let mut response = sender.send_request(request).await?;
     ensure!(response.status() != StatusCode::PROXY_AUTHENTICATION_REQUIRED, "the proxy responded with {}", response.status());

@@ -1,4 +1,4 @@
-//! `NO_PROXY`, with the semantics of Go's `httpproxy` package, which containerd uses. Pure.
+//! Matches hosts against `NO_PROXY`, with the semantics of Go's `httpproxy` package, which containerd uses. No I/O.
 
 use std::net::IpAddr;
 
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn entries_match_as_in_go() {
+    fn no_proxy_entries_follow_go_httpproxy_semantics() {
         for (list, bypassed, proxied) in [
             ("", "", "a.test"),
             ("x.test, *", "a.test 192.0.2.1", ""),

@@ -14,9 +14,9 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How one direction ended.
 enum End<'a> {
-    /// This source reached EOF.
+    /// The given source stream reached EOF.
     Finished(&'a TcpStream),
-    /// The receiver is gone. Data that it sent before may still be waiting to be read.
+    /// Writing to the destination failed. Data that the destination sent earlier may still be waiting to be read.
     WriteFailed(io::Error),
     ReadFailed(io::Error),
 }
@@ -30,11 +30,12 @@ pub async fn bidirectional(one: &TcpStream, other: &TcpStream) -> io::Result<()>
     let end = match first {
         End::Finished(source) => tokio::select! {
             end = remaining => end,
-            // Nothing reads from it any more, so a reset or keepalive timeout would go unnoticed.
+            // The finished source is not read again, so watch it for errors. Otherwise a reset or keepalive timeout would go
+            // unnoticed.
             _ = source.ready(Interest::ERROR) => End::ReadFailed(io::ErrorKind::ConnectionReset.into()),
         },
         End::WriteFailed(_) => {
-            // The remaining peer may be blocked in a write and never read.
+            // Drain with a timeout, because the remaining peer may be blocked in a write and never read.
             let _ = timeout(DRAIN_TIMEOUT, remaining).await;
             first
         }

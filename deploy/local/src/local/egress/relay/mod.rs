@@ -66,7 +66,8 @@ pub async fn start(
     Ok(())
 }
 
-/// Enlarges a socket's receive buffer: beyond the host's `net.core.rmem_max` if this process may, otherwise up to it.
+/// Enlarges a socket's receive buffer. The size is capped at `net.core.rmem_max` unless this process has the privilege to exceed
+/// that limit.
 fn set_receive_buffer(socket: &impl AsFd, bytes: usize) -> io::Result<()> {
     Ok(setsockopt(socket, RcvBufForce, &bytes).or_else(|_| setsockopt(socket, RcvBuf, &bytes))?)
 }

@@ -34,7 +34,7 @@ pub struct Listeners {
 /// Configures the calling thread's namespace. Idempotent.
 pub async fn install(handle: &Handle, networks: &Networks, listeners: &[Listeners]) -> Result<()> {
     if let Err(error) = host_ports::apply(&ruleset(networks, listeners)) {
-        // `kontiki up` prints the last line of the supervisor's log, and nft's errors have several.
+        // Join nft's multi-line error into one line, because `kontiki up` prints only the last line of the supervisor's log.
         bail!("add rules that need the kernel module nft_tproxy: {}", format!("{error:#}").replace('\n', " "));
     }
     let added = add_address(handle, index_of(handle, BRIDGE).await?, HOST_ADDRESS.into(), 32).await;
@@ -56,8 +56,8 @@ pub async fn install(handle: &Handle, networks: &Networks, listeners: &[Listener
     Ok(())
 }
 
-/// Keeps `br_netfilter`, which Docker loads, out of the calling thread's namespace. It runs the prerouting hook inside the
-/// bridge, and the socket that `tproxy` assigns there is lost before the packet reaches the IP layer.
+/// Disables `br_netfilter`, which Docker loads, in the calling thread's network namespace. The module runs the prerouting hook
+/// inside the bridge, and the socket that `tproxy` assigns at that point is lost before the packet reaches the IP layer.
 pub fn disable_bridge_netfilter() -> io::Result<()> {
     for path in ["/proc/sys/net/bridge/bridge-nf-call-iptables", "/proc/sys/net/bridge/bridge-nf-call-ip6tables"] {
         if fs::read_to_string(path).is_ok_and(|value| value.trim() != "0") {

@@ -1,4 +1,4 @@
-//! Recognises the packet that opens a TCP connection. Pure.
+//! Parses and filters TCP SYN packets. No I/O.
 
 use std::net::SocketAddr;
 
@@ -10,7 +10,7 @@ use socket2::SockFilter;
 
 use crate::local::egress::socket_table::ip_from_bytes;
 
-/// Longest packet that is captured; above the link's MTU.
+/// Maximum size of a captured packet. It is larger than the link's MTU.
 pub const PACKET_BYTES_MAX: usize = 2048;
 
 const TCP: u8 = 6;
@@ -23,7 +23,7 @@ const SYN: u8 = 0x02;
 const HANDSHAKE_FLAGS: u8 = 0x16;
 const LOOPBACK_INDEX: u32 = 1;
 
-/// The two ends of a connection, as the link sees them.
+/// The client and server addresses of a connection, as they appear in packets on the link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Endpoints {
     pub client: SocketAddr,
@@ -35,12 +35,13 @@ pub struct Syn {
     pub endpoints: Endpoints,
     /// The initial sequence number, which distinguishes a retransmission from a new connection between the same ports.
     pub sequence: u32,
-    /// The IP packet, with a complete TCP checksum. A veth leaves it partial, as if a NIC would finish it.
+    /// The IP packet with its TCP checksum recomputed. Because of checksum offloading, packets from a veth have only a partial
+    /// checksum.
     pub packet: Vec<u8>,
 }
 
 impl Syn {
-    /// Returns `None` for any other IP packet, including fragments and packets with IPv6 extension headers.
+    /// Parses an IP packet. Returns `None` unless it is a TCP SYN that is unfragmented and has no IPv6 extension headers.
     pub fn parse(packet: &[u8]) -> Option<Self> {
         let word = |at: usize| Some(u16::from_be_bytes(*packet.get(at..)?.first_chunk()?));
         let (start, end, addresses) = match packet.first()? >> 4 {
@@ -110,14 +111,14 @@ mod tests {
     const PACKET: &str = "450000280000400040060000 0a59000b c0000201 9c400050 00000007 00000000 5002ffff 00000000";
 
     #[test]
-    fn only_a_whole_syn_is_recognised() {
+    fn parse_accepts_only_complete_syn_packets() {
         let packet = hex::decode(PACKET.replace(' ', "")).unwrap();
         let syn = Syn::parse(&[packet.as_slice(), &[0; 6]].concat()).unwrap();
         let endpoints = Endpoints { client: "10.89.0.11:40000".parse().unwrap(), server: "192.0.2.1:80".parse().unwrap() };
         assert_eq!((syn.endpoints, syn.sequence, syn.packet.len()), (endpoints, 7, 40));
         assert_eq!(syn.packet[36..38], [0x46, 0xe6]);
         for length in 0..packet.len() {
-            assert!(Syn::parse(&packet[..length]).is_none(), "cut at {length}");
+            assert!(Syn::parse(&packet[..length]).is_none(), "truncated to {length} bytes");
         }
         for (what, at, value) in [("SYN-ACK", 33, 0x12), ("UDP", 9, 17), ("fragment", 7, 1), ("long header", 0, 0x4f)] {
             let mut other = packet.clone();

@@ -1,8 +1,9 @@
 //! Relays TCP connections.
 //!
-//! The client's handshake completes only after the server has accepted, so a closed port looks closed and a silent address
-//! looks silent. The link's rules drop each outbound SYN, and a packet socket captures it. The relay connects from the host,
-//! then resends the SYN through the loopback interface with a mark that makes the rules accept or reset it.
+//! The client's handshake completes only after the server has accepted the connection, so the client gets a reset from a closed
+//! port and a timeout from an unresponsive address. The link's rules drop each outbound SYN, and a packet socket captures it. The
+//! relay connects from the host, then resends the SYN through the loopback interface with a mark that makes the rules accept or
+//! reset it.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -33,9 +34,10 @@ use crate::local::egress::{
     link_sockets::{LinkSockets, accept, back_off},
 };
 
-/// After this time an attempt is abandoned without a response; the client's next retransmission starts another.
+/// Timeout for connecting to the server. On expiry nothing is sent to the client, and its next SYN retransmission starts a new
+/// attempt.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a connected server waits for the client to finish its handshake.
+/// How long the relay waits for the client to complete its handshake after connecting to the server.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Holds a burst of several thousand SYNs.
 const CAPTURE_BUFFER_BYTES: usize = 4 << 20;
@@ -137,7 +139,8 @@ impl Relay {
         self.handshakes.lock().insert(syn.endpoints, sender);
         resend(&self.accepting, syn);
         let Ok(Ok(client)) = timeout(HANDSHAKE_TIMEOUT, accepted).await else {
-            // A later connection between the same ports may have replaced the entry.
+            // Remove only entries whose receiver is gone: a newer connection between the same ports may have replaced this
+            // connection's entry.
             self.handshakes.lock().retain(|_, waiting| !waiting.is_closed());
             return Err(io::Error::other("the client did not complete the handshake"));
         };
@@ -145,7 +148,7 @@ impl Relay {
     }
 }
 
-/// A failure is like a lost packet: the client retransmits.
+/// Reinjects a SYN through a marking raw socket. A failure is only logged, because the client retransmits.
 fn resend(socket: &Socket, syn: &Syn) {
     if let Err(error) = socket.send_to(&syn.packet, &SocketAddr::new(syn.endpoints.server.ip(), 0).into()) {
         tracing::debug!(server = %syn.endpoints.server, "egress: resend a SYN: {error}");

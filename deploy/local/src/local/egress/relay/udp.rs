@@ -1,5 +1,5 @@
-//! Relays UDP. Each pair of client and server address is a flow with one socket on the host and one, bound to the server's
-//! address, on the link.
+//! Relays UDP. Each pair of client and server addresses is a flow with two sockets: a host socket that talks to the server, and a
+//! link socket that is bound to the server's address and sends replies to the client.
 
 use std::{
     collections::HashMap,
@@ -26,11 +26,11 @@ use crate::local::egress::{
     link_sockets::{LinkSockets, back_off},
 };
 
-/// A flow expires after this time without a datagram in either direction; conntrack's timeout for UDP streams.
+/// A flow expires after this time without a datagram in either direction. Matches conntrack's timeout for UDP streams.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(10);
 const DATAGRAM_BYTES_MAX: usize = 65_535;
-/// All flows share the listener's buffer.
+/// Size of the listener's receive buffer, which all flows share.
 const RECEIVE_BUFFER_BYTES: usize = 4 << 20;
 
 /// Starts the relay for the IP family of `address` and returns the address it listens on.
@@ -113,7 +113,7 @@ impl Relay {
 }
 
 struct Flow {
-    /// Only sends: the link's rules deliver every datagram to the listener.
+    /// Used only to send replies, because the link's rules deliver every client datagram to the listener.
     on_link: UdpSocket,
     client: SocketAddr,
     on_host: UdpSocket,
@@ -139,7 +139,7 @@ impl Flow {
     }
 
     fn is_target(&self, source: SocketAddr) -> bool {
-        // The kernel gives a reply to any loopback address the source 127.0.0.1.
+        // For a reply sent to any loopback address, the kernel uses 127.0.0.1 as the source address.
         let is_fallback_reply = self.target.ip() == host::FALLBACK && source.ip().is_loopback();
         source.port() == self.target.port() && (source.ip() == self.target.ip() || is_fallback_reply)
     }
@@ -149,7 +149,7 @@ impl Flow {
             let mut reply = Vec::with_capacity(DATAGRAM_BYTES_MAX);
             if self.on_host.try_recv_buf_from(&mut reply).is_ok_and(|(_, source)| self.is_target(source)) {
                 *self.last_used.lock() = Instant::now();
-                // A failure is a lost datagram.
+                // Ignore send errors, which are equivalent to packet loss.
                 let _ = self.on_link.send_to(&reply, self.client).await;
             }
             tokio::task::coop::consume_budget().await;
@@ -181,7 +181,7 @@ mod tests {
         let server = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let server = server.local_addr().unwrap();
         let endpoints = |port: u16| Endpoints { client: (Ipv4Addr::LOCALHOST, port).into(), server };
-        // The thread is not used: the flows below come with their sockets.
+        // The `LinkSockets` thread is unused, because the test creates each flow's sockets itself.
         let sockets = LinkSockets::new("/proc/self/ns/net".as_ref()).unwrap();
         let networks = Networks::of(&ClusterSpec::new("c", 1, 0, 1)).unwrap();
         let mut relay = Relay { sockets, networks, flows: HashMap::new(), flows_max: 2 };

@@ -1,6 +1,7 @@
-//! Turns observations into problems with remedies. Pure.
+//! Turns observations into problems with remedies. No I/O.
 //!
-//! Each problem appears once, by its cause. The checks run from causes to symptoms, and skip a machine that is known to be down.
+//! Each root cause is reported once. Causes are checked before their symptoms, and later checks skip machines that are known to
+//! be down.
 
 mod nodes;
 mod servers;

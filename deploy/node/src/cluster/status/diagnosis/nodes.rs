@@ -11,7 +11,8 @@ use crate::{
     install::AGENT_DATA_DIR,
 };
 
-/// Certificates are renewed when a third of their lifetime is left, so this close to its expiry a renewal has been failing.
+/// A certificate this close to expiry indicates failing renewals, because certificates are renewed when a third of their lifetime
+/// is left.
 const EXPIRY_WARNING: SignedDuration = SignedDuration::from_hours(7 * 24);
 const DRAIN: &str =
     "fix the cause, which the node notices by itself; until then `kontiki drain NODE --ignore-daemonsets` moves its pods";
@@ -98,7 +99,8 @@ impl<'a> Diagnosis<'a> {
         self.add(kind, format!("{message}{pods}"), remedy);
     }
 
-    /// The remedy for an unresponsive machine. `removal` is the subcommand that permanently removes a non-local one.
+    /// The remedy for an unresponsive machine. `removal` is the subcommand that permanently removes the machine from a non-local
+    /// cluster.
     pub(super) fn revive(&self, name: &str, removal: &str) -> String {
         match self.observed.host.as_ref().filter(|host| host.nodes.iter().any(|one| one.node.name == name)) {
             Some(host) => format!(
@@ -132,7 +134,8 @@ impl<'a> Diagnosis<'a> {
         }
     }
 
-    /// Both ends of a failed path report the same message, which names them.
+    /// Reports pod network failures, grouped by message. Both ends of a failed path report the same message, which names the two
+    /// nodes.
     fn check_pod_network(&mut self, nodes: &[&'a Object]) {
         let mut by_message = BTreeMap::<&str, Vec<&str>>::new();
         for node in nodes {
@@ -182,7 +185,8 @@ impl<'a> Diagnosis<'a> {
         }
     }
 
-    /// Returns the agents that the cluster has no record of.
+    /// Reports certificates that cannot be renewed or are about to expire. Returns the names of the agents that have no
+    /// `NodeRecord`.
     fn check_certificates(&mut self, nodes: &[&'a Object], now: Timestamp) -> BTreeSet<&'a String> {
         let Some(records) = self.observed.records() else { return BTreeSet::new() };
         let joined = nodes.iter().filter(|node| node.metadata.annotations.contains_key(JOINED_ANNOTATION));
@@ -203,7 +207,8 @@ impl<'a> Diagnosis<'a> {
             );
         }
         let expiries = || records.iter().filter_map(|record| Some((&record.name, record.expires?)));
-        // In a cluster with short lifetimes every certificate is close to its expiry.
+        // If the cluster uses short certificate lifetimes, every certificate is close to expiry, so report only expired
+        // certificates.
         let has_long_lifetimes = expiries().any(|(_, expires)| expires.duration_since(now) > EXPIRY_WARNING * 3);
         let margin = if has_long_lifetimes { EXPIRY_WARNING } else { SignedDuration::ZERO };
         for (name, expires) in expiries().filter(|(_, expires)| expires.duration_since(now) < margin) {

@@ -100,7 +100,7 @@ impl<'a> Diagnosis<'a> {
             return self.add_down("ServerDown", name, &format!("server {name} is unreachable"), remedy);
         };
         let log = self.log_command(name);
-        // Without a leader, every task that needs the store fails.
+        // Report task failures only if the server has a leader. Without a leader, every task that needs the store fails.
         for problem in status.problems.iter().filter(|_| has_quorum && status.leader.is_some()) {
             let fallback = format!("see {log}");
             let (message, remedy) = problem.rsplit_once("; ").unwrap_or((problem, &fallback));

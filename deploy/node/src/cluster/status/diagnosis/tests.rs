@@ -41,7 +41,8 @@ fn object(is_controlled: bool, created: &str, status: Value) -> Object {
     serde_json::from_value(json!({"metadata": metadata, "spec": {"nodeName": "s3"}, "status": status})).unwrap()
 }
 
-/// Checks that there is exactly one problem for each of `expected`, which contains that text.
+/// Checks that the diagnosis reports exactly one problem per entry of `expected`, and that each problem contains that entry's
+/// text.
 #[track_caller]
 fn check(change: impl FnOnce(&mut Observed, &mut Objects), expected: &[&str]) -> Verdict {
     let mut observed = healthy();
@@ -62,7 +63,7 @@ fn unreadable_state_is_unknown_and_not_healthy() {
 }
 
 #[test]
-fn dead_machine_is_one_problem() {
+fn dead_machine_is_reported_as_a_single_problem() {
     let kill = |observed: &mut Observed, objects: &mut Objects| {
         observed.members[2].status = None;
         objects.nodes[2] = node("s3", &["MemoryPressure"]);

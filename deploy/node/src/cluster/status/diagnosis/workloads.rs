@@ -72,8 +72,8 @@ impl<'a> Diagnosis<'a> {
         lost
     }
 
-    /// Commands that discard a PVC. It is not removed while in use, so it is deleted before its pods, whose replacements then
-    /// wait for a new PVC.
+    /// The commands that discard a PVC. A PVC in use is not removed until its pods are gone, so the PVC is deleted first and then
+    /// its pods. The replacement pods then wait for a new PVC.
     fn discard_commands(&self, claim: &Object) -> String {
         let pods: Vec<&str> =
             self.observed.pods().iter().filter(|pod| pod.uses_claim(claim)).map(|pod| &*pod.metadata.name).collect();
@@ -98,7 +98,8 @@ fn pod_problem(pod: &Object, nodes: &BTreeSet<&String>, now: Timestamp) -> Optio
     Some(Problem { kind: "PodFailing", message: format!("pod {}: {cause}", pod.key()), remedy })
 }
 
-/// A CronJob keeps its last failed Job, which stops being a problem once a later one has completed.
+/// Reports a failed Job, unless a newer Job of the same controller has completed. A CronJob keeps its last failed Job even after
+/// later successes.
 fn job_problem(job: &Object, all: &[Object]) -> Option<Problem> {
     let failed = job.condition("Failed", "True")?;
     let supersedes = |other: &Object| {

@@ -16,7 +16,7 @@ use crate::{local::egress::proxy::environment::tests::environment, spec::Cluster
 const CREDENTIALS: &str = "proxy-authorization: Basic bWU6cEBzcw==\r\n";
 const EMPTY_OK: &str = "HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n";
 
-/// Sends a request line through a proxy that has these variables.
+/// Sends a request with this request line through a proxy configured with these environment variables.
 async fn request(variables: &[(&str, &str)], line: &str) -> DuplexStream {
     let networks = Networks::of(&ClusterSpec::new("c", 1, 0, 1)).unwrap();
     let forwarder = Arc::new(Forwarder { environment: environment(variables).unwrap(), networks });
@@ -76,7 +76,7 @@ async fn a_plain_request_to_localhost_goes_directly_to_the_host() {
 }
 
 #[tokio::test]
-async fn requests_and_tunnels_are_chained_with_the_parents_credentials() {
+async fn requests_and_tunnels_use_parent_proxy_with_its_credentials() {
     for (variable, line, reply, end) in [
         ("HTTP_PROXY", "GET http://a.test/v2/", "HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\nblob", "blob"),
         ("HTTPS_PROXY", "CONNECT a.test:443", "HTTP/1.0 200 Connection established\r\n\r\ngreeting", "greeting"),
@@ -90,7 +90,7 @@ async fn requests_and_tunnels_are_chained_with_the_parents_credentials() {
 }
 
 #[tokio::test]
-async fn a_socks_parent_resolves_the_name() {
+async fn socks_parent_proxy_receives_the_unresolved_host_name() {
     let (address, received) = server(true, EMPTY_OK).await;
     let response = response(&[("HTTP_PROXY", &format!("socks5://{address}"))], "GET http://a.test/v2/").await;
     assert!(response.starts_with("HTTP/1.1 200"), "{response}");
