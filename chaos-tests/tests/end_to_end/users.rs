@@ -103,6 +103,15 @@ pub fn cached_private_image_requires_credentials(fixture: &Fixture) -> Result<()
         ensure!(matches!(reason.as_str(), "" | "ContainerCreating" | "ErrImagePull" | "ImagePullBackOff"), "{reason}");
         Ok(reason.contains("Pull").then_some(()))
     })?;
+    let records = fs::read_to_string(fixture.cluster.node("agent-2").join("agent/kubelet/image_access.json"))?;
+    let prefix = &records[records.find("sha256:").context("no pull is recorded")?..][..19];
+    let by_prefix = pod("abbreviates", "").replace(&format!("{host}/library/nginx:1.21"), prefix);
+    kubectl.run_with(&["create", "-f", "-"], &by_prefix.replace("command:", "imagePullPolicy: Never, command:"))?;
+    eventually(DEADLINE, "a pod that names a prefix of the image's ID is refused", || {
+        let state = kubectl.run(&["get", "pod", "abbreviates", "-o", "jsonpath={.status.containerStatuses[0].state}"])?;
+        ensure!(state.contains("ErrImageNeverPull"), "{state}");
+        Ok(Some(()))
+    })?;
     kubectl.run_with(&["apply", "-f", "-"], &PULLER.replace("PULLS", registry::PULLS))?;
     let accounted =
         pod("accounted", "").replace("agent-2", "agent-1").replace("imagePull", "serviceAccountName: puller, imagePull");

@@ -130,7 +130,9 @@ impl Worker {
 
     /// Whether a pod may use an image that is already on the node. If not, the image is treated as absent.
     async fn may_use(&self, pod: &Pod, image: &str, name: &str, id: &str) -> bool {
-        let name = if image == id { "" } else { name };
+        // A CRI runtime also resolves a prefix of the ID, with or without the algorithm.
+        let is_by_id = id.trim_start_matches("sha256:").starts_with(image.trim_start_matches("sha256:"));
+        let name = if is_by_id { "" } else { name };
         if self.images.is_for_all(name, id) {
             return true;
         }
