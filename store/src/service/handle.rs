@@ -264,6 +264,15 @@ impl Handle {
         keys.iter().try_for_each(|key| auth.read(&self.caller, key, &bytes::Bytes::new()))
     }
 
+    /// Listing the keys of a lease requires read access to all of them.
+    pub(super) fn may_see_keys(&self, keys: &[bytes::Bytes]) -> Result<(), Error> {
+        let auth = self.core.state.auth();
+        if auth.admin(&self.caller.by_name()).is_ok() {
+            return Ok(());
+        }
+        keys.iter().try_for_each(|key| auth.read(&self.caller, key, &bytes::Bytes::new()))
+    }
+
     /// Renewing a lease keeps its keys alive, so it requires write access to all of them.
     pub(super) fn may_renew_lease(&self, id: i64) -> Result<(), Error> {
         let auth = self.core.state.auth();

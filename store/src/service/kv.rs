@@ -171,18 +171,20 @@ impl Kv for Handle {
 
     async fn lease_time_to_live(&self, request: pb::LeaseTimeToLiveRequest) -> Result<pb::LeaseTimeToLiveResponse, Error> {
         let time = self.lease_time(request.id, false).await?;
-        self.may_see_lease(request.id, request.keys)?;
+        self.may_see_lease(request.id, false)?;
         let header = Some(self.core.state.header(self.revision()));
         let id = request.id;
         if !time.found {
             return Ok(pb::LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() });
         }
-        let keys = if request.keys {
+        let keys: Vec<_> = if request.keys {
             read_index::wait(&self.core).await?;
             self.core.state.lease(id).map(|lease| lease.keys.into_iter().collect()).unwrap_or_default()
         } else {
             vec![]
         };
+        // Authorize the keys that are returned: a lagging member may have lacked some before the wait.
+        self.may_see_keys(&keys)?;
         Ok(pb::LeaseTimeToLiveResponse { header, id, ttl: time.remaining_seconds, granted_ttl: time.granted_seconds, keys })
     }
 
