@@ -1,6 +1,6 @@
 //! The node's health, shared with the node status reporter and pod admission.
 //!
-//! Each part has one writer: the eviction manager for pressure, the shutdown manager for its flag. Cheap to clone.
+//! Each field has one writer: for example, only the eviction manager sets `pressures`. Cheap to clone.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,6 +1,6 @@
 //! Caches a custom object's conversions to other versions, made by a conversion webhook or by the schema alone.
 //!
-//! In: a version, and the future that converts to it. Out: the object in that version. A result is cached as long as the object
+//! Takes a target version and a conversion future, and returns the converted object. A result is cached as long as the object
 //! and the CRD's versions are unchanged, so lists and watches convert once per change and need no webhook for unchanged objects.
 //! Concurrent callers share one conversion; failures are not cached.
 

@@ -42,7 +42,7 @@ impl Stored {
         Ok(Self { state, version: version(&object) })
     }
 
-    /// Stores `state`. If another writer has changed the ConfigMap, reloads it and returns false. After an error, the write may
+    /// Stores `state`. On a conflict, reloads the ConfigMap and returns whether it equals `state`. After an error, the write may
     /// or may not have taken effect, and the call is safe to retry.
     pub async fn save(&mut self, client: &Client, state: &State) -> Result<bool> {
         if *state == self.state {

@@ -82,7 +82,7 @@ impl Worker {
     }
 
     async fn write_limits(&self, pod: &Pod, containers: &[(String, String)], sandbox: &str) -> Result<(), RuntimeError> {
-        // The pod's cgroup limit must not be below a container's, so it grows before the containers and shrinks after them.
+        // Update the pod's cgroup first. If that fails, as it can below a container's limit, retry after the containers.
         let grown = self.raise_pod_limits(pod, sandbox).await;
         let mut done = Ok(());
         for (id, name) in containers {

@@ -15,7 +15,7 @@ use rand::rngs::StdRng;
 use crate::check::historical_reads::{HistoricalRead, Past};
 use crate::trace::Trace;
 
-/// Maximum age of a historical read, in revisions.
+/// Exclusive upper bound on the age of a historical read, in revisions.
 const BACK_MAX: i64 = 40;
 /// Maximum number of revisions that a compaction keeps. Small enough to sometimes overtake a reader or a watch.
 const KEPT_MAX: i64 = 30;

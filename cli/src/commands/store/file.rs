@@ -37,7 +37,7 @@ const GROUPS: [(&str, &[(&str, &str)]); 3] = [
     ),
 ];
 
-/// Returns the flag names and values in file order.
+/// Returns the flag names and values, sorted by key.
 pub fn read(text: &str) -> Result<Vec<(String, String)>, String> {
     let value: Value = serde_norway::from_str(text).map_err(|error| format!("error parsing the configuration file: {error}"))?;
     let Some(map) = value.as_object() else {

@@ -28,7 +28,7 @@ pub fn merged(mut settings: Value, more: Value) -> Value {
     settings
 }
 
-/// The names and addresses under which the host reaches the API.
+/// Extra SANs of the API server's certificate, for access from the host.
 pub fn extra_sans(spec: &ClusterSpec) -> Vec<String> {
     let addresses = [LINK_ADDRESS.to_string(), spec.api_endpoint().ip().to_string()];
     addresses.into_iter().chain(spec.settings.cert_sans.iter().cloned()).collect()
