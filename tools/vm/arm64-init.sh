@@ -4,6 +4,10 @@
 set -e
 export PATH=/usr/sbin:/usr/bin:/sbin:/bin HOME=/root
 
+# The shell starts most of its applets through /proc/self/exe.
+/bin/busybox mkdir -p /proc
+/bin/busybox mount -t proc proc /proc
+
 # Containers cannot pivot away from the initial root file system.
 if [ ! -e /switched ]; then
   mkdir /new
@@ -12,8 +16,7 @@ if [ ! -e /switched ]; then
   touch /new/switched
   exec switch_root /new /init
 fi
-mkdir -p /proc /sys /dev /run /tmp /root /var/lib /var/log /image/bin
-mount -t proc proc /proc
+mkdir -p /sys /dev /run /tmp /root /var/lib /var/log /image/bin
 mount -t sysfs sysfs /sys
 mount -t cgroup2 cgroup2 /sys/fs/cgroup
 mount -t devtmpfs dev /dev
