@@ -17,6 +17,11 @@ clean_up() {
 }
 trap clean_up EXIT
 
+# Cargo assumes that its git checkouts never change, so in a reused target directory it would link the crates of an earlier commit.
+if [ -d "${CARGO_TARGET_DIR:-}" ]; then
+  find "$CARGO_TARGET_DIR" -regextype posix-extended -regex '.*/\.fingerprint/(kontiki|base2histogram)-[^/]*' -prune -exec rm -r {} +
+fi
+
 # A user has no prebuilt shim, so build.rs must build it.
 unset KONTIKI_SHIM
 cd "$work"
