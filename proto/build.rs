@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 use prost::Message;
 
 /// Directories with `.proto` files. Import paths are relative to the crate root.
-const FOLDERS: [&str; 6] = ["csi", "etcd", "externaljwt", "kms", "kontiki", "kubelet"];
+const PROTO_DIRECTORIES: [&str; 6] = ["csi", "etcd", "externaljwt", "kms", "kontiki", "kubelet"];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut files = Vec::new();
-    for folder in FOLDERS {
+    for folder in PROTO_DIRECTORIES {
         println!("cargo:rerun-if-changed={folder}");
         collect(Path::new(folder), &mut files)?;
     }

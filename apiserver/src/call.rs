@@ -22,7 +22,7 @@ pub struct Call {
     /// The size-limited body; empty until the request is authorized.
     pub body: Bytes,
     /// The unread body. Proxied requests stream it to their backend.
-    pub coming: Mutex<Option<Incoming>>,
+    pub unread_body: Mutex<Option<Incoming>>,
     /// The pending HTTP upgrade, for a request that takes over the connection.
     pub upgrade: Mutex<Option<hyper::upgrade::OnUpgrade>>,
     /// The client's address.
@@ -47,7 +47,7 @@ impl Call {
             info,
             headers: head.headers,
             body: Bytes::new(),
-            coming: Mutex::default(),
+            unread_body: Mutex::default(),
             upgrade,
             peer,
             entry: None,
@@ -77,7 +77,7 @@ impl Call {
     /// Records the response's Status in the audit event.
     pub fn record_status(&self, status: &Status) {
         if let Some(entry) = &self.entry {
-            entry.told(status);
+            entry.record_status(status);
         }
     }
 

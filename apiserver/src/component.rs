@@ -41,12 +41,14 @@ impl Component {
     ) -> Response<Body> {
         match info.path.as_str() {
             "/healthz" | "/livez" | "/readyz" => response::text(StatusCode::OK, "ok"),
-            "/metrics" => self.page(server, user, info, headers).await.unwrap_or_else(|status| response::status(&status)),
+            "/metrics" => {
+                self.metrics_response(server, user, info, headers).await.unwrap_or_else(|status| response::status(&status))
+            }
             _ => response::text(StatusCode::NOT_FOUND, "404 page not found\n"),
         }
     }
 
-    async fn page(
+    async fn metrics_response(
         &self,
         server: &ApiServer,
         user: &UserInfo,
@@ -56,7 +58,7 @@ impl Component {
         let wanted = Attributes::of_path(&info.verb, &info.path);
         match Impersonation::of(headers)? {
             Some(other) => {
-                let way = server.open_way(user, &other, &wanted).await?;
+                let way = server.authorize_impersonation(user, &other, &wanted).await?;
                 server.access.authorize(&way.user, &wanted).await?;
             }
             None => server.access.authorize(user, &wanted).await?,

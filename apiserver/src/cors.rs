@@ -8,7 +8,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, header};
 use regex::Regex;
 
 /// Response headers for every allowed origin.
-const TOLD: [(HeaderName, &str); 4] = [
+const CORS_HEADERS: [(HeaderName, &str); 4] = [
     (header::ACCESS_CONTROL_ALLOW_METHODS, "POST, GET, OPTIONS, PUT, DELETE, PATCH"),
     (
         header::ACCESS_CONTROL_ALLOW_HEADERS,
@@ -57,5 +57,5 @@ impl Origins {
 /// Adds the CORS headers that let `origin` read the response.
 pub(crate) fn allow(answer: &mut HeaderMap, origin: HeaderValue) {
     answer.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
-    answer.extend(TOLD.map(|(name, value)| (name, HeaderValue::from_static(value))));
+    answer.extend(CORS_HEADERS.map(|(name, value)| (name, HeaderValue::from_static(value))));
 }

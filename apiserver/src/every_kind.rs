@@ -110,16 +110,16 @@ fn name(resource: &Resource) -> &'static str {
     }
 }
 
-struct Life<'a> {
+struct LifecycleCheck<'a> {
     handle: &'a Handle,
     resource: &'static Resource,
     /// Failed expectations, collected so that one run reports all of them.
     problems: RefCell<Vec<String>>,
 }
 
-impl Life<'_> {
-    fn of<'a>(handle: &'a Handle, key: &ResourceKey) -> Life<'a> {
-        Life { handle, resource: registry::of(key).unwrap(), problems: RefCell::default() }
+impl LifecycleCheck<'_> {
+    fn of<'a>(handle: &'a Handle, key: &ResourceKey) -> LifecycleCheck<'a> {
+        LifecycleCheck { handle, resource: registry::of(key).unwrap(), problems: RefCell::default() }
     }
 
     fn expect(&self, good: bool, what: impl FnOnce() -> String) {
@@ -189,7 +189,7 @@ impl Life<'_> {
 #[tokio::test]
 async fn every_kind_supports_create_read_update_and_delete() {
     let handle = server().await;
-    let accounts = Life::of(&handle, &resources::SERVICE_ACCOUNTS);
+    let accounts = LifecycleCheck::of(&handle, &resources::SERVICE_ACCOUNTS);
     let default = json!({ "metadata": { "name": "default" } });
     accounts.ask(Method::POST, "/api/v1/namespaces/default/serviceaccounts", &default, StatusCode::CREATED).await;
     let mut problems = accounts.problems.into_inner();
@@ -197,7 +197,7 @@ async fn every_kind_supports_create_read_update_and_delete() {
     let changed = [resources::CUSTOM_RESOURCE_DEFINITIONS, resources::VALIDATING_ADMISSION_POLICIES];
     let own = |resource: &&Resource| resource.is_stored() && !changed.contains(&resource.key);
     for resource in registry::all().iter().filter(own) {
-        let life = Life::of(&handle, &resource.key);
+        let life = LifecycleCheck::of(&handle, &resource.key);
         life.live().await;
         problems.extend(life.problems.into_inner());
     }
@@ -207,7 +207,7 @@ async fn every_kind_supports_create_read_update_and_delete() {
 #[tokio::test]
 async fn core_and_events_api_serve_the_same_event() {
     let handle = server().await;
-    let life = Life::of(&handle, &resources::EVENTS_V1);
+    let life = LifecycleCheck::of(&handle, &resources::EVENTS_V1);
     let mut event = body(life.resource);
     event["metadata"] = json!({ "name": "e" });
     life.ask(Method::POST, "/apis/events.k8s.io/v1/namespaces/default/events", &event, StatusCode::CREATED).await;

@@ -30,13 +30,13 @@ use crate::{
 
 const REFUSED: &str = "Cannot evict pod as it would violate the pod's disruption budget.";
 /// The `DeleteOptions` field for unsafe deletion, which evictions must not set.
-const UNSAFELY: &str = "ignoreStoreReadErrorWithClusterBreakingPotential";
+const UNSAFE_DELETE_OPTION: &str = "ignoreStoreReadErrorWithClusterBreakingPotential";
 /// Maximum entries in a budget's `status.disruptedPods`: evictions that the disruption controller has not observed yet.
 const DISRUPTED_MAX: usize = 2000;
 /// Maximum eviction attempts for a pod that is modified concurrently.
 const ATTEMPTS_MAX: u32 = 20;
 /// Maximum attempts to decrement a budget on conflict, and the delay between them.
-const CHARGES: (u32, Duration) = (3, Duration::from_millis(500));
+const BUDGET_RETRY: (u32, Duration) = (3, Duration::from_millis(500));
 /// `Retry-After` value when a budget's status is out of date.
 const PROCESSING_SECONDS: u32 = 10;
 
@@ -54,9 +54,9 @@ pub async fn evict(server: &ApiServer, call: &Call, pods: &'static Resource) -> 
         return Err(Status::bad_request("name in URL does not match name in Eviction object"));
     }
     check_namespace(&mut eviction, pods, &call.info.namespace)?;
-    if eviction["deleteOptions"][UNSAFELY] == true {
+    if eviction["deleteOptions"][UNSAFE_DELETE_OPTION] == true {
         let detail = "can not be set for pod eviction, try after removing the option";
-        let error = FieldError::invalid(format!("deleteOptions.{UNSAFELY}"), &json!(true), detail);
+        let error = FieldError::invalid(format!("deleteOptions.{UNSAFE_DELETE_OPTION}"), &json!(true), detail);
         return Err(Status::invalid("policy", "Eviction", name, &[error]));
     }
     // A dry run requested in `deleteOptions` must not decrement the budget or mark the pod either.
@@ -132,10 +132,10 @@ fn needs_no_budget(pod: &Value) -> bool {
 /// Decrements the pod's budget, retrying on conflict: a drain evicts all of a node's pods concurrently and treats 409 as a
 /// failure.
 async fn charge(server: &ApiServer, request: &Request<'_>, pod: &Value) -> Result<Charge, Status> {
-    for _ in 1..CHARGES.0 {
+    for _ in 1..BUDGET_RETRY.0 {
         match try_to_charge(server, request, pod).await {
             Err(status) if status.code == StatusCode::CONFLICT.as_u16() => {
-                tokio::time::sleep(CHARGES.1.mul_f64(rand::random_range(0.5..1.1))).await;
+                tokio::time::sleep(BUDGET_RETRY.1.mul_f64(rand::random_range(0.5..1.1))).await;
             }
             done => return done,
         }

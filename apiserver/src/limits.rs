@@ -18,14 +18,14 @@ pub const WATCH_BATCH: usize = 256;
 pub const WATCH_QUEUE: usize = 4;
 /// Buffered watch events are flushed once they reach this size. It leaves headroom for the event that crosses the threshold, so
 /// most chunks fit in one HTTP/2 frame.
-pub const WATCH_PIECE_BYTES: usize = 12 * 1024;
+pub const WATCH_CHUNK_BYTES: usize = 12 * 1024;
 /// Maximum number of open watches across all clients. A node that runs 30 pods in 30 namespaces opens about 40.
 pub const WATCHES_MAX: usize = 300_000;
 /// Maximum number of open watches per user. A controller manager opens a few hundred.
 pub const WATCHES_OF_USER_MAX: usize = 5_000;
 /// How long the store member may be without a leader before the API server ends its watches: three election timeouts.
 pub const CUT_OFF_AFTER: Duration = Duration::from_millis(1800);
-/// Batching delay added per watcher of the same objects. See [`watch_rest`].
+/// Batching delay added per watcher of the same objects. See [`watch_batch_delay`].
 const WATCH_REST_EACH: Duration = Duration::from_micros(100);
 /// Maximum batching delay.
 const WATCH_REST_MAX: Duration = Duration::from_millis(250);
@@ -40,7 +40,7 @@ pub const WATCH_LIFE: Duration = Duration::from_secs(1800);
 /// a connection write, so many watchers of a busy collection would otherwise starve writers of CPU. The first event after an idle
 /// period is sent immediately.
 #[must_use]
-pub fn watch_rest(company: usize) -> Duration {
+pub fn watch_batch_delay(company: usize) -> Duration {
     let rest = WATCH_REST_EACH.saturating_mul(u32::try_from(company).unwrap_or(u32::MAX)).min(WATCH_REST_MAX);
     if rest < WATCH_REST_MIN { Duration::ZERO } else { rest }
 }
@@ -82,7 +82,7 @@ mod tests {
     #[test]
     fn batching_delay_grows_with_watcher_count() {
         for (company, milliseconds) in [(0, 0), (1, 0), (19, 0), (20, 2), (200, 20), (1000, 100), (usize::MAX, 250)] {
-            assert_eq!(watch_rest(company), Duration::from_millis(milliseconds), "{company}");
+            assert_eq!(watch_batch_delay(company), Duration::from_millis(milliseconds), "{company}");
         }
     }
 

@@ -17,7 +17,7 @@ use crate::{
 
 const JSON: &str = "application/json";
 /// How long clients may cache a document requested by hash.
-const KEPT: SignedDuration = SignedDuration::from_hours(365 * 24);
+const CACHE_LIFETIME: SignedDuration = SignedDuration::from_hours(365 * 24);
 
 /// The media types in `Accept`, without parameters.
 fn accepted(call: &Call) -> impl Iterator<Item = &str> {
@@ -82,7 +82,7 @@ pub async fn answer(server: &ApiServer, call: &Call, rest: &[&str]) -> Result<Re
         }
         _ => return Err(Status::no_such_path()),
     };
-    keep_what_is_named(call, &mut answer);
+    set_cache_headers(call, &mut answer);
     Ok(answer)
 }
 
@@ -116,13 +116,13 @@ async fn index(server: &ApiServer, served: &Served) -> Result<Value, Status> {
 }
 
 /// Marks the response as immutable and cacheable if its URL contains the document's hash, as URLs from the index do.
-fn keep_what_is_named(call: &Call, answer: &mut Response<Body>) {
+fn set_cache_headers(call: &Call, answer: &mut Response<Body>) {
     let tag = format!("\"{}\"", call.info.parameter("hash"));
     if answer.headers().get(header::ETAG).is_none_or(|known| *known != tag.as_str()) {
         return;
     }
     answer.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("public, immutable"));
-    let expires = Timestamp::now().checked_add(KEPT).map(|time| time.strftime("%a, %d %b %Y %H:%M:%S UTC").to_string());
+    let expires = Timestamp::now().checked_add(CACHE_LIFETIME).map(|time| time.strftime("%a, %d %b %Y %H:%M:%S UTC").to_string());
     if let Some(expires) = expires.ok().and_then(|text| HeaderValue::try_from(text).ok()) {
         answer.headers_mut().insert(header::EXPIRES, expires);
     }

@@ -15,7 +15,7 @@ use crate::{
 /// Larger responses are never pretty-printed, even on request.
 const BYTES_MAX: u64 = 16 << 20;
 /// User-Agent prefixes that get pretty-printed output by default.
-const SHOWING: [&str; 3] = ["curl", "Wget", "Mozilla/5.0"];
+const PRETTY_USER_AGENTS: [&str; 3] = ["curl", "Wget", "Mozilla/5.0"];
 
 /// Whether the response should be pretty-printed.
 #[must_use]
@@ -23,7 +23,7 @@ pub fn is_wanted(info: &RequestInfo, headers: &HeaderMap) -> bool {
     match info.parameter("pretty") {
         "" => {
             let agent = headers.get(header::USER_AGENT).and_then(|value| value.to_str().ok()).unwrap_or_default();
-            SHOWING.iter().any(|program| agent.starts_with(program))
+            PRETTY_USER_AGENTS.iter().any(|program| agent.starts_with(program))
         }
         asked => matches!(asked, "1" | "t" | "T" | "true" | "TRUE" | "True"),
     }

@@ -31,13 +31,13 @@ async fn member(folder: &tempfile::TempDir) -> Store {
 }
 
 /// A TCP forwarder that provides one endpoint of the store.
-struct Way {
+struct Forwarder {
     address: SocketAddr,
     store: String,
     open: Option<tokio::task::JoinHandle<()>>,
 }
 
-impl Way {
+impl Forwarder {
     async fn new(store: &Store) -> Self {
         let Address::Port(store) = store.client_address().clone() else { panic!("no port") };
         let address = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
@@ -78,7 +78,7 @@ fn version(object: &Value) -> i64 {
 async fn server_with_remote_store_survives_endpoint_failure() {
     let folder = tempfile::tempdir().unwrap();
     let store = member(&folder).await;
-    let mut ways = [Way::new(&store).await, Way::new(&store).await];
+    let mut ways = [Forwarder::new(&store).await, Forwarder::new(&store).await];
     let urls = ways.each_ref().map(|way| format!("http://{}", way.address));
     let remote = Remote::new(&urls, &ClientFiles::default()).unwrap();
     let handle = testing::server_of(Options { kv: Arc::new(remote), ..testing::options() }).await;

@@ -28,7 +28,7 @@ pub type BodyError = Box<dyn std::error::Error + Send + Sync>;
 pub type Body = UnsyncBoxBody<Bytes, BodyError>;
 
 /// Chunks are coalesced up to this size, the default HTTP/2 frame size. An extra frame costs more than the copy.
-const TOGETHER_BYTES: usize = 16 * 1024;
+const COALESCE_BYTES: usize = 16 * 1024;
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
 /// A fully buffered body.
@@ -48,7 +48,7 @@ pub fn leave_out_contents(answer: &mut Response<Body>) {
 /// A streamed body. Chunks that are ready at the same time are coalesced.
 pub fn stream(pieces: impl Stream<Item = Bytes> + Send + Unpin + 'static) -> Body {
     use futures::StreamExt;
-    let together = Together { pieces: pieces.fuse(), next: None };
+    let together = Coalesce { pieces: pieces.fuse(), next: None };
     StreamBody::new(together.map(|piece| Ok(Frame::data(piece)))).boxed_unsync()
 }
 
@@ -87,13 +87,13 @@ impl<F: Future<Output = ()>> Stream for Made<F> {
 }
 
 /// Coalesces small chunks that are already available.
-struct Together<S> {
+struct Coalesce<S> {
     pieces: futures::stream::Fuse<S>,
     /// The chunk that did not fit in the previous frame.
     next: Option<Bytes>,
 }
 
-impl<S: Stream<Item = Bytes> + Unpin> Stream for Together<S> {
+impl<S: Stream<Item = Bytes> + Unpin> Stream for Coalesce<S> {
     type Item = Bytes;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Bytes>> {
@@ -109,26 +109,26 @@ impl<S: Stream<Item = Bytes> + Unpin> Stream for Together<S> {
             // The waker is registered; the next chunk starts a new frame.
             Poll::Pending => None,
         });
-        let (piece, left) = together(first, more);
+        let (piece, left) = coalesce(first, more);
         self.next = left;
         Poll::Ready(Some(piece))
     }
 }
 
 /// Joins `first` with as many following chunks as fit. Also returns the first chunk that did not fit.
-fn together(first: Bytes, mut more: impl Iterator<Item = Bytes>) -> (Bytes, Option<Bytes>) {
-    if first.len() >= TOGETHER_BYTES {
+fn coalesce(first: Bytes, mut more: impl Iterator<Item = Bytes>) -> (Bytes, Option<Bytes>) {
+    if first.len() >= COALESCE_BYTES {
         return (first, None);
     }
     let Some(second) = more.next() else { return (first, None) };
-    if first.len() + second.len() > TOGETHER_BYTES {
+    if first.len() + second.len() > COALESCE_BYTES {
         return (first, Some(second));
     }
-    let mut all = BytesMut::with_capacity(TOGETHER_BYTES);
+    let mut all = BytesMut::with_capacity(COALESCE_BYTES);
     all.extend_from_slice(&first);
     all.extend_from_slice(&second);
     for piece in more {
-        if all.len() + piece.len() > TOGETHER_BYTES {
+        if all.len() + piece.len() > COALESCE_BYTES {
             return (all.freeze(), Some(piece));
         }
         all.extend_from_slice(&piece);
@@ -170,7 +170,7 @@ impl http_body::Body for Pieces {
 
     fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
         let Some(first) = self.next() else { return Poll::Ready(None) };
-        let (piece, left) = together(first, &mut *self);
+        let (piece, left) = coalesce(first, &mut *self);
         self.left = left;
         Poll::Ready(Some(Ok(Frame::data(piece))))
     }
@@ -254,8 +254,8 @@ mod tests {
 
     #[tokio::test]
     async fn small_chunks_are_coalesced_without_loss() {
-        let sent = [10, 20, TOGETHER_BYTES - 30, 1, 3 * TOGETHER_BYTES, 5, TOGETHER_BYTES, 7];
-        let received = [TOGETHER_BYTES, 1, 3 * TOGETHER_BYTES, 5, TOGETHER_BYTES, 7];
+        let sent = [10, 20, COALESCE_BYTES - 30, 1, 3 * COALESCE_BYTES, 5, COALESCE_BYTES, 7];
+        let received = [COALESCE_BYTES, 1, 3 * COALESCE_BYTES, 5, COALESCE_BYTES, 7];
         let whole = of_pieces(StatusCode::OK, JSON, sent.map(piece).to_vec()).into_body();
         assert_eq!(whole.size_hint().exact().unwrap(), sent.iter().sum::<usize>() as u64);
         assert_eq!(lengths(whole).await, received);

@@ -8,9 +8,9 @@ use http::{HeaderMap, HeaderValue, header};
 use parking_lot::Mutex;
 
 /// Total length of all warnings, in characters, above which they are truncated.
-const LETTERS_MAX: usize = 4096;
+const TOTAL_CHARS_MAX: usize = 4096;
 /// Length of a truncated warning, in characters.
-const BEGINNING_LETTERS: usize = 256;
+const TRUNCATED_CHARS: usize = 256;
 
 /// The warnings of one request.
 #[derive(Debug, Default)]
@@ -29,9 +29,9 @@ impl Warnings {
         let text = text.into();
         let mut known = self.0.lock();
         // Past the limit, a warning would not be sent even truncated. Control characters are invalid in a header.
-        let is_told = known.letters <= LETTERS_MAX && !text.is_empty() && !text.contains(char::is_control);
+        let is_told = known.letters <= TOTAL_CHARS_MAX && !text.is_empty() && !text.contains(char::is_control);
         if is_told && !known.texts.contains(&text) {
-            known.letters += letters(beginning(&text));
+            known.letters += char_count(beginning(&text));
             known.texts.push(text);
         }
     }
@@ -62,32 +62,32 @@ pub fn write(headers: &mut HeaderMap, texts: &[&str]) {
     }
 }
 
-fn letters(text: &str) -> usize {
+fn char_count(text: &str) -> usize {
     text.chars().count()
 }
 
 fn beginning(text: &str) -> &str {
-    text.char_indices().nth(BEGINNING_LETTERS).map_or(text, |(end, _)| &text[..end])
+    text.char_indices().nth(TRUNCATED_CHARS).map_or(text, |(end, _)| &text[..end])
 }
 
 /// Returns the warnings unchanged if their total length is within the limit. Otherwise truncates every warning. Warnings after
 /// the first one to exceed the limit are dropped once the truncated total also reaches the limit.
 fn bounded(texts: &[String]) -> Vec<&str> {
     let sums = texts.iter().scan(0, |sum, text| {
-        *sum += letters(text);
+        *sum += char_count(text);
         Some(*sum)
     });
-    let Some(last) = sums.into_iter().position(|sum| sum > LETTERS_MAX) else {
+    let Some(last) = sums.into_iter().position(|sum| sum > TOTAL_CHARS_MAX) else {
         return texts.iter().map(String::as_str).collect();
     };
     let mut told = 0;
     let mut shortened = Vec::new();
     for (index, text) in texts.iter().enumerate() {
-        if index > last && told >= LETTERS_MAX {
+        if index > last && told >= TOTAL_CHARS_MAX {
             break;
         }
         let text = beginning(text);
-        told += letters(text);
+        told += char_count(text);
         shortened.push(text);
     }
     shortened
@@ -114,9 +114,9 @@ mod tests {
     fn many_long_warnings_are_truncated() {
         let long = |number: usize| format!("{number:03}{}", "é".repeat(997));
         let full = told((0..4).map(long));
-        assert!(full.len() == 4 && full.iter().all(|text| letters(text) > 1000));
+        assert!(full.len() == 4 && full.iter().all(|text| char_count(text) > 1000));
         let cut = told((0..100).map(long));
         assert_eq!(cut.len(), 16);
-        assert!(cut.iter().all(|text| letters(text) == BEGINNING_LETTERS + "299 - \"\"".len()), "{cut:?}");
+        assert!(cut.iter().all(|text| char_count(text) == TRUNCATED_CHARS + "299 - \"\"".len()), "{cut:?}");
     }
 }

@@ -35,9 +35,9 @@ pub const RESOURCE: &str = "vendor.example/zeroes";
 /// Name of the DRA driver.
 pub const DRIVER: &str = "devices.vendor.example";
 /// Path of the CDI spec.
-const DESCRIPTION: &str = "/var/run/cdi/vendor.example.json";
+const CDI_SPEC_PATH: &str = "/var/run/cdi/vendor.example.json";
 /// The CDI spec, with the edits applied to a container that claims the device.
-const DESCRIBED: &str = r#"{"cdiVersion": "0.6.0", "kind": "vendor.example/thing", "devices": [
+const CDI_SPEC: &str = r#"{"cdiVersion": "0.6.0", "kind": "vendor.example/thing", "devices": [
   {"name": "one", "containerEdits": {"env": ["CLAIMED=one"], "deviceNodes": [{"path": "/dev/claimed", "hostPath": "/dev/zero"}]}}
 ]}"#;
 
@@ -61,7 +61,7 @@ impl Vendor {
     pub fn start(cluster: &Records, node: &str) -> Result<Self> {
         let kubelet = cluster.node(node).join("agent/kubelet");
         let mounts = format!("--mount=/proc/{}/ns/mnt", init(cluster, node)?);
-        in_node(&mounts, &format!("mkdir -p $(dirname {DESCRIPTION}) && cat > {DESCRIPTION}"), DESCRIBED)?;
+        in_node(&mounts, &format!("mkdir -p $(dirname {CDI_SPEC_PATH}) && cat > {CDI_SPEC_PATH}"), CDI_SPEC)?;
         let (calls, mut sockets) = (Calls::default(), Sockets::new()?);
         let driver = Server::builder().add_service(DraPluginServer::new(Driver(Arc::clone(&calls))));
         let introduced = driver.add_service(Introduction::server("DRAPlugin", DRIVER, "v1.DRAPlugin"));
@@ -93,7 +93,7 @@ impl Vendor {
 impl Drop for Vendor {
     fn drop(&mut self) {
         // The node may already be gone.
-        let _ = in_node(&self.mounts, &format!("rm -f {DESCRIPTION}"), "");
+        let _ = in_node(&self.mounts, &format!("rm -f {CDI_SPEC_PATH}"), "");
     }
 }
 

@@ -15,12 +15,12 @@ fn root() -> PathBuf {
 }
 
 /// Suffixes of the backup and reject files that `patch` leaves behind.
-const LEFT_BEHIND: [&str; 2] = [".orig", ".rej"];
+const PATCH_ARTIFACT_SUFFIXES: [&str; 2] = [".orig", ".rej"];
 
 fn walk(folder: &Path, found: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(folder).unwrap().flatten() {
         let (path, name) = (entry.path(), entry.file_name());
-        let is_left = LEFT_BEHIND.iter().any(|end| name.to_string_lossy().ends_with(end));
+        let is_left = PATCH_ARTIFACT_SUFFIXES.iter().any(|end| name.to_string_lossy().ends_with(end));
         assert!(!is_left, "{} was left behind", path.display());
         if path.is_dir() && name != "target" && name != ".git" && name != "node_modules" {
             walk(&path, found);
@@ -38,7 +38,7 @@ fn sources() -> Vec<(String, String)> {
 }
 
 /// The workspace crates that each crate may depend on.
-const ARROWS: [(&str, &[&str]); 23] = [
+const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 23] = [
     ("proto", &[]),
     ("lib/metrics", &[]),
     ("lib/cel", &[]),
@@ -82,7 +82,7 @@ const ARROWS: [(&str, &[&str]); 23] = [
 
 #[test]
 fn crates_depend_only_on_allowed_crates() {
-    for (name, allowed) in ARROWS {
+    for (name, allowed) in ALLOWED_DEPENDENCIES {
         let manifest = fs::read_to_string(root().join(name).join("Cargo.toml")).unwrap();
         for line in manifest.lines() {
             let Some(other) = line.strip_prefix("kontiki-").and_then(|rest| rest.split('.').next()) else { continue };

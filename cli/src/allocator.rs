@@ -19,7 +19,7 @@ use libmimalloc_sys::{
 static HEAP: Heap = Heap;
 
 /// The minimum alignment of every mimalloc block. Explicitly aligned allocation is slower, and rarely needed.
-const ALIGNED_ANYWAY: usize = size_of::<usize>();
+const MIN_ALIGNMENT: usize = size_of::<usize>();
 
 struct Heap;
 
@@ -28,7 +28,7 @@ unsafe impl GlobalAlloc for Heap {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         let (size, align) = (layout.size(), layout.align());
         // SAFETY: a layout's alignment is a power of two.
-        unsafe { if align <= ALIGNED_ANYWAY { mi_malloc(size) } else { mi_malloc_aligned(size, align) } }.cast()
+        unsafe { if align <= MIN_ALIGNMENT { mi_malloc(size) } else { mi_malloc_aligned(size, align) } }.cast()
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
@@ -39,7 +39,7 @@ unsafe impl GlobalAlloc for Heap {
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         let (block, align) = (block.cast(), layout.align());
         // SAFETY: a layout's alignment is a power of two, and the caller guarantees that this allocator returned the block.
-        unsafe { if align <= ALIGNED_ANYWAY { mi_realloc(block, size) } else { mi_realloc_aligned(block, size, align) } }.cast()
+        unsafe { if align <= MIN_ALIGNMENT { mi_realloc(block, size) } else { mi_realloc_aligned(block, size, align) } }.cast()
     }
 
     unsafe fn dealloc(&self, block: *mut u8, _: Layout) {

@@ -10,15 +10,15 @@ use std::{fs, path::Path, thread, time::Duration};
 use nix::libc::{MADV_DONTNEED, madvise};
 
 /// The initial delay, by which most startup code has run, and the interval between later releases.
-const PAUSES: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
+const RELEASE_DELAYS: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
 
 /// Starts a thread that releases code pages until the process exits. Intended for long-running processes.
 pub fn release_periodically() {
     let work = || {
-        thread::sleep(PAUSES.0);
+        thread::sleep(RELEASE_DELAYS.0);
         loop {
             release();
-            thread::sleep(PAUSES.1);
+            thread::sleep(RELEASE_DELAYS.1);
         }
     };
     // A failure to spawn the thread only increases memory usage.
@@ -27,14 +27,14 @@ pub fn release_periodically() {
 
 fn release() {
     let (Ok(program), Ok(maps)) = (fs::read_link("/proc/self/exe"), fs::read_to_string("/proc/self/maps")) else { return };
-    for (start, end) in code(&maps, &program) {
+    for (start, end) in code_ranges(&maps, &program) {
         // SAFETY: these are private, non-writable, file-backed pages, so the kernel reloads each with the same contents.
         let _ = unsafe { madvise(std::ptr::without_provenance_mut(start), end - start, MADV_DONTNEED) };
     }
 }
 
 /// Returns the address ranges of `program`'s executable, non-writable mappings, given the contents of `/proc/self/maps`.
-fn code(maps: &str, program: &Path) -> Vec<(usize, usize)> {
+fn code_ranges(maps: &str, program: &Path) -> Vec<(usize, usize)> {
     let place = |line: &str| {
         let mut fields = line.split_ascii_whitespace();
         let (start, end) = fields.next()?.split_once('-')?;
@@ -59,7 +59,7 @@ mod tests {
     fn only_the_programs_executable_mappings_are_selected() {
         let maps = "1000-3000 r--p 00000000 fe:00 7 /bin/k\n3000-9000 r-xp 00002000 fe:00 7 /bin/k\n\
             9000-a000 rw-p 00008000 fe:00 7 /bin/k\na000-b000 r-xp 00000000 fe:00 8 /lib/c\nb000-c000 r-xp 00000000 00:00 0\n";
-        assert_eq!(code(maps, Path::new("/bin/k")), [(0x3000, 0x9000)]);
+        assert_eq!(code_ranges(maps, Path::new("/bin/k")), [(0x3000, 0x9000)]);
     }
 
     #[test]

@@ -4,9 +4,9 @@ use kontiki_api::resources::ResourceKey;
 use kontiki_client::{DeleteOptions, Error, Patch, params::Preconditions};
 use serde_json::{Value, json};
 
-use crate::{context::BaseContext, model::Meta, run::gone};
+use crate::{context::BaseContext, model::Meta, run::ignore_not_found};
 
-fn is_nothing(value: &Value) -> bool {
+fn is_zero_value(value: &Value) -> bool {
     match value {
         Value::Null => true,
         Value::Bool(value) => !value,
@@ -29,7 +29,7 @@ fn differ(have: &Value, want: &Value) -> bool {
         (Value::Array(have), Value::Array(want)) => {
             have.len() != want.len() || have.iter().zip(want).any(|(have, want)| differ(have, want))
         }
-        (have, want) => have != want && !(is_nothing(have) && is_nothing(want)),
+        (have, want) => have != want && !(is_zero_value(have) && is_zero_value(want)),
     }
 }
 
@@ -55,7 +55,7 @@ pub async fn write_status(
     let written = context.client().patch(key, &meta.namespace, &meta.name, Some("status"), Patch::Merge(patch)).await;
     match written {
         Ok(object) => Ok(Some(object)),
-        Err(error) => gone(Err(error)).map(|()| None),
+        Err(error) => ignore_not_found(Err(error)).map(|()| None),
     }
 }
 

@@ -23,7 +23,7 @@ use crate::{
     model::{Meta, Pod, objects},
     pod_control::reference,
     resource_claim::{Allocated, ResourceClaim},
-    run::{self, Reconciled, gone},
+    run::{self, Reconciled, ignore_not_found},
 };
 
 context!(Context reads device_slices, resource_claims, pods);
@@ -136,7 +136,7 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
 }
 
 /// The earliest eviction time that a claim's devices impose on the pod with this UID.
-fn leaves(context: &Context, claim: &ResourceClaim, uid: &str, now: Timestamp) -> Option<Timestamp> {
+fn eviction_time(context: &Context, claim: &ResourceClaim, uid: &str, now: Timestamp) -> Option<Timestamp> {
     let is_user = claim.pods().any(|(_, user)| user == uid);
     if !is_user || claim.metadata.annotation(EXTENDED) == "true" {
         return None;
@@ -165,7 +165,7 @@ async fn reconcile(context: Arc<Context>, waiting: Waiting, key: ObjectKey) -> R
         );
     };
     let claims = pod.device_claims().filter_map(|claim| context.resource_claims.get(&claim.namespace, &claim.name));
-    let Some(due) = claims.filter_map(|claim| leaves(&context, &claim, &meta.uid, now)).min() else {
+    let Some(due) = claims.filter_map(|claim| eviction_time(&context, &claim, &meta.uid, now)).min() else {
         // Report a cancellation only if an eviction was scheduled.
         let was_to_go = waiting.lock().remove(&key);
         if was_to_go.is_some_and(|uid| uid == meta.uid) {
@@ -180,7 +180,7 @@ async fn reconcile(context: Arc<Context>, waiting: Waiting, key: ObjectKey) -> R
     tell("Marking for deletion");
     let message = "Device Taint manager: deleting due to NoExecute taint";
     disruption_target::mark(&context, &pod, "DeletionByDeviceTaintManager", message).await?;
-    gone(context.client().delete(PODS, &key.namespace, &key.name, &DeleteOptions::with_uid(&meta.uid)).await)?;
+    ignore_not_found(context.client().delete(PODS, &key.namespace, &key.name, &DeleteOptions::with_uid(&meta.uid)).await)?;
     waiting.lock().remove(&key);
     Ok(None)
 }

@@ -146,9 +146,9 @@ pub async fn find(client: &Client, group: &str, is: impl Fn(&ResourceKey) -> boo
     if group.is_empty() {
         return Ok(None);
     }
-    let Some(found) = there(get::<Group>(client, format!("/apis/{group}")).await)? else { return Ok(None) };
+    let Some(found) = ignore_not_found(get::<Group>(client, format!("/apis/{group}")).await)? else { return Ok(None) };
     for (group, version) in found.versions() {
-        let found = there(get::<Resources>(client, format!("/apis/{group}/{version}")).await)?;
+        let found = ignore_not_found(get::<Resources>(client, format!("/apis/{group}/{version}")).await)?;
         let mut keys = found.into_iter().flat_map(|found| kinds(&group, &version, found)).map(|served| served.key);
         if let Some(key) = keys.find(&is) {
             return Ok(Some(key));
@@ -183,7 +183,7 @@ fn kinds<'a>(group: &'a str, version: &'a str, found: Resources) -> impl Iterato
 }
 
 /// Maps NotFound to `None`.
-fn there<T>(answer: Result<T, Error>) -> Result<Option<T>, Error> {
+fn ignore_not_found<T>(answer: Result<T, Error>) -> Result<Option<T>, Error> {
     match answer {
         Err(error) if error.is_not_found() => Ok(None),
         answer => answer.map(Some),

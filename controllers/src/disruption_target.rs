@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     context::{BaseContext, context},
     model::{Condition, Pod},
-    run::{self, gone},
+    run::{self, ignore_not_found},
 };
 
 context!(Context reads pods);
@@ -78,7 +78,9 @@ async fn write(context: &BaseContext, pod: &Pod, condition: Option<(&str, &str, 
         status["phase"] = json!("Failed");
     }
     let patch = json!({ "metadata": { "uid": meta.uid, "resourceVersion": meta.resource_version }, "status": status });
-    gone(context.client().patch::<Value>(PODS, &meta.namespace, &meta.name, Some("status"), Patch::Merge(patch)).await.map(drop))
+    ignore_not_found(
+        context.client().patch::<Value>(PODS, &meta.namespace, &meta.name, Some("status"), Patch::Merge(patch)).await.map(drop),
+    )
 }
 
 #[cfg(test)]

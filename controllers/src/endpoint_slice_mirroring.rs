@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     context::context,
     endpoint_slice::{
-        Frame, MANAGED_BY, SERVICE_NAME, TRIGGERED,
+        MANAGED_BY, SERVICE_NAME, SliceTemplate, TRIGGERED,
         arrange::{self, Group},
         endpoint::address_type,
         of_owner, write,
@@ -38,7 +38,7 @@ fn list(value: &Value) -> impl Iterator<Item = &Value> {
 }
 
 /// Canonicalizes an IP address. IPv6 addresses have several spellings, and slices use only the canonical one.
-fn usual(address: &str) -> String {
+fn canonical_ip(address: &str) -> String {
     address.parse::<IpAddr>().map_or_else(|_| address.to_owned(), |parsed| parsed.to_canonical().to_string())
 }
 
@@ -117,7 +117,7 @@ pub fn mirror(endpoints: &Endpoints) -> Vec<Group> {
             })
             .collect();
         for (address, ready) in addresses.into_iter().take(ADDRESSES_MAX) {
-            let ip = usual(text(&address["ip"]));
+            let ip = canonical_ip(text(&address["ip"]));
             let family = address_type(&ip);
             let group = groups.entry((family.to_owned(), json!(ports).to_string())).or_insert_with(|| Group {
                 address_type: family.to_owned(),
@@ -163,8 +163,13 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         let arrangement = arrange::Arrangement { delete: existing, ..Default::default() };
         let meta = crate::model::Meta { namespace: key.namespace.clone(), ..Default::default() };
         let owner = Owner { key: ENDPOINTS, meta: &meta };
-        let frame =
-            Frame { owner, labels: Default::default(), annotations: Default::default(), is_mirror: true, changed: |_| {} };
+        let frame = SliceTemplate {
+            owner,
+            labels: Default::default(),
+            annotations: Default::default(),
+            is_mirror: true,
+            changed: |_| {},
+        };
         return write(&context, &context.endpoint_slices, &frame, arrangement).await.map(|()| None);
     };
     let meta = &endpoints.metadata;
@@ -173,7 +178,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     labels.insert(MANAGED_BY.to_owned(), MANAGER.to_owned());
     let mut annotations = meta.annotations.clone();
     annotations.remove(TRIGGERED);
-    let frame = Frame { owner: Owner { key: ENDPOINTS, meta }, labels, annotations, is_mirror: true, changed: |_| {} };
+    let frame = SliceTemplate { owner: Owner { key: ENDPOINTS, meta }, labels, annotations, is_mirror: true, changed: |_| {} };
     let skipped = skipped(endpoints);
     if skipped > 0 {
         let words = format!(

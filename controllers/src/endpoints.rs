@@ -20,7 +20,7 @@ use crate::{
     },
     model::{Labels, Meta, Pod, objects},
     pod_control::reference,
-    run::{self, Reconciled, gone, seen},
+    run::{self, Reconciled, ignore_not_found, wait_for_cache},
 };
 
 context!(Context reads endpoints, services, pods);
@@ -131,7 +131,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         // Endpoints are deleted with their Service, even if they are user-managed.
         let Some(have) = have else { return Ok(None) };
         let options = DeleteOptions::with_uid(&have.metadata.uid);
-        return gone(context.client().delete(ENDPOINTS, &key.namespace, &key.name, &options).await).map(|()| None);
+        return ignore_not_found(context.client().delete(ENDPOINTS, &key.namespace, &key.name, &options).await).map(|()| None);
     };
     if service.spec.selector.is_empty() || service.spec.r#type == "ExternalName" {
         return Ok(None);
@@ -178,7 +178,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
             let version = written.metadata.resource_version;
             let before = have.map(|have| have.metadata.resource_version.clone());
             let now = || context.endpoints.get(&key.namespace, &key.name).map(|now| now.metadata.resource_version.clone());
-            seen(|| now().is_some_and(|now| now == version || Some(now) != before)).await;
+            wait_for_cache(|| now().is_some_and(|now| now == version || Some(now) != before)).await;
             Ok(None)
         }
         Err(error) => {

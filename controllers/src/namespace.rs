@@ -21,13 +21,13 @@ use crate::{
     discovery::{self, Served},
     model::{Bare, Condition, Meta, conditions, objects},
     pagination,
-    run::{self, Reconciled, gone},
+    run::{self, Reconciled, ignore_not_found},
 };
 
 context!(Context reads namespaces);
 
 /// Minimum and maximum requeue delay for a namespace that is not empty yet.
-const AGAIN: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(8));
+const REQUEUE_DELAY: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(8));
 /// The finalizer that this controller removes.
 const FINALIZER: &str = "kubernetes";
 
@@ -159,13 +159,13 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     let written =
         write_status(&context, NAMESPACES, &namespace.metadata, &namespace.status, &json!({ "conditions": found })).await;
     if !is_empty {
-        return Ok(Some(again(namespace.metadata.deletion_timestamp, Timestamp::now())));
+        return Ok(Some(requeue_delay(namespace.metadata.deletion_timestamp, Timestamp::now())));
     }
     // Keep the resourceVersion, so that the update cannot restore a finalizer that another client has just removed.
     let mut object = written?.unwrap_or(object);
     let others: Vec<_> = namespace.spec.finalizers.iter().filter(|one| *one != FINALIZER).collect();
     object["spec"]["finalizers"] = json!(others);
-    gone(client.update_subresource::<Value>(NAMESPACES, "", name, "finalize", &object).await.map(drop)).map(|()| None)
+    ignore_not_found(client.update_subresource::<Value>(NAMESPACES, "", name, "finalize", &object).await.map(drop)).map(|()| None)
 }
 
 /// Deletes a namespace's pods and, once they are gone, all other content. Returns whether the namespace is confirmed empty, and
@@ -198,9 +198,9 @@ async fn empty_all(client: &Client, namespace: &str) -> (bool, Progress) {
 }
 
 /// The requeue delay. It grows with the time since deletion, because long-stuck content is unlikely to disappear soon.
-fn again(deleted: Option<Timestamp>, now: Timestamp) -> Duration {
+fn requeue_delay(deleted: Option<Timestamp>, now: Timestamp) -> Duration {
     let age = Duration::try_from(now.duration_since(deleted.unwrap_or(now))).unwrap_or_default();
-    (age / 10).clamp(AGAIN.0, AGAIN.1)
+    (age / 10).clamp(REQUEUE_DELAY.0, REQUEUE_DELAY.1)
 }
 
 /// Deletes all objects of a kind with `deletecollection`, or individually if that is unsupported. Counts the remaining objects.
@@ -248,7 +248,7 @@ mod tests {
     }
 
     /// Counts the requests to `path` while a namespace terminates, given an API group with these versions and resources.
-    async fn asked(versions: [(&'static str, &'static str, Value); 2], more: (&'static str, Value), path: &str) -> usize {
+    async fn request_count(versions: [(&'static str, &'static str, Value); 2], more: (&'static str, Value), path: &str) -> usize {
         let names = json!([{"version": versions[0].0}, {"version": versions[1].0}]);
         let group = json!({"name": "example.com", "preferredVersion": names[0], "versions": names});
         let resources = versions.map(|(_, path, resources)| (path, json!({"resources": resources})));
@@ -271,7 +271,7 @@ mod tests {
                 ("v1alpha1", "/apis/example.com/v1alpha1", json!([resource("new", &verbs), resource("old", &verbs)])),
             ];
             let path = format!("/apis/example.com/{path}");
-            assert_eq!(asked(versions, ("", Value::Null), &path).await > 0, is_enabled, "{path}");
+            assert_eq!(request_count(versions, ("", Value::Null), &path).await > 0, is_enabled, "{path}");
         }
     }
 
@@ -283,7 +283,7 @@ mod tests {
         ];
         let singles =
             ("/apis/example.com/v1/namespaces/n/singles", json!({"metadata": {}, "items": [{"metadata": {"name": "a"}}]}));
-        assert!(asked(versions, singles, "/apis/example.com/v1/namespaces/n/singles/a").await > 0);
+        assert!(request_count(versions, singles, "/apis/example.com/v1/namespaces/n/singles/a").await > 0);
     }
 
     /// The fake API server does not implement `deletecollection`, so the pod is never removed, which simulates slow termination.
@@ -337,7 +337,7 @@ mod tests {
     fn requeue_delay_grows_with_time_since_deletion() {
         let at = |second| Timestamp::from_second(second).unwrap_or_default();
         for (age, wanted) in [(0, 500), (4, 500), (20, 2000), (80, 8000), (100_000, 8000)] {
-            assert_eq!(again(Some(at(100)), at(100 + age)), Duration::from_millis(wanted), "after {age} s");
+            assert_eq!(requeue_delay(Some(at(100)), at(100 + age)), Duration::from_millis(wanted), "after {age} s");
         }
     }
 

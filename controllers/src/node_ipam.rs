@@ -25,7 +25,7 @@ use crate::{
 context!(Context reads nodes);
 
 /// Maximum difference between the node mask size and the prefix length of an IPv6 cluster CIDR, as in Kubernetes.
-const PARTS_BITS_MAX: u8 = 16;
+const SUBNET_BITS_MAX: u8 = 16;
 
 /// The cluster CIDR of one IP family, and its node mask size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,7 +38,7 @@ impl Network {
     /// Parses `address/prefix`. The node mask must fit the CIDR and leave at least four addresses per node.
     fn parse(cidr: &str, masks: Masks) -> Option<Self> {
         let whole = Cidr::parse(cidr)?;
-        let (mask, mask_max, bits_max) = if whole.is_v6() { (masks.v6, 126, PARTS_BITS_MAX) } else { (masks.v4, 30, 30) };
+        let (mask, mask_max, bits_max) = if whole.is_v6() { (masks.v6, 126, SUBNET_BITS_MAX) } else { (masks.v4, 30, 30) };
         let is_sound = whole.prefix() > 0 && whole.prefix() <= mask && mask <= mask_max;
         (is_sound && mask - whole.prefix() <= bits_max).then_some(Self { whole, mask })
     }
@@ -80,7 +80,7 @@ pub fn networks(cidrs: &str, masks: Masks) -> Result<Vec<Network>, String> {
         Network::parse(cidr.trim(), masks).ok_or_else(|| {
             format!(
                 "--cluster-cidr {cidr:?}: expected a CIDR such as 10.244.0.0/16 or fd00:10:244::/56 that fits the node mask size \
-                 (/{} for IPv4, /{} for IPv6), which may be at most {PARTS_BITS_MAX} bits longer than the CIDR's prefix",
+                 (/{} for IPv4, /{} for IPv6), which may be at most {SUBNET_BITS_MAX} bits longer than the CIDR's prefix",
                 masks.v4, masks.v6
             )
         })
@@ -95,7 +95,7 @@ pub fn networks(cidrs: &str, masks: Masks) -> Result<Vec<Network>, String> {
 
 /// Pod CIDRs that are reserved but not in the cache yet, by node. They stay reserved after a failed patch, because the API server
 /// may still have applied it.
-type Given = Mutex<HashMap<String, Vec<String>>>;
+type Reservations = Mutex<HashMap<String, Vec<String>>>;
 
 /// Starts the controller.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
@@ -106,13 +106,13 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
 
 async fn run(context: Arc<Context>, queue: Queue, cancel: CancellationToken) {
     let networks: Arc<[Network]> = context.options.pod_networks.as_slice().into();
-    let given: Arc<Given> = Arc::default();
+    let given: Arc<Reservations> = Arc::default();
     let reconcile = move |key| reconcile(Arc::clone(&context), Arc::clone(&networks), Arc::clone(&given), key);
     run::run(queue, "node_ipam", cancel, reconcile).await;
 }
 
 /// Returns the pod CIDRs reserved for a node, reserving free ones if it has none.
-fn offer(context: &Context, networks: &[Network], given: &Given, node: &str) -> Option<Vec<String>> {
+fn reserve(context: &Context, networks: &[Network], given: &Reservations, node: &str) -> Option<Vec<String>> {
     let mut given = given.lock();
     if let Some(parts) = given.get(node) {
         return Some(parts.clone());
@@ -124,13 +124,13 @@ fn offer(context: &Context, networks: &[Network], given: &Given, node: &str) -> 
     Some(free)
 }
 
-async fn reconcile(context: Arc<Context>, networks: Arc<[Network]>, given: Arc<Given>, key: ObjectKey) -> Reconciled {
+async fn reconcile(context: Arc<Context>, networks: Arc<[Network]>, given: Arc<Reservations>, key: ObjectKey) -> Reconciled {
     let name: &str = &key.name;
     let Some(node) = context.nodes.get("", name).filter(|node| node.spec.pod_cidrs.is_empty()) else {
         given.lock().remove(name);
         return Ok(None);
     };
-    let Some(free) = offer(&context, &networks, &given, name) else {
+    let Some(free) = reserve(&context, &networks, &given, name) else {
         let object =
             ObjectReference { api_version: "v1".into(), kind: "Node".into(), name: key.name.to_string(), ..Default::default() };
         context.recorder.by("cidrAllocator").event(
@@ -188,7 +188,7 @@ mod tests {
             let context = Arc::clone(context);
             Box::pin(async move {
                 let networks: Arc<[Network]> = networks("10.244.0.0/22", MASKS).unwrap().into();
-                let given: Arc<Given> = Arc::default();
+                let given: Arc<Reservations> = Arc::default();
                 for (node, is_answered) in [("a", false), ("a", false), ("b", true)] {
                     let key = ObjectKey::new("", node);
                     let done = reconcile(Arc::clone(&context), Arc::clone(&networks), Arc::clone(&given), key).await;

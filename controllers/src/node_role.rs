@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     context::context,
     node_lifecycle::Node,
-    run::{self, Reconciled, gone},
+    run::{self, Reconciled, ignore_not_found},
 };
 
 context!(Context reads nodes);
@@ -50,7 +50,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         return Ok(None);
     }
     let patch = Patch::Merge(json!({ "metadata": { "labels": labels } }));
-    gone(context.client().patch::<Value>(NODES, "", &key.name, None, patch).await.map(drop)).map(|()| None)
+    ignore_not_found(context.client().patch::<Value>(NODES, "", &key.name, None, patch).await.map(drop)).map(|()| None)
 }
 
 #[cfg(test)]

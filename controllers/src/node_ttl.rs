@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     context::context,
-    run::{self, Reconciled, gone},
+    run::{self, Reconciled, ignore_not_found},
 };
 
 context!(Context reads nodes);
@@ -42,7 +42,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         return Ok(None);
     }
     let patch = Patch::Merge(json!({ "metadata": { "annotations": { TTL: wanted } } }));
-    gone(context.client().patch::<Value>(NODES, "", &key.name, None, patch).await.map(drop)).map(|()| None)
+    ignore_not_found(context.client().patch::<Value>(NODES, "", &key.name, None, patch).await.map(drop)).map(|()| None)
 }
 
 #[cfg(test)]

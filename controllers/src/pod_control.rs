@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use crate::{
     context::BaseContext,
     model::{Bare, Labels, Meta, Object, Pod},
-    run::{gone, seen},
+    run::{ignore_not_found, wait_for_cache},
     shared_informer::SharedInformer,
 };
 
@@ -126,7 +126,7 @@ pub async fn adopt_and_release<T: Object>(
             metadata["$deleteFromPrimitiveList/finalizers"] = json!(finalizers);
         }
         let patch = Patch::Strategic(json!({ "metadata": metadata }));
-        gone(client.patch::<Value>(key, &meta.namespace, &meta.name, None, patch).await.map(drop))?;
+        ignore_not_found(client.patch::<Value>(key, &meta.namespace, &meta.name, None, patch).await.map(drop))?;
     }
     if claim.adopt.is_empty() {
         return Ok(own);
@@ -181,7 +181,7 @@ pub async fn create(context: &BaseContext, cache: &SharedInformer<Pod>, owner: O
             pending.confirm();
             let name = made.metadata.name;
             owner.record_event(context, EventType::Normal, "SuccessfulCreate", format!("Created pod: {name}"));
-            seen(|| cache.get(namespace, &name).is_some()).await;
+            wait_for_cache(|| cache.get(namespace, &name).is_some()).await;
             Ok(())
         }
         Err(error) => {
@@ -230,7 +230,7 @@ pub async fn delete(context: &BaseContext, cache: &SharedInformer<Pod>, owner: O
         }
     }
     let goes = |now: &Pod| now.metadata.is_deleted() || now.metadata.uid != meta.uid;
-    seen(|| cache.get(&meta.namespace, &meta.name).is_none_or(|now| goes(&now))).await;
+    wait_for_cache(|| cache.get(&meta.namespace, &meta.name).is_none_or(|now| goes(&now))).await;
     Ok(())
 }
 

@@ -16,13 +16,13 @@ use crate::{
     disruption_target,
     model::{Bare, Pod},
     node_lifecycle::Node,
-    run::gone,
+    run::ignore_not_found,
 };
 
 context!(Context reads nodes, pods);
 
 /// Interval between collections.
-const EVERY: Duration = Duration::from_secs(20);
+const PERIOD: Duration = Duration::from_secs(20);
 /// Maximum number of terminated pods to keep.
 const ENDED_MAX: usize = 12_500;
 /// How long a node must be missing before its pods are deleted.
@@ -95,13 +95,13 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
         let mut missing = HashMap::new();
         loop {
             tokio::select! {
-                () = tokio::time::sleep(EVERY) => {}
+                () = tokio::time::sleep(PERIOD) => {}
                 () = released.notified() => {}
                 () = cancel.cancelled() => return,
             }
             let pods = context.pods.list();
             let now = Instant::now();
-            note(
+            track_missing_nodes(
                 &mut missing,
                 pods.iter().map(|pod| pod.spec.node_name.as_str()),
                 |name| context.nodes.get("", name).is_some(),
@@ -119,7 +119,7 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
 
 /// Records when each node that pods are bound to was first found missing. Nodes without pods are dropped from the map, so a later
 /// node with the same name gets a full quarantine period.
-fn note<'a>(
+fn track_missing_nodes<'a>(
     missing: &mut HashMap<String, Instant>,
     named: impl Iterator<Item = &'a str>,
     exists: impl Fn(&str) -> bool,
@@ -146,7 +146,7 @@ async fn remove(context: &Context, pod: &Pod, reason: Reason) -> Result<(), Erro
         Reason::OutOfService | Reason::NeverPlaced | Reason::Ended => disruption_target::fail(context, pod, None).await?,
     }
     let options = DeleteOptions { grace_period_seconds: Some(0), ..DeleteOptions::with_uid(&meta.uid) };
-    gone(context.client().delete(PODS, &meta.namespace, &meta.name, &options).await)
+    ignore_not_found(context.client().delete(PODS, &meta.namespace, &meta.name, &options).await)
 }
 
 #[cfg(test)]
@@ -201,10 +201,10 @@ mod tests {
         let began = Instant::now();
         let at = |second| began + Duration::from_secs(second);
         let mut missing = HashMap::new();
-        note(&mut missing, ["a", "b", ""].into_iter(), |name| name == "b", at(0));
-        note(&mut missing, ["a", "b"].into_iter(), |name| name == "b", at(50));
+        track_missing_nodes(&mut missing, ["a", "b", ""].into_iter(), |name| name == "b", at(0));
+        track_missing_nodes(&mut missing, ["a", "b"].into_iter(), |name| name == "b", at(50));
         assert_eq!(missing, HashMap::from([("a".to_owned(), at(0))]));
-        note(&mut missing, ["a"].into_iter(), |_| true, at(60));
+        track_missing_nodes(&mut missing, ["a"].into_iter(), |_| true, at(60));
         assert!(missing.is_empty(), "a node that reappears is not tracked as missing");
     }
 
@@ -213,9 +213,9 @@ mod tests {
         let began = Instant::now();
         let later = began + Duration::from_secs(100);
         let mut missing = HashMap::new();
-        note(&mut missing, ["a", "b"].into_iter(), |_| false, began);
-        note(&mut missing, std::iter::empty(), |_| false, later);
-        note(&mut missing, ["a"].into_iter(), |_| false, later);
+        track_missing_nodes(&mut missing, ["a", "b"].into_iter(), |_| false, began);
+        track_missing_nodes(&mut missing, std::iter::empty(), |_| false, later);
+        track_missing_nodes(&mut missing, ["a"].into_iter(), |_| false, later);
         assert_eq!(missing, HashMap::from([("a".to_owned(), later)]));
     }
 }

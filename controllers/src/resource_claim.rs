@@ -19,7 +19,7 @@ use crate::{
     indexers::owned,
     model::{Meta, Pod},
     pod_control::Owner,
-    run::{self, Reconciled, gone, seen},
+    run::{self, Reconciled, ignore_not_found, wait_for_cache},
 };
 
 context!(Context reads resource_claims, pods);
@@ -101,7 +101,7 @@ crate::model::objects!(ResourceClaim);
 
 /// The changes to apply to a claim.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Settled {
+struct ClaimPlan {
     /// The new `reservedFor`, if it changes.
     users: Option<Vec<User>>,
     /// Whether to clear the allocation.
@@ -109,7 +109,7 @@ struct Settled {
     /// Whether to remove the finalizer.
     is_unprotected: bool,
     /// Whether to delete the claim, because the pod that it was generated for has finished.
-    is_useless: bool,
+    should_delete: bool,
 }
 
 /// Whether a pod has terminated, or was deleted before being scheduled.
@@ -118,18 +118,18 @@ fn is_over(pod: &Pod) -> bool {
 }
 
 /// Plans the changes to a claim. `over` holds the UIDs of finished pods.
-fn settle(claim: &ResourceClaim, over: &BTreeSet<String>) -> Settled {
+fn settle(claim: &ResourceClaim, over: &BTreeSet<String>) -> ClaimPlan {
     let (meta, status) = (&claim.metadata, &claim.status);
     let users: Vec<User> =
         status.reserved_for.iter().filter(|user| user.resource != "pods" || !over.contains(&user.uid)).cloned().collect();
     let (changes, is_unused) = (users.len() < status.reserved_for.len(), users.is_empty());
     let ends = meta.has_finalizer(FINALIZER) && is_unused && (changes || meta.is_deleted());
     let made_for = meta.controller().filter(|owner| owner.kind == PODS.kind);
-    Settled {
+    ClaimPlan {
         users: changes.then_some(users),
         is_free: ends && status.allocation.is_some(),
         is_unprotected: ends,
-        is_useless: is_unused && !meta.is_deleted() && made_for.is_some_and(|owner| over.contains(&owner.uid)),
+        should_delete: is_unused && !meta.is_deleted() && made_for.is_some_and(|owner| over.contains(&owner.uid)),
     }
 }
 
@@ -169,11 +169,13 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     if settled.is_unprotected {
         let finalizers: Vec<_> = claim.metadata.finalizers.iter().filter(|name| *name != FINALIZER).collect();
         let patch = Patch::Merge(json!({ "metadata": { "resourceVersion": version, "finalizers": finalizers } }));
-        gone(context.client().patch::<Value>(RESOURCE_CLAIMS, &key.namespace, &key.name, None, patch).await.map(drop))?;
+        ignore_not_found(
+            context.client().patch::<Value>(RESOURCE_CLAIMS, &key.namespace, &key.name, None, patch).await.map(drop),
+        )?;
     }
-    if settled.is_useless {
+    if settled.should_delete {
         let options = DeleteOptions::with_uid(&claim.metadata.uid);
-        gone(context.client().delete(RESOURCE_CLAIMS, &key.namespace, &key.name, &options).await)?;
+        ignore_not_found(context.client().delete(RESOURCE_CLAIMS, &key.namespace, &key.name, &options).await)?;
     }
     Ok(None)
 }
@@ -231,7 +233,7 @@ async fn reconcile_pod(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     let mut made = Vec::new();
     for claim in &pod.spec.resource_claims {
         let Some(template) = &claim.resource_claim_template_name else { continue };
-        match made_for(&context, &pod, &claim.name, template).await {
+        match ensure_claim(&context, &pod, &claim.name, template).await {
             Ok(name) => made.extend(name.map(|name| json!({ "name": claim.name, "resourceClaimName": name }))),
             Err(error) => {
                 let words = format!("PodResourceClaim {}: {error}", claim.name);
@@ -249,7 +251,7 @@ async fn reconcile_pod(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     if !made.is_empty() {
         let patch = json!({ "metadata": { "uid": pod.metadata.uid }, "status": { "resourceClaimStatuses": made } });
         let patched = context.client().patch::<Value>(PODS, &key.namespace, &key.name, Some("status"), Patch::Strategic(patch));
-        gone(patched.await.map(drop))?;
+        ignore_not_found(patched.await.map(drop))?;
     }
     if !pod.spec.node_name.is_empty() {
         reserve(&context, &pod).await?;
@@ -258,7 +260,7 @@ async fn reconcile_pod(context: Arc<Context>, key: ObjectKey) -> Reconciled {
 }
 
 /// Finds or creates a pod's generated claim and returns its name; `None` if the pod's status needs no update.
-async fn made_for(context: &Context, pod: &Pod, claim: &str, template: &str) -> Result<Option<String>, Error> {
+async fn ensure_claim(context: &Context, pod: &Pod, claim: &str, template: &str) -> Result<Option<String>, Error> {
     let namespace = &pod.metadata.namespace;
     if let Some(known) = pod.status.resource_claim_statuses.iter().find(|known| known.name == claim) {
         let Some(name) = &known.resource_claim_name else { return Ok(None) };
@@ -278,7 +280,7 @@ async fn made_for(context: &Context, pod: &Pod, claim: &str, template: &str) -> 
     let template: Value = context.client().get(RESOURCE_CLAIM_TEMPLATES, namespace, template).await?;
     let made: ResourceClaim = context.client().create(RESOURCE_CLAIMS, namespace, &body(pod, claim, &template)).await?;
     let name = made.metadata.name;
-    seen(|| context.resource_claims.get(namespace, &name).is_some()).await;
+    wait_for_cache(|| context.resource_claims.get(namespace, &name).is_some()).await;
     Ok(Some(name))
 }
 
@@ -293,7 +295,7 @@ fn body(pod: &Pod, claim: &str, template: &Value) -> Value {
     json!({
         "apiVersion": RESOURCE_CLAIMS.api_version(), "kind": RESOURCE_CLAIMS.kind,
         "metadata": {
-            "generateName": beginning(&pod.metadata.name, claim), "labels": own["labels"], "annotations": annotations,
+            "generateName": name_prefix(&pod.metadata.name, claim), "labels": own["labels"], "annotations": annotations,
             "ownerReferences": [owner],
         },
         "spec": template["spec"]["spec"],
@@ -301,7 +303,7 @@ fn body(pod: &Pod, claim: &str, template: &Value) -> Value {
 }
 
 /// The `generateName` prefix of a generated claim. Long pod and claim names are truncated proportionally.
-fn beginning(pod: &str, claim: &str) -> String {
+fn name_prefix(pod: &str, claim: &str) -> String {
     let whole = format!("{pod}-{claim}-");
     if whole.len() <= NAME_MAX {
         return whole;
@@ -389,12 +391,12 @@ mod tests {
         assert_eq!(shared.users.as_ref().map(Vec::len), Some(1));
         assert!(!shared.is_free && !shared.is_unprotected);
         let last = settle(&claim(&["1"], None, false), &over(&["1"]));
-        assert!(last.is_free && last.is_unprotected && !last.is_useless);
-        assert!(settle(&claim(&["1"], Some("1"), false), &over(&["1"])).is_useless);
+        assert!(last.is_free && last.is_unprotected && !last.should_delete);
+        assert!(settle(&claim(&["1"], Some("1"), false), &over(&["1"])).should_delete);
         let unused = settle(&claim(&[], None, false), &over(&[]));
         assert_eq!(
             unused,
-            Settled::default(),
+            ClaimPlan::default(),
             "a claim without consumers keeps its allocation, because a driver may have allocated it in advance"
         );
         assert!(settle(&claim(&[], None, true), &over(&[])).is_unprotected, "no other component would remove the finalizer");
@@ -402,9 +404,9 @@ mod tests {
 
     #[test]
     fn generated_name_combines_pod_and_claim_names() {
-        assert_eq!(beginning("web", "gpu"), "web-gpu-");
+        assert_eq!(name_prefix("web", "gpu"), "web-gpu-");
         let (pod, claim) = ("p".repeat(63), "c".repeat(63));
-        let name = beginning(&pod, &claim);
+        let name = name_prefix(&pod, &claim);
         assert!(name.len() <= NAME_MAX && name.contains("p-c"), "{name}");
     }
 }

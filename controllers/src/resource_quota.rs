@@ -38,10 +38,10 @@ context!(Context reads quotas; events pods, services, claims);
 /// Interval between periodic recounts.
 const RESYNC: Duration = Duration::from_secs(300);
 /// Delay between a charge and the recount that verifies it.
-const CHARGED: Duration = Duration::from_secs(30);
+const RECOUNT_DELAY: Duration = Duration::from_secs(30);
 /// The cooldown after a recount, as a multiple of the time that the recount took. Recounts are expensive because they list whole
 /// collections.
-const REST: u32 = 20;
+const COOLDOWN_FACTOR: u32 = 20;
 /// Group and plural of the resources that have their own quota names, such as `requests.cpu` for pods.
 const NAMED: [(&str, &str); 4] =
     [("", "pods"), ("", "services"), ("", "persistentvolumeclaims"), ("resource.k8s.io", "resourceclaims")];
@@ -57,7 +57,7 @@ pub struct ResourceQuota {
 objects!(ResourceQuota);
 
 /// The earliest time of each quota's next recount.
-type Memory = Arc<Mutex<HashMap<ObjectKey, Instant>>>;
+type Cooldowns = Arc<Mutex<HashMap<ObjectKey, Instant>>>;
 
 /// Starts the controller.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
@@ -65,11 +65,11 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     let add = Arc::clone(&queue);
     context.quotas.on_change(move |change| match &change.new {
         Some(quota) if quota.spec["hard"] != quota.status["hard"] => add.add(change.key.clone()),
-        Some(_) => add.add_after(change.key.clone(), CHARGED),
+        Some(_) => add.add_after(change.key.clone(), RECOUNT_DELAY),
         None => {}
     });
     enqueue_on_released_usage(context, &queue);
-    let (context, memory) = (Arc::clone(context), Memory::default());
+    let (context, memory) = (Arc::clone(context), Cooldowns::default());
     Box::pin(async move {
         run::run(queue, "resource_quota", cancel, move |key| reconcile(Arc::clone(&context), Arc::clone(&memory), key)).await;
     })
@@ -93,7 +93,7 @@ fn enqueue_on_released_usage(context: &Arc<Context>, queue: &run::Queue) {
         }
         // A downsized pod is charged at its old size until the kubelet has applied the resize.
         (Some(old), Some(new)) if old.metadata.generation != new.metadata.generation => {
-            of_pods(&PODS, &change.key.namespace, CHARGED);
+            of_pods(&PODS, &change.key.namespace, RECOUNT_DELAY);
         }
         _ => {}
     });
@@ -110,7 +110,7 @@ fn enqueue_on_released_usage(context: &Arc<Context>, queue: &run::Queue) {
     });
 }
 
-async fn reconcile(context: Arc<Context>, memory: Memory, key: ObjectKey) -> Reconciled {
+async fn reconcile(context: Arc<Context>, memory: Cooldowns, key: ObjectKey) -> Reconciled {
     if context.quotas.get(&key.namespace, &key.name).is_none() {
         memory.lock().remove(&key);
         return Ok(None);
@@ -121,7 +121,7 @@ async fn reconcile(context: Arc<Context>, memory: Memory, key: ObjectKey) -> Rec
         return Ok(rests);
     }
     count(context.client(), &key).await?;
-    memory.lock().insert(key, Instant::now() + began.elapsed() * REST);
+    memory.lock().insert(key, Instant::now() + began.elapsed() * COOLDOWN_FACTOR);
     Ok(Some(RESYNC))
 }
 
@@ -189,7 +189,7 @@ async fn each_object(
     mut look: impl FnMut(&Value) + Send,
 ) -> Result<(), Error> {
     let Some(resource) = resource(client, group, plural).await? else { return Ok(()) };
-    run::gone(pagination::each(client, resource, namespace, "", |object: Value| look(&object)).await)
+    run::ignore_not_found(pagination::each(client, resource, namespace, "", |object: Value| look(&object)).await)
 }
 
 /// Resolves a resource from the built-in registry, falling back to discovery.
@@ -228,7 +228,7 @@ mod tests {
         let context = Arc::clone(context);
         Box::pin(async move {
             let is_counted = || context.quotas.get("n", "q").is_some_and(|quota| quota.status["used"]["pods"] == "1");
-            run::seen(is_counted).await;
+            run::wait_for_cache(is_counted).await;
             for key in [PODS, CONFIG_MAPS] {
                 let gone = context.client().delete(key, "n", "a", &DeleteOptions::default()).await;
                 assert!(gone.is_ok(), "{gone:?}");
@@ -253,8 +253,10 @@ mod tests {
     fn withdraw(context: &Arc<Context>, _: CancellationToken) -> BoxFuture<'static, ()> {
         let context = Arc::clone(context);
         Box::pin(async move {
-            run::seen(|| context.quotas.get("n", "q").is_some_and(|quota| quota.status["used"]["services.loadbalancers"] == "1"))
-                .await;
+            run::wait_for_cache(|| {
+                context.quotas.get("n", "q").is_some_and(|quota| quota.status["used"]["services.loadbalancers"] == "1")
+            })
+            .await;
             let patch = kontiki_client::Patch::Merge(json!({"spec": {"type": "ClusterIP"}}));
             assert!(context.client().patch::<Value>(SERVICES, "n", "a", None, patch).await.is_ok());
         })
@@ -267,7 +269,7 @@ mod tests {
         service["spec"] = json!({"type": "LoadBalancer"});
         let is_free = |quota: &Value| quota["status"]["used"]["services.loadbalancers"] == "0";
         testing::work_until_changed(&[start, withdraw], [quota, service], [], ("v1/resourcequotas", "n/q"), is_free).await;
-        assert!(began.elapsed() < CHARGED, "{:?}", began.elapsed());
+        assert!(began.elapsed() < RECOUNT_DELAY, "{:?}", began.elapsed());
     }
 
     #[tokio::test(start_paused = true)]

@@ -15,14 +15,14 @@ use crate::{
     indexers,
     model::{Meta, Selector, objects},
     pod_control::{self, Owner, template_labels},
-    run::{gone, seen},
+    run::{ignore_not_found, wait_for_cache},
     shared_informer::SharedInformer,
 };
 
 /// Label that names the revision of a pod.
 pub const REVISION_HASH: &str = "controller-revision-hash";
 /// The hash alphabet. It has no vowels, to avoid accidental words.
-const LETTERS: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
+const HASH_ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
 /// Maximum length of the owner's name within a revision's name.
 const PREFIX_MAX: usize = 223;
 
@@ -69,12 +69,12 @@ fn is_same(one: &Value, other: &Value) -> bool {
     }
 }
 
-/// FNV-1 of the revision data and the collision count, encoded with `LETTERS`.
+/// FNV-1 of the revision data and the collision count, encoded with `HASH_ALPHABET`.
 fn hash(data: &Value, collisions: i64) -> String {
     // Object keys are ordered, so equal templates serialize identically.
     let text = format!("{data}{collisions}");
     let sum = text.bytes().fold(0x811c_9dc5_u32, |sum, byte| sum.wrapping_mul(0x0100_0193) ^ u32::from(byte));
-    sum.to_string().bytes().map(|digit| char::from(LETTERS[usize::from(digit) % LETTERS.len()])).collect()
+    sum.to_string().bytes().map(|digit| char::from(HASH_ALPHABET[usize::from(digit) % HASH_ALPHABET.len()])).collect()
 }
 
 /// How to update the history for a template.
@@ -139,7 +139,7 @@ pub async fn sync(
             let name = &revision.metadata.name;
             let patch = Patch::Merge(json!({ "metadata": { "uid": revision.metadata.uid }, "revision": number }));
             let raised = context.client().patch(CONTROLLER_REVISIONS, namespace, name, None, patch).await?;
-            seen(|| cache.get(namespace, name).is_none_or(|one| one.revision == number)).await;
+            wait_for_cache(|| cache.get(namespace, name).is_none_or(|one| one.revision == number)).await;
             all.retain(|one| one.metadata.name != *name);
             let raised = Arc::new(raised);
             all.push(Arc::clone(&raised));
@@ -187,7 +187,7 @@ async fn make(
         });
         match context.client().create::<ControllerRevision>(CONTROLLER_REVISIONS, &meta.namespace, &body).await {
             Ok(made) => {
-                seen(|| cache.get(&meta.namespace, &name).is_some()).await;
+                wait_for_cache(|| cache.get(&meta.namespace, &name).is_some()).await;
                 return Ok((Arc::new(made), collisions));
             }
             Err(error) if error.is_already_exists() => {
@@ -227,7 +227,7 @@ pub async fn truncate(
     for revision in surplus(&history.all, live, kept) {
         let meta = &revision.metadata;
         let options = DeleteOptions::with_uid(&meta.uid);
-        gone(context.client().delete(CONTROLLER_REVISIONS, &meta.namespace, &meta.name, &options).await)?;
+        ignore_not_found(context.client().delete(CONTROLLER_REVISIONS, &meta.namespace, &meta.name, &options).await)?;
     }
     Ok(())
 }
@@ -296,6 +296,6 @@ mod tests {
     fn a_collision_changes_the_hash() {
         let data = data(&json!({}));
         assert_ne!(hash(&data, 0), hash(&data, 1));
-        assert!(hash(&data, 0).bytes().all(|letter| LETTERS.contains(&letter)));
+        assert!(hash(&data, 0).bytes().all(|letter| HASH_ALPHABET.contains(&letter)));
     }
 }

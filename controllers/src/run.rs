@@ -36,7 +36,7 @@ pub fn sooner(one: Option<Duration>, other: Option<Duration>) -> Option<Duration
 }
 
 /// Treats NotFound as success.
-pub fn gone(result: Result<(), Error>) -> Result<(), Error> {
+pub fn ignore_not_found(result: Result<(), Error>) -> Result<(), Error> {
     match result {
         Err(error) if error.is_not_found() => Ok(()),
         other => other,
@@ -44,7 +44,7 @@ pub fn gone(result: Result<(), Error>) -> Result<(), Error> {
 }
 
 /// Polls until `shown` confirms that the cache reflects a write. Gives up silently after five seconds.
-pub async fn seen(shown: impl Fn() -> bool) {
+pub async fn wait_for_cache(shown: impl Fn() -> bool) {
     let shown = async {
         while !shown() {
             tokio::time::sleep(Duration::from_millis(2)).await;

@@ -19,7 +19,7 @@ use crate::{
     disruption_target,
     model::Pod,
     pod_control::reference,
-    run::{self, Reconciled, gone},
+    run::{self, Reconciled, ignore_not_found},
     taints::{Stay, stay},
 };
 
@@ -97,7 +97,9 @@ async fn reconcile(context: Arc<Context>, since: Since, key: ObjectKey) -> Recon
             tell("Marking for deletion Pod");
             let message = "Taint manager: deleting due to NoExecute taint";
             disruption_target::mark(&context, &pod, "DeletionByTaintManager", message).await?;
-            gone(context.client().delete(PODS, &key.namespace, &key.name, &DeleteOptions::with_uid(&meta.uid)).await)?;
+            ignore_not_found(
+                context.client().delete(PODS, &key.namespace, &key.name, &DeleteOptions::with_uid(&meta.uid)).await,
+            )?;
             Ok(None)
         }
         Some(left) => {

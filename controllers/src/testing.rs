@@ -97,7 +97,7 @@ pub async fn requests_by_path_within(
     let (api, began) = (Api::with(objects, documents), tokio::time::Instant::now());
     lead(controllers, Arc::clone(&api), || began.elapsed() >= time).await;
     let mut known = api.0.lock();
-    std::mem::take(&mut known.asked)
+    std::mem::take(&mut known.request_counts)
 }
 
 /// Runs controllers until they send the request `METHOD PATH`. Returns its body, or null on timeout.
@@ -189,7 +189,7 @@ struct Objects {
     /// Canned responses, which take precedence over stored objects.
     documents: BTreeMap<&'static str, Value>,
     /// Request counts by path.
-    asked: BTreeMap<String, usize>,
+    request_counts: BTreeMap<String, usize>,
     /// The first body of each `METHOD PATH`.
     sent: BTreeMap<String, Bytes>,
 }
@@ -201,7 +201,7 @@ struct Stored {
 }
 
 /// Splits a path into collection and name. The name is empty for a collection path.
-fn place(path: &str) -> (String, String) {
+fn parse_path(path: &str) -> (String, String) {
     let own_group = path.starts_with("/apis/");
     let path = path.trim_start_matches("/api/").trim_start_matches("/apis/");
     let is_content = |(_, rest): &(&str, &str)| rest.split('/').nth(1).is_some_and(|part| !matches!(part, "status" | "finalize"));
@@ -238,9 +238,9 @@ impl Objects {
         object
     }
 
-    fn answer(&mut self, request: &Request<Bytes>) -> Result<Value, Status> {
+    fn respond(&mut self, request: &Request<Bytes>) -> Result<Value, Status> {
         let path = request.uri().path();
-        *self.asked.entry(path.to_owned()).or_default() += 1;
+        *self.request_counts.entry(path.to_owned()).or_default() += 1;
         self.sent.entry(format!("{} {path}", request.method())).or_insert_with(|| request.body().clone());
         let document = self.documents.get(format!("{} {path}", request.method()).as_str()).or_else(|| self.documents.get(path));
         if let Some(refusal) = document.filter(|document| document["kind"] == "Status") {
@@ -249,7 +249,7 @@ impl Objects {
         if let Some(document) = document.filter(|_| request.method() == Method::GET) {
             return Ok(document.clone());
         }
-        let (collection, name) = place(path);
+        let (collection, name) = parse_path(path);
         if request.method() == Method::POST {
             let mut object: Value = serde_json::from_slice(request.body()).unwrap_or_default();
             object["metadata"]["namespace"] = json!(path.split("/namespaces/").nth(1).and_then(|rest| rest.split('/').next()));
@@ -301,9 +301,9 @@ impl Transport for Api {
     async fn send(&self, request: Request<Bytes>) -> Result<Response<ResponseBody>, Error> {
         let (mut objects, query) = (self.0.lock(), request.uri().query().unwrap_or_default());
         let (code, body) = if query.contains("watch=true") {
-            (StatusCode::OK, objects.events(&place(request.uri().path()).0, query))
+            (StatusCode::OK, objects.events(&parse_path(request.uri().path()).0, query))
         } else {
-            match objects.answer(&request) {
+            match objects.respond(&request) {
                 Ok(value) => (StatusCode::OK, value.to_string()),
                 Err(status) => (StatusCode::from_u16(status.code).expect("a code"), json!(status).to_string()),
             }

@@ -26,7 +26,7 @@ use crate::{
     conditional_write::only_version,
     context::BaseContext,
     pagination,
-    run::{self, Reconciled, gone},
+    run::{self, Reconciled, ignore_not_found},
 };
 
 const TYPE: &str = "kubernetes.io/service-account-token";
@@ -181,7 +181,7 @@ async fn act(client: &Client, secret: &Value, action: Action) -> Result<(), Erro
             tracing::info!(namespace, name, "invalidating unused legacy ServiceAccount token");
             let labels = json!({ INVALID_SINCE: day.to_string() });
             let patch = Patch::Merge(json!({ "metadata": { "uid": meta::uid(secret), "labels": labels } }));
-            gone(client.patch::<Value>(SECRETS, namespace, name, None, patch).await.map(drop))
+            ignore_not_found(client.patch::<Value>(SECRETS, namespace, name, None, patch).await.map(drop))
         }
         Action::Delete => {
             tracing::info!(namespace, name, "deleting unused legacy ServiceAccount token");
@@ -189,7 +189,7 @@ async fn act(client: &Client, secret: &Value, action: Action) -> Result<(), Erro
             let options = only_version(meta::uid(secret), meta::text(secret, "resourceVersion"));
             match client.delete(SECRETS, namespace, name, &options).await {
                 Err(error) if error.is_conflict() => Ok(()),
-                deleted => gone(deleted),
+                deleted => ignore_not_found(deleted),
             }
         }
     }

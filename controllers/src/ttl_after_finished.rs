@@ -14,7 +14,7 @@ use crate::{
     conditional_write::only_version,
     context::context,
     job::Job,
-    run::{self, Reconciled, gone},
+    run::{self, Reconciled, ignore_not_found},
 };
 
 context!(Context reads jobs);
@@ -45,7 +45,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
             // Delete only the version that was checked: the TTL may have been extended since.
             let judged = only_version(&job.metadata.uid, &job.metadata.resource_version);
             let options = DeleteOptions { propagation_policy: Some(PropagationPolicy::Foreground), ..judged };
-            gone(context.client().delete(JOBS, &key.namespace, &key.name, &options).await).map(|()| None)
+            ignore_not_found(context.client().delete(JOBS, &key.namespace, &key.name, &options).await).map(|()| None)
         }
         left => Ok(left),
     }

@@ -16,7 +16,7 @@ use std::{collections::BTreeMap, net::IpAddr, path::PathBuf, time::Duration};
 use kontiki_api::quantity::Quantity;
 use serde::{Deserialize, Serialize};
 
-pub use self::fixed_fields::{span, told};
+pub use self::fixed_fields::{fixed_values, parse_duration};
 use crate::{
     allocatable::Reserved,
     cgroups::CgroupDriver,
@@ -261,7 +261,7 @@ impl ValidationErrors {
 
     /// Parses a Go duration, such as `1m30s`.
     fn duration(&mut self, field: &str, text: &str) -> Option<Duration> {
-        let parsed = fixed_fields::span(text);
+        let parsed = fixed_fields::parse_duration(text);
         if parsed.is_none() {
             self.add(field, text, "must be a duration with a unit, such as 30s");
         }
@@ -284,7 +284,7 @@ impl Configuration {
         let said: Option<serde_norway::Mapping> = kontiki_yaml::from_slice(text.as_bytes()).map_err(Error::Format)?;
         let obeyed = serde_norway::to_value(File::default()).map_err(|error| Error::Format(error.to_string().into()))?;
         if let (Some(said), Some(obeyed)) = (said, obeyed.as_mapping()) {
-            mistakes.0.extend(fixed_fields::in_vain(&said, obeyed));
+            mistakes.0.extend(fixed_fields::unsupported_fields(&said, obeyed));
         }
         if mistakes.0.is_empty() { Ok(read) } else { Err(Error::Values(mistakes.0)) }
     }

@@ -19,11 +19,11 @@ use tokio::{
 use crate::disk;
 
 /// How long a caller waits for a fresh size before it gets the cached one.
-const PATIENCE: Duration = Duration::from_millis(500);
+const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 /// Cache TTL as (minimum, factor): a size is cached for `max(minimum, factor * scan time)`.
-const REST: (Duration, u32) = (Duration::from_secs(5), 10);
+const CACHE_TTL: (Duration, u32) = (Duration::from_secs(5), 10);
 /// A cache entry is dropped after going unrequested for this long.
-const FORGOTTEN: Duration = Duration::from_secs(600);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Maximum number of concurrent directory scans.
 const AT_ONCE: usize = 4;
 
@@ -39,14 +39,14 @@ struct Size {
 type Known = (Instant, Arc<watch::Sender<Size>>);
 
 static SIZES: LazyLock<Mutex<HashMap<PathBuf, Known>>> = LazyLock::new(Mutex::default);
-static TURNS: Semaphore = Semaphore::const_new(AT_ONCE);
+static SCAN_PERMITS: Semaphore = Semaphore::const_new(AT_ONCE);
 
 /// The bytes and inodes used under a directory. Zero until the first scan completes.
 pub async fn of(folder: PathBuf) -> (u64, u64) {
     let now = Instant::now();
     let size = {
         let mut sizes = SIZES.lock();
-        sizes.retain(|_, (asked, _)| now.duration_since(*asked) < FORGOTTEN);
+        sizes.retain(|_, (asked, _)| now.duration_since(*asked) < IDLE_TIMEOUT);
         let unknown = || Arc::new(watch::Sender::new(Size { found: (0, 0), due: now, is_counted: false }));
         let (asked, size) = sizes.entry(folder.clone()).or_insert_with(|| (now, unknown()));
         *asked = now;
@@ -62,15 +62,15 @@ pub async fn of(folder: PathBuf) -> (u64, u64) {
     }
     let mut news = size.subscribe();
     // On timeout, return the stale value.
-    let _ = tokio::time::timeout(PATIENCE, news.wait_for(|size| !size.is_counted)).await;
+    let _ = tokio::time::timeout(REFRESH_TIMEOUT, news.wait_for(|size| !size.is_counted)).await;
     size.borrow().found
 }
 
 async fn count(folder: PathBuf, size: Arc<watch::Sender<Size>>) {
-    let _turn = TURNS.acquire().await;
+    let _turn = SCAN_PERMITS.acquire().await;
     let began = Instant::now();
     let found = tokio::task::spawn_blocking(move || disk::size(&folder)).await.unwrap_or_default();
-    let rest = REST.0.max(began.elapsed().saturating_mul(REST.1));
+    let rest = CACHE_TTL.0.max(began.elapsed().saturating_mul(CACHE_TTL.1));
     size.send_replace(Size { found, due: Instant::now() + rest, is_counted: false });
 }
 
@@ -89,7 +89,7 @@ mod tests {
         assert_eq!(inodes().await, 1);
         fs::write(folder.path().join("two"), "2").unwrap();
         assert_eq!(inodes().await, 1, "the cached size is returned before it expires");
-        tokio::time::advance(REST.0 * 2).await;
+        tokio::time::advance(CACHE_TTL.0 * 2).await;
         assert_eq!(inodes().await, 2);
     }
 }

@@ -55,7 +55,7 @@ pub struct NodeHealth {
     pub has_pods: watch::Sender<bool>,
     now: watch::Sender<Health>,
     /// The state last reported to the API server.
-    told: watch::Sender<Health>,
+    reported: watch::Sender<Health>,
 }
 
 impl Default for NodeHealth {
@@ -63,7 +63,7 @@ impl Default for NodeHealth {
         Self {
             has_pods: watch::Sender::default(),
             now: watch::Sender::new(Health::default()),
-            told: watch::Sender::new(Health::default()),
+            reported: watch::Sender::new(Health::default()),
         }
     }
 }
@@ -75,7 +75,7 @@ impl NodeHealth {
     }
 
     /// Subscribes to changes.
-    pub fn follow(&self) -> watch::Receiver<Health> {
+    pub fn subscribe(&self) -> watch::Receiver<Health> {
         self.now.subscribe()
     }
 
@@ -124,13 +124,13 @@ impl NodeHealth {
     }
 
     /// Records that `health` was reported to the API server.
-    pub fn was_told(&self, health: Health) {
-        self.told.send_replace(health);
+    pub fn mark_reported(&self, health: Health) {
+        self.reported.send_replace(health);
     }
 
     /// Waits up to `deadline` for the current state to be reported to the API server.
-    pub async fn until_told(&self, deadline: Duration) {
-        let mut told = self.told.subscribe();
+    pub async fn until_reported(&self, deadline: Duration) {
+        let mut told = self.reported.subscribe();
         let knows = told.wait_for(|told| *told == *self.now.borrow());
         // Proceed on timeout: the API server may be unreachable.
         let _ = tokio::time::timeout(deadline, knows).await;

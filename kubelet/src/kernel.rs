@@ -24,7 +24,7 @@ const SETTINGS: [(&str, &str); 6] = [
 const FIRST_NAMESPACE: &str = "pid:[4026531836]";
 
 /// Sets the kernel parameters. With `is_protected`, changes nothing and fails if any differ.
-pub fn settle(is_protected: bool) -> Result<(), String> {
+pub fn configure(is_protected: bool) -> Result<(), String> {
     let has_machine = || fs::read_link("/proc/self/ns/pid").is_ok_and(|own| own.as_os_str() == FIRST_NAMESPACE);
     if is_protected || has_machine() { apply("/proc/sys".as_ref(), is_protected) } else { Ok(()) }
 }

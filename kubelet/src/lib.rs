@@ -55,7 +55,7 @@ pub fn run(options: Options, cancel: CancellationToken) -> BoxFuture<'static, Re
 }
 
 async fn all_parts(mut options: Options, cancel: CancellationToken) -> Result<(), Error> {
-    kernel::settle(options.configuration.protects_kernel).map_err(Error::Kernel)?;
+    kernel::configure(options.configuration.protects_kernel).map_err(Error::Kernel)?;
     options.runtime = Arc::new(Instrumented(options.runtime));
     options.images = Arc::new(Instrumented(options.images));
     options.cgroups = Arc::new(Instrumented(options.cgroups));
@@ -69,16 +69,16 @@ async fn all_parts(mut options: Options, cancel: CancellationToken) -> Result<()
     // The root directory holds pods' Secrets.
     let private = std::fs::set_permissions(&options.root, std::fs::Permissions::from_mode(0o750));
     private.map_err(|source| Error::Folder { path: options.root.clone(), source })?;
-    volumes::local::sweep_aside(options.root.clone());
+    volumes::local::sweep_in_background(options.root.clone());
     let cancel = cancel.child_token();
     let health = options.health.clone();
     health.set_runtime(options.runtime.status().await);
     let recorder = Recorder::start(options.client.clone(), "kubelet", &options.node_name, cancel.clone());
-    let own = node::own::OwnNode::follow(&options, &cancel);
+    let own = node::own::OwnNode::watch(&options, &cancel);
     let csi = Arc::new(csi::Csi::new(&options, &health, &own));
     let devices = device_plugins::DevicePlugins::new(&options, &health, &cancel);
     let claims = dynamic_resources::Claims::new(&options, &cancel);
-    let machine = topology_manager::numa::read(topology_manager::numa::FOLDER.as_ref());
+    let machine = topology_manager::numa::read(topology_manager::numa::DIRECTORY.as_ref());
     let configuration = &options.configuration;
     let cpu_manager = Arc::new(cpu_manager::CpuManager::new(&options, &machine));
     let memory = topology_manager::memory::MemoryManager::new(&options.root, &machine, configuration.memory_of_nodes.as_ref());

@@ -119,7 +119,7 @@ static PROVIDER_SECONDS: LazyLock<Family<Plugin, Histogram>> = LazyLock::new(|| 
 static PROVIDER_ERRORS: LazyLock<Family<Plugin, Counter>> = LazyLock::new(Family::default);
 static PROBES: LazyLock<Family<Probed, Counter>> = LazyLock::new(Family::default);
 static PROBE_SECONDS: LazyLock<Family<Timed, Histogram>> = LazyLock::new(|| histograms(usual));
-static EXPORTERS_ASKED: LazyLock<Family<Version, Counter>> = LazyLock::new(Family::default);
+static POD_RESOURCES_REQUESTS: LazyLock<Family<Version, Counter>> = LazyLock::new(Family::default);
 /// Request and error counters for each PodResources method.
 static EXPORTERS_CALLS: LazyLock<BTreeMap<String, Family<Version, BareCounter>>> = LazyLock::new(|| {
     let calls = ["list", "get", "get_allocatable"].into_iter();
@@ -149,7 +149,7 @@ pub fn register(registry: &mut Registry) {
     registry.register("credential_provider_plugin_errors", "Number of credential provider errors", PROVIDER_ERRORS.clone());
     registry.register("evictions", "Number of pod evictions", EVICTIONS.clone());
     let asked = "Number of requests to the PodResources API";
-    registry.register("pod_resources_endpoint_requests", asked, EXPORTERS_ASKED.clone());
+    registry.register("pod_resources_endpoint_requests", asked, POD_RESOURCES_REQUESTS.clone());
     for (name, calls) in EXPORTERS_CALLS.iter() {
         registry.register(format!("pod_resources_endpoint_{name}"), asked, calls.clone());
     }
@@ -212,7 +212,7 @@ pub fn image_pulled(bytes: u64, took: Duration) {
 }
 
 /// Records a credential provider call.
-pub fn credentials_asked(plugin: &str, failed: bool, took: Duration) {
+pub fn credential_provider_call(plugin: &str, failed: bool, took: Duration) {
     let labels = Plugin { plugin_name: plugin.to_owned() };
     PROVIDER_SECONDS.get_or_create(&labels).observe(took.as_secs_f64());
     if failed {
@@ -231,9 +231,9 @@ pub fn rejected(reason: &str) {
 }
 
 /// Counts a request to the PodResources API.
-pub fn exporter_asked(call: &str, failed: bool) {
+pub fn pod_resources_request(call: &str, failed: bool) {
     let labels = Version { server_api_version: "v1" };
-    EXPORTERS_ASKED.get_or_create(&labels).inc();
+    POD_RESOURCES_REQUESTS.get_or_create(&labels).inc();
     let failure = failed.then(|| format!("errors_{call}"));
     for name in [format!("requests_{call}")].into_iter().chain(failure) {
         if let Some(calls) = EXPORTERS_CALLS.get(&name) {

@@ -1,7 +1,7 @@
 //! Plugin watcher. A plugin creates a socket in `plugins_registry` and identifies itself over it; removing the socket deregisters
 //! it.
 //!
-//! Each plugin is passed to the handler for its type ([`Host`]).
+//! Each plugin is passed to the handler for its type ([`PluginHandler`]).
 
 use std::{
     collections::BTreeMap,
@@ -31,7 +31,7 @@ const RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs
 
 /// The handler for one type of plugin.
 #[async_trait]
-pub trait Host: Send + Sync {
+pub trait PluginHandler: Send + Sync {
     /// The type that its plugins report, such as `CSIPlugin`.
     fn plugin_type(&self) -> &'static str;
     /// Validates and registers the plugin that serves at `endpoint`.
@@ -44,8 +44,8 @@ pub trait Host: Send + Sync {
 type Sockets = BTreeMap<PathBuf, (u64, i64)>;
 
 /// A registered plugin.
-struct Taken {
-    host: Arc<dyn Host>,
+struct Registered {
+    host: Arc<dyn PluginHandler>,
     endpoint: PathBuf,
     name: String,
 }
@@ -53,7 +53,7 @@ struct Taken {
 /// The registration state of a socket.
 struct Known {
     identity: (u64, i64),
-    taken: Option<Taken>,
+    taken: Option<Registered>,
     /// The time of the next retry, and the current backoff.
     again: Option<(Instant, Duration)>,
 }
@@ -65,7 +65,7 @@ impl Known {
 }
 
 /// Discovers and registers plugins under the kubelet root until cancelled.
-pub async fn run(root: &Path, hosts: Vec<Arc<dyn Host>>, cancel: CancellationToken) {
+pub async fn run(root: &Path, hosts: Vec<Arc<dyn PluginHandler>>, cancel: CancellationToken) {
     let folder = root.join(FOLDER);
     let look = async {
         let mut known: BTreeMap<PathBuf, Known> = BTreeMap::new();
@@ -84,7 +84,7 @@ pub async fn run(root: &Path, hosts: Vec<Arc<dyn Host>>, cancel: CancellationTok
             let asked = due.map(|(path, identity)| {
                 let before = known.get(&path).filter(|known| known.identity == identity).and_then(|known| known.again);
                 let hosts = &hosts;
-                async move { (ask(hosts, &path).await, path, identity, before) }
+                async move { (register(hosts, &path).await, path, identity, before) }
             });
             for ((taken, is_told), path, identity, before) in futures::future::join_all(asked).await {
                 let wait = before.map_or(RETRY.0, |(_, wait)| (wait * 2).min(RETRY.1));
@@ -114,7 +114,7 @@ fn sockets(folder: &Path) -> Sockets {
 
 /// Queries the plugin at `socket` and registers it with the handler for its type. Also returns whether the plugin was notified of
 /// the success, which some plugins wait for.
-async fn ask(hosts: &[Arc<dyn Host>], socket: &Path) -> (Option<Taken>, bool) {
+async fn register(hosts: &[Arc<dyn PluginHandler>], socket: &Path) -> (Option<Registered>, bool) {
     let mut client = RegistrationClient::new(plugin::channel(socket));
     let info = match plugin::within(DEADLINE, client.get_info(InfoRequest {})).await {
         Ok(info) => info,
@@ -142,7 +142,7 @@ async fn ask(hosts: &[Arc<dyn Host>], socket: &Path) -> (Option<Taken>, bool) {
     match taken {
         Ok(host) => {
             tracing::info!(r#type = info.r#type, plugin = info.name, "a plugin has registered");
-            (Some(Taken { host, endpoint: endpoint.to_owned(), name: info.name }), told.is_ok())
+            (Some(Registered { host, endpoint: endpoint.to_owned(), name: info.name }), told.is_ok())
         }
         Err(_) => {
             tracing::warn!(plugin = info.name, error, "a plugin cannot register");
@@ -167,7 +167,7 @@ mod tests {
     struct Anyone;
 
     #[async_trait]
-    impl Host for Anyone {
+    impl PluginHandler for Anyone {
         fn plugin_type(&self) -> &'static str {
             "any"
         }
@@ -201,11 +201,11 @@ mod tests {
     #[tokio::test]
     async fn failed_registration_notification_is_flagged_for_retry() {
         let folder = tempfile::tempdir().unwrap();
-        let hosts: Vec<Arc<dyn Host>> = vec![Arc::new(Anyone)];
+        let hosts: Vec<Arc<dyn PluginHandler>> = vec![Arc::new(Anyone)];
         for is_deaf in [false, true] {
             let socket = folder.path().join(is_deaf.to_string());
             testing::serve(&socket, Server::builder().add_service(RegistrationServer::new(Plugin { is_deaf })));
-            let (taken, is_told) = ask(&hosts, &socket).await;
+            let (taken, is_told) = register(&hosts, &socket).await;
             assert_eq!((taken.is_some(), is_told), (true, !is_deaf));
         }
     }

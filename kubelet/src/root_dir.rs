@@ -12,18 +12,18 @@ use std::{
 use nix::mount::{MsFlags, mount};
 
 /// The default `--root-dir` of Kubernetes' kubelet.
-pub const PLACE: &str = "/var/lib/kubelet";
+pub const DEFAULT_PATH: &str = "/var/lib/kubelet";
 
-/// Bind-mounts `folder` at `PLACE` and returns the path to use. Falls back to `folder` if the mount point is in use or the mount
+/// Bind-mounts `folder` at `DEFAULT_PATH` and returns the path to use. Falls back to `folder` if the mount point is in use or the mount
 /// fails.
 #[must_use]
 pub fn mount_at_default_path(folder: &Path) -> PathBuf {
-    match bind(folder, Path::new(PLACE)) {
-        Ok(()) => PLACE.into(),
+    match bind(folder, Path::new(DEFAULT_PATH)) {
+        Ok(()) => DEFAULT_PATH.into(),
         Err(error) => {
             tracing::warn!(
                 %error, directory = %folder.display(),
-                "cannot mount the kubelet's directory at {PLACE}; configure CSI drivers with its real path"
+                "cannot mount the kubelet's directory at {DEFAULT_PATH}; configure CSI drivers with its real path"
             );
             folder.to_owned()
         }

@@ -51,7 +51,7 @@ impl Level {
             if name == c"." || name == c".." {
                 continue;
             }
-            if !is_folder(folder, &entry) {
+            if !is_directory(folder, &entry) {
                 visit(folder.as_fd(), name, false)?;
                 continue;
             }
@@ -113,7 +113,7 @@ pub fn remove(folder: &Path) -> io::Result<()> {
     let mut visit = |folder: BorrowedFd<'_>, name: &CStr, is_folder: bool| {
         let flags = if is_folder { AtFlags::REMOVEDIR } else { AtFlags::empty() };
         let removed = match unlinkat(folder, name, flags) {
-            Err(Errno::PERM) if free(folder, name).is_ok() => unlinkat(folder, name, flags),
+            Err(Errno::PERM) if clear_immutable_flags(folder, name).is_ok() => unlinkat(folder, name, flags),
             done => done,
         };
         match removed {
@@ -133,7 +133,7 @@ pub fn remove(folder: &Path) -> io::Result<()> {
 
 /// Clears the immutable and append-only flags of a file and its parent. A privileged container can set them, and they block
 /// removal even by root.
-fn free(folder: BorrowedFd<'_>, name: &CStr) -> io::Result<()> {
+fn clear_immutable_flags(folder: BorrowedFd<'_>, name: &CStr) -> io::Result<()> {
     let unmark = |file: BorrowedFd<'_>| -> io::Result<()> {
         let marks = ioctl_getflags(file)?;
         Ok(ioctl_setflags(file, marks - (IFlags::IMMUTABLE | IFlags::APPEND))?)
@@ -153,7 +153,7 @@ fn identity(folder: &OwnedFd) -> io::Result<(u64, u64)> {
     Ok((stat.st_dev, stat.st_ino))
 }
 
-fn is_folder(folder: &OwnedFd, entry: &DirEntry) -> bool {
+fn is_directory(folder: &OwnedFd, entry: &DirEntry) -> bool {
     match entry.file_type() {
         // Not every file system fills in `d_type`.
         FileType::Unknown => statat(folder, entry.file_name(), AtFlags::SYMLINK_NOFOLLOW)

@@ -14,7 +14,7 @@ use tonic_prost::ProstDecoder;
 /// Initial buffer size, enough for most messages.
 const SMALL_BYTES: usize = 512;
 /// Messages of a stream are batched up to this size.
-const TOGETHER_BYTES: usize = 32 * 1024;
+const YIELD_THRESHOLD_BYTES: usize = 32 * 1024;
 
 /// A protobuf codec with buffers sized to each message. Encodes `T` and decodes `U`.
 #[derive(Clone, Debug)]
@@ -46,7 +46,7 @@ where
 }
 
 fn settings() -> BufferSettings {
-    BufferSettings::new(SMALL_BYTES, TOGETHER_BYTES)
+    BufferSettings::new(SMALL_BYTES, YIELD_THRESHOLD_BYTES)
 }
 
 /// Encodes `T`, reserving its encoded length in advance.

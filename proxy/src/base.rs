@@ -10,7 +10,7 @@ use crate::endpoints::Family;
 const MASQUERADE: &str = "0x4000";
 /// SNAT to the node's address with a random port. Otherwise two simultaneous connections can pick the same port, and one is
 /// dropped.
-const HIDE: &str = "masquerade fully-random";
+const MASQUERADE_STATEMENT: &str = "masquerade fully-random";
 /// A static chain that always contains a rule.
 pub const NEVER_EMPTY: &str = "output";
 /// The packet metadata field that temporarily stores the index of the chosen endpoint, because `nft` before 1.0.3 rejects a
@@ -31,12 +31,12 @@ pub const LOCAL_PORT_ENDPOINTS: [&str; 3] = ["local_port_endpoints", "local_port
 /// Returns the name of the table that holds all Service rules of an IP family.
 #[must_use]
 pub fn table(family: Family) -> String {
-    format!("{} kontiki", word(family))
+    format!("{} kontiki", family_keyword(family))
 }
 
 /// Returns the nftables keyword for an IP family.
 #[must_use]
-pub fn word(family: Family) -> &'static str {
+pub fn family_keyword(family: Family) -> &'static str {
     match family {
         Family::V4 => "ip",
         Family::V6 => "ip6",
@@ -78,7 +78,7 @@ fn endpoint_maps(ip: &str) -> String {
 /// spoofed packets are dropped. Otherwise the CNI plugins are responsible for both.
 #[must_use]
 pub fn base(family: Family, pod_cidr: &str, routes_pods: bool) -> String {
-    let ip = word(family);
+    let ip = family_keyword(family);
     let address = address_type(family);
     let (loopback, unreachable, of_pod) = match family {
         Family::V4 => ("127.0.0.0/8", "icmp type port-unreachable", ""),
@@ -90,7 +90,7 @@ pub fn base(family: Family, pod_cidr: &str, routes_pods: bool) -> String {
         if routes_pods { format!("iifname \"veth*\" {of_pod} fib saddr . iif oif missing drop;") } else { String::new() };
     let (mut way_out, mut way_in) = (String::new(), String::new());
     if routes_pods && !pod_cidr.is_empty() {
-        way_out = format!("{ip} saddr {pod_cidr} {ip} daddr != {pod_cidr} fib daddr type != local {HIDE}");
+        way_out = format!("{ip} saddr {pod_cidr} {ip} daddr != {pod_cidr} fib daddr type != local {MASQUERADE_STATEMENT}");
     }
     if !pod_cidr.is_empty() {
         // Masquerade outside clients that route ClusterIPs through this node, so that replies return the same way.
@@ -122,7 +122,7 @@ pub fn base(family: Family, pod_cidr: &str, routes_pods: bool) -> String {
            chain output {{ type nat hook output priority -100; policy accept; jump dispatch; }}\n\
            chain postrouting {{\n\
              type nat hook postrouting priority srcnat; policy accept;\n\
-             meta mark & {MASQUERADE} == {MASQUERADE} meta mark set meta mark xor {MASQUERADE} {HIDE}\n\
+             meta mark & {MASQUERADE} == {MASQUERADE} meta mark set meta mark xor {MASQUERADE} {MASQUERADE_STATEMENT}\n\
              {ip} saddr . {ip} daddr @hairpins ct status dnat {HIDE}\n\
              {way_out}\n\
            }}\n\
@@ -166,7 +166,7 @@ mod tests {
     use crate::{rules::tests::in_a_kernel, ruleset::State};
 
     /// A pod sends a datagram to its node from a spoofed address, and then from its real address.
-    const SPEAK: &str = r#"
+    const SPOOF_SCRIPT: &str = r#"
 unshare --net sleep 60 & pod=$!
 until [ "$(readlink /proc/$pod/ns/net)" != "$(readlink /proc/$$/ns/net)" ]; do :; done
 ip link add veth0 type veth peer name eth0 netns $pod
@@ -187,6 +187,6 @@ kill $pod"#;
     #[ignore = "needs root"]
     fn packets_with_a_spoofed_pod_address_are_dropped() {
         let script = State::new(&table(Family::V6)).whole(&base(Family::V6, "fd00:1::/64", true));
-        assert_eq!(in_a_kernel(&script, SPEAK).trim(), "fd00:1::2");
+        assert_eq!(in_a_kernel(&script, SPOOF_SCRIPT).trim(), "fd00:1::2");
     }
 }

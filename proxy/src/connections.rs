@@ -34,7 +34,7 @@ pub struct ConnectionLimiter {
 
 /// Counts one connection against the limits until it is dropped.
 pub struct Permit {
-    guests: Arc<ConnectionLimiter>,
+    limiter: Arc<ConnectionLimiter>,
     client: IpAddr,
 }
 
@@ -51,7 +51,7 @@ impl ConnectionLimiter {
             return None;
         }
         counts.insert(client, own + 1);
-        Some(Permit { guests: Arc::clone(self), client })
+        Some(Permit { limiter: Arc::clone(self), client })
     }
 
     /// Whether no client is tracked.
@@ -63,7 +63,7 @@ impl ConnectionLimiter {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        let mut counts = self.guests.counts.lock();
+        let mut counts = self.limiter.counts.lock();
         let left = counts.remove(&self.client).unwrap_or(0).saturating_sub(1);
         if left > 0 {
             counts.insert(self.client, left);

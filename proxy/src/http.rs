@@ -25,7 +25,7 @@ const CONNECTIONS_MAX: Limits = Limits { all: 64, each: 16 };
 
 /// Returns the wildcard address that covers all of a node's IP families.
 #[must_use]
-pub fn everywhere(addresses: &[IpAddr]) -> IpAddr {
+pub fn wildcard_address(addresses: &[IpAddr]) -> IpAddr {
     if addresses.iter().any(IpAddr::is_ipv6) { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() }
 }
 

@@ -101,9 +101,9 @@ async fn all_parts(options: Options, cancel: CancellationToken) {
     let index = Arc::new(RwLock::new(index::Index::default()));
     let status = Arc::new(status::Status::default());
     if options.proxies_services {
-        status::serve(http::everywhere(&options.node_addresses), &status, &cancel).await;
+        status::serve(http::wildcard_address(&options.node_addresses), &status, &cancel).await;
     }
-    let proxier = proxier::Proxier::follow(&options, Arc::clone(&index), status, &cancel);
+    let proxier = proxier::Proxier::start(&options, Arc::clone(&index), status, &cancel);
     let names = dns::server::run(&options, index, &cancel);
     let policies = async {
         match &options.policies {

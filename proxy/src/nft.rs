@@ -14,9 +14,9 @@ use crate::{Error, endpoints::Family};
 /// Timeout of one `nft` call. Exceeding it means that the kernel is stuck.
 const DEADLINE: Duration = Duration::from_secs(20);
 /// Interval for checking that the tables still exist in the kernel.
-pub const LOOK_PERIOD: Duration = Duration::from_secs(30);
+pub const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// The error that `nft` prints for a missing table or chain.
-const NOT_THERE: &str = "Error: No such file or directory";
+const NOT_FOUND_MESSAGE: &str = "Error: No such file or directory";
 
 /// Applies a script atomically.
 pub async fn apply(script: &str) -> Result<(), Error> {
@@ -99,7 +99,7 @@ pub async fn wait(news: &Notify, tables: Vec<Expected>, chain: &str, checks: &mu
 async fn is_current(table: &str, chain: &str, generation: Option<Generation>) -> Result<bool, Error> {
     match (has_rules(table, chain).await?, generation) {
         (true, Some(Generation(number))) => match run(&["list", "set", table, "generation"], "").await {
-            Err(Error::Rules(message)) if message.contains(NOT_THERE) => Ok(false),
+            Err(Error::Rules(message)) if message.contains(NOT_FOUND_MESSAGE) => Ok(false),
             listing => Ok(listing?.contains(&format!("{number:#010x}"))),
         },
         (exists, generation) => Ok(exists == generation.is_some()),
@@ -113,7 +113,7 @@ async fn has_rules(table: &str, chain: &str) -> Result<bool, Error> {
             let mut first_words = listing.lines().filter_map(|line| line.split_whitespace().next());
             Ok(first_words.any(|word| !matches!(word, "table" | "chain" | "type" | "}")))
         }
-        Err(Error::Rules(said)) if said.contains(NOT_THERE) => Ok(false),
+        Err(Error::Rules(said)) if said.contains(NOT_FOUND_MESSAGE) => Ok(false),
         Err(error) => Err(error),
     }
 }

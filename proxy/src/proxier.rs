@@ -35,7 +35,7 @@ use crate::{
 };
 
 /// Changes within this window are batched into one transaction.
-const GATHER: Duration = Duration::from_millis(5);
+const BATCH_WINDOW: Duration = Duration::from_millis(5);
 /// Delay before retrying rules that the kernel rejected.
 const RETRY: Duration = Duration::from_secs(1);
 
@@ -59,7 +59,7 @@ impl PendingChanges {
 /// Watches Services, EndpointSlices and the Node, and syncs the rules.
 pub struct Proxier {
     index: Arc<RwLock<Index>>,
-    news: Arc<PendingChanges>,
+    pending: Arc<PendingChanges>,
     services: Reflector<Service>,
     slices: Reflector<Slice>,
     node: Reflector<Node>,
@@ -78,7 +78,7 @@ pub struct Proxier {
 
 impl Proxier {
     /// Starts the reflectors, which populate `index`.
-    pub fn follow(options: &Options, index: Arc<RwLock<Index>>, status: Arc<Status>, cancel: &CancellationToken) -> Self {
+    pub fn start(options: &Options, index: Arc<RwLock<Index>>, status: Arc<Status>, cancel: &CancellationToken) -> Self {
         let news = Arc::new(PendingChanges { status, ..PendingChanges::default() });
         let (all, file) = (ReflectorOptions::default(), |name| options.checkpoints.join(name));
         // The DNS server reads the index too.
@@ -135,7 +135,7 @@ impl Proxier {
             Reflector::start_with_checkpoint(options.client.clone(), NODES, own, file("node.json"), on_node, cancel.clone());
         Self {
             index,
-            news,
+            pending: news,
             services,
             slices,
             node,
@@ -179,7 +179,7 @@ impl Proxier {
         let mut addresses = self.all_node_addresses.clone();
         let wake_on_new_nodes = async {
             while addresses.changed().await.is_ok() {
-                self.news.notify.notify_one();
+                self.pending.notify.notify_one();
             }
         };
         let mut unreachable = self.unreachable.clone();
@@ -187,17 +187,17 @@ impl Proxier {
         let apply_verdicts = async {
             while unreachable.changed().await.is_ok() {
                 let affected = self.index.write().set_unreachable(unreachable.borrow_and_update().clone());
-                self.news.of(affected);
+                self.pending.of(affected);
             }
         };
         tokio::select! {
-            _ = futures::future::join3(apply_verdicts, self.keep(nft::LOOK_PERIOD), wake_on_new_nodes) => {}
+            _ = futures::future::join3(apply_verdicts, self.sync_loop(nft::CHECK_INTERVAL), wake_on_new_nodes) => {}
             () = cancel.cancelled() => {}
         }
     }
 
     /// The sync loop. `period` is the interval for checking that the rules are still in the kernel.
-    async fn keep(&self, period: Duration) {
+    async fn sync_loop(&self, period: Duration) {
         tokio::join!(self.services.synced(), self.slices.synced());
         self.index.write().set_complete();
         let mut tables = vec![Table::new(Family::V4), Table::new(Family::V6)];
@@ -205,13 +205,13 @@ impl Proxier {
             tables.clear();
             nft::delete_tables(base::table).await;
         }
-        let mut ports = Ports::new(http::everywhere(&self.node_addresses), Arc::clone(&self.news.status));
+        let mut ports = Ports::new(http::wildcard_address(&self.node_addresses), Arc::clone(&self.pending.status));
         let (mut are_open, mut tried, mut again) = (true, Instant::now(), false);
         let mut checks: BTreeMap<Key, (u16, usize)> = BTreeMap::new();
         let mut looks = nft::Checks::new(period);
         let mut reserved = Reserved::default();
         loop {
-            let mut keys = std::mem::take(&mut *self.news.dirty.lock());
+            let mut keys = std::mem::take(&mut *self.pending.dirty.lock());
             let around = self.node_context();
             if reserved != around.reserved {
                 reserved.clone_from(&around.reserved);
@@ -224,7 +224,7 @@ impl Proxier {
             for table in &mut tables {
                 failed |= !self.update(table, &keys, &around).await;
             }
-            self.news.status.synced(!failed, Timestamp::now(), begun.elapsed());
+            self.pending.status.synced(!failed, Timestamp::now(), begun.elapsed());
             let before = checks.clone();
             for key in &keys {
                 match self.check(key, &around) {
@@ -251,13 +251,13 @@ impl Proxier {
                 .filter(|table| table.applied)
                 .map(|table| (base::table(table.family), Some(table.generation)))
                 .collect();
-            let news = nft::wait(&self.news.notify, held, base::NEVER_EMPTY, &mut looks);
+            let news = nft::wait(&self.pending.notify, held, base::NEVER_EMPTY, &mut looks);
             // No event signals that a busy port has been released, so wake up on a timeout to retry it.
             let lost = if are_open { news.await } else { tokio::time::timeout(2 * period, news).await.unwrap_or_default() };
             for table in tables.iter_mut().filter(|table| lost.contains(&base::table(table.family))) {
                 table.applied = false;
             }
-            tokio::time::sleep(GATHER).await;
+            tokio::time::sleep(BATCH_WINDOW).await;
         }
     }
 
@@ -324,7 +324,7 @@ impl Proxier {
             }
         }
         if !table.stale.is_empty() {
-            forget(table.family, std::mem::take(&mut table.stale)).await;
+            delete_stale_flows(table.family, std::mem::take(&mut table.stale)).await;
         }
         true
     }
@@ -417,13 +417,13 @@ impl Table {
         if !self.state.has_sets() {
             return String::new();
         }
-        let listing = nft::run(&["-j", "list", "sets", base::word(self.family)], "").await.unwrap_or_default();
+        let listing = nft::run(&["-j", "list", "sets", base::family_keyword(self.family)], "").await.unwrap_or_default();
         affinity::restore(&base::table(self.family), &listing, |set| self.state.has_set(set))
     }
 }
 
-async fn forget(family: Family, stale: conntrack::Frontends) {
-    let done = tokio::task::spawn_blocking(move || conntrack::forget(family, &stale)).await;
+async fn delete_stale_flows(family: Family, stale: conntrack::Frontends) {
+    let done = tokio::task::spawn_blocking(move || conntrack::delete_stale(family, &stale)).await;
     match done {
         Ok(Ok(count)) if count > 0 => tracing::debug!(count, "deleted stale conntrack entries"),
         Ok(Ok(_)) => {}

@@ -11,7 +11,9 @@ use kontiki_api::cidr::Cidr;
 
 use crate::{
     affinity,
-    base::{ENDPOINTS, INDEX, LOCAL_ENDPOINTS, LOCAL_PORT_ENDPOINTS, PORT_ENDPOINTS, PROTOCOLS, address_type, mark, word},
+    base::{
+        ENDPOINTS, INDEX, LOCAL_ENDPOINTS, LOCAL_PORT_ENDPOINTS, PORT_ENDPOINTS, PROTOCOLS, address_type, family_keyword, mark,
+    },
     conntrack,
     detector::Unreachable,
     endpoints::{self, Endpoints, Family, Target},
@@ -64,7 +66,7 @@ pub fn fragment<'a>(
     addresses.iter().for_each(|address| fragment.element("cluster_ips", address.to_string(), None));
     for port in &service.spec.ports {
         let found = endpoints::of(slices.clone(), port, family, &around.node, &around.unreachable);
-        let mut writer = Writer { fragment: &mut fragment, service, port, family, around, found: &found };
+        let mut writer = Writer { fragment: &mut fragment, service, port, family, context: around, found: &found };
         addresses.iter().for_each(|address| writer.inside(*address));
         let external = service.spec.external_ips.iter().filter_map(|text| text.parse().ok()).filter(is_led);
         external.for_each(|address| writer.named(address, Precedence::Named));
@@ -101,7 +103,7 @@ struct Writer<'a> {
     service: &'a Service,
     port: &'a ServicePort,
     family: Family,
-    around: &'a NodeContext,
+    context: &'a NodeContext,
     found: &'a Endpoints,
 }
 
@@ -119,7 +121,7 @@ impl Writer<'_> {
     }
 
     /// Records the endpoints that existing flows may keep using, regardless of the traffic policy.
-    fn note(&mut self, address: Option<IpAddr>) {
+    fn record_targets(&mut self, address: Option<IpAddr>) {
         if let Some(protocol) = conntrack::number(&self.port.protocol) {
             let number = if address.is_some() { self.port.port } else { self.port.node_port };
             let endpoints = self.found.serving.iter().copied().collect();
@@ -129,7 +131,7 @@ impl Writer<'_> {
 
     fn is_reserved(&self, address: Option<IpAddr>) -> bool {
         let port = if address.is_some() { self.port.port } else { self.port.node_port };
-        self.around.reserved.includes(address, &self.port.protocol, port)
+        self.context.reserved.includes(address, &self.port.protocol, port)
     }
 
     fn refuse(&mut self, address: Option<IpAddr>, verdict: &str) {
@@ -137,7 +139,7 @@ impl Writer<'_> {
         self.fragment.element(map, self.key(address), Some(verdict.to_owned()));
     }
 
-    fn lead(&mut self, address: Option<IpAddr>, chain: &str) {
+    fn route(&mut self, address: Option<IpAddr>, chain: &str) {
         let map = if address.is_some() { "services" } else { "node_ports" };
         self.fragment.element(map, self.key(address), Some(format!("goto {chain}")));
     }
@@ -152,7 +154,7 @@ impl Writer<'_> {
         let local = self.service.spec.internal_traffic_policy == "Local";
         let found = self.found;
         let targets = if local { &found.local } else { &found.cluster };
-        self.note(Some(address));
+        self.record_targets(Some(address));
         if targets.is_empty() {
             // Drop instead of rejecting if there are endpoints but the traffic policy excludes them.
             let verdict = if found.cluster.is_empty() { "goto reject_all" } else { "drop" };
@@ -161,7 +163,7 @@ impl Writer<'_> {
             return self.refuse(Some(address), verdict);
         }
         let chain = self.pick(Some(address), targets, local);
-        self.lead(Some(address), &chain);
+        self.route(Some(address), &chain);
     }
 
     /// Adds the rules for a load balancer address on the host's loopback. The rules are needed regardless of `ipMode`, because
@@ -171,9 +173,9 @@ impl Writer<'_> {
         let found = self.found;
         if !found.cluster.is_empty() {
             self.fragment.rights.insert(address.to_string(), Precedence::Balancer);
-            self.note(Some(address));
+            self.record_targets(Some(address));
             let chain = self.pick(Some(address), &found.cluster, false);
-            self.lead(Some(address), &chain);
+            self.route(Some(address), &chain);
         }
     }
 
@@ -196,18 +198,18 @@ impl Writer<'_> {
             // Leave the address and its conntrack entries to any other Service that claims it.
             return self.refuse(address, "goto reject_all");
         }
-        self.note(address);
+        self.record_targets(address);
         let everywhere = self.pick(address, &found.cluster, false);
         if !local {
             // Masquerade, so that replies to an external client return through this node.
             let name = format!("outside-{everywhere}");
             let chain = self.chain(name, vec![mark(), format!("goto {everywhere}")]);
-            return self.lead(address, &chain);
+            return self.route(address, &chain);
         }
-        let ip = word(self.family);
+        let ip = family_keyword(self.family);
         // Traffic from pods and from the node itself can use every endpoint, despite `externalTrafficPolicy: Local`.
         let mut rules = Vec::new();
-        let pods = self.family.network_in(&self.around.pod_cidr);
+        let pods = self.family.network_in(&self.context.pod_cidr);
         if !pods.is_empty() {
             rules.push(format!("{ip} saddr {pods} goto {everywhere}"));
         }
@@ -222,7 +224,7 @@ impl Writer<'_> {
             here
         };
         let chain = self.chain(format!("outside-{everywhere}-{here}"), rules);
-        self.lead(address, &chain);
+        self.route(address, &chain);
     }
 
     /// Adds a chain that picks one of `targets`, and returns its name.
@@ -242,7 +244,7 @@ impl Writer<'_> {
         for (index, (target, number)) in targets.iter().enumerate() {
             self.fragment.element(map, format!("{key} . {index}"), Some(format!("{target} . {number}")));
         }
-        let ip = word(self.family);
+        let ip = family_keyword(self.family);
         let what = if address.is_some() { format!("{ip} daddr . ") } else { String::new() };
         let choose = format!("{INDEX} set numgen random mod {}", targets.len());
         let rule = format!("meta l4proto {protocol} {choose} dnat {ip} to {what}meta l4proto . th dport . {INDEX} map @{map}");
@@ -254,7 +256,7 @@ impl Writer<'_> {
     fn pick_with_affinity(&mut self, targets: &[Target], local: bool, seconds: u32) -> String {
         let Meta { name, namespace, .. } = &self.service.metadata;
         let own = format!("{namespace}/{name}:{}/{}", self.port.name, self.port.protocol);
-        let ip = word(self.family);
+        let ip = family_keyword(self.family);
         let (mut rules, mut choices) = (Vec::new(), Vec::new());
         for (index, (target, number)) in targets.iter().enumerate() {
             let id = digest(&format!("{own}>{target}:{number}"));
@@ -282,11 +284,11 @@ impl Writer<'_> {
         }
         // If the ranges include the node, also allow the load balancer address as a source: when that address is assigned to the
         // node, the node's own connections use it as their source address.
-        if self.around.node_addresses.iter().any(|own| ranges.iter().any(|range| range.place(*own).is_some())) {
+        if self.context.node_addresses.iter().any(|own| ranges.iter().any(|range| range.place(*own).is_some())) {
             ranges.extend(Cidr::parse(&format!("{address}/{}", if address.is_ipv4() { 32 } else { 128 })));
         }
         let ranges: Vec<String> = outermost(ranges).iter().map(ToString::to_string).collect();
-        let rule = format!("{} saddr != {{ {} }} drop", word(self.family), ranges.join(", "));
+        let rule = format!("{} saddr != {{ {} }} drop", family_keyword(self.family), ranges.join(", "));
         let chain = self.chain(format!("guard-{}", digest(&rule)), vec![rule]);
         let key = self.key(Some(address));
         self.fragment.element("guarded", key, Some(format!("goto {chain}")));

@@ -62,18 +62,18 @@ impl Fragment {
     }
 
     /// Returns the precedence and value of this fragment's claim on an element.
-    fn wish(&self, element: &Element) -> Option<(Precedence, &Option<String>)> {
+    fn claim_on(&self, element: &Element) -> Option<(Precedence, &Option<String>)> {
         let value = self.elements.get(element)?;
-        Some((self.right_to(element.1.split(' ').next().unwrap_or_default()), value))
+        Some((self.precedence_of(element.1.split(' ').next().unwrap_or_default()), value))
     }
 
-    fn right_to(&self, address: &str) -> Precedence {
+    fn precedence_of(&self, address: &str) -> Precedence {
         self.rights.get(address).copied().unwrap_or(Precedence::Own)
     }
 
     /// Returns each frontend with the precedence of the claim on it.
     fn claims(&self) -> impl Iterator<Item = (&Frontend, Precedence)> {
-        let right = |address: &IpAddr| self.right_to(&address.to_string());
+        let right = |address: &IpAddr| self.precedence_of(&address.to_string());
         self.targets.keys().map(move |frontend| (frontend, frontend.1.as_ref().map_or(Precedence::Own, right)))
     }
 }
@@ -236,12 +236,12 @@ impl State {
     /// Updates a fragment's claims, and records in `touched` the previous effective value of each changed element.
     fn claim(&mut self, key: &Key, before: &Fragment, after: &Fragment, touched: &mut BTreeMap<Element, Option<Option<String>>>) {
         let changed = before.elements.keys().chain(after.elements.keys()).collect::<BTreeSet<_>>().into_iter();
-        for element in changed.filter(|element| before.wish(element) != after.wish(element)) {
+        for element in changed.filter(|element| before.claim_on(element) != after.claim_on(element)) {
             touched.entry(element.clone()).or_insert_with(|| self.strongest_claim(element).cloned());
-            if let Some((right, _)) = before.wish(element) {
+            if let Some((right, _)) = before.claim_on(element) {
                 self.elements.remove(&(element.clone(), right, key.clone()));
             }
-            if let Some((right, value)) = after.wish(element) {
+            if let Some((right, value)) = after.claim_on(element) {
                 self.elements.insert((element.clone(), right, key.clone()), value.clone());
             }
         }

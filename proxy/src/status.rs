@@ -27,9 +27,9 @@ use crate::http::{self, Answer};
 /// Port of the health checks, on every address.
 const HEALTH_PORT: u16 = 10256;
 /// Metrics port, bound on localhost only.
-const FIGURES_PORT: u16 = 10249;
+const METRICS_PORT: u16 = 10249;
 /// How long a change may stay unsynced before the proxy is unhealthy.
-const PATIENCE: Duration = Duration::from_secs(60);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, Default)]
 struct State {
@@ -42,9 +42,9 @@ struct State {
 }
 
 impl State {
-    /// Whether no change has been pending for `PATIENCE` or longer.
+    /// Whether no change has been pending for `SYNC_TIMEOUT` or longer.
     fn keeps_up(&self, now: Timestamp) -> bool {
-        self.pending.is_none_or(|since| now.duration_since(since).unsigned_abs() < PATIENCE)
+        self.pending.is_none_or(|since| now.duration_since(since).unsigned_abs() < SYNC_TIMEOUT)
     }
 }
 
@@ -119,10 +119,10 @@ fn health(state: State, path: &str, now: Timestamp) -> Answer {
         body["nodeEligible"] = json!(state.is_eligible);
     }
     let code = if is_healthy { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    page(code, "application/json", body.to_string())
+    response(code, "application/json", body.to_string())
 }
 
-fn page(code: StatusCode, media: &'static str, text: String) -> Answer {
+fn response(code: StatusCode, media: &'static str, text: String) -> Answer {
     let mut answer = Response::new(Full::new(Bytes::from(text)));
     *answer.status_mut() = code;
     answer.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(media));
@@ -135,22 +135,24 @@ pub async fn serve(address: IpAddr, status: &Arc<Status>, cancel: &CancellationT
     let (asked, registry) = (Arc::clone(status), status.registry());
     let on_health = move |path: &str| match path {
         "/healthz" | "/livez" => health(*asked.state.lock(), path, Timestamp::now()),
-        _ => page(StatusCode::NOT_FOUND, "text/plain", String::new()),
+        _ => response(StatusCode::NOT_FOUND, "text/plain", String::new()),
     };
     let on_figures = move |path: &str| match path {
-        "/healthz" => page(StatusCode::OK, "text/plain", "ok".to_owned()),
-        "/proxyMode" => page(StatusCode::OK, "text/plain", "nftables".to_owned()),
+        "/healthz" => response(StatusCode::OK, "text/plain", "ok".to_owned()),
+        "/proxyMode" => response(StatusCode::OK, "text/plain", "nftables".to_owned()),
         path => http::metrics(path, &registry),
     };
     open((address, HEALTH_PORT).into(), on_health, cancel).await;
-    open((Ipv4Addr::LOCALHOST, FIGURES_PORT).into(), on_figures, cancel).await;
+    open((Ipv4Addr::LOCALHOST, METRICS_PORT).into(), on_figures, cancel).await;
 }
 
 /// Serves the kubelet's `/healthz` liveness endpoint on localhost, as in Kubernetes.
 pub async fn serve_health(port: u16, cancel: CancellationToken) {
     let answer = |path: &str| match path {
-        "/healthz" | "/healthz/ping" | "/healthz/syncloop" => page(StatusCode::OK, "text/plain; charset=utf-8", "ok".to_owned()),
-        _ => page(StatusCode::NOT_FOUND, "text/plain; charset=utf-8", "404 page not found\n".to_owned()),
+        "/healthz" | "/healthz/ping" | "/healthz/syncloop" => {
+            response(StatusCode::OK, "text/plain; charset=utf-8", "ok".to_owned())
+        }
+        _ => response(StatusCode::NOT_FOUND, "text/plain; charset=utf-8", "404 page not found\n".to_owned()),
     };
     open((Ipv4Addr::LOCALHOST, port).into(), answer, &cancel).await;
 }

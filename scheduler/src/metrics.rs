@@ -89,9 +89,9 @@ static ATTEMPT_SECONDS: LazyLock<Family<Attempt, Histogram>> = LazyLock::new(|| 
 static SLI_SECONDS: LazyLock<Family<Attempts, Histogram>> = LazyLock::new(|| histograms(|| doubling(0.01, 20)));
 static STEP_SECONDS: LazyLock<Family<Step, Histogram>> = LazyLock::new(|| histograms(|| doubling(0.0001, 12)));
 static TRIES: LazyLock<Histogram> = LazyLock::new(|| doubling(1.0, 5));
-static REFUSING: LazyLock<Family<Refusing, Gauge>> = LazyLock::new(Family::default);
-/// The label sets that [`REFUSING`] currently has.
-static TOLD: Mutex<Vec<Refusing>> = Mutex::new(Vec::new());
+static UNSCHEDULABLE_PODS: LazyLock<Family<Refusing, Gauge>> = LazyLock::new(Family::default);
+/// The label sets that [`UNSCHEDULABLE_PODS`] currently has.
+static EXPORTED_LABELS: Mutex<Vec<Refusing>> = Mutex::new(Vec::new());
 static PENDING: LazyLock<Family<QueueName, Gauge>> = LazyLock::new(Family::default);
 static INCOMING: LazyLock<Family<Incoming, Counter>> = LazyLock::new(Family::default);
 static PREEMPTIONS: LazyLock<Counter> = LazyLock::new(Counter::default);
@@ -113,7 +113,7 @@ pub fn register(registry: &mut Registry) {
     let help = "Latency of each scheduling extension point";
     registry.register("scheduler_framework_extension_point_duration_seconds", help, STEP_SECONDS.clone());
     registry.register("scheduler_pod_scheduling_attempts", "Attempts until a pod was bound", TRIES.clone());
-    registry.register("scheduler_unschedulable_pods", "Unschedulable pods, by rejecting plugin", REFUSING.clone());
+    registry.register("scheduler_unschedulable_pods", "Unschedulable pods, by rejecting plugin", UNSCHEDULABLE_PODS.clone());
     registry.register("scheduler_pending_pods", "Pending pods, by queue", PENDING.clone());
     registry.register("scheduler_queue_incoming_pods", "Pods added to queues, by queue and event", INCOMING.clone());
     registry.register("scheduler_preemption_attempts", "Preemption attempts", PREEMPTIONS.clone());
@@ -157,12 +157,12 @@ pub(crate) fn set_refusing(counts: BTreeMap<(&'static str, String), i64>) {
     let mut now = Vec::with_capacity(counts.len());
     for ((plugin, profile), count) in counts {
         let labels = Refusing { plugin, profile };
-        REFUSING.get_or_create(&labels).set(count);
+        UNSCHEDULABLE_PODS.get_or_create(&labels).set(count);
         now.push(labels);
     }
-    let mut told = TOLD.lock();
+    let mut told = EXPORTED_LABELS.lock();
     for gone in told.iter().filter(|labels| !now.contains(labels)) {
-        REFUSING.remove(gone);
+        UNSCHEDULABLE_PODS.remove(gone);
     }
     *told = now;
 }

@@ -26,7 +26,7 @@ const EARLY: (Duration, usize) = (Duration::from_millis(100), 256);
 const UNSCHEDULABLE_FOR: Duration = Duration::from_secs(300);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Place {
+enum State {
     Active,
     BackingOff,
     Unschedulable,
@@ -36,7 +36,7 @@ enum Place {
 
 struct Entry {
     pod: Arc<Pod>,
-    place: Place,
+    place: State,
     /// Identifies the pod's current heap entry. Entries with another ticket are stale.
     ticket: u64,
     since: Instant,
@@ -61,7 +61,7 @@ pub struct Queue {
     /// UIDs of the pods that wait for an event. Queueing hints are evaluated only for these.
     unschedulable: HashSet<String>,
     /// The earliest time at which an unschedulable pod can time out.
-    tires_at: Option<Instant>,
+    next_flush: Option<Instant>,
 }
 
 /// A pod popped from the queue.
@@ -74,24 +74,24 @@ pub struct Next {
 }
 
 impl Queue {
-    fn put(&mut self, uid: &str, place: Place, now: Instant) {
+    fn put(&mut self, uid: &str, place: State, now: Instant) {
         self.tickets += 1;
         let ticket = self.tickets;
         let Some(entry) = self.entries.get_mut(uid) else { return };
         entry.place = place;
         entry.ticket = ticket;
         entry.since = now;
-        if place == Place::Unschedulable {
+        if place == State::Unschedulable {
             self.unschedulable.insert(uid.to_owned());
         } else {
             self.unschedulable.remove(uid);
         }
         match place {
-            Place::Active => {
+            State::Active => {
                 self.active.push(((entry.pod.spec.priority, Reverse(now), Reverse(ticket)), uid.to_owned()));
             }
-            Place::BackingOff => self.backing_off.push(Reverse((entry.backs_off_until, ticket, uid.to_owned()))),
-            Place::Unschedulable | Place::Gated | Place::InFlight => {}
+            State::BackingOff => self.backing_off.push(Reverse((entry.backs_off_until, ticket, uid.to_owned()))),
+            State::Unschedulable | State::Gated | State::InFlight => {}
         }
     }
 
@@ -102,8 +102,8 @@ impl Queue {
         if is_calm {
             entry.backs_off_until = entry.backs_off_until.min(entry.since + EARLY.0);
         }
-        let place = if entry.backs_off_until > now { Place::BackingOff } else { Place::Active };
-        metrics::count_incoming(if place == Place::Active { "active" } else { "backoff" }, event);
+        let place = if entry.backs_off_until > now { State::BackingOff } else { State::Active };
+        metrics::count_incoming(if place == State::Active { "active" } else { "backoff" }, event);
         self.put(uid, place, now);
     }
 
@@ -113,7 +113,7 @@ impl Queue {
         let Some(entry) = self.entries.get_mut(&uid) else {
             let entry = Entry {
                 pod: Arc::clone(pod),
-                place: Place::Gated,
+                place: State::Gated,
                 ticket: 0,
                 since: now,
                 first: now,
@@ -126,7 +126,7 @@ impl Queue {
             self.entries.insert(uid.clone(), entry);
             if pod.spec.gated {
                 metrics::count_incoming("gated", "UnscheduledPodAdd");
-                self.put(&uid, Place::Gated, now);
+                self.put(&uid, State::Gated, now);
             } else {
                 self.wake(&uid, now, "UnscheduledPodAdd");
             }
@@ -135,12 +135,12 @@ impl Queue {
         let before = std::mem::replace(&mut entry.pod, Arc::clone(pod));
         let changed = before.shape != pod.shape || before.spec.gated != pod.spec.gated;
         match entry.place {
-            Place::InFlight => {}
-            _ if pod.spec.gated => self.put(&uid, Place::Gated, now),
-            Place::Gated => self.wake(&uid, now, "UnscheduledPodUpdate"),
-            Place::Unschedulable if changed => self.wake(&uid, now, "UnscheduledPodUpdate"),
-            Place::Active if before.spec.priority != pod.spec.priority => self.put(&uid, Place::Active, now),
-            Place::Active | Place::BackingOff | Place::Unschedulable => {}
+            State::InFlight => {}
+            _ if pod.spec.gated => self.put(&uid, State::Gated, now),
+            State::Gated => self.wake(&uid, now, "UnscheduledPodUpdate"),
+            State::Unschedulable if changed => self.wake(&uid, now, "UnscheduledPodUpdate"),
+            State::Active if before.spec.priority != pod.spec.priority => self.put(&uid, State::Active, now),
+            State::Active | State::BackingOff | State::Unschedulable => {}
         }
     }
 
@@ -152,7 +152,7 @@ impl Queue {
     /// Whether a pod is being scheduled or bound.
     #[must_use]
     pub fn is_in_flight(&self, uid: &str) -> bool {
-        self.entries.get(uid).is_some_and(|entry| entry.place == Place::InFlight)
+        self.entries.get(uid).is_some_and(|entry| entry.place == State::InFlight)
     }
 
     /// Takes the next active pod and marks it as in flight.
@@ -162,7 +162,7 @@ impl Queue {
             let Some(entry) = self.entries.get_mut(&uid).filter(|entry| entry.ticket == ticket) else { continue };
             entry.attempts += 1;
             let next = Next { pod: Arc::clone(&entry.pod), first: entry.first, attempts: entry.attempts };
-            self.put(&uid, Place::InFlight, now);
+            self.put(&uid, State::InFlight, now);
             return Some(next);
         }
         None
@@ -176,7 +176,7 @@ impl Queue {
             self.backing_off.pop();
             if self.entries.get(&uid).is_some_and(|entry| entry.ticket == ticket) {
                 metrics::count_incoming("active", "BackoffComplete");
-                self.put(&uid, Place::Active, now);
+                self.put(&uid, State::Active, now);
             }
         }
     }
@@ -195,7 +195,7 @@ impl Queue {
             Self::back_off(entry, entry.refusals, now);
         }
         metrics::count_incoming("unschedulable", "ScheduleAttemptFailure");
-        self.put(uid, Place::Unschedulable, now);
+        self.put(uid, State::Unschedulable, now);
     }
 
     /// Parks a pod until an event relevant to `plugin` occurs, without counting an attempt or applying backoff. For pods that
@@ -205,7 +205,7 @@ impl Queue {
             entry.attempts = entry.attempts.saturating_sub(1);
             entry.plugins = BTreeSet::from([plugin]);
         }
-        self.put(uid, Place::Unschedulable, now);
+        self.put(uid, State::Unschedulable, now);
     }
 
     /// Requeues a pod after a short delay, without counting an attempt.
@@ -214,7 +214,7 @@ impl Queue {
             entry.attempts = entry.attempts.saturating_sub(1);
             entry.backs_off_until = now + EARLY.0;
         }
-        self.put(uid, Place::BackingOff, now);
+        self.put(uid, State::BackingOff, now);
     }
 
     /// Moves a pod to the backoff queue after its binding failed.
@@ -224,7 +224,7 @@ impl Queue {
             Self::back_off(entry, entry.failures, now);
         }
         metrics::count_incoming("backoff", "ScheduleAttemptFailure");
-        self.put(uid, Place::BackingOff, now);
+        self.put(uid, State::BackingOff, now);
     }
 
     /// Retries an unschedulable pod after a backoff. Used when the event that the pod is waiting for will not occur.
@@ -241,15 +241,15 @@ impl Queue {
     }
 
     /// Requeues the pods that have been unschedulable for `UNSCHEDULABLE_FOR`.
-    pub fn tire(&mut self, now: Instant) {
+    pub fn flush_unschedulable(&mut self, now: Instant) {
         // Avoid the scan: there may be thousands of pods, and this may be called every millisecond.
-        if self.tires_at.is_some_and(|at| now < at) {
+        if self.next_flush.is_some_and(|at| now < at) {
             return;
         }
         let tired = |entry: &Entry| now >= entry.since + UNSCHEDULABLE_FOR;
         self.wake_all(tired, now, "UnschedulableTimeout");
         let since = self.unschedulable.iter().filter_map(|uid| self.entries.get(uid)).map(|entry| entry.since).min();
-        self.tires_at = Some(since.unwrap_or(now) + UNSCHEDULABLE_FOR);
+        self.next_flush = Some(since.unwrap_or(now) + UNSCHEDULABLE_FOR);
     }
 
     fn wake_all(&mut self, which: impl Fn(&Entry) -> bool, now: Instant, event: &'static str) {
@@ -269,7 +269,7 @@ impl Queue {
     #[must_use]
     pub fn refusing(&self) -> BTreeMap<(&'static str, String), i64> {
         let mut counts = BTreeMap::new();
-        for entry in self.entries.values().filter(|entry| entry.place == Place::Unschedulable) {
+        for entry in self.entries.values().filter(|entry| entry.place == State::Unschedulable) {
             for plugin in &entry.plugins {
                 *counts.entry((*plugin, entry.pod.scheduler().to_owned())).or_default() += 1;
             }
@@ -285,10 +285,10 @@ impl Queue {
             i64::try_from(number).unwrap_or(i64::MAX)
         };
         [
-            ("active", count(Place::Active)),
-            ("backoff", count(Place::BackingOff)),
-            ("unschedulable", count(Place::Unschedulable)),
-            ("gated", count(Place::Gated)),
+            ("active", count(State::Active)),
+            ("backoff", count(State::BackingOff)),
+            ("unschedulable", count(State::Unschedulable)),
+            ("gated", count(State::Gated)),
         ]
     }
 }
@@ -375,9 +375,9 @@ mod tests {
         queue.set(&pod("a", json!({}), json!({})), now);
         assert!(queue.pop(now).is_some());
         queue.refused("a", BTreeSet::new(), now);
-        queue.tire(now + Duration::from_secs(299));
+        queue.flush_unschedulable(now + Duration::from_secs(299));
         assert!(queue.pop(now + Duration::from_secs(299)).is_none());
-        queue.tire(now + Duration::from_secs(300));
+        queue.flush_unschedulable(now + Duration::from_secs(300));
         assert!(queue.pop(now + Duration::from_secs(300)).is_some());
     }
 }

@@ -27,7 +27,7 @@ const ROOM_BYTES: usize = GATHERED_BYTES_MAX + 20 * 1024;
 thread_local! {
     /// A large buffer shared by this thread's connections. Allocating one per chunk of a long response would cost more than the
     /// chunk itself, because the kernel zeroes new memory.
-    static ROOM: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
+    static SPARE_BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
 /// A connection that buffers writes during a turn. Clones share the connection.
@@ -89,7 +89,7 @@ impl<S: AsyncWrite + Unpin> Gathered<S> {
         let wanted: usize = slices.iter().map(|slice| slice.len()).sum();
         let length = self.bytes.len() + wanted.min(ROOM_BYTES.saturating_sub(self.bytes.len()));
         if length > self.bytes.capacity().max(KEPT_BYTES_MAX) {
-            let mut room = ROOM.take();
+            let mut room = SPARE_BUFFER.take();
             room.reserve(ROOM_BYTES);
             room.extend_from_slice(&self.bytes);
             self.bytes = room;
@@ -117,7 +117,7 @@ impl<S: AsyncWrite + Unpin> Gathered<S> {
                 let room = std::mem::take(&mut self.bytes);
                 // A buffer that grew by ordinary reallocation is too small for the next long response.
                 if room.capacity() >= ROOM_BYTES {
-                    ROOM.set(room);
+                    SPARE_BUFFER.set(room);
                 }
             }
             ready!(Pin::new(&mut self.connection).poll_flush(context))?;
@@ -274,7 +274,7 @@ mod tests {
         }
         assert!(gathering.end_turn(&mut context).is_ok());
         assert_eq!(*arrived.lock(), [head, &long].concat());
-        let room = ROOM.take().capacity();
+        let room = SPARE_BUFFER.take().capacity();
         assert!((ROOM_BYTES..=2 * ROOM_BYTES).contains(&room), "{room}");
     }
 }

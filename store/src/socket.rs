@@ -26,7 +26,7 @@ const PATH_BYTES_MAX: usize = 107;
 pub const BACKLOG: u32 = 4096;
 
 /// File descriptors reserved for internal use, as in etcd.
-const OWN_FILES: u64 = 150;
+const RESERVED_FDS: u64 = 150;
 
 /// Listens on a TCP port with a large backlog. A wildcard address is dual-stack, as in Go; use [`caller`] to normalize remote
 /// addresses.
@@ -65,7 +65,7 @@ const SILENCE_MAX_MS: u32 = 2000;
 
 /// Enables TCP keepalive, so that the connection closes soon after the remote host fails. A hung remote process is not detected,
 /// because its kernel acknowledges the probes.
-pub(crate) fn watch_over(stream: &TcpStream) {
+pub(crate) fn enable_keepalive(stream: &TcpStream) {
     let second = std::time::Duration::from_secs(1);
     let set = || {
         sockopt::set_socket_keepalive(stream, true)?;
@@ -113,7 +113,7 @@ impl Bound {
         match address {
             Address::Port(address) => Ok(Self::Port(listen_on_one(address).await?.into_std()?)),
             Address::File(path) => {
-                make_room(path).await?;
+                remove_stale_socket(path).await?;
                 // As in etcd, the process's umask controls access.
                 let listener = listen_in_file(path).map_err(BindError::File)?;
                 let file = SocketFile::new(path).map_err(BindError::File)?;
@@ -150,7 +150,7 @@ fn listen_in_file(path: &Path) -> io::Result<StdUnixListener> {
 }
 
 /// Removes a stale socket file left by a dead process.
-async fn make_room(path: &Path) -> Result<(), BindError> {
+async fn remove_stale_socket(path: &Path) -> Result<(), BindError> {
     if path.as_os_str().len() > PATH_BYTES_MAX {
         return Err(BindError::TooLong);
     }
@@ -245,7 +245,7 @@ pub fn with_room<S: AsFd>(stream: S) -> io::Result<S> {
     let (most, _) = getrlimit(Resource::RLIMIT_NOFILE)?;
     // The kernel allocates the lowest free descriptor.
     let number = u64::try_from(stream.as_fd().as_raw_fd()).unwrap_or(u64::MAX);
-    if number < most.saturating_sub(OWN_FILES).max(most / 2) { Ok(stream) } else { Err(Errno::EMFILE.into()) }
+    if number < most.saturating_sub(RESERVED_FDS).max(most / 2) { Ok(stream) } else { Err(Errno::EMFILE.into()) }
 }
 
 #[cfg(test)]

@@ -31,7 +31,7 @@ fn address_key(address: IpAddr) -> String {
 }
 
 /// Inputs to an allocation: the ranges to allocate from, and metadata for new IPAddress objects.
-pub struct Choice<'a> {
+pub struct AllocationInputs<'a> {
     /// Service CIDRs from the server's configuration.
     pub networks: ServiceNetworks,
     pub node_ports: NodePorts,
@@ -51,7 +51,7 @@ pub struct Choice<'a> {
 
 /// An address or port allocation failure.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum AllocationError {
     /// The requested value is unavailable.
     Field(FieldError),
     /// The range is exhausted, or the failure is not reported against a field.
@@ -60,12 +60,12 @@ pub enum Refusal {
 
 /// An address or port allocated exclusively to one Service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Held {
+enum Allocation {
     Address(IpAddr),
     Port(u16),
 }
 
-impl Held {
+impl Allocation {
     fn key(self) -> String {
         match self {
             Self::Address(address) => address_key(address),
@@ -74,7 +74,7 @@ impl Held {
     }
 }
 
-impl Choice<'_> {
+impl AllocationInputs<'_> {
     fn all(&self) -> impl Iterator<Item = ServiceNetwork> {
         let own = self.networks.iter().filter(|network| !self.closed.contains(network));
         own.chain(self.added.iter().copied())
@@ -99,10 +99,10 @@ impl Choice<'_> {
     }
 
     /// Builds the key and value that record an allocation. `asked` is the Service before any values were assigned.
-    fn claim(&self, held: Held, service: &Value, asked: &Value) -> Claim {
+    fn claim(&self, held: Allocation, service: &Value, asked: &Value) -> Claim {
         let (value, refusal) = match held {
-            Held::Address(address) => (stored_bytes(&self.ip_address(service, address)), address_refusal(asked, address)),
-            Held::Port(port) => {
+            Allocation::Address(address) => (stored_bytes(&self.ip_address(service, address)), address_refusal(asked, address)),
+            Allocation::Port(port) => {
                 let owner = format!("{}/{}", meta::namespace(service), meta::name(service));
                 (owner.into(), ports::refusal(port, asked))
             }
@@ -116,28 +116,32 @@ fn texts<'a>(service: &'a Value, pointer: &str) -> impl Iterator<Item = &'a str>
 }
 
 /// The error for an unavailable address. Lists all requested cluster IPs, with an empty string for each family without one.
-fn refused(asked: &Value, address: &str, why: &str) -> Refusal {
+fn refused(asked: &Value, address: &str, why: &str) -> AllocationError {
     let families = texts(asked, "/spec/ipFamilies").count();
     let mut list: Vec<&str> = texts(asked, "/spec/clusterIPs").collect();
     list.resize(list.len().max(families), "");
-    Refusal::Field(FieldError::invalid("spec.clusterIPs", &json!(list), format!("failed to allocate IP {address}: {why}")))
+    AllocationError::Field(FieldError::invalid(
+        "spec.clusterIPs",
+        &json!(list),
+        format!("failed to allocate IP {address}: {why}"),
+    ))
 }
 
 /// The error to return if `address` is already allocated; `None` if it was not explicitly requested.
-fn address_refusal(asked: &Value, address: IpAddr) -> Option<Refusal> {
+fn address_refusal(asked: &Value, address: IpAddr) -> Option<AllocationError> {
     let own = texts(asked, "/spec/clusterIPs").find(|own| own.parse() == Ok(address))?;
     Some(refused(asked, own, "provided IP is already allocated"))
 }
 
 /// The cluster IPs and node ports that a Service uses.
-fn held(service: &Value) -> BTreeSet<Held> {
-    let addresses = texts(service, "/spec/clusterIPs").filter_map(|address| address.parse().ok()).map(Held::Address);
-    addresses.chain(ports::held(service).into_iter().map(Held::Port)).collect()
+fn held(service: &Value) -> BTreeSet<Allocation> {
+    let addresses = texts(service, "/spec/clusterIPs").filter_map(|address| address.parse().ok()).map(Allocation::Address);
+    addresses.chain(ports::held(service).into_iter().map(Allocation::Port)).collect()
 }
 
 /// Assigns missing cluster IPs and node ports, and returns the keys that the write must claim and release. `spec.ipFamilies` must
 /// already be defaulted.
-pub fn allocate(service: &mut Value, old: Option<&Value>, choice: &Choice<'_>) -> Result<Guard, Refusal> {
+pub fn allocate(service: &mut Value, old: Option<&Value>, choice: &AllocationInputs<'_>) -> Result<Guard, AllocationError> {
     let asked = service.clone();
     let before = old.map(held).unwrap_or_default();
     if text(service, "/spec/type") != "ExternalName" && text(service, "/spec/clusterIP") != "None" {
@@ -152,10 +156,14 @@ pub fn allocate(service: &mut Value, old: Option<&Value>, choice: &Choice<'_>) -
 }
 
 /// Returns the Service's existing or requested addresses, plus a free one for each remaining IP family.
-fn addresses(service: &Value, before: &BTreeSet<Held>, choice: &Choice<'_>) -> Result<Vec<String>, Refusal> {
+fn addresses(
+    service: &Value,
+    before: &BTreeSet<Allocation>,
+    choice: &AllocationInputs<'_>,
+) -> Result<Vec<String>, AllocationError> {
     let mut found: Vec<String> = Vec::new();
     for own in texts(service, "/spec/clusterIPs") {
-        let is_had = |address| before.contains(&Held::Address(address));
+        let is_had = |address| before.contains(&Allocation::Address(address));
         let is_ours = |address| choice.all().any(|network| network.contains(address));
         if !own.parse().is_ok_and(|address| is_had(address) || is_ours(address)) {
             return Err(refused(service, own, "the provided network does not match the current range"));
@@ -166,7 +174,7 @@ fn addresses(service: &Value, before: &BTreeSet<Held>, choice: &Choice<'_>) -> R
         let mut networks = choice.all().filter(|network| network.family() == family);
         let free = networks.find_map(|network| network.choose(choice.random, &|address| (choice.taken)(&address_key(address))));
         let full = || format!("failed to allocate a serviceIP for Service {:?}: range is full", meta::name(service));
-        found.push(free.ok_or_else(|| Refusal::Internal(full()))?.to_string());
+        found.push(free.ok_or_else(|| AllocationError::Internal(full()))?.to_string());
     }
     Ok(found)
 }
@@ -174,7 +182,7 @@ fn addresses(service: &Value, before: &BTreeSet<Held>, choice: &Choice<'_>) -> R
 /// Returns the keys to release when a Service is deleted.
 #[must_use]
 pub fn release(service: &Value) -> Guard {
-    Guard { release: held(service).into_iter().map(Held::key).collect(), ..Guard::default() }
+    Guard { release: held(service).into_iter().map(Allocation::key).collect(), ..Guard::default() }
 }
 
 #[cfg(test)]
@@ -184,9 +192,9 @@ mod tests {
 
     use kontiki_api::kinds::service::complete;
 
-    fn choice<'a>(networks: &str, uids: &'a [String; 2]) -> Choice<'a> {
+    fn choice<'a>(networks: &str, uids: &'a [String; 2]) -> AllocationInputs<'a> {
         let networks = ServiceNetworks::parse(networks, [10, 0, 0, 1].into()).unwrap();
-        Choice {
+        AllocationInputs {
             networks,
             node_ports: NodePorts::default(),
             added: &[],
@@ -261,7 +269,9 @@ mod tests {
     fn addresses_outside_the_networks_are_refused() {
         let uids = uids();
         let mut service = service(json!({"clusterIP": "10.0.0.1", "ipFamilyPolicy": "PreferDualStack"}));
-        let Err(Refusal::Field(error)) = allocate(&mut service, None, &choice(DUAL, &uids)) else { panic!("it was given") };
+        let Err(AllocationError::Field(error)) = allocate(&mut service, None, &choice(DUAL, &uids)) else {
+            panic!("it was given")
+        };
         let wanted = "spec.clusterIPs: Invalid value: [\"10.0.0.1\",\"\"]: failed to allocate IP 10.0.0.1: the provided network does not match the current range";
         assert_eq!(error.to_string(), wanted);
     }
@@ -272,10 +282,11 @@ mod tests {
         for (free, expected) in [("10.0.0.3", Ok("10.0.0.3")), ("10.0.0.14", Ok("10.0.0.14")), ("::", Err("range is full"))] {
             let taken = |key: &str| key != address_key(free.parse().unwrap());
             let mut service = service(json!({"type": "ClusterIP"}));
-            let found = allocate(&mut service, None, &Choice { taken: &taken, random: 7, ..choice("10.0.0.0/28", &uids) });
+            let found =
+                allocate(&mut service, None, &AllocationInputs { taken: &taken, random: 7, ..choice("10.0.0.0/28", &uids) });
             match (found, expected) {
                 (Ok(_), Ok(address)) => assert_eq!(service["spec"]["clusterIP"], address),
-                (Err(Refusal::Internal(why)), Err(words)) => assert!(why.ends_with(words), "{why}"),
+                (Err(AllocationError::Internal(why)), Err(words)) => assert!(why.ends_with(words), "{why}"),
                 other => panic!("{other:?}"),
             }
         }
@@ -299,8 +310,11 @@ mod tests {
         ] {
             let mut service = service(spec.clone());
             let taken: &dyn Fn(&str) -> bool = if is_full { &taken } else { &|_| false };
-            let found =
-                allocate(&mut service, None, &Choice { taken, added: &added, closed: &closed, ..choice("10.96.0.0/20", &uids) });
+            let found = allocate(
+                &mut service,
+                None,
+                &AllocationInputs { taken, added: &added, closed: &closed, ..choice("10.96.0.0/20", &uids) },
+            );
             assert_eq!(
                 found.ok().map(|_| service["spec"]["clusterIP"].clone()),
                 expected.map(|address| json!(address)),
@@ -328,7 +342,11 @@ mod tests {
         ] {
             let (added, closed) = declared(cidrs.into_iter());
             let mut service = service(asked);
-            let found = allocate(&mut service, None, &Choice { added: &added, closed: &closed, ..choice("10.96.0.0/16", &uids) });
+            let found = allocate(
+                &mut service,
+                None,
+                &AllocationInputs { added: &added, closed: &closed, ..choice("10.96.0.0/16", &uids) },
+            );
             assert_eq!(found.ok().map(|_| service["spec"]["clusterIP"].clone()), expected.map(|address| json!(address)));
         }
     }
@@ -341,7 +359,7 @@ mod tests {
         assert_eq!(guard.take[0].refusal, None);
         let mut asked = service(json!({"type": "ClusterIP", "clusterIP": "10.96.7.7"}));
         let guard = allocate(&mut asked, None, &choice("10.96.0.0/16", &uids)).unwrap();
-        let Some(Refusal::Field(error)) = &guard.take[0].refusal else { panic!("it is not told") };
+        let Some(AllocationError::Field(error)) = &guard.take[0].refusal else { panic!("it is not told") };
         assert_eq!(error.detail, "failed to allocate IP 10.96.7.7: provided IP is already allocated");
     }
 }

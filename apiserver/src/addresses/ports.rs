@@ -11,7 +11,7 @@ use kontiki_api::{
 };
 use serde_json::{Value, json};
 
-use super::{Choice, Refusal};
+use super::{AllocationError, AllocationInputs};
 
 /// The node port range, both ends inclusive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -96,17 +96,17 @@ pub fn held(service: &Value) -> BTreeSet<u16> {
 }
 
 /// The error to return if `port` is already allocated; `None` if it was not explicitly requested.
-pub fn refusal(port: u16, asked: &Value) -> Option<Refusal> {
+pub fn refusal(port: u16, asked: &Value) -> Option<AllocationError> {
     let port = i64::from(port);
     if let Some(index) = entries(asked).position(|entry| number(&entry["nodePort"]) == port) {
         return Some(invalid(index, port, TAKEN));
     }
     let is_health = number(&asked["spec"]["healthCheckNodePort"]) == port;
-    is_health.then(|| Refusal::Internal(format!("failed to allocate requested HealthCheck NodePort {port}: {TAKEN}")))
+    is_health.then(|| AllocationError::Internal(format!("failed to allocate requested HealthCheck NodePort {port}: {TAKEN}")))
 }
 
 /// Whether unspecified node ports are allocated automatically.
-fn gives(service: &Value) -> bool {
+fn allocates_node_ports(service: &Value) -> bool {
     match text(service, "/spec/type") {
         "NodePort" => true,
         "LoadBalancer" => service.at("/spec/allocateLoadBalancerNodePorts") != Some(&Value::Bool(false)),
@@ -115,10 +115,10 @@ fn gives(service: &Value) -> bool {
 }
 
 /// Assigns missing node ports, or clears them if the Service's type does not use any.
-pub fn allocate(service: &mut Value, old: Option<&Value>, choice: &Choice<'_>) -> Result<(), Refusal> {
+pub fn allocate(service: &mut Value, old: Option<&Value>, choice: &AllocationInputs<'_>) -> Result<(), AllocationError> {
     let reachable = matches!(text(service, "/spec/type"), "NodePort" | "LoadBalancer");
-    let gives = gives(service);
-    let mut chosen = Chosen { choice, own: held(service), before: old.map(held).unwrap_or_default() };
+    let gives = allocates_node_ports(service);
+    let mut chosen = PortAllocator { choice, own: held(service), before: old.map(held).unwrap_or_default() };
     let mut entries = service.at_mut("/spec/ports").map(Value::take).unwrap_or_default();
     for index in 0..entries.as_array().map_or(0, Vec::len) {
         let wanted = number(&entries[index]["nodePort"]);
@@ -147,7 +147,7 @@ pub fn allocate(service: &mut Value, old: Option<&Value>, choice: &Choice<'_>) -
             service["spec"]["healthCheckNodePort"] = json!(port);
         } else {
             let why = choice.node_ports.refusal();
-            return Err(Refusal::Internal(format!("failed to allocate requested HealthCheck NodePort {port}: {why}")));
+            return Err(AllocationError::Internal(format!("failed to allocate requested HealthCheck NodePort {port}: {why}")));
         }
         if let Some(index) = clash(service)
             && old.and_then(clash).is_none()
@@ -157,7 +157,7 @@ pub fn allocate(service: &mut Value, old: Option<&Value>, choice: &Choice<'_>) -
             return Err(if old.is_some_and(needs_health_check) {
                 invalid(index, port, TAKEN)
             } else {
-                Refusal::Internal(format!("failed to allocate requested HealthCheck NodePort {port}: {TAKEN}"))
+                AllocationError::Internal(format!("failed to allocate requested HealthCheck NodePort {port}: {TAKEN}"))
             });
         }
     }
@@ -177,25 +177,25 @@ fn shared(entries: &Value, index: usize) -> Option<i64> {
     list.iter().filter(same).map(|entry| number(&entry["nodePort"])).find(|port| *port > 0)
 }
 
-fn invalid(index: usize, port: i64, why: &str) -> Refusal {
-    Refusal::Field(FieldError::invalid(format!("spec.ports[{index}].nodePort"), &json!(port), why))
+fn invalid(index: usize, port: i64, why: &str) -> AllocationError {
+    AllocationError::Field(FieldError::invalid(format!("spec.ports[{index}].nodePort"), &json!(port), why))
 }
 
 /// Node port allocation state for one Service.
-struct Chosen<'a> {
-    choice: &'a Choice<'a>,
+struct PortAllocator<'a> {
+    choice: &'a AllocationInputs<'a>,
     own: BTreeSet<u16>,
     /// Ports already allocated to the old version of the Service.
     before: BTreeSet<u16>,
 }
 
-impl Chosen<'_> {
+impl PortAllocator<'_> {
     /// Whether `port` may be requested. A Service keeps its existing ports even if the range has changed.
     fn allows(&self, port: i64) -> bool {
         u16::try_from(port).is_ok_and(|port| self.choice.node_ports.contains(port) || self.before.contains(&port))
     }
 
-    fn next(&mut self, full: &str) -> Result<u16, Refusal> {
+    fn next(&mut self, full: &str) -> Result<u16, AllocationError> {
         let first = self.choice.node_ports.0;
         let (count, reserved) = self.choice.node_ports.counts();
         let upper = count - reserved;
@@ -203,7 +203,7 @@ impl Chosen<'_> {
         let others = (0..upper).map(|step| at(reserved + (self.choice.random / 7 % upper + step) % upper));
         let mut all = others.chain((0..reserved).map(at));
         let free = |port: &u16| !self.own.contains(port) && !self.before.contains(port) && !(self.choice.taken)(&key(*port));
-        let port = all.find(free).ok_or_else(|| Refusal::Internal(full.to_owned()))?;
+        let port = all.find(free).ok_or_else(|| AllocationError::Internal(full.to_owned()))?;
         self.own.insert(port);
         Ok(port)
     }
@@ -219,9 +219,9 @@ mod tests {
 
     static UIDS: [String; 2] = [String::new(), String::new()];
 
-    fn choice(taken: &dyn Fn(&str) -> bool) -> Choice<'_> {
+    fn choice(taken: &dyn Fn(&str) -> bool) -> AllocationInputs<'_> {
         let networks = ServiceNetworks::parse("10.96.0.0/16", [10, 0, 0, 1].into()).unwrap();
-        Choice {
+        AllocationInputs {
             networks,
             node_ports: NodePorts::default(),
             added: &[],
@@ -233,7 +233,7 @@ mod tests {
         }
     }
 
-    fn given(mut service: Value, old: Option<&Value>) -> Result<Vec<i64>, Refusal> {
+    fn given(mut service: Value, old: Option<&Value>) -> Result<Vec<i64>, AllocationError> {
         service["spec"]["clusterIP"] = json!("None");
         allocate(&mut service, old, &choice(&|_| false))?;
         Ok(entries(&service)
@@ -271,7 +271,7 @@ mod tests {
     #[test]
     fn out_of_range_port_is_a_field_error() {
         let service = json!({"spec": {"type": "NodePort", "ports": [{"port": 1}, {"port": 2, "nodePort": 80}]}});
-        let Err(Refusal::Field(error)) = given(service, None) else { panic!("it was given") };
+        let Err(AllocationError::Field(error)) = given(service, None) else { panic!("it was given") };
         let words = "provided port is not in the valid range. The range of valid ports is 30000-32767";
         assert_eq!((error.field.as_str(), error.detail.as_str()), ("spec.ports[1].nodePort", words));
     }
@@ -283,7 +283,7 @@ mod tests {
         for wrong in ["", "80", "81-80", "0-80", "a-b", "80-70000"] {
             assert!(NodePorts::parse(wrong).is_err(), "{wrong}");
         }
-        let few = Choice { node_ports: NodePorts(80, 81), ..choice(&|_| false) };
+        let few = AllocationInputs { node_ports: NodePorts(80, 81), ..choice(&|_| false) };
         let mut service = json!({"spec": {"type": "NodePort", "clusterIP": "None", "ports": [{"port": 1}, {"port": 2}]}});
         allocate(&mut service, None, &few).unwrap();
         assert_eq!([&service["spec"]["ports"][0]["nodePort"], &service["spec"]["ports"][1]["nodePort"]], [80, 81]);
@@ -307,7 +307,7 @@ mod tests {
             assert_eq!(service["spec"]["ports"][0]["nodePort"], port);
         }
         let mut service = json!({"spec": {"type": "NodePort", "clusterIP": "None", "ports": [{"port": 1}]}});
-        let full = Err(Refusal::Internal("failed to allocate a nodePort: range is full".to_owned()));
+        let full = Err(AllocationError::Internal("failed to allocate a nodePort: range is full".to_owned()));
         assert_eq!(allocate(&mut service, None, &choice(&|_| true)), full);
     }
 
@@ -327,8 +327,10 @@ mod tests {
     fn health_check_port_must_differ_from_service_node_ports() {
         let both = balancer(30_001, 30_001);
         let words = "failed to allocate requested HealthCheck NodePort 30001: provided port is already allocated";
-        assert_eq!(given(both.clone(), None), Err(Refusal::Internal(words.to_owned())));
-        let Err(Refusal::Field(error)) = given(both.clone(), Some(&balancer(30_002, 30_001))) else { panic!("it was given") };
+        assert_eq!(given(both.clone(), None), Err(AllocationError::Internal(words.to_owned())));
+        let Err(AllocationError::Field(error)) = given(both.clone(), Some(&balancer(30_002, 30_001))) else {
+            panic!("it was given")
+        };
         assert_eq!((error.field.as_str(), error.detail.as_str()), ("spec.ports[0].nodePort", TAKEN));
         assert!(given(both.clone(), Some(&both)).is_ok(), "a stored Service that already has the conflict can be updated");
     }
@@ -338,6 +340,6 @@ mod tests {
         let spec =
             json!({"type": "LoadBalancer", "allocateLoadBalancerNodePorts": false, "ports": [{"port": 1, "nodePort": -1}]});
         let refused = given(json!({"spec": spec}), None);
-        assert!(matches!(refused, Err(Refusal::Field(error)) if error.to_string().contains("not in the valid range")));
+        assert!(matches!(refused, Err(AllocationError::Field(error)) if error.to_string().contains("not in the valid range")));
     }
 }

@@ -71,7 +71,7 @@ enum Problem {
 
 impl Problem {
     /// Returns the metric label and the Event's reason and note.
-    fn words(self, port: u16, range: NodePorts) -> (&'static str, &'static str, String) {
+    fn describe(self, port: u16, range: NodePorts) -> (&'static str, &'static str, String) {
         match self {
             Self::NotAllocated => ("repair", "PortNotAllocated", format!("Port {port} is not allocated; repairing")),
             Self::Duplicate => (
@@ -156,7 +156,7 @@ async fn once(handle: &Handle, metrics: &Metrics, now: Timestamp) -> Result<(), 
     let range = handle.server().options.settings.node_ports;
     let findings = compare(&services, &taken.keys().copied().collect(), range);
     for (index, port, problem) in findings.problems {
-        let (label, reason, note) = problem.words(port, range);
+        let (label, reason, note) = problem.describe(port, range);
         metrics.ports.get_or_create(&Labels { r#type: label }).inc();
         let service = &services[index];
         let (namespace, name) = (meta::namespace(service), meta::name(service));

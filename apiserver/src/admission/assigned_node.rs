@@ -27,7 +27,7 @@ impl Plugin for PodTopologyLabels {
     }
 
     fn handles(&self, request: &Request<'_>) -> bool {
-        request.operation == Operation::Create && (request.is(&PODS) || request.is_part(&PODS, "binding"))
+        request.operation == Operation::Create && (request.is(&PODS) || request.is_subresource(&PODS, "binding"))
     }
 
     async fn mutate(&self, context: &Context, _: &Request<'_>, object: &mut Value, _: &Value) -> Result<(), Status> {
@@ -60,7 +60,7 @@ impl Plugin for NodeDeclaredFeatureValidator {
     }
 
     fn handles(&self, request: &Request<'_>) -> bool {
-        request.operation == Operation::Update && (request.is(&PODS) || request.is_part(&PODS, "resize"))
+        request.operation == Operation::Update && (request.is(&PODS) || request.is_subresource(&PODS, "resize"))
     }
 
     async fn validate(&self, context: &Context, request: &Request<'_>, pod: &Value, old: &Value) -> Result<(), Status> {
@@ -96,7 +96,7 @@ impl Plugin for PodResizeValidator {
     }
 
     fn handles(&self, request: &Request<'_>) -> bool {
-        request.operation == Operation::Update && request.is_part(&PODS, "resize")
+        request.operation == Operation::Update && request.is_subresource(&PODS, "resize")
     }
 
     async fn validate(&self, context: &Context, request: &Request<'_>, pod: &Value, old: &Value) -> Result<(), Status> {
@@ -107,7 +107,7 @@ impl Plugin for PodResizeValidator {
         let node = lookup::find(&context.storage, &NODES, "", name).await?;
         let node = node.ok_or_else(|| request.forbidden(format!("node {name:?} not found")))?;
         let unsupported = unsupported(name, &node).map(|why| ("UnsupportedPlatform", why));
-        let refused = unsupported.or_else(|| too_much(pod, &node).map(|why| ("NodeCapacity", why)));
+        let refused = unsupported.or_else(|| exceeds_allocatable(pod, &node).map(|why| ("NodeCapacity", why)));
         let Some((reason, why)) = refused else { return Ok(()) };
         let mut refusal = request.forbidden(why);
         if let Some(details) = refusal.details.as_mut() {
@@ -124,7 +124,7 @@ fn unsupported(name: &str, node: &Value) -> Option<String> {
 }
 
 /// Returns an error message if the pod's requests exceed the node's allocatable CPU or memory.
-fn too_much(pod: &Value, node: &Value) -> Option<String> {
+fn exceeds_allocatable(pod: &Value, node: &Value) -> Option<String> {
     let requests = pod_requests(&pod["spec"]);
     let short = ["cpu", "memory"].into_iter().filter_map(|name| {
         let requested = requests.get(name).copied().unwrap_or_default();
@@ -169,8 +169,8 @@ mod tests {
     fn resize_beyond_node_allocatable_is_rejected() {
         let node = json!({"status": {"allocatable": {"cpu": "2", "memory": "1Ki"}}});
         let pod = |cpu: &str| json!({"spec": {"containers": [{"resources": {"requests": {"cpu": cpu, "memory": "1Ki"}}}]}});
-        assert_eq!(too_much(&pod("2"), &node), None);
+        assert_eq!(exceeds_allocatable(&pod("2"), &node), None);
         let wanted = "node didn't have enough allocatable resources: cpu, requested: 2500, allocatable: 2000";
-        assert_eq!(too_much(&pod("2500m"), &node).as_deref(), Some(wanted));
+        assert_eq!(exceeds_allocatable(&pod("2500m"), &node).as_deref(), Some(wanted));
     }
 }

@@ -37,12 +37,12 @@ impl Plugin for CertificateRequester {
     }
 
     async fn mutate(&self, _: &Context, request: &Request<'_>, object: &mut Value, _: &Value) -> Result<(), Status> {
-        write_down(request.user, object);
+        record_requester(request.user, object);
         Ok(())
     }
 }
 
-fn write_down(user: &UserInfo, object: &mut Value) {
+fn record_requester(user: &UserInfo, object: &mut Value) {
     let spec = &mut object["spec"];
     spec["username"] = json!(user.name);
     spec["groups"] = json!(user.groups);
@@ -77,19 +77,19 @@ impl Plugin for CertificateContents {
     fn handles(&self, request: &Request<'_>) -> bool {
         match request.operation {
             Operation::Create => request.is(&CERTIFICATE_SIGNING_REQUESTS),
-            Operation::Update => request.is_part(&CERTIFICATE_SIGNING_REQUESTS, "status"),
+            Operation::Update => request.is_subresource(&CERTIFICATE_SIGNING_REQUESTS, "status"),
             _ => false,
         }
     }
 
     async fn validate(&self, _: &Context, _: &Request<'_>, new: &Value, old: &Value) -> Result<(), Status> {
         let key = &CERTIFICATE_SIGNING_REQUESTS;
-        mistake(new, old).map_or(Ok(()), |error| Err(Status::invalid(key.group, key.kind, meta::name(new), &[error])))
+        validation_error(new, old).map_or(Ok(()), |error| Err(Status::invalid(key.group, key.kind, meta::name(new), &[error])))
     }
 }
 
 /// Validates `spec.request` on create, and a changed `status.certificate` on update.
-fn mistake(new: &Value, old: &Value) -> Option<FieldError> {
+fn validation_error(new: &Value, old: &Value) -> Option<FieldError> {
     if old.is_null() {
         let request = &new["spec"]["request"];
         let why = signing_request::verify(request.as_str().unwrap_or_default()).err()?;
@@ -132,7 +132,7 @@ impl Plugin for CertificateApproval {
     }
 
     fn handles(&self, request: &Request<'_>) -> bool {
-        request.operation == Operation::Update && request.is_part(&CERTIFICATE_SIGNING_REQUESTS, "approval")
+        request.operation == Operation::Update && request.is_subresource(&CERTIFICATE_SIGNING_REQUESTS, "approval")
     }
 
     async fn validate(&self, context: &Context, request: &Request<'_>, _: &Value, old: &Value) -> Result<(), Status> {
@@ -154,7 +154,7 @@ impl Plugin for CertificateSigning {
     }
 
     fn handles(&self, request: &Request<'_>) -> bool {
-        request.operation == Operation::Update && request.is_part(&CERTIFICATE_SIGNING_REQUESTS, "status")
+        request.operation == Operation::Update && request.is_subresource(&CERTIFICATE_SIGNING_REQUESTS, "status")
     }
 
     async fn validate(&self, context: &Context, request: &Request<'_>, new: &Value, old: &Value) -> Result<(), Status> {
@@ -210,7 +210,7 @@ mod tests {
     const REQUESTS: &str = "/apis/certificates.k8s.io/v1/certificatesigningrequests";
 
     /// Creates a CSR for `signer` with `group` as the subject's organization.
-    async fn ask(handle: &Handle, name: &str, signer: &str, group: &str) -> (http::StatusCode, Value) {
+    async fn create_csr(handle: &Handle, name: &str, signer: &str, group: &str) -> (http::StatusCode, Value) {
         let (key, mut params) = (rcgen::KeyPair::generate().unwrap(), rcgen::CertificateParams::default());
         params.distinguished_name.push(rcgen::DnType::OrganizationName, group);
         let pem = params.serialize_request(&key).unwrap().pem().unwrap();
@@ -238,7 +238,7 @@ mod tests {
     #[tokio::test]
     async fn approving_and_signing_each_need_a_permission_on_the_signer() {
         let (handle, jane) = (testing::server().await, UserInfo::authenticated("jane", [""; 0]));
-        assert_eq!(ask(&handle, "a", "example.com/a", "dev").await.0, 201);
+        assert_eq!(create_csr(&handle, "a", "example.com/a", "dev").await.0, 201);
         grant(&handle, "patch", &["certificatesigningrequests/approval", "certificatesigningrequests/status"], "a").await;
         let (approved, failed) = (json!({"type": "Approved", "status": "True"}), json!({"type": "Failed", "status": "True"}));
         for (part, verb, conditions) in
@@ -257,11 +257,11 @@ mod tests {
     #[tokio::test]
     async fn client_csr_for_system_masters_is_rejected() {
         let handle = testing::server().await;
-        let (code, body) = ask(&handle, "a", CLIENT_SIGNER, "system:masters").await;
+        let (code, body) = create_csr(&handle, "a", CLIENT_SIGNER, "system:masters").await;
         let why = "use of kubernetes.io/kube-apiserver-client signer with system:masters group is not allowed";
         assert!(code == 403 && text(&body, "/message").ends_with(why), "{body}");
         for (name, signer, group) in [("b", CLIENT_SIGNER, "dev"), ("c", "example.com/a", "system:masters")] {
-            let (code, body) = ask(&handle, name, signer, group).await;
+            let (code, body) = create_csr(&handle, name, signer, group).await;
             assert_eq!(code, 201, "{body}");
         }
     }
@@ -292,22 +292,22 @@ mod tests {
     #[test]
     fn invalid_pem_is_rejected_unless_unchanged() {
         let with = |certificate: &str| json!({"spec": {"request": "eA=="}, "status": {"certificate": certificate}});
-        assert_eq!(mistake(&with(""), &Value::Null).map(|error| error.field).as_deref(), Some("spec.request"));
-        assert_eq!(mistake(&with("eA=="), &with("")).map(|error| error.field).as_deref(), Some("status.certificate"));
-        assert_eq!(mistake(&with("eA=="), &with("eA==")), None);
+        assert_eq!(validation_error(&with(""), &Value::Null).map(|error| error.field).as_deref(), Some("spec.request"));
+        assert_eq!(validation_error(&with("eA=="), &with("")).map(|error| error.field).as_deref(), Some("status.certificate"));
+        assert_eq!(validation_error(&with("eA=="), &with("eA==")), None);
     }
 
     #[test]
     fn requester_overwrites_client_supplied_identity() {
         let mut object = json!({"spec": {"username": "root", "uid": "0", "extra": {"a": ["b"]}}});
-        write_down(&UserInfo::authenticated("jane", ["dev"]), &mut object);
+        record_requester(&UserInfo::authenticated("jane", ["dev"]), &mut object);
         assert_eq!(object["spec"], json!({"username": "jane", "groups": ["dev", "system:authenticated"]}));
     }
 
     #[tokio::test]
     async fn approval_rejects_invalid_metadata() {
         let (handle, user) = (testing::server().await, UserInfo::apiserver());
-        let (code, body) = ask(&handle, "a", "example.com/a", "dev").await;
+        let (code, body) = create_csr(&handle, "a", "example.com/a", "dev").await;
         assert_eq!(code, 201, "{body}");
         let path = format!("{REQUESTS}/a/approval");
         for (label, expected) in [("no label", 422), ("label", 200)] {

@@ -68,7 +68,7 @@ pub struct Request<'a> {
     /// `DeleteOptions` of a deletion; null for other operations.
     pub delete_options: Value,
     /// Part of a `deletecollection`: webhooks and policies receive an empty request name.
-    pub is_one_of_many: bool,
+    pub is_delete_collection: bool,
     /// Request deadline.
     pub until: Option<tokio::time::Instant>,
     /// The parsed URL; `None` for internal requests.
@@ -97,7 +97,7 @@ impl<'a> Request<'a> {
             dry_run,
             is_patch,
             delete_options,
-            is_one_of_many: false,
+            is_delete_collection: false,
             until: None,
             info: None,
             entry,
@@ -145,7 +145,7 @@ impl<'a> Request<'a> {
     /// The name sent to webhooks and policies; empty for a `deletecollection`.
     #[must_use]
     pub fn shown_name(&self) -> &str {
-        if self.is_one_of_many { "" } else { self.name }
+        if self.is_delete_collection { "" } else { self.name }
     }
 
     /// The name in the request path, as used for authorization. Empty for a POST to a collection.
@@ -163,12 +163,12 @@ impl<'a> Request<'a> {
     /// Whether the request targets the resource `key` itself, not a subresource.
     #[must_use]
     pub fn is(&self, key: &ResourceKey) -> bool {
-        self.is_part(key, "")
+        self.is_subresource(key, "")
     }
 
     /// Whether the request targets this subresource of `key`.
     #[must_use]
-    pub fn is_part(&self, key: &ResourceKey, subresource: &str) -> bool {
+    pub fn is_subresource(&self, key: &ResourceKey, subresource: &str) -> bool {
         self.subresource == subresource && self.resource.key.group == key.group && self.resource.key.plural == key.plural
     }
 
@@ -330,7 +330,7 @@ impl Chain {
     async fn run(&self, request: &Request<'_>, mut invocation: Invocation<'_>, old: &Value) -> Result<(), Status> {
         let (begun, phase) = (Instant::now(), invocation.phase());
         let mut answer = self.run_plugins(request, &mut invocation, old).await;
-        if answer.is_ok() && matches!(invocation, Invocation::Mutate(_)) && request.rounds.lock().go_on() {
+        if answer.is_ok() && matches!(invocation, Invocation::Mutate(_)) && request.rounds.lock().start_second_round() {
             answer = self.run_plugins(request, &mut invocation, old).await;
         }
         self.times.observe(phase, request.operation, answer.is_err(), begun);

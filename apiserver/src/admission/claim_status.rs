@@ -32,7 +32,7 @@ impl Plugin for ResourceClaimStatus {
     }
 
     fn handles(&self, request: &Request<'_>) -> bool {
-        request.operation == Operation::Update && request.is_part(&RESOURCE_CLAIMS, "status")
+        request.operation == Operation::Update && request.is_subresource(&RESOURCE_CLAIMS, "status")
     }
 
     /// Mutates nothing. Runs in this phase so that authorization errors are reported before validation errors.
@@ -56,7 +56,7 @@ impl Plugin for ResourceClaimStatus {
         let drivers = if new["allocation"].is_null() { BTreeSet::new() } else { changed_drivers(new, old) };
         let verbs = verbs(request.user, &new["allocation"], verb);
         for driver in drivers {
-            if let Err(refused) = speaks_for(context, request, &verbs, driver).await {
+            if let Err(refused) = authorize_driver(context, request, &verbs, driver).await {
                 let why = format!(
                     "changing status.devices requires resource=\"resourceclaims/driver\", verb=\"[{}]\" permission: {}",
                     verbs.join(" "),
@@ -85,7 +85,7 @@ fn attributes(request: &Request<'_>, verb: &str, subresource: &str, name: &str) 
 }
 
 /// Authorizes the user for `driver` with any of `verbs`. If all are denied, returns the first denial.
-async fn speaks_for(context: &Context, request: &Request<'_>, verbs: &[String], driver: &str) -> Result<(), Status> {
+async fn authorize_driver(context: &Context, request: &Request<'_>, verbs: &[String], driver: &str) -> Result<(), Status> {
     let mut first = None;
     for verb in verbs {
         match context.access.authorize(request.user, &attributes(request, verb, "driver", driver)).await {

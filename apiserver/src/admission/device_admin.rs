@@ -31,16 +31,16 @@ impl Plugin for DeviceAdminAccess {
     fn handles(&self, request: &Request<'_>) -> bool {
         match request.operation {
             Operation::Create => request.is(&RESOURCE_CLAIMS) || request.is(&RESOURCE_CLAIM_TEMPLATES),
-            Operation::Update => request.is_part(&RESOURCE_CLAIMS, "status"),
+            Operation::Update => request.is_subresource(&RESOURCE_CLAIMS, "status"),
             _ => false,
         }
     }
 
     async fn validate(&self, context: &Context, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
         let errors = match request.operation {
-            Operation::Create => asked(object),
+            Operation::Create => request_errors(object),
             // Admin access that is already allocated stays valid even if the namespace's label changes.
-            _ if given(old).is_empty() => given(object),
+            _ if allocation_errors(old).is_empty() => allocation_errors(object),
             _ => Vec::new(),
         };
         if errors.is_empty() {
@@ -56,7 +56,7 @@ impl Plugin for DeviceAdminAccess {
 }
 
 /// One error per device request with `adminAccess`, to be returned if the namespace does not allow it.
-fn asked(object: &Value) -> Vec<FieldError> {
+fn request_errors(object: &Value) -> Vec<FieldError> {
     let devices = object.at("/spec/devices").or_else(|| object.at("/spec/spec/devices"));
     let requests = devices.and_then(|devices| devices["requests"].as_array()).into_iter().flatten().enumerate();
     let wants = requests.filter(|(_, request)| request["exactly"]["adminAccess"] == true);
@@ -64,7 +64,7 @@ fn asked(object: &Value) -> Vec<FieldError> {
 }
 
 /// One error per allocation result with `adminAccess`. Drivers act on the results, regardless of what was requested.
-fn given(claim: &Value) -> Vec<FieldError> {
+fn allocation_errors(claim: &Value) -> Vec<FieldError> {
     let results = claim.at("/status/allocation/devices/results").and_then(Value::as_array).into_iter().flatten().enumerate();
     let has = results.filter(|(_, result)| result["adminAccess"] == true);
     has.map(|(index, _)| refusal(&format!("status.allocation.devices.results[{index}]"))).collect()

@@ -38,7 +38,7 @@ impl Plugin for MandatoryFlowControl {
     async fn validate(&self, _: &Context, request: &Request<'_>, object: &Value, _: &Value) -> Result<(), Status> {
         let key = &request.resource.key;
         let refuse = |error| Err(Status::invalid(key.group, key.kind, meta::name(object), &[error]));
-        mistake(key.kind, object).map_or(Ok(()), refuse)
+        validation_error(key.kind, object).map_or(Ok(()), refuse)
     }
 }
 
@@ -60,7 +60,7 @@ fn is_adjustable(kind: &str, name: &str) -> bool {
     name == EXEMPT && kind == PRIORITY_LEVEL_CONFIGURATIONS.kind
 }
 
-fn mistake(kind: &str, object: &Value) -> Option<FieldError> {
+fn validation_error(kind: &str, object: &Value) -> Option<FieldError> {
     let (name, spec) = (meta::name(object), &object["spec"]);
     let wanted = fixed_spec(kind, object)?;
     let except = if is_adjustable(kind, name) { " except the 'spec.exempt' field" } else { "" };
@@ -85,17 +85,17 @@ mod tests {
     #[test]
     fn mandatory_flow_control_specs_are_immutable() {
         for (key, object) in flowcontrol::objects() {
-            assert_eq!(mistake(key.kind, &object), None, "{object}");
+            assert_eq!(validation_error(key.kind, &object), None, "{object}");
             let mut changed = object.clone();
             changed["spec"]["matchingPrecedence"] = json!(5);
             let is_fixed = ["exempt", "catch-all"].contains(&meta::name(&object));
-            let told = mistake(key.kind, &changed).map(|error| error.detail.contains("must equal the fixed value"));
+            let told = validation_error(key.kind, &changed).map(|error| error.detail.contains("must equal the fixed value"));
             assert_eq!(told, is_fixed.then_some(true), "{object}");
             assert_eq!(restored(key.kind, &changed), is_fixed.then_some(object));
         }
         let mut level = json!({"metadata": {"name": "exempt"}, "spec": {"type": "Exempt", "exempt": {"lendablePercent": 50}}});
-        assert_eq!(mistake("PriorityLevelConfiguration", &level), None);
+        assert_eq!(validation_error("PriorityLevelConfiguration", &level), None);
         level["spec"]["type"] = json!("Limited");
-        assert!(mistake("PriorityLevelConfiguration", &level).is_some());
+        assert!(validation_error("PriorityLevelConfiguration", &level).is_some());
     }
 }

@@ -30,7 +30,7 @@ impl Plugin for LimitRanger {
         match request.operation {
             Operation::Create => request.is(&PODS) || request.is(&PERSISTENT_VOLUME_CLAIMS),
             // An existing pod's resources change only through `resize`.
-            Operation::Update => request.is_part(&PODS, "resize") || request.is(&PERSISTENT_VOLUME_CLAIMS),
+            Operation::Update => request.is_subresource(&PODS, "resize") || request.is(&PERSISTENT_VOLUME_CLAIMS),
             Operation::Delete | Operation::Connect => false,
         }
     }
@@ -171,7 +171,7 @@ fn check_claim(claim: &Value, range: &Value) -> Vec<String> {
                 Some(request) if *request > bound => {
                     errors.push(format!(
                         "maximum {name} usage per {kind} is {text}, but request is {}",
-                        said(&claim["spec"], name, *request)
+                        request_text(&claim["spec"], name, *request)
                     ));
                 }
                 Some(_) => {}
@@ -182,7 +182,7 @@ fn check_claim(claim: &Value, range: &Value) -> Vec<String> {
 }
 
 /// A requested quantity as it is written in the object.
-fn said(holder: &Value, name: &str, amount: Quantity) -> String {
+fn request_text(holder: &Value, name: &str, amount: Quantity) -> String {
     holder["resources"]["requests"][name].as_str().map_or_else(|| amount.to_string(), str::to_owned)
 }
 

@@ -15,12 +15,12 @@ use crate::storage::{Claim, Condition, Guard};
 const IMMORTAL: [&str; 3] = ["default", "kube-system", "kube-public"];
 
 /// Key prefix of the markers of terminating namespaces, followed by the namespace's UID.
-const ENDING: &str = "/registry/kontiki.io/ending-namespaces/";
+const TERMINATING_PREFIX: &str = "/registry/kontiki.io/ending-namespaces/";
 
 /// Creates the marker key in the transaction that starts a namespace's deletion.
 #[must_use]
 pub fn end(namespace: &Value) -> Guard {
-    let key = format!("{ENDING}{}", meta::uid(namespace));
+    let key = format!("{TERMINATING_PREFIX}{}", meta::uid(namespace));
     let claim = Claim { key, value: meta::name(namespace).to_owned().into(), refusal: None };
     Guard { take: vec![claim], ..Guard::default() }
 }
@@ -28,7 +28,7 @@ pub fn end(namespace: &Value) -> Guard {
 /// Deletes the marker key in the transaction that removes a namespace.
 #[must_use]
 pub fn release(namespace: &Value) -> Guard {
-    Guard { release: vec![format!("{ENDING}{}", meta::uid(namespace))], ..Guard::default() }
+    Guard { release: vec![format!("{TERMINATING_PREFIX}{}", meta::uid(namespace))], ..Guard::default() }
 }
 
 pub struct NamespaceLifecycle;
@@ -60,7 +60,7 @@ impl Plugin for NamespaceLifecycle {
             None => Err(missing(request)),
             Some(namespace) if namespace.header.is_deleting => Err(ending(request)),
             Some(namespace) => {
-                let ending = [ENDING, namespace.uid()].concat();
+                let ending = [TERMINATING_PREFIX, namespace.uid()].concat();
                 request.require([Condition::Present(namespace.key.to_string()), Condition::Absent(ending)]);
                 Ok(())
             }

@@ -50,9 +50,9 @@ impl Plugin for ParameterGrants {
         }
         let is_policy = request.is(&VALIDATING_ADMISSION_POLICIES) || request.is(&MUTATING_ADMISSION_POLICIES);
         let refusal = if is_policy {
-            judge_policy(context, request.user, &object["spec"], &old["spec"]).await
+            authorize_policy(context, request.user, &object["spec"], &old["spec"]).await
         } else {
-            judge_binding(context, request, &object["spec"], &old["spec"]).await
+            authorize_binding(context, request, &object["spec"], &old["spec"]).await
         };
         let field = if is_policy { "spec.paramKind" } else { "spec.paramRef" };
         match refusal {
@@ -66,7 +66,7 @@ impl Plugin for ParameterGrants {
 }
 
 /// Returns an error message if the user may not read all objects of the policy's `paramKind`.
-async fn judge_policy(context: &Context, user: &UserInfo, spec: &Value, old: &Value) -> Option<String> {
+async fn authorize_policy(context: &Context, user: &UserInfo, spec: &Value, old: &Value) -> Option<String> {
     let kind = &spec["paramKind"];
     if kind.is_null() || *kind == old["paramKind"] {
         return None;
@@ -86,7 +86,7 @@ async fn judge_policy(context: &Context, user: &UserInfo, spec: &Value, old: &Va
 
 /// Returns an error message if the user may not read the binding's `paramRef`. An unknown parameter kind requires read access to
 /// all resources.
-async fn judge_binding(context: &Context, request: &Request<'_>, spec: &Value, old: &Value) -> Option<String> {
+async fn authorize_binding(context: &Context, request: &Request<'_>, spec: &Value, old: &Value) -> Option<String> {
     let (reference, name) = (&spec["paramRef"], text(spec, "/policyName"));
     if reference.is_null() || (reference == &old["paramRef"] && name == text(old, "/policyName")) {
         return None;

@@ -31,7 +31,7 @@ impl Plugin for Priority {
 
     async fn mutate(&self, context: &Context, request: &Request<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
         // `deletecollection` is allowed: the server recreates the system classes.
-        if request.operation == Operation::Delete && is_system(request.name) && !request.is_one_of_many {
+        if request.operation == Operation::Delete && is_system(request.name) && !request.is_delete_collection {
             return Err(request.forbidden("this is a system priority class and cannot be deleted"));
         }
         if !request.is(&PODS) {

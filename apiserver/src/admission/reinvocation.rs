@@ -33,7 +33,7 @@ pub struct Hooks {
 
 impl Hooks {
     /// Whether the named hook runs in this round.
-    pub fn has_say(&self, name: &str) -> bool {
+    pub fn should_invoke(&self, name: &str) -> bool {
         self.round == 0 || self.due.contains(name)
     }
 
@@ -51,7 +51,7 @@ impl Hooks {
 
 impl Rounds {
     /// Starts the second round if one is needed, and returns whether it did.
-    pub fn go_on(&mut self) -> bool {
+    pub fn start_second_round(&mut self) -> bool {
         let goes_on = self.is_changed && !self.is_second;
         self.is_second = goes_on;
         goes_on

@@ -28,7 +28,7 @@ const FREE: [(&str, &str); 2] = [("", "events"), ("events.k8s.io", "events")];
 
 pub struct ResourceQuota {
     limited: Vec<Limited>,
-    lines: Mutex<HashMap<String, Arc<ChargeQueue>>>,
+    queues: Mutex<HashMap<String, Arc<ChargeQueue>>>,
 }
 
 #[async_trait]
@@ -64,7 +64,7 @@ impl Plugin for ResourceQuota {
         }
         let evaluator = Evaluator::new(key.group, key.plural).with(&extended);
         self.check_covered(context, request, &Change { evaluator, object, old, is_status: false }).await?;
-        let line = self.line(request.namespace);
+        let line = self.queue(request.namespace);
         let (object, old, is_status) = (object.clone(), old.clone(), request.subresource == "status");
         let charge = Charge { key, object, old, extended, is_status, dry_run: request.dry_run };
         let verdict = line.submit(&context.storage, request.namespace, charge).await;
@@ -79,7 +79,7 @@ impl Plugin for ResourceQuota {
 impl ResourceQuota {
     /// `limited` lists the resources that may be consumed only if a quota covers them.
     pub fn new(limited: Vec<Limited>) -> Self {
-        Self { limited, lines: Mutex::default() }
+        Self { limited, queues: Mutex::default() }
     }
 
     /// Rejects the use of a limited resource that no quota covers.
@@ -99,13 +99,13 @@ impl ResourceQuota {
         })
     }
 
-    fn line(&self, namespace: &str) -> Arc<ChargeQueue> {
-        Arc::clone(self.lines.lock().entry(namespace.to_owned()).or_default())
+    fn queue(&self, namespace: &str) -> Arc<ChargeQueue> {
+        Arc::clone(self.queues.lock().entry(namespace.to_owned()).or_default())
     }
 
     /// Removes a namespace's queue if no other request uses it.
     fn forget(&self, namespace: &str) {
-        let mut lines = self.lines.lock();
+        let mut lines = self.queues.lock();
         if lines.get(namespace).is_some_and(|line| Arc::strong_count(line) <= 2) {
             lines.remove(namespace);
         }

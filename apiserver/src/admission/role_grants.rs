@@ -32,12 +32,12 @@ impl Plugin for RoleGrants {
         let old = if old.is_null() { None } else { Some(old) };
         let check = || escalation::check(&context.access.authorizer.roles(), request.user, &request.resource.key, object, old);
         // A user authorized for `escalate` or `bind` may grant permissions they do not hold.
-        let excuse = escalation::excuse(&request.resource.key, request.path_name(), object);
-        if check().is_ok() || context.access.authorities.allow_at_once(&context.access.authorizer, request.user, &excuse) {
+        let excuse = escalation::bypass_permission(&request.resource.key, request.path_name(), object);
+        if check().is_ok() || context.access.chain.allow_at_once(&context.access.authorizer, request.user, &excuse) {
             return Ok(());
         }
         // The referenced role, or the user's own permissions, may have just been created.
-        context.access.learn_rules().await;
+        context.access.wait_for_rules().await;
         let verdict = check();
         if verdict.is_err() && context.access.decide(request.user, &excuse).await.is_allowed() { Ok(()) } else { verdict }
     }

@@ -21,7 +21,7 @@ const DEFAULT: &str = "default";
 /// Lookup attempts for the default ServiceAccount, and the minimum delay between them.
 const ATTEMPTS: u32 = 10;
 const ATTEMPT_DELAY: Duration = Duration::from_millis(100);
-const FOLDER: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
+const MOUNT_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 /// Token lifetime in seconds. The extra 7 distinguishes auto-mounted tokens from explicitly requested ones.
 const EXPIRATION: i64 = 3607;
 /// Name prefix of the token volume.
@@ -40,7 +40,7 @@ impl Plugin for ServiceAccount {
     fn handles(&self, request: &Request<'_>) -> bool {
         match request.operation {
             Operation::Create => request.is(&PODS),
-            Operation::Update => request.is_part(&PODS, "ephemeralcontainers"),
+            Operation::Update => request.is_subresource(&PODS, "ephemeralcontainers"),
             Operation::Delete | Operation::Connect => false,
         }
     }
@@ -133,10 +133,10 @@ fn mount(pod: &mut Value, account: &Value, suffix: &str) {
     for list in ["initContainers", "containers"] {
         for container in pod["spec"][list].as_array_mut().into_iter().flatten() {
             let mut mounts = container["volumeMounts"].as_array().cloned().unwrap_or_default();
-            if mounts.iter().any(|mount| mount["mountPath"] == FOLDER) {
+            if mounts.iter().any(|mount| mount["mountPath"] == MOUNT_PATH) {
                 continue;
             }
-            mounts.push(json!({ "name": volume, "readOnly": true, "mountPath": FOLDER }));
+            mounts.push(json!({ "name": volume, "readOnly": true, "mountPath": MOUNT_PATH }));
             container["volumeMounts"] = Value::Array(mounts);
             needed = true;
         }
@@ -169,9 +169,9 @@ mod tests {
 
     #[test]
     fn token_is_mounted_in_every_container() {
-        let mut pod = json!({"spec": {"containers": [{"name": "a"}, {"name": "b", "volumeMounts": [{"name": "own", "mountPath": FOLDER}]}]}});
+        let mut pod = json!({"spec": {"containers": [{"name": "a"}, {"name": "b", "volumeMounts": [{"name": "own", "mountPath": MOUNT_PATH}]}]}});
         mount(&mut pod, &json!({}), "xxxxx");
-        assert_eq!(pod["spec"]["containers"][0]["volumeMounts"][0]["mountPath"], FOLDER);
+        assert_eq!(pod["spec"]["containers"][0]["volumeMounts"][0]["mountPath"], MOUNT_PATH);
         assert_eq!(pod["spec"]["containers"][1]["volumeMounts"].as_array().map(Vec::len), Some(1));
         assert_eq!(pod["spec"]["volumes"][0]["name"], "kube-api-access-xxxxx");
         assert!(pod["spec"].get("initContainers").is_none());

@@ -63,7 +63,7 @@ struct Watched {
     is_reached: bool,
     due: Instant,
     failures: u32,
-    is_asked: bool,
+    is_probing: bool,
 }
 
 /// The result of one probe.
@@ -78,7 +78,7 @@ impl Watched {
     fn new(spec: Value, target: Result<Target, String>, identity: Option<Arc<dyn ResolvesClientCert>>, now: Instant) -> Self {
         let tls = target.as_ref().map_err(Clone::clone).and_then(|target| tls::config(target.trust(), identity));
         let documents = Arc::default();
-        Self { spec, target, tls, obstacle: None, documents, is_reached: false, due: now, failures: 0, is_asked: false }
+        Self { spec, target, tls, obstacle: None, documents, is_reached: false, due: now, failures: 0, is_probing: false }
     }
 
     /// Carries state over from the previous spec, since most spec changes affect only priority.
@@ -89,8 +89,8 @@ impl Watched {
         }
     }
 
-    fn learn(&mut self, looked: CheckResult, now: Instant) {
-        self.is_asked = false;
+    fn record_result(&mut self, looked: CheckResult, now: Instant) {
+        self.is_probing = false;
         if self.is_reached && self.failures == 0 && !looked.verdict.is_available {
             LOST.get_or_create(&vec![("name", looked.name.clone()), ("reason", looked.verdict.reason.to_owned())]).inc();
         }
@@ -116,7 +116,7 @@ fn obstacle(storage: &Storage, target: &Target) -> Option<Verdict> {
     check::obstacle(target, service.as_ref(), &outbound::slices(storage, namespace, name))
 }
 
-async fn look(
+async fn probe(
     storage: Storage,
     name: String,
     spec: Value,
@@ -141,7 +141,7 @@ async fn look(
         Ok(documents) => (Verdict::passed(), Some(documents)),
         Err(verdict) => (verdict, None),
     };
-    if let Err(error) = register::judge(&storage, &name, Some(&spec), &verdict).await {
+    if let Err(error) = register::set_availability(&storage, &name, Some(&spec), &verdict).await {
         tracing::debug!(name, %error, "cannot update the APIService condition");
     }
     CheckResult { name, spec, verdict, documents }
@@ -194,7 +194,7 @@ fn remote_services(cache: &ResourceCache) -> BTreeMap<String, Value> {
 
 /// Controller state for all remote APIServices.
 #[derive(Default)]
-struct Known {
+struct Backends {
     /// APIService objects by name.
     objects: BTreeMap<String, Value>,
     watched: HashMap<String, Watched>,
@@ -202,9 +202,9 @@ struct Known {
     is_stale: bool,
 }
 
-impl Known {
+impl Backends {
     /// Updates the state from the current APIServices.
-    fn follow(&mut self, objects: BTreeMap<String, Value>, identity: Option<&Arc<dyn ResolvesClientCert>>, now: Instant) {
+    fn sync(&mut self, objects: BTreeMap<String, Value>, identity: Option<&Arc<dyn ResolvesClientCert>>, now: Instant) {
         self.watched.retain(|name, _| objects.contains_key(name));
         for (name, object) in &objects {
             let spec = &object["spec"];
@@ -223,7 +223,7 @@ impl Known {
     }
 
     /// Schedules an immediate probe for each backend whose Service or endpoint check has a different result.
-    fn look_again(&mut self, storage: &Storage, now: Instant) {
+    fn recheck_endpoints(&mut self, storage: &Storage, now: Instant) {
         for known in self.watched.values_mut() {
             let found = known.target.as_ref().ok().and_then(|target| obstacle(storage, target));
             if found != known.obstacle {
@@ -233,23 +233,23 @@ impl Known {
     }
 
     /// Starts all probes that are due.
-    fn ask(&mut self, storage: &Storage, looks: &mut JoinSet<CheckResult>, now: Instant) {
-        for (name, known) in self.watched.iter_mut().filter(|(_, known)| known.due <= now && !known.is_asked) {
+    fn start_due_probes(&mut self, storage: &Storage, looks: &mut JoinSet<CheckResult>, now: Instant) {
+        for (name, known) in self.watched.iter_mut().filter(|(_, known)| known.due <= now && !known.is_probing) {
             let Ok(target) = known.target.clone() else { continue };
-            known.is_asked = true;
+            known.is_probing = true;
             let (tls, before) = (known.tls.clone(), Arc::clone(&known.documents));
-            looks.spawn(look(storage.clone(), name.clone(), known.spec.clone(), target, tls, before));
+            looks.spawn(probe(storage.clone(), name.clone(), known.spec.clone(), target, tls, before));
         }
     }
 
     /// The time of the next probe.
     fn due(&self) -> Option<Instant> {
-        self.watched.values().filter(|known| !known.is_asked && known.target.is_ok()).map(|known| known.due).min()
+        self.watched.values().filter(|known| !known.is_probing && known.target.is_ok()).map(|known| known.due).min()
     }
 
     fn learn(&mut self, looked: CheckResult) {
         if let Some(known) = self.watched.get_mut(&looked.name).filter(|known| known.spec == looked.spec) {
-            known.learn(looked, Instant::now());
+            known.record_result(looked, Instant::now());
             self.is_stale = true;
         }
     }
@@ -264,22 +264,22 @@ pub async fn run(handle: Handle, cancel: CancellationToken) {
         return;
     };
     let mut news = storage.caches.changes_of(&[API_SERVICES, SERVICES, ENDPOINT_SLICES]);
-    let (mut known, mut looks) = (Known::default(), JoinSet::new());
+    let (mut known, mut looks) = (Backends::default(), JoinSet::new());
     let (mut seen, mut seen_targets) = (None, None);
     loop {
         let now = Instant::now();
         let changes = services.version();
         if seen.replace(changes) != Some(changes) {
-            known.follow(remote_services(&services), server.options.trust.identity.as_ref(), now);
+            known.sync(remote_services(&services), server.options.trust.identity.as_ref(), now);
         }
         let changes = (targets.version(), slices.version());
         if !known.watched.is_empty() && seen_targets.replace(changes) != Some(changes) {
-            known.look_again(storage, now);
+            known.recheck_endpoints(storage, now);
         }
         if std::mem::take(&mut known.is_stale) {
             server.aggregator.set(table(&known.objects, &known.watched));
         }
-        known.ask(storage, &mut looks, now);
+        known.start_due_probes(storage, &mut looks, now);
         let due = known.due();
         tokio::select! {
             () = cancel.cancelled() => return,
@@ -322,7 +322,7 @@ mod tests {
         let earlier = behind("old");
         let target = Target::of_api_service(&earlier).unwrap().unwrap();
         let (storage, spec) = (handle.server().storage.clone(), earlier["spec"].clone());
-        look(storage, name.to_owned(), spec, target, Err(String::new()), Arc::default()).await;
+        probe(storage, name.to_owned(), spec, target, Err(String::new()), Arc::default()).await;
         assert_eq!(said().await, before);
     }
 
@@ -343,7 +343,7 @@ mod tests {
         let documents = Some(Documents { is_current: true, ..Documents::default() });
         let looked = CheckResult { name: "v1.g".to_owned(), spec, verdict: Verdict::passed(), documents };
         if let Some(known) = watched.get_mut("v1.g") {
-            known.learn(looked, now);
+            known.record_result(looked, now);
         }
         assert!(is_open(&watched));
         let again = Watched::new(json!({}), Err(String::new()), None, now).after(watched.remove("v1.g"));

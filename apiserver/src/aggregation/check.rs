@@ -77,10 +77,10 @@ pub fn obstacle(target: &Target, service: Option<&Value>, slices: &[Value]) -> O
 }
 
 /// Sends a GET request as the aggregator's own user.
-pub async fn ask(address: &str, target: &Target, tls: Arc<ClientConfig>, path: &str, accept: &str) -> Result<Answer, String> {
+pub async fn fetch(address: &str, target: &Target, tls: Arc<ClientConfig>, path: &str, accept: &str) -> Result<Answer, String> {
     let request = Request::builder().method(Method::GET).uri(path).header(header::ACCEPT, accept);
     let mut request = request.body(Full::new(Bytes::new())).map_err(|error| error.to_string())?;
-    forward::name_user(request.headers_mut(), &UserInfo::aggregator())?;
+    forward::set_user_headers(request.headers_mut(), &UserInfo::aggregator())?;
     outbound::exchange(address, target, tls, request, DEADLINE).await
 }
 
@@ -94,7 +94,7 @@ pub async fn reach(
     let asked = addresses.iter().take(ENDPOINTS_MAX).map(|address| {
         Box::pin(async move {
             let url = format!("https://{address}/{path}");
-            let answer = ask(address, target, Arc::clone(tls), &format!("/{path}"), "application/json").await;
+            let answer = fetch(address, target, Arc::clone(tls), &format!("/{path}"), "application/json").await;
             let answer = answer.map_err(|error| format!("failing or missing response from {url}: Get {url:?}: {error}"))?;
             if (200..300).contains(&answer.code.as_u16()) {
                 return Ok((address.clone(), answer.body));

@@ -22,7 +22,7 @@ pub async fn read(
     before: &Documents,
 ) -> Documents {
     let ask = async |path: &str, accept: &str| {
-        let answer = check::ask(address, target, Arc::clone(tls), path, accept).await.ok()?;
+        let answer = check::fetch(address, target, Arc::clone(tls), path, accept).await.ok()?;
         (answer.code == 200).then_some(answer)
     };
     let (aggregated, v3, v2) =

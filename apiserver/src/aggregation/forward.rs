@@ -23,7 +23,7 @@ use crate::{
 
 /// Time to wait for a response before checking whether the backend's node is unreachable. An idempotent request on a pooled
 /// connection is instead retried on a new connection.
-const PATIENCE: Duration = Duration::from_secs(10);
+const LIVENESS_INTERVAL: Duration = Duration::from_secs(10);
 /// Error message for a backend that became unreachable during a request.
 const LOST: &str = "http2: client connection lost";
 /// Prefix of the headers that carry the user's identity.
@@ -74,7 +74,7 @@ async fn forward(server: &ApiServer, call: &Call, remote: &Remote) -> Result<Res
     }
     let upgrade = call.upgrade.lock().take().filter(|_| passthrough::is_upgrade(&call.headers));
     let mut request = passthrough::outgoing(call, &call.info.path, upgrade.is_some())?;
-    let sent = match name_user(request.headers_mut(), &call.user) {
+    let sent = match set_user_headers(request.headers_mut(), &call.user) {
         Ok(()) => send(connections, &addresses, remote, tls, request).await,
         Err(error) => Err(error),
     };
@@ -110,18 +110,22 @@ async fn send(
     // request.
     let is_alone = request.headers().contains_key(header::CONNECTION);
     if let Some(mut open) = (!is_alone).then(|| connections.take(&server)).flatten() {
-        tell_way(&mut request, first);
+        set_forwarded_headers(&mut request, first);
         let again = again(&request);
         let answer = open.sender.try_send_request(request);
-        let answer = if again.is_some() { timeout(PATIENCE, answer).await.ok() } else { while_there(first, answer).await };
+        let answer = if again.is_some() {
+            timeout(LIVENESS_INTERVAL, answer).await.ok()
+        } else {
+            wait_while_reachable(first, answer).await
+        };
         let answer = match answer {
             None if again.is_some() => Err((again, LOST.to_owned())),
             None => {
-                connections.keeps_silent(first);
+                connections.mark_unresponsive(first);
                 Err((None, LOST.to_owned()))
             }
             // The backend closed the connection. Retry if the request was not sent or is idempotent.
-            Some(Err(mut error)) => Err((error.take_message().or(again), outbound::broken_off(error.error()))),
+            Some(Err(mut error)) => Err((error.take_message().or(again), outbound::transport_error(error.error()))),
             Some(Ok(answer)) => Ok(answer),
         };
         request = match answer {
@@ -134,9 +138,9 @@ async fn send(
         };
     }
     let (address, mut open) = connections.open(addresses, target, Some(tls)).await?;
-    tell_way(&mut request, &address);
-    let answer = while_there(&address, open.sender.send_request(request)).await.ok_or(LOST)?;
-    let answer = answer.map_err(|error| outbound::broken_off(&error))?;
+    set_forwarded_headers(&mut request, &address);
+    let answer = wait_while_reachable(&address, open.sender.send_request(request)).await.ok_or(LOST)?;
+    let answer = answer.map_err(|error| outbound::transport_error(&error))?;
     if !is_alone {
         connections.keep_when_read(Server::of(&address, target, None), open);
     }
@@ -144,11 +148,11 @@ async fn send(
 }
 
 /// Waits for a response without a timeout; returns `None` if the backend's node becomes unreachable.
-async fn while_there<T>(address: &str, answer: impl Future<Output = T>) -> Option<T> {
+async fn wait_while_reachable<T>(address: &str, answer: impl Future<Output = T>) -> Option<T> {
     let mut answer = std::pin::pin!(answer);
     loop {
         let look = async {
-            tokio::time::sleep(PATIENCE).await;
+            tokio::time::sleep(LIVENESS_INTERVAL).await;
             outbound::has_vanished(address).await
         };
         tokio::select! {
@@ -172,7 +176,7 @@ fn again(request: &Request<Outgoing>) -> Option<Request<Outgoing>> {
 }
 
 /// Sets `X-Forwarded-Uri`, `X-Forwarded-Host` and `X-Forwarded-Proto`.
-fn tell_way<B>(request: &mut Request<B>, address: &str) {
+fn set_forwarded_headers<B>(request: &mut Request<B>, address: &str) {
     let way = [("x-forwarded-uri", request.uri().path().to_owned()), ("x-forwarded-host", address.to_owned())];
     for (name, value) in way.into_iter().chain([("x-forwarded-proto", "https".to_owned())]) {
         if let Ok(value) = HeaderValue::from_str(&value) {
@@ -185,7 +189,7 @@ fn tell_way<B>(request: &mut Request<B>, address: &str) {
 ///
 /// # Errors
 /// A user attribute is not valid in a header. Omitting it would change the identity.
-pub fn name_user(headers: &mut HeaderMap, user: &UserInfo) -> Result<(), String> {
+pub fn set_user_headers(headers: &mut HeaderMap, user: &UserInfo) -> Result<(), String> {
     let claimed: Vec<HeaderName> = headers.keys().filter(|name| name.as_str().starts_with(PREFIX)).cloned().collect();
     for name in claimed {
         headers.remove(name);
@@ -251,14 +255,14 @@ mod tests {
         let _queued = std::net::TcpStream::connect(&address).unwrap();
         rustix::net::listen(&listener, 0).unwrap();
         tokio::time::pause();
-        assert_eq!(while_there(&address, std::future::pending::<()>()).await, None);
-        assert_eq!(while_there(&address, async { 1 }).await, Some(1));
+        assert_eq!(wait_while_reachable(&address, std::future::pending::<()>()).await, None);
+        assert_eq!(wait_while_reachable(&address, async { 1 }).await, Some(1));
     }
 
     #[test]
     fn x_forwarded_headers_are_set() {
         let mut request = Request::get("/apis/g/v1/foos?limit=1").header("x-forwarded-uri", "/else").body(()).unwrap();
-        tell_way(&mut request, "10.0.0.9:443");
+        set_forwarded_headers(&mut request, "10.0.0.9:443");
         let told = ["uri", "host", "proto"].map(|what| request.headers()[format!("x-forwarded-{what}")].to_str().unwrap());
         assert_eq!(told, ["/apis/g/v1/foos", "10.0.0.9:443", "https"]);
     }
@@ -272,7 +276,7 @@ mod tests {
         let mut user = UserInfo::authenticated("ann", ["dev"]);
         user.uid = "u1".to_owned();
         user.extra.insert("example.com/scopes".to_owned(), vec!["a".to_owned(), "b".to_owned()]);
-        name_user(&mut headers, &user).unwrap();
+        set_user_headers(&mut headers, &user).unwrap();
         let all = |name: &str| headers.get_all(name).iter().map(|value| value.to_str().unwrap().to_owned()).collect::<Vec<_>>();
         assert_eq!(all("x-remote-user"), ["ann"]);
         assert_eq!(all("x-remote-uid"), ["u1"]);
@@ -283,7 +287,7 @@ mod tests {
 
     #[test]
     fn group_that_is_invalid_in_a_header_is_an_error() {
-        let named = name_user(&mut HeaderMap::new(), &UserInfo::authenticated("ann", ["a\nb"]));
+        let named = set_user_headers(&mut HeaderMap::new(), &UserInfo::authenticated("ann", ["a\nb"]));
         assert_eq!(named.unwrap_err(), "net/http: invalid header field value for \"X-Remote-Group\"");
     }
 }

@@ -44,7 +44,7 @@ pub async fn document(server: &ApiServer, call: &Call, extension: &Extension) ->
     let addresses = outbound::addresses(&server.storage, &remote.target).await.map_err(|_| unavailable())?;
     let address = addresses.first().ok_or_else(unavailable)?;
     let path = format!("/openapi/v3/{}", extension.path());
-    let answer = check::ask(address, &remote.target, Arc::clone(tls), &path, "application/json").await;
+    let answer = check::fetch(address, &remote.target, Arc::clone(tls), &path, "application/json").await;
     match answer {
         Ok(answer) if answer.code == StatusCode::OK => Ok(tagged(call, "application/json", answer.body)),
         _ => Err(unavailable()),
@@ -83,7 +83,7 @@ fn merge(own: &mut Value, part: &Value) {
     let rename = |value: &Value| {
         let mut value = value.clone();
         if !renamed.is_empty() {
-            follow(&mut value, &renamed);
+            rewrite_references(&mut value, &renamed);
         }
         value
     };
@@ -109,17 +109,17 @@ fn add(place: &mut Value, new: Value) {
     }
 }
 
-fn follow(value: &mut Value, renamed: &Map<String, Value>) {
+fn rewrite_references(value: &mut Value, renamed: &Map<String, Value>) {
     match value {
         Value::Object(members) => {
             for (name, member) in members {
                 match member.as_str().and_then(|text| renamed.get(text)) {
                     Some(other) if name == "$ref" => *member = other.clone(),
-                    _ => follow(member, renamed),
+                    _ => rewrite_references(member, renamed),
                 }
             }
         }
-        Value::Array(items) => items.iter_mut().for_each(|item| follow(item, renamed)),
+        Value::Array(items) => items.iter_mut().for_each(|item| rewrite_references(item, renamed)),
         _ => {}
     }
 }

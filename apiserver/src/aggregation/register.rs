@@ -34,12 +34,12 @@ const AT_ONCE: usize = 32;
 
 /// Whether an APIService is reconciled once at startup or continuously.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kept {
+enum SyncMode {
     AtStart,
     Always,
 }
 
-impl Kept {
+impl SyncMode {
     fn label(self) -> &'static str {
         match self {
             Self::AtStart => "onstart",
@@ -61,8 +61,8 @@ enum Action {
 }
 
 /// The desired APIServices, by name.
-fn wanted(custom: &[&'static Resource]) -> BTreeMap<String, (Kept, Value)> {
-    let service = |(group, version): (&str, &str), kept: Kept| {
+fn wanted(custom: &[&'static Resource]) -> BTreeMap<String, (SyncMode, Value)> {
+    let service = |(group, version): (&str, &str), kept: SyncMode| {
         let name = format!("{version}.{group}");
         let (group_priority, version_priority) = priority::of_served(group, version);
         let mut spec = json!({
@@ -78,17 +78,17 @@ fn wanted(custom: &[&'static Resource]) -> BTreeMap<String, (Kept, Value)> {
             json!({ "apiVersion": "apiregistration.k8s.io/v1", "kind": "APIService", "metadata": metadata, "spec": spec });
         (name, (kept, object))
     };
-    let custom = registry::group_versions_of(custom).into_iter().map(|path| service(path, Kept::Always));
+    let custom = registry::group_versions_of(custom).into_iter().map(|path| service(path, SyncMode::Always));
     // `apiregistration.k8s.io` has no APIService of its own.
     let own = registry::group_versions().into_iter().filter(|(group, _)| *group != API_SERVICES.group);
-    custom.chain(own.map(|path| service(path, Kept::AtStart))).collect()
+    custom.chain(own.map(|path| service(path, SyncMode::AtStart))).collect()
 }
 
 /// Computes the actions that reconcile `found` with `wanted`. Pure; `at_start` is true until the first pass succeeds.
-fn plan(found: &BTreeMap<String, Value>, wanted: &BTreeMap<String, (Kept, Value)>, at_start: bool) -> Vec<Action> {
+fn plan(found: &BTreeMap<String, Value>, wanted: &BTreeMap<String, (SyncMode, Value)>, at_start: bool) -> Vec<Action> {
     let mut actions = Vec::new();
     for (name, (kept, object)) in wanted {
-        if !found.contains_key(name) && (at_start || *kept == Kept::Always) {
+        if !found.contains_key(name) && (at_start || *kept == SyncMode::Always) {
             actions.push(Action::Create(object.clone()));
         }
     }
@@ -149,7 +149,7 @@ async fn act(handle: &Handle, action: Action) -> bool {
             let change = |object: &mut Value| object["spec"] = spec.clone();
             return settled(write(storage, &name, change).await);
         }
-        Action::Affirm(name) => return settled(judge(storage, &name, None, &Verdict::local()).await),
+        Action::Affirm(name) => return settled(set_availability(storage, &name, None, &Verdict::local()).await),
     };
     let request = Request::builder().method(method).uri(API_SERVICES.path("", &name)).header("content-type", "application/json");
     let Ok(request) = request.body(Bytes::from(body)) else { return true };
@@ -162,7 +162,12 @@ fn settled(written: Result<(), Status>) -> bool {
 }
 
 /// Sets an APIService's `Available` condition, unless it is unchanged or the spec differs from the probed spec, `asked`.
-pub(super) async fn judge(storage: &Storage, name: &str, asked: Option<&Value>, verdict: &Verdict) -> Result<(), Status> {
+pub(super) async fn set_availability(
+    storage: &Storage,
+    name: &str,
+    asked: Option<&Value>,
+    verdict: &Verdict,
+) -> Result<(), Status> {
     let now = Timestamp::now();
     let status = if verdict.is_available { "True" } else { "False" };
     let change = |object: &mut Value| {

@@ -79,7 +79,7 @@ pub fn reconciled(found: &Value, wanted: &Value) -> Option<Value> {
     }
     for (key, value) in wanted["data"].as_object().into_iter().flatten() {
         let (own, wanted) = (found["data"][key].as_str().unwrap_or_default(), value.as_str().unwrap_or_default());
-        let joined = if key.ends_with("-ca-file") { with_certificates(own, wanted) } else { with_words(own, wanted) };
+        let joined = if key.ends_with("-ca-file") { with_certificates(own, wanted) } else { with_names(own, wanted) };
         object["data"][key] = json!(joined);
     }
     (object != *found).then_some(object)
@@ -100,7 +100,7 @@ fn with_certificates(own: &str, wanted: &str) -> String {
     all
 }
 
-fn with_words(own: &str, wanted: &str) -> String {
+fn with_names(own: &str, wanted: &str) -> String {
     let parse = |text: &str| serde_json::from_str::<Vec<String>>(text).unwrap_or_default();
     let before = parse(own);
     let missing: Vec<String> = parse(wanted).into_iter().filter(|word| !before.contains(word)).collect();

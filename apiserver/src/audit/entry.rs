@@ -26,7 +26,7 @@ pub struct EarlyAnnotations(pub Vec<(&'static str, String)>);
 #[derive(Debug)]
 pub struct Entry {
     record: Record,
-    learned: Mutex<Details>,
+    details: Mutex<Details>,
     last: Mutex<Stage>,
     log: Log,
 }
@@ -35,14 +35,14 @@ impl Entry {
     /// Opens an entry and records the `RequestReceived` stage.
     #[must_use]
     pub fn open(record: Record, log: Log) -> Arc<Self> {
-        let entry = Self { record, learned: Mutex::default(), last: Mutex::new(Stage::ResponseComplete), log };
+        let entry = Self { record, details: Mutex::default(), last: Mutex::new(Stage::ResponseComplete), log };
         entry.write(Stage::RequestReceived);
         Arc::new(entry)
     }
 
     fn write(&self, stage: Stage) {
         if self.record.decision.records(stage) {
-            self.log.record(self.record.event(stage, &self.learned.lock(), Timestamp::now()));
+            self.log.record(self.record.event(stage, &self.details.lock(), Timestamp::now()));
         }
     }
 
@@ -53,7 +53,7 @@ impl Entry {
 
     /// Records the impersonated user and, for constrained impersonation, the verb that allowed it.
     pub fn impersonates(&self, user: &UserInfo, constraint: Option<String>) {
-        let mut learned = self.learned.lock();
+        let mut learned = self.details.lock();
         learned.impersonated = Some(user.clone());
         learned.constraint = constraint;
     }
@@ -71,18 +71,18 @@ impl Entry {
 
     /// Adds an annotation, unless the key is already set.
     pub fn annotate(&self, key: impl Into<String>, value: impl Into<String>) {
-        self.learned.lock().annotations.entry(key.into()).or_insert_with(|| value.into());
+        self.details.lock().annotations.entry(key.into()).or_insert_with(|| value.into());
     }
 
     /// Records the Status returned to the client.
-    pub fn told(&self, status: &Status) {
-        self.learned.lock().status = Some(status.clone());
+    pub fn record_status(&self, status: &Status) {
+        self.details.lock().status = Some(status.clone());
     }
 
     /// Fills in `objectRef` from the metadata of the request object.
-    pub fn about(&self, object: &Value) {
+    pub fn record_object_ref(&self, object: &Value) {
         let said = ["name", "namespace", "uid", "resourceVersion"].map(|field| (field, meta::text(object, field).to_owned()));
-        self.learned.lock().object.extend(said.into_iter().filter(|(_, text)| !text.is_empty()));
+        self.details.lock().object.extend(said.into_iter().filter(|(_, text)| !text.is_empty()));
     }
 
     /// Records the request body unless it is too large. `bytes` is its size as received.
@@ -91,7 +91,7 @@ impl Entry {
         if bytes > BODY_BYTES_MAX && body.to_string().len() > BODY_BYTES_MAX {
             self.truncated();
         } else {
-            self.learned.lock().request = Some(body);
+            self.details.lock().request = Some(body);
         }
     }
 
@@ -106,14 +106,14 @@ impl Entry {
     }
 
     /// Records the response code, and the body if it was captured in full.
-    pub fn answered(&self, code: StatusCode, body: Option<Value>) {
-        let mut learned = self.learned.lock();
+    pub fn record_response(&self, code: StatusCode, body: Option<Value>) {
+        let mut learned = self.details.lock();
         learned.code = Some(code);
         learned.response = body;
     }
 
     /// Records the `ResponseStarted` stage of a long-running request.
-    pub fn goes_on(&self) {
+    pub fn response_started(&self) {
         self.write(Stage::ResponseStarted);
     }
 }

@@ -38,7 +38,7 @@ impl FileSettings {
         Self { path, bytes_max: 100 << 20, files_max: 100, age_max: Duration::from_secs(366 * 24 * 3600) }
     }
 
-    fn folder(&self) -> &Path {
+    fn directory(&self) -> &Path {
         self.path.parent().filter(|path| !path.as_os_str().is_empty()).unwrap_or(Path::new("."))
     }
 
@@ -77,14 +77,14 @@ impl FileSettings {
 
 /// The open audit log file.
 pub struct Output {
-    place: FileSettings,
+    settings: FileSettings,
     file: BufWriter<File>,
     bytes: u64,
 }
 
 async fn open(place: &FileSettings) -> Result<(BufWriter<File>, u64)> {
     // Events may hold Secrets and tokens.
-    DirBuilder::new().recursive(true).mode(0o700).create(place.folder()).await?;
+    DirBuilder::new().recursive(true).mode(0o700).create(place.directory()).await?;
     let file = File::options().create(true).append(true).mode(0o600).open(&place.path).await?;
     let bytes = file.metadata().await?.len();
     Ok((BufWriter::new(file), bytes))
@@ -94,14 +94,14 @@ impl Output {
     /// Opens the file for appending.
     pub async fn open(place: FileSettings) -> Result<Self> {
         let (file, bytes) = open(&place).await?;
-        Ok(Self { place, file, bytes })
+        Ok(Self { settings: place, file, bytes })
     }
 
     /// Writes a line, rotating first if necessary. Output is buffered until [`Output::flush`].
     pub async fn write(&mut self, line: &str, now: Timestamp) -> Result<()> {
         let bytes = line.len() as u64;
-        if self.place.bytes_max > 0 && self.bytes > 0 && self.bytes + bytes > self.place.bytes_max {
-            self.begin_another(now).await?;
+        if self.settings.bytes_max > 0 && self.bytes > 0 && self.bytes + bytes > self.settings.bytes_max {
+            self.rotate(now).await?;
         }
         self.bytes += bytes;
         self.file.write_all(line.as_bytes()).await
@@ -112,28 +112,28 @@ impl Output {
         self.file.flush().await
     }
 
-    async fn begin_another(&mut self, now: Timestamp) -> Result<()> {
+    async fn rotate(&mut self, now: Timestamp) -> Result<()> {
         self.flush().await?;
-        let folder = self.place.folder();
-        match tokio::fs::rename(&self.place.path, folder.join(self.place.old_name(now))).await {
+        let folder = self.settings.directory();
+        match tokio::fs::rename(&self.settings.path, folder.join(self.settings.old_name(now))).await {
             // Ignore NotFound: another process has already moved or deleted the file.
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
-            _ => (self.file, self.bytes) = open(&self.place).await?,
+            _ => (self.file, self.bytes) = open(&self.settings).await?,
         }
         // A failed cleanup must not stop logging.
         if let Err(error) = self.remove_superseded(now).await {
-            tracing::warn!(directory = %self.place.folder().display(), %error, "cannot remove rotated audit log files");
+            tracing::warn!(directory = %self.settings.directory().display(), %error, "cannot remove rotated audit log files");
         }
         Ok(())
     }
 
     async fn remove_superseded(&self, now: Timestamp) -> Result<()> {
-        let folder = self.place.folder();
+        let folder = self.settings.directory();
         let (mut names, mut entries) = (Vec::new(), tokio::fs::read_dir(folder).await?);
         while let Some(entry) = entries.next_entry().await? {
             names.push(entry.file_name().to_string_lossy().into_owned());
         }
-        for name in self.place.superseded(&names, now) {
+        for name in self.settings.superseded(&names, now) {
             tokio::fs::remove_file(folder.join(name)).await?;
         }
         Ok(())

@@ -16,7 +16,7 @@ pub use event::Record;
 pub use file::FileSettings;
 pub use log::Log;
 pub use policy::{Level, Policy, PolicyError, Stage};
-pub(crate) use request::{end_entry, identify, record_body, tell};
+pub(crate) use request::{end_entry, identify, record_body, set_audit_id};
 
 #[cfg(test)]
 mod tests;

@@ -24,11 +24,11 @@ use crate::{
 /// The request ID header. The response and the audit log carry the same ID, which the client may supply.
 const ID: HeaderName = HeaderName::from_static("audit-id");
 /// Maximum length of a client-supplied ID, in bytes.
-const ID_LETTERS_MAX: usize = 64;
+const ID_BYTES_MAX: usize = 64;
 
 /// Makes sure that a request has an identifier, and returns it.
 pub(crate) fn identify(headers: &mut HeaderMap) -> HeaderValue {
-    if let Some(sent) = headers.get(ID).filter(|sent| (1..=ID_LETTERS_MAX).contains(&sent.len())) {
+    if let Some(sent) = headers.get(ID).filter(|sent| (1..=ID_BYTES_MAX).contains(&sent.len())) {
         return sent.clone();
     }
     let mut letters = uuid::Uuid::encode_buffer();
@@ -41,7 +41,7 @@ pub(crate) fn identify(headers: &mut HeaderMap) -> HeaderValue {
 }
 
 /// Sets the `Audit-Id` response header, unless it is already present.
-pub(crate) fn tell(response: &mut Response<Body>, id: HeaderValue) {
+pub(crate) fn set_audit_id(response: &mut Response<Body>, id: HeaderValue) {
     response.headers_mut().entry(ID).or_insert(id);
 }
 
@@ -59,7 +59,7 @@ impl ApiServer {
     }
 
     /// Records a request that failed authentication.
-    pub(crate) fn record_stranger(&self, info: &RequestInfo, headers: &HeaderMap, peer: Option<std::net::IpAddr>) {
+    pub(crate) fn record_unauthenticated(&self, info: &RequestInfo, headers: &HeaderMap, peer: Option<std::net::IpAddr>) {
         let Some(log) = &self.options.audit else { return };
         let (nobody, info) = (UserInfo::default(), named(info));
         let decision = log.policy().decide(&nobody, &info);
@@ -67,8 +67,8 @@ impl ApiServer {
             return;
         }
         let entry = Entry::open(Record::new(decision, &nobody, &info, headers, peer, Timestamp::now()), log.clone());
-        entry.told(&Status { message: attempted(headers).to_owned(), ..Status::default() });
-        entry.answered(StatusCode::UNAUTHORIZED, None);
+        entry.record_status(&Status { message: attempted(headers).to_owned(), ..Status::default() });
+        entry.record_response(StatusCode::UNAUTHORIZED, None);
     }
 }
 
@@ -103,8 +103,8 @@ fn attempted(headers: &HeaderMap) -> &'static str {
 pub(crate) async fn end_entry(entry: Arc<Entry>, call: &Call, answer: Response<Body>) -> Response<Body> {
     let (head, body) = answer.into_parts();
     if call.info.is_long_running() || head.status == StatusCode::SWITCHING_PROTOCOLS {
-        entry.answered(head.status, None);
-        entry.goes_on();
+        entry.record_response(head.status, None);
+        entry.response_started();
         let body = body.map_frame(move |frame| {
             let _open = &entry;
             frame
@@ -112,7 +112,7 @@ pub(crate) async fn end_entry(entry: Arc<Entry>, call: &Call, answer: Response<B
         return Response::from_parts(head, body.boxed_unsync());
     }
     if entry.level() < Level::RequestResponse {
-        entry.answered(head.status, None);
+        entry.record_response(head.status, None);
         return Response::from_parts(head, body);
     }
     let (seen, body) = look_ahead(body).await;
@@ -124,7 +124,7 @@ pub(crate) async fn end_entry(entry: Arc<Entry>, call: &Call, answer: Response<B
         }
         Seen::BrokenOff => None,
     };
-    entry.answered(head.status, recorded);
+    entry.record_response(head.status, recorded);
     Response::from_parts(head, body)
 }
 

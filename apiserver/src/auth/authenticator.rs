@@ -19,7 +19,7 @@ use super::{
     metrics::TokenMetrics,
     openid::Issuers,
     token_file::TokenFile,
-    token_webhook::{Known, TokenWebhook},
+    token_webhook::{TokenWebhook, WebhookUser},
     user::Anonymous,
     web_socket,
 };
@@ -212,7 +212,7 @@ impl Authenticator {
         let from_browser = if token.is_none() { web_socket::token(headers)? } else { None };
         let Some(token) = token.or(from_browser.as_deref()) else {
             // An expired or untrusted certificate is rejected, not treated as anonymous.
-            let refused = has_ended || peer.is_stranger || !self.anonymous.admits(path);
+            let refused = has_ended || peer.is_untrusted || !self.anonymous.admits(path);
             return if refused { Err(Status::unauthorized()) } else { Ok(UserInfo::anonymous().into()) };
         };
         if let Some(user) = self.user_of(token, now).await {
@@ -251,7 +251,7 @@ impl Authenticator {
     }
 
     /// Authenticates a token with the webhook, if one is configured.
-    pub async fn webhook_user(&self, token: &str, audiences: &[String]) -> Option<Known> {
+    pub async fn webhook_user(&self, token: &str, audiences: &[String]) -> Option<WebhookUser> {
         let answer = self.webhook.as_ref()?.user(token, audiences, &self.audiences).await;
         answer.inspect_err(|reason| tracing::debug!(reason, "webhook token authentication failed")).ok()
     }
@@ -259,7 +259,7 @@ impl Authenticator {
     /// Validates a ServiceAccount token for `audiences`, including its bound objects.
     pub async fn token(&self, token: &str, audiences: &[String], now: Timestamp) -> Result<Token, TokenError> {
         let claims = match self.keys.verify(token) {
-            None if Box::pin(self.keys.learn(token, &self.issuer)).await => self.keys.verify(token),
+            None if Box::pin(self.keys.refresh_for_token(token, &self.issuer)).await => self.keys.verify(token),
             claims => claims,
         };
         let Some(claims) = claims else { return self.legacy_token(token, audiences, now).await };
@@ -269,14 +269,14 @@ impl Authenticator {
         if !stands {
             return Err(TokenError::invalid(INVALIDATED));
         }
-        let notes = self.lateness(&claims, now);
+        let notes = self.stale_annotations(&claims, now);
         Ok(Token { claims, warning: None, notes })
     }
 }
 
 impl Authenticator {
     /// Counts an extended token as valid or stale, and returns the audit annotation for a stale one.
-    fn lateness(&self, claims: &Claims, now: Timestamp) -> EarlyAnnotations {
+    fn stale_annotations(&self, claims: &Claims, now: Timestamp) -> EarlyAnnotations {
         let Some(late) = claims.bound.warnafter.map(|after| now.as_second() - after) else { return EarlyAnnotations::default() };
         if late <= 0 {
             self.metrics.valid.inc();
@@ -292,7 +292,7 @@ impl Authenticator {
         if !audiences.iter().any(|audience| self.audiences.contains(audience)) {
             return Err(TokenError::invalid("token audiences do not match"));
         }
-        let (secret, account) = self.behind(&claims, token).await?;
+        let (secret, account) = self.legacy_token_objects(&claims, token).await?;
         let usage = legacy::used(&secret, &account, now);
         if let Some(day) = &usage.day
             && let Err(status) = self.objects.label(&SECRETS, &secret, (legacy::LAST_USED, day)).await
@@ -316,10 +316,10 @@ impl Authenticator {
     }
 
     /// Gets and checks a legacy token's Secret and ServiceAccount.
-    async fn behind(&self, claims: &LegacyClaims, token: &str) -> Result<(Value, Value), TokenError> {
+    async fn legacy_token_objects(&self, claims: &LegacyClaims, token: &str) -> Result<(Value, Value), TokenError> {
         let namespace = claims.namespace.as_str();
         let both = |secret: Option<Value>, account: Option<Value>| {
-            if claims.stands(token, secret.as_ref(), account.as_ref()) { secret.zip(account) } else { None }
+            if claims.is_valid(token, secret.as_ref(), account.as_ref()) { secret.zip(account) } else { None }
         };
         let cached = |key, name| self.objects.cached(key, namespace, name);
         if let Some(found) = both(cached(&SECRETS, &claims.secret), cached(&SERVICE_ACCOUNTS, &claims.account)) {

@@ -31,7 +31,7 @@ fn needed(bound: &Bound) -> Vec<(ResourceKey, &str, &Reference)> {
 
 /// Whether the object exists, has the referenced UID, and is not past the deletion grace period.
 #[must_use]
-pub fn stands(reference: &Reference, object: Option<&Value>, now: Timestamp) -> bool {
+pub fn is_live(reference: &Reference, object: Option<&Value>, now: Timestamp) -> bool {
     let Some(metadata) = object.map(|object| &object["metadata"]) else { return false };
     let deleted = metadata["deletionTimestamp"].as_str().and_then(|text| text.parse::<Timestamp>().ok());
     // Treat a timestamp that overflows as not deleted.
@@ -42,11 +42,11 @@ pub fn stands(reference: &Reference, object: Option<&Value>, now: Timestamp) -> 
 /// Checks each bound object in the cache, falling back to the store because another server may have just created it.
 pub async fn check(bound: &Bound, objects: &dyn Objects, now: Timestamp) -> Result<bool, Status> {
     for (key, namespace, reference) in needed(bound) {
-        if stands(reference, objects.cached(&key, namespace, &reference.name).as_ref(), now) {
+        if is_live(reference, objects.cached(&key, namespace, &reference.name).as_ref(), now) {
             continue;
         }
         let fresh = objects.fresh(&key, namespace, &reference.name).await?;
-        if !stands(reference, fresh.as_ref(), now) {
+        if !is_live(reference, fresh.as_ref(), now) {
             return Ok(false);
         }
     }
@@ -73,7 +73,7 @@ mod tests {
             (Some(json!({"metadata": {"uid": "1", "deletionTimestamp": "9999-12-30T21:59:59Z"}})), true),
         ];
         for (object, expected) in cases {
-            assert_eq!(stands(&reference, object.as_ref(), now), expected, "{object:?}");
+            assert_eq!(is_live(&reference, object.as_ref(), now), expected, "{object:?}");
         }
     }
 

@@ -88,7 +88,7 @@ impl Impersonation {
 
     /// The candidate modes for a user and request, most constrained first.
     #[must_use]
-    pub fn ways(&self, user: &UserInfo, request: &Attributes) -> Vec<Mode> {
+    pub fn candidate_modes(&self, user: &UserInfo, request: &Attributes) -> Vec<Mode> {
         let mut ways = Vec::new();
         for mode in self.modes(user) {
             let constraint = format!("impersonate:{mode}");
@@ -97,7 +97,8 @@ impl Impersonation {
                 // The permission is not tied to a node name: it applies to whichever node the pod runs on.
                 needs.iter_mut().for_each(|need| need.name = "*".into());
             }
-            let flaw = self.flaw().map(|(resource, name, why)| (need(&constraint, AUTHENTICATION, resource, name), why));
+            let flaw =
+                self.forbidden_attribute().map(|(resource, name, why)| (need(&constraint, AUTHENTICATION, resource, name), why));
             if let Some((flawed, _)) = &flaw {
                 // Skip the permission checks from the forbidden attribute onward.
                 let end = needs.iter().position(|need| need.resource == flawed.resource).unwrap_or(needs.len());
@@ -126,7 +127,7 @@ impl Impersonation {
     }
 
     /// The first attribute that constrained impersonation forbids, as (resource, name, reason).
-    fn flaw(&self) -> Option<(&'static str, &'static str, String)> {
+    fn forbidden_attribute(&self) -> Option<(&'static str, &'static str, String)> {
         if self.groups.iter().any(String::is_empty) {
             return Some(("groups", "", "impersonating the empty string group is not allowed".to_owned()));
         }
@@ -223,7 +224,7 @@ mod tests {
         ]);
         let wanted = wanted.unwrap().unwrap();
         let request = Attributes { verb: "list".into(), resource: "pods".into(), ..Attributes::default() };
-        let ways = wanted.ways(&UserInfo::default(), &request);
+        let ways = wanted.candidate_modes(&UserInfo::default(), &request);
         let told = |way: &Mode| -> Vec<String> {
             let one = |need: &Attributes| format!("{} {} {} {}", need.verb, need.group, need.resource_path(), need.name);
             way.needs.iter().map(one).collect()
@@ -256,23 +257,28 @@ mod tests {
             let extra = [(NODE_NAME.to_owned(), vec![node.to_owned()])].into();
             UserInfo { extra, ..UserInfo::service_account("kube-system", "agent", "1") }
         };
-        let verbs =
-            |user: &UserInfo| -> Vec<String> { node.ways(user, &request).iter().map(|way| way.needs[0].verb.clone()).collect() };
+        let verbs = |user: &UserInfo| -> Vec<String> {
+            node.candidate_modes(user, &request).iter().map(|way| way.needs[0].verb.clone()).collect()
+        };
         let (own, any) = ("impersonate-on:associated-node:get", "impersonate-on:arbitrary-node:get");
         assert_eq!(
             (verbs(&agent("a")), verbs(&agent("b"))),
             (vec![own.into(), any.into(), "impersonate".into()], vec![any.into(), "impersonate".into()])
         );
-        let ways = node.ways(&agent("a"), &request);
+        let ways = node.candidate_modes(&agent("a"), &request);
         assert_eq!((ways[0].needs[1].resource.as_str(), ways[0].needs[1].name.as_str()), ("nodes", "*"));
         assert_eq!(
             (&ways[0].user.groups, &ways[2].user.groups),
             (&vec!["system:nodes".to_owned(), "system:authenticated".to_owned()], &vec!["system:authenticated".to_owned()])
         );
         let masters = of(&[("Impersonate-User", "x"), ("Impersonate-Group", "system:masters")]).unwrap().unwrap();
-        let flawed = |wanted: &Impersonation| wanted.ways(&agent("a"), &request)[0].flaw.clone().map(|(_, why)| why);
+        let flawed = |wanted: &Impersonation| wanted.candidate_modes(&agent("a"), &request)[0].flaw.clone().map(|(_, why)| why);
         assert_eq!(flawed(&masters).unwrap(), "impersonating the system:masters group is not allowed");
-        assert_eq!(masters.ways(&agent("a"), &request)[1].flaw, None, "unconstrained impersonation allows system:masters");
+        assert_eq!(
+            masters.candidate_modes(&agent("a"), &request)[1].flaw,
+            None,
+            "unconstrained impersonation allows system:masters"
+        );
         for (key, is_flawed) in [("Impersonate-Extra-project", true), ("Impersonate-Extra-acme.com%2Fproject", false)] {
             let wanted = of(&[("Impersonate-User", "x"), (key, "a")]).unwrap().unwrap();
             assert_eq!(flawed(&wanted).is_some(), is_flawed, "{key}");
@@ -287,7 +293,7 @@ mod tests {
         let message = format!("requested &user.DefaultInfo{shown} without impersonating a user name");
         assert_eq!((nameless.code, nameless.message), (400, message));
         let account = of(&[("Impersonate-User", "system:serviceaccount:a:b")]).unwrap().unwrap();
-        let ways = account.ways(&UserInfo::default(), &Attributes::default());
+        let ways = account.candidate_modes(&UserInfo::default(), &Attributes::default());
         let (need, user) = (&ways[1].needs[0], &ways[1].user);
         assert_eq!((need.resource.as_str(), need.namespace.as_str(), need.name.as_str()), ("serviceaccounts", "a", "b"));
         assert_eq!(user.groups, ["system:serviceaccounts", "system:serviceaccounts:a", "system:authenticated"]);

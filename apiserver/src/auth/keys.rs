@@ -21,7 +21,7 @@ use sha2::{Digest, Sha256};
 use super::{claims::Claims, legacy::LegacyClaims, public_key::PublicKey, signer::Signer};
 
 /// Capacity of the verified token cache: enough for every pod on a large cluster's busiest server.
-const REMEMBERED_MAX: usize = 4096;
+const VERIFIED_CACHE_MAX: usize = 4096;
 /// How long clients may cache this server's own public keys.
 const PUBLISHED_FOR: Duration = Duration::from_secs(3600);
 /// DER algorithm identifier of ECDSA P-256 keys: `id-ecPublicKey` with `prime256v1`.
@@ -41,7 +41,7 @@ pub enum KeyError {
     Unsupported,
     /// Local signing is unavailable with an external signer.
     #[error("the token signing key is held by an external signer")]
-    Elsewhere,
+    External,
     /// An error from the JWT library.
     #[error("service account key: {0}")]
     Token(#[from] jsonwebtoken::errors::Error),
@@ -50,12 +50,12 @@ pub enum KeyError {
 /// Signs and verifies tokens.
 pub struct Keys {
     signing: Signing,
-    remembered: Mutex<VerifiedTokens>,
+    verified: Mutex<VerifiedTokens>,
 }
 
 enum Signing {
     /// A local signing key. The first public key is its counterpart; the others verify tokens signed with previous keys.
-    Here(EncodingKey, Arc<Vec<PublicKey>>),
+    Local(EncodingKey, Arc<Vec<PublicKey>>),
     Elsewhere(Arc<Signer>),
 }
 
@@ -81,19 +81,19 @@ impl Keys {
             Algorithm::ES256 => EncodingKey::from_ec_der(private.secret_der()),
             _ => EncodingKey::from_rsa_pem(pem)?,
         };
-        Ok(Self { signing: Signing::Here(signing, Arc::new(vec![own])), remembered: Mutex::default() })
+        Ok(Self { signing: Signing::Local(signing, Arc::new(vec![own])), verified: Mutex::default() })
     }
 
     /// Uses the keys of an external signer.
     #[must_use]
     pub fn of_signer(signer: Arc<Signer>) -> Self {
-        Self { signing: Signing::Elsewhere(signer), remembered: Mutex::default() }
+        Self { signing: Signing::Elsewhere(signer), verified: Mutex::default() }
     }
 
     /// Also trusts the public or private keys in `pem` for verification.
     pub fn trusting(mut self, pem: &[u8]) -> Result<Self, KeyError> {
         let more = PublicKey::all(pem)?;
-        if let Signing::Here(_, public) = &mut self.signing
+        if let Signing::Local(_, public) = &mut self.signing
             && let Some(public) = Arc::get_mut(public)
         {
             for key in more {
@@ -108,7 +108,7 @@ impl Keys {
     /// The verification keys and, for an external signer, the time they were fetched.
     fn public(&self) -> (Arc<Vec<PublicKey>>, Option<Instant>) {
         match &self.signing {
-            Signing::Here(_, public) => (Arc::clone(public), None),
+            Signing::Local(_, public) => (Arc::clone(public), None),
             Signing::Elsewhere(signer) => {
                 let known = signer.known();
                 (known.keys, Some(known.since))
@@ -118,7 +118,7 @@ impl Keys {
 
     /// Signs claims with the local key.
     fn encode(&self, claims: &impl Serialize) -> Result<String, KeyError> {
-        let Signing::Here(key, public) = &self.signing else { return Err(KeyError::Elsewhere) };
+        let Signing::Local(key, public) = &self.signing else { return Err(KeyError::External) };
         let own = public.first().ok_or(KeyError::Unsupported)?;
         let header = Header { kid: Some(own.id.clone()), typ: None, ..Header::new(own.algorithm) };
         Ok(jsonwebtoken::encode(&header, claims, key)?)
@@ -130,7 +130,7 @@ impl Keys {
     /// Signing failed; the message matches kube-apiserver's.
     pub async fn issue(&self, claims: &Claims) -> Result<String, String> {
         match &self.signing {
-            Signing::Here(..) => self.encode(claims).map_err(|error| error.to_string()),
+            Signing::Local(..) => self.encode(claims).map_err(|error| error.to_string()),
             Signing::Elsewhere(signer) => signer.sign(claims).await,
         }
     }
@@ -153,7 +153,7 @@ impl Keys {
 
     /// Checks the external signer for a token's unknown key ID. Returns true if it has the key, so that verification can be
     /// retried.
-    pub async fn learn(&self, token: &str, issuer: &str) -> bool {
+    pub async fn refresh_for_token(&self, token: &str, issuer: &str) -> bool {
         let Signing::Elsewhere(signer) = &self.signing else { return false };
         let named = Some(token).filter(|token| token.len() <= TOKEN_BYTES_MAX && is_of(token, issuer));
         let named = named.and_then(|token| jsonwebtoken::decode_header(token).ok()?.kid);
@@ -171,12 +171,12 @@ impl Keys {
         }
         let hash: [u8; 32] = Sha256::digest(token.as_bytes()).into();
         let (public, since) = self.public();
-        if let Some(claims) = self.remembered.lock().of(since, &hash) {
+        if let Some(claims) = self.verified.lock().of(since, &hash) {
             return Some(claims);
         }
         let claims: Arc<Claims> = Arc::new(decode(&public, token)?);
-        let mut remembered = self.remembered.lock();
-        if remembered.since != since || remembered.claims.len() >= REMEMBERED_MAX {
+        let mut remembered = self.verified.lock();
+        if remembered.since != since || remembered.claims.len() >= VERIFIED_CACHE_MAX {
             *remembered = VerifiedTokens { since, claims: HashMap::new() };
         }
         remembered.claims.insert(hash, Arc::clone(&claims));
@@ -194,7 +194,7 @@ impl Keys {
     #[must_use]
     pub fn published_for(&self) -> Duration {
         match &self.signing {
-            Signing::Here(..) => PUBLISHED_FOR,
+            Signing::Local(..) => PUBLISHED_FOR,
             Signing::Elsewhere(signer) => {
                 let known = signer.known();
                 known.life.saturating_sub(known.since.elapsed())

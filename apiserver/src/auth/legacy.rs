@@ -53,7 +53,7 @@ impl LegacyClaims {
 
     /// Whether the Secret still holds the token, the ServiceAccount has the same UID, and neither is being deleted.
     #[must_use]
-    pub fn stands(&self, token: &str, secret: Option<&Value>, account: Option<&Value>) -> bool {
+    pub fn is_valid(&self, token: &str, secret: Option<&Value>, account: Option<&Value>) -> bool {
         let holds = |secret: &Value| {
             let held = BASE64_STANDARD.decode(text(secret, "/data/token")).unwrap_or_default();
             !meta::is_deleting(secret) && held == token.as_bytes()
@@ -136,7 +136,7 @@ pub fn used(secret: &Value, account: &Value, now: Timestamp) -> Usage {
 
 /// The action to take on a token Secret.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Filling {
+pub enum SecretAction {
     /// Leave the Secret unchanged.
     Nothing,
     /// Delete the Secret, because its ServiceAccount is gone.
@@ -157,11 +157,11 @@ pub fn fill(
     account: Option<&Value>,
     authority: &str,
     sign: impl FnOnce(&LegacyClaims) -> Option<String>,
-) -> Filling {
-    let Some(account) = account.filter(|account| !meta::is_deleting(account)) else { return Filling::Remove };
+) -> SecretAction {
+    let Some(account) = account.filter(|account| !meta::is_deleting(account)) else { return SecretAction::Remove };
     let (namespace, uid) = (meta::namespace(secret), meta::uid(account));
     match meta::annotation(secret, ACCOUNT_UID) {
-        Some(own) if !own.is_empty() && own != uid => return Filling::Remove,
+        Some(own) if !own.is_empty() && own != uid => return SecretAction::Remove,
         _ => {}
     }
     let mut filled = secret.clone();
@@ -173,7 +173,7 @@ pub fn fill(
         |data: &serde_json::Map<String, Value>, key: &str| data.get(key).and_then(Value::as_str).is_none_or(str::is_empty);
     if missing(&data, "token") {
         let claims = LegacyClaims::new(namespace, meta::name(secret), meta::name(account), uid);
-        let Some(token) = sign(&claims) else { return Filling::Nothing };
+        let Some(token) = sign(&claims) else { return SecretAction::Nothing };
         data.insert("token".to_owned(), json!(BASE64_STANDARD.encode(token)));
     }
     if missing(&data, "namespace") {
@@ -183,7 +183,7 @@ pub fn fill(
         data.insert("ca.crt".to_owned(), json!(BASE64_STANDARD.encode(authority)));
     }
     filled["data"] = Value::Object(data);
-    if filled == *secret { Filling::Nothing } else { Filling::Store(filled) }
+    if filled == *secret { SecretAction::Nothing } else { SecretAction::Store(filled) }
 }
 
 #[cfg(test)]
@@ -198,14 +198,14 @@ mod tests {
         let account = json!({"metadata": {"name": "builder", "uid": "1"}});
         assert_eq!(account_of(&secret), "builder");
         let sign = |claims: &LegacyClaims| Some(format!("token of {}", claims.sub));
-        let Filling::Store(filled) = fill(&secret, Some(&account), "CERT", sign) else { panic!("nothing was filled in") };
+        let SecretAction::Store(filled) = fill(&secret, Some(&account), "CERT", sign) else { panic!("nothing was filled in") };
         assert_eq!(filled["data"]["token"], BASE64_STANDARD.encode("token of system:serviceaccount:a:builder"));
         assert_eq!(filled["data"]["namespace"], BASE64_STANDARD.encode("a"));
         assert_eq!(filled["metadata"]["annotations"][ACCOUNT_UID], "1");
-        assert_eq!(fill(&filled, Some(&account), "CERT", sign), Filling::Nothing);
-        assert_eq!(fill(&filled, None, "CERT", sign), Filling::Remove);
+        assert_eq!(fill(&filled, Some(&account), "CERT", sign), SecretAction::Nothing);
+        assert_eq!(fill(&filled, None, "CERT", sign), SecretAction::Remove);
         let namesake = json!({"metadata": {"name": "builder", "uid": "2"}});
-        assert_eq!(fill(&filled, Some(&namesake), "CERT", sign), Filling::Remove);
+        assert_eq!(fill(&filled, Some(&namesake), "CERT", sign), SecretAction::Remove);
     }
 
     #[test]
@@ -230,9 +230,9 @@ mod tests {
         let claims = LegacyClaims::new("a", "s", "builder", "1");
         let secret = |token: &str| json!({"metadata": {}, "data": {"token": BASE64_STANDARD.encode(token)}});
         let account = |uid: &str| json!({"metadata": {"uid": uid}});
-        assert!(claims.stands("t", Some(&secret("t")), Some(&account("1"))));
-        assert!(!claims.stands("t", Some(&secret("other")), Some(&account("1"))));
-        assert!(!claims.stands("t", Some(&secret("t")), Some(&account("2"))));
-        assert!(!claims.stands("t", None, Some(&account("1"))));
+        assert!(claims.is_valid("t", Some(&secret("t")), Some(&account("1"))));
+        assert!(!claims.is_valid("t", Some(&secret("other")), Some(&account("1"))));
+        assert!(!claims.is_valid("t", Some(&secret("t")), Some(&account("2"))));
+        assert!(!claims.is_valid("t", None, Some(&account("1"))));
     }
 }

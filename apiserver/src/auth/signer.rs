@@ -43,7 +43,7 @@ type Client = ExternalJwtSignerClient<Channel>;
 /// A client of the external signer, with its cached public keys.
 pub struct Signer {
     client: Client,
-    known: RwLock<Known>,
+    known: RwLock<CachedKeys>,
     /// Serializes key fetches, and holds the last fetch's failure, if any.
     fetching: tokio::sync::Mutex<Option<Failure>>,
     metrics: Metrics,
@@ -51,7 +51,7 @@ pub struct Signer {
 
 /// The signer's cached verification keys.
 #[derive(Clone)]
-pub struct Known {
+pub struct CachedKeys {
     pub keys: Arc<Vec<PublicKey>>,
     /// Start time of the fetch; also identifies this key set.
     pub since: Instant,
@@ -81,7 +81,7 @@ impl Signer {
     /// runtime.
     #[must_use]
     pub fn new(socket: &Path) -> Self {
-        let nothing = Known { keys: Arc::default(), since: Instant::now(), life: Duration::ZERO };
+        let nothing = CachedKeys { keys: Arc::default(), since: Instant::now(), life: Duration::ZERO };
         Self {
             client: Client::new(plugin::channel(socket)),
             known: RwLock::new(nothing),
@@ -124,7 +124,7 @@ impl Signer {
     }
 
     /// Returns the cached keys.
-    pub fn known(&self) -> Known {
+    pub fn known(&self) -> CachedKeys {
         self.known.read().clone()
     }
 
@@ -244,7 +244,7 @@ fn check_header(text: &str) -> Result<String, String> {
 }
 
 /// Validates a `FetchKeys` response. Returns the keys and the time at which the signer loaded them.
-fn read(answer: &pb::FetchKeysResponse, since: Instant) -> Result<(Known, SystemTime), String> {
+fn read(answer: &pb::FetchKeysResponse, since: Instant) -> Result<(CachedKeys, SystemTime), String> {
     let life = u64::try_from(answer.refresh_hint_seconds).ok().filter(|seconds| *seconds > 0);
     let life = life.ok_or_else(|| format!("found invalid refresh hint ({}s)", answer.refresh_hint_seconds))?;
     if answer.keys.is_empty() {
@@ -259,7 +259,7 @@ fn read(answer: &pb::FetchKeysResponse, since: Instant) -> Result<(Known, System
         Ok(known.called(&key.key_id, !key.exclude_from_oidc_discovery))
     };
     let keys = answer.keys.iter().map(key).collect::<Result<Vec<_>, String>>()?;
-    Ok((Known { keys: Arc::new(keys), since, life: Duration::from_secs(life) }, time))
+    Ok((CachedKeys { keys: Arc::new(keys), since, life: Duration::from_secs(life) }, time))
 }
 
 #[cfg(test)]

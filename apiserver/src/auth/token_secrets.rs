@@ -25,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     Objects, StoredObjects,
     keys::Keys,
-    legacy::{self, Filling},
+    legacy::{self, SecretAction},
 };
 use crate::{
     cache::{CachedObject, Change, Event, ResourceCache, Window},
@@ -42,12 +42,12 @@ pub fn start(storage: Storage, keys: Arc<Keys>, cancel: CancellationToken) {
     tokio::spawn(async move {
         tokio::select! {
             () = cancel.cancelled() => {}
-            () = follow(&storage, &keys) => {}
+            () = run(&storage, &keys) => {}
         }
     });
 }
 
-async fn follow(storage: &Storage, keys: &Keys) {
+async fn run(storage: &Storage, keys: &Keys) {
     let Some(resource) = registry::of(&SECRETS) else { return };
     let kinds = [SECRETS, SERVICE_ACCOUNTS];
     let [Some(mut own), Some(mut accounts)] = kinds.map(|key| Watched::of(storage, &key)) else { return };
@@ -58,7 +58,7 @@ async fn follow(storage: &Storage, keys: &Keys) {
     again.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         let secrets = tokio::select! {
-            () = news.changed() => concerned(&mut own, &mut accounts),
+            () = news.changed() => affected_secrets(&mut own, &mut accounts),
             // Secrets that have since been deleted are skipped.
             _ = again.tick(), if !(wanting.is_empty() && authorities.given.is_empty()) => {
                 wanting.extend(authorities.take_outdated(&own.cache));
@@ -136,7 +136,7 @@ impl Watched {
 }
 
 /// Secrets affected by events since the last call; all Secrets if the events are unavailable.
-fn concerned(secrets: &mut Watched, accounts: &mut Watched) -> Vec<Arc<CachedObject>> {
+fn affected_secrets(secrets: &mut Watched, accounts: &mut Watched) -> Vec<Arc<CachedObject>> {
     let (Some(of_secrets), Some(of_accounts)) = (secrets.events(), accounts.events()) else {
         return secrets.cache.snapshot().values().cloned().collect();
     };
@@ -186,18 +186,18 @@ async fn fill(storage: &Storage, keys: &Keys, resource: &'static Resource, secre
     let account = objects.fresh(&SERVICE_ACCOUNTS, namespace, legacy::account_of(secret)).await?;
     let authority = objects.fresh(&CONFIG_MAPS, namespace, ROOT_CA).await?;
     let authority = authority.as_ref().map_or("", |map| map["data"]["ca.crt"].as_str().unwrap_or_default());
-    if legacy::fill(secret, account.as_ref(), authority, |_| Some(String::new())) == Filling::Nothing {
+    if legacy::fill(secret, account.as_ref(), authority, |_| Some(String::new())) == SecretAction::Nothing {
         return Ok(());
     }
     let change = |found: Value| {
         let sign = |claims: &legacy::LegacyClaims| keys.sign_legacy(claims).ok();
         // A Secret that was recreated or moved to another ServiceAccount is handled by its own event.
         let is_same = meta::uid(&found) == uid && legacy::account_of(&found) == legacy::account_of(secret);
-        let filling = if is_same { legacy::fill(&found, account.as_ref(), authority, sign) } else { Filling::Nothing };
+        let filling = if is_same { legacy::fill(&found, account.as_ref(), authority, sign) } else { SecretAction::Nothing };
         Ok(match filling {
-            Filling::Nothing => Outcome::Store(found, Guard::default()),
-            Filling::Remove => deleted(found),
-            Filling::Store(filled) => Outcome::Store(filled, Guard::default()),
+            SecretAction::Nothing => Outcome::Store(found, Guard::default()),
+            SecretAction::Remove => deleted(found),
+            SecretAction::Store(filled) => Outcome::Store(filled, Guard::default()),
         })
     };
     match storage.change(resource, namespace, name, change).await {

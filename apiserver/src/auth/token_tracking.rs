@@ -78,7 +78,7 @@ async fn keep(handle: &Handle) {
     let (_, _, subscription) = cache.snapshot_and_subscribe(Interest::Object(key.clone()));
     let mut created: Option<Instant> = None;
     loop {
-        let wait = match look(handle, storage, &key, created).await {
+        let wait = match sync(handle, storage, &key, created).await {
             Ok(SyncResult::Good) => None,
             Ok(SyncResult::Created) => {
                 created = Some(Instant::now());
@@ -106,7 +106,7 @@ enum SyncResult {
     Later(Duration),
 }
 
-async fn look(handle: &Handle, storage: &Storage, key: &str, created: Option<Instant>) -> Result<SyncResult, String> {
+async fn sync(handle: &Handle, storage: &Storage, key: &str, created: Option<Instant>) -> Result<SyncResult, String> {
     storage.catch_up().await.map_err(|status| status.message)?;
     let resource = storage.caches.resource_of(key).ok_or("ConfigMaps are not served")?;
     let found = storage.caches.of(resource).and_then(|cache| cache.get(key)).map(|object| object.encoded.value());

@@ -29,23 +29,23 @@ pub struct Settings {
 pub struct TokenWebhook {
     settings: Settings,
     /// Responses by the hash of token and audiences.
-    remembered: TtlCache<[u8; 32], Answer>,
+    cache: TtlCache<[u8; 32], Answer>,
 }
 
 /// The result of a successful TokenReview.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Known {
+pub struct WebhookUser {
     pub user: UserInfo,
     /// The requested audiences for which the token is valid.
     pub audiences: Vec<String>,
 }
 
-type Answer = Result<Known, String>;
+type Answer = Result<WebhookUser, String>;
 
 impl TokenWebhook {
     #[must_use]
     pub fn new(settings: Settings) -> Self {
-        Self { settings, remembered: TtlCache::default() }
+        Self { settings, cache: TtlCache::default() }
     }
 
     /// Authenticates a token for at least one of `audiences`. `own` are the API server's audiences.
@@ -53,7 +53,7 @@ impl TokenWebhook {
         let mut key = Sha256::new_with_prefix(token);
         audiences.iter().for_each(|audience| key.update(format!("\n{audience}")));
         let key: [u8; 32] = key.finalize().into();
-        if let Some(answer) = self.remembered.get(&key, Instant::now()) {
+        if let Some(answer) = self.cache.get(&key, Instant::now()) {
             return answer;
         }
         let review = json!({
@@ -64,7 +64,7 @@ impl TokenWebhook {
         });
         // Failed requests are not cached.
         let answer = read(&self.settings.server.ask(&review, DEADLINE).await?, audiences, own);
-        self.remembered.insert(key, answer.clone(), self.settings.cache_ttl, Instant::now());
+        self.cache.insert(key, answer.clone(), self.settings.cache_ttl, Instant::now());
         answer
     }
 }
@@ -88,7 +88,7 @@ fn read(review: &Value, audiences: &[String], own: &[String]) -> Answer {
     if user.name != USER_ANONYMOUS && !user.is_in(GROUP_UNAUTHENTICATED) && !user.is_in(GROUP_AUTHENTICATED) {
         user.groups.push(GROUP_AUTHENTICATED.to_owned());
     }
-    Ok(Known { user, audiences })
+    Ok(WebhookUser { user, audiences })
 }
 
 #[cfg(test)]

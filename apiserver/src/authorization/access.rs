@@ -20,7 +20,7 @@ pub struct Access {
     /// RBAC and the Node authorizer.
     pub authorizer: Arc<Authorizer>,
     /// The configured authorizers, including webhooks, in order.
-    pub authorities: Arc<AuthorizerChain>,
+    pub chain: Arc<AuthorizerChain>,
     storage: Storage,
 }
 
@@ -28,7 +28,7 @@ impl Access {
     /// `storage` supplies the revision that the rules must have reached before a denial is final.
     #[must_use]
     pub fn new(authorizer: Arc<Authorizer>, authorities: Arc<AuthorizerChain>, storage: Storage) -> Self {
-        Self { authorizer, authorities, storage }
+        Self { authorizer, chain: authorities, storage }
     }
 
     /// Authorizes a request. A denial is rechecked after the caches catch up, because another server may have just written the
@@ -42,17 +42,17 @@ impl Access {
         if user.is_in(user::GROUP_MASTERS) {
             return Decision::Allowed(String::new());
         }
-        let (steps, mut undecided) = (self.authorities.now(), Undecided::default());
+        let (steps, mut undecided) = (self.chain.now(), Undecided::default());
         for step in steps.iter() {
             let said = match step {
-                Step::Here(rules) => self.decide_here(*rules, user, attributes).await,
+                Step::BuiltIn(rules) => self.decide_here(*rules, user, attributes).await,
                 Step::Webhook(webhook) => Box::pin(webhook.decide(user, attributes)).await,
             };
-            if let Some(decision) = undecided.heard(said) {
+            if let Some(decision) = undecided.record(said) {
                 return decision;
             }
         }
-        undecided.in_the_end()
+        undecided.finish()
     }
 
     async fn decide_here(&self, rules: Rules, user: &UserInfo, attributes: &Attributes) -> Decision {
@@ -60,12 +60,12 @@ impl Access {
         if decision.is_allowed() {
             return decision;
         }
-        self.learn_rules().await;
+        self.wait_for_rules().await;
         self.authorizer.authorize_by(rules, user, attributes)
     }
 
     /// Waits, with a timeout, until the built-in authorizers reflect all earlier writes.
-    pub(crate) async fn learn_rules(&self) {
+    pub(crate) async fn wait_for_rules(&self) {
         if let Ok(revision) = self.storage.catch_up().await {
             self.authorizer.settled(revision).await;
         }

@@ -66,7 +66,7 @@ fn rules(order: &[AuthorizerConfig]) -> Rules {
 /// A step of the chain. Adjacent built-in authorizers are merged into one step.
 pub enum Step {
     /// Built-in authorizers.
-    Here(Rules),
+    BuiltIn(Rules),
     Webhook(Box<Webhook>),
 }
 
@@ -91,7 +91,7 @@ impl AuthorizerChain {
         if let Some((path, text)) = authorities.file.clone() {
             steps.metrics.reloads.in_force(&hash(&text));
             let followed = WatchedFile { path, text, rules: authorities.rules() };
-            tokio::spawn(follow(followed, Arc::clone(&steps), shutdown));
+            tokio::spawn(poll_file(followed, Arc::clone(&steps), shutdown));
         }
         steps
     }
@@ -109,7 +109,7 @@ impl AuthorizerChain {
     /// Fast path: whether the first step is built in and allows the request, so that no other step is needed.
     pub fn allow_at_once(&self, authorizer: &Authorizer, user: &UserInfo, wanted: &Attributes) -> bool {
         let first = |step: &Step| match step {
-            Step::Here(rules) => authorizer.authorize_by(*rules, user, wanted).is_allowed(),
+            Step::BuiltIn(rules) => authorizer.authorize_by(*rules, user, wanted).is_allowed(),
             Step::Webhook(_) => false,
         };
         self.steps.read().first().is_some_and(first)
@@ -127,8 +127,8 @@ fn steps(order: &[AuthorizerConfig], metrics: &Metrics) -> Arc<[Step]> {
             here => rules(std::slice::from_ref(here)),
         };
         match steps.last_mut() {
-            Some(Step::Here(rules)) => *rules = Rules { nodes: rules.nodes || more.nodes, roles: rules.roles || more.roles },
-            _ => steps.push(Step::Here(more)),
+            Some(Step::BuiltIn(rules)) => *rules = Rules { nodes: rules.nodes || more.nodes, roles: rules.roles || more.roles },
+            _ => steps.push(Step::BuiltIn(more)),
         }
     }
     steps.into()
@@ -143,7 +143,7 @@ pub struct Undecided {
 
 impl Undecided {
     /// Returns an authorizer's decision if it is final; otherwise records its reason or error.
-    pub fn heard(&mut self, said: Decision) -> Option<Decision> {
+    pub fn record(&mut self, said: Decision) -> Option<Decision> {
         match said {
             Decision::Denied(reason) if reason.is_empty() => {}
             Decision::Denied(reason) => self.reasons.push(reason),
@@ -154,7 +154,7 @@ impl Undecided {
     }
 
     /// The result when no authorizer made a final decision.
-    pub fn in_the_end(self) -> Decision {
+    pub fn finish(self) -> Decision {
         let reason = self.reasons.join("\n");
         let error = match self.errors.as_slice() {
             [] => return Decision::Denied(reason),
@@ -174,7 +174,7 @@ struct WatchedFile {
 
 impl WatchedFile {
     /// Reloads the file and applies it if it changed.
-    async fn look(&mut self, steps: &AuthorizerChain, now: Timestamp) -> Result<(), String> {
+    async fn reload(&mut self, steps: &AuthorizerChain, now: Timestamp) -> Result<(), String> {
         let read = tokio::fs::read(&self.path).await.map_err(|error| error.to_string());
         if read.as_ref() == Ok(&self.text) {
             return Ok(());
@@ -195,14 +195,14 @@ impl WatchedFile {
     }
 }
 
-async fn follow(mut followed: WatchedFile, steps: Arc<AuthorizerChain>, shutdown: CancellationToken) {
+async fn poll_file(mut followed: WatchedFile, steps: Arc<AuthorizerChain>, shutdown: CancellationToken) {
     // Always read the file on the first iteration, in case it changed since startup.
     let mut seen = None;
     loop {
         let found = Some(stamp(&followed.path));
         if found != seen {
             seen = found;
-            if let Err(error) = followed.look(&steps, Timestamp::now()).await {
+            if let Err(error) = followed.reload(&steps, Timestamp::now()).await {
                 let path = followed.path.display();
                 tracing::error!(%path, error, "cannot reload the authorization configuration; keeping the previous one");
             }
@@ -301,9 +301,9 @@ mod tests {
         let mut undecided = Undecided::default();
         let failure = Failure { error: "no answer".to_owned(), ..Failure::default() };
         for said in [Decision::Denied("no such role".to_owned()), Decision::Unknown(failure.clone())] {
-            assert_eq!(undecided.heard(said), None);
+            assert_eq!(undecided.record(said), None);
         }
-        assert_eq!(undecided.in_the_end(), Decision::Unknown(Failure { reason: "no such role".to_owned(), ..failure }));
+        assert_eq!(undecided.finish(), Decision::Unknown(Failure { reason: "no such role".to_owned(), ..failure }));
     }
 
     #[tokio::test]
@@ -328,11 +328,11 @@ mod tests {
         let steps = AuthorizerChain::start(&authorities, "a", &mut registry, ended);
         let mut followed = WatchedFile { path: path.clone(), text, rules: authorities.rules() };
         write(json!([webhook, nodes, roles]));
-        followed.look(&steps, Timestamp::UNIX_EPOCH).await.unwrap();
+        followed.reload(&steps, Timestamp::UNIX_EPOCH).await.unwrap();
         assert!(steps.have_webhook());
         for wrong in [json!([nodes]), json!([{ "type": "Other" }])] {
             write(wrong);
-            assert!(followed.look(&steps, Timestamp::UNIX_EPOCH).await.is_err());
+            assert!(followed.reload(&steps, Timestamp::UNIX_EPOCH).await.is_err());
             assert!(steps.have_webhook());
         }
         let mut text = String::new();

@@ -97,7 +97,7 @@ pub fn parse(text: &[u8]) -> Result<Vec<AuthorizerConfig>, ConfigError> {
         reader.required("authorizers", "at least one authorization mode must be defined");
     }
     let entries = file.authorizers.into_iter().enumerate();
-    let order = entries.filter_map(|(index, entry)| reader.authority(&format!("authorizers[{index}]"), entry)).collect();
+    let order = entries.filter_map(|(index, entry)| reader.authorizer(&format!("authorizers[{index}]"), entry)).collect();
     if reader.errors.is_empty() { Ok(order) } else { Err(ConfigError::Invalid(reader.errors)) }
 }
 
@@ -130,7 +130,7 @@ impl Reader {
         None
     }
 
-    fn authority(&mut self, at: &str, entry: Entry) -> Option<AuthorizerConfig> {
+    fn authorizer(&mut self, at: &str, entry: Entry) -> Option<AuthorizerConfig> {
         let type_field = format!("{at}.type");
         let type_ = self.one_of(&type_field, &entry.r#type, &TYPES)?;
         if type_ != "Webhook" && !self.types.insert(type_.to_owned()) {

@@ -32,7 +32,7 @@ pub fn check(index: &Index, user: &UserInfo, key: &ResourceKey, new: &Value, old
 /// The `escalate` or `bind` permission that lets a user grant permissions they do not hold. For `escalate`, the role's name comes
 /// from the request path.
 #[must_use]
-pub fn excuse(key: &ResourceKey, path_name: &str, object: &Value) -> Attributes {
+pub fn bypass_permission(key: &ResourceKey, path_name: &str, object: &Value) -> Attributes {
     let reference = RoleRef::deserialize(&object["roleRef"]).unwrap_or_default();
     let (verb, resource, name) = match (key.plural, reference.kind.as_str()) {
         ("roles" | "clusterroles", _) => ("escalate", key.plural, path_name.to_owned()),

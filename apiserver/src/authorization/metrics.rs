@@ -37,7 +37,7 @@ const TYPE: &str = "Webhook";
 #[derive(Clone)]
 pub struct Metrics {
     decisions: Family<Decided, Counter>,
-    questions: Family<Asked, Counter>,
+    evaluations: Family<Asked, Counter>,
     seconds: Family<Asked, Histogram>,
     passed_over: Family<Asked, Counter>,
     exclusions: Family<Matched, Counter>,
@@ -51,7 +51,7 @@ impl Metrics {
     pub fn new(server: &str) -> Self {
         Self {
             decisions: Family::default(),
-            questions: Family::default(),
+            evaluations: Family::default(),
             seconds: histograms(usual),
             passed_over: Family::default(),
             exclusions: Family::default(),
@@ -63,7 +63,7 @@ impl Metrics {
     pub fn register(&self, registry: &mut Registry) {
         let name = |name: &str| format!("apiserver_authorization_{name}");
         registry.register(name("decisions"), "Terminal authorization decisions (allowed or denied)", self.decisions.clone());
-        registry.register(name("webhook_evaluations"), "Calls to authorization webhooks", self.questions.clone());
+        registry.register(name("webhook_evaluations"), "Calls to authorization webhooks", self.evaluations.clone());
         registry.register(name("webhook_duration_seconds"), "Authorization webhook latency", self.seconds.clone());
         let help = "Failed webhook calls that deferred to the next authorizer";
         registry.register(name("webhook_evaluations_fail_open"), help, self.passed_over.clone());
@@ -86,19 +86,19 @@ impl Metrics {
     }
 
     /// Records a webhook call. `result` is `success`, `timeout` or `error`.
-    pub fn asked(&self, name: &str, result: &'static str, took: Duration) {
+    pub fn record_call(&self, name: &str, result: &'static str, took: Duration) {
         let labels = Asked { name: name.to_owned(), result };
-        self.questions.get_or_create(&labels).inc();
+        self.evaluations.get_or_create(&labels).inc();
         self.seconds.get_or_create(&labels).observe(took.as_secs_f64());
     }
 
     /// Counts a failed call that deferred to the next authorizer.
-    pub fn passed_over(&self, name: &str, result: &'static str) {
+    pub fn failed_open(&self, name: &str, result: &'static str) {
         self.passed_over.get_or_create(&Asked { name: name.to_owned(), result }).inc();
     }
 
     /// Counts a request that match conditions excluded or, if `is_known` is false, an evaluation error.
-    pub fn not_asked(&self, name: &str, is_known: bool) {
+    pub fn record_skipped(&self, name: &str, is_known: bool) {
         let family = if is_known { &self.exclusions } else { &self.errors };
         family.get_or_create(&Matched { name: name.to_owned(), r#type: TYPE }).inc();
     }

@@ -15,7 +15,7 @@ impl ApiServer {
     /// Authorizes an API call and records the decision in its audit entry.
     pub(crate) async fn authorize_call(&self, call: &Call) -> Result<(), Status> {
         let mut attributes = Attributes::of_request(&call.info);
-        if self.access.authorities.have_webhook() {
+        if self.access.chain.have_webhook() {
             attributes = attributes.with_labels(&call.info);
         }
         let decision = self.access.decide(&call.user, &attributes).await;
@@ -38,7 +38,7 @@ impl ApiServer {
 
     /// Authorizes impersonation and replaces the call's user.
     pub(crate) async fn impersonate(&self, call: &mut Call, other: &Impersonation) -> Result<(), Status> {
-        let way = self.open_way(&call.user, other, &Attributes::of_request(&call.info)).await?;
+        let way = self.authorize_impersonation(&call.user, other, &Attributes::of_request(&call.info)).await?;
         if let Some(entry) = &call.entry {
             entry.impersonates(&way.user, way.constraint);
         }
@@ -48,9 +48,14 @@ impl ApiServer {
 
     /// Finds an impersonation mode that the user is authorized for. If there is none, returns the error of the most constrained
     /// mode.
-    pub(crate) async fn open_way(&self, user: &UserInfo, other: &Impersonation, request: &Attributes) -> Result<Mode, Status> {
-        let mut ways = other.ways(user, request);
-        let may = |need: &Attributes| self.access.authorities.allow_at_once(&self.access.authorizer, user, need);
+    pub(crate) async fn authorize_impersonation(
+        &self,
+        user: &UserInfo,
+        other: &Impersonation,
+        request: &Attributes,
+    ) -> Result<Mode, Status> {
+        let mut ways = other.candidate_modes(user, request);
+        let may = |need: &Attributes| self.access.chain.allow_at_once(&self.access.authorizer, user, need);
         if let Some(open) = ways.iter().position(|way| way.flaw.is_none() && way.needs.iter().all(may)) {
             return Ok(ways.swap_remove(open));
         }

@@ -54,9 +54,9 @@ struct Selector {
 
 impl Selector {
     /// Parses a field selector. Invalid requirements are dropped, which only broadens the access being checked.
-    fn fields(&self) -> Reading<FieldSelector> {
+    fn fields(&self) -> ParsedSelector<FieldSelector> {
         if !self.raw_selector.is_empty() {
-            return Reading::of_text(FieldSelector::parse(&self.raw_selector));
+            return ParsedSelector::of_text(FieldSelector::parse(&self.raw_selector));
         }
         let term = |requirement: &Value| {
             let [value] = requirement["values"].as_array()?.as_slice() else { return None };
@@ -69,20 +69,20 @@ impl Selector {
             Some(FieldTerm { path, equal, value: value.as_str()?.to_owned() })
         };
         let (terms, ignored) = self.readable(term);
-        Reading { selector: FieldSelector { terms }, ignored }
+        ParsedSelector { selector: FieldSelector { terms }, ignored }
     }
 
     /// Parses a label selector, dropping invalid requirements.
-    fn labels(&self) -> Reading<LabelSelector> {
+    fn labels(&self) -> ParsedSelector<LabelSelector> {
         if !self.raw_selector.is_empty() {
-            return Reading::of_text(LabelSelector::parse(&self.raw_selector));
+            return ParsedSelector::of_text(LabelSelector::parse(&self.raw_selector));
         }
         let expression = |requirement: &Value| {
             let selector = json!({ "matchExpressions": [requirement] });
             At::root(&selector).is_label_selector(&mut Vec::new()).then(|| requirement.clone())
         };
         let (expressions, ignored) = self.readable(expression);
-        Reading { selector: LabelSelector::from_value(&json!({ "matchExpressions": expressions })), ignored }
+        ParsedSelector { selector: LabelSelector::from_value(&json!({ "matchExpressions": expressions })), ignored }
     }
 
     fn readable<T>(&self, read: impl Fn(&Value) -> Option<T>) -> (Vec<T>, Option<&'static str>) {
@@ -99,12 +99,12 @@ impl Selector {
 
 /// A parsed selector, and whether it was fully or partially ignored because of parse errors.
 #[derive(Default)]
-struct Reading<S> {
+struct ParsedSelector<S> {
     selector: S,
     ignored: Option<&'static str>,
 }
 
-impl<S: Default> Reading<S> {
+impl<S: Default> ParsedSelector<S> {
     fn of_text(parsed: Result<S, String>) -> Self {
         match parsed {
             Ok(selector) => Self { selector, ignored: None },
@@ -146,7 +146,7 @@ pub fn answered(key: &ResourceKey, mut review: Value, status: Value) -> Value {
 ///
 /// # Errors
 /// 422 if fields are missing or conflict.
-pub fn question(key: &ResourceKey, namespace: &str, user: &UserInfo, review: &Value) -> Result<Query, Status> {
+pub fn parse_query(key: &ResourceKey, namespace: &str, user: &UserInfo, review: &Value) -> Result<Query, Status> {
     let spec =
         Option::<Spec>::deserialize(&review["spec"]).map_err(|error| Status::bad_request(error.to_string()))?.unwrap_or_default();
     let about_self = *key == SELF_SUBJECT_ACCESS_REVIEWS;
@@ -271,7 +271,7 @@ mod tests {
         if *key == SELF_SUBJECT_RULES_REVIEWS {
             return rules_status(&authorizer, false, &alice, spec).map_err(|status| status.message);
         }
-        question(key, namespace, &alice, &json!({"spec": spec}))
+        parse_query(key, namespace, &alice, &json!({"spec": spec}))
             .map(|question| {
                 let decision = authorizer.authorize(&question.user, &question.wanted);
                 question.answered(decision)
@@ -343,7 +343,7 @@ mod tests {
         let asks = |selector: Value| {
             let attributes = json!({"verb": "list", "resource": "pods", "fieldSelector": selector});
             let spec = json!({"user": "system:node:n", "groups": ["system:nodes"], "resourceAttributes": attributes});
-            let question = question(&SUBJECT_ACCESS_REVIEWS, "", &UserInfo::anonymous(), &json!({"spec": spec})).unwrap();
+            let question = parse_query(&SUBJECT_ACCESS_REVIEWS, "", &UserInfo::anonymous(), &json!({"spec": spec})).unwrap();
             authorizer().authorize(&question.user, &question.wanted).is_allowed()
         };
         let requirement = |operator: &str, node: &str| json!({"key": "spec.nodeName", "operator": operator, "values": [node]});

@@ -11,7 +11,7 @@ use crate::cache::{CachedObject, Caches, Change, ResourceCache, Window};
 /// Maximum number of events read at a time.
 const BATCH: usize = 256;
 /// Group and plural of the resources that the authorizers watch.
-const FOLLOWED: [(&str, &str); 8] = [
+const WATCHED: [(&str, &str); 8] = [
     ("rbac.authorization.k8s.io", "roles"),
     ("rbac.authorization.k8s.io", "clusterroles"),
     ("rbac.authorization.k8s.io", "rolebindings"),
@@ -29,16 +29,16 @@ pub fn start(caches: Arc<Caches>, rules: Rules, cancel: CancellationToken) -> Ar
     tokio::spawn(async move {
         tokio::select! {
             () = cancel.cancelled() => {}
-            () = follow(&caches, &kept) => {}
+            () = run(&caches, &kept) => {}
         }
     });
     authorizer
 }
 
-async fn follow(caches: &Caches, authorizer: &Authorizer) {
+async fn run(caches: &Caches, authorizer: &Authorizer) {
     let mut revision = caches.revision();
     let resource = |(group, plural): &(&str, &str)| -> Option<&'static Resource> { registry::find(group, "v1", plural) };
-    let followed: Vec<_> = FOLLOWED.iter().filter_map(|path| caches.of(resource(path)?)).collect();
+    let followed: Vec<_> = WATCHED.iter().filter_map(|path| caches.of(resource(path)?)).collect();
     let mut windows: Option<Vec<Window>> = None;
     while revision.changed().await.is_ok() {
         let reached = *revision.borrow_and_update();

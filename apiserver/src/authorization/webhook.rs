@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// Maximum size of a review spec whose response is cached; the client controls much of its content.
-const REMEMBERED_BYTES_MAX: usize = 10_000;
+const CACHE_KEY_BYTES_MAX: usize = 10_000;
 
 /// Configuration of an authorization webhook.
 #[derive(Clone, Debug)]
@@ -42,14 +42,14 @@ pub struct Settings {
 /// An authorization webhook client with a response cache.
 pub struct Webhook {
     settings: Settings,
-    remembered: TtlCache<String, Decision>,
+    cache: TtlCache<String, Decision>,
     metrics: Metrics,
 }
 
 impl Webhook {
     #[must_use]
     pub fn new(settings: Settings, metrics: Metrics) -> Self {
-        Self { settings, remembered: TtlCache::default(), metrics }
+        Self { settings, cache: TtlCache::default(), metrics }
     }
 
     /// The decision for a failure, according to the failure policy.
@@ -63,22 +63,22 @@ impl Webhook {
         if !self.settings.conditions.is_empty() {
             let holds = conditions::all_hold(&self.settings.conditions, &spec(user, request, "v1"));
             if holds != Ok(true) {
-                self.metrics.not_asked(name, holds.is_ok());
+                self.metrics.record_skipped(name, holds.is_ok());
                 return holds.map_or_else(|error| self.failed(error), |_| Decision::Denied(String::new()));
             }
         }
         let spec = spec(user, request, &self.settings.version);
         let key = spec.to_string();
-        let known = self.remembered.get(&key, Instant::now());
+        let known = self.cache.get(&key, Instant::now());
         let decision = match known {
             Some(decision) => decision,
-            None => self.ask(spec, key).await,
+            None => self.call(spec, key).await,
         };
         self.metrics.decided(name, &decision);
         decision
     }
 
-    async fn ask(&self, spec: Value, key: String) -> Decision {
+    async fn call(&self, spec: Value, key: String) -> Decision {
         let review = json!({
             "apiVersion": format!("authorization.k8s.io/{}", self.settings.version),
             "kind": "SubjectAccessReview",
@@ -93,20 +93,20 @@ impl Webhook {
             Err(error) if begin.elapsed() >= self.settings.timeout => (Err(error), "timeout"),
             Err(error) => (Err(error), "error"),
         };
-        self.metrics.asked(name, result, begin.elapsed());
+        self.metrics.record_call(name, result, begin.elapsed());
         let decision = match answer {
             Ok(answer) => read(&answer["status"]),
             Err(error) => {
                 tracing::warn!(name, error, "cannot call the authorization webhook");
                 if !self.settings.is_strict {
-                    self.metrics.passed_over(name, result);
+                    self.metrics.failed_open(name, result);
                 }
                 return self.failed(error);
             }
         };
         let ttl = if decision.is_allowed() { self.settings.authorized_ttl } else { self.settings.unauthorized_ttl };
-        if !ttl.is_zero() && key.len() <= REMEMBERED_BYTES_MAX {
-            self.remembered.insert(key, decision.clone(), ttl, Instant::now());
+        if !ttl.is_zero() && key.len() <= CACHE_KEY_BYTES_MAX {
+            self.cache.insert(key, decision.clone(), ttl, Instant::now());
         }
         decision
     }

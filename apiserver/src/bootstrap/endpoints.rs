@@ -12,7 +12,7 @@ use kontiki_proto::etcdserverpb as pb;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
-use super::{ask, exists};
+use super::{exists, send};
 use crate::service::Handle;
 
 /// Prefix of the per-server keys, the same as in kube-apiserver.
@@ -26,14 +26,14 @@ const ATTEMPTS_MAX: usize = 5;
 const NAME: &str = "kubernetes";
 
 /// Timeout for revoking the lease on shutdown.
-const FAREWELL_MAX: Duration = Duration::from_secs(2);
+const REVOKE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maintains this server's key and the endpoints until cancelled. Then revokes the lease, so that another server removes this
 /// endpoint without waiting for the lease to expire.
 pub async fn run(handle: Handle, cancel: CancellationToken) {
     let mut lease = 0;
     loop {
-        if let Err(error) = tend(&handle, &mut lease).await {
+        if let Err(error) = reconcile(&handle, &mut lease).await {
             tracing::debug!(error, "cannot reconcile the endpoints of the kubernetes Service");
         }
         tokio::select! {
@@ -42,14 +42,14 @@ pub async fn run(handle: Handle, cancel: CancellationToken) {
         }
     }
     let revoked = handle.server().options.kv.lease_revoke(pb::LeaseRevokeRequest { id: lease });
-    if !matches!(tokio::time::timeout(FAREWELL_MAX, revoked).await, Ok(Ok(_))) {
+    if !matches!(tokio::time::timeout(REVOKE_TIMEOUT, revoked).await, Ok(Ok(_))) {
         tracing::debug!("cannot revoke the endpoint lease; this server remains an endpoint until it expires");
     }
 }
 
 /// Runs one reconciliation. Updates `lease` as soon as the key is written, even if a later step fails, because shutdown must
 /// revoke it.
-async fn tend(handle: &Handle, lease: &mut i64) -> Result<(), String> {
+async fn reconcile(handle: &Handle, lease: &mut i64) -> Result<(), String> {
     let kv = &handle.server().options.kv;
     let words = |error: kontiki_store::error::Error| error.to_string();
     let advertise = handle.server().options.advertise;
@@ -124,15 +124,15 @@ fn endpoints(servers: &[IpAddr], port: u16) -> Value {
 /// Creates or updates the object. Returns false on a conflict with another server, whose addresses may be newer.
 async fn write(handle: &Handle, key: &ResourceKey, wanted: &Value) -> Result<bool, String> {
     let path = key.path("default", NAME);
-    let (status, found) = ask(handle, Method::GET, &path, Bytes::new()).await?;
+    let (status, found) = send(handle, Method::GET, &path, Bytes::new()).await?;
     let answer = if status == 404 {
-        ask(handle, Method::POST, &key.path("default", ""), Bytes::from(wanted.to_string())).await?
+        send(handle, Method::POST, &key.path("default", ""), Bytes::from(wanted.to_string())).await?
     } else if ["endpoints", "ports", "subsets"].iter().all(|field| found[field] == wanted[field]) {
         return Ok(true);
     } else {
         let mut body = wanted.clone();
         body["metadata"]["resourceVersion"] = found["metadata"]["resourceVersion"].clone();
-        ask(handle, Method::PUT, &path, Bytes::from(body.to_string())).await?
+        send(handle, Method::PUT, &path, Bytes::from(body.to_string())).await?
     };
     let conflict = answer.0 == 409;
     exists(answer).map(|()| !conflict)
@@ -158,7 +158,7 @@ mod tests {
     async fn deleted_server_key_is_recreated() {
         let (handle, mut lease) = (testing::server().await, 0);
         for _ in 0..2 {
-            tend(&handle, &mut lease).await.unwrap();
+            reconcile(&handle, &mut lease).await.unwrap();
             assert_eq!(servers(&handle).await.unwrap(), [handle.server().options.advertise.ip()]);
             let range_end = crate::storage::keys::range_end(PREFIX);
             let all = pb::DeleteRangeRequest { key: PREFIX.into(), range_end, ..Default::default() };

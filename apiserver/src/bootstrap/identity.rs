@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tokio_util::sync::CancellationToken;
 
-use super::{RETRY, ask, exists};
+use super::{RETRY, exists, send};
 use crate::service::Handle;
 
 const NAMESPACE: &str = "kube-system";
@@ -29,7 +29,7 @@ pub async fn run(handle: Handle, cancel: CancellationToken) {
     let Ok(host) = std::fs::read_to_string("/proc/sys/kernel/hostname") else { return };
     let (host, holder) = (host.trim(), uuid::Uuid::new_v4().to_string());
     loop {
-        let tended = tend(&handle, host, &holder, Timestamp::now()).await;
+        let tended = reconcile(&handle, host, &holder, Timestamp::now()).await;
         if let Err(message) = &tended {
             tracing::debug!(message, "cannot sync the API server identity Leases");
         }
@@ -40,10 +40,10 @@ pub async fn run(handle: Handle, cancel: CancellationToken) {
     }
 }
 
-async fn tend(handle: &Handle, host: &str, holder: &str, now: Timestamp) -> Result<(), String> {
+async fn reconcile(handle: &Handle, host: &str, holder: &str, now: Timestamp) -> Result<(), String> {
     let name = name(host);
     let path = LEASES.path(NAMESPACE, &name);
-    let (_, found) = ask(handle, Method::GET, &path, Bytes::new()).await?;
+    let (_, found) = send(handle, Method::GET, &path, Bytes::new()).await?;
     let lease = json!({
         "apiVersion": "coordination.k8s.io/v1",
         "kind": "Lease",
@@ -60,12 +60,12 @@ async fn tend(handle: &Handle, host: &str, holder: &str, now: Timestamp) -> Resu
             "renewTime": format!("{now:.6}"),
         },
     });
-    exists(ask(handle, Method::PUT, &path, Bytes::from(lease.to_string())).await?)?;
+    exists(send(handle, Method::PUT, &path, Bytes::from(lease.to_string())).await?)?;
     let all = format!("{}?labelSelector={LABEL}%3D{COMPONENT}", LEASES.path(NAMESPACE, ""));
-    let (_, list) = ask(handle, Method::GET, &all, Bytes::new()).await?;
+    let (_, list) = send(handle, Method::GET, &all, Bytes::new()).await?;
     for lease in list["items"].as_array().into_iter().flatten().filter(|lease| has_ended(lease, now)) {
         let condition = json!({ "preconditions": { "resourceVersion": lease["metadata"]["resourceVersion"] } });
-        ask(handle, Method::DELETE, &LEASES.path(NAMESPACE, meta::name(lease)), Bytes::from(condition.to_string())).await?;
+        send(handle, Method::DELETE, &LEASES.path(NAMESPACE, meta::name(lease)), Bytes::from(condition.to_string())).await?;
     }
     Ok(())
 }
@@ -111,18 +111,18 @@ mod tests {
     async fn expired_identity_leases_are_deleted() {
         let handle = testing::server().await;
         let hosts = async || {
-            let (_, list) = ask(&handle, Method::GET, &LEASES.path(NAMESPACE, ""), Bytes::new()).await.unwrap();
+            let (_, list) = send(&handle, Method::GET, &LEASES.path(NAMESPACE, ""), Bytes::new()).await.unwrap();
             let host = |lease: &Value| meta::label(lease, "kubernetes.io/hostname").unwrap_or_default().to_owned();
             list["items"].as_array().unwrap().iter().map(host).collect::<Vec<_>>()
         };
         let at = |time: &str| time.parse::<Timestamp>().unwrap();
-        tend(&handle, "a", "1", at("2026-01-01T00:00:00Z")).await.unwrap();
-        tend(&handle, "a", "2", at("2026-01-01T00:30:00Z")).await.unwrap();
-        tend(&handle, "b", "3", at("2026-01-01T01:30:00Z")).await.unwrap();
+        reconcile(&handle, "a", "1", at("2026-01-01T00:00:00Z")).await.unwrap();
+        reconcile(&handle, "a", "2", at("2026-01-01T00:30:00Z")).await.unwrap();
+        reconcile(&handle, "b", "3", at("2026-01-01T01:30:00Z")).await.unwrap();
         let mut both = hosts().await;
         both.sort();
         assert_eq!(both, ["a", "b"]);
-        tend(&handle, "b", "3", at("2026-01-01T01:30:01Z")).await.unwrap();
+        reconcile(&handle, "b", "3", at("2026-01-01T01:30:01Z")).await.unwrap();
         assert_eq!(hosts().await, ["b"]);
     }
 }

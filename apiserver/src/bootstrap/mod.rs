@@ -102,7 +102,7 @@ async fn ensure_until_done(handle: &Handle, key: &ResourceKey, object: &Value, c
 }
 
 /// Sends an internal request as the API server's user, and returns the response's status code and body.
-async fn ask(handle: &Handle, method: Method, path: &str, body: Bytes) -> Result<(u16, Value), String> {
+async fn send(handle: &Handle, method: Method, path: &str, body: Bytes) -> Result<(u16, Value), String> {
     let mut request = Request::builder().method(&method).uri(path).header(USER_AGENT, "kube-apiserver");
     if method == Method::PATCH {
         request = request.header(CONTENT_TYPE, "application/merge-patch+json");
@@ -134,11 +134,11 @@ async fn ensure(handle: &Handle, key: &ResourceKey, object: &Value) -> Result<()
     let text = |field: &str| object["metadata"][field].as_str().unwrap_or_default();
     let (namespace, name) = (text("namespace"), text("name"));
     let path = key.path(namespace, name);
-    let (status, found) = ask(handle, Method::GET, &path, Bytes::new()).await?;
+    let (status, found) = send(handle, Method::GET, &path, Bytes::new()).await?;
     if status != 200 {
         let [whole, part] = roles::DISCOVERY;
         let split = if *key == CLUSTER_ROLE_BINDINGS && name == part {
-            let (status, whole) = ask(handle, Method::GET, &key.path("", whole), Bytes::new()).await?;
+            let (status, whole) = send(handle, Method::GET, &key.path("", whole), Bytes::new()).await?;
             if !matches!(status, 200 | 404) {
                 return Err(whole["message"].to_string());
             }
@@ -147,7 +147,7 @@ async fn ensure(handle: &Handle, key: &ResourceKey, object: &Value) -> Result<()
             None
         };
         let object = split.as_ref().unwrap_or(object).to_string();
-        return is_made(key, ask(handle, Method::POST, &key.path(namespace, ""), Bytes::from(object)).await?);
+        return is_made(key, send(handle, Method::POST, &key.path(namespace, ""), Bytes::from(object)).await?);
     }
     let mended = match *key {
         CONFIG_MAPS => aggregation::reconciled(&found, object),
@@ -158,7 +158,7 @@ async fn ensure(handle: &Handle, key: &ResourceKey, object: &Value) -> Result<()
     };
     match mended {
         // A conflict with a concurrent update is an error, so that the caller retries.
-        Some(mended) => match ask(handle, Method::PUT, &path, Bytes::from(mended.to_string())).await? {
+        Some(mended) => match send(handle, Method::PUT, &path, Bytes::from(mended.to_string())).await? {
             (200, _) => Ok(()),
             (_, answer) => Err(answer["message"].to_string()),
         },

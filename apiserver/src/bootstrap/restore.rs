@@ -29,7 +29,7 @@ pub async fn run(handle: Handle, tls: Arc<ReloadingTls>, cancel: CancellationTok
     let options = &handle.server().options;
     let (objects, mut told) = (objects(options), options.trust.config_map());
     while cancel.run_until_cancelled(tokio::time::sleep(PERIOD.mul_f64(rand::random_range(0.9..1.1)))).await.is_some() {
-        cancel.run_until_cancelled(tend(&handle, &objects)).await;
+        cancel.run_until_cancelled(restore_missing(&handle, &objects)).await;
         let trusted = options.trust.renewed(&tls.now()).config_map();
         if trusted == told && is_there(&handle, &trusted) {
             continue;
@@ -50,7 +50,7 @@ fn objects(options: &Options) -> Vec<(ResourceKey, Value)> {
     steps(options).into_iter().flatten().filter(lasts).collect()
 }
 
-async fn tend(handle: &Handle, objects: &[(ResourceKey, Value)]) {
+async fn restore_missing(handle: &Handle, objects: &[(ResourceKey, Value)]) {
     for object in objects {
         if !is_there(handle, object) {
             make(handle, object).await;
@@ -82,7 +82,7 @@ mod tests {
     use http::Method;
 
     use super::*;
-    use crate::{bootstrap::ask, testing};
+    use crate::{bootstrap::send, testing};
 
     #[tokio::test]
     async fn deleted_kubernetes_service_is_recreated() {
@@ -90,12 +90,12 @@ mod tests {
         let objects = objects(&handle.server().options);
         let path = SERVICES.path("default", "kubernetes");
         for _ in 0..2 {
-            tend(&handle, &objects).await;
-            let (status, service) = ask(&handle, Method::GET, &path, Bytes::new()).await.unwrap();
+            restore_missing(&handle, &objects).await;
+            let (status, service) = send(&handle, Method::GET, &path, Bytes::new()).await.unwrap();
             assert_eq!(status, 200, "{service}");
-            ask(&handle, Method::DELETE, &path, Bytes::new()).await.unwrap();
+            send(&handle, Method::DELETE, &path, Bytes::new()).await.unwrap();
             // This consistent read also brings the cache up to date.
-            assert_eq!(ask(&handle, Method::GET, &path, Bytes::new()).await.unwrap().0, 404);
+            assert_eq!(send(&handle, Method::GET, &path, Bytes::new()).await.unwrap().0, 404);
         }
     }
 }

@@ -26,7 +26,7 @@ use super::{
 use crate::{custom::CustomResources, encryption::Encryption, metrics::store::timed, storage::keys};
 
 /// Minimum page size when filling a cache. Without paging, all objects would be in memory twice during startup.
-const PART: i64 = 1000;
+const PAGE_SIZE_MIN: i64 = 1000;
 /// Delay before the feed restarts after a failure.
 const RETRY: Duration = Duration::from_millis(100);
 
@@ -37,7 +37,7 @@ pub struct Caches {
     built_in: ahash::HashMap<String, Arc<ResourceCache>>,
     definitions: Option<Arc<ResourceCache>>,
     revision: watch::Sender<i64>,
-    followers: Subscribers,
+    subscribers: Subscribers,
     encryption: Encryption,
     /// The custom resources; each has a cache too.
     pub custom: CustomResources,
@@ -64,7 +64,7 @@ impl Caches {
     /// Subscribes to change notifications for the given built-in kinds.
     #[must_use]
     pub fn changes_of(&self, kinds: &[ResourceKey]) -> ChangeReceiver {
-        self.followers.add(kinds.iter().filter_map(|key| self.of(registry::of(key)?)), self.revision())
+        self.subscribers.add(kinds.iter().filter_map(|key| self.of(registry::of(key)?)), self.revision())
     }
 
     /// Publishes that every cache is complete up to `reached`, and wakes subscribers.
@@ -74,7 +74,7 @@ impl Caches {
             *revision = reached.max(*revision);
             forward
         });
-        self.followers.wake();
+        self.subscribers.wake();
     }
 
     /// The revision up to which every cache is currently complete.
@@ -96,7 +96,7 @@ impl Caches {
     }
 
     /// Creates caches for new CRDs, filled at `revision`, and closes the caches of removed resources.
-    async fn follow_definitions(&self, kv: &dyn Kv, revision: i64) -> Result<(), Error> {
+    async fn sync_crds(&self, kv: &dyn Kv, revision: i64) -> Result<(), Error> {
         let Some(definitions) = self.definitions.as_ref().filter(|definitions| !self.custom.is_current(definitions)) else {
             return Ok(());
         };
@@ -146,7 +146,7 @@ impl Caches {
 
     /// Refills, at the current revision, the caches that have unreadable objects: a new encryption configuration may decrypt
     /// them.
-    async fn look_again(&self, kv: &dyn Kv) -> Result<(), Error> {
+    async fn refill_unreadable(&self, kv: &dyn Kv) -> Result<(), Error> {
         for cache in self.all().into_iter().filter(|cache| cache.first_unreadable("").is_some()) {
             if let Err(error) = self.fill(kv, &cache, self.current_revision()).await {
                 // The revision may be compacted; only a full relist makes the caches consistent again.
@@ -163,7 +163,7 @@ impl Caches {
             key: bytes::Bytes::copy_from_slice(cache.prefix.as_bytes()),
             range_end: keys::range_end(&cache.prefix),
             revision,
-            limit: PART,
+            limit: PAGE_SIZE_MIN,
             ..pb::RangeRequest::default()
         };
         let (mut objects, mut unreadable) = (Vec::new(), BTreeMap::new());
@@ -189,7 +189,7 @@ impl Caches {
             let Some(key) = behind else { break };
             request.key = key;
             // The store also counts the keys after each page, so a fixed page size would take quadratic time.
-            request.limit = PART.max(answer.count / 4);
+            request.limit = PAGE_SIZE_MIN.max(answer.count / 4);
         }
         cache.reset(objects, unreadable, request.revision);
         Ok(request.revision)
@@ -235,7 +235,7 @@ pub fn start(kv: Arc<dyn Kv>, encryption: Encryption, cancel: CancellationToken)
         built_in,
         definitions,
         revision: watch::channel(0).0,
-        followers: Subscribers::default(),
+        subscribers: Subscribers::default(),
         encryption,
         custom,
     });
@@ -244,7 +244,7 @@ pub fn start(kv: Arc<dyn Kv>, encryption: Encryption, cancel: CancellationToken)
         loop {
             let result = tokio::select! {
                 () = cancel.cancelled() => return,
-                result = follow(&*kv, &feed) => result,
+                result = watch_store(&*kv, &feed) => result,
             };
             if let Err(error) = result {
                 tracing::debug!(%error, "restarting the watch cache");
@@ -255,7 +255,7 @@ pub fn start(kv: Arc<dyn Kv>, encryption: Encryption, cancel: CancellationToken)
     caches
 }
 
-async fn follow(kv: &dyn Kv, caches: &Caches) -> Result<(), Error> {
+async fn watch_store(kv: &dyn Kv, caches: &Caches) -> Result<(), Error> {
     let mut resume = caches.current_revision();
     if resume == 0 {
         resume = load(kv, caches).await?;
@@ -272,14 +272,14 @@ async fn follow(kv: &dyn Kv, caches: &Caches) -> Result<(), Error> {
     let mut watch = kv.watch(everything).await?;
     let mut encryption = caches.encryption.changes();
     // The encryption configuration may have changed since the caches were filled. This is a no-op if all objects were readable.
-    caches.look_again(kv).await?;
-    let mut sweep = tokio::time::interval(pagination::KEPT / 2);
+    caches.refill_unreadable(kv).await?;
+    let mut sweep = tokio::time::interval(pagination::SNAPSHOT_TTL / 2);
     sweep.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         let response = tokio::select! {
             response = watch.recv() => response,
             () = encryption.next() => {
-                caches.look_again(kv).await?;
+                caches.refill_unreadable(kv).await?;
                 continue;
             }
             _ = sweep.tick() => {
@@ -308,7 +308,7 @@ async fn follow(kv: &dyn Kv, caches: &Caches) -> Result<(), Error> {
             (None, Some(header)) if !response.created => header.revision,
             _ => continue,
         };
-        if let Err(error) = caches.follow_definitions(kv, reached).await {
+        if let Err(error) = caches.sync_crds(kv, reached).await {
             // These events are already applied; only a full relist makes the caches consistent again.
             caches.revision.send_replace(0);
             return Err(error);
@@ -323,6 +323,6 @@ async fn load(kv: &dyn Kv, caches: &Caches) -> Result<i64, Error> {
     for cache in caches.all() {
         revision = caches.fill(kv, &cache, revision).await?;
     }
-    caches.follow_definitions(kv, revision).await?;
+    caches.sync_crds(kv, revision).await?;
     Ok(revision)
 }

@@ -97,7 +97,7 @@ impl Queue {
     }
 
     /// Discards the pending positions, so that the watcher's next read fails with `TooOld`.
-    fn lose(&self) {
+    fn invalidate(&self) {
         let mut positions = self.positions.lock();
         positions.clear();
         positions.push_back(LOST);
@@ -172,12 +172,12 @@ impl Interests {
     }
 
     /// Number of watchers with exactly this scope.
-    pub(super) fn company(&self, interest: &Interest) -> usize {
+    pub(super) fn watcher_count(&self, interest: &Interest) -> usize {
         self.watchers.read().get(interest).map_or(0, HashMap::len)
     }
 
     /// Queues an event's position for each interested watcher.
-    pub(super) fn tell(&self, change: &Change, position: u64, limit: usize) {
+    pub(super) fn notify(&self, change: &Change, position: u64, limit: usize) {
         let (new, old) = change.states();
         let Some(object) = new.or(old) else { return };
         let watchers = self.watchers.read();
@@ -215,7 +215,7 @@ impl Interests {
     /// Invalidates the position of every watcher.
     pub(super) fn lose(&self) {
         for queue in self.watchers.read().values().flat_map(HashMap::values) {
-            queue.lose();
+            queue.invalidate();
         }
     }
 

@@ -33,7 +33,7 @@ pub(super) struct LabelIndex(OrdSet<(u64, Arc<str>)>);
 
 impl LabelIndex {
     /// Updates the index for a created, updated or deleted object.
-    pub fn follow(&mut self, key: &Arc<str>, now: Option<&CachedObject>, before: Option<&CachedObject>) {
+    pub fn update(&mut self, key: &Arc<str>, now: Option<&CachedObject>, before: Option<&CachedObject>) {
         let [now, before] = [now, before].map(|object| object.map(|object| &object.header.labels));
         if now == before {
             return;
@@ -58,7 +58,7 @@ impl LabelIndex {
 
     /// Seeks forward from `from` without skipping any object that has all the selector's required labels. `None` if no candidate
     /// remains.
-    pub fn leap(&self, selector: &LabelSelector, from: &Arc<str>) -> Option<Arc<str>> {
+    pub fn seek(&self, selector: &LabelSelector, from: &Arc<str>) -> Option<Arc<str>> {
         named(selector).try_fold(Arc::clone(from), |from, (label, values)| self.first(label, values, &from).cloned())
     }
 }

@@ -12,7 +12,7 @@ const SNAPSHOTS_MAX: usize = 8;
 /// Maximum remaining-item counts cached per snapshot.
 const COUNTS_MAX: usize = 32;
 /// How long a snapshot is retained.
-pub(super) const KEPT: Duration = Duration::from_secs(75);
+pub(super) const SNAPSHOT_TTL: Duration = Duration::from_secs(75);
 
 /// The unread key range of a paginated list.
 #[derive(Debug, PartialEq, Eq)]
@@ -23,7 +23,7 @@ pub struct Remainder {
     pub start: String,
 }
 
-struct Kept {
+struct RetainedSnapshot {
     revision: i64,
     since: Instant,
     snapshot: Snapshot,
@@ -33,12 +33,12 @@ struct Kept {
 
 /// Snapshots of one resource, oldest first.
 #[derive(Default)]
-pub(super) struct Pages(VecDeque<Kept>);
+pub(super) struct Pages(VecDeque<RetainedSnapshot>);
 
 impl Pages {
     /// The unexpired snapshot at `revision`.
     pub fn of(&self, revision: i64, now: Instant) -> Option<Snapshot> {
-        let kept = self.0.iter().find(|kept| kept.revision == revision && now.duration_since(kept.since) < KEPT)?;
+        let kept = self.0.iter().find(|kept| kept.revision == revision && now.duration_since(kept.since) < SNAPSHOT_TTL)?;
         Some(kept.snapshot.clone())
     }
 
@@ -48,9 +48,9 @@ impl Pages {
         kept.counts.iter().find(|(known, _)| known == rest).map(|(_, count)| *count)
     }
 
-    /// Retains a snapshot for [`KEPT`], evicting the oldest at capacity.
+    /// Retains a snapshot for [`SNAPSHOT_TTL`], evicting the oldest at capacity.
     pub fn keep(&mut self, revision: i64, snapshot: &Snapshot, counted: Option<(Remainder, usize)>, now: Instant) {
-        self.let_go(now);
+        self.expire(now);
         // Using a continue token does not extend its life: the snapshot's age counts from the first page.
         if let Some(kept) = self.0.iter_mut().find(|kept| kept.revision == revision) {
             counted.into_iter().for_each(|counted| kept.counts.push_front(counted));
@@ -60,12 +60,17 @@ impl Pages {
         while self.0.len() >= SNAPSHOTS_MAX {
             self.0.pop_front();
         }
-        self.0.push_back(Kept { revision, since: now, snapshot: snapshot.clone(), counts: counted.into_iter().collect() });
+        self.0.push_back(RetainedSnapshot {
+            revision,
+            since: now,
+            snapshot: snapshot.clone(),
+            counts: counted.into_iter().collect(),
+        });
     }
 
     /// Drops expired snapshots, which pin updated and deleted objects in memory.
-    pub fn let_go(&mut self, now: Instant) {
-        self.0.retain(|kept| now.duration_since(kept.since) < KEPT);
+    pub fn expire(&mut self, now: Instant) {
+        self.0.retain(|kept| now.duration_since(kept.since) < SNAPSHOT_TTL);
     }
 }
 
@@ -77,10 +82,10 @@ mod tests {
     fn snapshots_expire_and_are_bounded_in_number() {
         let (begin, mut pages) = (Instant::now(), Pages::default());
         pages.keep(7, &Snapshot::default(), None, begin);
-        pages.keep(7, &Snapshot::default(), None, begin + KEPT / 2);
-        assert!(pages.of(7, begin + KEPT / 2).is_some() && pages.of(8, begin).is_none());
-        assert!(pages.of(7, begin + KEPT).is_none(), "later pages do not extend the lifetime of the snapshot");
-        pages.let_go(begin + KEPT);
+        pages.keep(7, &Snapshot::default(), None, begin + SNAPSHOT_TTL / 2);
+        assert!(pages.of(7, begin + SNAPSHOT_TTL / 2).is_some() && pages.of(8, begin).is_none());
+        assert!(pages.of(7, begin + SNAPSHOT_TTL).is_none(), "later pages do not extend the lifetime of the snapshot");
+        pages.expire(begin + SNAPSHOT_TTL);
         assert!(pages.0.is_empty());
         (0..100).for_each(|revision| pages.keep(revision, &Snapshot::default(), None, begin));
         assert_eq!(pages.0.len(), SNAPSHOTS_MAX);

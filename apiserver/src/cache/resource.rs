@@ -127,8 +127,8 @@ impl Subscription {
 
     /// Number of watchers with the same scope, including this one.
     #[must_use]
-    pub fn company(&self) -> usize {
-        self.cache.interests.company(&self.interest)
+    pub fn watcher_count(&self) -> usize {
+        self.cache.interests.watcher_count(&self.interest)
     }
 
     /// Takes up to `limit` events in order, exceeding the limit if necessary to complete the last revision. A watcher can then
@@ -286,7 +286,7 @@ impl ResourceCache {
         }
         let event = Arc::new(event);
         state.push(Arc::clone(&event));
-        self.interests.tell(&event.change, position, WINDOW_EVENTS_MAX);
+        self.interests.notify(&event.change, position, WINDOW_EVENTS_MAX);
     }
 
     /// Subscribes to past and future events in scope after `revision`.
@@ -333,7 +333,7 @@ impl ResourceCache {
 
     /// Total number of events queued for watchers, a measure of the fan-out cost of writes.
     #[must_use]
-    pub fn watchers_told(&self) -> u64 {
+    pub fn notification_count(&self) -> u64 {
         self.interests.touched()
     }
 
@@ -358,7 +358,7 @@ impl ResourceCache {
 
     /// Total number of events that this cache has received.
     #[must_use]
-    pub fn heard(&self) -> u64 {
+    pub fn event_count(&self) -> u64 {
         let state = self.state.read();
         state.first + state.events.len() as u64
     }
@@ -396,7 +396,7 @@ impl ResourceCache {
 
     /// Drops expired list snapshots and expired entries of the per-node change log.
     pub(super) fn expire(&self, now: Instant) {
-        self.pages.lock().let_go(now);
+        self.pages.lock().expire(now);
         if let Some(log) = &mut self.state.write().node_changes {
             log.expire(now);
         }

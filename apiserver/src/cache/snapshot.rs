@@ -38,7 +38,7 @@ struct Index {
 }
 
 impl Index {
-    fn follow(&mut self, key: &Arc<str>, now: Option<&CachedObject>, before: Option<&CachedObject>) {
+    fn update(&mut self, key: &Arc<str>, now: Option<&CachedObject>, before: Option<&CachedObject>) {
         let [now, before] = [now, before].map(|object| object.and_then(|object| object.fields.get(self.field)));
         if now == before {
             return;
@@ -64,18 +64,18 @@ impl Snapshot {
     pub(super) fn insert(&mut self, object: &Arc<CachedObject>) -> Option<Arc<CachedObject>> {
         let before = self.by_key.insert(Arc::clone(&object.key), Arc::clone(object));
         if let Some(index) = &mut self.by_node {
-            index.follow(&object.key, Some(object), before.as_deref());
+            index.update(&object.key, Some(object), before.as_deref());
         }
-        self.by_label.follow(&object.key, Some(object), before.as_deref());
+        self.by_label.update(&object.key, Some(object), before.as_deref());
         before
     }
 
     pub(super) fn remove(&mut self, key: &str) -> Option<Arc<CachedObject>> {
         let before = self.by_key.remove(key)?;
         if let Some(index) = &mut self.by_node {
-            index.follow(&before.key, None, Some(&before));
+            index.update(&before.key, None, Some(&before));
         }
-        self.by_label.follow(&before.key, None, Some(&before));
+        self.by_label.update(&before.key, None, Some(&before));
         Some(before)
     }
 
@@ -140,7 +140,7 @@ impl Snapshot {
             let object = objects.next()?;
             misses = if labels::has_named(object, selector) { 0 } else { misses + 1 };
             if misses > MISSES_MAX {
-                let next = self.by_label.leap(selector, &object.key);
+                let next = self.by_label.seek(selector, &object.key);
                 let next = next.as_deref().map_or(end.as_str(), |next| next.min(&end));
                 // The seek always moves forward, except on a fingerprint collision.
                 if next > &*object.key {

@@ -24,11 +24,11 @@ pub type Conversion = BoxFuture<'static, ConversionResult>;
 
 /// The conversions of one object, at most one per served version.
 #[derive(Debug, Default)]
-pub struct Versions(Mutex<Vec<Known>>);
+pub struct Versions(Mutex<Vec<Entry>>);
 
 /// The cache entry for one version.
 #[derive(Debug)]
-struct Known {
+struct Entry {
     /// The CRD versions used for the conversion. A schema change invalidates the entry.
     versions: Weak<[Version]>,
     name: Box<str>,
@@ -38,21 +38,21 @@ struct Known {
 #[derive(Debug)]
 enum State {
     /// In flight for as long as at least one caller awaits it.
-    Asked(WeakShared<Conversion>),
-    Answered(Arc<CachedObject>),
+    InFlight(WeakShared<Conversion>),
+    Converted(Arc<CachedObject>),
 }
 
-impl Known {
+impl Entry {
     fn is(&self, served: &Served) -> bool {
         std::ptr::addr_eq(self.versions.as_ptr(), Arc::as_ptr(&served.definition.versions))
             && *self.name == *served.version().name
     }
 }
 
-fn set(known: &mut Vec<Known>, served: &Served, state: State) {
+fn set(known: &mut Vec<Entry>, served: &Served, state: State) {
     known.retain(|known| known.versions.strong_count() > 0 && !known.is(served));
     let versions = Arc::downgrade(&served.definition.versions);
-    known.push(Known { versions, name: served.version().name.as_str().into(), state });
+    known.push(Entry { versions, name: served.version().name.as_str().into(), state });
 }
 
 impl Versions {
@@ -60,14 +60,14 @@ impl Versions {
     pub fn get(&self, served: &Served) -> Option<Arc<CachedObject>> {
         let known = self.0.lock();
         known.iter().find(|known| known.is(served)).and_then(|known| match &known.state {
-            State::Answered(object) => Some(Arc::clone(object)),
-            State::Asked(_) => None,
+            State::Converted(object) => Some(Arc::clone(object)),
+            State::InFlight(_) => None,
         })
     }
 
     /// Caches the conversion to a version.
     pub fn keep(&self, served: &Served, object: Arc<CachedObject>) {
-        set(&mut self.0.lock(), served, State::Answered(object));
+        set(&mut self.0.lock(), served, State::Converted(object));
     }
 
     /// Returns the cached conversion, joins one in flight, or starts one with `ask`.
@@ -75,14 +75,14 @@ impl Versions {
         let question = {
             let mut known = self.0.lock();
             let under_way = match known.iter().find(|known| known.is(served)).map(|known| &known.state) {
-                Some(State::Answered(object)) => return Ok(Arc::clone(object)),
-                Some(State::Asked(question)) => question.upgrade().filter(|question| question.peek().is_none()),
+                Some(State::Converted(object)) => return Ok(Arc::clone(object)),
+                Some(State::InFlight(question)) => question.upgrade().filter(|question| question.peek().is_none()),
                 None => None,
             };
             under_way.unwrap_or_else(|| {
                 let question: Shared<Conversion> = ask().shared();
                 if let Some(asked) = question.downgrade() {
-                    set(&mut known, served, State::Asked(asked));
+                    set(&mut known, served, State::InFlight(asked));
                 }
                 question
             })

@@ -46,7 +46,7 @@ pub async fn run(handle: Handle, cancel: CancellationToken) {
         if unfinished || seen != Some(changes) {
             seen = Some(changes);
             let definitions = overview.update(&cache.snapshot());
-            unfinished = !pass(&handle, resource, &definitions, &mut overview).await;
+            unfinished = !sync(&handle, resource, &definitions, &mut overview).await;
         }
         if cancel.run_until_cancelled(news.changed_or_retry(unfinished.then_some(RETRY))).await.is_none() {
             return;
@@ -60,9 +60,9 @@ pub async fn run(handle: Handle, cancel: CancellationToken) {
 
 /// A summary of each CRD, kept between syncs to avoid decoding: a cluster may have a thousand CRDs of a megabyte each.
 #[derive(Default)]
-struct Overview(BTreeMap<String, Known>);
+struct Overview(BTreeMap<String, CrdSummary>);
 
-struct Known {
+struct CrdSummary {
     revision: i64,
     uid: String,
     group: String,
@@ -88,12 +88,12 @@ impl Overview {
         });
         for object in now.values() {
             if self.0.get(object.name()).is_none_or(|known| known.revision != object.revision) {
-                let known = Known::of(&object.encoded.value(), object.revision);
+                let known = CrdSummary::of(&object.encoded.value(), object.revision);
                 changed_groups.insert(known.group.clone());
                 self.0.insert(object.name().to_owned(), known);
             }
         }
-        let waits = |known: &Known| !known.is_settled || !known.has_all_names && changed_groups.contains(&known.group);
+        let waits = |known: &CrdSummary| !known.is_settled || !known.has_all_names && changed_groups.contains(&known.group);
         let waiting = now.values().filter(|object| self.0.get(object.name()).is_some_and(waits));
         waiting.map(|object| object.encoded.value()).collect()
     }
@@ -118,7 +118,7 @@ impl Overview {
     }
 }
 
-impl Known {
+impl CrdSummary {
     fn of(definition: &Value, revision: i64) -> Self {
         Self {
             revision,
@@ -132,7 +132,7 @@ impl Known {
 }
 
 /// Syncs each CRD once. Returns whether all are fully reconciled.
-async fn pass(handle: &Handle, resource: &'static Resource, definitions: &[Value], overview: &mut Overview) -> bool {
+async fn sync(handle: &Handle, resource: &'static Resource, definitions: &[Value], overview: &mut Overview) -> bool {
     let mut done = true;
     // Sync terminating CRDs last, so that they do not delay new ones.
     let (going, coming): (Vec<&Value>, Vec<&Value>) = definitions.iter().partition(|definition| meta::is_deleting(definition));

@@ -25,7 +25,7 @@ use crate::{
 /// How long a conversion webhook may take.
 const DEADLINE: Duration = Duration::from_secs(30);
 /// Maximum concurrent ConversionReview requests per list.
-const QUESTIONS_AT_ONCE: usize = 4;
+const CONCURRENT_REVIEWS: usize = 4;
 
 fn version_of(object: &Value) -> &str {
     object["apiVersion"].as_str().unwrap_or_default()
@@ -91,7 +91,7 @@ impl Storage {
     pub async fn serve_one(&self, resource: &Resource, object: Arc<CachedObject>) -> Result<Arc<CachedObject>, Status> {
         let Some(served) = resource.strategy.custom() else { return Ok(object) };
         if !needs_webhook(&served, &object) {
-            return self.serve_anew(resource, object).await;
+            return self.serve_uncached(resource, object).await;
         }
         let ask = || {
             let (storage, served, object) = (self.clone(), served.clone(), Arc::clone(&object));
@@ -102,7 +102,7 @@ impl Storage {
 
     /// Converts a cached object to the served version without reusing a webhook result: as in Kubernetes, a consistent GET always
     /// calls the webhook.
-    pub async fn serve_anew(&self, resource: &Resource, object: Arc<CachedObject>) -> Result<Arc<CachedObject>, Status> {
+    pub async fn serve_uncached(&self, resource: &Resource, object: Arc<CachedObject>) -> Result<Arc<CachedObject>, Status> {
         let Some(served) = resource.strategy.custom() else { return Ok(object) };
         match object.served(&served).filter(|_| !needs_webhook(&served, &object)) {
             Some(known) => Ok(known),
@@ -172,8 +172,8 @@ impl Storage {
         let target = Target::of_client_config(&webhook["clientConfig"]).map_err(|error| refuse(format!("failed: {error}")))?;
         let others: Vec<&Value> = objects.iter().filter(|object| version_of(object) != wanted).collect();
         let mut converted = Vec::with_capacity(others.len());
-        for some in review::questions(&others).chunks(QUESTIONS_AT_ONCE) {
-            let answers = try_join_all(some.iter().map(|objects| self.ask_webhook(webhook, &target, wanted, objects))).await;
+        for some in review::batches(&others).chunks(CONCURRENT_REVIEWS) {
+            let answers = try_join_all(some.iter().map(|objects| self.call_webhook(webhook, &target, wanted, objects))).await;
             converted.extend(answers.map_err(refuse)?.into_iter().flatten());
         }
         let mut converted = converted.into_iter();
@@ -181,7 +181,7 @@ impl Storage {
         Ok(objects.into_iter().map(next).collect())
     }
 
-    async fn ask_webhook(
+    async fn call_webhook(
         &self,
         webhook: &Value,
         target: &Target,
@@ -189,7 +189,7 @@ impl Storage {
         objects: &[&Value],
     ) -> Result<Vec<Value>, String> {
         let failed = |error: String| format!("failed: {error}");
-        let review = review::question(webhook, &uuid::Uuid::new_v4().to_string(), wanted, objects).map_err(failed)?;
+        let review = review::build_request(webhook, &uuid::Uuid::new_v4().to_string(), wanted, objects).map_err(failed)?;
         let answer = outbound::post_json(self, target, None, &target.path_with_timeout(DEADLINE), &review, DEADLINE).await;
         review::converted(&review, &answer.map_err(failed)?)
     }
@@ -219,7 +219,7 @@ mod tests {
     fn webhook_response_is_validated_and_protected_metadata_restored() {
         let original =
             json!({"apiVersion": "g/v1", "kind": "K", "metadata": {"name": "x", "generation": 3, "labels": {"a": "1"}}});
-        let asked = review::question(&json!({"conversionReviewVersions": ["v1"]}), "u", "g/v2", &[&original]).unwrap();
+        let asked = review::build_request(&json!({"conversionReviewVersions": ["v1"]}), "u", "g/v2", &[&original]).unwrap();
         let answered = |objects: Value, result: Value| {
             let response = json!({"uid": "u", "result": result, "convertedObjects": objects});
             let answer = json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "ConversionReview", "response": response});

@@ -15,7 +15,7 @@ const OBJECTS_MAX: usize = 500;
 const BYTES_MAX: usize = 1 << 20;
 
 /// Splits objects into batches that each fit in one ConversionReview.
-pub fn questions<'o, 'v>(mut objects: &'o [&'v Value]) -> Vec<&'o [&'v Value]> {
+pub fn batches<'o, 'v>(mut objects: &'o [&'v Value]) -> Vec<&'o [&'v Value]> {
     let mut parts = Vec::new();
     while !objects.is_empty() {
         let mut bytes = 0;
@@ -35,7 +35,7 @@ pub fn questions<'o, 'v>(mut objects: &'o [&'v Value]) -> Vec<&'o [&'v Value]> {
 ///
 /// # Errors
 /// None of those versions is supported.
-pub fn question(webhook: &Value, uid: &str, wanted: &str, objects: &[&Value]) -> Result<Value, String> {
+pub fn build_request(webhook: &Value, uid: &str, wanted: &str, objects: &[&Value]) -> Result<Value, String> {
     let read = webhook["conversionReviewVersions"].as_array().into_iter().flatten().filter_map(Value::as_str);
     let version = read.into_iter().find(|version| VERSIONS.contains(version)).ok_or("no supported conversion review versions")?;
     Ok(json!({
@@ -53,7 +53,7 @@ pub fn converted(review: &Value, answer: &Value) -> Result<Vec<Value>, String> {
     let request = &review["request"];
     let (uid, wanted) = (request["uid"].as_str().unwrap_or_default(), request["desiredAPIVersion"].as_str().unwrap_or_default());
     let asked = request["objects"].as_array().map(Vec::as_slice).unwrap_or_default();
-    believed(review, answer, uid).map_err(|why| format!("failed: {why}"))?;
+    check_response(review, answer, uid).map_err(|why| format!("failed: {why}"))?;
     let objects = answer["response"]["convertedObjects"].as_array().cloned().unwrap_or_default();
     if objects.len() != asked.len() {
         return Err(format!("returned {} objects, expected {}", objects.len(), asked.len()));
@@ -73,7 +73,7 @@ pub fn converted(review: &Value, answer: &Value) -> Result<Vec<Value>, String> {
 }
 
 /// Checks that the response matches the request and reports success. For v1beta1, only success is checked.
-fn believed(review: &Value, answer: &Value, uid: &str) -> Result<(), String> {
+fn check_response(review: &Value, answer: &Value, uid: &str) -> Result<(), String> {
     let response = &answer["response"];
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     if review["apiVersion"] == "apiextensions.k8s.io/v1" {
@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     fn asked(versions: &Value, objects: &[&Value]) -> Value {
-        question(&json!({ "conversionReviewVersions": versions }), "u", "g/v2", objects).unwrap()
+        build_request(&json!({ "conversionReviewVersions": versions }), "u", "g/v2", objects).unwrap()
     }
 
     #[test]

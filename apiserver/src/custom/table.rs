@@ -25,7 +25,7 @@ pub struct CustomResources {
 pub struct Table {
     /// Version of the CRD cache from which the table was built.
     pub(crate) changes: (u64, i64),
-    definitions: BTreeMap<String, Known>,
+    definitions: BTreeMap<String, CrdEntry>,
     by_path: HashMap<String, &'static Resource>,
     revisions: HashMap<&'static str, Vec<i64>>,
     /// Served resources, in the order of discovery.
@@ -34,7 +34,7 @@ pub struct Table {
 
 /// A parsed CRD at one revision, and its served resources.
 #[derive(Clone)]
-struct Known {
+struct CrdEntry {
     revision: i64,
     definition: Arc<Definition>,
     resources: Vec<&'static Resource>,
@@ -103,14 +103,14 @@ impl CustomResources {
         table
     }
 
-    fn read(&self, object: &CachedObject, before: Option<&Definition>) -> Known {
+    fn read(&self, object: &CachedObject, before: Option<&Definition>) -> CrdEntry {
         let definition = Arc::new(Definition::parse_after(&object.encoded.value(), before));
         let mut resources = if definition.is_served { self.entries.of(&definition) } else { Vec::new() };
         resources.retain(|resource| registry::of(&resource.key).is_none());
         let stored = if definition.is_served { self.entries.stored(&definition) } else { None };
         // A built-in kind with the same storage prefix takes precedence.
         let stored = stored.filter(|stored| registry::all().iter().all(|built_in| built_in.prefix != stored.prefix));
-        Known { revision: object.revision, definition, resources, stored }
+        CrdEntry { revision: object.revision, definition, resources, stored }
     }
 }
 
@@ -119,13 +119,13 @@ impl Table {
     /// version.
     #[must_use]
     pub fn by_prefix(&self) -> BTreeMap<&str, &'static Resource> {
-        let of = |known: &Known| known.resources.first().copied().or(known.stored);
+        let of = |known: &CrdEntry| known.resources.first().copied().or(known.stored);
         self.definitions.values().filter_map(of).map(|resource| (resource.prefix.as_str(), resource)).collect()
     }
 
     /// Storage prefixes of the CRDs whose spec or names differ from those in `before`.
     pub fn changed_since<'a>(&'a self, before: &'a Self) -> impl Iterator<Item = &'a str> {
-        let changed = move |(name, known): (&String, &'a Known)| {
+        let changed = move |(name, known): (&String, &'a CrdEntry)| {
             let old = before.definitions.get(name).filter(|old| !old.definition.has_same_spec_and_names(&known.definition));
             old.and(known.resources.first().copied().or(known.stored)).map(|resource| resource.prefix.as_str())
         };

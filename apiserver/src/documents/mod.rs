@@ -86,7 +86,7 @@ impl Basis {
         }
     }
 
-    fn is_that_of(&self, served: &Served) -> bool {
+    fn is_current(&self, served: &Served) -> bool {
         match self {
             Self::Group(group, revisions) => served.custom.revisions_of(group) == revisions,
             Self::Everything(changes, others) => *changes == served.custom.changes && others.is_described_as(&served.others),
@@ -102,9 +102,9 @@ type Slot = Arc<OnceLock<Arc<Document>>>;
 pub struct Documents {
     slots: Mutex<HashMap<Name, (Basis, Slot)>>,
     /// Serializes builds, because each temporarily uses many times the document's size in memory.
-    turn: Arc<tokio::sync::Mutex<()>>,
+    build_lock: Arc<tokio::sync::Mutex<()>>,
     /// OpenAPI v2 covers every API and is slow to build, so it has its own lock.
-    turn_of_v2: Arc<tokio::sync::Mutex<()>>,
+    v2_build_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Documents {
@@ -123,7 +123,7 @@ impl Documents {
         if let Some(document) = slot.get() {
             return Ok(Arc::clone(document));
         }
-        let turn = if matches!(name, Name::OpenApiV2 | Name::OpenApiV2Protobuf) { &self.turn_of_v2 } else { &self.turn };
+        let turn = if matches!(name, Name::OpenApiV2 | Name::OpenApiV2Protobuf) { &self.v2_build_lock } else { &self.build_lock };
         let (turn, served) = (Arc::clone(turn).lock_owned().await, served.clone());
         let (made, document) = oneshot::channel();
         let work = move || {
@@ -139,8 +139,8 @@ impl Documents {
 
     fn slot(&self, name: Name, served: &Served) -> Slot {
         let mut slots = self.slots.lock();
-        if slots.get(&name).is_none_or(|(basis, _)| !basis.is_that_of(served)) {
-            slots.retain(|_, (basis, _)| basis.is_that_of(served));
+        if slots.get(&name).is_none_or(|(basis, _)| !basis.is_current(served)) {
+            slots.retain(|_, (basis, _)| basis.is_current(served));
         }
         Arc::clone(&slots.entry(name).or_insert_with(|| (Basis::of(name, served), Slot::default())).1)
     }

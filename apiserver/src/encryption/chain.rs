@@ -44,7 +44,7 @@ pub struct Chain {
 
 /// The context of an encryption or decryption: the value's location, and the metrics to update.
 #[derive(Clone, Copy)]
-pub struct Place<'a> {
+pub struct TransformContext<'a> {
     /// The key in the store.
     pub key: &'a str,
     /// The resource name, such as `deployments.apps`.
@@ -63,7 +63,7 @@ impl Chain {
     }
 
     /// Encrypts a value with the first provider and prepends its prefix.
-    pub fn seal(&self, value: &Bytes, place: Place<'_>) -> Result<Bytes, String> {
+    pub fn seal(&self, value: &Bytes, place: TransformContext<'_>) -> Result<Bytes, String> {
         let Some((prefix, provider)) = self.links.first() else { return Ok(value.clone()) };
         let began = Instant::now();
         let sealed = match provider {
@@ -78,7 +78,7 @@ impl Chain {
     }
 
     /// Decrypts a stored value, trying in order every provider whose prefix matches.
-    pub fn open(&self, stored: &Bytes, place: Place<'_>) -> Result<Opened, String> {
+    pub fn open(&self, stored: &Bytes, place: TransformContext<'_>) -> Result<Opened, String> {
         let began = Instant::now();
         let mut errors: Vec<String> = Vec::new();
         for (index, (prefix, provider)) in self.links.iter().enumerate() {
@@ -107,7 +107,7 @@ impl Chain {
 }
 
 impl Provider {
-    fn open(&self, stored: &Bytes, place: Place<'_>) -> Result<Opened, String> {
+    fn open(&self, stored: &Bytes, place: TransformContext<'_>) -> Result<Opened, String> {
         match self {
             Self::Identity => open_plain(stored),
             Self::Key(cipher) => {

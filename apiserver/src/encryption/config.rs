@@ -42,7 +42,7 @@ pub enum ConfigError {
     Masked(String, String),
 }
 
-fn words(errors: &[FieldError]) -> String {
+fn join_errors(errors: &[FieldError]) -> String {
     errors.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
@@ -67,13 +67,13 @@ struct ProviderEntry {
     aesgcm: Option<Keys>,
     aescbc: Option<Keys>,
     secretbox: Option<Keys>,
-    identity: Option<Nothing>,
+    identity: Option<IdentityConfig>,
     kms: Option<Kms>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-struct Nothing {}
+struct IdentityConfig {}
 
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]

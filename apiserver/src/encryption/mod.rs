@@ -32,7 +32,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::storage::root::Root;
 pub use chain::Opened;
-use chain::Place;
+use chain::TransformContext;
 pub use config::{ConfigError, Rules};
 use metrics::Metrics;
 
@@ -95,7 +95,7 @@ impl Encryption {
         metrics.register(registry);
         let hash = metrics::hash(&text);
         metrics.reloads.in_force(&hash);
-        let force = Force { rules: watch::channel(Arc::default()).0, metrics: metrics.clone(), shutdown: shutdown.clone() };
+        let force = Activator { rules: watch::channel(Arc::default()).0, metrics: metrics.clone(), shutdown: shutdown.clone() };
         if let Err(error) = force.prime(&rules).await {
             // Not fatal: a plugin may start after this server.
             tracing::warn!(error, "KMS provider is unhealthy");
@@ -119,7 +119,7 @@ impl Encryption {
     /// Automatic reload is off, or the file is unreadable or invalid.
     pub async fn reload(&self) -> Result<(), String> {
         let reload = self.configured.as_ref().and_then(|configured| configured.reload.get());
-        reload.ok_or("automatic reload is off")?.lock().await.look(jiff::Timestamp::now()).await
+        reload.ok_or("automatic reload is off")?.lock().await.reload_if_changed(jiff::Timestamp::now()).await
     }
 
     /// Subscribes to configuration changes. Never fires if encryption is not configured.
@@ -171,25 +171,25 @@ impl Encryption {
         Ok(Opened { value: resource.to_native_form(opened.value), stale: opened.stale })
     }
 
-    fn with<T>(&self, resource: &Resource, key: &str, act: impl FnOnce(Option<(&chain::Chain, Place<'_>)>) -> T) -> T {
+    fn with<T>(&self, resource: &Resource, key: &str, act: impl FnOnce(Option<(&chain::Chain, TransformContext<'_>)>) -> T) -> T {
         let Some(configured) = &self.configured else { return act(None) };
         let stored_as = &resource.stored_as;
         let rules = Arc::clone(&configured.rules.borrow());
         let Some(chain) = rules.of(stored_as.group, stored_as.plural) else { return act(None) };
         let name = resources::GroupResource { group: stored_as.group.to_owned(), resource: stored_as.plural.to_owned() };
         let key = &configured.root.stored(key);
-        act(Some((chain, Place { key, resource: &name.to_string(), metrics: &configured.metrics })))
+        act(Some((chain, TransformContext { key, resource: &name.to_string(), metrics: &configured.metrics })))
     }
 }
 
 /// Activates configurations.
-struct Force {
+struct Activator {
     rules: watch::Sender<Arc<Rules>>,
     metrics: Metrics,
     shutdown: CancellationToken,
 }
 
-impl Force {
+impl Activator {
     /// Runs the initial health check of every KMS provider in `rules`.
     async fn prime(&self, rules: &Rules) -> Result<(), String> {
         let checks = rules.services.iter().map(|service| service.check(&self.metrics.kms));
@@ -203,7 +203,7 @@ impl Force {
             let changes = self.rules.clone();
             // Signal a configuration change, so that subscribers retry unreadable values.
             let wake = move || changes.send_modify(|_| {});
-            service.keep(self.metrics.kms.clone(), wake, self.shutdown.clone());
+            service.spawn_poller(self.metrics.kms.clone(), wake, self.shutdown.clone());
         }
         self.rules.send_replace(Arc::new(rules));
     }

@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use super::{Force, config::Rules, metrics};
+use super::{Activator, config::Rules, metrics};
 
 /// Poll interval of the file.
 const PERIOD: Duration = Duration::from_secs(60);
@@ -17,17 +17,17 @@ const RETRY: Duration = Duration::from_secs(5);
 pub struct Reload {
     path: PathBuf,
     hash: String,
-    force: Force,
+    force: Activator,
 }
 
 impl Reload {
     /// `hash` identifies the contents that are already loaded.
-    pub fn new(path: PathBuf, hash: String, force: Force) -> Self {
+    pub fn new(path: PathBuf, hash: String, force: Activator) -> Self {
         Self { path, hash, force }
     }
 
     /// Reads the file and activates it if it has changed.
-    pub async fn look(&mut self, now: Timestamp) -> Result<(), String> {
+    pub async fn reload_if_changed(&mut self, now: Timestamp) -> Result<(), String> {
         let read = tokio::fs::read(&self.path).await.map_err(|error| error.to_string());
         let parsed = read.and_then(|text| {
             let hash = metrics::hash(&text);
@@ -68,7 +68,7 @@ pub async fn run(reload: Arc<Mutex<Reload>>, shutdown: CancellationToken) {
             () = tokio::time::sleep(wait) => {}
         }
         let mut reload = reload.lock().await;
-        wait = match reload.look(Timestamp::now()).await {
+        wait = match reload.reload_if_changed(Timestamp::now()).await {
             Ok(()) => PERIOD,
             Err(error) => {
                 let path = reload.path.display();

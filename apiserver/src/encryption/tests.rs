@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::{Encryption, Force, Rules, metrics, metrics::Metrics, reload::Reload};
+use super::{Activator, Encryption, Rules, metrics, metrics::Metrics, reload::Reload};
 use crate::{
     service::{Handle, Options},
     storage::root::Root,
@@ -240,16 +240,16 @@ async fn changed_file_is_reloaded_and_invalid_file_is_ignored() {
     let mut registry = Registry::default();
     metrics.register(&mut registry);
     let hash = metrics::hash(&std::fs::read(&path).unwrap());
-    let force = Force { rules: sender, metrics, shutdown: CancellationToken::new() };
+    let force = Activator { rules: sender, metrics, shutdown: CancellationToken::new() };
     let mut reload = Reload::new(path.clone(), hash, force);
     let knows = |plural: &str| receiver.borrow().of("", plural).is_some();
-    reload.look(Timestamp::UNIX_EPOCH).await.unwrap();
+    reload.reload_if_changed(Timestamp::UNIX_EPOCH).await.unwrap();
     assert!(!receiver.has_changed().unwrap(), "an unchanged file is not reloaded");
     write(&[one(), rule(&["configmaps"], &[json!({"identity": {}})])]);
-    reload.look(Timestamp::UNIX_EPOCH).await.unwrap();
+    reload.reload_if_changed(Timestamp::UNIX_EPOCH).await.unwrap();
     assert!(knows("secrets") && knows("configmaps"));
     std::fs::write(&path, "kind: Other").unwrap();
-    assert!(reload.look(Timestamp::UNIX_EPOCH).await.is_err());
+    assert!(reload.reload_if_changed(Timestamp::UNIX_EPOCH).await.is_err());
     assert!(knows("secrets") && knows("configmaps"));
     let mut text = String::new();
     prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();

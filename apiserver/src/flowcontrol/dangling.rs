@@ -34,7 +34,7 @@ pub async fn run(server: &ApiServer, cancel: CancellationToken) {
         if unfinished || seen != Some(versions) {
             seen = Some(versions);
             let names: BTreeSet<String> = values(&levels).iter().map(|level| meta::name(level).to_owned()).collect();
-            unfinished = !tell_all(server, &values(&schemas), &names).await;
+            unfinished = !sync_all(server, &values(&schemas), &names).await;
         }
         if cancel.run_until_cancelled(news.changed_or_retry(unfinished.then_some(RETRY))).await.is_none() {
             return;
@@ -47,13 +47,13 @@ fn values(cache: &ResourceCache) -> Vec<Value> {
 }
 
 /// Updates every outdated condition. Returns whether all updates succeeded.
-async fn tell_all(server: &ApiServer, schemas: &[Value], levels: &BTreeSet<String>) -> bool {
+async fn sync_all(server: &ApiServer, schemas: &[Value], levels: &BTreeSet<String>) -> bool {
     let Some(resource) = registry::of(&FLOW_SCHEMAS) else { return true };
     let mut is_done = true;
     for schema in schemas.iter().filter(|schema| is_due(schema, levels)) {
         let change = |mut current: Value| {
             if is_due(&current, levels) {
-                tell(&mut current, levels, Timestamp::now());
+                set_dangling(&mut current, levels, Timestamp::now());
             }
             Ok(Outcome::Store(current, Guard::default()))
         };
@@ -89,7 +89,7 @@ fn is_due(schema: &Value, levels: &BTreeSet<String>) -> bool {
     !conditions(schema).any(|found| wanted.iter().all(|(field, value)| found[*field] == **value))
 }
 
-fn tell(schema: &mut Value, levels: &BTreeSet<String>, now: Timestamp) {
+fn set_dangling(schema: &mut Value, levels: &BTreeSet<String>, now: Timestamp) {
     let mut told: Value = condition(schema, levels).into_iter().map(|(field, value)| (field.to_owned(), json!(value))).collect();
     told["lastTransitionTime"] = json!(meta::time(now));
     let others = conditions(schema).filter(|found| found["type"] != CONDITION).cloned();

@@ -48,7 +48,7 @@ struct Running {
 
 /// Held while a request is queued. Counts it as cancelled if dropped before dispatch or timeout.
 struct WaitGuard<'a> {
-    gate: &'a Dispatcher,
+    dispatcher: &'a Dispatcher,
     class: &'a Class,
     began: Instant,
     is_over: bool,
@@ -57,7 +57,7 @@ struct WaitGuard<'a> {
 impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
         if !self.is_over {
-            self.gate.metrics.refused(self.class, Refusal::Cancelled, self.began.elapsed());
+            self.dispatcher.metrics.refused(self.class, Refusal::Cancelled, self.began.elapsed());
         }
     }
 }
@@ -126,10 +126,10 @@ impl Dispatcher {
             self.metrics.refused(class, refusal, began.elapsed());
             Status::too_many_requests("Too many requests, please try again later.", 1)
         };
-        let (mut permit, turn) = self.arrive(class, seats, flow).map_err(refuse)?;
+        let (mut permit, turn) = self.admit_or_enqueue(class, seats, flow).map_err(refuse)?;
         if let Some(turn) = turn {
             let _waits = self.metrics.waits(class);
-            let mut patience = WaitGuard { gate: self, class, began, is_over: false };
+            let mut patience = WaitGuard { dispatcher: self, class, began, is_over: false };
             let turn = tokio::time::timeout(WAIT_MAX, turn).await;
             patience.is_over = true;
             if !matches!(turn, Ok(Ok(()))) {
@@ -141,7 +141,7 @@ impl Dispatcher {
     }
 
     /// Acquires seats immediately, or enqueues the request and returns a receiver that fires on dispatch.
-    fn arrive(
+    fn admit_or_enqueue(
         self: &Arc<Self>,
         class: &Class,
         seats: u32,

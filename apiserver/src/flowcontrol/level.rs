@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use super::config::LevelSpec;
 
 /// Estimated request duration in seconds, charged at dispatch and corrected on completion.
-const GUESS: f64 = 0.003;
+const ESTIMATED_SERVICE_SECONDS: f64 = 0.003;
 
 /// The reason for rejecting a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -126,7 +126,7 @@ impl Level {
         let queue = &mut self.queues[index];
         queue.waiting.pop_front();
         self.served = queue.used;
-        queue.used += f64::from(next.seats) * GUESS;
+        queue.used += f64::from(next.seats) * ESTIMATED_SERVICE_SECONDS;
         queue.executing += next.seats;
         self.waiting -= 1;
         self.in_use += next.seats;
@@ -137,7 +137,7 @@ impl Level {
     pub fn finish(&mut self, seats: u32, queue: Option<usize>, took: f64) {
         self.in_use = self.in_use.saturating_sub(seats);
         if let Some(queue) = queue.and_then(|index| self.queues.get_mut(index)) {
-            queue.used += f64::from(seats) * (took - GUESS);
+            queue.used += f64::from(seats) * (took - ESTIMATED_SERVICE_SECONDS);
             queue.executing = queue.executing.saturating_sub(seats);
         }
     }

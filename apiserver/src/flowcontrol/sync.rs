@@ -17,12 +17,12 @@ pub fn start(caches: Arc<Caches>, gate: Arc<Dispatcher>, cancel: CancellationTok
     tokio::spawn(async move {
         tokio::select! {
             () = cancel.cancelled() => {}
-            () = follow(&caches, &gate) => {}
+            () = sync_loop(&caches, &gate) => {}
         }
     });
 }
 
-async fn follow(caches: &Caches, gate: &Dispatcher) {
+async fn sync_loop(caches: &Caches, gate: &Dispatcher) {
     let keys = [PRIORITY_LEVEL_CONFIGURATIONS, FLOW_SCHEMAS];
     let followed: Vec<Arc<ResourceCache>> = keys.iter().filter_map(|key| caches.of(registry::of(key)?)).collect();
     let mut news = caches.changes_of(&keys);

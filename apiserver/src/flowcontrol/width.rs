@@ -5,7 +5,7 @@ use kontiki_api::registry;
 use crate::{authorization::Attributes, request::RequestInfo, storage::Storage};
 
 /// Listed objects per seat.
-const OBJECTS_A_SEAT: usize = 100;
+const OBJECTS_PER_SEAT: usize = 100;
 /// Maximum seats for one list request.
 const SEATS_MAX: usize = 10;
 
@@ -27,7 +27,7 @@ pub fn seats(info: &RequestInfo, storage: &Storage) -> u32 {
 
 fn of_list(objects: usize, limit: usize) -> u32 {
     let looked_at = if limit == 0 { objects } else { objects.min(limit) };
-    let seats = looked_at.div_ceil(OBJECTS_A_SEAT).clamp(1, SEATS_MAX);
+    let seats = looked_at.div_ceil(OBJECTS_PER_SEAT).clamp(1, SEATS_MAX);
     u32::try_from(seats).unwrap_or(1)
 }
 
@@ -47,7 +47,7 @@ mod tests {
     #[tokio::test]
     async fn list_with_name_field_selector_takes_one_seat() {
         let (handle, path) = (testing::server().await, "/api/v1/namespaces/default/configmaps");
-        for number in 0..=OBJECTS_A_SEAT {
+        for number in 0..=OBJECTS_PER_SEAT {
             let map = serde_json::json!({"metadata": {"name": format!("m{number}")}});
             testing::call(&handle, &UserInfo::apiserver(), Method::POST, path, &map).await;
         }

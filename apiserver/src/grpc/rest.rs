@@ -207,7 +207,7 @@ impl Caller {
     pub async fn authenticate(&mut self, peer: &Peer, path: &'static str, headers: &HeaderMap) -> Result<(), Status> {
         let server = self.handle.server();
         let authenticated = server.authenticator.authenticate(peer, path, headers, Timestamp::now()).await.inspect_err(|_| {
-            server.record_stranger(&RequestInfo::parse(&Method::POST, &Uri::from_static(path)), headers, self.peer);
+            server.record_unauthenticated(&RequestInfo::parse(&Method::POST, &Uri::from_static(path)), headers, self.peer);
         })?;
         (self.user, self.notes) = (authenticated.user, authenticated.notes);
         Ok(())

@@ -16,7 +16,7 @@ use kontiki_proto::etcdserverpb as pb;
 use serde_json::Value;
 
 use crate::{
-    addresses::{self, Choice, NODE_PORTS_PREFIX, Refusal, ServiceNetwork},
+    addresses::{self, AllocationError, AllocationInputs, NODE_PORTS_PREFIX, ServiceNetwork},
     service::ApiServer,
     storage::{Guard, Seen, keys, store_failure},
 };
@@ -71,7 +71,7 @@ impl<'a> Allocation<'a> {
         *service = asked;
         let guard = self.choose(service, old, &ports)?;
         let taken = guard.take.iter().filter(|claim| ports.contains(&claim.key));
-        let refusals: Vec<Refusal> = taken.filter_map(|claim| claim.refusal.clone()).collect();
+        let refusals: Vec<AllocationError> = taken.filter_map(|claim| claim.refusal.clone()).collect();
         if refusals.is_empty() { Ok(Guard { seen: Some(seen), ..guard }) } else { Err(to_status(meta::name(service), refusals)) }
     }
 
@@ -83,7 +83,7 @@ impl<'a> Allocation<'a> {
         let cidrs = registry::of(&SERVICE_CIDRS).and_then(|resource| self.server.storage.caches.of(resource));
         let cidrs = cidrs.map(|cache| cache.snapshot()).unwrap_or_default();
         let (added, closed) = addresses::declared(cidrs.values().map(|object| object.encoded.value()));
-        let choice = Choice {
+        let choice = AllocationInputs {
             networks: self.server.options.service_networks,
             node_ports: self.server.options.settings.node_ports,
             added: &added,
@@ -101,7 +101,7 @@ impl<'a> Allocation<'a> {
     ///
     /// # Errors
     /// An explicitly requested IP or port is already allocated, or the retries are exhausted.
-    pub async fn on_conflict(&mut self, name: &str, refusals: Vec<Refusal>) -> Result<(), Status> {
+    pub async fn on_conflict(&mut self, name: &str, refusals: Vec<AllocationError>) -> Result<(), Status> {
         if !refusals.is_empty() {
             return Err(to_status(name, refusals));
         }
@@ -129,12 +129,12 @@ impl<'a> Allocation<'a> {
 }
 
 /// Converts allocation failures to a 422, or to a 500 if any of them is an internal error.
-fn to_status(name: &str, refusals: Vec<Refusal>) -> Status {
+fn to_status(name: &str, refusals: Vec<AllocationError>) -> Status {
     let mut errors = Vec::new();
     for refusal in refusals {
         match refusal {
-            Refusal::Internal(why) => return Status::internal_error(why),
-            Refusal::Field(error) => errors.push(error),
+            AllocationError::Internal(why) => return Status::internal_error(why),
+            AllocationError::Field(error) => errors.push(error),
         }
     }
     Status::invalid(SERVICES.group, SERVICES.kind, name, &errors)

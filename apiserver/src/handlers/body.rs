@@ -36,8 +36,8 @@ where
     B::Error: std::fmt::Display,
 {
     let reading = async {
-        let Some(first) = next_piece(&mut body).await? else { return Ok(Bytes::new()) };
-        let Some(mut piece) = next_piece(&mut body).await? else { return within_limit(first.len()).map(|()| first) };
+        let Some(first) = next_chunk(&mut body).await? else { return Ok(Bytes::new()) };
+        let Some(mut piece) = next_chunk(&mut body).await? else { return within_limit(first.len()).map(|()| first) };
         // Reserving the declared length is safe: the OS commits memory only as it is written.
         let announced = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX).min(BODY_BYTES_MAX);
         let mut whole = Vec::with_capacity(first.len() + piece.len() + announced);
@@ -46,7 +46,7 @@ where
         loop {
             within_limit(whole.len() + piece.len())?;
             whole.extend_from_slice(&piece);
-            match next_piece(&mut body).await? {
+            match next_chunk(&mut body).await? {
                 Some(next) => piece = next,
                 None => return Ok(Bytes::from(whole)),
             }
@@ -81,7 +81,7 @@ async fn discard(mut body: impl http_body::Body<Data = Bytes> + Unpin) {
     let _ = tokio::time::timeout(BODY_DEADLINE, reading).await;
 }
 
-async fn next_piece<B>(body: &mut B) -> Result<Option<Bytes>, Status>
+async fn next_chunk<B>(body: &mut B) -> Result<Option<Bytes>, Status>
 where
     B: http_body::Body<Data = Bytes> + Unpin,
     B::Error: std::fmt::Display,
@@ -162,7 +162,7 @@ pub fn decode_part(call: &Call, resource: &Resource, part: &Subresource) -> Resu
     let expected = expected.ok_or_else(|| Status::internal_error(format!("{} has no schema", part.kind)))?;
     let Decoded { object, warnings } = decode::decode(&json(call, expected.kind)?, expected, options.validation)?;
     call.warnings.extend(warnings);
-    call.entry.iter().for_each(|entry| entry.about(&object));
+    call.entry.iter().for_each(|entry| entry.record_object_ref(&object));
     Ok(object)
 }
 
@@ -173,7 +173,7 @@ pub fn decode_part(call: &Call, resource: &Resource, part: &Subresource) -> Resu
 pub fn decode(call: &Call, resource: &Resource, validation: FieldValidation) -> Result<Value, Status> {
     let Decoded { object, warnings } = read(call, resource, validation)?;
     call.warnings.extend(warnings);
-    call.entry.iter().for_each(|entry| entry.about(&object));
+    call.entry.iter().for_each(|entry| entry.record_object_ref(&object));
     Ok(object)
 }
 

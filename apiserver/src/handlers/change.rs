@@ -38,7 +38,7 @@ pub(super) struct Decided {
     /// Additional keys that the update claims or releases.
     pub guard: Guard,
     /// Whether the update deletes the object: it is terminating and has no finalizers or grace period left.
-    pub is_last: bool,
+    pub should_delete: bool,
 }
 
 impl Change<'_> {
@@ -77,7 +77,7 @@ impl Change<'_> {
         let is_last = meta::is_deleting(&new) && is_finished(self.resource, &new);
         let guard = if is_last { on_remove(self.resource, old) } else { hooks.begin_update(&mut new, old).await? };
         admission.validate(self.request, &new, old).await?;
-        Ok(Decided { object: new, guard, is_last })
+        Ok(Decided { object: new, guard, should_delete: is_last })
     }
 
     fn check_preconditions(&self, new: &Value, old: &Value) -> Result<(), Status> {
@@ -93,7 +93,7 @@ impl Change<'_> {
         }
         // In a patch, the UID is an immutable field rather than a precondition.
         if !self.request.is_patch && !meta::uid(new).is_empty() && meta::uid(new) != meta::uid(old) {
-            return Err(other_object(self.resource, new, meta::uid(old)));
+            return Err(uid_conflict(self.resource, new, meta::uid(old)));
         }
         Ok(())
     }
@@ -147,7 +147,7 @@ impl Change<'_> {
 }
 
 /// The 409 for an update whose UID does not match. `found` is empty if the object does not exist.
-pub(super) fn other_object(resource: &Resource, sent: &Value, found: &str) -> Status {
+pub(super) fn uid_conflict(resource: &Resource, sent: &Value, found: &str) -> Status {
     let (name, wanted) = (meta::name(sent), meta::uid(sent));
     let stored = keys::object(resource, meta::namespace(sent), name);
     // Kubernetes' message includes the `/registry` prefix only for custom resources.

@@ -23,7 +23,7 @@ use crate::{
 /// Namespace of the components' Leases.
 const NAMESPACE: &str = "kube-system";
 /// Pairs of component name and leader election Lease name.
-const LED: [(&str, &str); 2] = [("controller-manager", "kube-controller-manager"), ("scheduler", "kube-scheduler")];
+const LEADER_LEASES: [(&str, &str); 2] = [("controller-manager", "kube-controller-manager"), ("scheduler", "kube-scheduler")];
 
 /// Handles `get` and `list`.
 pub fn answer(server: &ApiServer, call: &Call, resource: &'static Resource) -> Result<Response<Body>, Status> {
@@ -61,7 +61,7 @@ fn statuses(server: &ApiServer) -> Vec<Value> {
     let leader = server.options.kv.leadership().borrow().leader_id.is_some();
     let store = component("etcd-0", if leader { Ok("ok") } else { Err("the store has no leader") });
     let leases = registry::of(&LEASES);
-    let led = LED.into_iter().map(|(name, lease)| {
+    let led = LEADER_LEASES.into_iter().map(|(name, lease)| {
         let lease = leases.and_then(|leases| server.storage.get_cached(leases, NAMESPACE, lease).ok());
         let alive = lease.is_some_and(|lease| is_held(&lease.encoded.value(), Timestamp::now()));
         component(name, if alive { Ok("ok") } else { Err("the component's Lease is not being renewed") })

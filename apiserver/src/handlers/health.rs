@@ -167,7 +167,8 @@ pub fn slis(server: &ApiServer) -> String {
 pub fn answer(call: &Call, checks: &[Check], path: &[&str]) -> Result<Response<Body>, Status> {
     if path.is_empty() {
         let excluded: Vec<&str> = call.info.every("exclude").collect();
-        let (is_well, text) = told(call.info.path.trim_matches('/'), checks, &excluded, call.info.query.contains_key("verbose"));
+        let (is_well, text) =
+            render_checks(call.info.path.trim_matches('/'), checks, &excluded, call.info.query.contains_key("verbose"));
         let code = if is_well { StatusCode::OK } else { StatusCode::INTERNAL_SERVER_ERROR };
         return Ok(plain(code, text));
     }
@@ -187,7 +188,7 @@ fn plain(code: StatusCode, text: String) -> Response<Body> {
 
 /// Returns whether all checks pass, and the response text. Failure reasons are withheld because this endpoint is public, unlike
 /// the endpoints of individual checks.
-fn told(name: &str, checks: &[Check], excluded: &[&str], is_verbose: bool) -> (bool, String) {
+fn render_checks(name: &str, checks: &[Check], excluded: &[&str], is_verbose: bool) -> (bool, String) {
     let (mut text, mut is_well) = (String::new(), true);
     for (check, problem) in checks {
         text += &match problem {
@@ -224,10 +225,10 @@ mod tests {
     fn failed_check_is_reported_and_can_be_excluded() {
         let checks = [("ping", None), ("etcd", Some("secret".to_owned()))];
         let failed = "[+]ping ok\n[-]etcd failed: reason withheld\nreadyz check failed\n";
-        assert_eq!(told("readyz", &checks, &[], false), (false, failed.to_owned()));
-        assert_eq!(told("readyz", &checks, &["etcd"], false), (true, "ok".to_owned()));
+        assert_eq!(render_checks("readyz", &checks, &[], false), (false, failed.to_owned()));
+        assert_eq!(render_checks("readyz", &checks, &["etcd"], false), (true, "ok".to_owned()));
         let warned = "[+]ping ok\n[+]etcd excluded: ok\nwarn: some health checks cannot be excluded: no matches for \"x\"\nlivez check passed\n";
-        assert_eq!(told("livez", &checks, &["x", "etcd"], true), (true, warned.to_owned()));
+        assert_eq!(render_checks("livez", &checks, &["x", "etcd"], true), (true, warned.to_owned()));
     }
 
     #[tokio::test]

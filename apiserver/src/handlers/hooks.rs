@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use super::allocation::Allocation;
 use crate::{
-    addresses::{self, Refusal},
+    addresses::{self, AllocationError},
     admission::{Request, namespace},
     service::ApiServer,
     storage::Guard,
@@ -63,7 +63,7 @@ impl<'a> Hooks<'a> {
     }
 
     /// Allocates again after a concurrent write claimed one of the keys. Returns the object and the keys for the next attempt.
-    pub async fn retry_create(&mut self, refusals: Vec<Refusal>) -> Result<(Value, Guard), Status> {
+    pub async fn retry_create(&mut self, refusals: Vec<AllocationError>) -> Result<(Value, Guard), Status> {
         match self {
             Self::None => Err(unexpected_conflict()),
             Self::Service { allocation, requested } => {
@@ -84,7 +84,7 @@ impl<'a> Hooks<'a> {
     }
 
     /// Prepares to retry an update after a concurrent write claimed one of its allocation keys.
-    pub async fn retry_update(&mut self, name: &str, refusals: Vec<Refusal>) -> Result<(), Status> {
+    pub async fn retry_update(&mut self, name: &str, refusals: Vec<AllocationError>) -> Result<(), Status> {
         match self {
             Self::None => Err(unexpected_conflict()),
             Self::Service { allocation, .. } => allocation.on_conflict(name, refusals).await,

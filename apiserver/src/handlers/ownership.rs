@@ -19,7 +19,7 @@ use super::write::Part;
 pub fn created(resource: &Resource, object: &mut Value, manager: &str, now: Timestamp) -> Vec<FieldError> {
     let api_version = resource.key.api_version();
     let writer = Writer { manager, api_version: &api_version, subresource: "", now };
-    let ignored = ignored(resource, Part::Main).union(&awaited(resource, object));
+    let ignored = ignored(resource, Part::Main).union(&placeholder_labels(resource, object));
     if let Some(served) = resource.strategy.custom() {
         served.owned(|owned| managed::created(owned, object, &ignored, &writer))
     } else if let Some(type_) = resource.type_() {
@@ -79,7 +79,7 @@ const GENERATED_LABELS: [&str; 4] =
     ["batch.kubernetes.io/controller-uid", "batch.kubernetes.io/job-name", "controller-uid", "job-name"];
 
 /// A new Job's generated labels that are still empty placeholders. The client does not own them.
-fn awaited(resource: &Resource, object: &Value) -> FieldSet {
+fn placeholder_labels(resource: &Resource, object: &Value) -> FieldSet {
     if resource.key != JOBS {
         return FieldSet::default();
     }

@@ -43,7 +43,7 @@ pub async fn answer(server: &ApiServer, call: &Call) -> Result<Response<Body>, S
         ["api"] => match aggregated_form(call) {
             Some(form) => {
                 let make = move |served: &Served| discovery::aggregated(&served.resources(), true, form);
-                kept(server, call, (Name::AggregatedCore(form), &aggregated_media(form)), &served, make).await
+                cached_document(server, call, (Name::AggregatedCore(form), &aggregated_media(form)), &served, make).await
             }
             None => listed(call, &discovery::api_versions(&server.options.advertise_address())),
         },
@@ -51,10 +51,10 @@ pub async fn answer(server: &ApiServer, call: &Call) -> Result<Response<Body>, S
             Some(form) => {
                 let own = move |served: &Served| discovery::aggregated(&served.resources(), false, form);
                 let make = move |served: &Served| aggregation::discovery::aggregated(own(served), &served.others);
-                kept(server, call, (Name::AggregatedGroups(form), &aggregated_media(form)), &served, make).await
+                cached_document(server, call, (Name::AggregatedGroups(form), &aggregated_media(form)), &served, make).await
             }
             None if is_yaml(call)? => listed(call, &groups(&served)),
-            None => kept(server, call, (Name::Groups, "application/json"), &served, groups).await,
+            None => cached_document(server, call, (Name::Groups, "application/json"), &served, groups).await,
         },
         ["api", version] => found(call, discovery::api_resource_list(&of_group(""), "", version)),
         ["apis", group] => {
@@ -82,7 +82,7 @@ fn groups(served: &Served) -> Value {
 }
 
 /// Responds with a cached discovery document, building it with `make` if necessary.
-async fn kept(
+async fn cached_document(
     server: &ApiServer,
     call: &Call,
     (name, media): (Name, &str),

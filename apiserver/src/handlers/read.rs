@@ -114,7 +114,7 @@ fn unknown_field(resource: &Resource, path: &str) -> String {
 
 /// Parses and validates the query parameters of a list.
 pub fn options(resource: &Resource, info: &RequestInfo) -> Result<ListOptions, Status> {
-    check_words(info)?;
+    validate_list_options(info)?;
     let (labels, fields) = selectors(resource, info)?;
     let number = |name: &str| info.query.get(name).map(|text| parse_integer(text)).transpose();
     let limit = number("limit")?.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(0);
@@ -151,7 +151,7 @@ fn version_match(info: &RequestInfo, limit: usize) -> Result<VersionMatch, Statu
 }
 
 /// Rejects invalid combinations of list options.
-fn check_words(info: &RequestInfo) -> Result<(), Status> {
+fn validate_list_options(info: &RequestInfo) -> Result<(), Status> {
     let (given, matched) = (info.parameter("resourceVersion"), info.parameter("resourceVersionMatch"));
     let mut errors = Vec::new();
     if !matched.is_empty() {

@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use super::{
     apply, body,
-    change::{Change, Decided, other_object},
+    change::{Change, Decided, uid_conflict},
     encode,
     hooks::Hooks,
     options, ownership,
@@ -169,7 +169,7 @@ async fn store_new(
     may_lose_owners: bool,
 ) -> Result<Encoded, Status> {
     if request.dry_run {
-        return Box::pin(as_if_stored(server, request, &object)).await;
+        return Box::pin(dry_run_create(server, request, &object)).await;
     }
     let (resource, holds) = (request.resource, request.take_conditions());
     loop {
@@ -191,7 +191,7 @@ async fn store_new(
 }
 
 /// The result of a dry-run create, including the check for a name conflict.
-async fn as_if_stored(server: &ApiServer, request: &Request<'_>, object: &Value) -> Result<Encoded, Status> {
+async fn dry_run_create(server: &ApiServer, request: &Request<'_>, object: &Value) -> Result<Encoded, Status> {
     match server.storage.get(request.resource, request.namespace, request.name).await {
         Ok(found) => return Err(taken(request.resource, request.name, found.header.is_deleting)),
         Err(status) if status.code == 404 => {}
@@ -277,7 +277,7 @@ async fn create_by_update(
     let attributes = Attributes { verb: "create".into(), ..Attributes::of_request(&call.info) };
     server.access.authorize(&call.user, &attributes).await?;
     if !meta::uid(&object).is_empty() {
-        return Err(other_object(resource, &object, ""));
+        return Err(uid_conflict(resource, &object, ""));
     }
     create_object(server, call, resource, object, owners).await
 }
@@ -339,10 +339,10 @@ pub async fn change_with(
         }
         let shown = decided.as_ref().ok().filter(|_| request.dry_run);
         let shown = shown.map(|decided| (decided.object.clone(), transaction.resource_version()));
-        let is_removed = decided.as_ref().is_ok_and(|decided| decided.is_last);
+        let is_removed = decided.as_ref().is_ok_and(|decided| decided.should_delete);
         let committed = match decided {
             Ok(_) if request.dry_run => transaction.leave().await,
-            Ok(Decided { object, guard, is_last: true }) => transaction.commit(Ok(Outcome::Remove(object, guard))).await,
+            Ok(Decided { object, guard, should_delete: true }) => transaction.commit(Ok(Outcome::Remove(object, guard))).await,
             Ok(Decided { object, guard, .. }) => transaction.commit(Ok(Outcome::Store(object, guard))).await,
             Err(status) => transaction.commit(Err(status)).await,
         };

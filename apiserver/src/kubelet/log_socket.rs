@@ -20,7 +20,7 @@ const BINARY: &str = "binary.k8s.io";
 const BASE64: &str = "base64.binary.k8s.io";
 
 /// Whether the request is a WebSocket upgrade.
-pub fn is_asked_for(headers: &HeaderMap) -> bool {
+pub fn is_websocket_upgrade(headers: &HeaderMap) -> bool {
     let upgrade = headers.get(header::UPGRADE).and_then(|value| value.to_str().ok());
     upgrade.is_some_and(|value| value.eq_ignore_ascii_case("websocket")) && headers.contains_key(header::SEC_WEBSOCKET_KEY)
 }
@@ -98,7 +98,7 @@ mod tests {
     fn subprotocol_is_negotiated_and_selects_message_encoding() {
         let mut headers = HeaderMap::new();
         assert_eq!(protocol(&headers).unwrap(), "");
-        assert!(!is_asked_for(&headers));
+        assert!(!is_websocket_upgrade(&headers));
         headers.insert(header::SEC_WEBSOCKET_PROTOCOL, "binary.k8s.io".parse().unwrap());
         assert_eq!(protocol(&headers).unwrap(), BINARY);
         headers.insert(header::SEC_WEBSOCKET_PROTOCOL, "channel.k8s.io".parse().unwrap());

@@ -195,7 +195,7 @@ fn request(
 }
 
 /// Reads a kubelet's error body; empty if it is unreadable or exceeds [`REFUSAL_BYTES_MAX`].
-async fn said<B>(body: B) -> Bytes
+async fn read_error_body<B>(body: B) -> Bytes
 where
     B: hyper::body::Body<Data = Bytes>,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
@@ -205,7 +205,7 @@ where
 }
 
 /// The error for an unreachable kubelet.
-fn out_of_reach(what: &str, why: &str) -> Status {
+fn unreachable_status(what: &str, why: &str) -> Status {
     Status::failure(500, "", format!("{what}: {why}"))
 }
 
@@ -228,7 +228,7 @@ fn no_log(code: StatusCode, said: &str, pod: &str) -> Status {
 }
 
 /// Relays a kubelet's rejection of an upgrade unchanged, because clients use the raw body as the error message.
-async fn turned_down<B>(response: Response<B>) -> Result<Response<Body>, Status>
+async fn relay_rejection<B>(response: Response<B>) -> Result<Response<Body>, Status>
 where
     B: hyper::body::Body<Data = Bytes>,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
@@ -237,7 +237,7 @@ where
     if head.status.as_u16() < 400 {
         return Err(Status::internal_error(format!("invalid upgrade response: status code {}", head.status.as_u16())));
     }
-    let mut answer = Response::new(response::full(said(body).await));
+    let mut answer = Response::new(response::full(read_error_body(body).await));
     *answer.status_mut() = head.status;
     if let Some(media) = head.headers.get(header::CONTENT_TYPE) {
         answer.headers_mut().insert(header::CONTENT_TYPE, media.clone());
@@ -262,13 +262,13 @@ pub async fn logs(server: &ApiServer, call: &Call) -> Result<Response<Body>, Sta
     let client = client(server)?;
     let unverified = call.info.flag("insecureSkipTLSVerifyBackend").then(|| client.unverified());
     let answered = unverified.as_ref().unwrap_or(client).send(&target.address, target.port, request).await;
-    let response =
-        answered.map_err(|error| out_of_reach(&format!("Get \"https://{}:{}{path}\"", target.address, target.port), &error))?;
+    let response = answered
+        .map_err(|error| unreachable_status(&format!("Get \"https://{}:{}{path}\"", target.address, target.port), &error))?;
     if response.status() != StatusCode::OK {
         let code = response.status();
-        return Err(no_log(code, &String::from_utf8_lossy(&said(response.into_body()).await), &target.pod));
+        return Err(no_log(code, &String::from_utf8_lossy(&read_error_body(response.into_body()).await), &target.pod));
     }
-    if log_socket::is_asked_for(&call.headers) {
+    if log_socket::is_websocket_upgrade(&call.headers) {
         return log_socket::answer(call, response.into_body());
     }
     let body = response.into_body().map_err(|error| Box::new(error) as Box<dyn std::error::Error + Send + Sync>).boxed_unsync();
@@ -322,9 +322,9 @@ async fn join(
     }
     let request = request(Method::GET, path, query, headers, &target.address)?;
     let answered = client.send(&target.address, target.port, request).await;
-    let mut response = answered.map_err(|error| out_of_reach("error dialing backend", &error))?;
+    let mut response = answered.map_err(|error| unreachable_status("error dialing backend", &error))?;
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
-        return turned_down(response).await;
+        return relay_rejection(response).await;
     }
     let far = hyper::upgrade::on(&mut response);
     let mut answer = Response::new(crate::response::full(Bytes::new()));
@@ -415,10 +415,10 @@ mod tests {
     #[tokio::test]
     async fn kubelet_upgrade_rejection_is_relayed() {
         let refused = |code: u16| Response::builder().status(code).body(Full::new(Bytes::from("container not found (\"c\")")));
-        let answer = turned_down(refused(500).unwrap()).await.unwrap();
+        let answer = relay_rejection(refused(500).unwrap()).await.unwrap();
         assert_eq!(answer.status(), StatusCode::INTERNAL_SERVER_ERROR);
         assert_eq!(answer.into_body().collect().await.unwrap().to_bytes(), "container not found (\"c\")");
-        let odd = turned_down(refused(200).unwrap()).await.unwrap_err();
+        let odd = relay_rejection(refused(200).unwrap()).await.unwrap_err();
         assert_eq!(odd.message, "Internal error occurred: invalid upgrade response: status code 200");
     }
 }

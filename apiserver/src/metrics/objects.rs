@@ -45,7 +45,7 @@ impl Collector for Objects {
         for cache in &caches {
             let key = &cache.resource.key;
             let labels = [("group", key.group), ("resource", key.plural)];
-            ConstCounter::new(cache.heard()).encode(events.encode_family(&labels)?)?;
+            ConstCounter::new(cache.event_count()).encode(events.encode_family(&labels)?)?;
         }
         let help = "1 if an APIService is unavailable";
         let mut unavailable = encoder.encode_descriptor("aggregator_unavailable_apiservice", help, None, MetricType::Gauge)?;

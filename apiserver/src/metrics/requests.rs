@@ -50,17 +50,17 @@ struct Labels {
 }
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-struct Asked {
+struct RequestLabels {
     dry_run: &'static str,
     #[prometheus(flatten)]
     request: Labels,
 }
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-struct Answered {
+struct ResponseLabels {
     code: u16,
     #[prometheus(flatten)]
-    asked: Asked,
+    asked: RequestLabels,
 }
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
@@ -90,8 +90,8 @@ struct Kind {
 }
 
 pub struct Requests {
-    answers: Family<Answered, Counter>,
-    seconds: Family<Asked, Histogram>,
+    answers: Family<ResponseLabels, Counter>,
+    seconds: Family<RequestLabels, Histogram>,
     sli_seconds: Family<Labels, Histogram>,
     bytes: Family<Labels, Histogram>,
     long_running: Family<Labels, Gauge>,
@@ -101,12 +101,12 @@ pub struct Requests {
     changing: Gauge,
     reading: Gauge,
     panics: Counter,
-    known: RwLock<HashMap<Asked, Arc<Series>, ahash::RandomState>>,
+    known: RwLock<HashMap<RequestLabels, Arc<Series>, ahash::RandomState>>,
 }
 
 /// Cached metric handles for one label set.
 pub struct Series {
-    asked: Asked,
+    asked: RequestLabels,
     seconds: OnceLock<Seconds>,
     bytes: OnceLock<Histogram>,
     answers: Mutex<Vec<(u16, Counter)>>,
@@ -156,7 +156,7 @@ impl Requests {
 
     /// Returns a request's series. Unserved resources get empty labels, so that clients cannot inflate cardinality.
     pub(crate) fn of(&self, info: &RequestInfo, headers: &HeaderMap, is_served: bool) -> Arc<Series> {
-        let asked = Asked::of(info, headers, is_served);
+        let asked = RequestLabels::of(info, headers, is_served);
         if let Some(series) = self.known.read().get(&asked) {
             return Arc::clone(series);
         }
@@ -199,7 +199,7 @@ impl Requests {
             counter.inc();
             return;
         }
-        let labels = Answered { code, asked: series.asked.clone() };
+        let labels = ResponseLabels { code, asked: series.asked.clone() };
         let counter = self.answers.get_or_create(&labels).clone();
         counter.inc();
         answers.push((code, counter));
@@ -213,7 +213,7 @@ impl Requests {
 
     /// Counts a watch as open until the returned guard is dropped.
     pub(crate) fn long_running(&self, info: &RequestInfo, headers: &HeaderMap) -> InFlight {
-        InFlight::begin(&self.long_running.get_or_create(&Asked::of(info, headers, true).request))
+        InFlight::begin(&self.long_running.get_or_create(&RequestLabels::of(info, headers, true).request))
     }
 
     /// Counts a request that was rejected or aborted to protect the server.
@@ -234,7 +234,7 @@ impl Requests {
     }
 }
 
-impl Asked {
+impl RequestLabels {
     fn of(info: &RequestInfo, headers: &HeaderMap, is_served: bool) -> Self {
         let part = |text: &str| if is_served { text.to_owned() } else { String::new() };
         let scope = match info {

@@ -14,12 +14,12 @@ use parking_lot::Mutex;
 use rustls::ClientConfig;
 use tokio::time::{Instant, timeout_at};
 
-use super::{ANSWER_BYTES_MAX, Answer, Identity, Target, broken_off, connect, endpoints::Endpoints};
+use super::{ANSWER_BYTES_MAX, Answer, Identity, Target, connect, endpoints::Endpoints, transport_error};
 
 /// Maximum idle connections per server, as in Kubernetes.
-const WAITING_MAX: usize = 25;
+const IDLE_MAX: usize = 25;
 /// Idle timeout. Most servers close idle connections after 90 seconds.
-const PATIENCE: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum connection age, because the certificate used in the handshake may have become invalid.
 const AGE_MAX: Duration = Duration::from_secs(300);
 
@@ -31,7 +31,7 @@ pub struct Server {
     authorities: Vec<u8>,
     insecure: bool,
     /// The client certificate presented to the server.
-    shown: Vec<u8>,
+    client_certificate: Vec<u8>,
 }
 
 impl Server {
@@ -40,7 +40,7 @@ impl Server {
     pub fn of(address: &str, target: &Target, identity: Option<&Identity>) -> Self {
         let (host, authorities) = (target.host.clone(), target.authorities.clone());
         let shown = identity.map(|identity| identity.certificate.clone()).unwrap_or_default();
-        Self { address: address.to_owned(), host, authorities, insecure: target.insecure, shown }
+        Self { address: address.to_owned(), host, authorities, insecure: target.insecure, client_certificate: shown }
     }
 }
 
@@ -84,7 +84,7 @@ where
     pub fn take(&self, server: &Server) -> Option<Open<Body>> {
         let mut waiting = self.waiting.lock();
         let open = waiting.get_mut(server)?;
-        open.retain(|open| open.since.elapsed() < PATIENCE && open.begun.elapsed() < AGE_MAX && !open.sender.is_closed());
+        open.retain(|open| open.since.elapsed() < IDLE_TIMEOUT && open.begun.elapsed() < AGE_MAX && !open.sender.is_closed());
         open.pop()
     }
 
@@ -107,17 +107,17 @@ where
     }
 
     /// Marks an address as unresponsive, so that it is tried last, and drops its idle connections.
-    pub fn keeps_silent(&self, address: &str) {
-        self.endpoints.keeps_silent(address);
+    pub fn mark_unresponsive(&self, address: &str) {
+        self.endpoints.mark_unresponsive(address);
         self.waiting.lock().retain(|other, _| other.address != address);
     }
 
     /// Returns a connection to the pool, and evicts servers whose connections have all timed out.
     fn keep(&self, server: Server, open: Open<Body>) {
         let mut waiting = self.waiting.lock();
-        waiting.retain(|_, open| open.last().is_some_and(|open| open.since.elapsed() < PATIENCE));
+        waiting.retain(|_, open| open.last().is_some_and(|open| open.since.elapsed() < IDLE_TIMEOUT));
         let others = waiting.entry(server).or_default();
-        if others.len() < WAITING_MAX {
+        if others.len() < IDLE_MAX {
             others.push(Open { since: Instant::now(), ..open });
         }
     }
@@ -178,7 +178,7 @@ impl Connections {
         until: Instant,
     ) -> Result<Answer, Failure> {
         let Ok(answer) = timeout_at(until, exchange(&mut open.sender, question)).await else {
-            self.keeps_silent(&server.address);
+            self.mark_unresponsive(&server.address);
             return Err(Failure::Other("context deadline exceeded".to_owned()));
         };
         let answer = answer?;
@@ -188,7 +188,7 @@ impl Connections {
 }
 
 async fn exchange(sender: &mut SendRequest<Full<Bytes>>, question: Request<Full<Bytes>>) -> Result<Answer, Failure> {
-    let ended = |error: hyper::Error| Failure::Ended(broken_off(&error));
+    let ended = |error: hyper::Error| Failure::Ended(transport_error(&error));
     sender.ready().await.map_err(ended)?;
     let answer = sender.send_request(question).await;
     let answer = answer.map_err(|error| if error.is_parse() { Failure::Other(error.to_string()) } else { ended(error) })?;

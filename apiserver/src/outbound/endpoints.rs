@@ -11,7 +11,7 @@ use rand::seq::SliceRandom;
 use tokio::time::Instant;
 
 /// How long an unresponsive endpoint stays deprioritized.
-const DISTRUST: Duration = Duration::from_secs(60);
+const UNRESPONSIVE_TTL: Duration = Duration::from_secs(60);
 /// Delay before the next endpoint is tried in parallel with a pending connection attempt.
 const HEAD_START: Duration = Duration::from_millis(500);
 /// Maximum endpoints tried per request.
@@ -27,14 +27,14 @@ impl Endpoints {
     /// Shuffles the addresses and moves recently unresponsive ones to the end.
     pub(super) fn in_order(&self, mut addresses: Vec<String>) -> Vec<String> {
         let mut silent = self.0.lock();
-        silent.retain(|_, since| since.elapsed() < DISTRUST);
+        silent.retain(|_, since| since.elapsed() < UNRESPONSIVE_TTL);
         addresses.shuffle(&mut rand::rng());
         addresses.sort_by_key(|address| silent.contains_key(address));
         addresses
     }
 
     /// Marks an endpoint as unresponsive.
-    pub(super) fn keeps_silent(&self, address: &str) {
+    pub(super) fn mark_unresponsive(&self, address: &str) {
         let mut silent = self.0.lock();
         if silent.len() < SILENT_MAX {
             silent.insert(address.to_owned(), Instant::now());
@@ -63,7 +63,7 @@ impl Endpoints {
                     Ok(connection) => return Ok((address, connection)),
                     Err(error) => drop(refusal.get_or_insert(error)),
                 },
-                () = tokio::time::sleep(HEAD_START), if !is_last => begun.into_iter().for_each(|address| self.keeps_silent(address)),
+                () = tokio::time::sleep(HEAD_START), if !is_last => begun.into_iter().for_each(|address| self.mark_unresponsive(address)),
                 else => return Err(refusal.unwrap_or_else(|| "no address".to_owned())),
             }
         }

@@ -14,7 +14,7 @@ use super::{Answer, Target};
 use crate::call::Call;
 
 /// Whether the target is the `default/kubernetes` Service on port 443.
-pub(super) fn is_meant(target: &Target) -> bool {
+pub(super) fn is_loopback_target(target: &Target) -> bool {
     let service = target.service.as_ref().map(|(namespace, name)| (namespace.as_str(), name.as_str()));
     target.port == 443 && service == Some(("default", "kubernetes"))
 }
@@ -27,7 +27,7 @@ pub struct Loopback(Arc<OnceLock<Box<Ask>>>);
 
 impl Loopback {
     /// Sets the function that serves loopback requests.
-    pub fn lead_to(&self, ask: impl Fn(Call) -> BoxFuture<'static, Result<Answer, String>> + Send + Sync + 'static) {
+    pub fn set_handler(&self, ask: impl Fn(Call) -> BoxFuture<'static, Result<Answer, String>> + Send + Sync + 'static) {
         // Set only once: each storage belongs to one server.
         let _ = self.0.set(Box::new(ask));
     }

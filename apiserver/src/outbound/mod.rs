@@ -199,7 +199,7 @@ async fn send(
 ) -> Result<Response<Incoming>, String> {
     request.headers_mut().insert(header::HOST, target.host_header()?);
     let mut sender = Box::pin(connect(address, target, Some(config))).await?;
-    sender.send_request(request).await.map_err(|error| broken_off(&error))
+    sender.send_request(request).await.map_err(|error| transport_error(&error))
 }
 
 /// Connects to a target, in plaintext if `config` is `None`.
@@ -208,7 +208,7 @@ where
     B: hyper::body::Body<Data = Bytes> + Send + 'static,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
-    let Some(config) = config else { return greet(in_time(address, dial(address)).await?).await };
+    let Some(config) = config else { return http1_handshake(in_time(address, dial(address)).await?).await };
     let name = if target.certificate_name.is_empty() { &target.host } else { &target.certificate_name };
     let name = ServerName::try_from(name.clone()).map_err(|error| error.to_string())?;
     let secured = async {
@@ -218,7 +218,7 @@ where
         };
         TlsConnector::from(config).connect(name, stream).await.map_err(|error| tls::reason(&error))
     };
-    greet(in_time(address, secured).await?).await
+    http1_handshake(in_time(address, secured).await?).await
 }
 
 async fn dial(address: &str) -> Result<TcpStream, String> {
@@ -242,7 +242,7 @@ async fn in_time<T>(address: &str, connect: impl Future<Output = Result<T, Strin
     connected.unwrap_or_else(|_| Err(format!("dial tcp {address}: i/o timeout")))
 }
 
-async fn greet<S, B>(stream: S) -> Result<http1::SendRequest<B>, String>
+async fn http1_handshake<S, B>(stream: S) -> Result<http1::SendRequest<B>, String>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     B: hyper::body::Body<Data = Bytes> + Send + 'static,
@@ -254,7 +254,7 @@ where
 }
 
 /// Formats an HTTP error. A connection that closes before the response is reported as `EOF`, as in Go.
-pub(crate) fn broken_off(error: &hyper::Error) -> String {
+pub(crate) fn transport_error(error: &hyper::Error) -> String {
     let cause = std::error::Error::source(error).and_then(|cause| cause.downcast_ref::<std::io::Error>());
     let is_end = cause.is_some_and(|cause| cause.kind() == std::io::ErrorKind::UnexpectedEof);
     if is_end || error.is_incomplete_message() { "EOF".to_owned() } else { error.to_string() }
@@ -294,8 +294,8 @@ pub async fn post_json(
     body: &Value,
     deadline: Duration,
 ) -> Result<Value, String> {
-    if loopback::is_meant(target) {
-        return understand(storage.loopback.ask(path, body, deadline).await?);
+    if loopback::is_loopback_target(target) {
+        return parse_response(storage.loopback.ask(path, body, deadline).await?);
     }
     let url = target.url(path);
     let mut request = Request::builder()
@@ -319,14 +319,14 @@ pub async fn post_json(
     };
     let answered = tokio::time::timeout_at(until, answered).await;
     let answered = answered.unwrap_or_else(|_| Err("context deadline exceeded".to_owned()));
-    understand(answered.map_err(|error| format!("Post {url:?}: {error}"))?)
+    parse_response(answered.map_err(|error| format!("Post {url:?}: {error}"))?)
 }
 
 /// Parses the JSON object in a response.
 ///
 /// # Errors
 /// The status is an error, or the body is empty or malformed. Messages match kube-apiserver's client.
-pub fn understand(answer: Answer) -> Result<Value, String> {
+pub fn parse_response(answer: Answer) -> Result<Value, String> {
     let Answer { code, headers, body } = answer;
     if !code.is_success() {
         return Err(refusal(code.as_u16(), &String::from_utf8_lossy(&body)));

@@ -27,7 +27,7 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 use tokio_util::either::Either;
 use tower::Service;
 
-use super::{Target, broken_off, dial, greet, tls};
+use super::{Target, dial, http1_handshake, tls, transport_error};
 
 /// The transport to a server: plain TCP, or TLS to an HTTPS proxy.
 pub(super) type Route = Either<TcpStream, Box<TlsStream<TcpStream>>>;
@@ -98,14 +98,14 @@ async fn tunnel<S>(stream: S, proxy: &Intercept, target: &Target) -> Result<S, S
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let mut sender = greet(stream).await?;
+    let mut sender = http1_handshake(stream).await?;
     let authority = target.authority();
     let mut request = Request::connect(&authority).header(header::HOST, &authority);
     if let Some(authorization) = proxy.basic_auth() {
         request = request.header(header::PROXY_AUTHORIZATION, authorization);
     }
     let request = request.body(Empty::<Bytes>::new()).map_err(|error| error.to_string())?;
-    let answer = sender.send_request(request).await.map_err(|error| broken_off(&error))?;
+    let answer = sender.send_request(request).await.map_err(|error| transport_error(&error))?;
     if !answer.status().is_success() {
         return Err(answer.status().canonical_reason().unwrap_or("unknown status code").to_owned());
     }

@@ -9,7 +9,7 @@ use std::{
 use parking_lot::Mutex;
 
 /// Reload interval, as in client-go.
-const GOOD_FOR: Duration = Duration::from_secs(60);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A value loaded from files and reloaded on access once it is stale.
 pub(super) struct Reloading<T>(Arc<Source<T>>);
@@ -32,7 +32,7 @@ impl<T> Reloading<T> {
     /// Returns the value, reloading it if stale. Keeps the previous value if the reload fails.
     pub(super) fn at(&self, now: Instant) -> Arc<T> {
         let mut last = self.0.last.lock();
-        if now.saturating_duration_since(last.0) >= GOOD_FOR {
+        if now.saturating_duration_since(last.0) >= RELOAD_INTERVAL {
             last.0 = now;
             match (self.0.read)() {
                 Ok(read) => last.1 = Arc::new(read),
@@ -70,7 +70,7 @@ mod tests {
             time => Ok(time),
         })
         .unwrap();
-        let later = |minutes| Instant::now() + GOOD_FOR * minutes;
+        let later = |minutes| Instant::now() + RELOAD_INTERVAL * minutes;
         assert_eq!([0, 0, 1, 2, 2].map(|minutes| *reread.at(later(minutes))), [0, 0, 0, 2, 2]);
     }
 }

@@ -39,7 +39,7 @@ pub fn config(trust: Trust<'_>, identity: Option<Arc<dyn ResolvesClientCert>>) -
         Trust::Machine => {
             let mut roots = RootCertStore::empty();
             // Unparsable CA certificates are skipped.
-            roots.add_parsable_certificates(MACHINES_AUTHORITIES.iter().cloned());
+            roots.add_parsable_certificates(SYSTEM_ROOTS.iter().cloned());
             builder.with_root_certificates(roots)
         }
         Trust::Authorities(pem) => {
@@ -62,8 +62,7 @@ pub fn config(trust: Trust<'_>, identity: Option<Arc<dyn ResolvesClientCert>>) -
 }
 
 /// The system's root CAs, loaded once because every write may call a webhook.
-static MACHINES_AUTHORITIES: LazyLock<Vec<CertificateDer<'static>>> =
-    LazyLock::new(|| rustls_native_certs::load_native_certs().certs);
+static SYSTEM_ROOTS: LazyLock<Vec<CertificateDer<'static>>> = LazyLock::new(|| rustls_native_certs::load_native_certs().certs);
 
 /// Formats a handshake error as Go does.
 #[must_use]

@@ -9,7 +9,7 @@ use std::{
 use parking_lot::Mutex;
 
 /// Cache capacity. When full, new entries are dropped until old ones expire.
-const REMEMBERED_MAX: usize = 4096;
+const ENTRIES_MAX: usize = 4096;
 
 /// A bounded map whose entries each have an expiry time.
 #[derive(Debug)]
@@ -30,10 +30,10 @@ impl<K: Eq + Hash, V: Clone> TtlCache<K, V> {
     /// Caches a value with the TTL `good_for`, unless the cache is full.
     pub fn insert(&self, question: K, answer: V, good_for: Duration, now: Instant) {
         let mut answers = self.0.lock();
-        if answers.len() >= REMEMBERED_MAX {
+        if answers.len() >= ENTRIES_MAX {
             answers.retain(|_, (end, _)| *end > now);
         }
-        if answers.len() < REMEMBERED_MAX {
+        if answers.len() < ENTRIES_MAX {
             answers.insert(question, (now + good_for, answer));
         }
     }
@@ -46,12 +46,12 @@ mod tests {
     #[test]
     fn expired_entries_free_capacity() {
         let (remembered, now, minute) = (TtlCache::default(), Instant::now(), Duration::from_secs(60));
-        (0..REMEMBERED_MAX).for_each(|question| remembered.insert(question, "early", minute, now));
-        remembered.insert(REMEMBERED_MAX, "no room", minute, now);
-        assert_eq!((remembered.get(&0, now), remembered.get(&REMEMBERED_MAX, now)), (Some("early"), None));
+        (0..ENTRIES_MAX).for_each(|question| remembered.insert(question, "early", minute, now));
+        remembered.insert(ENTRIES_MAX, "no room", minute, now);
+        assert_eq!((remembered.get(&0, now), remembered.get(&ENTRIES_MAX, now)), (Some("early"), None));
         let later = now + minute;
         assert_eq!(remembered.get(&0, later), None);
-        remembered.insert(REMEMBERED_MAX, "late", minute, later);
-        assert_eq!(remembered.get(&REMEMBERED_MAX, later), Some("late"));
+        remembered.insert(ENTRIES_MAX, "late", minute, later);
+        assert_eq!(remembered.get(&ENTRIES_MAX, later), Some("late"));
     }
 }

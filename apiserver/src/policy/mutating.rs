@@ -111,7 +111,7 @@ impl Plugin for MutatingAdmissionPolicy {
         let (mut hooks, rights) = (request.hooks(self.name(), object), CelAuthorizer::of(context));
         for bound in bound {
             let name = format!("{}/{}", bound.policy_name(), bound.binding_name());
-            if !hooks.has_say(&name) {
+            if !hooks.should_invoke(&name) {
                 continue;
             }
             let Some(changed) = Box::pin(apply(context, request, &bound, &rights, object, old)).await? else { continue };

@@ -90,7 +90,7 @@ fn applying(
 
 /// Returns the matched resource if a `MatchResources` matches the request.
 fn matches(matcher: &Matcher<'_>, resources: &Value, object: &Value, old: &Value) -> Option<&'static Resource> {
-    matcher.resource(&resources["resourceRules"], resources).filter(|_| lets_in(matcher, resources, object, old))
+    matcher.resource(&resources["resourceRules"], resources).filter(|_| passes_filters(matcher, resources, object, old))
 }
 
 /// Like [`matches`], for a binding. A binding without resource rules inherits the policy's rules.
@@ -98,11 +98,11 @@ fn narrows(matcher: &Matcher<'_>, resources: &Value, object: &Value, old: &Value
     if resources["resourceRules"].as_array().is_some_and(|rules| !rules.is_empty()) {
         return matches(matcher, resources, object, old).is_some();
     }
-    lets_in(matcher, resources, object, old)
+    passes_filters(matcher, resources, object, old)
 }
 
 /// Whether the request passes the selectors and exclusion rules of a `MatchResources`.
-fn lets_in(matcher: &Matcher<'_>, resources: &Value, object: &Value, old: &Value) -> bool {
+fn passes_filters(matcher: &Matcher<'_>, resources: &Value, object: &Value, old: &Value) -> bool {
     matcher.is_selected_by(resources, object, old) && matcher.resource(&resources["excludeResourceRules"], resources).is_none()
 }
 

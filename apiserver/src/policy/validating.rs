@@ -51,20 +51,20 @@ struct Verdict {
     /// Audit annotations, as key and value.
     annotations: Vec<(String, String)>,
     /// The error from evaluating an audit annotation, if any.
-    mistake: Option<String>,
+    annotation_error: Option<String>,
 }
 
 /// Evaluates a policy with one parameter object. Has no side effects.
-fn say(policy: &Value, base: &BTreeMap<String, CelValue>, params: &Value, ignores: bool) -> Verdict {
+fn evaluate_policy(policy: &Value, base: &BTreeMap<String, CelValue>, params: &Value, ignores: bool) -> Verdict {
     let scope = Scope::new(base, policy, params);
     match conditions::all_hold(&policy["spec"]["matchConditions"], &scope) {
         Ok(true) => {}
         Err(error) if !ignores => return Verdict { refusals: vec![Refusal::failed(error)], ..Verdict::default() },
         Ok(false) | Err(_) => return Verdict::default(),
     }
-    let refusals = judge(policy, &scope, ignores);
+    let refusals = evaluate_validations(policy, &scope, ignores);
     let (annotations, mistake) = annotations::texts(policy, &scope, ignores);
-    Verdict { refusals, annotations, mistake }
+    Verdict { refusals, annotations, annotation_error: mistake }
 }
 
 fn text<'a>(value: &'a Value, field: &str) -> &'a str {
@@ -72,7 +72,7 @@ fn text<'a>(value: &'a Value, field: &str) -> &'a str {
 }
 
 /// Evaluates a policy's validations and returns the failures. Has no side effects.
-fn judge(policy: &Value, scope: &Scope<'_>, ignores: bool) -> Vec<Refusal> {
+fn evaluate_validations(policy: &Value, scope: &Scope<'_>, ignores: bool) -> Vec<Refusal> {
     let mut budget = Budget::new(Budget::PER_OBJECT);
     let mut refusals = Vec::new();
     for (index, validation) in policy["spec"]["validations"].as_array().into_iter().flatten().enumerate() {
@@ -162,7 +162,7 @@ impl Plugin for ValidatingAdmissionPolicy {
         // Return the first denial, but collect warnings and annotations from all policies.
         for bound in select(context, keys, &self.0, request, object, old).await {
             let began = Instant::now();
-            let answer = Box::pin(ask(context, request, &bound, &rights, (object, old), &mut annotations)).await;
+            let answer = Box::pin(evaluate_binding(context, request, &bound, &rights, (object, old), &mut annotations)).await;
             observe_policy(bound.policy_name(), bound.binding_name(), answer.is_err(), began);
             allowed = allowed.and(answer);
         }
@@ -172,7 +172,7 @@ impl Plugin for ValidatingAdmissionPolicy {
 }
 
 /// Evaluates a policy on the object, converted to the API version that the policy matched.
-async fn ask(
+async fn evaluate_binding(
     context: &Context,
     request: &Request<'_>,
     bound: &Bound,
@@ -194,13 +194,13 @@ async fn ask(
     // Return the first denial, but still emit all warnings and audit annotations.
     let mut allowed = Ok(());
     for params in parameters {
-        let verdict = rights.evaluate(context, || say(&bound.policy, &base, params, ignores)).await;
+        let verdict = rights.evaluate(context, || evaluate_policy(&bound.policy, &base, params, ignores)).await;
         for refusal in &verdict.refusals {
             allowed = allowed.and(enforce(request, bound, refusal));
         }
         annotations.add(bound.policy_name(), verdict.annotations);
         // A failed audit annotation denies the request regardless of the binding's `validationActions`.
-        if let Some(mistake) = verdict.mistake {
+        if let Some(mistake) = verdict.annotation_error {
             allowed = allowed.and(Err(denied(request, bound, &Refusal::failed(mistake))));
         }
     }
@@ -215,7 +215,7 @@ mod tests {
     fn check(validation: Value, ignores: bool, expected: &[&str]) {
         let policy = json!({"spec": {"validations": [validation]}});
         let base = BTreeMap::from([("object".to_owned(), conditions::dynamic(&json!({"spec": {"replicas": 1}})))]);
-        let refusals = judge(&policy, &Scope::new(&base, &policy, &Value::Null), ignores);
+        let refusals = evaluate_validations(&policy, &Scope::new(&base, &policy, &Value::Null), ignores);
         assert_eq!(refusals.iter().map(|refusal| refusal.message.as_str()).collect::<Vec<_>>(), expected);
     }
 

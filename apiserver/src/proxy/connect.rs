@@ -33,7 +33,7 @@ pub async fn send(server: &ApiServer, target: &Target, request: Request<Outgoing
     let connector = match (target.tls, target.kubelet, &server.options.kubelet) {
         (false, ..) => return over(stream, request).await,
         (true, true, Some(kubelet)) => kubelet.connector(),
-        _ => ANY.clone()?,
+        _ => UNVERIFIED_CONNECTOR.clone()?,
     };
     let name = ServerName::try_from(target.host.clone()).map_err(|error| error.to_string())?;
     let stream =
@@ -58,4 +58,5 @@ where
 
 /// TLS connector that accepts any certificate, because the API server has no CA for user workloads. The address comes from API
 /// objects, and the request is already authorized.
-static ANY: LazyLock<Result<TlsConnector, String>> = LazyLock::new(|| tls::config(Trust::Anyone, None).map(TlsConnector::from));
+static UNVERIFIED_CONNECTOR: LazyLock<Result<TlsConnector, String>> =
+    LazyLock::new(|| tls::config(Trust::Anyone, None).map(TlsConnector::from));

@@ -38,7 +38,7 @@ pub fn outgoing(call: &Call, path: &str, upgrading: bool) -> Result<Request<Outg
     let path = if path.is_empty() { "/" } else { path };
     let text = if info.raw_query.is_empty() { path.to_owned() } else { format!("{path}?{}", info.raw_query) };
     let uri: Uri = text.parse().map_err(|_| Status::bad_request(format!("invalid path {text:?}")))?;
-    let body = match call.coming.lock().take() {
+    let body = match call.unread_body.lock().take() {
         Some(body) if !upgrading => body.map_err(|error| Box::new(error) as BodyError).boxed_unsync(),
         _ if call.body.is_empty() => nothing(),
         _ => Full::new(call.body.clone()).map_err(|never| match never {}).boxed_unsync(),

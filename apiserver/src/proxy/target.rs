@@ -154,11 +154,11 @@ fn endpoints<'a>(slices: &'a [Value], namespace: &str, port: &str) -> Vec<Endpoi
 pub async fn node(server: &ApiServer, id: &str) -> Result<Target, Status> {
     let (scheme, name, port) = split(id).ok_or_else(|| Status::bad_request(format!("invalid node request {id:?}")))?;
     let node = fetch(server, &NODES, "", name).await?;
-    of_kubelet(numbered(&node, &server.options.settings.kubelet_addresses), scheme, port)
+    of_kubelet(kubelet_ip(&node, &server.options.settings.kubelet_addresses), scheme, port)
 }
 
 /// Returns the kubelet's IP and port, using the first address type in `types` that has an allowed IP. Hostnames are skipped.
-fn numbered(node: &Value, types: &[String]) -> Option<(String, u16)> {
+fn kubelet_ip(node: &Value, types: &[String]) -> Option<(String, u16)> {
     types.iter().filter_map(|one| kubelet::address_of(node, std::slice::from_ref(one))).find(|(address, _)| is_reachable(address))
 }
 
@@ -196,7 +196,7 @@ mod tests {
         let addresses = [("Hostname", "one"), ("InternalIP", "10.0.0.5"), ("ExternalIP", "192.0.2.5")];
         let addresses = addresses.map(|(kind, address)| json!({"type": kind, "address": address}));
         let node = json!({"status": {"addresses": addresses}});
-        let found = |types: &[&str]| numbered(&node, &types.iter().map(ToString::to_string).collect::<Vec<_>>()).unwrap().0;
+        let found = |types: &[&str]| kubelet_ip(&node, &types.iter().map(ToString::to_string).collect::<Vec<_>>()).unwrap().0;
         assert_eq!(found(&["Hostname", "InternalDNS", "InternalIP", "ExternalIP"]), "10.0.0.5");
         assert_eq!(found(&["ExternalIP", "InternalIP"]), "192.0.2.5");
     }

@@ -52,9 +52,9 @@ pub async fn answer(server: &ApiServer, call: &Call, _: &Extension) -> Result<Re
             let missing = || Status::not_found(GROUP, &kind.kind.to_lowercase(), &qualified);
             let object = object.map_err(|status| if status.code == 404 { missing() } else { status })?;
             let found = metrics(kind, &object.encoded.value(), &snapshot, Timestamp::now()).ok_or_else(missing)?;
-            shown(kind, vec![found], &accepted, include, true)
+            render(kind, vec![found], &accepted, include, true)
         }
-        "list" => shown(kind, list(server, call, resource, kind).await?, &accepted, include, false),
+        "list" => render(kind, list(server, call, resource, kind).await?, &accepted, include, false),
         _ => return Err(Status::method_not_allowed()),
     };
     encode::value_in(StatusCode::OK, &value, &accepted)
@@ -118,7 +118,7 @@ fn memory(usage: &Usage) -> String {
 }
 
 /// Renders an object or a list in the negotiated form.
-fn shown(kind: Kind, mut items: Vec<Value>, accepted: &Accepted, include: IncludeObject, single: bool) -> Value {
+fn render(kind: Kind, mut items: Vec<Value>, accepted: &Accepted, include: IncludeObject, single: bool) -> Value {
     match &accepted.form {
         Form::Table(version) => in_table(&items, &encode::meta_version(version), include),
         Form::Partial(version) => {
@@ -205,9 +205,9 @@ mod tests {
         assert_eq!(found["containers"][0], json!({ "name": "a", "usage": { "cpu": "1500000n", "memory": "10240Ki" } }));
         assert_eq!(found["containers"][1]["usage"]["cpu"], "0");
         let accepted = Accepted { form: Form::Table("v1".into()), ..Accepted::default() };
-        let table = shown(api::PODS, vec![found.clone()], &accepted, IncludeObject::None, false);
+        let table = render(api::PODS, vec![found.clone()], &accepted, IncludeObject::None, false);
         assert_eq!(table["rows"][0]["cells"], json!(["p", "2m", "20480Ki", "1m15.25s"]));
-        let list = shown(api::PODS, vec![found], &Accepted::default(), IncludeObject::None, false);
+        let list = render(api::PODS, vec![found], &Accepted::default(), IncludeObject::None, false);
         assert_eq!((&list["kind"], list["items"][0].get("kind")), (&json!("PodMetricsList"), None));
         let elsewhere = json!({ "metadata": { "name": "p", "namespace": "n" }, "spec": { "nodeName": "x" } });
         assert_eq!(metrics(api::PODS, &elsewhere, &snapshot(), now), None);

@@ -30,7 +30,7 @@ pub(super) const BYTES_MIN: u64 = 128 * 1024;
 /// Minimum size of a compressed chunk, except for the last.
 const PIECE_BYTES: usize = 16 * 1024;
 /// The gzip header: deflate, no file name or timestamp, fastest compression, unknown OS.
-const BEGINNING: [u8; 10] = [0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 4, 255];
+const GZIP_HEADER: [u8; 10] = [0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 4, 255];
 /// Chunks up to this size are compared by content, larger ones by address.
 const SHORT_BYTES: usize = 32;
 
@@ -42,7 +42,7 @@ pub struct Plain(pub(super) Arc<Vec<Bytes>>);
 #[must_use]
 pub fn compress(request: &http::HeaderMap, response: Response<Body>) -> Response<Body> {
     let length = response.body().size_hint().exact().unwrap_or(0);
-    if !pays(request, length) || response.headers().contains_key(header::CONTENT_ENCODING) {
+    if !should_compress(request, length) || response.headers().contains_key(header::CONTENT_ENCODING) {
         return response;
     }
     let (mut head, body) = response.into_parts();
@@ -56,7 +56,7 @@ pub fn compress(request: &http::HeaderMap, response: Response<Body>) -> Response
 }
 
 /// Whether a body of `length` bytes should be compressed for this request.
-pub(super) fn pays(request: &http::HeaderMap, length: u64) -> bool {
+pub(super) fn should_compress(request: &http::HeaderMap, length: u64) -> bool {
     length > BYTES_MIN && negotiate::accepts_gzip(request)
 }
 
@@ -118,7 +118,7 @@ fn joined(pieces: Arc<Vec<Bytes>>) -> Body {
 
 /// Returns the gzip header and the compressed first chunk, flushed so that independently compressed data can follow.
 fn begin(first: &[u8]) -> std::io::Result<Vec<u8>> {
-    let mut encoder = DeflateEncoder::new(BEGINNING.to_vec(), Compression::fast());
+    let mut encoder = DeflateEncoder::new(GZIP_HEADER.to_vec(), Compression::fast());
     encoder.write_all(first)?;
     encoder.flush()?;
     Ok(std::mem::take(encoder.get_mut()))
@@ -137,7 +137,7 @@ fn end(first: &[u8], rest: &Crc) -> [u8; 8] {
 struct Rest {
     pieces: Arc<Vec<Bytes>>,
     made: RwLock<Made>,
-    maker: tokio::sync::Mutex<Maker>,
+    maker: tokio::sync::Mutex<Compressor>,
 }
 
 #[derive(Default)]
@@ -147,7 +147,7 @@ struct Made {
     sum: Option<Arc<Crc>>,
 }
 
-struct Maker {
+struct Compressor {
     encoder: DeflateEncoder<Vec<u8>>,
     sum: Crc,
     next: usize,
@@ -160,22 +160,22 @@ struct InProgress {
     all: Mutex<HashMap<u64, Weak<Rest>>>,
 }
 
-static UNDER_WAY: LazyLock<InProgress> = LazyLock::new(InProgress::default);
+static IN_PROGRESS: LazyLock<InProgress> = LazyLock::new(InProgress::default);
 
 impl Rest {
     /// Joins the compression in progress for the same chunks, or starts a new one.
     fn join(pieces: Arc<Vec<Bytes>>) -> Arc<Self> {
-        let mut hasher = UNDER_WAY.hasher.build_hasher();
+        let mut hasher = IN_PROGRESS.hasher.build_hasher();
         pieces.iter().skip(1).for_each(|piece| identity(piece).hash(&mut hasher));
         let hash = hasher.finish();
-        let mut all = UNDER_WAY.all.lock();
+        let mut all = IN_PROGRESS.all.lock();
         if let Some(rest) = all.get(&hash).and_then(Weak::upgrade).filter(|rest| rest.is_of(&pieces)) {
             return rest;
         }
         all.retain(|_, rest| rest.strong_count() > 0);
         let rest = Arc::new(Self {
             made: RwLock::default(),
-            maker: tokio::sync::Mutex::new(Maker {
+            maker: tokio::sync::Mutex::new(Compressor {
                 encoder: DeflateEncoder::new(Vec::new(), Compression::fast()),
                 sum: Crc::new(),
                 next: 1,
@@ -224,7 +224,7 @@ impl Made {
     }
 }
 
-impl Maker {
+impl Compressor {
     /// Produces the next compressed chunk. The last one comes with the overall checksum.
     fn make(&mut self, pieces: &[Bytes]) -> std::io::Result<(Bytes, Option<Arc<Crc>>)> {
         while self.encoder.get_ref().len() < PIECE_BYTES {

@@ -38,7 +38,7 @@ impl Precompressed {
     /// Whether the body should be sent compressed for this request.
     #[must_use]
     pub fn suits(&self, request: &HeaderMap) -> bool {
-        gzip::pays(request, self.length as u64)
+        gzip::should_compress(request, self.length as u64)
     }
 
     /// Sets the compressed bytes as the body of `answer`.

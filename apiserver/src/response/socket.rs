@@ -7,16 +7,16 @@ use tokio_tungstenite::{
 };
 
 /// Size limit of a client message. Clients only need to send keepalives.
-const HEARD_BYTES_MAX: usize = 4096;
+const MESSAGE_BYTES_MAX: usize = 4096;
 /// Write buffer limit, larger than any event. Without it, pongs to a client that does not read would accumulate without bound.
 const WAITING_BYTES_MAX: usize = 32 << 20;
 
 /// Wraps an upgraded connection as the server side of a WebSocket.
 pub async fn open<S: AsyncRead + AsyncWrite + Unpin>(connection: S) -> WebSocketStream<S> {
     let config = WebSocketConfig::default()
-        .read_buffer_size(HEARD_BYTES_MAX)
-        .max_frame_size(Some(HEARD_BYTES_MAX))
-        .max_message_size(Some(HEARD_BYTES_MAX))
+        .read_buffer_size(MESSAGE_BYTES_MAX)
+        .max_frame_size(Some(MESSAGE_BYTES_MAX))
+        .max_message_size(Some(MESSAGE_BYTES_MAX))
         .max_write_buffer_size(WAITING_BYTES_MAX);
     WebSocketStream::from_raw_socket(connection, Role::Server, Some(config)).await
 }
@@ -37,7 +37,7 @@ mod tests {
     }
 
     /// Returns the lengths of the messages decoded from `said`, and the error that ended the stream.
-    async fn heard(said: &[u8]) -> (Vec<usize>, Option<Error>) {
+    async fn decode_messages(said: &[u8]) -> (Vec<usize>, Option<Error>) {
         let (mut socket, mut lengths) = (open(tokio::io::join(said, tokio::io::sink())).await, Vec::new());
         loop {
             match socket.next().await {
@@ -50,11 +50,11 @@ mod tests {
 
     #[tokio::test]
     async fn oversized_message_is_rejected_even_if_fragmented() {
-        let most = vec![0; HEARD_BYTES_MAX];
-        assert_eq!(heard(&frame(0x82, &most)).await.0, [HEARD_BYTES_MAX]);
-        let announced = frame(0x82, &vec![0; HEARD_BYTES_MAX + 1])[..8].to_vec();
+        let most = vec![0; MESSAGE_BYTES_MAX];
+        assert_eq!(decode_messages(&frame(0x82, &most)).await.0, [MESSAGE_BYTES_MAX]);
+        let announced = frame(0x82, &vec![0; MESSAGE_BYTES_MAX + 1])[..8].to_vec();
         for said in [announced, [frame(0x02, &most), frame(0x00, b"x")].concat()] {
-            let end = heard(&said).await.1;
+            let end = decode_messages(&said).await.1;
             assert!(matches!(end, Some(Error::Capacity(_))), "{end:?}");
         }
     }
@@ -70,9 +70,9 @@ mod tests {
     async fn corrupt_frames_do_not_hang_or_decode_to_more_bytes_than_received() {
         let frames = [frame(0x81, "grüß".as_bytes()), frame(0x02, &[7; 130]), frame(0x89, b"ping"), frame(0x80, b"end")];
         let valid = [frames.concat(), frame(0x88, b"\x03\xe8bye")].concat();
-        assert_eq!(heard(&valid).await.0, [6, 133]);
+        assert_eq!(decode_messages(&valid).await.0, [6, 133]);
         for said in damaged(&valid, 2000) {
-            assert!(heard(&said).await.0.iter().sum::<usize>() <= said.len(), "{said:?}");
+            assert!(decode_messages(&said).await.0.iter().sum::<usize>() <= said.len(), "{said:?}");
         }
     }
 }

@@ -79,7 +79,7 @@ pub(super) async fn serve(
     let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
     let client = acceptor.clients.peer(chain, UnixTime::now());
     let (calls, leaving) = (RequestExecutor::default(), shutdown.child_token());
-    converse(stream, Session { server, client, address, calls, leaving }, IDLE_TIMEOUT).await;
+    serve_http(stream, Session { server, client, address, calls, leaving }, IDLE_TIMEOUT).await;
 }
 
 /// State shared by all requests on a connection.
@@ -93,7 +93,7 @@ struct Session {
 }
 
 /// Serves HTTP until the connection closes, is shut down, or has no request for `idle_timeout`.
-async fn converse(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, conversation: Session, idle_timeout: Duration) {
+async fn serve_http(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, conversation: Session, idle_timeout: Duration) {
     let conversation = Arc::new(conversation);
     let (calls, leaving) = (conversation.calls.clone(), conversation.leaving.clone());
     let service = service_fn(move |request| {
@@ -146,7 +146,7 @@ impl Session {
         if let Some(origin) = origin {
             cors::allow(answer.headers_mut(), origin);
         }
-        audit::tell(&mut answer, id);
+        audit::set_audit_id(&mut answer, id);
         if let Some(value) = &settings.transport_security {
             answer.headers_mut().entry(http::header::STRICT_TRANSPORT_SECURITY).or_insert_with(|| value.clone());
         }
@@ -168,7 +168,7 @@ impl Session {
             Ok(found) => found,
             Err(status) => {
                 let info = RequestInfo::parse(request.method(), request.uri());
-                server.record_stranger(&info, request.headers(), self.address.map(|address| address.ip()));
+                server.record_unauthenticated(&info, request.headers(), self.address.map(|address| address.ip()));
                 return if grpc::is_grpc(&request) { grpc::error_response(&status) } else { response::status(&status) };
             }
         };
@@ -200,7 +200,7 @@ impl Session {
             executor::move_to_own_task().await;
         }
         let mut call = Call::new(user, info, head, self.address.map(|address| address.ip()));
-        *call.coming.get_mut() = Some(body);
+        *call.unread_body.get_mut() = Some(body);
         handle.server().handle(call, notes).await
     }
 }

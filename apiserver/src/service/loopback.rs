@@ -21,7 +21,7 @@ use crate::{
 /// Routes the storage layer's loopback requests to `server`. They fail once the server has been dropped.
 pub(super) fn connect(server: &Arc<ApiServer>) {
     let weak = Arc::downgrade(server);
-    server.storage.loopback.lead_to(move |call| {
+    server.storage.loopback.set_handler(move |call| {
         let server = weak.upgrade();
         let response = async move {
             let server = server.ok_or("the server is shutting down")?;

@@ -97,7 +97,7 @@ impl ApiServer {
             return self.authorized(call).await;
         }
         let entered = self.gate.enter(class, flowcontrol::seats(&call.info, &self.storage)).await;
-        let permit = entered.map_err(|status| self.given_up(call, status))?;
+        let permit = entered.map_err(|status| self.record_termination(call, status))?;
         let _in_flight = self.counters.in_flight(&call.info);
         // A watch has no timeout and holds its flow control seat until the response starts. A proxied watch releases the seat
         // immediately.
@@ -109,7 +109,8 @@ impl ApiServer {
             let until = tokio::time::Instant::now() + deadline;
             call.until = Some(until);
             let answer = tokio::time::timeout_at(until, self.authorized(call)).await;
-            let late = |_| self.given_up(call, Status::timeout("request did not complete within the allotted timeout", 0));
+            let late =
+                |_| self.record_termination(call, Status::timeout("request did not complete within the allotted timeout", 0));
             answer.map_err(late)?
         };
         drop(permit);
@@ -117,7 +118,7 @@ impl ApiServer {
     }
 
     /// Counts a request that flow control or a timeout terminated, and returns `status`.
-    fn given_up(&self, call: &Call, status: Status) -> Status {
+    fn record_termination(&self, call: &Call, status: Status) -> Status {
         let series = self.counters.of(&call.info, &call.headers, self.serves(&call.info));
         self.counters.count_termination(&series, status.code);
         status
@@ -128,7 +129,7 @@ impl ApiServer {
     /// anonymous client could hold a flow control seat by sending it slowly.
     pub(super) async fn receive(&self, call: &mut Call) -> Result<(), Status> {
         if !self.passes_on(&call.info)
-            && let Some(coming) = call.coming.get_mut().take()
+            && let Some(coming) = call.unread_body.get_mut().take()
             && !call.info.method.is_safe()
         {
             call.body = body::receive(coming).await?;
@@ -328,14 +329,9 @@ impl ApiServer {
             crate::auth::reviews::answer(&self.authenticator, key, &call.user, review, Timestamp::now()).await?
         } else {
             let status = if *key == SELF_SUBJECT_RULES_REVIEWS {
-                reviews::rules_status(
-                    &self.access.authorizer,
-                    self.access.authorities.have_webhook(),
-                    &call.user,
-                    &review["spec"],
-                )?
+                reviews::rules_status(&self.access.authorizer, self.access.chain.have_webhook(), &call.user, &review["spec"])?
             } else {
-                let question = reviews::question(key, &call.info.namespace, &call.user, &review)?;
+                let question = reviews::parse_query(key, &call.info.namespace, &call.user, &review)?;
                 let decision = self.access.decide(&question.user, &question.wanted).await;
                 question.answered(decision)
             };

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::{
     Condition, Guard, Storage, Written,
-    guard::{ask_for_taken, refusals},
+    guard::{read_conflicts_on_failure, refusals},
     keys, store_failure, unknown_outcome,
     write::{encode, first_pair, is_absent, pair, put, revision_of},
 };
@@ -68,7 +68,7 @@ impl Storage {
         request.success.push(put(key, stored, self.lease(resource).await?));
         self.add_guard(&mut request, guard)?;
         request.compare.extend(holds.iter().map(Condition::compare));
-        ask_for_taken(&mut request, key, guard);
+        read_conflicts_on_failure(&mut request, key, guard);
         let answer = match self.insert(resource, key, uid, request).await? {
             CreateOutcome::Created(revision) => return encode(served, revision).map(Written::Stored).map(Some),
             CreateOutcome::Refused(answer) => answer,

@@ -12,7 +12,7 @@ use super::{
     Storage, keys,
     write::{compare, delete, get, is_absent, pair, put},
 };
-use crate::addresses::Refusal;
+use crate::addresses::AllocationError;
 
 /// Maximum number of guard writes in one operation list of a transaction.
 const WRITES_AT_ONCE: usize = 64;
@@ -34,7 +34,7 @@ pub struct Claim {
     pub key: String,
     pub value: Bytes,
     /// The error to report if the key is taken; `None` if another key can be allocated instead.
-    pub refusal: Option<Refusal>,
+    pub refusal: Option<AllocationError>,
 }
 
 /// A prior read of all keys under a prefix. The write fails if a key was created under the prefix after the read.
@@ -46,13 +46,13 @@ pub struct Seen {
 }
 
 impl Seen {
-    fn is_still_so(self) -> pb::Compare {
+    fn no_new_keys(self) -> pb::Compare {
         let next = pb::compare::TargetUnion::CreateRevision(self.revision + 1);
         let of_one = compare(self.prefix, pb::compare::CompareTarget::Create, next);
         pb::Compare { result: pb::compare::CompareResult::Less as i32, range_end: keys::range_end(self.prefix), ..of_one }
     }
 
-    fn ask_for_newcomer(self) -> pb::RequestOp {
+    fn read_new_key(self) -> pb::RequestOp {
         let range = pb::RangeRequest {
             key: Bytes::from_static(self.prefix.as_bytes()),
             range_end: keys::range_end(self.prefix),
@@ -78,7 +78,7 @@ impl Storage {
     /// Adds the guard's comparisons and writes to a transaction. If a claim's value is an API object, it is encrypted as
     /// configured for its resource.
     pub(super) fn add_guard(&self, request: &mut pb::TxnRequest, guard: &Guard) -> Result<(), Status> {
-        request.compare.extend(guard.unseen().map(|claim| is_absent(&claim.key)).chain(guard.seen.map(Seen::is_still_so)));
+        request.compare.extend(guard.unseen().map(|claim| is_absent(&claim.key)).chain(guard.seen.map(Seen::no_new_keys)));
         let mut writes = Vec::with_capacity(guard.take.len() + guard.release.len());
         for claim in &guard.take {
             let value = match self.caches.resource_of(&claim.key) {
@@ -106,13 +106,13 @@ fn bundled(writes: Vec<pb::RequestOp>) -> Vec<pb::RequestOp> {
 }
 
 /// Makes the transaction's failure branch read the object and any keys that conflict with its claims.
-pub(super) fn ask_for_taken(request: &mut pb::TxnRequest, key: &str, guard: &Guard) {
+pub(super) fn read_conflicts_on_failure(request: &mut pb::TxnRequest, key: &str, guard: &Guard) {
     request.failure.push(get(key));
-    request.failure.extend(guard.unseen().map(|claim| get(&claim.key)).chain(guard.seen.map(Seen::ask_for_newcomer)));
+    request.failure.extend(guard.unseen().map(|claim| get(&claim.key)).chain(guard.seen.map(Seen::read_new_key)));
 }
 
-/// Returns the errors for claimed keys that already exist, based on the reads that [`ask_for_taken`] added.
-pub(super) fn refusals(answer: &pb::TxnResponse, guard: &Guard) -> Vec<Refusal> {
+/// Returns the errors for claimed keys that already exist, based on the reads that [`read_conflicts_on_failure`] added.
+pub(super) fn refusals(answer: &pb::TxnResponse, guard: &Guard) -> Vec<AllocationError> {
     let answers = answer.responses.iter().skip(1);
     let taken = guard.unseen().zip(answers).filter(|(_, response)| pair(response).is_some());
     taken.filter_map(|(claim, _)| claim.refusal.clone()).collect()

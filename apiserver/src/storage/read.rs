@@ -122,7 +122,7 @@ impl Storage {
     pub async fn get(&self, resource: &Resource, namespace: &str, name: &str) -> Result<Arc<CachedObject>, Status> {
         self.catch_up().await?;
         let object = self.get_cached(resource, namespace, name)?;
-        self.serve_anew(resource, object).await
+        self.serve_uncached(resource, object).await
     }
 
     /// Returns an object from the cache, which may be stale.

@@ -18,7 +18,7 @@ use kontiki_store::{
 use tokio::sync::{mpsc, watch};
 
 /// The default prefix, which the rest of this server always uses.
-const USUAL: &str = "/registry";
+const DEFAULT_PREFIX: &str = "/registry";
 
 /// The key prefix in the store, with a leading slash and no trailing slash.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,7 +26,7 @@ pub struct Root(Arc<str>);
 
 impl Default for Root {
     fn default() -> Self {
-        Self(USUAL.into())
+        Self(DEFAULT_PREFIX.into())
     }
 }
 
@@ -40,18 +40,18 @@ impl Root {
     /// Wraps `store` so that this prefix appears as `/registry`.
     #[must_use]
     pub fn within(&self, store: Arc<dyn Kv>) -> Arc<dyn Kv> {
-        if *self.0 == *USUAL { store } else { Arc::new(Rooted { root: self.clone(), store }) }
+        if *self.0 == *DEFAULT_PREFIX { store } else { Arc::new(Rooted { root: self.clone(), store }) }
     }
 
     /// Returns the actual store key, which encryption uses as authenticated data.
     pub(crate) fn stored<'a>(&self, key: &'a str) -> Cow<'a, str> {
-        key.strip_prefix(USUAL).map_or(key.into(), |rest| [&self.0, rest].concat().into())
+        key.strip_prefix(DEFAULT_PREFIX).map_or(key.into(), |rest| [&self.0, rest].concat().into())
     }
 
     /// Translates request keys to store keys. The compaction key has no prefix and is shared by all clusters.
     fn send<const N: usize>(&self, keys: [&mut Bytes; N]) {
         for key in keys {
-            if let Some(rest) = key.strip_prefix(USUAL.as_bytes()) {
+            if let Some(rest) = key.strip_prefix(DEFAULT_PREFIX.as_bytes()) {
                 *key = [self.0.as_bytes(), rest].concat().into();
             }
         }
@@ -60,7 +60,7 @@ impl Root {
     /// Translates a store key back to its `/registry` form. A key that belongs to another cluster is cleared.
     fn receive(&self, key: &mut Bytes) {
         match key.strip_prefix(self.0.as_bytes()).filter(|rest| rest.starts_with(b"/")) {
-            Some(rest) => *key = [USUAL.as_bytes(), rest].concat().into(),
+            Some(rest) => *key = [DEFAULT_PREFIX.as_bytes(), rest].concat().into(),
             None if key.starts_with(b"/") => key.clear(),
             None => {}
         }

@@ -18,10 +18,10 @@ use serde_json::Value;
 
 use super::{
     Guard, Storage,
-    guard::{ask_for_taken, refusals},
+    guard::{read_conflicts_on_failure, refusals},
     keys, store_failure, unknown_outcome,
 };
-use crate::{addresses::Refusal, metrics::store::timed};
+use crate::{addresses::AllocationError, metrics::store::timed};
 
 /// Maximum number of attempts before a conflict is returned to the caller.
 const ATTEMPTS_MAX: usize = 64;
@@ -60,7 +60,7 @@ pub enum Written {
     /// The write was a no-op.
     Unchanged(Encoded),
     /// Some of the guard's keys were already taken. Holds an error for each key that cannot be replaced by allocating another.
-    Taken(Vec<Refusal>),
+    Taken(Vec<AllocationError>),
 }
 
 /// The change to commit for an object.
@@ -106,7 +106,7 @@ impl Storage {
             // Assume that the object needs no re-encryption. This is checked only if the write would otherwise be a no-op.
             Some(object) => {
                 let current = Current { object: object.encoded.clone(), stale: false };
-                (current, self.serve_anew(resource, object).await?.encoded.clone())
+                (current, self.serve_uncached(resource, object).await?.encoded.clone())
             }
             None => {
                 let missing = || Status::not_found(resource.key.group, resource.key.plural, name);
@@ -163,7 +163,7 @@ impl Storage {
     /// Commits a compare-and-swap transaction, resending it if the outcome is unknown. Resending is safe because the transaction
     /// can succeed only once. After a resend, the result includes an unknown-outcome error, for the caller to report if it cannot
     /// determine whether the first attempt succeeded.
-    async fn decide(
+    async fn commit_with_resend(
         &self,
         operation: &'static str,
         resource: &Resource,
@@ -271,9 +271,9 @@ impl Transaction<'_> {
             }
         };
         self.storage.add_guard(&mut request, &guard)?;
-        ask_for_taken(&mut request, &self.key, &guard);
+        read_conflicts_on_failure(&mut request, &self.key, &guard);
         let operation = if written.is_some() { "update" } else { "delete" };
-        let (answer, unknown) = self.storage.decide(operation, self.resource, request).await?;
+        let (answer, unknown) = self.storage.commit_with_resend(operation, self.resource, request).await?;
         let found = first_pair(&answer);
         let done = match &unknown {
             _ if answer.succeeded => Some(revision_of(&answer)),
@@ -355,7 +355,7 @@ pub(super) fn pair(response: &pb::ResponseOp) -> Option<&mvccpb::KeyValue> {
     }
 }
 
-/// Returns the object read by the failure branch that [`ask_for_taken`] added.
+/// Returns the object read by the failure branch that [`read_conflicts_on_failure`] added.
 pub(super) fn first_pair(answer: &pb::TxnResponse) -> Option<mvccpb::KeyValue> {
     answer.responses.first().and_then(pair).cloned()
 }

@@ -33,13 +33,13 @@ pub struct FaultyStore {
     pub compactions: Mutex<Vec<i64>>,
     /// Pauses watch delivery while true. `None` if this store cannot lag.
     lags: Option<watch::Sender<bool>>,
-    others: Mutex<Option<Others>>,
+    others: Mutex<Option<ConcurrentAction>>,
     /// State of `forestall`: the key substring to match, and the remaining number of write conflicts to inject.
     forestalled: Mutex<(&'static str, usize)>,
 }
 
 /// A concurrent action to run around the next request for a key.
-struct Others {
+struct ConcurrentAction {
     key: String,
     moment: Moment,
     act: BoxFuture<'static, ()>,
@@ -70,17 +70,19 @@ impl FaultyStore {
 
     /// Runs `act` just before the next transaction on `key`.
     pub fn before(&self, key: &str, act: impl Future<Output = ()> + Send + 'static) {
-        *self.others.lock() = Some(Others { key: key.to_owned(), moment: Moment::BeforeTransaction, act: Box::pin(act) });
+        *self.others.lock() =
+            Some(ConcurrentAction { key: key.to_owned(), moment: Moment::BeforeTransaction, act: Box::pin(act) });
     }
 
     /// Runs `act` after the next transaction on `key`, before its response is returned.
     pub fn after(&self, key: &str, act: impl Future<Output = ()> + Send + 'static) {
-        *self.others.lock() = Some(Others { key: key.to_owned(), moment: Moment::AfterTransaction, act: Box::pin(act) });
+        *self.others.lock() =
+            Some(ConcurrentAction { key: key.to_owned(), moment: Moment::AfterTransaction, act: Box::pin(act) });
     }
 
     /// Runs `act` after the next range read that starts at `key`.
     pub fn after_read(&self, key: &str, act: impl Future<Output = ()> + Send + 'static) {
-        *self.others.lock() = Some(Others { key: key.to_owned(), moment: Moment::AfterRead, act: Box::pin(act) });
+        *self.others.lock() = Some(ConcurrentAction { key: key.to_owned(), moment: Moment::AfterRead, act: Box::pin(act) });
     }
 
     /// Makes the next `times` transactions on keys containing `part` lose a race to an identical transaction.

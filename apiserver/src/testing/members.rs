@@ -68,12 +68,12 @@ struct Network {
 }
 
 /// One member's dialer.
-struct Way {
+struct Dialer {
     network: Arc<Network>,
     from: String,
 }
 
-impl Dial for Way {
+impl Dial for Dialer {
     fn dial(&self, host: String, _port: u16) -> Dialing {
         let (network, from) = (Arc::clone(&self.network), self.from.clone());
         Box::pin(async move {
@@ -158,6 +158,6 @@ async fn store(member: usize, folder: &std::path::Path, network: Arc<Network>) -
     options.initial_cluster = (0..3).map(|other| (name(other), format!("http://{}:1", name(other)))).collect();
     let (entrance, peers) = mpsc::channel(64);
     network.entrances.lock().insert(name(member), entrance);
-    let dial = Arc::new(Way { network, from: name(member) });
+    let dial = Arc::new(Dialer { network, from: name(member) });
     Service::start_within(options, Surroundings { log: Arc::<Log>::default(), dial, peers }).await.unwrap()
 }

@@ -25,24 +25,24 @@ pub struct CelAuthorizer {
     authorizer: Arc<Authorizer>,
     /// The full authorizer chain, if it includes a webhook.
     others: Option<Arc<AuthorizerChain>>,
-    answers: Mutex<Answers>,
+    answers: Mutex<Decisions>,
 }
 
 #[derive(Default)]
-struct Answers {
-    known: Vec<(Question, Decision)>,
+struct Decisions {
+    known: Vec<(AccessRequest, Decision)>,
     /// The pending check that aborted the evaluation.
-    open: Option<Question>,
+    open: Option<AccessRequest>,
 }
 
 /// An authorization check: the user and the request attributes.
-type Question = (UserInfo, Attributes);
+type AccessRequest = (UserInfo, Attributes);
 
 impl CelAuthorizer {
     /// Creates an authorizer with no cached decisions.
     #[must_use]
     pub fn of(context: &Context) -> Arc<Self> {
-        let others = context.access.authorities.have_webhook().then(|| Arc::clone(&context.access.authorities));
+        let others = context.access.chain.have_webhook().then(|| Arc::clone(&context.access.chain));
         Arc::new(Self { authorizer: Arc::clone(&context.access.authorizer), others, answers: Mutex::default() })
     }
 
@@ -56,7 +56,7 @@ impl CelAuthorizer {
         }
     }
 
-    fn decide(&self, question: Question) -> Result<Decision, EvalError> {
+    fn decide(&self, question: AccessRequest) -> Result<Decision, EvalError> {
         let (user, wanted) = (&question.0, &question.1);
         if self.others.as_ref().is_none_or(|others| others.allow_at_once(&self.authorizer, user, wanted)) {
             return Ok(self.authorizer.authorize(user, wanted));

@@ -230,7 +230,7 @@ impl<'a> Dispatch<'a> {
     }
 
     /// Applies the webhook's `failurePolicy` to a failure.
-    fn judge(&self, webhook: &Webhook, place: Place, failure: Failure) -> Result<(), Status> {
+    fn apply_failure_policy(&self, webhook: &Webhook, place: Place, failure: Failure) -> Result<(), Status> {
         match failure {
             Failure::Refused(status) => Err(*status),
             Failure::Calling(error) => {
@@ -271,7 +271,7 @@ impl<'a> Dispatch<'a> {
         let old = in_version(self.context, own, matched, old).await?;
         let answer = match self.call(webhook, &seen, &old, true).await {
             Ok(answer) => answer,
-            Err(failure) => return self.judge(webhook, place, failure).map(|()| false),
+            Err(failure) => return self.apply_failure_policy(webhook, place, failure).map(|()| false),
         };
         if answer.patch.is_empty() || answer.patch == b"[]" {
             return Ok(false);
@@ -286,7 +286,7 @@ impl<'a> Dispatch<'a> {
             Ok(patched) => patched,
             Err(JsonPatchError::Unreadable(why)) => {
                 let failure = Failure::Calling(format!("received undecodable patch in webhook response: {why}"));
-                return self.judge(webhook, place, failure).map(|()| false);
+                return self.apply_failure_policy(webhook, place, failure).map(|()| false);
             }
             Err(JsonPatchError::TooMuch(why) | JsonPatchError::Unfit(why)) => return Err(Status::internal_error(why)),
         };
@@ -343,7 +343,7 @@ impl Plugin for MutatingAdmissionWebhook {
         let mut hooks = request.hooks(self.name(), object);
         for webhook in &dispatch.webhooks {
             let name = format!("{}/{}", webhook.configuration(), webhook.name());
-            if !hooks.has_say(&name) {
+            if !hooks.should_invoke(&name) {
                 continue;
             }
             let place = Place { round: hooks.round, index: webhook.position, mutating: true };
@@ -382,7 +382,7 @@ impl Plugin for ValidatingAdmissionWebhook {
             let old = in_version(context, request.resource, webhook.matched, old).await?;
             match dispatch.call(webhook, &object, &old, false).await {
                 Ok(_) => Ok(()),
-                Err(failure) => dispatch.judge(webhook, Place { round: 0, index, mutating: false }, failure),
+                Err(failure) => dispatch.apply_failure_policy(webhook, Place { round: 0, index, mutating: false }, failure),
             }
         };
         join_all(asked.into_iter().enumerate().map(ask)).await.into_iter().collect()

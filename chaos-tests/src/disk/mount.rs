@@ -19,7 +19,7 @@ use rand::{SeedableRng, rngs::StdRng};
 use super::tree::{Body, ROOT, Tree};
 
 /// TTL of the kernel's entry and attribute caches. Zero, because a power failure invalidates them.
-const REMEMBERED: Duration = Duration::ZERO;
+const CACHE_TTL: Duration = Duration::ZERO;
 const BLOCK: usize = 4096;
 /// The size reported when no capacity is set.
 const SIZE: usize = 8 << 30;
@@ -58,7 +58,7 @@ impl Disk {
         let mut config = Config::default();
         config.mount_options = vec![MountOption::FSName("kontiki-lossy".into()), MountOption::DefaultPermissions];
         config.acl = SessionACL::All;
-        let session = fuser::spawn_mount(Answers(Arc::clone(&shared)), folder, &config);
+        let session = fuser::spawn_mount(FuseHandler(Arc::clone(&shared)), folder, &config);
         let session = Some(session.with_context(|| format!("mount a disk at {}", folder.display()))?);
         Ok(Self { shared, folder: folder.to_owned(), session })
     }
@@ -119,7 +119,7 @@ impl Drop for Disk {
 }
 
 /// The FUSE request handler. Handles requests serially.
-struct Answers(Shared);
+struct FuseHandler(Shared);
 
 type Answer<T> = std::result::Result<T, SystemErrno>;
 
@@ -154,7 +154,7 @@ fn attributes(tree: &Tree, number: u64) -> Answer<FileAttr> {
     })
 }
 
-impl Answers {
+impl FuseHandler {
     /// Waits until any injected stall ends, then runs `act` on the tree. Fails with `EIO` if the power is off.
     fn act<T>(&self, act: impl FnOnce(&mut Tree) -> Answer<T>) -> std::result::Result<T, Errno> {
         let mut state = locked(&self.0);
@@ -188,7 +188,7 @@ impl Answers {
 
 fn entry(reply: ReplyEntry, answer: std::result::Result<FileAttr, Errno>) {
     match answer {
-        Ok(attributes) => reply.entry(&REMEMBERED, &attributes, Generation(0)),
+        Ok(attributes) => reply.entry(&CACHE_TTL, &attributes, Generation(0)),
         Err(error) => reply.error(error),
     }
 }
@@ -204,14 +204,14 @@ fn size(number: u64) -> usize {
     usize::try_from(number).unwrap_or(usize::MAX)
 }
 
-impl Filesystem for Answers {
+impl Filesystem for FuseHandler {
     fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         entry(reply, self.act(|tree| attributes(tree, tree.lookup(parent.0, name)?)));
     }
 
     fn getattr(&self, _: &Request, number: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
         match self.act(|tree| attributes(tree, number.0)) {
-            Ok(attributes) => reply.attr(&REMEMBERED, &attributes),
+            Ok(attributes) => reply.attr(&CACHE_TTL, &attributes),
             Err(error) => reply.error(error),
         }
     }
@@ -244,7 +244,7 @@ impl Filesystem for Answers {
             attributes(tree, number.0)
         });
         match answer {
-            Ok(attributes) => reply.attr(&REMEMBERED, &attributes),
+            Ok(attributes) => reply.attr(&CACHE_TTL, &attributes),
             Err(error) => reply.error(error),
         }
     }
@@ -308,7 +308,7 @@ impl Filesystem for Answers {
         let made = self.make(request, parent, name, Body::File(Default::default()), mode & !umask);
         let opened = made.and_then(|attributes| self.act(|tree| tree.open(attributes.ino.0)).map(|()| attributes));
         match opened {
-            Ok(attributes) => reply.created(&REMEMBERED, &attributes, Generation(0), FileHandle(0), FopenFlags::empty()),
+            Ok(attributes) => reply.created(&CACHE_TTL, &attributes, Generation(0), FileHandle(0), FopenFlags::empty()),
             Err(error) => reply.error(error),
         }
     }

@@ -48,7 +48,7 @@ pub struct Tree {
     inodes: BTreeMap<u64, Inode>,
     last: u64,
     /// While fsync is ignored, the snapshot that a power failure reverts to.
-    really: Option<BTreeMap<u64, Inode>>,
+    durable_snapshot: Option<BTreeMap<u64, Inode>>,
     /// Limit on the total size of all files, in bytes.
     pub capacity: Option<usize>,
 }
@@ -56,7 +56,7 @@ pub struct Tree {
 impl Default for Tree {
     fn default() -> Self {
         let root = Inode { body: Body::Folder(Folder::default()), mode: 0o755, owner: (0, 0), opened: 0 };
-        Self { inodes: BTreeMap::from([(ROOT, root)]), last: ROOT, really: None, capacity: None }
+        Self { inodes: BTreeMap::from([(ROOT, root)]), last: ROOT, durable_snapshot: None, capacity: None }
     }
 }
 
@@ -131,7 +131,7 @@ impl Tree {
         if self.folder(parent)?.seen.contains_key(name) {
             return Err(Errno::EEXIST);
         }
-        self.make_room(1)?;
+        self.check_capacity(1)?;
         self.last += 1;
         let number = self.last;
         self.inodes.insert(number, Inode { body, mode, owner, opened: 0 });
@@ -189,7 +189,7 @@ impl Tree {
         self.forget_unreachable();
     }
 
-    fn make_room(&self, more: usize) -> Result<()> {
+    fn check_capacity(&self, more: usize) -> Result<()> {
         match self.capacity {
             Some(capacity) if more > 0 && self.used() + more > capacity => Err(Errno::ENOSPC),
             _ => Ok(()),
@@ -199,14 +199,14 @@ impl Tree {
     /// Writes to a file. Fails with `ENOSPC` if it would exceed the capacity.
     pub fn write(&mut self, number: u64, offset: usize, data: &[u8]) -> Result<()> {
         let length = self.file(number)?.seen().len();
-        self.make_room((offset + data.len()).saturating_sub(length))?;
+        self.check_capacity((offset + data.len()).saturating_sub(length))?;
         self.file_mut(number)?.write(offset, data);
         Ok(())
     }
 
     /// Truncates or extends a file.
     pub fn resize(&mut self, number: u64, length: usize) -> Result<()> {
-        self.make_room(length.saturating_sub(self.file(number)?.seen().len()))?;
+        self.check_capacity(length.saturating_sub(self.file(number)?.seen().len()))?;
         self.file_mut(number)?.resize(length);
         Ok(())
     }
@@ -224,12 +224,12 @@ impl Tree {
 
     /// Ignores fsync until the next power failure.
     pub fn lie(&mut self) {
-        self.really = Some(self.inodes.clone());
+        self.durable_snapshot = Some(self.inodes.clone());
     }
 
     /// Simulates a power failure by discarding unsynced changes.
     pub fn lose(&mut self, luck: &mut StdRng) {
-        if let Some(really) = self.really.take() {
+        if let Some(really) = self.durable_snapshot.take() {
             self.inodes = really;
         }
         for inode in self.inodes.values_mut() {

@@ -35,7 +35,7 @@ pub fn inject(cluster: &Cluster, disks: &[(String, Disk)], step: &Step) -> Resul
         Fault::CutOff(from, direction) => {
             cut(&records, &step.node, from, direction)?;
             std::thread::sleep(CUT);
-            mend(&records, &step.node)
+            heal(&records, &step.node)
         }
         Fault::Replace => replace(cluster, &step.node),
         Fault::Reboot => reboot(&records),
@@ -119,7 +119,7 @@ fn cut(records: &Records, node: &str, from: From, direction: Direction) -> Resul
     in_network(records, node, &["nft", "-f", "-"], &rules(records, node, from, direction)).map(drop)
 }
 
-fn mend(records: &Records, node: &str) -> Result<()> {
+fn heal(records: &Records, node: &str) -> Result<()> {
     in_network(records, node, &["nft", "delete", "table", "inet", "chaos"], "").map(drop)
 }
 
@@ -128,7 +128,7 @@ fn flap(records: &Records, node: &str, from: From) -> Result<()> {
     while left > Duration::ZERO {
         cut(records, node, from, Direction::Both)?;
         std::thread::sleep(FLAP);
-        mend(records, node)?;
+        heal(records, node)?;
         std::thread::sleep(FLAP);
         left = left.saturating_sub(FLAP * 2);
     }

@@ -93,7 +93,7 @@ pub fn run(runtime: &Handle, cluster: &Cluster, disks: &[(String, Disk)], scenar
     load.writers.stop();
     run.settle().context("after the last fault")?;
     load.requests.stop();
-    run.judge(&load, &disturbances, (began, ended))?;
+    run.run_checkers(&load, &disturbances, (began, ended))?;
     drop(load);
     run.clean_up(&before)?;
     Ok(run.outcome)
@@ -226,7 +226,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    fn judge(&mut self, load: &Load, disturbances: &[Disturbance], span: (Duration, Duration)) -> Result<()> {
+    fn run_checkers(&mut self, load: &Load, disturbances: &[Disturbance], span: (Duration, Duration)) -> Result<()> {
         let list = self.get(&format!("/api/v1/namespaces/{}/configmaps", self.namespace()))?;
         let items = || list["items"].as_array().into_iter().flatten();
         let name = |item: &Value| item["metadata"]["name"].as_str().unwrap_or_default().to_owned();

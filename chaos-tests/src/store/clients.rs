@@ -21,7 +21,7 @@ use super::records::{Records, reach};
 const FIRST_KEY: Key = 1 << 16;
 /// Range of request timeouts. The shorter timeouts expire before a new leader is elected, so a timed-out request may still be
 /// applied.
-const PATIENCE_MS: Range<u64> = 300..3000;
+const TIMEOUT_MS: Range<u64> = 300..3000;
 /// This error guarantees that the request had no effect.
 const NO_LEADER: &str = "etcdserver: no leader";
 const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
@@ -43,7 +43,7 @@ impl Client {
     }
 
     async fn wait_for<T>(&mut self, asked: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
-        let patience = Duration::from_millis(self.random.random_range(PATIENCE_MS));
+        let patience = Duration::from_millis(self.random.random_range(TIMEOUT_MS));
         tokio::time::timeout(patience, Box::pin(asked)).await.unwrap_or_else(|_| Err(Status::deadline_exceeded("given up")))
     }
 
@@ -77,7 +77,7 @@ impl Client {
         loop {
             self.pause(0..40).await;
             let call = draw(&mut self.random, &mut next, &seen);
-            if let Some(answer) = self.ask(&call, wire::question(&call)).await {
+            if let Some(answer) = self.ask(&call, wire::to_request(&call)).await {
                 remember(&mut seen, &call, &answer);
                 self.records.answers[self.member].add();
             } else {
@@ -143,7 +143,7 @@ impl Client {
                 Err(status) if status.message() == COMPACTED => None,
                 Err(_) => continue,
             };
-            self.records.past.lock().looks.push(HistoricalRead { revision, found });
+            self.records.past.lock().reads.push(HistoricalRead { revision, found });
         }
     }
 

@@ -99,7 +99,7 @@ impl Records {
         let of_all = events(&self.of_all);
         let ran_out = |key: &&Key| of_all.iter().any(|event| event.key == **key && event.entry.is_none());
         let ended = leases.iter().filter(|(_, lease)| !lease.revoked).map(|(key, _)| key).filter(ran_out).count();
-        let looks = self.past.lock().looks.iter().filter(|look| look.found.is_some()).count();
+        let looks = self.past.lock().reads.iter().filter(|look| look.found.is_some()).count();
         [
             ("events with a previous value", of_all.iter().filter(|event| event.previous.is_some()).count() as u64),
             ("events of one key", events(&self.of_one_key).len() as u64),
@@ -115,7 +115,7 @@ impl Records {
         let copy =
             |watchers: &[Mutex<Watched>]| -> Vec<Watched> { watchers.iter().map(|watched| watched.lock().clone()).collect() };
         let of_all = copy(&self.of_all);
-        let truth = check::heard(&of_all, &copy(&self.of_one_key), &self.past.lock())?;
+        let truth = check::check_watches(&of_all, &copy(&self.of_one_key), &self.past.lock())?;
         let settled = indeterminate::settle(&self.history.operations(), &truth);
         settled.and_then(|settled| linearizability::check(&settled)).map_err(|error| format!("linearizability: {error}"))?;
         check::leases::check(&self.leases.lock(), &of_all)

@@ -27,7 +27,7 @@ use crate::cluster::eventually;
 /// Timeout for any condition that must eventually hold.
 const DEADLINE: Duration = Duration::from_secs(120);
 /// Timeout for one maintenance request to a member.
-const PATIENCE: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Key-value clients per member.
 const CALLERS: usize = 2;
 /// Progress thresholds: new revisions (`REVISIONS`) and responses per member (`ANSWERS`). Both exceed what requests already in
@@ -75,7 +75,7 @@ impl World {
         let (mut clients, mut watchers) = self.begin(seed);
         self.until_all_serve()?;
         for step in steps {
-            self.suffer(step).and_then(|()| self.until_all_serve()).with_context(|| format!("{step:?}"))?;
+            self.inject(step).and_then(|()| self.until_all_serve()).with_context(|| format!("{step:?}"))?;
         }
         for (place, (what, _)) in self.records.counts().into_iter().enumerate() {
             self.until(&format!("there are {what}"), |world| Ok(world.records.counts()[place].1 > 0))?;
@@ -122,7 +122,7 @@ impl World {
     }
 
     /// Injects a fault, holds it until it has taken effect, and reverts it.
-    fn suffer(&mut self, step: &Step) -> Result<()> {
+    fn inject(&mut self, step: &Step) -> Result<()> {
         let leader = self.find("a member leads", |world| Ok(world.leader()))?;
         let hit = (leader + step.after_leader) % MEMBERS;
         self.records.trace.note(format_args!("fault {step:?} at member {hit}"));
@@ -197,20 +197,20 @@ impl World {
     }
 
     /// Sends a maintenance request to each member. A failure or timeout yields `None`.
-    fn ask_all<T>(&self, ask: impl AsyncFn(MaintenanceClient<Channel>) -> Result<Response<T>, Status>) -> Vec<Option<T>> {
-        let one = async |member| tokio::time::timeout(PATIENCE, ask(MaintenanceClient::new(self.channel(member)))).await;
+    fn query_all<T>(&self, ask: impl AsyncFn(MaintenanceClient<Channel>) -> Result<Response<T>, Status>) -> Vec<Option<T>> {
+        let one = async |member| tokio::time::timeout(REQUEST_TIMEOUT, ask(MaintenanceClient::new(self.channel(member)))).await;
         (0..MEMBERS).map(|member| Some(self.runtime.block_on(one(member)).ok()?.ok()?.into_inner())).collect()
     }
 
     fn leader(&self) -> Option<usize> {
         let leads = |status: &pb::StatusResponse| status.header.as_ref().is_some_and(|header| header.member_id == status.leader);
-        let told = self.ask_all(async |mut member| member.status(pb::StatusRequest {}).await);
+        let told = self.query_all(async |mut member| member.status(pb::StatusRequest {}).await);
         told.iter().position(|status| status.as_ref().is_some_and(leads))
     }
 
     /// Returns the common revision and each member's hash, once the members have converged.
     fn agreed(&self) -> Option<(i64, Vec<Option<pb::HashKvResponse>>)> {
-        let told = self.ask_all(async |mut member| member.hash_kv(pb::HashKvRequest { revision: 0 }).await);
+        let told = self.query_all(async |mut member| member.hash_kv(pb::HashKvRequest { revision: 0 }).await);
         Some((convergence::comparable(&told, self.records.history.last_revision())?, told))
     }
 }

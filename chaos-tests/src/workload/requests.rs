@@ -22,7 +22,7 @@ use crate::{
 
 /// Timeout for each connect, read and write. Generous, to allow for a busy machine.
 const DEADLINE: Duration = Duration::from_secs(10);
-const ASK: &[u8] = b"GET / HTTP/1.1\r\nHost: service\r\nConnection: close\r\n\r\n";
+const REQUEST: &[u8] = b"GET / HTTP/1.1\r\nHost: service\r\nConnection: close\r\n\r\n";
 
 /// Threads that send requests until they are stopped.
 pub struct Requests {
@@ -47,7 +47,7 @@ impl Requests {
             let mut entered = 0;
             while !stop.load(Ordering::Relaxed) {
                 let began = clock.now();
-                let failure = enter(&cluster, &node, &mut entered).and_then(|()| ask(service)).err();
+                let failure = enter(&cluster, &node, &mut entered).and_then(|()| send_request(service)).err();
                 let ended = clock.now();
                 record.push(Request { node: node.clone(), began, ended, failure: failure.map(|error| format!("{error:#}")) });
                 std::thread::sleep(period.saturating_sub(ended - began));
@@ -87,7 +87,7 @@ fn enter(cluster: &Records, node: &str, entered: &mut i32) -> Result<()> {
     Ok(())
 }
 
-fn ask(service: SocketAddr) -> Result<()> {
+fn send_request(service: SocketAddr) -> Result<()> {
     let connected = TcpStream::connect_timeout(&service, DEADLINE);
     let mut stream = connected.with_context(|| {
         let flows = std::fs::read_to_string("/proc/thread-self/net/nf_conntrack").unwrap_or_default();
@@ -95,7 +95,7 @@ fn ask(service: SocketAddr) -> Result<()> {
     })?;
     stream.set_read_timeout(Some(DEADLINE))?;
     stream.set_write_timeout(Some(DEADLINE))?;
-    stream.write_all(ASK).context("ask")?;
+    stream.write_all(REQUEST).context("ask")?;
     let mut page = Vec::new();
     stream.read_to_end(&mut page).context("read the answer")?;
     ensure!(

@@ -41,7 +41,7 @@ pub fn kind_config_is_applied_and_status_is_reported(cluster: &Cluster) -> Resul
 
     let (is_well, told) = cluster.status()?;
     ensure!(is_well && told.contains(": healthy") && told.contains("nodes    2 of 2 Ready"), "{told}");
-    make_trouble_by_plan(cluster, &kubectl)?;
+    run_chaos_scenario(cluster, &kubectl)?;
     cluster.act("pause", "agent-1")?;
     let (_, told) = cluster.status()?;
     ensure!(told.contains("nodes    2 of 2") && told.contains("kontiki node resume agent-1"), "{told}");
@@ -62,7 +62,7 @@ pub fn kind_config_is_applied_and_status_is_reported(cluster: &Cluster) -> Resul
 }
 
 /// `kontiki chaos run` injects a fault on each node, reports the results and cleans up.
-fn make_trouble_by_plan(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
+fn run_chaos_scenario(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
     ensure!(cluster.run(&["chaos", "list"])?.contains("blackout"), "a scenario is not listed");
     // Nothing listens on the probe port, so every probe request counts as failed.
     let run = ["chaos", "run", "crashes", "--seed", "3", "--probe", "http://127.0.0.1:1/", "--name", &cluster.name];

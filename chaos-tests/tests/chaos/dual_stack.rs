@@ -40,7 +40,7 @@ spec:
   containers: [{name: c, image: "nginx:1.21", command: [sleep, "100000"]}]
 "#;
 
-const NOBODY: &str = r#"
+const DENY_INGRESS: &str = r#"
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {name: nobody}
@@ -72,7 +72,7 @@ pub fn pods_communicate_over_ipv4_and_ipv6(cluster: &Cluster) -> Result<()> {
         eventually(DEADLINE, &format!("{url} answers over IPv6"), || Ok(is_answered("-6", &url).then_some(())))?;
     }
     eventually(DEADLINE, "http://web answers over IPv4", || Ok(is_answered("-4", "http://web").then_some(())))?;
-    kubectl.run_with(&["apply", "-f", "-"], NOBODY)?;
+    kubectl.run_with(&["apply", "-f", "-"], DENY_INGRESS)?;
     for family in ["-4", "-6"] {
         eventually(DEADLINE, "the policy holds", || Ok((!is_answered(family, "http://web")).then_some(())))?;
     }

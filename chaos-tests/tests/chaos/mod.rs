@@ -62,7 +62,7 @@ fn lose_a_node(host: &Host) -> Result<()> {
     let cluster = cluster.with(&node_loss::SETTINGS);
     cluster.up()?;
     let _registry = start_registry(&cluster)?;
-    node_loss::a_lost_node_is_replaced_and_cleans_up(&cluster)
+    node_loss::lost_node_pods_are_replaced_and_cleaned_up_on_rejoin(&cluster)
 }
 
 fn run_dual_stack(host: &Host) -> Result<()> {

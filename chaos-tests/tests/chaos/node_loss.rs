@@ -75,7 +75,7 @@ fn endpoints(kubectl: &Kubectl) -> Result<Vec<String>> {
 
 /// Isolates one of two agents until its pod is replaced, then checks that the agent removes the evicted pod after rejoining.
 /// Requests from the other node may fail only until the lost endpoint is removed.
-pub fn a_lost_node_is_replaced_and_cleans_up(cluster: &Cluster) -> Result<()> {
+pub fn lost_node_pods_are_replaced_and_cleaned_up_on_rejoin(cluster: &Cluster) -> Result<()> {
     let kubectl = Kubectl::new(&program()?, &cluster.kubeconfig);
     let records = cluster.records();
     eventually(DEADLINE, "a service account", || kubectl.run(&["get", "serviceaccount", "default"]).map(Some))?;

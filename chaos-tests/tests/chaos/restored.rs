@@ -17,7 +17,7 @@ const MEMBER: &str = "10.89.0.11";
 const FORGOTTEN: usize = 100;
 
 /// Creates a pod on the agent and waits until the kubelet reports its status.
-fn looked_after(kubectl: &Kubectl, name: &str) -> Result<()> {
+fn create_pod_and_await_status(kubectl: &Kubectl, name: &str) -> Result<()> {
     let container = json!({"name": "c", "image": "nothing:1", "imagePullPolicy": "Never"});
     let spec = json!({"nodeName": "agent-1", "terminationGracePeriodSeconds": 0, "containers": [container]});
     let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec});
@@ -45,7 +45,7 @@ pub fn node_resyncs_after_store_restore(cluster: &Cluster) -> Result<()> {
     let map = |number| json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": format!("forgotten-{number}")}});
     let maps = json!({"apiVersion": "v1", "kind": "List", "items": (0..FORGOTTEN).map(map).collect::<Vec<_>>()});
     kubectl.run_with(&["create", "-f", "-"], &maps.to_string())?;
-    looked_after(&kubectl, "before")?;
+    create_pod_and_await_status(&kubectl, "before")?;
 
     cluster.act("stop", "server-1")?;
     let store = cluster.node("server-1").join("store");
@@ -54,5 +54,5 @@ pub fn node_resyncs_after_store_restore(cluster: &Cluster) -> Result<()> {
     let members = format!("server-1=https://{MEMBER}:2380");
     cluster.run(&["snapshot", "restore", &file, "--data-dir", &folder, "--name", "server-1", "--initial-cluster", &members])?;
     cluster.up()?;
-    looked_after(&kubectl, "after")
+    create_pod_and_await_status(&kubectl, "after")
 }

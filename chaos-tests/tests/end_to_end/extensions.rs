@@ -73,7 +73,7 @@ pub fn custom_resources_and_metrics_api_work(fixture: &Fixture) -> Result<()> {
     kubectl.run(&["wait", "--for=condition=Established", "crd/widgets.extensions.example.com", "--timeout=120s"])?;
     kubectl.run(&["wait", "--for=condition=Available", "apiservice/v1.extensions.example.com", "--timeout=120s"])?;
     custom_resources_own_and_are_owned(&kubectl)?;
-    figures_are_there(&kubectl)?;
+    resource_metrics_are_served(&kubectl)?;
     kubectl.run(&["delete", "namespace", "extensions", "--timeout=120s"])?;
     kubectl.run(&["delete", "crd", "widgets.extensions.example.com", "--timeout=120s"]).map(drop)
 }
@@ -104,7 +104,7 @@ fn custom_resources_own_and_are_owned(kubectl: &Kubectl) -> Result<()> {
     kubectl.run_with(&["create", "-f", "-"], &object("Widget", "last", None)).map(drop)
 }
 
-fn figures_are_there(kubectl: &Kubectl) -> Result<()> {
+fn resource_metrics_are_served(kubectl: &Kubectl) -> Result<()> {
     run(kubectl, &["rollout", "status", "deployment/busy", "--timeout=120s"])?;
     let pods = eventually(DEADLINE, "the busy pod is measured", || {
         let Ok(pods) = run(kubectl, &["top", "pods", "--no-headers", "-l", "app=busy"]) else { return Ok(None) };

@@ -18,7 +18,7 @@ use tokio::{sync::watch, task::JoinHandle, time::timeout};
 use super::{DEADLINE, Fixture};
 
 const NAMESPACE: &str = "operator";
-const WISHES: &str = "role=wish";
+const SOURCE_SELECTOR: &str = "role=wish";
 
 /// A kube-rs operator maintains an owned copy of a ConfigMap, recreates the copy when it is deleted, fails over to a second
 /// instance, and relies on garbage collection for cleanup.
@@ -41,11 +41,11 @@ async fn story(client: Client) -> Result<()> {
 
     let operator = operate(&client);
     maps.create(&PostParams::default(), &wish("one")?).await?;
-    until(&maps, "copy", |copy| says(copy, "one")).await.context("a copy of a new wish")?;
+    until(&maps, "copy", |copy| has_text(copy, "one")).await.context("a copy of a new wish")?;
     maps.patch("wish", &PatchParams::default(), &Patch::Merge(json!({"data": {"text": "two"}}))).await?;
-    until(&maps, "copy", |copy| says(copy, "two")).await.context("a copy of a changed wish")?;
+    until(&maps, "copy", |copy| has_text(copy, "two")).await.context("a copy of a changed wish")?;
     maps.delete("copy", &DeleteParams::default()).await?;
-    until(&maps, "copy", |copy| says(copy, "two")).await.context("recreate the deleted copy")?;
+    until(&maps, "copy", |copy| has_text(copy, "two")).await.context("recreate the deleted copy")?;
     operator.abort();
 
     maps.patch("wish", &PatchParams::default(), &Patch::Merge(json!({"data": {"text": "three"}}))).await?;
@@ -54,7 +54,7 @@ async fn story(client: Client) -> Result<()> {
     first_ended.await??;
     leads(&mut second).await.context("the second instance")?;
     let operator = operate(&client);
-    until(&maps, "copy", |copy| says(copy, "three")).await.context("what the second instance found")?;
+    until(&maps, "copy", |copy| has_text(copy, "three")).await.context("what the second instance found")?;
     maps.delete("wish", &DeleteParams::default()).await?;
     until(&maps, "copy", |copy| copy.is_none()).await.context("the end of a copy whose wish is gone")?;
     operator.abort();
@@ -78,7 +78,7 @@ fn wish(text: &str) -> Result<ConfigMap> {
     Ok(serde_json::from_value(json!({"metadata": {"name": "wish", "labels": {"role": "wish"}}, "data": {"text": text}}))?)
 }
 
-fn says(map: Option<&ConfigMap>, text: &str) -> bool {
+fn has_text(map: Option<&ConfigMap>, text: &str) -> bool {
     map.and_then(|map| map.data.as_ref()).is_some_and(|data| *data == BTreeMap::from([("text".to_owned(), text.to_owned())]))
 }
 
@@ -92,7 +92,7 @@ async fn until(maps: &Api<ConfigMap>, name: &str, condition: impl Fn(Option<&Con
 /// Runs one operator instance: a controller that watches the source ConfigMaps and their copies.
 fn operate(client: &Client) -> JoinHandle<()> {
     let maps = Api::<ConfigMap>::namespaced(client.clone(), NAMESPACE);
-    let controller = Controller::new(maps.clone(), watcher::Config::default().labels(WISHES))
+    let controller = Controller::new(maps.clone(), watcher::Config::default().labels(SOURCE_SELECTOR))
         .owns(maps, watcher::Config::default())
         .run(reconcile, |_, _, _| Action::requeue(Duration::from_secs(1)), Arc::new(client.clone()));
     tokio::spawn(controller.for_each(|_| async {}))

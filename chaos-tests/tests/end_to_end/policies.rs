@@ -38,7 +38,7 @@ spec:
   containers: [{name: c, image: "nginx:1.21", command: [sleep, "100000"]}]
 "#;
 
-const NOBODY: &str = r#"
+const DENY_INGRESS: &str = r#"
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {name: nobody, namespace: fenced}
@@ -90,7 +90,7 @@ pub fn network_policies_allow_only_selected_clients(fixture: &Fixture) -> Result
     kubectl.run(&["wait", "-n", "fenced", "--for=condition=Ready", "pod", "--all", "--timeout=120s"])?;
     becomes(&kubectl, "friend", true)?;
     becomes(&kubectl, "stranger", true)?;
-    kubectl.run_with(&["apply", "-f", "-"], NOBODY)?;
+    kubectl.run_with(&["apply", "-f", "-"], DENY_INGRESS)?;
     becomes(&kubectl, "friend", false)?;
     kubectl.run_with(&["apply", "-f", "-"], FRIENDS)?;
     becomes(&kubectl, "friend", true)?;

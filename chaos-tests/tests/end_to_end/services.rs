@@ -21,7 +21,7 @@ fn name(object: &Value) -> &str {
     object["metadata"]["name"].as_str().unwrap_or_default()
 }
 
-const ASKED: &str = r#"
+const MANIFEST: &str = r#"
 apiVersion: v1
 kind: Pod
 metadata: {name: asker}
@@ -66,7 +66,7 @@ spec: {selector: {app: nobody}, ports: [{port: 80}]}
 /// endpoints refuses connections.
 pub fn services_resolve_and_route_to_their_endpoints(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
-    kubectl.run_with(&["apply", "-f", "-"], ASKED)?;
+    kubectl.run_with(&["apply", "-f", "-"], MANIFEST)?;
     kubectl.run(&["rollout", "status", "deployment/echo", "--timeout=120s"])?;
     kubectl.run(&["wait", "--for=condition=Ready", "pod/asker", "--timeout=120s"])?;
     let pods = get(&kubectl, &["pods", "-l", "app=echo"])?;

@@ -8,8 +8,7 @@ use std::{
 use kontiki_apiserver::{Settings, admission};
 
 /// kube-apiserver 1.36 plugins that are accepted but not implemented, because the features they check are disabled by default.
-const PLUGINS_WITHOUT_WORK: [&str; 4] =
-    ["ClusterTrustBundleAttest", "JobValidation", "PodGroupProtection", "PodGroupWorkloadExists"];
+const NO_OP_PLUGINS: [&str; 4] = ["ClusterTrustBundleAttest", "JobValidation", "PodGroupProtection", "PodGroupWorkloadExists"];
 
 #[derive(Clone, Debug, Default, clap::Args)]
 #[group(skip)]
@@ -28,7 +27,7 @@ pub struct Arguments {
 impl Arguments {
     /// Applies the flags to `settings`, or returns every validation error.
     pub fn apply(self, settings: &mut Settings) -> Result<(), Vec<String>> {
-        let mut errors = self.misnamed();
+        let mut errors = self.validate_plugin_names();
         match self.configuration() {
             Ok(configuration) => settings.admission = configuration,
             Err(error) => errors.push(error),
@@ -39,10 +38,10 @@ impl Arguments {
     }
 
     /// Returns an error for each plugin that is unknown, or both enabled and disabled.
-    fn misnamed(&self) -> Vec<String> {
+    fn validate_plugin_names(&self) -> Vec<String> {
         let plugins = admission::plugins(&admission::Configuration::default());
         let chosen = plugins.iter().filter(|plugin| !plugin.is_mandatory());
-        let known: BTreeSet<&str> = chosen.map(|plugin| plugin.name()).chain(PLUGINS_WITHOUT_WORK).collect();
+        let known: BTreeSet<&str> = chosen.map(|plugin| plugin.name()).chain(NO_OP_PLUGINS).collect();
         let (on, off) = (&self.enable_admission_plugins, &self.disable_admission_plugins);
         let mut errors = Vec::new();
         for (flag, names) in [("enable-admission-plugins", on), ("disable-admission-plugins", off)] {

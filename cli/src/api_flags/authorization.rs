@@ -34,7 +34,7 @@ pub struct Arguments {
 
 impl Arguments {
     /// Builds the authorizer chain from `--authorization-config`, or else from `modes`.
-    pub fn authorities(&self, modes: &[String]) -> Result<AuthorizationConfig, String> {
+    pub fn authorizers(&self, modes: &[String]) -> Result<AuthorizationConfig, String> {
         if let Some(path) = &self.authorization_config {
             let wrong = |error: String| format!("--authorization-config {}: {error}", path.display());
             let text = std::fs::read(path).map_err(|error| wrong(error.to_string()))?;
@@ -47,7 +47,7 @@ impl Arguments {
         if modes.iter().enumerate().any(|(index, mode)| modes.iter().take(index).any(|before| before == mode)) {
             return Err(format!("authorization-mode {modes:?} has mode specified more than once"));
         }
-        let order = modes.iter().map(|mode| self.authority(mode)).collect::<Result<Vec<_>, _>>()?;
+        let order = modes.iter().map(|mode| self.authorizer(mode)).collect::<Result<Vec<_>, _>>()?;
         if order.is_empty() {
             return Err("at least one authorization-mode must be passed".to_owned());
         }
@@ -57,10 +57,10 @@ impl Arguments {
     /// The authorizers of `kontiki server`: Node, RBAC and then the webhook, if any.
     pub fn server_authorizers(&self) -> Result<AuthorizationConfig, String> {
         let webhook = self.authorization_webhook_config_file.is_some().then_some("Webhook");
-        self.authorities(&["Node", "RBAC"].into_iter().chain(webhook).map(str::to_owned).collect::<Vec<_>>())
+        self.authorizers(&["Node", "RBAC"].into_iter().chain(webhook).map(str::to_owned).collect::<Vec<_>>())
     }
 
-    fn authority(&self, mode: &str) -> Result<AuthorizerConfig, String> {
+    fn authorizer(&self, mode: &str) -> Result<AuthorizerConfig, String> {
         match mode {
             "Node" => Ok(AuthorizerConfig::Nodes),
             "RBAC" => Ok(AuthorizerConfig::Roles),

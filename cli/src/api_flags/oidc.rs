@@ -42,7 +42,7 @@ pub struct Arguments {
 impl Arguments {
     /// Returns the JWT issuers and any anonymous access settings, or every validation error. `own` is the issuer of
     /// ServiceAccount tokens.
-    pub fn users(self, own: &str) -> Result<AuthenticationConfig, Vec<String>> {
+    pub fn authentication_config(self, own: &str) -> Result<AuthenticationConfig, Vec<String>> {
         let file = self.authentication_config.clone();
         let issuer = self.issuer()?;
         let Some(path) = file else {

@@ -48,7 +48,7 @@ impl Arguments {
             let text = std::fs::read(path).map_err(|error| wrong(&error))?;
             settings.token_file = TokenFile::parse(&text).map_err(|error| wrong(&error))?;
         }
-        let server = named("authentication-token-webhook-config-file", &self.authentication_token_webhook_config_file)?;
+        let server = load_kubeconfig("authentication-token-webhook-config-file", &self.authentication_token_webhook_config_file)?;
         settings.token_webhook = server.map(|server| token_webhook::Settings {
             server,
             version: self.authentication_token_webhook_version.clone(),
@@ -59,7 +59,7 @@ impl Arguments {
 
     /// Returns the audit webhook's settings, or `None` if no webhook is configured.
     pub fn audit(&self) -> Result<Option<audit::webhook::Settings>, String> {
-        let server = named("audit-webhook-config-file", &self.audit_webhook_config_file)?;
+        let server = load_kubeconfig("audit-webhook-config-file", &self.audit_webhook_config_file)?;
         Ok(server.map(|server| audit::webhook::Settings {
             server,
             batch_max: self.audit_webhook_batch_max_size.max(1),
@@ -69,7 +69,7 @@ impl Arguments {
     }
 }
 
-fn named(flag: &str, path: &Option<PathBuf>) -> Result<Option<Server>, String> {
+fn load_kubeconfig(flag: &str, path: &Option<PathBuf>) -> Result<Option<Server>, String> {
     let load = |path: &PathBuf| Server::load(path).map_err(|error| format!("--{flag} {}: {error}", path.display()));
     path.as_ref().map(load).transpose()
 }

@@ -104,7 +104,7 @@ fn print_node(paths: &Paths, node: &Node, arguments: &Arguments) -> Result<()> {
     let mut files: Vec<LogTail> = parts.iter().map(|part| LogTail::new(paths.node_log(&node.name, part))).collect();
     loop {
         for (file, part) in files.iter_mut().zip(&parts) {
-            let text = file.more()?;
+            let text = file.read_appended()?;
             if text.is_empty() {
                 continue;
             }
@@ -132,7 +132,7 @@ impl LogTail {
     }
 
     /// Returns the bytes appended since the last call; empty if the file does not exist.
-    fn more(&mut self) -> Result<Vec<u8>> {
+    fn read_appended(&mut self) -> Result<Vec<u8>> {
         let path: &Path = &self.path;
         let mut file = match File::open(path) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(vec![]),
@@ -155,11 +155,11 @@ mod tests {
     fn log_tail_returns_only_new_bytes() {
         let path = std::env::temp_dir().join(format!("kontiki-logs-{}", std::process::id()));
         let mut followed = LogTail::new(path.clone());
-        assert_eq!(followed.more().unwrap(), b"");
+        assert_eq!(followed.read_appended().unwrap(), b"");
         std::fs::write(&path, "one\n").unwrap();
-        assert_eq!(followed.more().unwrap(), b"one\n");
+        assert_eq!(followed.read_appended().unwrap(), b"one\n");
         std::fs::write(&path, "one\ntwo\n").unwrap();
-        assert_eq!(followed.more().unwrap(), b"two\n");
+        assert_eq!(followed.read_appended().unwrap(), b"two\n");
         std::fs::remove_file(&path).unwrap();
     }
 }

@@ -33,11 +33,11 @@ use tracing_subscriber::EnvFilter;
 
 /// Default log filter; `KONTIKI_LOG` overrides it. openraft logs two lines per heartbeat, hundreds of megabytes a day, and logs
 /// an error for any message that arrives after shutdown. rustls warns about every client that sends an IP address as SNI.
-const LOGGED: &str = "info,openraft=error,openraft::raft::raft_inner=off,hickory_server=warn,rustls=error";
+const DEFAULT_LOG_FILTER: &str = "info,openraft=error,openraft::raft::raft_inner=off,hickory_server=warn,rustls=error";
 
 /// Logs to standard error.
 fn start_logging() {
-    let filter = EnvFilter::try_from_env("KONTIKI_LOG").unwrap_or_else(|_| EnvFilter::new(LOGGED));
+    let filter = EnvFilter::try_from_env("KONTIKI_LOG").unwrap_or_else(|_| EnvFilter::new(DEFAULT_LOG_FILTER));
     tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).with_ansi(false).init();
 }
 

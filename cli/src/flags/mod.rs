@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 pub use settings::Settings;
 #[cfg(test)]
-pub use settings::sound;
+pub use settings::is_valid;
 
 /// Returns the process's environment variables. Invalid UTF-8 is converted lossily, so that an unrelated variable causes no
 /// failure.

@@ -86,7 +86,7 @@ impl Settings {
     }
 
     fn set(&mut self, flag: &'static Flag, name: &str, value: &str, mistakes: &mut Vec<String>) {
-        if !sound(flag.kind, value) {
+        if !is_valid(flag.kind, value) {
             let again = if matches!(flag.kind, Kind::OneOf(_)) { format!(": invalid value {value:?}") } else { String::new() };
             mistakes.push(format!("invalid value {value:?} for flag -{name}{again}"));
             return;
@@ -159,7 +159,7 @@ fn separator(kind: Kind) -> Option<char> {
 }
 
 /// Whether `value` is valid for `kind`.
-pub fn sound(kind: Kind, value: &str) -> bool {
+pub fn is_valid(kind: Kind, value: &str) -> bool {
     match kind {
         Kind::Bool => boolean(value).is_some(),
         Kind::Text | Kind::List | Kind::Groups => true,

@@ -53,11 +53,11 @@ pub struct HttpsConfig {
 type Connector = HttpsConnector<HttpConnector>;
 type Connecting = <Connector as Service<Uri>>::Future;
 /// A connector bounded by `HANDSHAKE_DEADLINE`.
-type InTime = MapFuture<Connector, fn(Connecting) -> Connecting>;
+type TimeoutConnector = MapFuture<Connector, fn(Connecting) -> Connecting>;
 
 /// A connection pool, and the client certificate that was current when it was created.
 struct Pool {
-    client: Client<InTime, Full<Bytes>>,
+    client: Client<TimeoutConnector, Full<Bytes>>,
     certificate: Option<Arc<CertifiedKey>>,
     executor: Executor,
 }
@@ -90,17 +90,17 @@ impl Pool {
             .http2_keep_alive_interval(KEEP_ALIVE)
             .http2_keep_alive_timeout(KEEP_ALIVE)
             .http2_keep_alive_while_idle(true)
-            .build(InTime::new(connector, in_time));
+            .build(TimeoutConnector::new(connector, with_handshake_timeout));
         Self { client, certificate, executor }
     }
 }
 
 /// Returns the client certificate that a new handshake would present.
-fn shown(identity: Option<&Arc<dyn ResolvesClientCert>>) -> Option<Arc<CertifiedKey>> {
+fn current_certificate(identity: Option<&Arc<dyn ResolvesClientCert>>) -> Option<Arc<CertifiedKey>> {
     identity?.resolve(&[], &[])
 }
 
-fn in_time(connecting: Connecting) -> Connecting {
+fn with_handshake_timeout(connecting: Connecting) -> Connecting {
     Box::pin(async move {
         let connected = tokio::time::timeout(HANDSHAKE_DEADLINE, connecting).await;
         connected.unwrap_or_else(|_| Err(format!("handshake timed out after {HANDSHAKE_DEADLINE:?}").into()))
@@ -121,7 +121,11 @@ impl HttpsTransport {
             .https_only()
             .enable_all_versions()
             .wrap_connector(connector);
-        let pool = Mutex::new(Arc::new(Pool::new(connector.clone(), shown(config.identity.as_ref()), Executor::default())));
+        let pool = Mutex::new(Arc::new(Pool::new(
+            connector.clone(),
+            current_certificate(config.identity.as_ref()),
+            Executor::default(),
+        )));
         Ok(Self { connector, identity: config.identity, pool, servers, token_file: config.token_file })
     }
 
@@ -135,7 +139,7 @@ impl HttpsTransport {
     /// closes all connections, so in-flight requests and watches fail with a transport error.
     pub fn disconnect_from(&self, addresses: &BTreeSet<IpAddr>) {
         if self.servers.skip(|host| host.parse().is_ok_and(|address| addresses.contains(&address))) {
-            let fresh = Pool::new(self.connector.clone(), shown(self.identity.as_ref()), Executor::default());
+            let fresh = Pool::new(self.connector.clone(), current_certificate(self.identity.as_ref()), Executor::default());
             std::mem::replace(&mut *self.pool.lock(), Arc::new(fresh)).executor.0.cancel();
         }
     }
@@ -144,7 +148,7 @@ impl HttpsTransport {
     fn renewed(&self, used: &Arc<Pool>) -> Option<Arc<Pool>> {
         let mut pool = self.pool.lock();
         if Arc::ptr_eq(&pool, used) {
-            let certificate = shown(self.identity.as_ref());
+            let certificate = current_certificate(self.identity.as_ref());
             let chain = |certificate: &Option<Arc<CertifiedKey>>| certificate.as_ref().map(|own| own.cert.clone());
             if chain(&certificate) == chain(&used.certificate) {
                 return None;

@@ -27,7 +27,7 @@ use crate::{client::Client, error::Error};
 
 /// The last observed version of the Lease, and when it was first observed.
 #[derive(Clone, Debug)]
-struct Seen {
+struct ObservedLease {
     resource_version: String,
     holder: String,
     /// The duration recorded in the Lease. It may exceed this candidate's setting, for example if another implementation is the
@@ -95,7 +95,7 @@ where
 struct Candidate {
     client: Client,
     options: LeaderOptions,
-    seen: Option<Seen>,
+    seen: Option<ObservedLease>,
     /// Latency of the last attempt, including the read before the write.
     took: Duration,
 }
@@ -159,7 +159,7 @@ impl Candidate {
             Err(error) if error.is_not_found() => (json!({ "metadata": { "name": name, "namespace": namespace } }), true),
             lease => {
                 let lease = lease?;
-                self.look(&lease);
+                self.observe(&lease);
                 let (now, seen) = (Instant::now(), self.seen.as_ref());
                 let ours = seen.is_some_and(|seen| seen.holder == self.options.identity);
                 let free = seen.is_none_or(|seen| seen.holder.is_empty() || now.duration_since(seen.at) >= seen.lasts);
@@ -184,17 +184,17 @@ impl Candidate {
             self.client.update(LEASES, namespace, name, &claim.lease).await
         };
         self.took = began.elapsed();
-        self.look(&written?);
+        self.observe(&written?);
         Ok(())
     }
 
-    fn look(&mut self, lease: &Value) {
+    fn observe(&mut self, lease: &Value) {
         let text = |pointer: &str| lease.pointer(pointer).and_then(Value::as_str).unwrap_or_default().to_owned();
         let resource_version = text("/metadata/resourceVersion");
         if self.seen.as_ref().is_none_or(|seen| seen.resource_version != resource_version) {
             let lasts = lease.pointer("/spec/leaseDurationSeconds").and_then(Value::as_u64);
             let lasts = lasts.map_or(self.options.lease_duration, Duration::from_secs);
-            self.seen = Some(Seen { resource_version, holder: text("/spec/holderIdentity"), lasts, at: Instant::now() });
+            self.seen = Some(ObservedLease { resource_version, holder: text("/spec/holderIdentity"), lasts, at: Instant::now() });
         }
     }
 
@@ -262,7 +262,7 @@ mod tests {
     #[derive(Default)]
     struct OneLease {
         lease: Mutex<Value>,
-        is_deaf: AtomicBool,
+        is_unresponsive: AtomicBool,
         has_newer: AtomicBool,
         /// How long each write takes.
         delay: Duration,
@@ -271,7 +271,7 @@ mod tests {
     #[async_trait]
     impl Transport for OneLease {
         async fn send(&self, request: http::Request<Bytes>) -> Result<http::Response<ResponseBody>, Error> {
-            if self.is_deaf.load(Ordering::Relaxed) && request.uri().path().contains("/leases/") {
+            if self.is_unresponsive.load(Ordering::Relaxed) && request.uri().path().contains("/leases/") {
                 return std::future::pending().await;
             }
             if !request.body().is_empty() && self.has_newer.swap(false, Ordering::Relaxed) {
@@ -348,12 +348,12 @@ mod tests {
             let api = Arc::new(OneLease::default());
             let (cancel, running, mut clients) = campaign(&api);
             let leader = clients.recv().await.unwrap();
-            api.is_deaf.store(true, Ordering::Relaxed);
+            api.is_unresponsive.store(true, Ordering::Relaxed);
             tokio::time::sleep(Duration::from_secs(6)).await;
             if is_taken {
                 api.lease.lock()["spec"]["holderIdentity"] = json!("b");
             }
-            api.is_deaf.store(false, Ordering::Relaxed);
+            api.is_unresponsive.store(false, Ordering::Relaxed);
             assert_eq!(leader.get::<Value>(PODS, "n", "p").await.is_ok(), !is_taken);
             assert!(is_taken || clients.try_recv().is_err(), "a new leadership term started");
             cancel.cancel();
@@ -410,13 +410,13 @@ mod tests {
         let running = tokio::spawn(run(client, options, cancel.clone(), lead));
         let leader = clients.recv().await.unwrap();
         assert!(leader.get::<Value>(PODS, "n", "p").await.is_ok());
-        api.is_deaf.store(true, Ordering::Relaxed);
+        api.is_unresponsive.store(true, Ordering::Relaxed);
         while leader.get::<Value>(PODS, "n", "p").await.is_ok() {
             assert!(began.elapsed() <= deadline, "the leader still sends requests after the renew deadline");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         tokio::time::sleep(SUSPENDED_MAX + 2 * deadline).await;
-        api.is_deaf.store(false, Ordering::Relaxed);
+        api.is_unresponsive.store(false, Ordering::Relaxed);
         let next = clients.recv().await.unwrap();
         assert!(next.get::<Value>(PODS, "n", "p").await.is_ok(), "the new term's client sends requests");
         assert!(leader.get::<Value>(PODS, "n", "p").await.is_err(), "the previous term's client stays fenced");

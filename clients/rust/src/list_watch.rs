@@ -27,7 +27,7 @@ const PAGE: u32 = 500;
 const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(5));
 /// Minimum watch duration that resets the backoff. A successful list does not reset it, because a client without watch permission
 /// would then relist in a tight loop.
-const WORKED: Duration = Duration::from_secs(1);
+const HEALTHY_AFTER: Duration = Duration::from_secs(1);
 /// Timeout after which a watch is restarted; jittered up to twice this.
 const WATCH_SECONDS: u32 = 300;
 
@@ -125,7 +125,7 @@ impl<S: Sink> ListWatcher<S> {
         loop {
             let began = Instant::now();
             let ended = self.watch(&mut version).await;
-            if ended.is_ok() || began.elapsed() >= WORKED {
+            if ended.is_ok() || began.elapsed() >= HEALTHY_AFTER {
                 *delay = RETRY.0;
             }
             match ended {

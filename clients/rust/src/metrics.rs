@@ -39,7 +39,7 @@ fn durations() -> Histogram {
 
 static REQUESTS: LazyLock<Family<RequestLabels, Counter>> = LazyLock::new(Family::default);
 static REQUEST_SECONDS: LazyLock<Durations> = LazyLock::new(|| Durations::new_with_constructor(durations));
-static QUEUES: LazyLock<Mutex<BTreeMap<&'static str, Arc<Tally>>>> = LazyLock::new(Mutex::default);
+static QUEUES: LazyLock<Mutex<BTreeMap<&'static str, Arc<QueueMetrics>>>> = LazyLock::new(Mutex::default);
 
 /// Registers the request and work queue metrics for `/metrics`.
 pub fn register(registry: &mut Registry) {
@@ -59,22 +59,22 @@ pub(crate) fn count_request<T>(method: &Method, result: &Result<T, Error>, took:
 }
 
 /// Metrics shared by all work queues with the same name.
-pub(crate) struct Tally {
+pub(crate) struct QueueMetrics {
     adds: Counter,
     retries: Counter,
     waits: Histogram,
     work: Histogram,
-    now: Mutex<Now>,
+    now: Mutex<QueueGauges>,
 }
 
 #[derive(Default)]
-struct Now {
+struct QueueGauges {
     depth: i64,
     /// Start times of the work in progress, at most one per worker.
     began: Vec<Instant>,
 }
 
-impl Tally {
+impl QueueMetrics {
     /// Returns the metrics for a queue name, creating them on first use.
     pub(crate) fn of(queue: &'static str) -> Arc<Self> {
         Arc::clone(QUEUES.lock().entry(queue).or_insert_with(|| {
@@ -130,7 +130,7 @@ struct Queues;
 impl Collector for Queues {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), FormatError> {
         let queues = QUEUES.lock().clone();
-        type Part = fn(&Tally) -> &dyn EncodeMetric;
+        type Part = fn(&QueueMetrics) -> &dyn EncodeMetric;
         let parts: [(&str, &str, Part); 4] = [
             ("workqueue_adds", "Number of keys added to the work queue", |tally| &tally.adds),
             ("workqueue_retries", "Number of keys requeued after a failure", |tally| &tally.retries),
@@ -144,7 +144,7 @@ impl Collector for Queues {
                 part(tally).encode(family.encode_family(&[("name", *queue)])?)?;
             }
         }
-        type Figure = fn(&Now) -> f64;
+        type Figure = fn(&QueueGauges) -> f64;
         let figures: [(&str, &str, Figure); 3] = [
             ("workqueue_depth", "Current depth of the work queue", |now| now.depth as f64),
             ("workqueue_unfinished_work_seconds", "Seconds of work in progress, summed over all workers", |now| {

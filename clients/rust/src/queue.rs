@@ -14,7 +14,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
-use crate::metrics::Tally;
+use crate::metrics::QueueMetrics;
 
 /// Initial backoff.
 const RETRY_MIN: Duration = Duration::from_millis(5);
@@ -41,7 +41,7 @@ struct State<K> {
     due: HashMap<K, Instant>,
     sequence: u64,
     failures: HashMap<K, u32>,
-    tally: Arc<Tally>,
+    tally: Arc<QueueMetrics>,
 }
 
 impl<K: Clone + Eq + Hash + Send> WorkQueue<K> {
@@ -57,7 +57,7 @@ impl<K: Clone + Eq + Hash + Send> WorkQueue<K> {
             due: HashMap::new(),
             sequence: 0,
             failures: HashMap::new(),
-            tally: Tally::of(name),
+            tally: QueueMetrics::of(name),
         };
         Self { state: Mutex::new(state), changed: Notify::new() }
     }

@@ -73,7 +73,7 @@ pub struct ReflectorOptions {
 
 /// A read handle to a collection's local cache. Cheap to clone.
 pub struct Reflector<T> {
-    picture: Arc<RwLock<Cache<T>>>,
+    cache: Arc<RwLock<Cache<T>>>,
     synced: watch::Receiver<bool>,
     /// Whether a list from a server has completed. Unlike `synced`, it is not set by restoring a checkpoint.
     listed: watch::Receiver<bool>,
@@ -81,7 +81,7 @@ pub struct Reflector<T> {
 
 impl<T> Clone for Reflector<T> {
     fn clone(&self) -> Self {
-        Self { picture: Arc::clone(&self.picture), synced: self.synced.clone(), listed: self.listed.clone() }
+        Self { cache: Arc::clone(&self.cache), synced: self.synced.clone(), listed: self.listed.clone() }
     }
 }
 
@@ -96,12 +96,12 @@ pub type Index<T> = fn(&T) -> Vec<String>;
 struct Cache<T> {
     objects: BTreeMap<ObjectKey, Entry<T>>,
     index: Index<T>,
-    words: HashMap<String, BTreeSet<ObjectKey>>,
+    by_index_key: HashMap<String, BTreeSet<ObjectKey>>,
 }
 
 impl<T> Cache<T> {
     fn new(index: Index<T>) -> Self {
-        Self { objects: BTreeMap::new(), index, words: HashMap::new() }
+        Self { objects: BTreeMap::new(), index, by_index_key: HashMap::new() }
     }
 
     /// Inserts an entry, or removes it if `entry` is `None`, and updates the index. Returns the previous object.
@@ -117,15 +117,15 @@ impl<T> Cache<T> {
             return old;
         }
         for word in stale {
-            if let Some(keys) = self.words.get_mut(&word) {
+            if let Some(keys) = self.by_index_key.get_mut(&word) {
                 keys.remove(key);
                 if keys.is_empty() {
-                    self.words.remove(&word);
+                    self.by_index_key.remove(&word);
                 }
             }
         }
         for word in fresh {
-            self.words.entry(word).or_default().insert(key.clone());
+            self.by_index_key.entry(word).or_default().insert(key.clone());
         }
         old
     }
@@ -169,7 +169,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Reflector<T> {
         let picture = Arc::new(RwLock::new(Cache::new(index)));
         let (sender, synced) = watch::channel(false);
         let prepared = Prepared { client, key, options, picture: Arc::clone(&picture), synced: sender };
-        (Self { picture, listed: synced.clone(), synced }, prepared)
+        (Self { cache: picture, listed: synced.clone(), synced }, prepared)
     }
 
     /// A cache with fixed contents, for tests.
@@ -179,20 +179,20 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Reflector<T> {
         for (key, object) in objects {
             picture.replace(&key, Some(Entry { object: Arc::new(object), resource_version: String::new() }));
         }
-        Self { picture: Arc::new(RwLock::new(picture)), synced: watch::channel(true).1, listed: watch::channel(true).1 }
+        Self { cache: Arc::new(RwLock::new(picture)), synced: watch::channel(true).1, listed: watch::channel(true).1 }
     }
 
     /// Looks up an object in the cache.
     #[must_use]
     pub fn get(&self, namespace: &str, name: &str) -> Option<Arc<T>> {
         let key = ObjectKey::new(namespace, name);
-        self.picture.read().objects.get(&key).map(|entry| Arc::clone(&entry.object))
+        self.cache.read().objects.get(&key).map(|entry| Arc::clone(&entry.object))
     }
 
     /// All objects of a namespace, in order of their names.
     #[must_use]
     pub fn in_namespace(&self, namespace: &str) -> Vec<Arc<T>> {
-        let picture = self.picture.read();
+        let picture = self.cache.read();
         let from = picture.objects.range(ObjectKey::new(namespace, "")..);
         let near = from.take_while(|(key, _)| *key.namespace == *namespace);
         near.map(|(_, entry)| Arc::clone(&entry.object)).collect()
@@ -201,27 +201,27 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Reflector<T> {
     /// All objects with the index key `word`.
     #[must_use]
     pub fn indexed(&self, word: &str) -> Vec<Arc<T>> {
-        let picture = self.picture.read();
-        let keys = picture.words.get(word).into_iter().flatten();
+        let picture = self.cache.read();
+        let keys = picture.by_index_key.get(word).into_iter().flatten();
         keys.filter_map(|key| picture.objects.get(key)).map(|entry| Arc::clone(&entry.object)).collect()
     }
 
     /// The number of objects.
     #[must_use]
     pub fn count(&self) -> usize {
-        self.picture.read().objects.len()
+        self.cache.read().objects.len()
     }
 
     /// All objects, in order of their keys.
     #[must_use]
     pub fn list(&self) -> Vec<Arc<T>> {
-        self.picture.read().objects.values().map(|entry| Arc::clone(&entry.object)).collect()
+        self.cache.read().objects.values().map(|entry| Arc::clone(&entry.object)).collect()
     }
 
     /// All objects with their keys, in order.
     #[must_use]
     pub fn entries(&self) -> Vec<(ObjectKey, Arc<T>)> {
-        self.picture.read().objects.iter().map(|(key, entry)| (key.clone(), Arc::clone(&entry.object))).collect()
+        self.cache.read().objects.iter().map(|(key, entry)| (key.clone(), Arc::clone(&entry.object))).collect()
     }
 
     /// Waits until the cache holds the first list. Returns immediately if the reflector has stopped.
@@ -322,7 +322,7 @@ mod tests {
         picture.replace(&ObjectKey::new("c", "x"), entry(5));
         picture.replace(&ObjectKey::new("a", "x"), None);
         let reflector =
-            Reflector { picture: Arc::new(RwLock::new(picture)), synced: watch::channel(true).1, listed: watch::channel(true).1 };
+            Reflector { cache: Arc::new(RwLock::new(picture)), synced: watch::channel(true).1, listed: watch::channel(true).1 };
         let values = |found: Vec<Arc<u32>>| found.into_iter().map(|value| *value).collect::<Vec<_>>();
         assert_eq!(values(reflector.in_namespace("b")), [2, 3]);
         assert_eq!(values(reflector.indexed("odd")), [3, 5]);

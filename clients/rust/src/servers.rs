@@ -21,7 +21,7 @@ use crate::error::Error;
 /// Timeout for the response headers.
 const HEAD_DEADLINE: Duration = Duration::from_secs(35);
 /// After this long without a response, new requests go to the next server. The slow request itself keeps waiting.
-const PATIENCE: Duration = Duration::from_secs(5);
+const FAILOVER_AFTER: Duration = Duration::from_secs(5);
 
 /// The API server addresses, and the index of the current server.
 pub struct Servers {
@@ -91,13 +91,13 @@ impl Servers {
             match answer {
                 Ok(response) if !is_unavailable(response.status()) => return Ok(response),
                 Ok(response) => {
-                    self.pass_over(server);
+                    self.advance_past(server);
                     if server == last || !head.method.is_safe() || response.status() != StatusCode::SERVICE_UNAVAILABLE {
                         return Ok(response);
                     }
                 }
                 Err(Unanswered { was_sent, message }) => {
-                    self.pass_over(server);
+                    self.advance_past(server);
                     if server == last || was_sent && !head.method.is_safe() {
                         return Err(Error::Transport { method, path, message });
                     }
@@ -109,15 +109,15 @@ impl Servers {
 
     async fn wait<T>(&self, server: usize, answer: impl Future<Output = T>) -> Option<T> {
         tokio::pin!(answer);
-        if let Ok(answer) = tokio::time::timeout(PATIENCE, &mut answer).await {
+        if let Ok(answer) = tokio::time::timeout(FAILOVER_AFTER, &mut answer).await {
             return Some(answer);
         }
-        self.pass_over(server);
-        tokio::time::timeout(HEAD_DEADLINE - PATIENCE, answer).await.ok()
+        self.advance_past(server);
+        tokio::time::timeout(HEAD_DEADLINE - FAILOVER_AFTER, answer).await.ok()
     }
 
     /// Makes the next server current, unless a concurrent request has already done so.
-    fn pass_over(&self, server: usize) {
+    fn advance_past(&self, server: usize) {
         let _ = self.current.compare_exchange(server, server + 1, Ordering::Relaxed, Ordering::Relaxed);
     }
 }

@@ -65,7 +65,7 @@ struct Frame<'a> {
 
 /// Fast path that splits an event in the API server's exact formatting into type and object. The object is validated later, when
 /// it is decoded. Returns `None` for any other formatting.
-fn cut(line: &[u8]) -> Option<(&str, &[u8])> {
+fn split_event(line: &[u8]) -> Option<(&str, &[u8])> {
     let rest = line.strip_prefix(br#"{"type":""#)?;
     let end = rest.iter().position(|byte| *byte == b'"')?;
     let object = rest[end..].strip_prefix(br#"","object":"#)?.trim_ascii_end().strip_suffix(b"}")?;
@@ -117,7 +117,7 @@ impl WatchStream {
     }
 
     fn parse(&self, line: &Bytes) -> Result<WatchEvent, Error> {
-        let (type_, object) = match cut(line) {
+        let (type_, object) = match split_event(line) {
             Some(parts) => parts,
             None => {
                 let frame: Frame<'_> = serde_json::from_slice(line).map_err(|error| self.broken(&error.to_string()))?;

@@ -76,9 +76,9 @@ pub struct Decision {
 #[derive(Clone, Copy, Debug)]
 pub struct Bounds<'a> {
     /// `spec.minReplicas`.
-    pub least: i64,
+    pub min_replicas: i64,
     /// `spec.maxReplicas`.
-    pub most: i64,
+    pub max_replicas: i64,
     pub behavior: Option<&'a Behavior>,
 }
 
@@ -125,7 +125,7 @@ impl History {
         let (stable, stabilized, (replicas, limited)) = match bounds.behavior {
             None => {
                 let stable = self.highest(wanted, DOWN_WINDOW, now);
-                (stable, SHRINKS_LATER, limit_plainly(current, stable, bounds))
+                (stable, SHRINKS_LATER, limit_without_behavior(current, stable, bounds))
             }
             Some(Behavior { scale_up: up, scale_down: down }) => {
                 let (up, down) = (up.as_ref(), down.as_ref());
@@ -153,12 +153,12 @@ impl History {
     ) -> (i64, Option<Reason>) {
         if wanted > current {
             let fast = self.ceiling(current, up, now).max(current);
-            let (most, why) = if bounds.most > fast { (fast, TOO_FAST_UP) } else { (bounds.most, TOO_MANY) };
+            let (most, why) = if bounds.max_replicas > fast { (fast, TOO_FAST_UP) } else { (bounds.max_replicas, TOO_MANY) };
             return if wanted > most { (most, Some(why)) } else { (wanted, None) };
         }
         if wanted < current {
             let fast = self.floor(current, down, now).min(current);
-            let (least, why) = if bounds.least < fast { (fast, TOO_FAST_DOWN) } else { (bounds.least, TOO_FEW) };
+            let (least, why) = if bounds.min_replicas < fast { (fast, TOO_FAST_DOWN) } else { (bounds.min_replicas, TOO_FEW) };
             return if wanted < least { (least, Some(why)) } else { (wanted, None) };
         }
         (wanted, None)
@@ -194,11 +194,11 @@ impl History {
 }
 
 /// Applies the bounds when `behavior` is unset. One step may scale up to twice the current count, or to 4.
-fn limit_plainly(current: i64, wanted: i64, bounds: Bounds<'_>) -> (i64, Option<Reason>) {
+fn limit_without_behavior(current: i64, wanted: i64, bounds: Bounds<'_>) -> (i64, Option<Reason>) {
     let fast = (2 * current).max(4);
-    let (most, why) = if bounds.most > fast { (fast, TOO_FAST_UP) } else { (bounds.most, TOO_MANY) };
-    if wanted < bounds.least {
-        (bounds.least, Some(TOO_FEW))
+    let (most, why) = if bounds.max_replicas > fast { (fast, TOO_FAST_UP) } else { (bounds.max_replicas, TOO_MANY) };
+    if wanted < bounds.min_replicas {
+        (bounds.min_replicas, Some(TOO_FEW))
     } else if wanted > most {
         (most, Some(why))
     } else {
@@ -231,7 +231,8 @@ mod tests {
 
     fn decide(past: &mut History, behavior: Value, current: i64, wanted: i64, second: i64) -> (i64, &'static str) {
         let behavior: Option<Behavior> = serde_json::from_value(behavior).unwrap();
-        let found = past.decide(current, wanted, Bounds { least: 2, most: 20, behavior: behavior.as_ref() }, at(second));
+        let found =
+            past.decide(current, wanted, Bounds { min_replicas: 2, max_replicas: 20, behavior: behavior.as_ref() }, at(second));
         (found.replicas, found.limited.or(found.stabilized).map_or("", |(reason, _)| reason))
     }
 
@@ -310,7 +311,7 @@ mod tests {
             Some(Rules { policies: vec![Policy { r#type: "Percent".into(), value, period_seconds: 60 }], ..Rules::default() })
         };
         let behavior = Behavior { scale_up: rule(10), scale_down: rule(80) };
-        let bounds = Bounds { least: 1, most: 1000, behavior: Some(&behavior) };
+        let bounds = Bounds { min_replicas: 1, max_replicas: 1000, behavior: Some(&behavior) };
         assert_eq!(History::default().decide(100, 900, bounds, at(0)).replicas, 111);
         assert_eq!(History::default().floor(5, behavior.scale_down.as_ref(), at(0)), 0);
     }

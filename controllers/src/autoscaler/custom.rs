@@ -74,7 +74,8 @@ pub async fn propose(seen: &Observed<'_>, metric: &Metric) -> Option<Result<Prop
             of_object(seen, own).await.map_err(|error| ("FailedGetObjectMetric", format!("{} {whose}", unable(&what, error))))
         }
         (_, _, Some(own)) => {
-            let what = format!("external metric {namespace}/{}/{}", own.metric.name, shown(own.metric.selector.as_ref()));
+            let what =
+                format!("external metric {namespace}/{}/{}", own.metric.name, format_selector(own.metric.selector.as_ref()));
             of_external(seen, own).await.map_err(|error| ("FailedGetExternalMetric", unable(&what, error)))
         }
         _ => return None,
@@ -99,7 +100,7 @@ pub fn missing(metric: &Metric) -> String {
 }
 
 /// Formats a metric selector as upstream's messages do.
-fn shown(selector: Option<&Value>) -> String {
+fn format_selector(selector: Option<&Value>) -> String {
     selector.map_or_else(|| "nil".to_owned(), kontiki_api::selector::quoted)
 }
 
@@ -115,7 +116,7 @@ async fn of_pods(seen: &Observed<'_>, own: &CustomMetric) -> Result<Proposal, St
         samples.insert(one.described_object.name, sample);
     }
     let (any, target) = (Resource { name: "", container: None }, Target::Average(wanted));
-    let answer = usage::replicas(seen.asked, seen.pods, &samples, any, target, seen.tolerances, seen.now)?;
+    let answer = usage::replicas(seen.spec_replicas, seen.pods, &samples, any, target, seen.tolerances, seen.now)?;
     let current = json!({ "averageValue": text(answer.average) });
     Ok(Proposal {
         replicas: answer.replicas,
@@ -137,9 +138,9 @@ async fn of_object(seen: &Observed<'_>, own: &CustomMetric) -> Result<Proposal, 
         format!("namespaces/{namespace}/{resource}/{}/{metric}", path_segment(&object.name)?)
     };
     let values = custom(seen, &place, &[("metricLabelSelector", labels(&own.metric))]).await?;
-    let (replicas, current) = weigh(seen, own, values[0].milli()?)?;
+    let (replicas, current) = replicas_for_total(seen, own, values[0].milli()?)?;
     let name = match own.target.average_value {
-        Some(_) => format!("external metric {}({})", own.metric.name, shown(own.metric.selector.as_ref())),
+        Some(_) => format!("external metric {}({})", own.metric.name, format_selector(own.metric.selector.as_ref())),
         None => format!("{} metric {}", object.kind, own.metric.name),
     };
     Ok(Proposal {
@@ -154,29 +155,29 @@ async fn of_external(seen: &Observed<'_>, own: &CustomMetric) -> Result<Proposal
     let path = format!("{EXTERNAL}/namespaces/{}/{}", seen.autoscaler.metadata.namespace, path_segment(&own.metric.name)?);
     let values = values(seen, &path, &[("labelSelector", labels(&own.metric))], "external").await?;
     let total = values.iter().try_fold(0_i64, |sum, one| Ok::<_, String>(sum.saturating_add(one.milli()?)))?;
-    let (replicas, current) = weigh(seen, own, total)?;
+    let (replicas, current) = replicas_for_total(seen, own, total)?;
     Ok(Proposal {
         replicas,
-        name: format!("external metric {}({})", own.metric.name, shown(own.metric.selector.as_ref())),
+        name: format!("external metric {}({})", own.metric.name, format_selector(own.metric.selector.as_ref())),
         status: json!({ "type": "External", "external": { "metric": own.metric, "current": current } }),
     })
 }
 
 /// Returns the replica count and the `current` status for a workload-wide value `total`, in milli-units.
-fn weigh(seen: &Observed<'_>, own: &CustomMetric, total: i64) -> Result<(i64, Value), String> {
+fn replicas_for_total(seen: &Observed<'_>, own: &CustomMetric, total: i64) -> Result<(i64, Value), String> {
     if let Some(wanted) = quantity(own.target.average_value.as_ref())? {
-        let ratio = float(total) / (float(wanted) * float(seen.there));
-        let replicas = if seen.tolerances.accept(ratio) { seen.there } else { ceil(float(total) / float(wanted)) };
-        let each = ceil(float(total) / float(seen.there.max(1)));
+        let ratio = float(total) / (float(wanted) * float(seen.status_replicas));
+        let replicas = if seen.tolerances.accept(ratio) { seen.status_replicas } else { ceil(float(total) / float(wanted)) };
+        let each = ceil(float(total) / float(seen.status_replicas.max(1)));
         return Ok((replicas, json!({ "averageValue": text(each) })));
     }
     let wanted = quantity(own.target.value.as_ref())?.ok_or("the target has neither value nor averageValue")?;
     let (ratio, current) = (float(total) / float(wanted), json!({ "value": text(total) }));
-    if seen.asked == 0 {
+    if seen.spec_replicas == 0 {
         return Ok((ceil(ratio), current));
     }
     if seen.tolerances.accept(ratio) {
-        return Ok((seen.asked, current));
+        return Ok((seen.spec_replicas, current));
     }
     if seen.pods.is_empty() {
         return Err("no pods returned by selector while calculating replica count".to_owned());
@@ -252,12 +253,12 @@ mod tests {
 
     #[test]
     fn metric_selectors_are_formatted_like_upstream() {
-        assert_eq!(shown(None), "nil");
+        assert_eq!(format_selector(None), "nil");
         let selector =
             json!({"matchLabels": {"a": "b"}, "matchExpressions": [{"key": "c", "operator": "In", "values": ["d", "e"]}]});
         let wanted = "&LabelSelector{MatchLabels:map[string]string{a: b,},MatchExpressions:[]LabelSelectorRequirement{\
                       LabelSelectorRequirement{Key:c,Operator:In,Values:[d e],},},}";
-        assert_eq!(shown(Some(&selector)), wanted);
+        assert_eq!(format_selector(Some(&selector)), wanted);
     }
 
     fn value(value: &str, name: &str) -> Value {

@@ -51,7 +51,7 @@ impl Report<'_> {
     }
 
     /// Sets the AbleToScale and ScalingLimited conditions from a decision.
-    pub fn follow(&mut self, decision: &Decision) {
+    pub fn apply_decision(&mut self, decision: &Decision) {
         let (reason, words) = decision.stabilized.unwrap_or(("ReadyForNewScale", "recommended size matches current size"));
         self.set("AbleToScale", true, reason, words.to_owned());
         match decision.limited {

@@ -44,7 +44,7 @@ fn resource(metric: &Metric) -> Option<&ResourceMetric> {
     }
 }
 
-fn shown(metric: &Metric, own: &ResourceMetric, answer: Calculation) -> Value {
+fn metric_status(metric: &Metric, own: &ResourceMetric, answer: Calculation) -> Value {
     let value = Quantity::from_milli(answer.average);
     let value = if own.name == "memory" { value.to_binary() } else { value.to_string() };
     let current = json!({ "averageUtilization": answer.utilization, "averageValue": value });
@@ -81,8 +81,9 @@ pub async fn propose(seen: &Observed<'_>, metric: &Metric) -> Result<Proposal, F
     };
     let samples = samples(seen, &own.name, container).await.map_err(fail)?;
     let resource = Resource { name: &own.name, container };
-    let answer = usage::replicas(seen.asked, seen.pods, &samples, resource, target, seen.tolerances, seen.now).map_err(fail)?;
-    Ok(Proposal { replicas: answer.replicas, name: format!("{} {kind}", own.name), status: shown(metric, own, answer) })
+    let answer =
+        usage::replicas(seen.spec_replicas, seen.pods, &samples, resource, target, seen.tolerances, seen.now).map_err(fail)?;
+    Ok(Proposal { replicas: answer.replicas, name: format!("{} {kind}", own.name), status: metric_status(metric, own, answer) })
 }
 
 /// Fetches usage samples from `metrics.k8s.io`, keyed by pod name.

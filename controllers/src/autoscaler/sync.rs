@@ -32,15 +32,15 @@ use crate::{
 };
 
 /// Sync period of each HPA.
-const EVERY: Duration = Duration::from_secs(15);
+const SYNC_PERIOD: Duration = Duration::from_secs(15);
 /// Default relative deviation from the target below which no scaling happens.
 const TOLERANCE: f64 = 0.1;
 
 /// Per-HPA state that is kept between syncs.
-type Memory = Arc<Mutex<HashMap<ObjectKey, Remembered>>>;
+type HpaStates = Arc<Mutex<HashMap<ObjectKey, HpaState>>>;
 
 #[derive(Default)]
-struct Remembered {
+struct HpaState {
     past: History,
     /// The label selector of the scale target's pods.
     selector: Option<LabelSelector>,
@@ -59,7 +59,7 @@ pub(super) fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFut
             add.add(change.key.clone());
         }
     });
-    let (context, memory) = (Arc::clone(context), Memory::default());
+    let (context, memory) = (Arc::clone(context), HpaStates::default());
     Box::pin(async move {
         run::run(queue, "horizontalpodautoscaling", cancel, move |key| reconcile(Arc::clone(&context), Arc::clone(&memory), key))
             .await;
@@ -78,7 +78,7 @@ async fn target(context: &Context, autoscaler: &HorizontalPodAutoscaler) -> Resu
     discovery::find(context.client(), group, is).await?.ok_or_else(missing)
 }
 
-async fn reconcile(context: Arc<Context>, memory: Memory, key: ObjectKey) -> Reconciled {
+async fn reconcile(context: Arc<Context>, memory: HpaStates, key: ObjectKey) -> Reconciled {
     let Some(autoscaler) = context.autoscalers.get(&key.namespace, &key.name) else {
         memory.lock().remove(&key);
         return Ok(None);
@@ -98,7 +98,7 @@ async fn reconcile(context: Arc<Context>, memory: Memory, key: ObjectKey) -> Rec
             report.set("AbleToScale", false, "FailedGetScale", words);
             report.write(None).await?;
             autoscaler_reconciled(0, true, began);
-            return Ok(Some(EVERY));
+            return Ok(Some(SYNC_PERIOD));
         }
     };
     report.set("AbleToScale", true, "SucceededGetScale", "the HPA controller was able to get the target's current scale".into());
@@ -108,11 +108,11 @@ async fn reconcile(context: Arc<Context>, memory: Memory, key: ObjectKey) -> Rec
         let words = "scaling is disabled since the replica count of the target is zero".to_owned();
         report.set("ScalingActive", false, "ScalingDisabled", words);
         report.write(Some(Outcome { current, desired: Some(current), ..Outcome::default() })).await?;
-        return Ok(Some(EVERY));
+        return Ok(Some(SYNC_PERIOD));
     }
     // Work on a copy, so that a cancelled sync does not lose the history.
     let mut past = memory.lock().get(&key).map(|remembered| remembered.past.clone()).unwrap_or_default();
-    let Wanted { replicas: wanted, why, metrics } = decide(&mut report, &memory, &scale, &mut past).await;
+    let DesiredScale { replicas: wanted, why, metrics } = decide(&mut report, &memory, &scale, &mut past).await;
     let change = wanted.map_or(0, |wanted| wanted - current);
     let scaled = change != 0 && rescale(&mut report, resource, current + change, &why).await;
     if scaled {
@@ -122,12 +122,12 @@ async fn reconcile(context: Arc<Context>, memory: Memory, key: ObjectKey) -> Rec
     autoscaler_reconciled(if scaled { change } else { 0 }, wanted.is_none(), began);
     let outcome = Outcome { current, desired: wanted.filter(|_| scaled || change == 0), metrics, scaled };
     report.write(Some(outcome)).await?;
-    Ok(Some(EVERY))
+    Ok(Some(SYNC_PERIOD))
 }
 
 /// The desired scale.
 #[derive(Default)]
-struct Wanted {
+struct DesiredScale {
     /// `None` if the metrics are unavailable.
     replicas: Option<i64>,
     /// Human-readable reason, for the rescale event.
@@ -136,10 +136,10 @@ struct Wanted {
     metrics: Vec<Value>,
 }
 
-async fn decide(report: &mut Report<'_>, memory: &Memory, scale: &Scale, past: &mut History) -> Wanted {
+async fn decide(report: &mut Report<'_>, memory: &HpaStates, scale: &Scale, past: &mut History) -> DesiredScale {
     let (current, spec) = (scale.spec.replicas, &report.autoscaler.spec);
     let (least, most) = (spec.min_replicas.unwrap_or(1), spec.max_replicas);
-    let bound = |replicas: i64, why: &str| Wanted { replicas: Some(replicas), why: why.to_owned(), metrics: Vec::new() };
+    let bound = |replicas: i64, why: &str| DesiredScale { replicas: Some(replicas), why: why.to_owned(), metrics: Vec::new() };
     if current > most {
         return bound(most, "Current number of replicas above Spec.MaxReplicas");
     }
@@ -150,20 +150,24 @@ async fn decide(report: &mut Report<'_>, memory: &Memory, scale: &Scale, past: &
         Ok(found) => {
             let words = format!("the HPA was able to successfully calculate a replica count from {}", found.name);
             report.set("ScalingActive", true, "ValidMetricFound", words);
-            let decision =
-                past.decide(current, found.replicas, Bounds { least, most, behavior: spec.behavior.as_ref() }, report.now);
-            report.follow(&decision);
+            let decision = past.decide(
+                current,
+                found.replicas,
+                Bounds { min_replicas: least, max_replicas: most, behavior: spec.behavior.as_ref() },
+                report.now,
+            );
+            report.apply_decision(&decision);
             let why = match found.replicas > current {
                 true => format!("{} above target", found.name),
                 false => "All metrics below target".to_owned(),
             };
-            Wanted { replicas: Some(decision.replicas), why, metrics: found.status }
+            DesiredScale { replicas: Some(decision.replicas), why, metrics: found.status }
         }
         Err(unknown) => {
             let (reason, words) = unknown.condition;
             report.set("ScalingActive", false, reason, words);
             report.record_event(EventType::Warning, "FailedComputeMetricsReplicas", unknown.summary);
-            Wanted { metrics: unknown.status, ..Wanted::default() }
+            DesiredScale { metrics: unknown.status, ..DesiredScale::default() }
         }
     }
 }
@@ -217,15 +221,15 @@ pub(super) struct Observed<'a> {
     /// The pods that match `selector`.
     pub pods: &'a [Arc<Pod>],
     /// The scale's `spec.replicas`.
-    pub asked: i64,
+    pub spec_replicas: i64,
     /// The scale's `status.replicas`.
-    pub there: i64,
+    pub status_replicas: i64,
     pub tolerances: Tolerances,
     pub now: Timestamp,
 }
 
 /// A failure to compute a replica count from the metrics.
-struct Unknown {
+struct MetricsError {
     /// Reason and message of the ScalingActive condition.
     condition: (&'static str, String),
     /// One-line message for the warning event.
@@ -244,7 +248,7 @@ fn missing(metric: &Metric) -> String {
 }
 
 /// Returns the highest proposal of all metrics. If any metric fails, scaling down is blocked.
-async fn measure(report: &Report<'_>, memory: &Memory, scale: &Scale) -> Result<Measured, Unknown> {
+async fn measure(report: &Report<'_>, memory: &HpaStates, scale: &Scale) -> Result<Measured, MetricsError> {
     let (context, autoscaler, current) = (report.context, report.autoscaler, scale.spec.replicas);
     let pods = own_pods(report, memory, &autoscaler.metadata.key(), &scale.status.selector)?;
     let seen = Observed {
@@ -252,8 +256,8 @@ async fn measure(report: &Report<'_>, memory: &Memory, scale: &Scale) -> Result<
         autoscaler,
         selector: &scale.status.selector,
         pods: &pods,
-        asked: current,
-        there: scale.status.replicas,
+        spec_replicas: current,
+        status_replicas: scale.status.replicas,
         tolerances: tolerances(autoscaler),
         now: report.now,
     };
@@ -286,7 +290,7 @@ async fn measure(report: &Report<'_>, memory: &Memory, scale: &Scale) -> Result<
             let (reason, error, words) = first.unwrap_or_default();
             let all = autoscaler.spec.metrics.len();
             let summary = format!("invalid metrics ({failures} invalid out of {all}), first error is: {error}");
-            Err(Unknown {
+            Err(MetricsError {
                 condition: (reason, format!("the HPA was unable to compute the replica count: {words}")),
                 summary,
                 status,
@@ -296,11 +300,11 @@ async fn measure(report: &Report<'_>, memory: &Memory, scale: &Scale) -> Result<
 }
 
 /// Returns the target's pods. Fails if another HPA selects any of them, because the two would undo each other's scaling.
-fn own_pods(report: &Report<'_>, memory: &Memory, key: &ObjectKey, selector: &str) -> Result<Vec<Arc<Pod>>, Unknown> {
+fn own_pods(report: &Report<'_>, memory: &HpaStates, key: &ObjectKey, selector: &str) -> Result<Vec<Arc<Pod>>, MetricsError> {
     let refuse = |event: &'static str, reason: &'static str, words: String, told: Option<&str>| {
         report.record_event(EventType::Warning, event, words.clone());
         let condition = (reason, told.map_or_else(|| words.clone(), str::to_owned));
-        Err(Unknown { condition, summary: words, status: Vec::new() })
+        Err(MetricsError { condition, summary: words, status: Vec::new() })
     };
     if selector.is_empty() {
         let told = "the HPA target's scale is missing a selector";
@@ -317,7 +321,7 @@ fn own_pods(report: &Report<'_>, memory: &Memory, key: &ObjectKey, selector: &st
     pods.retain(|pod| parsed.matches(&pod.metadata.labels));
     let mut remembered = memory.lock();
     remembered.entry(key.clone()).or_default().selector = Some(parsed);
-    let selects = |one: &Remembered| {
+    let selects = |one: &HpaState| {
         one.selector.as_ref().is_some_and(|selector| pods.iter().any(|pod| selector.matches(&pod.metadata.labels)))
     };
     let near = remembered.iter().filter(|(other, one)| other.namespace == key.namespace && selects(one));

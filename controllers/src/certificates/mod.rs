@@ -20,7 +20,7 @@ use kontiki_client::{
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
-use crate::run::gone;
+use crate::run::ignore_not_found;
 pub use sign::{Signer, SignerError};
 
 /// Interval at which each CSR is checked for expiry.
@@ -61,7 +61,7 @@ async fn reconcile(client: &Client, signer: Option<&Signer>, object: &Value) -> 
     let now = Timestamp::now();
     if clean::is_old(object, now) {
         let options = DeleteOptions::with_uid(meta::uid(object));
-        return gone(client.delete(CERTIFICATE_SIGNING_REQUESTS, "", name, &options).await).map(|()| None);
+        return ignore_not_found(client.delete(CERTIFICATE_SIGNING_REQUESTS, "", name, &options).await).map(|()| None);
     }
     if !request::is_decided(object) {
         return approve(client, name, object, now).await.map(Some);

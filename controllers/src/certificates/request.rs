@@ -18,7 +18,7 @@ pub const KUBELET_CLIENT: &str = "kubernetes.io/kube-apiserver-client-kubelet";
 pub const KUBELET_SERVING: &str = "kubernetes.io/kubelet-serving";
 pub const LEGACY: &str = "kubernetes.io/legacy-unknown";
 /// Key usages, as opposed to extended key usages.
-const OF_KEYS: [&str; 2] = ["digital signature", "key encipherment"];
+const KEY_USAGES: [&str; 2] = ["digital signature", "key encipherment"];
 
 /// The contents of a CSR whose signature has been verified.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -35,7 +35,7 @@ pub struct ParsedRequest {
 
 impl ParsedRequest {
     /// The SAN types present, with upstream's names and in its validation order.
-    fn kinds_of_names(&self) -> Vec<&'static str> {
+    fn san_types(&self) -> Vec<&'static str> {
         let kind = |name: &SanType| match name {
             SanType::DnsName(_) => "DNS",
             SanType::Rfc822Name(_) => "Email",
@@ -122,7 +122,7 @@ pub fn usages(object: &Value) -> Vec<&str> {
 
 /// Validates a CSR against its signer's rules. Returns the violation, if any.
 pub fn refuse(object: &Value, asked: &ParsedRequest) -> Option<String> {
-    let (usages, kinds) = (usages(object), asked.kinds_of_names());
+    let (usages, kinds) = (usages(object), asked.san_types());
     let is_host = |kind: &str| matches!(kind, "DNS" | "IP");
     let not_allowed = |kind: &&str| format!("{kind} subjectAltNames are not allowed");
     let no_node = || {
@@ -130,7 +130,7 @@ pub fn refuse(object: &Value, asked: &ParsedRequest) -> Option<String> {
         (!is_node).then(|| "subject common name does not begin with system:node:".to_owned())
     };
     match object["spec"]["signerName"].as_str().unwrap_or_default() {
-        CLIENT => match usages.iter().find(|usage| **usage != "client auth" && !OF_KEYS.contains(usage)) {
+        CLIENT => match usages.iter().find(|usage| **usage != "client auth" && !KEY_USAGES.contains(usage)) {
             Some(other) => Some(format!("invalid usage for client certificate: {other}")),
             None => (!usages.contains(&"client auth"))
                 .then(|| "missing required usage for client certificate: client auth".to_owned()),
@@ -153,9 +153,9 @@ pub fn refuse(object: &Value, asked: &ParsedRequest) -> Option<String> {
 /// Returns an error unless `usages` are exactly digital signature and `purpose`, plus optionally key encipherment, which only RSA
 /// keys support.
 fn mismatch(usages: &[&str], purpose: &str) -> Option<String> {
-    let mut allowed = [OF_KEYS[0], OF_KEYS[1], purpose];
+    let mut allowed = [KEY_USAGES[0], KEY_USAGES[1], purpose];
     allowed.sort_unstable();
-    let fits = usages.iter().all(|usage| allowed.contains(usage)) && usages.contains(&OF_KEYS[0]) && usages.contains(&purpose);
+    let fits = usages.iter().all(|usage| allowed.contains(usage)) && usages.contains(&KEY_USAGES[0]) && usages.contains(&purpose);
     (!fits).then(|| format!("usages did not match [{}]", allowed.join(" ")))
 }
 

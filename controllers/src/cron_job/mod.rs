@@ -31,7 +31,7 @@ use crate::{
     metrics,
     model::{Meta, objects},
     pod_control::{Owner, reference},
-    run::{self, Reconciled, gone, seen},
+    run::{self, Reconciled, ignore_not_found, wait_for_cache},
 };
 
 context!(Context reads cron_jobs, jobs);
@@ -39,7 +39,7 @@ context!(Context reads cron_jobs, jobs);
 /// Annotation with a Job's scheduled time.
 const SCHEDULED_AT: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
 /// Retry delay after a failure to prune the Job history.
-const CUT_AGAIN: Duration = Duration::from_secs(60);
+const PRUNE_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
@@ -127,10 +127,10 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     let mut status = plan.status;
     // A failure to prune the history must not block the next Job.
     let mut is_cut = true;
-    for job in &plan.forget {
+    for job in &plan.prune {
         is_cut &= delete(&context, owner, job).await.is_ok();
     }
-    let again = run::sooner(plan.again, (!is_cut).then_some(CUT_AGAIN));
+    let again = run::sooner(plan.requeue_after, (!is_cut).then_some(PRUNE_RETRY_DELAY));
     for job in &plan.replace {
         delete(&context, owner, job).await?;
         status.active.retain(|active| active.uid != job.metadata.uid);
@@ -173,11 +173,11 @@ async fn uncached_active_jobs(context: &Context, cron_job: &CronJob, jobs: &[Arc
 async fn delete(context: &Context, owner: Owner<'_>, job: &Job) -> Result<(), Error> {
     let meta = &job.metadata;
     let options = DeleteOptions { propagation_policy: Some(PropagationPolicy::Background), ..DeleteOptions::with_uid(&meta.uid) };
-    match gone(context.client().delete(JOBS, &meta.namespace, &meta.name, &options).await) {
+    match ignore_not_found(context.client().delete(JOBS, &meta.namespace, &meta.name, &options).await) {
         Ok(()) => {
             owner.record_event(context, EventType::Normal, "SuccessfulDelete", format!("Deleted job {}", meta.name));
             let goes = |now: &Job| now.metadata.is_deleted() || now.metadata.uid != meta.uid;
-            seen(|| context.jobs.get(&meta.namespace, &meta.name).is_none_or(|now| goes(&now))).await;
+            wait_for_cache(|| context.jobs.get(&meta.namespace, &meta.name).is_none_or(|now| goes(&now))).await;
             Ok(())
         }
         Err(error) => {
@@ -228,7 +228,7 @@ async fn start_job(context: &Context, cron_job: &CronJob, owner: Owner<'_>, at: 
             return Err(error);
         }
     };
-    seen(|| context.jobs.get(namespace, &job.metadata.name).is_some()).await;
+    wait_for_cache(|| context.jobs.get(namespace, &job.metadata.name).is_some()).await;
     let reference = reference(&job.metadata, JOBS);
     Ok(Some(Active {
         kind: reference.kind,

@@ -24,12 +24,12 @@ pub struct Plan {
     /// Active Jobs to delete first, under the `Replace` policy.
     pub replace: Vec<Arc<Job>>,
     /// Finished Jobs that exceed the history limits.
-    pub forget: Vec<Arc<Job>>,
+    pub prune: Vec<Arc<Job>>,
     /// The new status, excluding the Job to create.
     pub status: CronJobStatus,
     pub events: Vec<PlannedEvent>,
     /// Requeue delay until the next scheduled time.
-    pub again: Option<Duration>,
+    pub requeue_after: Option<Duration>,
 }
 
 /// The most recent due time, and the estimated number of starts missed since `earliest`.
@@ -82,7 +82,7 @@ pub fn job_name(name: &str, at: Timestamp) -> String {
 pub fn plan(job: &CronJob, jobs: &[Arc<Job>], now: Timestamp) -> Plan {
     let mut plan = Plan { status: job.status.clone(), ..Plan::default() };
     prune_active(jobs, &mut plan);
-    plan.forget = surplus(job, jobs);
+    plan.prune = surplus(job, jobs);
     if job.metadata.is_deleted() || job.spec.suspend {
         return plan;
     }
@@ -114,7 +114,7 @@ pub fn plan(job: &CronJob, jobs: &[Arc<Job>], now: Timestamp) -> Plan {
             return plan;
         }
     };
-    plan.again = until_next(job, &schedule, now);
+    plan.requeue_after = until_next(job, &schedule, now);
     let Some(at) = due.last else { return plan };
     if due.missed > MISSED_MAX {
         let words = "too many missed start times. Set or decrease .spec.startingDeadlineSeconds or check clock skew";

@@ -35,9 +35,9 @@ fn decide(job: &CronJob, existing: &str, now: &str) -> (Option<String>, Vec<&'st
     let plan = plan(job, &jobs(existing), now.parse().unwrap());
     let names = |jobs: &[Arc<Job>]| jobs.iter().map(|job| job.metadata.name.clone()).collect::<Vec<_>>();
     let mut gone = names(&plan.replace);
-    gone.extend(names(&plan.forget));
+    gone.extend(names(&plan.prune));
     let told = plan.events.iter().map(|(_, reason, _)| *reason).collect();
-    (plan.start.map(|at| at.to_string()), told, gone, plan.again.map(|again| again.as_secs()))
+    (plan.start.map(|at| at.to_string()), told, gone, plan.requeue_after.map(|again| again.as_secs()))
 }
 
 #[test]

@@ -79,7 +79,7 @@ impl Failures {
         Duration::try_from(left).ok().filter(|left| !left.is_zero())
     }
 
-    fn note(&self, uid: &str, node: &str, now: Timestamp) {
+    fn record_failure(&self, uid: &str, node: &str, now: Timestamp) {
         let mut failures = self.0.lock();
         // Entries expire after twice the maximum backoff, which resets the count and bounds the map.
         let old = SignedDuration::try_from(BACKOFF.1 * 2).unwrap_or_default();
@@ -150,10 +150,10 @@ async fn reconcile(context: Arc<Context>, failures: Arc<Failures>, key: ObjectKe
     let seen = Observed { set: &set, nodes: &nodes, pods: &pods, hash: &hash };
     let now = Timestamp::now();
     let uid = &set.metadata.uid;
-    let plan = if wait.is_some() { Plan { again: wait, ..Plan::default() } } else { decide(&seen, &failures, now) };
+    let plan = if wait.is_some() { Plan { requeue_after: wait, ..Plan::default() } } else { decide(&seen, &failures, now) };
     record_ended_pods(&context, owner, &plan);
     for pod in plan.ended.iter().filter(|pod| pod.status.phase == "Failed") {
-        failures.note(uid, pod.target_node(), now);
+        failures.record_failure(uid, pod.target_node(), now);
     }
     let acted = act(&context, &set, owner, &plan, &hash).await;
     let pods = by_node(indexers::owned(&context.pods, &set.metadata));
@@ -167,7 +167,7 @@ async fn reconcile(context: Arc<Context>, failures: Arc<Failures>, key: ObjectKe
         let patch = json!({ "metadata": { "uid": uid, "resourceVersion": meta.resource_version }, "status": status });
         let written =
             context.client().patch::<Value>(DAEMON_SETS, &key.namespace, &key.name, Some("status"), Patch::Merge(patch));
-        run::gone(written.await.map(drop))?;
+        run::ignore_not_found(written.await.map(drop))?;
     }
     acted?;
     let live: Vec<_> = pods.values().flatten().map(|pod| pod.metadata.label(REVISION_HASH).to_owned()).collect();
@@ -176,13 +176,17 @@ async fn reconcile(context: Arc<Context>, failures: Arc<Failures>, key: ObjectKe
         label == hash || live.iter().any(|used| used == label)
     };
     revisions::truncate(&context, &history, live, set.spec.revision_history_limit.unwrap_or(10)).await?;
-    Ok(sooner(plan.again, later))
+    Ok(sooner(plan.requeue_after, later))
 }
 
 /// Plans missing and surplus pods first. The rolling update proceeds only if there are none.
 fn decide(seen: &Observed<'_>, failures: &Failures, now: Timestamp) -> Plan {
     let plan = plan::manage(seen, now, |node| failures.backoff(&seen.set.metadata.uid, node, now));
-    if plan.create.is_empty() && plan.delete.is_empty() { Plan { again: plan.again, ..plan::roll(seen, now) } } else { plan }
+    if plan.create.is_empty() && plan.delete.is_empty() {
+        Plan { requeue_after: plan.requeue_after, ..plan::roll(seen, now) }
+    } else {
+        plan
+    }
 }
 
 fn record_ended_pods(context: &Context, owner: Owner<'_>, plan: &Plan) {

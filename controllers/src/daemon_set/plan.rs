@@ -9,7 +9,7 @@ use jiff::Timestamp;
 
 use super::{DaemonSet, placement::Eligibility};
 use crate::{
-    model::{Pod, part},
+    model::{Pod, scaled_int_or_percent},
     revisions::REVISION_HASH,
 };
 
@@ -28,7 +28,7 @@ pub struct Plan {
     /// The subset of `delete` that has failed or succeeded.
     pub ended: Vec<Arc<Pod>>,
     /// Requeue delay.
-    pub again: Option<Duration>,
+    pub requeue_after: Option<Duration>,
 }
 
 /// The inputs of a plan.
@@ -50,15 +50,15 @@ impl Observed<'_> {
     fn bounds(&self) -> (i64, i64) {
         let rolling = &self.set.spec.update_strategy["rollingUpdate"];
         let wanted = self.wanted();
-        let surge = part(&rolling["maxSurge"], wanted, true, 0);
-        let unavailable = part(&rolling["maxUnavailable"], wanted, true, 1);
+        let surge = scaled_int_or_percent(&rolling["maxSurge"], wanted, true, 0);
+        let unavailable = scaled_int_or_percent(&rolling["maxUnavailable"], wanted, true, 1);
         // If both are zero the rollout cannot progress, so allow one unavailable pod, unless no node is eligible.
         (surge, if wanted > 0 && surge == 0 && unavailable == 0 { 1 } else { unavailable })
     }
 
     fn surges(&self) -> bool {
         let strategy = &self.set.spec.update_strategy;
-        strategy["type"] == "RollingUpdate" && part(&strategy["rollingUpdate"]["maxSurge"], 1, true, 0) > 0
+        strategy["type"] == "RollingUpdate" && scaled_int_or_percent(&strategy["rollingUpdate"]["maxSurge"], 1, true, 0) > 0
     }
 
     fn is_new(&self, pod: &Pod) -> bool {
@@ -102,7 +102,7 @@ pub fn manage(seen: &Observed<'_>, now: Timestamp, backoff: impl Fn(&str) -> Opt
                 return true;
             }
             match backoff(node).filter(|_| pod.status.phase == "Failed") {
-                Some(wait) => plan.again = crate::run::sooner(plan.again, Some(wait)),
+                Some(wait) => plan.requeue_after = crate::run::sooner(plan.requeue_after, Some(wait)),
                 None => {
                     plan.ended.push(Arc::clone(pod));
                     plan.delete.push(Arc::clone(pod));

@@ -84,11 +84,11 @@ fn repeatedly_failing_pod_is_replaced_with_backoff() {
     let (set, nodes, pods) = (rolling(json!({})), nodes("a"), pods("p@a:1!"));
     let seen = Observed { set: &set, nodes: &nodes, pods: &pods, hash: "1" };
     let plan = manage(&seen, now(), |_| Some(Duration::from_secs(4)));
-    assert_eq!((show(&plan), plan.again), ("+ -".to_owned(), Some(Duration::from_secs(4))));
+    assert_eq!((show(&plan), plan.requeue_after), ("+ -".to_owned(), Some(Duration::from_secs(4))));
     let failures = Failures::default();
     assert_eq!(failures.backoff("ds", "a", now()), None);
-    failures.note("ds", "a", now());
-    failures.note("ds", "a", now());
+    failures.record_failure("ds", "a", now());
+    failures.record_failure("ds", "a", now());
     assert_eq!(failures.backoff("ds", "a", now()), Some(Duration::from_secs(2)));
 }
 

@@ -18,7 +18,7 @@ use kontiki_api::resources::{DEPLOYMENTS, REPLICA_SETS};
 use kontiki_client::{events::EventType, reflector::ObjectKey};
 use tokio_util::sync::CancellationToken;
 
-use self::{rolling::Member, rollout::Rollout};
+use self::{rolling::ReplicaCounts, rollout::Rollout};
 use crate::{
     context::context,
     indexers,
@@ -69,9 +69,9 @@ fn revision(set: &Workload) -> i64 {
     set.metadata.annotation(REVISION).parse().unwrap_or(0)
 }
 
-fn member(set: &Workload) -> Member {
+fn member(set: &Workload) -> ReplicaCounts {
     let most = set.metadata.annotation(MAXIMUM).parse().unwrap_or(0);
-    Member { replicas: set.spec.replicas, available: set.count("availableReplicas"), most }
+    ReplicaCounts { replicas: set.spec.replicas, available: set.count("availableReplicas"), max_replicas: most }
 }
 
 async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
@@ -102,7 +102,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     }
     let again = rollout.report().await?;
     let poll = rollout.undo().await?;
-    rollout.forget_old().await?;
+    rollout.prune_history().await?;
     Ok(run::sooner(again, poll))
 }
 

@@ -3,7 +3,7 @@
 //! Invariant: no decision raises the number of pods above `replicas + maxSurge` or lowers the number of available pods below
 //! `replicas - maxUnavailable`.
 
-use crate::model::{WorkloadSpec, part};
+use crate::model::{WorkloadSpec, scaled_int_or_percent};
 
 /// The limits of a rollout, as pod counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,13 +18,13 @@ pub struct Bounds {
 
 /// A ReplicaSet's replica counts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Member {
+pub struct ReplicaCounts {
     /// `spec.replicas`.
     pub replicas: i64,
     /// `status.availableReplicas`.
     pub available: i64,
     /// The `max-replicas` annotation: the Deployment's pod limit when this set was last scaled; 0 if unknown.
-    pub most: i64,
+    pub max_replicas: i64,
 }
 
 impl Bounds {
@@ -36,8 +36,8 @@ impl Bounds {
         }
         let rolling = &spec.strategy["rollingUpdate"];
         let quarter = |up: bool| if up { (replicas + 3) / 4 } else { replicas / 4 };
-        let surge = part(&rolling["maxSurge"], replicas, true, quarter(true));
-        let unavailable = part(&rolling["maxUnavailable"], replicas, false, quarter(false)).min(replicas);
+        let surge = scaled_int_or_percent(&rolling["maxSurge"], replicas, true, quarter(true));
+        let unavailable = scaled_int_or_percent(&rolling["maxUnavailable"], replicas, false, quarter(false)).min(replicas);
         // If both were zero, the rollout could not progress.
         let unavailable = if surge == 0 && unavailable == 0 { 1 } else { unavailable };
         Self { replicas, surge, unavailable }
@@ -45,7 +45,7 @@ impl Bounds {
 }
 
 /// The next replica count of the new ReplicaSet.
-pub fn new_replicas(bounds: Bounds, new: Member, old: &[Member]) -> i64 {
+pub fn new_replicas(bounds: Bounds, new: ReplicaCounts, old: &[ReplicaCounts]) -> i64 {
     if new.replicas >= bounds.replicas {
         return bounds.replicas;
     }
@@ -55,7 +55,7 @@ pub fn new_replicas(bounds: Bounds, new: Member, old: &[Member]) -> i64 {
 }
 
 /// The next replica counts of the old ReplicaSets, in the order of `old`. Unavailable pods are removed first.
-pub fn old_replicas(bounds: Bounds, new: Member, old: &[Member]) -> Vec<i64> {
+pub fn old_replicas(bounds: Bounds, new: ReplicaCounts, old: &[ReplicaCounts]) -> Vec<i64> {
     let mut replicas: Vec<i64> = old.iter().map(|set| set.replicas).collect();
     let all = new.replicas + replicas.iter().sum::<i64>();
     let least = bounds.replicas - bounds.unavailable;
@@ -80,7 +80,7 @@ pub fn old_replicas(bounds: Bounds, new: Member, old: &[Member]) -> Vec<i64> {
 }
 
 /// Proportional scaling: the replica counts of all ReplicaSets after `spec.replicas` changed during a rollout.
-pub fn proportional(bounds: Bounds, sets: &[Member], newest: Option<usize>) -> Vec<i64> {
+pub fn proportional(bounds: Bounds, sets: &[ReplicaCounts], newest: Option<usize>) -> Vec<i64> {
     let mut replicas: Vec<i64> = sets.iter().map(|set| set.replicas).collect();
     let active: Vec<usize> = (0..sets.len()).filter(|index| sets[*index].replicas > 0).collect();
     if active.len() <= 1 {
@@ -90,7 +90,7 @@ pub fn proportional(bounds: Bounds, sets: &[Member], newest: Option<usize>) -> V
         }
         return replicas;
     }
-    let saturated = |set: Member| set.replicas == bounds.replicas && set.available == bounds.replicas;
+    let saturated = |set: ReplicaCounts| set.replicas == bounds.replicas && set.available == bounds.replicas;
     if let Some(newest) = newest.filter(|newest| saturated(sets[*newest])) {
         let others = replicas.iter_mut().enumerate().filter(|(index, _)| *index != newest);
         others.for_each(|(_, replicas)| *replicas = 0);
@@ -122,11 +122,11 @@ pub fn proportional(bounds: Bounds, sets: &[Member], newest: Option<usize>) -> V
 }
 
 /// The replica change that preserves a ReplicaSet's share of the total.
-fn share(set: Member, bounds: Bounds, all: i64) -> i64 {
+fn share(set: ReplicaCounts, bounds: Bounds, all: i64) -> i64 {
     if bounds.replicas == 0 {
         return -set.replicas;
     }
-    let before = if set.most > 0 { set.most } else { all };
+    let before = if set.max_replicas > 0 { set.max_replicas } else { all };
     if before == 0 {
         return 0;
     }
@@ -165,17 +165,27 @@ mod tests {
     #[test]
     fn stale_available_count_does_not_allow_further_scale_down() {
         let bounds = Bounds { replicas: 10, surge: 3, unavailable: 2 };
-        let (new, old) = (Member { replicas: 5, ..Member::default() }, Member { replicas: 8, available: 10, most: 13 });
+        let (new, old) = (
+            ReplicaCounts { replicas: 5, ..ReplicaCounts::default() },
+            ReplicaCounts { replicas: 8, available: 10, max_replicas: 13 },
+        );
         assert_eq!(old_replicas(bounds, new, &[old]), [8]);
     }
 
     #[test]
     fn scaling_is_distributed_proportionally_across_active_replica_sets() {
         let bounds = Bounds { replicas: 8, surge: 2, unavailable: 2 };
-        assert_eq!(proportional(bounds, &[Member::default(), Member { replicas: 3, available: 3, most: 5 }], Some(1)), [0, 8]);
+        assert_eq!(
+            proportional(
+                bounds,
+                &[ReplicaCounts::default(), ReplicaCounts { replicas: 3, available: 3, max_replicas: 5 }],
+                Some(1)
+            ),
+            [0, 8]
+        );
         let bounds = Bounds { replicas: 30, surge: 3, unavailable: 2 };
-        let old = Member { replicas: 8, available: 8, most: 13 };
-        let new = Member { replicas: 5, available: 0, most: 13 };
+        let old = ReplicaCounts { replicas: 8, available: 8, max_replicas: 13 };
+        let new = ReplicaCounts { replicas: 5, available: 0, max_replicas: 13 };
         assert_eq!(proportional(bounds, &[old, new], Some(1)), [20, 13], "in the middle of a rollout");
         let bounds = Bounds { replicas: 0, ..bounds };
         assert_eq!(proportional(bounds, &[old, new], Some(1)), [0, 0]);
@@ -185,7 +195,7 @@ mod tests {
     fn scaling_from_zero_uses_the_newest_replica_set() {
         let bounds = Bounds { replicas: 3, surge: 1, unavailable: 0 };
         assert_eq!(
-            proportional(bounds, &[Member::default(); 2], None),
+            proportional(bounds, &[ReplicaCounts::default(); 2], None),
             [0, 3],
             "that of the present template is still to be made"
         );
@@ -197,8 +207,8 @@ mod tests {
         fn rollout_respects_its_bounds_and_completes(replicas in 1_i64..30, surge in 0_i64..10, unavailable in 0_i64..10, broken in 0_i64..5) {
             let unavailable = if surge == 0 && unavailable == 0 { 1 } else { unavailable.min(replicas) };
             let bounds = Bounds { replicas, surge, unavailable };
-            let mut new = Member::default();
-            let mut old = Member { replicas, available: (replicas - broken).max(0), most: 0 };
+            let mut new = ReplicaCounts::default();
+            let mut old = ReplicaCounts { replicas, available: (replicas - broken).max(0), max_replicas: 0 };
             let before = old.available;
             for _ in 0..200 {
                 new.replicas = new_replicas(bounds, new, &[old]);
@@ -219,7 +229,7 @@ mod tests {
         #[test]
         fn proportional_scaling_sums_to_replicas_plus_surge(replicas in 1_i64..50, surge in 0_i64..5, first in 1_i64..20, second in 1_i64..20) {
             let bounds = Bounds { replicas, surge, unavailable: 0 };
-            let member = |replicas| Member { replicas, available: 0, most: 0 };
+            let member = |replicas| ReplicaCounts { replicas, available: 0, max_replicas: 0 };
             let sets = [member(first), member(second)];
             let scaled = proportional(bounds, &sets, Some(1));
             prop_assert_eq!(scaled.iter().sum::<i64>(), replicas + surge);

@@ -18,7 +18,7 @@ use crate::{
     indexers,
     model::Workload,
     pod_control::Owner,
-    run::{gone, seen},
+    run::{ignore_not_found, wait_for_cache},
 };
 
 /// Maximum length of the revision history annotation, in bytes.
@@ -44,7 +44,7 @@ pub async fn patch_set(context: &Context, set: &Workload, mut patch: Value) -> R
     patch["metadata"]["resourceVersion"] = json!(meta.resource_version);
     let patched = context.client().patch(REPLICA_SETS, &meta.namespace, &meta.name, None, Patch::Merge(patch)).await?;
     let moved = |now: &Workload| now.metadata.resource_version != meta.resource_version;
-    seen(|| context.replica_sets.get(&meta.namespace, &meta.name).is_none_or(|now| moved(&now))).await;
+    wait_for_cache(|| context.replica_sets.get(&meta.namespace, &meta.name).is_none_or(|now| moved(&now))).await;
     Ok(Arc::new(patched))
 }
 
@@ -62,7 +62,7 @@ impl Rollout<'_> {
         let bounds = self.bounds();
         if let Some(new) = self.new.clone() {
             // Sync the revision even while the Deployment is paused or waiting for old pods to terminate.
-            self.renew(&new, self.next_revision()).await?;
+            self.sync_new_replica_set(&new, self.next_revision()).await?;
         }
         if self.deployment.spec.paused || self.is_scaled(bounds) {
             return self.scale_in_proportion(bounds).await;
@@ -134,11 +134,11 @@ impl Rollout<'_> {
 
     /// Creates the ReplicaSet for the current template if it does not exist.
     async fn ensure_new(&mut self, bounds: Bounds) -> Result<(), Error> {
-        if self.new.is_none() { self.make(self.next_revision(), bounds).await } else { Ok(()) }
+        if self.new.is_none() { self.create_replica_set(self.next_revision(), bounds).await } else { Ok(()) }
     }
 
     /// Syncs an existing ReplicaSet's revision, annotations and `minReadySeconds` with the Deployment.
-    async fn renew(&mut self, new: &Arc<Workload>, next: i64) -> Result<(), Error> {
+    async fn sync_new_replica_set(&mut self, new: &Arc<Workload>, next: i64) -> Result<(), Error> {
         let own = &new.metadata.annotations;
         let mut annotations = template::inherited_annotations(&self.deployment.metadata);
         let number = revision(new);
@@ -163,10 +163,10 @@ impl Rollout<'_> {
         self.note_revision(next.max(number)).await
     }
 
-    async fn make(&mut self, next: i64, bounds: Bounds) -> Result<(), Error> {
+    async fn create_replica_set(&mut self, next: i64, bounds: Bounds) -> Result<(), Error> {
         let meta = &self.deployment.metadata;
         let old: Vec<_> = self.old.iter().map(|set| member(set)).collect();
-        let replicas = rolling::new_replicas(bounds, rolling::Member::default(), &old);
+        let replicas = rolling::new_replicas(bounds, rolling::ReplicaCounts::default(), &old);
         let collisions = self.deployment.count("collisionCount");
         let hash = template::hash(&self.deployment.spec.template, collisions);
         let body = template::replica_set(self.deployment, &hash, replicas, next, bounds, self.owner().controller());
@@ -177,7 +177,7 @@ impl Rollout<'_> {
                 if replicas > 0 {
                     self.record_event(format!("Scaled up replica set {name} from 0 to {replicas}"));
                 }
-                seen(|| self.context.replica_sets.get(&meta.namespace, &name).is_some()).await;
+                wait_for_cache(|| self.context.replica_sets.get(&meta.namespace, &name).is_some()).await;
                 self.note_revision(next).await
             }
             Err(error) if error.is_already_exists() => {
@@ -194,7 +194,7 @@ impl Rollout<'_> {
             Err(error) => {
                 if !error.is_namespace_terminating() {
                     let words = format!("Failed to create new replica set {name:?}: {error}");
-                    self.owner().record_event(self.context, EventType::Warning, status::REFUSED, words.as_str());
+                    self.owner().record_event(self.context, EventType::Warning, status::CREATE_ERROR, words.as_str());
                     if let Some(want) = status::refused(self.deployment, &name, words, Timestamp::now()) {
                         write_status(self.context, DEPLOYMENTS, meta, &self.deployment.status, &want).await?;
                     }
@@ -266,7 +266,7 @@ impl Rollout<'_> {
     }
 
     /// Deletes the oldest empty ReplicaSets beyond `revisionHistoryLimit`.
-    pub async fn forget_old(&self) -> Result<(), Error> {
+    pub async fn prune_history(&self) -> Result<(), Error> {
         let Some(limit) = self.deployment.spec.revision_history_limit else { return Ok(()) };
         let complete = self.new.as_ref().is_some_and(|new| member(new).available >= self.deployment.spec.replicas);
         if !complete && !self.deployment.spec.paused {
@@ -281,7 +281,7 @@ impl Rollout<'_> {
         for set in old.into_iter().take(surplus) {
             let meta = &set.metadata;
             let options = DeleteOptions::with_uid(&meta.uid);
-            gone(self.context.client().delete(REPLICA_SETS, &meta.namespace, &meta.name, &options).await)?;
+            ignore_not_found(self.context.client().delete(REPLICA_SETS, &meta.namespace, &meta.name, &options).await)?;
         }
         Ok(())
     }

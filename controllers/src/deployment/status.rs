@@ -9,7 +9,7 @@ use super::{rollback, rolling::Bounds};
 use crate::model::{Condition, Workload, second};
 
 /// Condition and event reason for a failure to create the new ReplicaSet.
-pub const REFUSED: &str = "ReplicaSetCreateError";
+pub const CREATE_ERROR: &str = "ReplicaSetCreateError";
 
 /// Builds a condition. An unchanged condition keeps its timestamps, unless `moved` is set, which refreshes `lastUpdateTime`.
 fn dated(
@@ -125,7 +125,7 @@ fn progress(
     let name = &new.map_or(&deployment.metadata, |new| &new.metadata).name;
     let same_rollout = old.is_some_and(|old| old.message.contains(&format!("\"{name}\"")));
     // A condition about another ReplicaSet, or about a failed creation, does not apply to this rollout.
-    let begins = old.is_none_or(|old| old.reason == REFUSED || (old.message.contains('"') && !same_rollout));
+    let begins = old.is_none_or(|old| old.reason == CREATE_ERROR || (old.message.contains('"') && !same_rollout));
     if done && (same_rollout || new.is_none()) {
         // Stay complete during later pod churn, and while a Recreate rollout waits for old pods to terminate.
         return (old.cloned(), None);
@@ -157,8 +157,8 @@ fn progress(
 pub fn refused(deployment: &Workload, set: &str, message: String, now: Timestamp) -> Option<Value> {
     deployment.spec.progress_deadline_seconds?;
     let mut conditions = deployment.conditions();
-    let known = conditions.iter().any(|one| one.reason == REFUSED && one.message.contains(&format!("\"{set}\"")));
-    let told = dated(&conditions, "Progressing", "False", REFUSED, message, now, false);
+    let known = conditions.iter().any(|one| one.reason == CREATE_ERROR && one.message.contains(&format!("\"{set}\"")));
+    let told = dated(&conditions, "Progressing", "False", CREATE_ERROR, message, now, false);
     conditions.retain(|condition| condition.r#type != "Progressing");
     conditions.push(told);
     (!known).then(|| json!({ "conditions": conditions }))

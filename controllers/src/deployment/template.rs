@@ -7,7 +7,7 @@ use super::{DESIRED, HASH, MAXIMUM, REVISION, rolling::Bounds};
 use crate::model::{Labels, Meta, Workload};
 
 /// The hash alphabet. It has no vowels, to avoid spelling words by chance.
-const LETTERS: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
+const HASH_ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
 /// Length of the hash, in characters.
 const LENGTH: usize = 10;
 /// Maximum length of a ReplicaSet's name.
@@ -40,7 +40,7 @@ pub fn hash(template: &Value, collisions: i64) -> String {
         hasher.update(collisions.to_le_bytes());
     }
     let digest = hasher.finalize();
-    digest.iter().take(LENGTH).map(|byte| char::from(LETTERS[usize::from(*byte) % LETTERS.len()])).collect()
+    digest.iter().take(LENGTH).map(|byte| char::from(HASH_ALPHABET[usize::from(*byte) % HASH_ALPHABET.len()])).collect()
 }
 
 /// The ReplicaSet's name: the Deployment's name, truncated if necessary, followed by the hash.

@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 
 use super::{BudgetSpec, PodDisruptionBudget, workloads::Size};
 use crate::{
-    model::{Condition, Pod, conditions, part},
+    model::{Condition, Pod, conditions, scaled_int_or_percent},
     run,
 };
 
@@ -16,7 +16,7 @@ const EVICTION_DEADLINE: SignedDuration = SignedDuration::from_mins(2);
 
 /// The pod counts that a PDB's spec resolves to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Wanted {
+pub struct DesiredCounts {
     /// `status.expectedPods`.
     pub expected: i64,
     /// `status.desiredHealthy`.
@@ -24,13 +24,13 @@ pub struct Wanted {
 }
 
 /// Computes the expected and desired healthy pod counts. `scale` returns the UID and replica count of a pod's workload.
-pub fn wanted(spec: &BudgetSpec, pods: &[Arc<Pod>], scale: &dyn Fn(&Pod) -> Size) -> Result<Wanted, String> {
+pub fn wanted(spec: &BudgetSpec, pods: &[Arc<Pod>], scale: &dyn Fn(&Pod) -> Size) -> Result<DesiredCounts, String> {
     if let Some(healthy) = spec.min_available.as_i64() {
-        return Ok(Wanted { expected: i64::try_from(pods.len()).unwrap_or(i64::MAX), healthy });
+        return Ok(DesiredCounts { expected: i64::try_from(pods.len()).unwrap_or(i64::MAX), healthy });
     }
     if !spec.counts_workloads() {
         // A PDB with neither `minAvailable` nor `maxUnavailable` allows no disruptions.
-        return Ok(Wanted { expected: 0, healthy: 0 });
+        return Ok(DesiredCounts { expected: 0, healthy: 0 });
     }
     let mut scales = BTreeMap::new();
     for pod in pods {
@@ -38,11 +38,11 @@ pub fn wanted(spec: &BudgetSpec, pods: &[Arc<Pod>], scale: &dyn Fn(&Pod) -> Size
     }
     let expected: i64 = scales.values().sum();
     let healthy = if spec.max_unavailable.is_null() {
-        part(&spec.min_available, expected, true, 0)
+        scaled_int_or_percent(&spec.min_available, expected, true, 0)
     } else {
-        (expected - part(&spec.max_unavailable, expected, true, 0)).max(0)
+        (expected - scaled_int_or_percent(&spec.max_unavailable, expected, true, 0)).max(0)
     };
-    Ok(Wanted { expected, healthy })
+    Ok(DesiredCounts { expected, healthy })
 }
 
 /// Splits `status.disruptedPods`. Returns the evictions still pending, the pods whose eviction timed out, and the requeue delay.
@@ -71,7 +71,7 @@ pub fn granted(
 pub fn status(
     budget: &PodDisruptionBudget,
     pods: &[Arc<Pod>],
-    wanted: Wanted,
+    wanted: DesiredCounts,
     granted: &BTreeMap<String, Timestamp>,
     now: Timestamp,
 ) -> Value {

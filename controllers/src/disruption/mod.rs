@@ -79,7 +79,9 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
         for pod in change.old.iter().chain(&change.new) {
             budgets.iter().filter(|budget| selects(budget, &pod.metadata)).for_each(|budget| add.add(budget.metadata.key()));
         }
-        if let Some((pod, words)) = change.new.as_ref().and_then(|pod| Some((pod, contested(&budgets, &pod.metadata)?))) {
+        if let Some((pod, words)) =
+            change.new.as_ref().and_then(|pod| Some((pod, multiple_budgets_warning(&budgets, &pod.metadata)?)))
+        {
             let object = reference(&pod.metadata, PODS);
             all.recorder.by("controllermanager").event(&object, EventType::Warning, "MultiplePodDisruptionBudgets", words);
         }
@@ -119,7 +121,7 @@ fn selects(budget: &PodDisruptionBudget, pod: &Meta) -> bool {
 }
 
 /// Returns a warning if more than one PDB selects the pod, which prevents its eviction.
-fn contested(budgets: &[Arc<PodDisruptionBudget>], pod: &Meta) -> Option<String> {
+fn multiple_budgets_warning(budgets: &[Arc<PodDisruptionBudget>], pod: &Meta) -> Option<String> {
     let mut own = budgets.iter().filter(|budget| selects(budget, pod));
     let (first, _) = (own.next()?, own.next()?);
     let (namespace, name, chosen) = (&pod.namespace, &pod.name, &first.metadata.name);

@@ -1,7 +1,7 @@
 //! Tests of the disruptions that budgets allow, and of their events and conditions.
 #![allow(clippy::unwrap_used)]
 
-use super::{allowance::Wanted, *};
+use super::{allowance::DesiredCounts, *};
 use crate::testing;
 
 fn budget(spec: Value, status: Value) -> PodDisruptionBudget {
@@ -51,7 +51,7 @@ fn granted_evictions_count_as_disruptions_until_they_time_out() {
     let pods = pods(3, 0);
     let (kept, late, again) = granted(&budget.status, &pods, at(130));
     assert_eq!((kept.len(), late[0].metadata.name.as_str(), again), (1, "p1", Some(Duration::from_secs(90))));
-    let found = status(&budget, &pods, Wanted { expected: 3, healthy: 1 }, &kept, at(130));
+    let found = status(&budget, &pods, DesiredCounts { expected: 3, healthy: 1 }, &kept, at(130));
     assert_eq!((&found["currentHealthy"], &found["disruptionsAllowed"]), (&json!(2), &json!(1)));
     assert_eq!(found["disruptedPods"], json!({"p0": at(100), "p1": null, "gone": null}));
     assert_eq!(
@@ -71,9 +71,9 @@ fn unknown_scale_is_an_error_and_expected_pods_excludes_unmanaged_pods() {
 fn pod_matching_two_pdbs_gets_a_warning() {
     let one = Arc::new(budget(json!({"selector": {}}), json!({})));
     let pod = Meta { namespace: "n".into(), name: "p".into(), ..Meta::default() };
-    assert_eq!(contested(&[Arc::clone(&one)], &pod), None);
+    assert_eq!(multiple_budgets_warning(&[Arc::clone(&one)], &pod), None);
     let words = "Pod \"n\"/\"p\" matches multiple PodDisruptionBudgets.  Chose \"b\" arbitrarily.";
-    assert_eq!(contested(&[Arc::clone(&one), one], &pod).as_deref(), Some(words));
+    assert_eq!(multiple_budgets_warning(&[Arc::clone(&one), one], &pod).as_deref(), Some(words));
 }
 
 #[tokio::test(start_paused = true)]

@@ -38,7 +38,7 @@ pub fn register(registry: &mut Registry) {
 }
 
 /// The minimum number of slices for these endpoints. A Service without endpoints has one empty slice.
-pub(super) fn least(groups: &[Group]) -> usize {
+pub(super) fn min_slices(groups: &[Group]) -> usize {
     groups.iter().map(|group| group.endpoints.len().div_ceil(ENDPOINTS_MAX)).sum::<usize>().max(1)
 }
 

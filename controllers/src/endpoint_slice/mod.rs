@@ -26,7 +26,7 @@ use crate::{
     model::{Labels, Meta, Pod, objects},
     node_lifecycle::Node,
     pod_control::{Owner, reference},
-    run::{self, Reconciled, gone, seen},
+    run::{self, Reconciled, ignore_not_found, wait_for_cache},
     shared_informer::SharedInformer,
 };
 
@@ -125,7 +125,7 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
             enqueue(ObjectKey::new(meta.namespace.clone(), meta.label(SERVICE_NAME)));
         }
     });
-    let work = run::controller(context, &queue, "endpoint_slice", cancel, counted);
+    let work = run::controller(context, &queue, "endpoint_slice", cancel, reconcile_with_metrics);
     Box::pin(async move {
         work.await;
         metrics::forget_all();
@@ -166,7 +166,8 @@ pub fn on_services_of_pods(
 fn enqueue_topology_aware(context: &Arc<Context>, queue: &Arc<WorkQueue<ObjectKey>>) {
     let (all, add) = (Arc::clone(context), Arc::clone(queue));
     context.nodes.on_change(move |change| {
-        let part = |node: &Option<Arc<Node>>| node.as_deref().and_then(topology::part).map(|(zone, own)| (zone.to_owned(), own));
+        let part =
+            |node: &Option<Arc<Node>>| node.as_deref().and_then(topology::zone_and_cpu).map(|(zone, own)| (zone.to_owned(), own));
         if part(&change.old) != part(&change.new) {
             let services = all.services.list();
             services
@@ -187,7 +188,7 @@ pub fn labels(service: &Service) -> Labels {
     labels
 }
 
-async fn counted(context: Arc<Context>, key: ObjectKey) -> Reconciled {
+async fn reconcile_with_metrics(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     let result = reconcile(context, key).await;
     metrics::synced(result.is_ok());
     result
@@ -218,7 +219,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     if topology::is_enabled(&service.metadata) {
         apply_topology_hints(&context, &service, &mut groups, &existing);
     }
-    let least = metrics::least(&groups);
+    let least = metrics::min_slices(&groups);
     let mut arrangement = arrange::arrange(&existing, groups);
     if service.metadata.is_deleted() {
         // A terminating Service still routes to its pods, but new slices would block its deletion.
@@ -235,7 +236,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         annotations.insert(TRIGGERED.to_owned(), at.to_string());
     }
     let owner = Owner { key: SERVICES, meta: &service.metadata };
-    let frame = Frame { owner, labels, annotations, is_mirror: false, changed: metrics::changed };
+    let frame = SliceTemplate { owner, labels, annotations, is_mirror: false, changed: metrics::changed };
     if let Err(error) = write(&context, &context.endpoint_slices, &frame, arrangement).await {
         if !error.is_namespace_terminating() && !error.is_conflict() {
             let words = format!("Error updating Endpoint Slices for Service {key}: {error}");
@@ -275,7 +276,7 @@ fn apply_topology_hints(context: &Context, service: &Service, groups: &mut [Grou
 }
 
 /// Metadata and settings shared by all slices of one owner.
-pub struct Frame<'a> {
+pub struct SliceTemplate<'a> {
     pub owner: Owner<'a>,
     pub labels: Labels,
     pub annotations: Labels,
@@ -300,7 +301,7 @@ fn replacing(have: &Labels, want: &Labels) -> Value {
 pub async fn write(
     context: &BaseContext,
     cache: &SharedInformer<Slice>,
-    frame: &Frame<'_>,
+    frame: &SliceTemplate<'_>,
     arrangement: Arrangement,
 ) -> Result<(), Error> {
     let namespace = &frame.owner.meta.namespace;
@@ -334,9 +335,9 @@ pub async fn write(
                 let shown = |now: &Slice| {
                     now.metadata.resource_version != meta.resource_version || now.metadata.resource_version == version
                 };
-                seen(|| cache.get(namespace, &meta.name).is_none_or(|now| shown(&now))).await;
+                wait_for_cache(|| cache.get(namespace, &meta.name).is_none_or(|now| shown(&now))).await;
             }
-            Err(error) => gone(Err(error))?,
+            Err(error) => ignore_not_found(Err(error))?,
         }
     }
     for Group { address_type, ports, endpoints } in arrangement.create {
@@ -354,11 +355,11 @@ pub async fn write(
         let made: Slice = client.create(ENDPOINT_SLICES, namespace, &body).await?;
         (frame.changed)("create");
         // Wait for the cache, or the next reconcile would create the slice again.
-        seen(|| cache.get(namespace, &made.metadata.name).is_some()).await;
+        wait_for_cache(|| cache.get(namespace, &made.metadata.name).is_some()).await;
     }
     for slice in arrangement.delete {
         let meta = &slice.metadata;
-        gone(client.delete(ENDPOINT_SLICES, namespace, &meta.name, &DeleteOptions::with_uid(&meta.uid)).await)?;
+        ignore_not_found(client.delete(ENDPOINT_SLICES, namespace, &meta.name, &DeleteOptions::with_uid(&meta.uid)).await)?;
         (frame.changed)("delete");
     }
     Ok(())

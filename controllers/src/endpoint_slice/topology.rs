@@ -35,7 +35,7 @@ pub fn is_enabled(service: &Meta) -> bool {
 }
 
 /// A node's zone and allocatable CPU in millicores. `None` if the node is excluded or not ready.
-pub fn part(node: &Node) -> Option<(&str, i64)> {
+pub fn zone_and_cpu(node: &Node) -> Option<(&str, i64)> {
     let is_excluded = EXCLUDED.iter().any(|label| node.metadata.labels.contains_key(*label));
     let is_ready = node.condition("Ready").is_some_and(|ready| ready.status == "True");
     let processors = || node.status.allocatable.cpu.parse::<Quantity>().map_or(0, Quantity::milli);
@@ -45,7 +45,7 @@ pub fn part(node: &Node) -> Option<(&str, i64)> {
 /// Each zone's CPU share. `None` if a node lacks a zone or allocatable CPU, or if there are fewer than two zones.
 pub fn shares(nodes: &[Arc<Node>]) -> Option<Shares> {
     let mut zones = BTreeMap::<String, i64>::new();
-    for (zone, processors) in nodes.iter().filter_map(|node| part(node)) {
+    for (zone, processors) in nodes.iter().filter_map(|node| zone_and_cpu(node)) {
         if zone.is_empty() || processors == 0 {
             return None;
         }
@@ -101,7 +101,7 @@ fn allot<'a>(shares: Option<&'a Shares>, zones: &'a [String], before: &[Option<&
         return Ok(kept);
     }
     let wanted = shares.iter().map(|(zone, share)| (zone.as_str(), (share * total).max(least[zone.as_str()]))).collect();
-    Ok(lend(own.collect(), &wanted))
+    Ok(rebalance(own.collect(), &wanted))
 }
 
 fn count<'a>(served: &[&'a str]) -> Counts<'a> {
@@ -111,7 +111,7 @@ fn count<'a>(served: &[&'a str]) -> Counts<'a> {
 }
 
 /// Reassigns endpoints from zones with a surplus to zones with a deficit while that improves the balance.
-fn lend<'a>(mut served: Vec<&'a str>, wanted: &Counts<'a>) -> Vec<&'a str> {
+fn rebalance<'a>(mut served: Vec<&'a str>, wanted: &Counts<'a>) -> Vec<&'a str> {
     let mut counts = count(&served);
     loop {
         let lacks = |zone: &str| wanted[zone] - counts.get(zone).copied().unwrap_or_default();

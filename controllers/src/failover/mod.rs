@@ -38,7 +38,7 @@ use crate::{
     model::{Pod, second},
     node_lifecycle::{Node, zones::EvictionLimiter},
     pod_control::reference,
-    run::gone,
+    run::ignore_not_found,
 };
 
 context!(Context reads nodes, leases, pods, replica_sets, replication_controllers, deployments, jobs, cron_jobs; events stateful_sets, daemon_sets);
@@ -123,7 +123,7 @@ impl Failover {
                 (Some(node), Verdict::Lost(silence)) => self.fail_over(&node, *silence).await,
                 _ => Ok(()),
             };
-            if let Err(error) = gone(result) {
+            if let Err(error) = ignore_not_found(result) {
                 tracing::debug!(node = name, %error, "cannot update an unreachable node; retrying");
             }
         }

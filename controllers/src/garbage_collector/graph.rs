@@ -33,7 +33,7 @@ impl Node {
     }
 
     /// Whether a dependent's owner reference refers to this object.
-    fn is_meant(&self, reference: &OwnerReference, dependent: &Meta) -> bool {
+    fn matches_reference(&self, reference: &OwnerReference, dependent: &Meta) -> bool {
         let near = !self.key.namespaced || self.meta.namespace == dependent.namespace;
         near && is_of(&self.key, reference) && self.meta.name == reference.name
     }
@@ -88,7 +88,7 @@ pub enum Verdict {
     /// Remove the foreground finalizer: no blocking dependents remain.
     Finish,
     /// Enqueue these dependents, because the object is waiting for their deletion.
-    Press(Vec<String>),
+    EnqueueDependents(Vec<String>),
     /// Remove the owner reference from these dependents, then remove the orphan finalizer.
     Orphan(Vec<String>),
 }
@@ -100,14 +100,14 @@ pub struct Graph {
     hasher: RandomState,
     dependents: HashMap<String, BTreeSet<String>>,
     /// Kinds of owners whose deletion was observed, by UID. An entry is kept while a dependent refers to it.
-    buried: HashMap<String, Arc<ResourceKey>>,
+    tombstones: HashMap<String, Arc<ResourceKey>>,
 }
 
 impl Graph {
     /// Inserts or updates an object. Returns the UIDs to enqueue.
     pub fn put(&mut self, key: &Arc<ResourceKey>, meta: &Meta) -> Vec<String> {
         let mut touched = Vec::new();
-        self.buried.remove(&meta.uid);
+        self.tombstones.remove(&meta.uid);
         if let Some(old) = self.nodes.remove(&meta.uid) {
             // Enqueue the previous owners: if the object stopped referencing or blocking them, their deletion may be able to
             // finish.
@@ -120,7 +120,7 @@ impl Graph {
             && meta.owner_references.is_empty()
             && meta.finalizers.is_empty()
         {
-            let place = self.place(&meta.namespace, &meta.name);
+            let place = self.name_hash(&meta.namespace, &meta.name);
             self.plain.insert(number, Plain { key: Arc::clone(key), place });
             return touched;
         }
@@ -133,7 +133,7 @@ impl Graph {
         touched
     }
 
-    fn place(&self, namespace: &str, name: &str) -> u64 {
+    fn name_hash(&self, namespace: &str, name: &str) -> u64 {
         self.hasher.hash_one((namespace, name))
     }
 
@@ -143,7 +143,7 @@ impl Graph {
                 dependents.remove(uid);
                 if dependents.is_empty() {
                     self.dependents.remove(owner);
-                    self.buried.remove(owner);
+                    self.tombstones.remove(owner);
                 }
             }
         }
@@ -166,7 +166,7 @@ impl Graph {
     pub fn mark_deleted(&mut self, key: &Arc<ResourceKey>, uid: &str) -> Vec<String> {
         let touched = self.remove(uid);
         if self.dependents.contains_key(uid) {
-            self.buried.insert(uid.to_owned(), Arc::clone(key));
+            self.tombstones.insert(uid.to_owned(), Arc::clone(key));
         }
         touched
     }
@@ -185,7 +185,7 @@ impl Graph {
     }
 
     /// UIDs of the objects that have owners, or are terminating with finalizers.
-    pub fn concerned(&self) -> Vec<String> {
+    pub fn candidates(&self) -> Vec<String> {
         let concerned =
             |node: &&Node| !node.meta.owner_references.is_empty() || (node.meta.is_deleted() && !node.meta.finalizers.is_empty());
         self.nodes.values().filter(concerned).map(|node| node.meta.uid.clone()).collect()
@@ -198,7 +198,7 @@ impl Graph {
     /// The state of the owner that `reference` refers to.
     pub fn owner(&self, reference: &OwnerReference, dependent: &Meta) -> Owner {
         match self.nodes.get(&reference.uid) {
-            Some(owner) if owner.is_meant(reference, dependent) => {
+            Some(owner) if owner.matches_reference(reference, dependent) => {
                 if owner.waits() {
                     Owner::Waiting
                 } else {
@@ -213,7 +213,7 @@ impl Graph {
 
     /// Whether the reference matches a tombstone. A namespaced object cannot own a cluster-scoped one.
     fn is_known_deleted(&self, reference: &OwnerReference, dependent: &Meta) -> bool {
-        let Some(key) = self.buried.get(&reference.uid) else { return false };
+        let Some(key) = self.tombstones.get(&reference.uid) else { return false };
         is_of(key, reference) && !(key.namespaced && dependent.namespace.is_empty())
     }
 
@@ -221,7 +221,7 @@ impl Graph {
     fn is_plain(&self, reference: &OwnerReference, dependent: &Meta) -> bool {
         let Some(plain) = number(&reference.uid).and_then(|number| self.plain.get(&number)) else { return false };
         let namespace = if plain.key.namespaced { dependent.namespace.as_str() } else { "" };
-        is_of(&plain.key, reference) && plain.place == self.place(namespace, &reference.name)
+        is_of(&plain.key, reference) && plain.place == self.name_hash(namespace, &reference.name)
     }
 
     /// Chooses the action for an object. `owners` holds the state of each of its owner references, in order.
@@ -241,7 +241,7 @@ impl Graph {
             if !self.dependents(uid).any(blocks) {
                 return Verdict::Finish;
             }
-            return Verdict::Press(uids(&mut self.dependents(uid).filter(|dependent| !dependent.waits())));
+            return Verdict::EnqueueDependents(uids(&mut self.dependents(uid).filter(|dependent| !dependent.waits())));
         }
         let of = |state: Owner| node.meta.owner_references.iter().zip(owners).filter(move |(_, owner)| **owner == state);
         if node.meta.owner_references.is_empty() || of(Owner::Unknown).next().is_some() {
@@ -320,8 +320,8 @@ mod tests {
             ("x:-", Verdict::Keep),
             ("x:-f", Verdict::Finish),
             ("x:-f y:>x", Verdict::Finish),
-            ("x:-f y:>x^", Verdict::Press(one("y"))),
-            ("x:-f y:-f>x^", Verdict::Press(vec![])),
+            ("x:-f y:>x^", Verdict::EnqueueDependents(one("y"))),
+            ("x:-f y:-f>x^", Verdict::EnqueueDependents(vec![])),
             ("x:-o y:>x", Verdict::Orphan(one("y"))),
         ];
         for (texts, wanted) in cases {
@@ -338,7 +338,7 @@ mod tests {
         assert_eq!(graph.put(&Arc::new(CONFIG_MAPS), &meta), ["y", "x"]);
         assert_eq!(decide(&graph, "y"), Verdict::Keep);
         graph.keep_only(&CONFIG_MAPS, &HashSet::new());
-        assert!(graph.concerned().is_empty() && graph.get("y").is_none());
+        assert!(graph.candidates().is_empty() && graph.get("y").is_none());
     }
 
     #[test]
@@ -396,6 +396,6 @@ mod tests {
         let states: Vec<_> = dependent.owner_references.iter().map(|owner| graph.owner(owner, &dependent)).collect();
         assert_eq!(states, [Owner::Gone, Owner::Unknown]);
         graph.remove("x");
-        assert!(graph.buried.is_empty(), "the tombstone is dropped with its last dependent");
+        assert!(graph.tombstones.is_empty(), "the tombstone is dropped with its last dependent");
     }
 }

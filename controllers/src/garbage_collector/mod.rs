@@ -36,7 +36,7 @@ use crate::{
     discovery::{self, Served},
     model::{Bare, OwnerReference},
     pod_control::reference,
-    run::{self, Queue, Reconciled, gone},
+    run::{self, Queue, Reconciled, ignore_not_found},
     shared_informer::AnyInformer,
 };
 
@@ -45,7 +45,7 @@ const DISCOVERY: Duration = Duration::from_secs(30);
 /// Debounce delay between a CRD or APIService change and discovery.
 const SETTLE: Duration = Duration::from_millis(500);
 /// Timeout for discovery and for the initial lists. After it, collection starts with the kinds that have synced.
-const LISTED: Duration = Duration::from_secs(30);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 /// Resync period.
 const SWEEP: Duration = Duration::from_secs(60);
 
@@ -91,7 +91,7 @@ pub fn start(context: &Arc<BaseContext>, cancel: CancellationToken) -> BoxFuture
     own.into_iter().for_each(|kind| collector.listen(kind));
     Box::pin(async move {
         let built_in: Vec<_> = discovery::built_in().into_iter().filter(is_collected).collect();
-        collector.follow(&built_in, &known, &cancel);
+        collector.start_monitors(&built_in, &known, &cancel);
         let reconcile = {
             let collector = Arc::clone(&collector);
             move |key: ObjectKey| {
@@ -143,7 +143,7 @@ impl Collector {
     }
 
     /// Starts watches for kinds that are not watched yet. Returns whether it started any.
-    fn follow(self: &Arc<Self>, served: &[Served], known: &[ResourceKey], cancel: &CancellationToken) -> bool {
+    fn start_monitors(self: &Arc<Self>, served: &[Served], known: &[ResourceKey], cancel: &CancellationToken) -> bool {
         let mut any = false;
         for kind in served.iter().map(|served| served.key).filter(|key| !known.contains(key)) {
             // Watch each kind only once, even if it is served in several versions.
@@ -164,14 +164,14 @@ impl Collector {
     /// Waits, with a timeout, for all kinds to sync, including custom resources. Otherwise an owner's orphan finalizer could be
     /// removed before all its dependents are known, and the missed dependents would be deleted.
     async fn synced(&self) {
-        if tokio::time::timeout(LISTED, self.discovered.notified()).await.is_err() {
+        if tokio::time::timeout(SYNC_TIMEOUT, self.discovered.notified()).await.is_err() {
             tracing::warn!("starting garbage collection although discovery of custom resources has not succeeded");
         }
         let lists: Vec<_> = self.monitors.lock().values().map(|monitor| monitor.synced.clone()).collect();
         // The wait for a monitor also ends if it is stopped.
         let all =
             futures::future::join_all(lists.into_iter().map(async |mut synced| drop(synced.wait_for(|synced| *synced).await)));
-        if tokio::time::timeout(LISTED, all).await.is_err() {
+        if tokio::time::timeout(SYNC_TIMEOUT, all).await.is_err() {
             tracing::warn!("starting garbage collection although some resources have not synced");
         }
     }
@@ -191,7 +191,7 @@ impl Collector {
                     }
                     before = now;
                     // This must follow `forget`, because a removed kind may be served in another version.
-                    if self.follow(&found, &[], cancel) {
+                    if self.start_monitors(&found, &[], cancel) {
                         // Dependents whose owners are of a new kind were skipped while that kind was unknown.
                         self.requeue_all();
                     }
@@ -222,7 +222,7 @@ impl Collector {
     }
 
     fn requeue_all(&self) {
-        let concerned = self.graph.lock().concerned();
+        let concerned = self.graph.lock().candidates();
         concerned.into_iter().for_each(|uid| self.queue.add(ObjectKey::new("", uid)));
     }
 
@@ -241,7 +241,7 @@ impl Collector {
         let verdict = self.graph.lock().decide(uid, &owners);
         match verdict {
             Verdict::Keep => Ok(()),
-            Verdict::Press(uids) => {
+            Verdict::EnqueueDependents(uids) => {
                 uids.into_iter().for_each(|uid| self.queue.add(ObjectKey::new("", uid)));
                 Ok(())
             }
@@ -307,7 +307,7 @@ impl Collector {
         // Use preconditions, because its owners may have changed since the decision.
         let judged = only_version(&node.meta.uid, &node.meta.resource_version);
         let options = DeleteOptions { propagation_policy: Some(how), ..judged };
-        gone(self.context.client().delete(*node.key, &node.meta.namespace, &node.meta.name, &options).await)
+        ignore_not_found(self.context.client().delete(*node.key, &node.meta.namespace, &node.meta.name, &options).await)
     }
 
     async fn patch(&self, node: &Node, mut metadata: Value) -> Result<(), Error> {
@@ -315,7 +315,9 @@ impl Collector {
         metadata["uid"] = json!(meta.uid);
         metadata["resourceVersion"] = json!(meta.resource_version);
         let patch = Patch::Merge(json!({ "metadata": metadata }));
-        gone(self.context.client().patch::<Value>(*node.key, &meta.namespace, &meta.name, None, patch).await.map(drop))
+        ignore_not_found(
+            self.context.client().patch::<Value>(*node.key, &meta.namespace, &meta.name, None, patch).await.map(drop),
+        )
     }
 
     async fn release(&self, node: &Node, finalizer: &str) -> Result<(), Error> {
@@ -369,7 +371,7 @@ mod tests {
             ("/apis/example.com/v1/widgets", json!({"kind": "Status", "code": 500, "reason": "InternalError", "message": "no"})),
         ];
         let path = "/api/v1/namespaces/n/configmaps/owner";
-        for (time, is_let_go) in [(LISTED / 2, false), (LISTED * 2, true)] {
+        for (time, is_let_go) in [(SYNC_TIMEOUT / 2, false), (SYNC_TIMEOUT * 2, true)] {
             let asked = testing::requests_within(&[start], [owner.clone()], documents.clone(), time, path).await;
             assert_eq!(asked > 0, is_let_go, "within {time:?}");
         }

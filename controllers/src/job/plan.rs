@@ -12,7 +12,7 @@ use super::{
     backoff::{self, Failures},
     indexes::Indexes,
     policy::{Verdict, evaluate, success},
-    status::{put, settle, turn},
+    status::{put, settle, update_suspended},
 };
 use crate::{
     model::{Condition, Pod, second},
@@ -69,11 +69,11 @@ pub struct Plan {
     /// The outcome, if the Job is finishing.
     pub end: Option<End>,
     /// `Some(true)` if this sync suspends the Job, `Some(false)` if it resumes it.
-    pub turned: Option<bool>,
+    pub suspension_change: Option<bool>,
     /// The updated backoff state.
     pub failures: Failures,
     /// Requeue delay.
-    pub again: Option<Duration>,
+    pub requeue_after: Option<Duration>,
 }
 
 /// The completion index of a pod.
@@ -101,7 +101,7 @@ struct Observed<'a> {
     succeeded: i64,
     failed: i64,
     done: Indexes,
-    given_up: Option<Indexes>,
+    failed_indexes: Option<Indexes>,
     /// The last failed pod of each index that awaits a replacement pod. The replacement inherits the failed pod's failure count.
     predecessors: BTreeMap<i64, Arc<Pod>>,
     now: Timestamp,
@@ -139,7 +139,7 @@ pub fn plan(job: &Job, pods: &[Arc<Pod>], failures: Failures, now: Timestamp) ->
         failed: status.failed + len(counted + uncounted.failed.len()),
         active,
         done: Indexes::default(),
-        given_up: None,
+        failed_indexes: None,
         predecessors: BTreeMap::new(),
         now,
     };
@@ -147,7 +147,7 @@ pub fn plan(job: &Job, pods: &[Arc<Pod>], failures: Failures, now: Timestamp) ->
         status.start_time = Some(second(now));
     }
     plan.failures = failures.after(&new_done, &new_failed);
-    plan.end = failure(&observed, &status, &mut plan.again);
+    plan.end = failure(&observed, &status, &mut plan.requeue_after);
     let before = Indexes::parse(&status.completed_indexes, completions);
     if job.spec.is_indexed() {
         observed.done = before.clone();
@@ -181,7 +181,7 @@ pub fn plan(job: &Job, pods: &[Arc<Pod>], failures: Failures, now: Timestamp) ->
             let message = "Reached expected number of succeeded pods".to_owned();
             plan.end = Some(End { success: true, reason: "CompletionsReached".into(), message });
         } else {
-            plan.turned = turn(job, &mut status, now);
+            plan.suspension_change = update_suspended(job, &mut status, now);
         }
     }
     status.active = len(left.len() + plan.create.len());
@@ -276,7 +276,7 @@ fn by_index(observed: &mut Observed<'_>, status: &JobStatus, end: &mut Option<En
             predecessors.insert(index, Arc::clone(pod));
         }
     }
-    observed.given_up = Some(given_up);
+    observed.failed_indexes = Some(given_up);
     observed.predecessors = predecessors;
 }
 
@@ -305,7 +305,7 @@ fn manage(observed: &Observed<'_>, plan: &mut Plan) {
     }
     let per_index = job.spec.backoff_limit_per_index.is_some();
     if !per_index && let Some(wait) = plan.failures.wait(observed.now) {
-        plan.again = sooner(plan.again, Some(wait));
+        plan.requeue_after = sooner(plan.requeue_after, Some(wait));
         return;
     }
     if !job.spec.is_indexed() {
@@ -315,7 +315,7 @@ fn manage(observed: &Observed<'_>, plan: &mut Plan) {
     for index in vacant(observed).take(missing) {
         let before = observed.predecessors.get(&index);
         if let Some(wait) = before.filter(|_| per_index).and_then(|pod| backoff::index_wait(pod, observed.now)) {
-            plan.again = sooner(plan.again, Some(wait));
+            plan.requeue_after = sooner(plan.requeue_after, Some(wait));
             continue;
         }
         let inherited = || before.map_or((0, 0), |pod| backoff::inherited(job, pod));
@@ -328,7 +328,7 @@ fn vacant(observed: &Observed<'_>) -> impl Iterator<Item = i64> {
     let leaves = |pod: &&Arc<Pod>| pod.metadata.is_deleted() && !pod.has_ended() && observed.job.spec.replaces_only_failed();
     let leaving = observed.pods.iter().filter(leaves);
     let taken: Indexes = observed.active.iter().chain(leaving).filter_map(|pod| index(pod)).collect();
-    let given_up = observed.given_up.clone().unwrap_or_default();
+    let given_up = observed.failed_indexes.clone().unwrap_or_default();
     let done = observed.done.clone();
     let absent: Vec<_> = taken
         .absent(observed.job.spec.completions.unwrap_or(0))
@@ -415,7 +415,7 @@ fn track(observed: &Observed<'_>, plan: &Plan, status: &mut JobStatus, before: &
     if job.spec.is_indexed() {
         status.succeeded = done.len();
         status.completed_indexes = done.to_string();
-        status.failed_indexes = observed.given_up.as_ref().map(ToString::to_string);
+        status.failed_indexes = observed.failed_indexes.as_ref().map(ToString::to_string);
     }
     (release, more)
 }

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 use super::{COMPLETION_INDEX, TRACKING, start, start_orphans};
 use crate::{
     job::Context,
-    run::seen,
+    run::wait_for_cache,
     testing::{self, frozen},
 };
 
@@ -39,10 +39,10 @@ fn refusal() -> Value {
 }
 
 /// Waits until the Job has counted a failure, or times out. Then replaces it with a new Job of the same name in a single update.
-fn make_anew(context: &Arc<Context>, _: CancellationToken) -> BoxFuture<'static, ()> {
+fn recreate_job(context: &Arc<Context>, _: CancellationToken) -> BoxFuture<'static, ()> {
     let context = Arc::clone(context);
     Box::pin(async move {
-        seen(|| context.jobs.get("n", "j").is_some_and(|first| first.status.failed > 0)).await;
+        wait_for_cache(|| context.jobs.get("n", "j").is_some_and(|first| first.status.failed > 0)).await;
         let second = job("second");
         assert!(context.client().create::<Value>(JOBS, "n", &second).await.is_ok());
     })
@@ -67,7 +67,7 @@ async fn recreated_job_does_not_inherit_backoff() {
     let mut failed = pod("Failed");
     let ended = json!({"exitCode": 1, "finishedAt": crate::model::second(Timestamp::now() + SignedDuration::from_hours(1))});
     failed["status"]["containerStatuses"] = json!([{"name": "c", "state": {"terminated": ended}}]);
-    assert_eq!(testing::requests_within(&[start, make_anew], [job("first"), failed], [], A_WHILE, ALL_PODS).await, 1);
+    assert_eq!(testing::requests_within(&[start, recreate_job], [job("first"), failed], [], A_WHILE, ALL_PODS).await, 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -91,7 +91,7 @@ async fn failed_finalizer_removal_from_orphan_is_retried() {
 async fn recreating_a_job_removes_finalizers_from_its_old_pods() {
     let is_free = |pod: &Value| pod["metadata"]["finalizers"][0].is_null();
     let objects = [job("first"), pod("Running")];
-    testing::work_until_changed(&[start_orphans, make_anew], objects, [], ("v1/pods", "n/p"), is_free).await;
+    testing::work_until_changed(&[start_orphans, recreate_job], objects, [], ("v1/pods", "n/p"), is_free).await;
 }
 
 #[tokio::test(start_paused = true)]

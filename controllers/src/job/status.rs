@@ -16,7 +16,7 @@ pub fn settle(status: &mut JobStatus, is_tracked: impl Fn(&str) -> bool) {
 }
 
 /// Updates the Suspended condition and the start time. Returns the condition's new value if it changed.
-pub fn turn(job: &Job, status: &mut JobStatus, now: Timestamp) -> Option<bool> {
+pub fn update_suspended(job: &Job, status: &mut JobStatus, now: Timestamp) -> Option<bool> {
     let before =
         status.conditions.iter().find(|condition| condition.r#type == "Suspended").map(|condition| condition.status == "True");
     let turned = match (job.spec.suspend, before) {

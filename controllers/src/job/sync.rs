@@ -23,13 +23,13 @@ use crate::{
     metrics,
     model::Pod,
     pod_control::{self, Owner, from_template},
-    run::{self, Reconciled, gone, seen},
+    run::{self, Reconciled, ignore_not_found, wait_for_cache},
 };
 
 /// Maximum length of `generateName` that the API server uses untruncated.
 const PREFIX_MAX: usize = 58;
 /// Requeue delay after a sync that could not complete its work.
-const SOON: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 pub(super) fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("job");
@@ -53,7 +53,7 @@ async fn reconcile(context: Arc<Context>, memory: Arc<JobStates>, key: ObjectKey
         return Ok(None);
     };
     if memory.is_ahead_of(&job.metadata) || context.expectations.wait_of(&job.metadata).is_some() {
-        return Ok(Some(SOON));
+        return Ok(Some(RETRY_DELAY));
     }
     let mut sync = metrics::JobSync::begin(job.spec.is_indexed());
     let owner = Owner { key: JOBS, meta: &job.metadata };
@@ -76,7 +76,7 @@ async fn reconcile(context: Arc<Context>, memory: Arc<JobStates>, key: ObjectKey
     let have = serde_json::to_value(&job.status).unwrap_or_default();
     let version = write(&context, job, &have, &status, &job.metadata.resource_version).await?;
     memory.wrote(&job.metadata, &version, plan.failures);
-    if let Some(suspended) = plan.turned {
+    if let Some(suspended) = plan.suspension_change {
         let (reason, message) = if suspended { ("Suspended", "Job suspended") } else { ("Resumed", "Job resumed") };
         owner.record_event(&context, EventType::Normal, reason, message);
     }
@@ -99,7 +99,7 @@ async fn reconcile(context: Arc<Context>, memory: Arc<JobStates>, key: ObjectKey
     }
     managed?;
     sync.succeed();
-    Ok(if all_released { plan.again } else { Some(SOON) })
+    Ok(if all_released { plan.requeue_after } else { Some(RETRY_DELAY) })
 }
 
 async fn write(context: &Context, job: &Job, have: &Value, status: &JobStatus, version: &str) -> Result<String, Error> {
@@ -197,7 +197,7 @@ pub(super) fn body(job: &Job, owner: Owner<'_>, seat: NewPod) -> Value {
 async fn untrack(context: &Context, pod: &Pod) -> Result<(), Error> {
     let meta = &pod.metadata;
     let patch = Patch::Strategic(json!({ "metadata": { "uid": meta.uid, "$deleteFromPrimitiveList/finalizers": [TRACKING] } }));
-    gone(context.client().patch::<Value>(PODS, &meta.namespace, &meta.name, None, patch).await.map(drop))
+    ignore_not_found(context.client().patch::<Value>(PODS, &meta.namespace, &meta.name, None, patch).await.map(drop))
 }
 
 /// Removes the tracking finalizer from pods. Returns the UIDs for which the cache confirms the removal.
@@ -210,7 +210,7 @@ async fn release(context: &Context, pods: &[Arc<Pod>]) -> Vec<String> {
         }
         let free = |now: &Pod| now.metadata.uid != meta.uid || !now.metadata.has_finalizer(TRACKING);
         let shown = || context.pods.get(&meta.namespace, &meta.name).is_none_or(|now| free(&now));
-        seen(shown).await;
+        wait_for_cache(shown).await;
         shown().then(|| meta.uid.clone())
     };
     futures::future::join_all(pods.iter().map(one)).await.into_iter().flatten().collect()
@@ -248,7 +248,7 @@ async fn reconcile_orphan(context: Arc<Context>, key: ObjectKey) -> Reconciled {
             Some(job) => Some(job),
             None => match context.client().get::<Job>(JOBS, &key.namespace, &owner.name).await {
                 Ok(job) => Some(Arc::new(job)),
-                Err(error) => gone(Err(error)).map(|()| None)?,
+                Err(error) => ignore_not_found(Err(error)).map(|()| None)?,
             },
         };
         if job.is_some_and(|job| job.metadata.uid == owner.uid && (job.ended().is_none() || job.is_foreign())) {

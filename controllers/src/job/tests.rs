@@ -109,14 +109,14 @@ fn job_fails_at_backoff_limit_or_deadline() {
         assert_eq!(show(&decide(&job(spec.clone(), status.clone()), existing)), wanted, "{spec} {status} | {existing}");
     }
     let plan = plan(&job(timed, started), &pods("a b"), Failures::default(), at(10));
-    assert_eq!(plan.again, Some(Duration::from_secs(20)));
+    assert_eq!(plan.requeue_after, Some(Duration::from_secs(20)));
 }
 
 #[test]
 fn maximum_active_deadline_does_not_overflow() {
     for start in [at(0), at(120)] {
         let patient = job(json!({"activeDeadlineSeconds": i64::MAX}), json!({"startTime": start}));
-        assert!(decide(&patient, "a").again > Some(Duration::from_secs(1 << 62)));
+        assert!(decide(&patient, "a").requeue_after > Some(Duration::from_secs(1 << 62)));
     }
 }
 
@@ -255,7 +255,7 @@ fn suspension_sets_condition_and_resets_start_time() {
     let resting = job(json!({"suspend": true, "completions": 1}), json!({"startTime": "2026-01-01T00:00:00Z"}));
     let rests = decide(&resting, "");
     assert_eq!(
-        (rests.turned, rests.status.start_time, rests.status.conditions[0].reason.as_str()),
+        (rests.suspension_change, rests.status.start_time, rests.status.conditions[0].reason.as_str()),
         (Some(true), None, "JobSuspended")
     );
     let mut woken = resting;
@@ -263,7 +263,7 @@ fn suspension_sets_condition_and_resets_start_time() {
     woken.spec.suspend = false;
     let wakes = decide(&woken, "");
     assert_eq!(
-        (wakes.turned, wakes.status.start_time, wakes.status.conditions[0].status.as_str()),
+        (wakes.suspension_change, wakes.status.start_time, wakes.status.conditions[0].status.as_str()),
         (Some(false), Some(at(60)), "False")
     );
 }
@@ -279,7 +279,7 @@ fn backoff_doubles_and_resets_on_success() {
     assert_eq!(failures.after(&[&done], &[]).wait(at(4)), None);
     let job = job(json!({"completions": 1}), json!({}));
     let waiting = plan(&job, &[], failures, at(4));
-    assert_eq!((waiting.create.len(), waiting.again), (0, Some(Duration::from_secs(16))));
+    assert_eq!((waiting.create.len(), waiting.requeue_after), (0, Some(Duration::from_secs(16))));
 }
 
 #[test]

@@ -77,7 +77,7 @@ pub fn second(now: Timestamp) -> Timestamp {
 }
 
 /// Resolves an `IntOrString`: a number, or a percentage of `total` rounded up or down.
-pub fn part(value: &Value, total: i64, up: bool, default: i64) -> i64 {
+pub fn scaled_int_or_percent(value: &Value, total: i64, up: bool, default: i64) -> i64 {
     if let Some(number) = value.as_i64() {
         return number;
     }

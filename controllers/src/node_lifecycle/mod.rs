@@ -36,13 +36,13 @@ use crate::{
     context::context,
     model::{Condition, Meta, Pod, objects, second},
     pod_control::reference,
-    run::{self, Reconciled, gone},
+    run::{self, Reconciled, ignore_not_found},
 };
 
 context!(Context reads nodes, leases, pods);
 
 /// Resync period of a node.
-const LOOK: Duration = Duration::from_secs(5);
+const RESYNC_PERIOD: Duration = Duration::from_secs(5);
 /// Requeue delay after a write.
 const SOON: Duration = Duration::from_millis(50);
 
@@ -143,7 +143,7 @@ objects!(Node, Lease);
 pub const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
 /// Per-node state kept between reconciles.
-struct Known {
+struct NodeState {
     uid: String,
     heartbeat: Heartbeat,
 }
@@ -151,7 +151,7 @@ struct Known {
 /// State shared by the workers.
 #[derive(Default)]
 struct State {
-    nodes: Mutex<HashMap<String, Known>>,
+    nodes: Mutex<HashMap<String, NodeState>>,
     limiter: Mutex<EvictionLimiter>,
 }
 
@@ -182,7 +182,7 @@ async fn reconcile(context: Arc<Context>, state: Arc<State>, key: ObjectKey) -> 
         let before = nodes.remove(&key.name);
         let is_new = before.is_none();
         let heartbeat = Heartbeat::after(before.map(|known| known.heartbeat), &node, lease.as_deref(), tick);
-        nodes.insert(key.name.clone(), Known { uid: node.metadata.uid.clone(), heartbeat: heartbeat.clone() });
+        nodes.insert(key.name.clone(), NodeState { uid: node.metadata.uid.clone(), heartbeat: heartbeat.clone() });
         (heartbeat, is_new)
     };
     if is_new {
@@ -223,7 +223,7 @@ async fn reconcile(context: Arc<Context>, state: Arc<State>, key: ObjectKey) -> 
             not_ready(&context, pod, now).await?;
         }
     }
-    Ok(Some(grace_left.map_or(LOOK, |grace_left| grace_left.min(LOOK))))
+    Ok(Some(grace_left.map_or(RESYNC_PERIOD, |grace_left| grace_left.min(RESYNC_PERIOD))))
 }
 
 /// Records an event for a node's registration or removal.
@@ -247,7 +247,7 @@ async fn not_ready(context: &Context, pod: &Pod, now: Timestamp) -> Result<(), E
     }
     let meta = &pod.metadata;
     let patch = json!({ "metadata": { "uid": meta.uid, "resourceVersion": meta.resource_version }, "status": { "conditions": conditions } });
-    gone(
+    ignore_not_found(
         context.client().patch::<Value>(PODS, &meta.namespace, &meta.name, Some("status"), Patch::Merge(patch)).await.map(drop),
     )?;
     context.recorder.by("node-controller").event(&reference(meta, PODS), EventType::Warning, "NodeNotReady", "Node is not ready");

@@ -48,7 +48,7 @@ fn pause(rate: f64) -> Option<SignedDuration> {
 /// Label that excludes a node from the calculation of its zone's health.
 const EXCLUDED: &str = "node.kubernetes.io/exclude-disruption";
 /// How long node counts are cached.
-const COUNT: SignedDuration = SignedDuration::from_secs(1);
+const COUNTS_TTL: SignedDuration = SignedDuration::from_secs(1);
 
 /// A node's region and zone.
 pub fn zone(node: &Node) -> String {
@@ -107,8 +107,8 @@ impl Counts {
     }
 
     /// Whether the snapshot is recent and already counts this node as not ready.
-    fn hold_for(&self, node: &Node, now: Timestamp) -> bool {
-        now.duration_since(self.at).abs() < COUNT && self.unready.contains(&node.metadata.name)
+    fn are_fresh_for(&self, node: &Node, now: Timestamp) -> bool {
+        now.duration_since(self.at).abs() < COUNTS_TTL && self.unready.contains(&node.metadata.name)
     }
 
     /// Whether no node is ready, which suggests a network failure.
@@ -127,7 +127,7 @@ pub struct EvictionLimiter {
 impl EvictionLimiter {
     /// Decides whether to evict the pods of a node that is not ready. If no node is ready, evictions in progress stop too.
     pub fn eviction(&mut self, rates: &Rates, node: &Node, all: impl FnOnce() -> Vec<Arc<Node>>, now: Timestamp) -> Eviction {
-        if !self.counts.hold_for(node, now) {
+        if !self.counts.are_fresh_for(node, now) {
             self.count(&all(), &HashSet::new(), now);
         }
         if self.counts.are_lost() {

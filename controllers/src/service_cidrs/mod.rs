@@ -24,7 +24,7 @@ use crate::{
     conditional_write::write_status,
     context::context,
     model::{Condition, Meta, conditions, objects},
-    run::{self, Reconciled, gone},
+    run::{self, Reconciled, ignore_not_found},
 };
 
 context!(Context reads service_cidrs, ip_addresses, services);
@@ -33,7 +33,7 @@ const FINALIZER: &str = "networking.k8s.io/service-cidr-finalizer";
 const MANAGED_BY: &str = "ipaddress.kubernetes.io/managed-by";
 const ALLOCATOR: &str = "ipallocator.k8s.io";
 /// Requeue delay for a terminating ServiceCIDR whose addresses are in use.
-const AGAIN: Duration = Duration::from_secs(5);
+const REQUEUE_DELAY: Duration = Duration::from_secs(5);
 /// How long a deleted ServiceCIDR is kept. API servers that have not observed the deletion may still allocate from it.
 const GRACE: Duration = Duration::from_secs(10);
 
@@ -128,8 +128,9 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         Patch::Merge(json!({ "metadata": { "uid": meta.uid, "resourceVersion": meta.resource_version, "finalizers": list } }))
     };
     let own: Vec<&str> = cidr.metadata.finalizers.iter().map(String::as_str).collect();
-    let patch =
-        async |list| gone(context.client().patch::<Value>(SERVICE_CIDRS, "", &key.name, None, finalizers(list)).await.map(drop));
+    let patch = async |list| {
+        ignore_not_found(context.client().patch::<Value>(SERVICE_CIDRS, "", &key.name, None, finalizers(list)).await.map(drop))
+    };
     let mut found = conditions(&cidr.status);
     if let Some(since) = cidr.metadata.deletion_timestamp {
         if !has {
@@ -147,7 +148,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         Condition::set(&mut found, "Ready", "False", "Terminating", words, Timestamp::now());
         let want = json!({ "conditions": found });
         write_status(&context, SERVICE_CIDRS, &cidr.metadata, &cidr.status, &want).await?;
-        return Ok(Some(AGAIN));
+        return Ok(Some(REQUEUE_DELAY));
     }
     if !has {
         // The update triggers another reconcile.

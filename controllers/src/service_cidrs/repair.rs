@@ -20,7 +20,7 @@ use kontiki_client::{
 use serde_json::{Value, json};
 
 use super::{ALLOCATOR, IpAddress, MANAGED_BY, ServiceCidr, contains};
-use crate::{endpoint_slice::Service, model::Meta, pod_control::reference, run::gone, service_cidrs::Context};
+use crate::{endpoint_slice::Service, model::Meta, pod_control::reference, run::ignore_not_found, service_cidrs::Context};
 
 const FAMILY: &str = "ipaddress.kubernetes.io/ip-family";
 /// Interval between repair passes.
@@ -204,7 +204,8 @@ pub async fn run(context: Arc<Context>) {
 
 async fn act(context: &Context, finding: &Finding) -> Result<(), Error> {
     let (client, address) = (context.client(), finding.address.as_str());
-    let delete = async |uid: &String| gone(client.delete(IP_ADDRESSES, "", address, &DeleteOptions::with_uid(uid)).await);
+    let delete =
+        async |uid: &String| ignore_not_found(client.delete(IP_ADDRESSES, "", address, &DeleteOptions::with_uid(uid)).await);
     let create = async || {
         let (namespace, name) = &finding.service;
         let object = json!({

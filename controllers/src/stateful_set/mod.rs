@@ -27,7 +27,7 @@ use crate::{
     model::{Meta, Pod, Selector, objects},
     pod_control::{self, Owner, from_template},
     revisions::{self, History, REVISION_HASH},
-    run::{self, Reconciled, gone, seen},
+    run::{self, Reconciled, ignore_not_found, wait_for_cache},
 };
 
 context!(Context reads stateful_sets, controller_revisions, claims, pods);
@@ -152,7 +152,7 @@ async fn report(context: &Context, set: &StatefulSet, names: (&str, &str), colli
         let patch = json!({ "metadata": { "uid": meta.uid, "resourceVersion": meta.resource_version }, "status": status });
         let written =
             context.client().patch::<Value>(STATEFUL_SETS, &meta.namespace, &meta.name, Some("status"), Patch::Merge(patch));
-        gone(written.await.map(drop))?;
+        ignore_not_found(written.await.map(drop))?;
     }
     Ok(status)
 }
@@ -244,7 +244,7 @@ async fn create(
     match context.client().create::<Pod>(PODS, namespace, &pod).await {
         Ok(made) => {
             record_event(context, owner, "Create", &format!("Pod {name}"), None);
-            seen(|| context.pods.get(namespace, &name).is_some()).await;
+            wait_for_cache(|| context.pods.get(namespace, &name).is_some()).await;
             repair(context, set, owner, &made).await
         }
         Err(error) => {
@@ -259,7 +259,8 @@ async fn create(
 async fn delete(context: &Context, set: &StatefulSet, owner: Owner<'_>, pod: &Pod) -> Result<(), Error> {
     let meta = &pod.metadata;
     let what = format!("Pod {}", meta.name);
-    match gone(context.client().delete(PODS, &meta.namespace, &meta.name, &DeleteOptions::with_uid(&meta.uid)).await) {
+    match ignore_not_found(context.client().delete(PODS, &meta.namespace, &meta.name, &DeleteOptions::with_uid(&meta.uid)).await)
+    {
         Ok(()) => record_event(context, owner, "Delete", &what, None),
         Err(error) => {
             record_event(context, owner, "Delete", &what, Some(&error));
@@ -268,7 +269,7 @@ async fn delete(context: &Context, set: &StatefulSet, owner: Owner<'_>, pod: &Po
     }
     let namespace = &set.metadata.namespace;
     let goes = |now: &Pod| now.metadata.is_deleted() || now.metadata.uid != meta.uid;
-    seen(|| context.pods.get(namespace, &meta.name).is_none_or(|now| goes(&now))).await;
+    wait_for_cache(|| context.pods.get(namespace, &meta.name).is_none_or(|now| goes(&now))).await;
     Ok(())
 }
 
@@ -283,7 +284,7 @@ async fn ensure_claims(context: &Context, set: &StatefulSet, owner: Owner<'_>, n
             Ok(_) => {
                 let message = format!("Create {what} in StatefulSet {} success", set.metadata.name);
                 owner.record_event(context, EventType::Normal, "SuccessfulCreate", message);
-                seen(|| context.claims.get(namespace, &name).is_some()).await;
+                wait_for_cache(|| context.claims.get(namespace, &name).is_some()).await;
             }
             Err(error) if error.is_already_exists() => {}
             Err(error) => {
@@ -308,7 +309,7 @@ async fn repair(context: &Context, set: &StatefulSet, owner: Owner<'_>, pod: &Po
     if meta.label(POD_NAME) != meta.name {
         let labels = json!({ POD_NAME: meta.name, POD_INDEX: number.to_string() });
         let patch = Patch::Merge(json!({ "metadata": { "uid": meta.uid, "labels": labels } }));
-        gone(client.patch::<Value>(PODS, &meta.namespace, &meta.name, None, patch).await.map(drop))?;
+        ignore_not_found(client.patch::<Value>(PODS, &meta.namespace, &meta.name, None, patch).await.map(drop))?;
     }
     for (name, _) in claims::names(set, number) {
         let Some(claim) = context.claims.get(&meta.namespace, &name) else { continue };
@@ -327,9 +328,10 @@ async fn repair(context: &Context, set: &StatefulSet, owner: Owner<'_>, pod: &Po
         }
         let version = &claim.metadata.resource_version;
         let patch = Patch::Merge(json!({ "metadata": { "resourceVersion": version, "ownerReferences": owners } }));
-        gone(client.patch::<Value>(PERSISTENT_VOLUME_CLAIMS, &meta.namespace, &name, None, patch).await.map(drop))?;
+        ignore_not_found(client.patch::<Value>(PERSISTENT_VOLUME_CLAIMS, &meta.namespace, &name, None, patch).await.map(drop))?;
         // Wait for the cache, or the next reconcile would see stale owners.
-        seen(|| context.claims.get(&meta.namespace, &name).is_none_or(|now| now.metadata.resource_version != *version)).await;
+        wait_for_cache(|| context.claims.get(&meta.namespace, &name).is_none_or(|now| now.metadata.resource_version != *version))
+            .await;
     }
     Ok(())
 }

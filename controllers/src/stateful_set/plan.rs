@@ -12,7 +12,7 @@ use super::{
     claims::{self, Obstacle},
 };
 use crate::{
-    model::{Pod, part},
+    model::{Pod, scaled_int_or_percent},
     pod_control::BURST_MAX,
     revisions::REVISION_HASH,
     run::sooner,
@@ -123,13 +123,13 @@ pub fn plan(seen: &Observed<'_>) -> Plan {
         seen.pods.iter().filter_map(|pod| pod.available_in(set.spec.min_ready_seconds, seen.now)).min().map(Duration::from_secs);
     let ordered = set.spec.pod_management_policy != "Parallel";
     for (number, pod) in &wanted {
-        if keep(seen, &mut plan, *number, pod.as_ref()) && ordered {
+        if plan_ordinal(seen, &mut plan, *number, pod.as_ref()) && ordered {
             return plan;
         }
     }
     let wrong = condemned.iter().rev().filter(|(number, pod)| claims::is_wrong(set, pod, **number, seen.claims));
     plan.actions.extend(wrong.map(|(_, pod)| Action::Repair(Arc::clone(pod))));
-    if reduce(seen, &mut plan, &wanted, &condemned, ordered) && ordered {
+    if scale_down(seen, &mut plan, &wanted, &condemned, ordered) && ordered {
         return plan;
     }
     if is_complete && set.spec.update_strategy["type"] != "OnDelete" {
@@ -139,7 +139,7 @@ pub fn plan(seen: &Observed<'_>) -> Plan {
 }
 
 /// Plans the actions for one ordinal. Returns whether higher ordinals must wait under `OrderedReady`.
-fn keep(seen: &Observed<'_>, plan: &mut Plan, number: i64, pod: Option<&Arc<Pod>>) -> bool {
+fn plan_ordinal(seen: &Observed<'_>, plan: &mut Plan, number: i64, pod: Option<&Arc<Pod>>) -> bool {
     let Some(pod) = pod else {
         let obstacle = claims::obstacle(seen.set, number, seen.claims, seen.now);
         plan.again = sooner(plan.again, obstacle.is_some().then_some(Duration::from_secs(1)));
@@ -175,7 +175,7 @@ fn keep(seen: &Observed<'_>, plan: &mut Plan, number: i64, pod: Option<&Arc<Pod>
 }
 
 /// Deletes pods outside the ordinal range, highest first. Returns whether an ordered set must wait for them.
-fn reduce(
+fn scale_down(
     seen: &Observed<'_>,
     plan: &mut Plan,
     wanted: &BTreeMap<i64, Option<Arc<Pod>>>,
@@ -211,7 +211,7 @@ fn reduce(
 fn update(seen: &Observed<'_>, plan: &mut Plan, wanted: &BTreeMap<i64, Option<Arc<Pod>>>) {
     let spec = &seen.set.spec;
     let rolling = &spec.update_strategy["rollingUpdate"];
-    let allowed = part(&rolling["maxUnavailable"], spec.replicas, false, 1).max(1);
+    let allowed = scaled_int_or_percent(&rolling["maxUnavailable"], spec.replicas, false, 1).max(1);
     let available = wanted.values().filter(|pod| !seen.is_unavailable(pod.as_ref())).count();
     let mut unavailable = spec.replicas - i64::try_from(available).unwrap_or(i64::MAX);
     let is_outdated =

@@ -350,7 +350,7 @@ fn pod_with_claim(name: &str) -> [Value; 2] {
 }
 
 /// Runs the controller on these objects and counts its requests to `path`.
-async fn asked(objects: Vec<Value>, documents: Vec<(&'static str, Value)>, path: &str) -> usize {
+async fn request_count(objects: Vec<Value>, documents: Vec<(&'static str, Value)>, path: &str) -> usize {
     crate::testing::requests_within(&[super::start], objects, documents, std::time::Duration::from_secs(20), path).await
 }
 
@@ -367,16 +367,16 @@ async fn pod_is_not_replaced_while_it_owns_its_claim() {
     let refusal = json!({"kind": "Status", "status": "Failure", "reason": "Conflict", "message": "changed", "code": 409});
     let refused = vec![("/api/v1/namespaces/n/persistentvolumeclaims/data-web-1", refusal)];
     let path = "/api/v1/namespaces/n/pods/web-1";
-    assert_eq!(asked(objects.clone(), refused, path).await, 0);
-    assert_ne!(asked(objects, Vec::new(), path).await, 0);
+    assert_eq!(request_count(objects.clone(), refused, path).await, 0);
+    assert_ne!(request_count(objects, Vec::new(), path).await, 0);
 }
 
 #[tokio::test(start_paused = true)]
 async fn deleted_set_gets_no_revision_even_with_stale_cache() {
     let path = "/apis/apps/v1/namespaces/n/controllerrevisions";
-    assert_eq!(asked(vec![deleted(parallel(1))], Vec::new(), path).await, 0);
-    assert_eq!(asked(vec![parallel(1)], vec![(SET_PATH, deleted(parallel(1)))], path).await, 0);
-    assert_ne!(asked(vec![parallel(1)], Vec::new(), path).await, 0);
+    assert_eq!(request_count(vec![deleted(parallel(1))], Vec::new(), path).await, 0);
+    assert_eq!(request_count(vec![parallel(1)], vec![(SET_PATH, deleted(parallel(1)))], path).await, 0);
+    assert_ne!(request_count(vec![parallel(1)], Vec::new(), path).await, 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -394,8 +394,8 @@ async fn deleted_set_does_not_adopt_orphaned_claim() {
     pod["metadata"]["labels"][REVISION_HASH] = json!("web-a");
     claim["metadata"]["ownerReferences"] = json!([]);
     let (objects, path) = (vec![set, revision, pod, claim], "/api/v1/namespaces/n/persistentvolumeclaims/data-web-0");
-    assert_eq!(asked(objects.clone(), vec![(SET_PATH, deleted(parallel(1)))], path).await, 0);
-    assert_ne!(asked(objects, Vec::new(), path).await, 0);
+    assert_eq!(request_count(objects.clone(), vec![(SET_PATH, deleted(parallel(1)))], path).await, 0);
+    assert_ne!(request_count(objects, Vec::new(), path).await, 0);
 }
 
 #[tokio::test(start_paused = true)]

@@ -23,7 +23,7 @@ use crate::{
     conditional_write::write_status,
     model::{Condition, Container, Meta, Pod, conditions},
     pagination,
-    run::{Reconciled, gone},
+    run::{Reconciled, ignore_not_found},
 };
 
 const POD_METRICS: ResourceKey =
@@ -213,7 +213,7 @@ async fn read_checkpoints(controller: &Controller, autoscaler: &Autoscaler) -> R
         }
     };
     // NotFound means that the checkpoint CRD is absent. Ignore it here, because a failed checkpoint write records a warning.
-    gone(pagination::each(controller.context.client(), CHECKPOINTS, &metadata.namespace, "", restore).await)?;
+    ignore_not_found(pagination::each(controller.context.client(), CHECKPOINTS, &metadata.namespace, "", restore).await)?;
     Ok(history)
 }
 
@@ -226,7 +226,9 @@ async fn write_checkpoint(
 ) -> Result<(), Error> {
     let (client, metadata) = (controller.context.client(), &autoscaler.metadata);
     let (namespace, name) = (&metadata.namespace, format!("{}-{container}", metadata.name));
-    let Some(status) = status else { return gone(client.delete(CHECKPOINTS, namespace, &name, &DeleteOptions::default()).await) };
+    let Some(status) = status else {
+        return ignore_not_found(client.delete(CHECKPOINTS, namespace, &name, &DeleteOptions::default()).await);
+    };
     let api_version = AUTOSCALERS.api_version();
     let owners = json!([{ "apiVersion": api_version, "kind": AUTOSCALERS.kind, "name": metadata.name, "uid": metadata.uid }]);
     let spec = json!({ "vpaObjectName": metadata.name, "containerName": container });

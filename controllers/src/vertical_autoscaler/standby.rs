@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use super::{Context, Controller};
 use crate::{
     model::Workload,
-    run::{Queue, Reconciled, gone},
+    run::{Queue, Reconciled, ignore_not_found},
 };
 
 const RECOMMENDER: &str = "vpa-recommender";
@@ -76,7 +76,7 @@ pub(super) async fn reconcile(controller: Arc<Controller>, _: ObjectKey) -> Reco
     };
     let Some(reason) = controller.standby.reason() else {
         if current.is_some() {
-            gone(client.delete(CONFIG_MAPS, namespace, name, &DeleteOptions::default()).await)?;
+            ignore_not_found(client.delete(CONFIG_MAPS, namespace, name, &DeleteOptions::default()).await)?;
             tracing::info!("the built-in Vertical Pod Autoscaler resumes");
         }
         return Ok(None);

@@ -21,7 +21,7 @@ use crate::{
     context::context,
     model::Pod,
     pod_control::reference,
-    run::{self, Reconciled, gone, seen},
+    run::{self, Reconciled, ignore_not_found, wait_for_cache},
 };
 
 context!(Context reads claims, volumes, storage_classes, pods);
@@ -31,7 +31,7 @@ context!(VolumeContext reads volumes, claims);
 pub const PROVISIONER: [&str; 2] = ["volume.kubernetes.io/storage-provisioner", "volume.beta.kubernetes.io/storage-provisioner"];
 
 /// Requeue delay for a pending claim that may have lost a volume to a concurrent bind.
-const AGAIN: Duration = Duration::from_secs(60);
+const REQUEUE_DELAY: Duration = Duration::from_secs(60);
 
 /// Starts the controller that binds claims.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
@@ -62,7 +62,7 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     });
     let all = Arc::clone(context);
     context.claims.on_change(move |change| {
-        if let Some(claim) = change.new.as_ref().filter(|claim| wants_more(claim, change.old.as_deref())) {
+        if let Some(claim) = change.new.as_ref().filter(|claim| requests_expansion(claim, change.old.as_deref())) {
             let words = "waiting for an external controller to expand this PVC".to_owned();
             let object = reference(&claim.metadata, PERSISTENT_VOLUME_CLAIMS);
             all.recorder.by("volume_expand").event(&object, EventType::Normal, "ExternalExpanding", words);
@@ -134,7 +134,7 @@ pub fn start_volumes(context: &Arc<VolumeContext>, cancel: CancellationToken) ->
 }
 
 /// Whether a bound claim's request has just grown beyond its capacity. The driver's external resizer expands the volume.
-fn wants_more(claim: &Claim, before: Option<&Claim>) -> bool {
+fn requests_expansion(claim: &Claim, before: Option<&Claim>) -> bool {
     let asked = |claim: &Claim| quantity(&claim.spec.resources["requests"]);
     let has_grown = before.is_none_or(|before| asked(claim) > asked(before));
     claim.status["phase"] == "Bound" && has_grown && asked(claim) > quantity(&claim.status["capacity"])
@@ -145,7 +145,7 @@ async fn reconcile_claim(context: Arc<Context>, taken: Arc<Taken>, key: ObjectKe
     let (step, _hold, others_hold) = decide(&context, &claim, &taken);
     // A volume that was reserved for another claim may become free again.
     let waits = matches!(step, ClaimStep::Pending(..) | ClaimStep::Warn(..) | ClaimStep::Provision(_));
-    let again = (waits && others_hold).then_some(AGAIN);
+    let again = (waits && others_hold).then_some(REQUEUE_DELAY);
     let tell = |type_, reason: &str, message: String| {
         context.recorder.by("persistentvolume-controller").event(
             &reference(&claim.metadata, PERSISTENT_VOLUME_CLAIMS),
@@ -176,7 +176,7 @@ async fn reconcile_claim(context: Arc<Context>, taken: Arc<Taken>, key: ObjectKe
             let meta = json!({ "uid": claim.metadata.uid, "resourceVersion": claim.metadata.resource_version });
             let patch = Patch::Merge(json!({ "metadata": meta, "spec": { "storageClassName": class } }));
             let written = context.client().patch::<Value>(PERSISTENT_VOLUME_CLAIMS, &key.namespace, &key.name, None, patch);
-            gone(written.await.map(drop))?;
+            ignore_not_found(written.await.map(drop))?;
         }
         ClaimStep::Provision(provisioner) => {
             unbound(&context, &claim, "Pending").await?;
@@ -188,7 +188,7 @@ async fn reconcile_claim(context: Arc<Context>, taken: Arc<Taken>, key: ObjectKe
                     .collect::<serde_json::Map<_, _>>()
                     .into();
                 let patch = Patch::Merge(json!({ "metadata": { "uid": claim.metadata.uid, "annotations": annotations } }));
-                gone(
+                ignore_not_found(
                     context
                         .client()
                         .patch::<Value>(PERSISTENT_VOLUME_CLAIMS, &key.namespace, &key.name, None, patch)
@@ -246,7 +246,7 @@ async fn bind(context: &Context, claim: &Claim, volume: &Volume) -> Result<(), E
         let shown = |now: &Volume| {
             now.metadata.resource_version == version || now.spec.claim_ref.as_ref().is_some_and(|held| held.uid == meta.uid)
         };
-        seen(|| context.volumes.get("", name).is_none_or(|now| shown(&now))).await;
+        wait_for_cache(|| context.volumes.get("", name).is_none_or(|now| shown(&now))).await;
     }
     let mut fresh = claim.clone();
     if claim.spec.volume_name != *name || !meta.annotations.contains_key(BIND_COMPLETED) {
@@ -278,7 +278,7 @@ async fn reconcile_volume(context: Arc<VolumeContext>, key: ObjectKey) -> Reconc
             Some(claim) if claim.metadata.uid == held.uid => Some(claim),
             _ => match context.client().get::<Claim>(PERSISTENT_VOLUME_CLAIMS, &held.namespace, &held.name).await {
                 Ok(claim) => Some(Arc::new(claim)),
-                Err(error) => gone(Err(error)).map(|()| None)?,
+                Err(error) => ignore_not_found(Err(error)).map(|()| None)?,
             },
         },
         _ => None,
@@ -305,7 +305,9 @@ async fn reconcile_volume(context: Arc<VolumeContext>, key: ObjectKey) -> Reconc
                 "metadata": { "resourceVersion": volume.metadata.resource_version, "annotations": { BOUND_BY_CONTROLLER: null } },
                 "spec": { "claimRef": if by_hand { json!({ "uid": null }) } else { Value::Null } },
             });
-            gone(context.client().patch::<Value>(PERSISTENT_VOLUMES, "", &key.name, None, Patch::Merge(patch)).await.map(drop))?;
+            ignore_not_found(
+                context.client().patch::<Value>(PERSISTENT_VOLUMES, "", &key.name, None, Patch::Merge(patch)).await.map(drop),
+            )?;
         }
     }
     Ok(None)
@@ -355,7 +357,7 @@ mod tests {
         fn restore(context: &Arc<Context>, _: CancellationToken) -> BoxFuture<'static, ()> {
             let context = Arc::clone(context);
             Box::pin(async move {
-                seen(|| context.claims.get("n", "c").is_some_and(|claim| claim.status["phase"] == "Lost")).await;
+                wait_for_cache(|| context.claims.get("n", "c").is_some_and(|claim| claim.status["phase"] == "Lost")).await;
                 let volume = json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "v"},
                     "spec": {"capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteOnce"]}});
                 assert!(context.client().create::<Value>(PERSISTENT_VOLUMES, "", &volume).await.is_ok());
@@ -387,9 +389,12 @@ mod tests {
             let claim = json!({"spec": {"resources": {"requests": {"storage": asked}}}, "status": {"phase": "Bound", "capacity": {"storage": has}}});
             serde_json::from_value::<Claim>(claim).unwrap_or_default()
         };
-        assert!(wants_more(&claim("2Gi", "1Gi"), Some(&claim("1Gi", "1Gi"))));
-        assert!(!wants_more(&claim("2Gi", "1Gi"), Some(&claim("2Gi", "1Gi"))), "an unchanged request is not reported again");
-        assert!(!wants_more(&claim("1Gi", "2Gi"), None));
+        assert!(requests_expansion(&claim("2Gi", "1Gi"), Some(&claim("1Gi", "1Gi"))));
+        assert!(
+            !requests_expansion(&claim("2Gi", "1Gi"), Some(&claim("2Gi", "1Gi"))),
+            "an unchanged request is not reported again"
+        );
+        assert!(!requests_expansion(&claim("1Gi", "2Gi"), None));
     }
 
     #[test]

@@ -78,7 +78,7 @@ fn is_for(volume: &Volume, claim: &Claim) -> bool {
 /// A reason why a volume cannot be bound to a claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mismatch {
-    Going,
+    Terminating,
     Size,
     Class,
     Attributes,
@@ -89,7 +89,7 @@ enum Mismatch {
 impl Mismatch {
     fn message(self, volume: &str) -> String {
         match self {
-            Self::Going => format!("the volume is marked for deletion {volume:?}"),
+            Self::Terminating => format!("the volume is marked for deletion {volume:?}"),
             Self::Size => "requested PV is too small".to_owned(),
             Self::Class => "storageClassName does not match".to_owned(),
             Self::Attributes => "volumeAttributesClassName does not match".to_owned(),
@@ -114,7 +114,7 @@ fn mismatches(volume: &Volume, claim: &Claim) -> impl Iterator<Item = Mismatch> 
     let attributes = [&have.volume_attributes_class_name, &want.volume_attributes_class_name];
     let [attributes, wanted_attributes] = attributes.map(|class| class.as_deref().unwrap_or_default());
     let all = [
-        (Mismatch::Going, volume.metadata.is_deleted()),
+        (Mismatch::Terminating, volume.metadata.is_deleted()),
         (Mismatch::Size, quantity(&have.capacity) < quantity(&want.resources["requests"])),
         (Mismatch::Class, class(&volume.metadata, &have.storage_class_name) != class_of(claim)),
         (Mismatch::Attributes, attributes != wanted_attributes),
@@ -138,11 +138,11 @@ fn is_free_for(volume: &Volume, claim: &Claim) -> bool {
 /// Whether a change to an unbound volume affects an unbound claim: the claim names the volume, or could bind to it immediately.
 pub fn affects_claim(volume: &Volume, claim: &Claim, classes: &[Arc<StorageClass>]) -> bool {
     claim.spec.volume_name == volume.metadata.name
-        || (claim.spec.volume_name.is_empty() && is_free_for(volume, claim) && !is_late(claim, classes))
+        || (claim.spec.volume_name.is_empty() && is_free_for(volume, claim) && !is_binding_delayed(claim, classes))
 }
 
 /// Whether a claim's binding is delayed until its pod is scheduled (`WaitForFirstConsumer`).
-fn is_late(claim: &Claim, classes: &[Arc<StorageClass>]) -> bool {
+fn is_binding_delayed(claim: &Claim, classes: &[Arc<StorageClass>]) -> bool {
     let name = class_of(claim);
     classes.iter().any(|class| class.metadata.name == name && class.volume_binding_mode == "WaitForFirstConsumer")
 }
@@ -201,7 +201,7 @@ pub fn claim_step(claim: &Claim, volumes: &[Arc<Volume>], classes: &[Arc<Storage
     }
     let name = class_of(claim);
     let class = classes.iter().find(|class| class.metadata.name == name);
-    let late = is_late(claim, classes);
+    let late = is_binding_delayed(claim, classes);
     let waits = late && !claim.metadata.annotations.contains_key(SELECTED_NODE);
     let found = best(claim, volumes.iter().map(AsRef::as_ref));
     // With delayed binding, bind only to a volume that the scheduler has pre-bound.

@@ -28,7 +28,7 @@ use crate::{
     context::context,
     node_lifecycle::Node,
     pod_control::reference,
-    run::{self, Reconciled, gone, seen},
+    run::{self, Reconciled, ignore_not_found, wait_for_cache},
 };
 
 context!(Context reads claims, volumes, storage_classes, nodes);
@@ -169,7 +169,7 @@ async fn reconcile_claim(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         _ => {}
     }
     // Wait for the PV to reach the cache, or the next reconcile would provision the volume again.
-    seen(|| context.volumes.get("", &name).is_some()).await;
+    wait_for_cache(|| context.volumes.get("", &name).is_some()).await;
     tell(EventType::Normal, "ProvisioningSucceeded", format!("Successfully provisioned volume {name}"));
     Ok(None)
 }
@@ -179,7 +179,7 @@ async fn refuse_node(context: &Context, claim: &Claim) -> Reconciled {
     let meta = &claim.metadata;
     let patch = Patch::Merge(json!({ "metadata": { "uid": meta.uid, "annotations": { SELECTED_NODE: null } } }));
     let patched = context.client().patch::<Value>(PERSISTENT_VOLUME_CLAIMS, &meta.namespace, &meta.name, None, patch);
-    gone(patched.await.map(drop)).map(|()| None)
+    ignore_not_found(patched.await.map(drop)).map(|()| None)
 }
 
 /// Calls a node's kubelet to create a volume's directory, and returns its path.
@@ -203,7 +203,7 @@ enum Step {
     /// Delete the PV: it is released and its reclaim policy is `Delete`.
     Delete,
     /// The PV is terminating and unbound. Delete its directory unless it is retained, then remove the finalizer.
-    TakeAway { directory_url: bool },
+    Finalize { directory_url: bool },
 }
 
 fn step(volume: &Volume) -> Step {
@@ -212,14 +212,14 @@ fn step(volume: &Volume) -> Step {
     match meta.is_deleted() {
         _ if meta.annotation(PROVISIONED_BY) != NAME => Step::Keep,
         false if is_passing && phase == "Released" => Step::Delete,
-        true if phase != "Bound" && meta.has_finalizer(FINALIZER) => Step::TakeAway { directory_url: is_passing },
+        true if phase != "Bound" && meta.has_finalizer(FINALIZER) => Step::Finalize { directory_url: is_passing },
         _ => Step::Keep,
     }
 }
 
 /// Whether a volume's claim is deleted or bound elsewhere. The phase is not enough: it stays `Released` briefly after the volume
 /// is freed or reassigned.
-fn is_left(context: &VolumeContext, volume: &Volume) -> bool {
+fn is_released(context: &VolumeContext, volume: &Volume) -> bool {
     let Some(held) = volume.spec.claim_ref.as_ref().filter(|held| !held.uid.is_empty()) else { return false };
     let claim = context.claims.get(&held.namespace, &held.name).filter(|claim| claim.metadata.uid == held.uid);
     claim.is_none_or(|claim| !claim.spec.volume_name.is_empty() && claim.spec.volume_name != volume.metadata.name)
@@ -230,13 +230,13 @@ async fn reconcile_volume(context: Arc<VolumeContext>, key: ObjectKey) -> Reconc
     let meta = &volume.metadata;
     match step(&volume) {
         Step::Keep => Ok(None),
-        Step::Delete if !is_left(&context, &volume) => Ok(None),
+        Step::Delete if !is_released(&context, &volume) => Ok(None),
         Step::Delete => {
             // Use preconditions, because the reclaim policy may just have changed to `Retain`.
             let options = only_version(&meta.uid, &meta.resource_version);
-            gone(context.client().delete(PERSISTENT_VOLUMES, "", &key.name, &options).await).map(|()| None)
+            ignore_not_found(context.client().delete(PERSISTENT_VOLUMES, "", &key.name, &options).await).map(|()| None)
         }
-        Step::TakeAway { directory_url } => {
+        Step::Finalize { directory_url } => {
             if directory_url {
                 delete_directory(&context, &volume).await?;
             }
@@ -360,8 +360,8 @@ mod tests {
         assert_eq!(step(&volume("Released", "Retain", false)), Step::Keep);
         assert_eq!(step(&volume("Bound", "Delete", false)), Step::Keep);
         assert_eq!(step(&volume("Bound", "Delete", true)), Step::Keep, "a volume that is still bound keeps its directory");
-        assert_eq!(step(&volume("Released", "Delete", true)), Step::TakeAway { directory_url: true });
-        assert_eq!(step(&volume("Released", "Retain", true)), Step::TakeAway { directory_url: false });
+        assert_eq!(step(&volume("Released", "Delete", true)), Step::Finalize { directory_url: true });
+        assert_eq!(step(&volume("Released", "Retain", true)), Step::Finalize { directory_url: false });
         let mut others = volume("Released", "Delete", false);
         others.metadata.annotations.clear();
         assert_eq!(step(&others), Step::Keep);

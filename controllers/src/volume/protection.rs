@@ -16,7 +16,7 @@ use crate::{
     context::{BaseContext, context},
     model::{Meta, Pod, Volume as PodVolume},
     pod_control::Owner,
-    run::{self, Reconciled, gone},
+    run::{self, Reconciled, ignore_not_found},
     volume::{Claim, Volume},
 };
 
@@ -31,7 +31,7 @@ const CLASS: &str = "kubernetes.io/vac-protection";
 const WRITES_MAX: usize = 32;
 /// Requeue delay for a claim used by a pod that is not in the cache. The informer may never deliver an event for such a pod's
 /// deletion.
-const AGAIN: Duration = Duration::from_secs(10);
+const REQUEUE_DELAY: Duration = Duration::from_secs(10);
 
 /// An object's desired finalizers; `None` if they need no change.
 pub fn protect(meta: &Meta, finalizer: &str, in_use: bool) -> Option<Vec<String>> {
@@ -127,7 +127,7 @@ async fn reconcile_claims(context: Arc<Context>, key: ObjectKey) -> Reconciled {
             let meta = &claim.metadata;
             !meta.is_deleted() || !users.get(&meta.key()).is_some_and(|pods| pods.iter().any(|pod| holds(pod, meta)))
         });
-        again = (changes.len() < all).then_some(AGAIN);
+        again = (changes.len() < all).then_some(REQUEUE_DELAY);
     }
     let mut result = Ok(again);
     for part in changes.chunks(WRITES_MAX) {
@@ -189,7 +189,7 @@ fn class_of_volume(volume: &Volume) -> Option<&str> {
 pub async fn write(context: &BaseContext, key: ResourceKey, meta: &Meta, finalizers: Option<Vec<String>>) -> Result<(), Error> {
     let Some(finalizers) = finalizers else { return Ok(()) };
     let patch = Patch::Merge(json!({ "metadata": { "resourceVersion": meta.resource_version, "finalizers": finalizers } }));
-    gone(context.client().patch::<Value>(key, &meta.namespace, &meta.name, None, patch).await.map(drop))
+    ignore_not_found(context.client().patch::<Value>(key, &meta.namespace, &meta.name, None, patch).await.map(drop))
 }
 
 /// Starts the controller that creates PVCs for generic ephemeral volumes.
@@ -306,7 +306,7 @@ mod tests {
     }
 
     /// A pod with an ephemeral volume, and the claim of an earlier pod with the same name.
-    fn pod_made_anew() -> [Value; 2] {
+    fn recreated_pod() -> [Value; 2] {
         let template = json!({"metadata": {"labels": {"a": "b"}, "annotations": {"a": "b"}}, "spec": {"volumeMode": "Block"}});
         let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p", "namespace": "n", "uid": "new"},
             "spec": {"volumes": [{"name": "v", "ephemeral": {"volumeClaimTemplate": template}}]}});
@@ -319,7 +319,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn ephemeral_claim_with_another_owner_records_an_event() {
         let words = "ephemeral volume v: PVC n/p-v was not created for pod n/p (pod is not owner)";
-        assert!(testing::records_event(&[start_ephemeral], pod_made_anew(), words).await);
+        assert!(testing::records_event(&[start_ephemeral], recreated_pod(), words).await);
     }
 
     #[tokio::test(start_paused = true)]
@@ -333,7 +333,7 @@ mod tests {
         }
         const BOTH: &[run::Start<Context>] = &[start_ephemeral, collect];
         let is_own = |claim: &Value| claim["metadata"]["ownerReferences"][0]["uid"] == "new";
-        testing::work_until_changed(BOTH, pod_made_anew(), [], ("v1/persistentvolumeclaims", "n/p-v"), is_own).await;
+        testing::work_until_changed(BOTH, recreated_pod(), [], ("v1/persistentvolumeclaims", "n/p-v"), is_own).await;
     }
 
     #[test]

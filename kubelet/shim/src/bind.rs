@@ -23,7 +23,7 @@ pub fn run(arguments: &[String]) -> anyhow::Result<()> {
     let nothing = None::<&str>;
     mount(Some(Path::new(source)), Path::new(target), nothing, MsFlags::MS_BIND | MsFlags::MS_REC, nothing)
         .with_context(|| format!("bind {source} to {target}"))?;
-    pass_on(Path::new(target), propagation)
+    set_propagation(Path::new(target), propagation)
 }
 
 /// Sets the propagation of a container's mount. `arguments` are the container's root, the path inside it, and the propagation.
@@ -31,7 +31,7 @@ pub fn run(arguments: &[String]) -> anyhow::Result<()> {
 pub fn propagate(arguments: &[String]) -> anyhow::Result<()> {
     let [root, path, propagation] = arguments else { bail!("usage: kontiki-shim --propagate ROOT PATH PROPAGATION") };
     let found = find(Path::new(root), path).with_context(|| format!("find {path}"))?;
-    pass_on(&at(&found), propagation).with_context(|| path.clone())
+    set_propagation(&at(&found), propagation).with_context(|| path.clone())
 }
 
 /// Creates a directory and its missing parents in a container, including in its volumes. `arguments` are the container's root and
@@ -65,7 +65,7 @@ fn at(file: &OwnedFd) -> PathBuf {
     PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd()))
 }
 
-fn pass_on(target: &Path, propagation: &str) -> anyhow::Result<()> {
+fn set_propagation(target: &Path, propagation: &str) -> anyhow::Result<()> {
     let flag = match propagation {
         "rshared" => MsFlags::MS_SHARED,
         "rslave" => MsFlags::MS_SLAVE,

@@ -20,7 +20,7 @@ use nix::{libc::SIGKILL, poll::PollFlags, unistd::Pid};
 use crate::{
     launch,
     output::Output,
-    processes::{self, End},
+    processes::{self, ProcessExit},
     status,
 };
 
@@ -55,7 +55,7 @@ impl Containers {
         let started_at = status::nanoseconds(Timestamp::now());
         let status =
             ContainerStatus { id: request.id.clone(), pid: launched.pid.as_raw(), started_at, ..ContainerStatus::default() };
-        note(&request.status_path, &status, false);
+        write_status(&request.status_path, &status, false);
         let outputs = launched.outputs.into_iter().map(|(stream, source)| Output::new(stream, source, request.tty)).collect();
         let container = Container {
             status,
@@ -138,7 +138,7 @@ impl Containers {
             return Err(format!("container {id} is running"));
         }
         self.0.remove(id);
-        launch::forget(id);
+        launch::remove_state(id);
         Ok(())
     }
 
@@ -168,22 +168,22 @@ impl Containers {
     }
 
     /// Records the exit and returns the final status, if the process was a container's init.
-    pub fn exited(&mut self, end: End) -> Option<ContainerStatus> {
+    pub fn exited(&mut self, end: ProcessExit) -> Option<ContainerStatus> {
         let container = self.0.values_mut().find(|container| container.status.pid == end.pid.as_raw())?;
         if let (true, Some(group)) = (container.shares_processes, &container.memory_cgroup) {
-            kill_group(group);
+            kill_cgroup(group);
         }
         container.outputs.drain(..).for_each(|output| output.finish(&mut container.log));
         container.stdin = None;
         let oom_kills = container.memory_cgroup.as_deref().map_or(0, status::oom_kills);
         status::end(&mut container.status, end.code, end.signal, oom_kills, Timestamp::now());
-        note(&container.status_path, &container.status, true);
+        write_status(&container.status_path, &container.status, true);
         Some(container.status.clone())
     }
 }
 
 /// Kills the remaining processes in a cgroup.
-fn kill_group(group: &Path) {
+fn kill_cgroup(group: &Path) {
     let processes = fs::read_to_string(group.join("cgroup.procs")).unwrap_or_default();
     for pid in processes.lines().filter_map(|line| line.parse().ok()).filter(|pid| *pid > 1) {
         // The process may have exited already.
@@ -197,7 +197,7 @@ fn open_log(path: &Path) -> Result<File, String> {
     opened.map_err(|error| format!("cannot open {}: {error}", path.display()))
 }
 
-fn note(path: &Path, status: &ContainerStatus, durable: bool) {
+fn write_status(path: &Path, status: &ContainerStatus, durable: bool) {
     if let Err(error) = status::write(path, status, durable) {
         eprintln!("cannot write {}: {error}", path.display());
     }

@@ -40,7 +40,7 @@ impl Executor for ShimExecutor {
             let refused = |errno| ExecutorError::Execution(format!("cannot install the seccomp filter: {errno}").into());
             filter.install().map_err(refused)?;
         }
-        match become_program(spec) {
+        match exec_program(spec) {
             Ok(never) => match never {},
             Err(error) => Err(ExecutorError::Execution(error)),
         }
@@ -114,7 +114,7 @@ fn ordered(wanted: &[String], all: impl Iterator<Item = (OsString, OsString)>) -
 }
 
 /// Executes the program; returns only on error.
-fn become_program(spec: &Spec) -> Result<Infallible, Box<dyn std::error::Error + Send + Sync>> {
+fn exec_program(spec: &Spec) -> Result<Infallible, Box<dyn std::error::Error + Send + Sync>> {
     let process = spec.process().as_ref();
     let arguments = process.and_then(|process| process.args().clone()).unwrap_or_default();
     let wanted = process.and_then(|process| process.env().clone()).unwrap_or_default();

@@ -42,20 +42,20 @@ pub fn launch(request: &StartContainer) -> Result<Launched, String> {
     let launched = build(request);
     sandbox::reset_oom_score();
     launched.map_err(|error| {
-        forget(&request.id);
+        remove_state(&request.id);
         explain(error.as_ref(), mark)
     })
 }
 
 /// Removes libcontainer's state for a container.
-pub fn forget(id: &str) {
+pub fn remove_state(id: &str) {
     // The directory does not exist if creation failed early.
     let _ = fs::remove_dir_all(Path::new(STATE).join(id));
 }
 
 fn build(request: &StartContainer) -> Result<Launched, Box<dyn Error + Send + Sync>> {
     fs::create_dir_all(STATE)?;
-    forget(&request.id);
+    remove_state(&request.id);
     let config: Value = serde_json::from_slice(&fs::read(request.bundle.join("config.json"))?)?;
     let executor = ShimExecutor { filter: seccomp::of_bundle(&config)?, identity: None };
     let builder =

@@ -1,12 +1,12 @@
 //! Container logs in CRI format: `2026-01-02T03:04:05.000000000Z stdout F line`.
 //!
-//! Splits the bytes of one stream into full lines, tagged `F`, and partial chunks of lines longer than [`PIECE_BYTES_MAX`],
+//! Splits the bytes of one stream into full lines, tagged `F`, and partial chunks of lines longer than [`CHUNK_BYTES_MAX`],
 //! tagged `P`. Every byte is preserved, in order.
 
 use jiff::Timestamp;
 
 /// Maximum number of bytes of a line in one entry, as in containerd.
-pub const PIECE_BYTES_MAX: usize = 16 * 1024;
+pub const CHUNK_BYTES_MAX: usize = 16 * 1024;
 
 /// Splits one stream into log entries.
 pub struct Framer {
@@ -47,8 +47,8 @@ impl Framer {
     }
 
     fn fill(&mut self, mut bytes: &[u8], now: Timestamp, entries: &mut Vec<u8>) {
-        while self.pending.len() + bytes.len() > PIECE_BYTES_MAX {
-            let (head, tail) = bytes.split_at(PIECE_BYTES_MAX - self.pending.len());
+        while self.pending.len() + bytes.len() > CHUNK_BYTES_MAX {
+            let (head, tail) = bytes.split_at(CHUNK_BYTES_MAX - self.pending.len());
             self.pending.extend_from_slice(head);
             self.emit('P', now, entries);
             bytes = tail;
@@ -90,7 +90,7 @@ mod tests {
 
     #[test]
     fn long_lines_are_split_into_partial_entries() {
-        let long = "x".repeat(PIECE_BYTES_MAX);
+        let long = "x".repeat(CHUNK_BYTES_MAX);
         check(&[&long, "\n"], &[('F', &long)]);
         check(&[&format!("{long}yz\n")], &[('P', &long), ('F', "yz")]);
         check(&[&long, &long, "y"], &[('P', &long), ('P', &long), ('P', "y")]);

@@ -14,13 +14,13 @@ use nix::{
     poll::PollFlags,
 };
 
-use crate::logs::{Framer, PIECE_BYTES_MAX};
+use crate::logs::{CHUNK_BYTES_MAX, Framer};
 
 /// Default buffer capacity of a pipe or terminal.
-const HELD_BYTES: usize = 64 * 1024;
+const DEFAULT_PIPE_BYTES: usize = 64 * 1024;
 /// Size to which a client's pipe is enlarged for the final, non-blocking flush. It is the kernel's limit for unprivileged
 /// processes, and exceeds the container's pipe plus one chunk.
-const LEFT_BYTES_MAX: i32 = 1 << 20;
+const FINAL_PIPE_BYTES: i32 = 1 << 20;
 
 /// A container's stdout, stderr or terminal.
 pub struct Output {
@@ -98,11 +98,11 @@ impl Output {
     pub fn finish(mut self, log: &mut File) {
         for client in &mut self.clients {
             // If this fails, the client may miss the last output.
-            let _ = fcntl(&client.pipe, FcntlArg::F_SETPIPE_SZ(LEFT_BYTES_MAX));
+            let _ = fcntl(&client.pipe, FcntlArg::F_SETPIPE_SZ(FINAL_PIPE_BYTES));
             client.write();
         }
         let held = fcntl(&self.source, FcntlArg::F_GETPIPE_SZ).ok().and_then(|bytes| usize::try_from(bytes).ok());
-        let mut left = held.unwrap_or(HELD_BYTES);
+        let mut left = held.unwrap_or(DEFAULT_PIPE_BYTES);
         while left > 0
             && let Progress::Read(read) = self.read(log)
         {
@@ -114,7 +114,7 @@ impl Output {
     }
 
     fn read(&mut self, log: &mut File) -> Progress {
-        let mut chunk = [0_u8; PIECE_BYTES_MAX];
+        let mut chunk = [0_u8; CHUNK_BYTES_MAX];
         match self.source.read(&mut chunk) {
             Ok(0) => Progress::Ended,
             Ok(read) => {
@@ -206,12 +206,12 @@ mod tests {
         let mut log = tempfile::tempfile().unwrap();
         let mut sent = Vec::new();
         while output.awaited().1 == PollFlags::POLLIN {
-            let piece = text(PIECE_BYTES_MAX);
+            let piece = text(CHUNK_BYTES_MAX);
             writer.write_all(&piece).unwrap();
             sent.extend(piece);
             output.pump(&mut log);
         }
-        let last = text(HELD_BYTES);
+        let last = text(DEFAULT_PIPE_BYTES);
         writer.write_all(&last).unwrap();
         sent.extend(last);
         output.finish(&mut log);

@@ -48,7 +48,7 @@ fn wait(users: Option<&mut File>) -> isize {
     if let Ok(null) = File::options().write(true).open("/dev/null") {
         let _ = dup2_stdout(&null).and_then(|()| dup2_stderr(&null));
     }
-    if strip().is_err() {
+    if drop_privileges().is_err() {
         return 1;
     }
     let mut children = SigSet::empty();
@@ -66,7 +66,7 @@ fn wait(users: Option<&mut File>) -> isize {
 }
 
 /// Switches to an empty root file system and drops all privileges.
-fn strip() -> Result<(), Errno> {
+fn drop_privileges() -> Result<(), Errno> {
     let nothing = None::<&str>;
     unshare(CloneFlags::CLONE_NEWNS)?;
     mount(nothing, "/", nothing, MsFlags::MS_REC | MsFlags::MS_PRIVATE, nothing)?;

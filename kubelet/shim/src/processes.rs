@@ -5,7 +5,7 @@ use nix::{errno::Errno, libc, unistd::Pid};
 
 /// The exit status of a child process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct End {
+pub struct ProcessExit {
     pub pid: Pid,
     /// Exit code; 0 after a signal.
     pub code: i32,
@@ -15,7 +15,7 @@ pub struct End {
 
 /// Reaps one exited child or orphan without blocking; `None` if there is none.
 #[allow(unsafe_code)]
-pub fn reap() -> Option<End> {
+pub fn reap() -> Option<ProcessExit> {
     loop {
         let mut status = 0;
         // SAFETY: waitpid writes one integer to `status`, which outlives the call.
@@ -25,10 +25,10 @@ pub fn reap() -> Option<End> {
         }
         let pid = Pid::from_raw(pid);
         if libc::WIFEXITED(status) {
-            return Some(End { pid, code: libc::WEXITSTATUS(status), signal: 0 });
+            return Some(ProcessExit { pid, code: libc::WEXITSTATUS(status), signal: 0 });
         }
         if libc::WIFSIGNALED(status) {
-            return Some(End { pid, code: 0, signal: libc::WTERMSIG(status) });
+            return Some(ProcessExit { pid, code: 0, signal: libc::WTERMSIG(status) });
         }
     }
 }
@@ -66,7 +66,7 @@ mod tests {
                     None => std::thread::sleep(Duration::from_millis(1)),
                 }
             };
-            assert_eq!(end, End { pid, code: 0, signal: number });
+            assert_eq!(end, ProcessExit { pid, code: 0, signal: number });
         }
         assert_eq!(signal(Pid::this(), 99), Err(Errno::EINVAL));
     }

@@ -23,7 +23,8 @@ use crate::{pause, users};
 const OOM_SCORE: &str = "-998";
 
 /// Sysctls that allow unprivileged low ports and ping in a pod's network namespace, as in other runtimes.
-const OPEN: [(&str, &str); 2] = [("net.ipv4.ip_unprivileged_port_start", "0"), ("net.ipv4.ping_group_range", "0 2147483647")];
+const UNPRIVILEGED_SYSCTLS: [(&str, &str); 2] =
+    [("net.ipv4.ip_unprivileged_port_start", "0"), ("net.ipv4.ping_group_range", "0 2147483647")];
 
 /// Leaves the kubelet's session and enters the pod's namespaces. Returns the pause process if the containers share a PID
 /// namespace.
@@ -59,14 +60,14 @@ pub fn enter() -> anyhow::Result<Option<Pid>> {
         set_sysctl(name, value)?;
     }
     if let Some(pause) = pause {
-        keep(&Path::new("/proc").join(pause.to_string()).join("ns/pid"), PROCESSES)?;
+        pin_namespace(&Path::new("/proc").join(pause.to_string()).join("ns/pid"), PROCESSES)?;
     }
     Ok(pause)
 }
 
 /// Bind-mounts a namespace to a file in the sandbox directory. Containers join it through that file, because they cannot access
 /// the `/proc` entry of its process.
-pub fn keep(namespace: &Path, file: &str) -> anyhow::Result<()> {
+pub fn pin_namespace(namespace: &Path, file: &str) -> anyhow::Result<()> {
     fs::File::create(file)?;
     let nothing = None::<&str>;
     mount(Some(namespace), file, nothing, MsFlags::MS_BIND, nothing)
@@ -75,7 +76,7 @@ pub fn keep(namespace: &Path, file: &str) -> anyhow::Result<()> {
 
 /// Allows unprivileged users to bind low ports and to ping in this network namespace.
 fn open_network() {
-    for (name, value) in OPEN {
+    for (name, value) in UNPRIVILEGED_SYSCTLS {
         // Not permitted in some nested containers; these operations then require root.
         let _ = set_sysctl(name, value);
     }
@@ -136,10 +137,10 @@ mod tests {
         let found = std::thread::spawn(|| {
             unshare(CloneFlags::CLONE_NEWNET).unwrap();
             open_network();
-            OPEN.map(|(name, _)| fs::read_to_string(sysctl_path(name).unwrap()).unwrap())
+            UNPRIVILEGED_SYSCTLS.map(|(name, _)| fs::read_to_string(sysctl_path(name).unwrap()).unwrap())
         });
         let found = found.join().unwrap().map(|value| value.split_whitespace().collect::<Vec<_>>().join(" "));
-        assert_eq!(found, OPEN.map(|(_, value)| value));
+        assert_eq!(found, UNPRIVILEGED_SYSCTLS.map(|(_, value)| value));
     }
 
     #[test]

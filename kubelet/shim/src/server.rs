@@ -30,7 +30,7 @@ use nix::{
 use crate::{
     containers::Containers,
     exec,
-    processes::{self, End},
+    processes::{self, ProcessExit},
 };
 
 /// Maximum number of concurrent connections. Each exec probe or session uses one.
@@ -168,7 +168,7 @@ impl Server {
         }
         match frame::decode::<Request>(&mut connection.buffer) {
             Ok(None) => {}
-            Ok(Some(request)) => self.answer(number, request),
+            Ok(Some(request)) => self.handle_request(number, request),
             Err(error) => {
                 eprintln!("cannot parse a request: {error}");
                 self.hang_up(number);
@@ -186,7 +186,7 @@ impl Server {
         }
     }
 
-    fn answer(&mut self, number: u64, request: Request) {
+    fn handle_request(&mut self, number: u64, request: Request) {
         let outcome = match request {
             Request::Start(container) => self.containers.start(container),
             Request::Kill { id, signal } => self.containers.kill(&id, signal),
@@ -265,19 +265,19 @@ impl Server {
         // SIGCHLD signals coalesce, so drain them and rely on `waitpid`.
         while let Ok(Some(_)) = self.signals.read_signal() {}
         while let Some(end) = processes::reap() {
-            let End { pid, code, signal } = end;
+            let ProcessExit { pid, code, signal } = end;
             if self.pause == Some(pid) {
                 // When PID 1 exits, the kernel kills all containers in its namespace.
                 self.ending = true;
             }
             if let Some(status) = self.containers.exited(end) {
-                self.tell_watchers(&Reply::Exited(status));
+                self.notify_watchers(&Reply::Exited(status));
             }
             self.command_ended(pid, if signal == 0 { code } else { 128 + signal });
         }
     }
 
-    fn tell_watchers(&mut self, reply: &Reply) {
+    fn notify_watchers(&mut self, reply: &Reply) {
         let watchers: Vec<u64> =
             self.connections.iter().filter(|(_, connection)| connection.watching).map(|(number, _)| *number).collect();
         for number in watchers {

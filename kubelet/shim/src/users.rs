@@ -47,7 +47,7 @@ pub fn enter(first: u32, namespaces: CloneFlags, share_processes: bool) -> anyho
                 .with_context(|| format!("cannot enter the {name} namespace"))?;
         }
     }
-    sandbox::keep(&folder.join("ns/user"), USERS)?;
+    sandbox::pin_namespace(&folder.join("ns/user"), USERS)?;
     if share_processes {
         File::from(writer).write_all(b"1")?;
         return Ok(Some(process));

@@ -73,7 +73,7 @@ fn memory_left(group: &Path) -> Option<u64> {
 /// The cgroups of the node and of this process, with their ancestors.
 fn groups(hierarchies: &Hierarchies) -> Vec<PathBuf> {
     let of_node = ["cpu", "cpuset", "memory"].into_iter().filter_map(|controller| hierarchies.folder(controller, ""));
-    let folders = of_node.chain(own_groups(hierarchies)).collect::<Vec<_>>();
+    let folders = of_node.chain(own_cgroups(hierarchies)).collect::<Vec<_>>();
     let around = |folder: &PathBuf| {
         let groups = folder.ancestors().take_while(|group| *group != Path::new("/sys/fs"));
         groups.map(Path::to_owned).collect::<Vec<_>>()
@@ -82,7 +82,7 @@ fn groups(hierarchies: &Hierarchies) -> Vec<PathBuf> {
 }
 
 /// This process's cgroups, which may be outside the node's root cgroup.
-fn own_groups(hierarchies: &Hierarchies) -> Vec<PathBuf> {
+fn own_cgroups(hierarchies: &Hierarchies) -> Vec<PathBuf> {
     let text = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let mut groups = Vec::new();
     for line in text.lines() {

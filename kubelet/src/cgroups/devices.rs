@@ -34,7 +34,7 @@ const JUMP_UNLESS: u8 = 0x55;
 const JUMP_UNLESS_REGISTER: u8 = 0x5d;
 const EXIT: u8 = 0x95;
 /// Registers: the return value, the context pointer (later scratch), and the fields of the access request.
-const ANSWER: u8 = 0;
+const RETURN_VALUE: u8 = 0;
 const CONTEXT: u8 = 1;
 const KIND: u8 = 2;
 const ACCESS: u8 = 3;
@@ -85,9 +85,9 @@ fn program<'a>(rules: impl Iterator<Item = &'a str>) -> Vec<[u8; 8]> {
             left -= 1;
             program.push(instruction(JUMP_UNLESS, register, 0, left, number));
         }
-        program.extend([instruction(MOVE, ANSWER, 0, 0, 1), instruction(EXIT, 0, 0, 0, 0)]);
+        program.extend([instruction(MOVE, RETURN_VALUE, 0, 0, 1), instruction(EXIT, 0, 0, 0, 0)]);
     }
-    program.extend([instruction(MOVE, ANSWER, 0, 0, 0), instruction(EXIT, 0, 0, 0, 0)]);
+    program.extend([instruction(MOVE, RETURN_VALUE, 0, 0, 0), instruction(EXIT, 0, 0, 0, 0)]);
     program
 }
 
@@ -118,12 +118,12 @@ struct Attach {
 pub fn restrict<'a>(group: &Path, rules: impl Iterator<Item = &'a str>) -> io::Result<()> {
     match attach(&File::open(group)?, &program(rules)) {
         // Root in a user namespace cannot create device nodes anyway.
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied && !has_all_users() => Ok(()),
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied && !is_initial_user_namespace() => Ok(()),
         result => result,
     }
 }
 
-fn has_all_users() -> bool {
+fn is_initial_user_namespace() -> bool {
     fs::read_to_string("/proc/self/uid_map").is_ok_and(|map| map.trim_end().ends_with(" 4294967295"))
 }
 
@@ -138,7 +138,7 @@ fn attach(group: &File, program: &[[u8; 8]]) -> io::Result<()> {
     };
     let loaded = match call(LOAD, &load) {
         // Before Linux 5.11, programs count against `RLIMIT_MEMLOCK`, whose default suffices for only a dozen containers.
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied && may_lock_memory() => call(LOAD, &load),
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied && raise_memlock_limit() => call(LOAD, &load),
         loaded => loaded,
     };
     let loaded = descriptor(loaded?);
@@ -148,7 +148,7 @@ fn attach(group: &File, program: &[[u8; 8]]) -> io::Result<()> {
 }
 
 /// Removes this process's `RLIMIT_MEMLOCK`; returns whether that succeeded.
-fn may_lock_memory() -> bool {
+fn raise_memlock_limit() -> bool {
     setrlimit(Resource::RLIMIT_MEMLOCK, RLIM_INFINITY, RLIM_INFINITY).is_ok()
 }
 

@@ -100,8 +100,8 @@ impl CgroupDriver {
         let pods = self.path("kubepods");
         NodeStats {
             pods: hierarchies.usage(&pods),
-            pods_since: hierarchies.made_at(&pods),
-            system: hierarchies.own().map(|own| (own.usage(""), own.made_at(""))),
+            pods_since: hierarchies.created_at(&pods),
+            system: hierarchies.own().map(|own| (own.usage(""), own.created_at(""))),
             node: hierarchies.usage(""),
             memory_available: available_memory(hierarchies),
             ..NodeStats::default()

@@ -50,12 +50,12 @@ impl Hierarchies {
 
     /// The same hierarchies, rooted at this process's cgroup; `None` if that is the root cgroup.
     pub fn own(&self) -> Option<Hierarchies> {
-        let root = own_group(&fs::read_to_string("/proc/self/cgroup").ok()?, self.version)?;
+        let root = own_cgroup(&fs::read_to_string("/proc/self/cgroup").ok()?, self.version)?;
         Some(Hierarchies { root, ..self.clone() })
     }
 
     /// A cgroup's creation time, approximated by its mtime, in nanoseconds since the epoch.
-    pub fn made_at(&self, path: &str) -> i64 {
+    pub fn created_at(&self, path: &str) -> i64 {
         let times = self.folders(path).into_iter().filter_map(|(_, folder)| fs::metadata(folder).ok());
         times.map(|folder| folder.mtime().saturating_mul(1_000_000_000)).min().unwrap_or(0)
     }
@@ -221,7 +221,7 @@ fn children(folder: &Path) -> Vec<PathBuf> {
 }
 
 /// Parses a process's unified (v2) or memory (v1) cgroup from `/proc/PID/cgroup`; `None` for the root cgroup.
-fn own_group(text: &str, version: Version) -> Option<PathBuf> {
+fn own_cgroup(text: &str, version: Version) -> Option<PathBuf> {
     let is_meant = |controllers: &str| match version {
         Version::V1 => controllers.split(',').any(|controller| controller == "memory"),
         Version::V2 => controllers.is_empty(),
@@ -296,7 +296,7 @@ mod tests {
     #[test]
     fn own_cgroup_is_parsed_and_is_none_for_the_root() {
         let first = "9:name=systemd:/user\n4:cpu,memory:/system.slice/kontiki.service\n0::/\n";
-        let group = |text, version| own_group(text, version).map(|group| group.to_string_lossy().into_owned());
+        let group = |text, version| own_cgroup(text, version).map(|group| group.to_string_lossy().into_owned());
         assert_eq!(group(first, Version::V1).as_deref(), Some("system.slice/kontiki.service"));
         assert_eq!(group("0::/a/b:c\n", Version::V2).as_deref(), Some("a/b:c"));
         assert_eq!(group("0::/\n", Version::V2), None);

@@ -26,7 +26,7 @@ fn read(folder: &Path) -> Pages {
 }
 
 /// Formats a size in its largest whole unit (K, M or G), followed by the suffix `end`.
-fn in_words(size: u64, end: &str) -> String {
+fn format_size(size: u64, end: &str) -> String {
     let (unit, letter) =
         [(1 << 30, 'G'), (1 << 20, 'M')].into_iter().find(|(unit, _)| size.is_multiple_of(*unit)).unwrap_or((1024, 'K'));
     format!("{}{letter}{end}", size / unit)
@@ -34,12 +34,12 @@ fn in_words(size: u64, end: &str) -> String {
 
 /// The resource name for a page size, such as `hugepages-2Mi`.
 pub fn resource(size: u64) -> String {
-    format!("{PREFIX}{}", in_words(size, "i"))
+    format!("{PREFIX}{}", format_size(size, "i"))
 }
 
 /// A page size as the hugetlb controller names it, such as `2MB`.
 pub fn cgroup_name(size: u64) -> String {
-    in_words(size, "B")
+    format_size(size, "B")
 }
 
 impl Hierarchies {
@@ -74,7 +74,7 @@ mod tests {
         let wanted = [("hugepages-64Ki", 64 << 10), ("hugepages-2Mi", 6 << 20), ("hugepages-1Gi", 0)];
         assert_eq!(found, wanted.map(|(name, bytes)| (name.to_owned(), bytes)));
         assert_eq!(
-            [2 << 20, 1 << 30].map(|size| in_words(size, "B")),
+            [2 << 20, 1 << 30].map(|size| format_size(size, "B")),
             ["2MB", "1GB"],
             "sizes as they appear in hugetlb cgroup file names"
         );

@@ -10,8 +10,8 @@ impl Hierarchies {
     pub fn usage(&self, path: &str) -> Usage {
         let read = |controller: &str, file: &str| self.read(controller, path, file);
         match self.version() {
-            Version::V1 => first(read),
-            Version::V2 => second(read),
+            Version::V1 => usage_v1(read),
+            Version::V2 => usage_v2(read),
         }
     }
 
@@ -21,7 +21,7 @@ impl Hierarchies {
     }
 }
 
-fn first(read: impl Fn(&str, &str) -> String) -> Usage {
+fn usage_v1(read: impl Fn(&str, &str) -> String) -> Usage {
     let (memory, cpu) = (read("memory", "memory.stat"), read("cpu", "cpu.stat"));
     let all = number(&read("memory", "memory.usage_in_bytes"));
     let times = read("cpuacct", "cpuacct.stat");
@@ -35,9 +35,9 @@ fn first(read: impl Fn(&str, &str) -> String) -> Usage {
         cpu_rate: None,
         memory_working_set: all.saturating_sub(field(&memory, "total_inactive_file")),
         memory_usage: all,
-        memory_peak: known(&read("memory", "memory.max_usage_in_bytes")),
-        memory_limit: known(&read("memory", "memory.limit_in_bytes")),
-        swap_limit: known(&read("memory", "memory.memsw.limit_in_bytes")),
+        memory_peak: parse_limit(&read("memory", "memory.max_usage_in_bytes")),
+        memory_limit: parse_limit(&read("memory", "memory.limit_in_bytes")),
+        swap_limit: parse_limit(&read("memory", "memory.memsw.limit_in_bytes")),
         limit_hits: number(&read("memory", "memory.failcnt")),
         memory_rss: field(&memory, "total_rss"),
         memory_cache: field(&memory, "total_cache"),
@@ -53,15 +53,15 @@ fn first(read: impl Fn(&str, &str) -> String) -> Usage {
         written: Transfer { bytes: bytes[1], operations: operations[1] },
         page_faults: (field(&memory, "total_pgfault"), field(&memory, "total_pgmajfault")),
         processes: number(&read("pids", "pids.current")),
-        processes_max: known(&read("pids", "pids.max")),
+        processes_max: parse_limit(&read("pids", "pids.max")),
         pressures: Pressures::default(),
     }
 }
 
-fn second(read: impl Fn(&str, &str) -> String) -> Usage {
+fn usage_v2(read: impl Fn(&str, &str) -> String) -> Usage {
     let (memory, cpu, disks) = (read("memory", "memory.stat"), read("cpu", "cpu.stat"), read("io", "io.stat"));
     // The root cgroup has no `memory.current`, so fall back to `anon + file`, as cAdvisor does.
-    let all = known(&read("memory", "memory.current")).unwrap_or_else(|| field(&memory, "anon") + field(&memory, "file"));
+    let all = parse_limit(&read("memory", "memory.current")).unwrap_or_else(|| field(&memory, "anon") + field(&memory, "file"));
     let pressure = |controller, file| pressure::read(&read(controller, file));
     Usage {
         cpu_nanoseconds: field(&cpu, "usage_usec") * 1000,
@@ -69,9 +69,9 @@ fn second(read: impl Fn(&str, &str) -> String) -> Usage {
         cpu_rate: None,
         memory_working_set: all.saturating_sub(field(&memory, "inactive_file")),
         memory_usage: all,
-        memory_peak: known(&read("memory", "memory.peak")),
-        memory_limit: known(&read("memory", "memory.max")),
-        swap_limit: known(&read("memory", "memory.swap.max")),
+        memory_peak: parse_limit(&read("memory", "memory.peak")),
+        memory_limit: parse_limit(&read("memory", "memory.max")),
+        swap_limit: parse_limit(&read("memory", "memory.swap.max")),
         limit_hits: field(&read("memory", "memory.events"), "max"),
         memory_rss: field(&memory, "anon"),
         memory_cache: field(&memory, "file"),
@@ -87,7 +87,7 @@ fn second(read: impl Fn(&str, &str) -> String) -> Usage {
         written: Transfer { bytes: of_disks(&disks, "wbytes="), operations: of_disks(&disks, "wios=") },
         page_faults: (field(&memory, "pgfault"), field(&memory, "pgmajfault")),
         processes: number(&read("pids", "pids.current")),
-        processes_max: known(&read("pids", "pids.max")),
+        processes_max: parse_limit(&read("pids", "pids.max")),
         pressures: Pressures {
             cpu: pressure("cpu", "cpu.pressure"),
             memory: pressure("memory", "memory.pressure"),
@@ -101,7 +101,7 @@ fn number(text: &str) -> u64 {
 }
 
 /// Parses a value; `None` if it is absent or means unlimited.
-fn known(text: &str) -> Option<u64> {
+fn parse_limit(text: &str) -> Option<u64> {
     text.trim().parse().ok().filter(|bytes| *bytes < 1 << 62)
 }
 
@@ -122,13 +122,13 @@ mod tests {
 
     #[test]
     fn v2_root_cgroup_memory_usage_is_derived_from_memory_stat() {
-        let usage = second(|_, file| if file == "memory.stat" { "anon 5\nfile 7\ninactive_file 2\n" } else { "" }.to_owned());
+        let usage = usage_v2(|_, file| if file == "memory.stat" { "anon 5\nfile 7\ninactive_file 2\n" } else { "" }.to_owned());
         assert_eq!((usage.memory_usage, usage.memory_working_set), (12, 10));
     }
 
     #[test]
     fn usage_matches_between_cgroup_v1_and_v2() {
-        let usage = first(|_, file| {
+        let usage = usage_v1(|_, file| {
             let text = match file {
                 "memory.stat" => "cache 1\ntotal_cache 7\ntotal_rss 5\ntotal_inactive_file 2\n",
                 "memory.usage_in_bytes" => "12\n",
@@ -145,7 +145,7 @@ mod tests {
             };
             text.to_owned()
         });
-        let same = second(|_, file| {
+        let same = usage_v2(|_, file| {
             let text = match file {
                 "memory.stat" => "anon 5\nfile 7\ninactive_file 2\n",
                 "memory.current" => "12\n",
@@ -163,6 +163,6 @@ mod tests {
         assert_eq!(usage, same);
         assert_eq!((usage.memory_working_set, usage.read.bytes, usage.written.operations), (10, 11, 3));
         assert_eq!((usage.oom_kills, usage.memory_limit, usage.limit_hits), (6, Some(40960), 4));
-        assert_eq!((known("max\n"), known("9223372036854771712\n")), (None, None), "unlimited values parse as None");
+        assert_eq!((parse_limit("max\n"), parse_limit("9223372036854771712\n")), (None, None), "unlimited values parse as None");
     }
 }

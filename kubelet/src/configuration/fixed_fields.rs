@@ -10,7 +10,7 @@ use jiff::SignedDuration;
 use serde_norway::{Mapping, Value};
 
 /// Field paths and their accepted values. Error messages name the first value.
-const SETTLED: &[(&str, &[&str])] = &[
+const FIXED_FIELDS: &[(&str, &[&str])] = &[
     ("address", &["0.0.0.0"]),
     ("authentication.anonymous.enabled", &["false"]),
     ("authentication.webhook.cacheTTL", &["2m0s"]),
@@ -106,9 +106,9 @@ const CIPHERS: &str = "tlsCipherSuites";
 const LISTS: [&str; 1] = ["enforceNodeAllocatable"];
 
 /// The fixed fields with their values, as a running kubelet reports them. Fields without a value are omitted.
-pub fn told() -> serde_json::Map<String, serde_json::Value> {
+pub fn fixed_values() -> serde_json::Map<String, serde_json::Value> {
     let mut told = serde_json::json!({});
-    for (path, values) in SETTLED {
+    for (path, values) in FIXED_FIELDS {
         let value = values.first().and_then(|text| serde_norway::from_str::<serde_json::Value>(text).ok());
         let Some(value) = value else { continue };
         let place = path.split('.').fold(&mut told, |place, name| &mut place[name]);
@@ -118,35 +118,35 @@ pub fn told() -> serde_json::Map<String, serde_json::Value> {
 }
 
 /// Returns an error message for each unknown field or unsupported value. `obeyed` are the fields that are parsed elsewhere.
-pub fn in_vain(file: &Mapping, obeyed: &Mapping) -> Vec<String> {
+pub fn unsupported_fields(file: &Mapping, obeyed: &Mapping) -> Vec<String> {
     let mut found = Vec::new();
-    look("", file, Some(obeyed), &mut found);
+    check_fields("", file, Some(obeyed), &mut found);
     found
 }
 
-fn look(group: &str, fields: &Mapping, obeyed: Option<&Mapping>, found: &mut Vec<String>) {
+fn check_fields(group: &str, fields: &Mapping, obeyed: Option<&Mapping>, found: &mut Vec<String>) {
     for (name, value) in fields {
-        let path = format!("{group}{}", in_words(name));
+        let path = format!("{group}{}", format_value(name));
         let inside = obeyed.and_then(|obeyed| obeyed.get(name));
         let is_group = inside.and_then(Value::as_mapping).is_some_and(|inside| !inside.is_empty())
-            || SETTLED.iter().any(|(known, _)| known.strip_prefix(path.as_str()).is_some_and(|rest| rest.starts_with('.')));
-        let why = match (value, SETTLED.iter().find(|(known, _)| *known == path)) {
+            || FIXED_FIELDS.iter().any(|(known, _)| known.strip_prefix(path.as_str()).is_some_and(|rest| rest.starts_with('.')));
+        let why = match (value, FIXED_FIELDS.iter().find(|(known, _)| *known == path)) {
             (Value::Mapping(fields), _) if is_group => {
-                look(&format!("{path}."), fields, inside.and_then(Value::as_mapping), found);
+                check_fields(&format!("{path}."), fields, inside.and_then(Value::as_mapping), found);
                 continue;
             }
             (Value::Null, _) if is_group => continue,
             _ if inside.is_some() || path == CIPHERS => continue,
-            (_, Some((_, settled))) if says_nothing(value) || settled.iter().any(|settled| is_same(value, settled)) => continue,
+            (_, Some((_, settled))) if is_unset(value) || settled.iter().any(|settled| is_same(value, settled)) => continue,
             (_, Some((_, [only, ..]))) => format!("this kubelet supports only {only}"),
             (_, Some(_)) => "this kubelet does not support this field".to_owned(),
             (_, None) => "unknown field".to_owned(),
         };
-        found.push(format!("{path} {:?}: {why}", in_words(value)));
+        found.push(format!("{path} {:?}: {why}", format_value(value)));
     }
 }
 
-fn in_words(value: &Value) -> String {
+fn format_value(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),
         Value::Sequence(values) => values.iter().map(in_words).collect::<Vec<_>>().join(","),
@@ -156,10 +156,10 @@ fn in_words(value: &Value) -> String {
 
 /// Whether a value is unset. Go's `omitempty` does not omit structs, so a zero duration means the default, as an empty string
 /// does.
-fn says_nothing(value: &Value) -> bool {
+fn is_unset(value: &Value) -> bool {
     match value {
         Value::Null => true,
-        Value::String(text) => text.is_empty() || span(text) == Some(Duration::ZERO),
+        Value::String(text) => text.is_empty() || parse_duration(text) == Some(Duration::ZERO),
         Value::Sequence(values) => values.is_empty(),
         Value::Mapping(fields) => fields.is_empty(),
         _ => false,
@@ -167,12 +167,12 @@ fn says_nothing(value: &Value) -> bool {
 }
 
 fn is_same(value: &Value, settled: &str) -> bool {
-    let text = in_words(value);
-    text == settled || span(&text).is_some_and(|one| span(settled) == Some(one))
+    let text = format_value(value);
+    text == settled || parse_duration(&text).is_some_and(|one| parse_duration(settled) == Some(one))
 }
 
 /// Parses a Go duration, such as `1m30s`.
-pub fn span(text: &str) -> Option<Duration> {
+pub fn parse_duration(text: &str) -> Option<Duration> {
     if text == "0" {
         return Some(Duration::ZERO);
     }

@@ -5,7 +5,7 @@
 //! <https://kubernetes.io/docs/reference/command-line-tools-reference/feature-gates/>
 
 /// Enabled feature gates.
-const OPEN: &str = "\
+const ENABLED: &str = "\
     APIResponseCompression APIServerIdentity APIServerTracing AggregatedDiscoveryRemoveBetaType \
     AllowParsingUserUIDFromCertAuth AllowServiceExternalIPs AnonymousAuthConfigurableEndpoints AnyVolumeDataSource \
     AtomicFIFO AuthorizeNodeWithSelectors AuthorizePodWebsocketUpgradeCreatePermission AuthorizeWithSelectors \
@@ -50,7 +50,7 @@ const OPEN: &str = "\
     UnlockWhileProcessingFIFO UserNamespacesSupport VolumeAttributesClass WatchCacheInitializationPostStartHook WatchList \
     WatchListClient WinDSR WinOverlay WindowsGracefulNodeShutdown";
 /// Disabled feature gates.
-const CLOSED: &str = "\
+const DISABLED: &str = "\
     APIServingWithRoutine AllAlpha AllBeta AllowDNSOnlyNodeCSR AllowInsecureKubeletCertificateSigningRequests \
     AllowOverwriteTerminationGracePeriodSeconds AllowUnsafeMalformedObjectDeletion CBORServingAndStorage \
     CPUManagerPolicyAlphaOptions CRIListStreaming CSIVolumeHealth ChangeContainerStatusOnKubeletRestart ClientsAllowCBOR \
@@ -73,7 +73,7 @@ const CLOSED: &str = "\
 /// Returns an error message if the gate is unknown or the requested value differs from its fixed one.
 pub fn refusal(gate: &str, is_open: bool) -> Option<&'static str> {
     let is_among = |gates: &str| gates.split(' ').any(|known| known == gate);
-    match (is_among(OPEN), is_among(CLOSED)) {
+    match (is_among(ENABLED), is_among(DISABLED)) {
         (false, false) => Some("unrecognized feature gate"),
         (true, _) if !is_open => Some("always enabled in this kubelet, which is the default in Kubernetes 1.36"),
         (_, true) if is_open => Some("always disabled in this kubelet, which is the default in Kubernetes 1.36"),

@@ -29,11 +29,11 @@ const POLICIES: [(&str, Policy); 4] = [
 ];
 
 /// Unsupported CPU manager policy options. Only `false` is accepted.
-const OTHERS: [&str; 4] =
+const UNSUPPORTED_CPU_OPTIONS: [&str; 4] =
     ["distribute-cpus-across-numa", "align-by-socket", "distribute-cpus-across-cores", "prefer-align-cpus-by-uncorecache"];
 
 /// Parses a boolean like Go's `strconv.ParseBool`.
-fn is_true(text: &str) -> Option<bool> {
+fn parse_bool(text: &str) -> Option<bool> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
@@ -72,11 +72,11 @@ impl Configuration {
         }
         for (option, text) in &file.cpu_manager_policy_options {
             let field = format!("cpuManagerPolicyOptions[{option}]");
-            match (option.as_str(), is_true(text)) {
+            match (option.as_str(), parse_bool(text)) {
                 (_, None) => mistakes.add(&field, text, "must be true or false"),
                 ("full-pcpus-only", Some(is_on)) => self.cpu_policy.has_whole_cores = is_on,
                 ("strict-cpu-reservation", Some(is_on)) => self.cpu_policy.is_strict = is_on,
-                (other, Some(false)) if OTHERS.contains(&other) => {}
+                (other, Some(false)) if UNSUPPORTED_CPU_OPTIONS.contains(&other) => {}
                 _ => mistakes.add(&field, text, "this kubelet supports only full-pcpus-only and strict-cpu-reservation"),
             }
         }
@@ -105,7 +105,7 @@ impl Configuration {
         for (option, text) in &file.topology_manager_policy_options {
             let field = format!("topologyManagerPolicyOptions[{option}]");
             match option.as_str() {
-                "prefer-closest-numa-nodes" => match is_true(text) {
+                "prefer-closest-numa-nodes" => match parse_bool(text) {
                     Some(is_on) => self.placement.prefers_near = is_on,
                     None => mistakes.add(&field, text, "must be true or false"),
                 },

@@ -1,7 +1,7 @@
 //! Tests of the values that configuration files set, and of validation errors.
 use super::*;
 
-fn mistakes(text: &str) -> String {
+fn validation_errors(text: &str) -> String {
     Configuration::parse(text).err().map(|error| error.to_string()).unwrap_or_default()
 }
 
@@ -33,8 +33,8 @@ fn hard_eviction_thresholds_replace_the_defaults_unless_merged() {
     assert_eq!(hard("evictionHard: {memory.available: 1Gi, nodefs.available: 0%}").len(), 1);
     let merged = hard("mergeDefaultEvictionSettings: true\nevictionHard: {memory.available: 1Gi, nodefs.available: 0%}");
     assert_eq!((merged.len(), merged.get(&Signal::Memory)), (4, Some(&ThresholdValue::Amount(1 << 30))));
-    assert!(mistakes("evictionHard: {memory.available: lots}").contains("evictionHard[memory.available] \"lots\""));
-    assert!(mistakes("imageGCHighThresholdPercent: 70").contains("imageGCLowThresholdPercent"));
+    assert!(validation_errors("evictionHard: {memory.available: lots}").contains("evictionHard[memory.available] \"lots\""));
+    assert!(validation_errors("imageGCHighThresholdPercent: 70").contains("imageGCLowThresholdPercent"));
 }
 
 #[test]
@@ -46,7 +46,7 @@ fn soft_eviction_threshold_requires_a_grace_period() {
     assert_eq!(eviction.soft, [(Signal::Memory, (ThresholdValue::Amount(1 << 30), Duration::from_secs(90)))].into());
     assert_eq!(eviction.reclaim, [(Signal::NodeFs, ThresholdValue::Amount(1 << 30))].into());
     assert_eq!((eviction.grace_max.as_secs(), eviction.hard.len()), (60, 5));
-    let alone = mistakes(soft);
+    let alone = validation_errors(soft);
     assert!(
         alone.contains("evictionSoft[memory.available] \"1Gi\": evictionSoftGracePeriod must also specify this signal"),
         "{alone}"
@@ -59,8 +59,11 @@ fn reserved_resources_and_pod_limits_are_parsed() {
     let read = read.unwrap_or_default();
     assert_eq!((read.pods_max, read.pod_pids_max), (20, Some(100)));
     assert_eq!(read.reserved.map(|reserved| (reserved.cpu_millis, reserved.memory_bytes)), [(100, 0), (0, 1024)]);
-    assert!(mistakes("systemReserved: {pid: 1}").contains("systemReserved[pid]"));
-    assert!(mistakes("cpuManagerPolicy: static").contains("greater than zero"), "the static policy requires a CPU reservation");
+    assert!(validation_errors("systemReserved: {pid: 1}").contains("systemReserved[pid]"));
+    assert!(
+        validation_errors("cpuManagerPolicy: static").contains("greater than zero"),
+        "the static policy requires a CPU reservation"
+    );
     assert!(
         Configuration::parse("cpuManagerPolicy: static\nkubeReserved: {cpu: 1}").is_ok_and(|read| read.cpu_policy.is_exclusive)
     );
@@ -81,12 +84,12 @@ fn cpu_memory_and_topology_manager_settings_are_parsed() {
     assert_eq!(read.reserved[0].cpu_millis, 3000, "reservedSystemCPUs overrides kubeReserved.cpu");
     assert_eq!((read.placement.policy.name(), read.placement.is_per_pod, read.placement.nodes_max), ("restricted", true, 16));
     assert_eq!(read.memory_of_nodes, Some([(1, [("memory".to_owned(), 1000 << 20)].into())].into()));
-    assert!(mistakes("cpuManagerPolicyOptions: {align-by-socket: \"true\"}").contains("supports only full-pcpus-only"));
+    assert!(validation_errors("cpuManagerPolicyOptions: {align-by-socket: \"true\"}").contains("supports only full-pcpus-only"));
     let read = Configuration::parse("memorySwap: {swapBehavior: LimitedSwap}\nsingleProcessOOMKill: true").unwrap_or_default();
     assert!(read.limited_swap && read.kills_singly);
     assert!(Configuration::parse("memorySwap: {swapBehavior: NoSwap}").is_ok_and(|read| !read.limited_swap));
-    assert!(mistakes("topologyManagerPolicy: near").contains("must be none, best-effort"));
-    assert!(mistakes("memoryManagerPolicy: Static").contains("reservedMemory 0: must be 104857600 bytes"));
+    assert!(validation_errors("topologyManagerPolicy: near").contains("must be none, best-effort"));
+    assert!(validation_errors("memoryManagerPolicy: Static").contains("reservedMemory 0: must be 104857600 bytes"));
 }
 
 #[test]
@@ -99,11 +102,11 @@ fn shutdown_grace_periods_are_sorted_by_priority() {
 
 #[test]
 fn validation_errors_are_aggregated_and_name_unknown_fields() {
-    let told = mistakes("containerLogMaxSize: much\ncontainerLogMaxFiles: 1\nshutdownGracePeriod: soon\nkind: Pod");
+    let told = validation_errors("containerLogMaxSize: much\ncontainerLogMaxFiles: 1\nshutdownGracePeriod: soon\nkind: Pod");
     for part in ["containerLogMaxSize \"much\"", "containerLogMaxFiles 1", "shutdownGracePeriod \"soon\"", "kind \"Pod\""] {
         assert!(told.contains(part), "{part}: {told}");
     }
-    assert!(mistakes("shutdownGracePeriod: 5s\nshutdownGracePeriodCriticalPods: 6s").contains("at most"));
+    assert!(validation_errors("shutdownGracePeriod: 5s\nshutdownGracePeriodCriticalPods: 6s").contains("at most"));
     let unknown =
         Configuration::parse("memoryReservationPolicy: TieredReservation").map_err(|error| format!("{:?}", error)).err();
     assert!(unknown.is_some_and(|error| error.contains("memoryReservationPolicy")));
@@ -150,7 +153,7 @@ streamingConnectionIdleTimeout: 0s
 syncFrequency: 60s
 volumeStatsAggPeriod: 0s
 ";
-    assert_eq!(mistakes(text), "");
+    assert_eq!(validation_errors(text), "");
     let read = Configuration::parse(text).unwrap_or_default();
     let default = Configuration::default();
     assert_eq!((read.eviction.transition, read.images.age_min), (default.eviction.transition, default.images.age_min));
@@ -160,12 +163,12 @@ volumeStatsAggPeriod: 0s
 
 #[test]
 fn fixed_settings_are_reported_and_accepted_as_input() {
-    let told = serde_json::Value::Object(told());
+    let told = serde_json::Value::Object(fixed_values());
     assert_eq!(told["cgroupsPerQOS"], true);
     assert_eq!(told["healthzPort"], 10248);
     assert_eq!(told["authorization"]["webhook"]["cacheAuthorizedTTL"], "5m0s");
     assert_eq!(told["enforceNodeAllocatable"], serde_json::json!(["pods"]));
-    assert_eq!(mistakes(&told.to_string()), "");
+    assert_eq!(validation_errors(&told.to_string()), "");
 }
 
 #[test]
@@ -177,14 +180,15 @@ makeIPTablesUtilChains: true
 readOnlyPort: 0
 tlsCipherSuites: [TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256, TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256]
 ";
-    assert_eq!(mistakes(text), "");
+    assert_eq!(validation_errors(text), "");
     assert!(Configuration::parse(text).is_ok_and(|read| read.protects_kernel));
 }
 
 #[test]
 fn unsupported_settings_are_rejected_with_their_field_path() {
-    let told =
-        mistakes("authentication: {anonymous: {enabled: true}}\ncpuCFSQuota: false\nsyncFrequence: 1s\nlogging: {colour: red}");
+    let told = validation_errors(
+        "authentication: {anonymous: {enabled: true}}\ncpuCFSQuota: false\nsyncFrequence: 1s\nlogging: {colour: red}",
+    );
     for part in [
         "authentication.anonymous.enabled \"true\": this kubelet supports only false",
         "cpuCFSQuota \"false\": this kubelet supports only true",
@@ -200,21 +204,26 @@ fn parallel_image_pull_limit_is_configurable() {
     let most = |text: &str| Configuration::parse(text).unwrap_or_default().pulls_max;
     assert_eq!((most(""), most("serializeImagePulls: false"), most("serializeImagePulls: true")), (5, 5, 1));
     assert_eq!(most("serializeImagePulls: false\nmaxParallelImagePulls: 9"), 9);
-    assert!(mistakes("maxParallelImagePulls: 0").contains("must be a positive number"));
-    assert!(mistakes("serializeImagePulls: true\nmaxParallelImagePulls: 2").contains("unless serializeImagePulls is false"));
+    assert!(validation_errors("maxParallelImagePulls: 0").contains("must be a positive number"));
+    assert!(
+        validation_errors("serializeImagePulls: true\nmaxParallelImagePulls: 2").contains("unless serializeImagePulls is false")
+    );
 }
 
 #[test]
 fn maximum_restart_backoff_is_configurable() {
     let longest = |text: &str| Configuration::parse(text).unwrap_or_default().restart_wait_max.as_secs();
     assert_eq!((longest(""), longest("crashLoopBackOff: {maxContainerRestartPeriod: 5s}")), (300, 5));
-    assert!(mistakes("crashLoopBackOff: {maxContainerRestartPeriod: 10m}").contains("between 1s and 300s"));
+    assert!(validation_errors("crashLoopBackOff: {maxContainerRestartPeriod: 10m}").contains("between 1s and 300s"));
 }
 
 #[test]
 fn feature_gates_are_accepted_only_with_their_fixed_values() {
-    assert_eq!(mistakes("featureGates: {RotateKubeletServerCertificate: true, GracefulNodeShutdown: true, AllAlpha: false}"), "");
-    let refused = mistakes("featureGates: {EventedPLEG: true, Nothing: true}");
+    assert_eq!(
+        validation_errors("featureGates: {RotateKubeletServerCertificate: true, GracefulNodeShutdown: true, AllAlpha: false}"),
+        ""
+    );
+    let refused = validation_errors("featureGates: {EventedPLEG: true, Nothing: true}");
     assert!(refused.contains("featureGates[EventedPLEG] true: always disabled in this kubelet"), "{refused}");
     assert!(refused.contains("featureGates[Nothing] true: unrecognized feature gate"), "{refused}");
 }

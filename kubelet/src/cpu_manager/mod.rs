@@ -39,7 +39,7 @@ pub struct Policy {
 }
 
 /// Exclusive CPU assignments, by pod UID and container name.
-type Held = BTreeMap<String, BTreeMap<String, Set>>;
+type Assignments = BTreeMap<String, BTreeMap<String, Set>>;
 
 /// Tracks the node's exclusive CPU assignments and the shared pool.
 pub struct CpuManager {
@@ -50,7 +50,7 @@ pub struct CpuManager {
     all: Vec<Cpu>,
     /// CPUs that are never assigned exclusively.
     reserved: Set,
-    held: Mutex<Held>,
+    held: Mutex<Assignments>,
 }
 
 impl CpuManager {
@@ -87,7 +87,7 @@ impl CpuManager {
     }
 
     /// Assigns exclusive CPUs to a container, preferring the NUMA nodes in `near`.
-    pub fn give(&self, pod: &Pod, spec: &ContainerSpec, near: Option<Nodes>) -> Result<(), AdmissionError> {
+    pub fn allocate(&self, pod: &Pod, spec: &ContainerSpec, near: Option<Nodes>) -> Result<(), AdmissionError> {
         let count = self.wanted(pod, std::iter::once(spec));
         if count == 0 || !self.own(model::uid(pod), &spec.name).is_empty() {
             return Ok(());
@@ -128,7 +128,7 @@ impl CpuManager {
     }
 
     /// The CPUs that are still available for exclusive assignment.
-    fn free(&self, held: &Held) -> Set {
+    fn free(&self, held: &Assignments) -> Set {
         let free: Set = self.untaken(held).difference(&self.reserved).copied().collect();
         if self.policy.has_whole_cores { topology::whole_cores(&self.all, &free) } else { free }
     }
@@ -181,13 +181,13 @@ impl CpuManager {
     }
 
     /// The CPUs that are not assigned exclusively.
-    fn untaken(&self, held: &Held) -> Set {
+    fn untaken(&self, held: &Assignments) -> Set {
         let taken: Set = held.values().flat_map(BTreeMap::values).flatten().copied().collect();
         ids(&self.all).difference(&taken).copied().collect()
     }
 
     /// The shared pool, used by containers without exclusive CPUs.
-    fn shared(&self, held: &Held) -> Set {
+    fn shared(&self, held: &Assignments) -> Set {
         let untaken = self.untaken(held);
         let free: Set = untaken.difference(&self.reserved).copied().collect();
         if self.policy.is_strict && !free.is_empty() { free } else { untaken }

@@ -12,7 +12,7 @@ use super::{Csi, VolumeSpec};
 /// Timeout for a volume to attach, as in Kubernetes.
 const DEADLINE: Duration = Duration::from_secs(123);
 /// Timeout for reporting the volume as in use to the API server.
-const TOLD_MAX: Duration = Duration::from_secs(10);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -65,7 +65,7 @@ impl Csi {
     /// context.
     pub(super) async fn keep_attached(&self, wanted: &VolumeSpec) -> Result<HashMap<String, String>, String> {
         self.health.use_volume(&wanted.unique_name(), true);
-        self.health.until_told(TOLD_MAX).await;
+        self.health.until_reported(REPORT_TIMEOUT).await;
         let found = self.client.get::<VolumeAttachment>(VOLUME_ATTACHMENTS, "", &wanted.attachment(&self.node)).await;
         let attachment = found.map_err(|error| error.to_string())?;
         if attachment.metadata.deletion_timestamp.is_some() {

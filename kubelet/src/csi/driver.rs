@@ -18,7 +18,7 @@ use tonic::{Code, Status, transport::Channel};
 const DEADLINE: Duration = Duration::from_secs(120);
 
 /// Timeout for info and capability calls, which block the registration of other drivers.
-const MEETING_MAX: Duration = Duration::from_secs(30);
+const INFO_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Whether the error is non-final: the operation may still be in progress, or may never have reached the driver.
 pub fn may_still_work(status: &Status) -> bool {
@@ -46,21 +46,22 @@ macro_rules! calls {
 
 impl Driver {
     /// Connects to the driver's socket and queries its capabilities and node info.
-    pub async fn meet(endpoint: &Path) -> Result<(Self, NodeGetInfoResponse), String> {
+    pub async fn connect(endpoint: &Path) -> Result<(Self, NodeGetInfoResponse), String> {
         let mut node = NodeClient::new(plugin::channel(endpoint));
         let words = |status| plugin::error_message(&status);
-        let info = plugin::within(MEETING_MAX, node.node_get_info(NodeGetInfoRequest {})).await.map_err(words)?;
+        let info = plugin::within(INFO_TIMEOUT, node.node_get_info(NodeGetInfoRequest {})).await.map_err(words)?;
         if info.node_id.is_empty() {
             return Err("error adding CSI driver node info: driverNodeID must not be empty".to_owned());
         }
-        let said = plugin::within(MEETING_MAX, node.node_get_capabilities(NodeGetCapabilitiesRequest {})).await.map_err(words)?;
+        let said =
+            plugin::within(INFO_TIMEOUT, node.node_get_capabilities(NodeGetCapabilitiesRequest {})).await.map_err(words)?;
         let capabilities = said.capabilities.into_iter().filter_map(|one| one.r#type.map(|Type::Rpc(rpc)| rpc.r#type()));
         Ok((Self { capabilities: capabilities.collect(), node }, info))
     }
 
     /// Calls `NodeGetInfo`.
     pub async fn describe_node(&self) -> Result<NodeGetInfoResponse, String> {
-        let asked = plugin::within(MEETING_MAX, self.node.clone().node_get_info(NodeGetInfoRequest {})).await;
+        let asked = plugin::within(INFO_TIMEOUT, self.node.clone().node_get_info(NodeGetInfoRequest {})).await;
         asked.map_err(|status| plugin::error_message(&status))
     }
 

@@ -29,7 +29,7 @@ const CONDITIONS: [&str; 4] = [PENDING, FAILED, "Resizing", "ControllerResizeErr
 
 /// A pending node-side expansion of a PVC.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Growth {
+pub struct PendingExpansion {
     pub namespace: String,
     /// The PVC's name.
     pub claim: String,
@@ -41,7 +41,7 @@ pub struct Growth {
 
 /// Returns the pending expansion of a PVC, if any. Always `None` for a read-only mount (`is_read`), because a read-only file
 /// system cannot be expanded.
-pub fn growth(claim: &PersistentVolumeClaim, volume: &PersistentVolume, is_read: bool) -> Option<Growth> {
+pub fn growth(claim: &PersistentVolumeClaim, volume: &PersistentVolume, is_read: bool) -> Option<PendingExpansion> {
     let status = claim.status.as_ref().filter(|_| !is_read)?;
     let conditions = status.conditions.as_deref().unwrap_or_default();
     let storage = |list: &Option<BTreeMap<String, QuantityText>>| Some(list.as_ref()?.get("storage")?.0.clone());
@@ -57,7 +57,7 @@ pub fn growth(claim: &PersistentVolumeClaim, volume: &PersistentVolume, is_read:
         None if allocated.is_none() => is_larger() == Some(true),
         None => conditions.iter().any(|condition| condition.type_ == PENDING && condition.status == "True"),
     };
-    is_asked.then(|| Growth {
+    is_asked.then(|| PendingExpansion {
         namespace: claim.metadata.namespace.clone().unwrap_or_default(),
         claim: claim.metadata.name.clone().unwrap_or_default(),
         capacity: allocated.unwrap_or(capacity),
@@ -65,16 +65,16 @@ pub fn growth(claim: &PersistentVolumeClaim, volume: &PersistentVolume, is_read:
     })
 }
 
-impl Growth {
+impl PendingExpansion {
     /// Records the completed expansion in the PVC's status.
     pub async fn finish(&self, client: &Client) -> Result<(), String> {
-        self.say(client, self.finished()).await
+        self.patch_status(client, self.finished()).await
     }
 
     /// Records a failure in the PVC's status. An infeasible expansion is not retried until a different size is requested.
     pub async fn fail(&self, client: &Client, error: &str, is_infeasible: bool) -> Result<(), String> {
         match self.failed(error, is_infeasible, Timestamp::now()) {
-            Some(status) => self.say(client, status).await,
+            Some(status) => self.patch_status(client, status).await,
             None => Ok(()),
         }
     }
@@ -103,7 +103,7 @@ impl Growth {
         Some(status)
     }
 
-    async fn say(&self, client: &Client, status: Value) -> Result<(), String> {
+    async fn patch_status(&self, client: &Client, status: Value) -> Result<(), String> {
         let patch = Patch::Merge(json!({ "status": status }));
         let said = client.patch::<Value>(PERSISTENT_VOLUME_CLAIMS, &self.namespace, &self.claim, Some("status"), patch).await;
         said.map(drop).map_err(|error| error.to_string())
@@ -112,7 +112,7 @@ impl Growth {
 
 impl Csi {
     /// Expands the file system and records the outcome in the PVC's status.
-    pub(super) async fn expand(&self, passage: &MountOperation<'_>, growth: &Growth) -> Result<(), String> {
+    pub(super) async fn expand(&self, passage: &MountOperation<'_>, growth: &PendingExpansion) -> Result<(), String> {
         if passage.driver.can(rpc::Type::ExpandVolume) {
             let required_bytes = growth.capacity.parse::<Quantity>().map(|quantity| quantity.whole()).unwrap_or_default();
             let request = NodeExpandVolumeRequest {
@@ -142,7 +142,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn asked(status: Value) -> Option<Growth> {
+    fn asked(status: Value) -> Option<PendingExpansion> {
         let volume = serde_json::from_value(json!({"spec": {"capacity": {"storage": "2Gi"}}})).unwrap();
         let claim = json!({"metadata": {"name": "c", "namespace": "n"}, "status": status});
         let claim = serde_json::from_value(claim).unwrap();

@@ -38,9 +38,9 @@ use self::{
     volume_spec::{DriverSpec, SecretName},
 };
 pub use self::{
-    expansion::{Growth, growth},
+    expansion::{PendingExpansion, growth},
     records::FOLDER,
-    stats::Gauge,
+    stats::StatsCache,
     volume_spec::VolumeSpec,
 };
 use crate::{
@@ -165,7 +165,7 @@ impl Csi {
 
     /// Unpublishes a pod's volumes and unstages any that no other pod uses. Retries unpublishing indefinitely, because another
     /// node may be waiting for the volumes.
-    pub async fn give_back(&self, volumes: &Path) {
+    pub async fn unmount_all(&self, volumes: &Path) {
         let own = records::of_pod(volumes);
         let mut pause = RETRY.0;
         loop {

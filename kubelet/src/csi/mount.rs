@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{
     pods::model,
-    volumes::{self, Access, Fault, Step},
+    volumes::{self, Access, Step, VolumeError},
 };
 
 /// The key under which the pod's ServiceAccount tokens are passed to the driver.
@@ -42,10 +42,16 @@ pub struct MountOperation<'a> {
 
 impl Csi {
     /// Mounts a volume under the pod's `volumes` directory. Returns the path to mount into its containers.
-    pub async fn mount(&self, access: &Access<'_>, pod: &Pod, wanted: &VolumeSpec, volumes: &Path) -> Result<PathBuf, Fault> {
+    pub async fn mount(
+        &self,
+        access: &Access<'_>,
+        pod: &Pod,
+        wanted: &VolumeSpec,
+        volumes: &Path,
+    ) -> Result<PathBuf, VolumeError> {
         let place = records::place(volumes, &wanted.name);
         let target = place.join(MOUNT);
-        match self.bring(access, pod, wanted, &place, target.clone()).await {
+        match self.try_mount(access, pod, wanted, &place, target.clone()).await {
             Err(error) if !access.is_refresh && self.published.lock().contains_key(&target) => {
                 // A starting container can use the existing mount.
                 tracing::debug!(volume = wanted.name, %error, "cannot republish a volume; keeping the existing mount");
@@ -55,14 +61,14 @@ impl Csi {
         Ok(target)
     }
 
-    async fn bring(
+    async fn try_mount(
         &self,
         access: &Access<'_>,
         pod: &Pod,
         wanted: &VolumeSpec,
         place: &Path,
         target: PathBuf,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), VolumeError> {
         let is_republished = self.published.lock().get(&target).copied();
         if is_republished == Some(false) && wanted.growth.is_none() {
             return Ok(());
@@ -87,7 +93,7 @@ impl Csi {
         // Another task may have published the volume before the lock was acquired.
         let is_republished = self.published.lock().get(&target).copied();
         let staging = records::staging(&self.root, &wanted.driver, &wanted.handle);
-        self.write_down(wanted, is_attached, place, &staging)?;
+        self.write_records(wanted, is_attached, place, &staging)?;
         let context = if is_attached { self.keep_attached(wanted).await } else { Ok(HashMap::new()) };
         let publish_context = context.map_err(|error| Step::Confirm.failed(error))?;
         let is_staged = !wanted.is_ephemeral && driver.can(rpc::Type::StageUnstageVolume);
@@ -112,14 +118,14 @@ impl Csi {
         }
         if is_republished != Some(false) {
             // Newly published files are owned by the driver, so apply `fsGroup`.
-            passage.give(pod).await?;
+            passage.apply_fs_group(pod).await?;
         }
         self.published.lock().insert(passage.target.clone(), passage.spec.requires_republish);
         Ok(())
     }
 
     /// Writes the records. Must precede the driver calls, because an unrecorded volume would never be cleaned up.
-    fn write_down(&self, wanted: &VolumeSpec, is_attached: bool, place: &Path, staging: &Path) -> Result<(), String> {
+    fn write_records(&self, wanted: &VolumeSpec, is_attached: bool, place: &Path, staging: &Path) -> Result<(), String> {
         let record = self.record(wanted, is_attached);
         let places = [Some(place), Some(staging).filter(|_| !wanted.is_ephemeral)];
         let mut written = places.into_iter().flatten().map(|place| (place, records::write(place, &record)));
@@ -127,7 +133,7 @@ impl Csi {
     }
 
     /// Records the outcome of a stage call. A failure does not clear `Inherited`, because the volume may already be staged.
-    fn learn(&self, volume: &str, staging: Option<Staging>) {
+    fn set_staging(&self, volume: &str, staging: Option<Staging>) {
         let mut staged = self.staged.lock();
         if staging != Some(Staging::Done) && staged.get(volume) == Some(&Staging::Inherited) {
             return;
@@ -155,13 +161,13 @@ impl Csi {
             secrets: self.secret(passage.wanted.stage_secret.as_ref()).await?,
             volume_context: passage.wanted.attributes.clone(),
         };
-        self.learn(&name, None);
+        self.set_staging(&name, None);
         let done = passage.driver.stage(request).await;
         let staging = match &done {
             Ok(()) => Some(Staging::Done),
             Err(status) => (!may_still_work(status)).then_some(Staging::Refused),
         };
-        self.learn(&name, staging);
+        self.set_staging(&name, staging);
         done.map_err(|status| plugin::error_message(&status))
     }
 
@@ -191,10 +197,10 @@ impl Csi {
 
 impl MountOperation<'_> {
     /// Applies the pod's `fsGroup` to the files, unless the driver does so itself.
-    async fn give(&self, pod: &Pod) -> Result<(), String> {
-        let is_ours = self.wanted.is_given_to_group(&self.spec) && !self.driver.can(rpc::Type::VolumeMountGroup);
+    async fn apply_fs_group(&self, pod: &Pod) -> Result<(), String> {
+        let is_ours = self.wanted.applies_fs_group(&self.spec) && !self.driver.can(rpc::Type::VolumeMountGroup);
         match volumes::group(pod).filter(|_| is_ours) {
-            Some(group) => volumes::give(&self.target, group, pod).await,
+            Some(group) => volumes::apply_fs_group(&self.target, group, pod).await,
             None => Ok(()),
         }
     }

@@ -7,7 +7,7 @@ use kontiki_proto::pluginregistration::PluginInfo;
 use tokio_util::sync::CancellationToken;
 
 use super::{Csi, Driver, attach_limit, node_objects};
-use crate::plugins::Host;
+use crate::plugins::PluginHandler;
 
 /// Interval between scans for unused staged volumes.
 const SWEEP_PERIOD: Duration = Duration::from_secs(30);
@@ -51,7 +51,7 @@ fn refusal(info: &PluginInfo) -> Option<String> {
 }
 
 #[async_trait]
-impl Host for Csi {
+impl PluginHandler for Csi {
     fn plugin_type(&self) -> &'static str {
         "CSIPlugin"
     }
@@ -60,7 +60,7 @@ impl Host for Csi {
         if let Some(refusal) = refusal(info) {
             return Err(refusal);
         }
-        let (driver, node) = Driver::meet(endpoint).await?;
+        let (driver, node) = Driver::connect(endpoint).await?;
         node_objects::install(&self.client, &self.node, &info.name, &node).await?;
         self.drivers.lock().insert(info.name.clone(), driver);
         Ok(())

@@ -16,15 +16,15 @@ use super::{
 use crate::runtime::FileSystem;
 
 /// Cache TTL. The driver may have to query a backend, and the kubelet's stats are requested often.
-const GOOD_FOR: Duration = Duration::from_secs(60);
+const CACHE_TTL: Duration = Duration::from_secs(60);
 
 /// Caches the stats of one volume.
-pub struct Gauge {
+pub struct StatsCache {
     csi: Arc<Csi>,
     last: Mutex<Option<(Instant, VolumeStats)>>,
 }
 
-impl Gauge {
+impl StatsCache {
     pub fn new(csi: &Arc<Csi>) -> Self {
         Self { csi: Arc::clone(csi), last: Mutex::default() }
     }
@@ -32,7 +32,7 @@ impl Gauge {
     /// The stats of the volume published at `target`, from the cache if they are fresh.
     pub async fn measure(&self, target: &Path) -> VolumeStats {
         let last = *self.last.lock();
-        if let Some((_, told)) = last.filter(|(at, _)| at.elapsed() < GOOD_FOR) {
+        if let Some((_, told)) = last.filter(|(at, _)| at.elapsed() < CACHE_TTL) {
             return told;
         }
         let told = self.csi.measure(target).await;
@@ -65,7 +65,7 @@ impl Csi {
             staging_target_path: if driver.can(rpc::Type::StageUnstageVolume) { text(&staging) } else { String::new() },
         };
         match driver.stats(request).await {
-            Ok(said) => told(&said, driver.can(rpc::Type::VolumeCondition)),
+            Ok(said) => stats_from_response(&said, driver.can(rpc::Type::VolumeCondition)),
             Err(error) => {
                 tracing::debug!(volume = record.name, error, "cannot get volume stats from the CSI driver");
                 VolumeStats::default()
@@ -74,7 +74,7 @@ impl Csi {
     }
 }
 
-fn told(said: &NodeGetVolumeStatsResponse, knows_condition: bool) -> VolumeStats {
+fn stats_from_response(said: &NodeGetVolumeStatsResponse, knows_condition: bool) -> VolumeStats {
     let of = |unit: Unit| said.usage.iter().find(|usage| usage.unit() == unit);
     let amount = |value: i64| u64::try_from(value).unwrap_or(0);
     let room = |bytes: &VolumeUsage| FileSystem {
@@ -101,8 +101,12 @@ mod tests {
             volume_condition: Some(VolumeCondition { abnormal: true, message: "slow".to_owned() }),
         };
         let room = FileSystem { capacity_bytes: 100, available_bytes: 30, inodes: 10, inodes_free: 4 };
-        assert_eq!(told(&said, true), VolumeStats { room: Some(room), is_abnormal: Some(true) });
-        assert_eq!(told(&said, false).is_abnormal, None, "the condition is ignored without the VOLUME_CONDITION capability");
-        assert_eq!(told(&NodeGetVolumeStatsResponse::default(), true), VolumeStats::default());
+        assert_eq!(stats_from_response(&said, true), VolumeStats { room: Some(room), is_abnormal: Some(true) });
+        assert_eq!(
+            stats_from_response(&said, false).is_abnormal,
+            None,
+            "the condition is ignored without the VOLUME_CONDITION capability"
+        );
+        assert_eq!(stats_from_response(&NodeGetVolumeStatsResponse::default(), true), VolumeStats::default());
     }
 }

@@ -24,7 +24,7 @@ use super::*;
 use crate::{testing, volumes::Tokens};
 
 #[derive(Clone, Default)]
-struct Folders {
+struct MockDriver {
     is_broken: std::sync::Arc<AtomicBool>,
     /// The error to return from `NodeStageVolume`.
     refusal: std::sync::Arc<Mutex<Option<Status>>>,
@@ -32,7 +32,7 @@ struct Folders {
 }
 
 #[async_trait]
-impl Node for Folders {
+impl Node for MockDriver {
     async fn node_publish_volume(
         &self,
         request: Request<NodePublishVolumeRequest>,
@@ -118,11 +118,11 @@ impl Csi {
 }
 
 /// A node with the driver `folders`.
-async fn node(root: &Path, driver: &Folders, spec: &serde_json::Value) -> Csi {
+async fn node(root: &Path, driver: &MockDriver, spec: &serde_json::Value) -> Csi {
     let csi = Csi::without_drivers(&testing::client(&[(CSI_DRIVERS, "", "folders", json!({ "spec": spec }))]), root);
     let socket = root.join("socket");
     testing::serve(&socket, tonic::transport::Server::builder().add_service(NodeServer::new(driver.clone())));
-    let (met, _) = Driver::meet(&socket).await.unwrap();
+    let (met, _) = Driver::connect(&socket).await.unwrap();
     csi.drivers.lock().insert("folders".to_owned(), met);
     csi
 }
@@ -130,7 +130,7 @@ async fn node(root: &Path, driver: &Folders, spec: &serde_json::Value) -> Csi {
 #[tokio::test]
 async fn missing_driver_does_not_block_cleanup_of_other_volumes() {
     let root = tempfile::tempdir().unwrap();
-    let csi = node(root.path(), &Folders::default(), &json!({})).await;
+    let csi = node(root.path(), &MockDriver::default(), &json!({})).await;
     let volumes = root.path().join("pods/u/volumes");
     let place = |driver: &str| records::place(&volumes, driver);
     for driver in ["a-gone", "folders"] {
@@ -146,7 +146,7 @@ async fn missing_driver_does_not_block_cleanup_of_other_volumes() {
         }
     };
     tokio::select! {
-        () = csi.give_back(&volumes) => panic!("who took the volume of the driver that is gone?"),
+        () = csi.unmount_all(&volumes) => panic!("who took the volume of the driver that is gone?"),
         () = other_is_back => {}
         () = tokio::time::sleep(Duration::from_secs(10)) => panic!("the other driver's volume stays"),
     }
@@ -156,7 +156,7 @@ async fn missing_driver_does_not_block_cleanup_of_other_volumes() {
 #[tokio::test]
 async fn republish_applies_fs_group_and_keeps_the_mount_on_failure() {
     let root = tempfile::tempdir().unwrap();
-    let driver = Folders::default();
+    let driver = MockDriver::default();
     let spec = json!({"volumeLifecycleModes": ["Ephemeral"], "fsGroupPolicy": "File", "requiresRepublish": true});
     let csi = node(root.path(), &driver, &spec).await;
     let group = nix::unistd::getgid().as_raw();
@@ -196,7 +196,7 @@ async fn exceeded_attach_limit_is_detected_from_the_attach_error() {
 #[tokio::test]
 async fn volume_is_staged_once_and_unstaged_except_after_a_final_error() {
     let root = tempfile::tempdir().unwrap();
-    let driver = Folders::default();
+    let driver = MockDriver::default();
     let spec = json!({"volumeLifecycleModes": ["Persistent"], "attachRequired": false});
     let csi = node(root.path(), &driver, &spec).await;
     let source = json!({"driver": "folders", "volumeHandle": "h"});
@@ -211,16 +211,16 @@ async fn volume_is_staged_once_and_unstaged_except_after_a_final_error() {
     let asked = || std::mem::take(&mut *driver.asked.lock());
     mount("a").await.unwrap();
     mount("b").await.unwrap();
-    csi.give_back(&volumes("a")).await;
+    csi.unmount_all(&volumes("a")).await;
     assert_eq!(asked(), ["stage"], "the volume stays staged while another pod uses it");
-    csi.give_back(&volumes("b")).await;
+    csi.unmount_all(&volumes("b")).await;
     assert_eq!(asked(), ["unstage"]);
     for (refusal, expected) in
         [(Status::invalid_argument("never"), &["stage"][..]), (Status::deadline_exceeded("later"), &["stage", "unstage"])]
     {
         *driver.refusal.lock() = Some(refusal);
         mount("c").await.unwrap_err();
-        csi.give_back(&volumes("c")).await;
+        csi.unmount_all(&volumes("c")).await;
         assert_eq!(asked(), expected);
         assert_eq!(records::staged(root.path()), []);
     }

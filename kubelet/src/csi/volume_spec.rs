@@ -15,10 +15,10 @@ use kontiki_proto::csi::{
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
 
-use super::{Driver, expansion::Growth};
+use super::{Driver, expansion::PendingExpansion};
 use crate::{
     pods::model,
-    volumes::{Fault, Step},
+    volumes::{Step, VolumeError},
 };
 
 /// Namespace and name of a Secret.
@@ -50,7 +50,7 @@ pub struct VolumeSpec {
     /// The Secret for `NodeExpandVolume`.
     pub expand_secret: Option<SecretName>,
     /// The PVC's pending expansion, if any.
-    pub growth: Option<Growth>,
+    pub growth: Option<PendingExpansion>,
 }
 
 /// The spec of a CSIDriver.
@@ -149,9 +149,9 @@ impl VolumeSpec {
     }
 
     /// The error for a driver that is not registered.
-    pub fn without_driver(&self, error: &str) -> Fault {
+    pub fn without_driver(&self, error: &str) -> VolumeError {
         let (step, what) = if self.is_ephemeral {
-            (Step::Show, "mounter.SetUpAt failed to get CSI client")
+            (Step::Publish, "mounter.SetUpAt failed to get CSI client")
         } else {
             (Step::Stage, "attacher.MountDevice failed to create newCsiDriverClient")
         };
@@ -184,7 +184,7 @@ impl VolumeSpec {
     }
 
     /// Whether the kubelet applies the pod's `fsGroup` to the volume.
-    pub fn is_given_to_group(&self, spec: &DriverSpec) -> bool {
+    pub fn applies_fs_group(&self, spec: &DriverSpec) -> bool {
         let is_once = self.is_ephemeral || self.access_modes.iter().any(|mode| mode.starts_with("ReadWriteOnce"));
         match spec.fs_group_policy.as_str() {
             _ if self.read_only || self.is_block => false,
@@ -282,7 +282,7 @@ mod tests {
             ("File", "", "ReadWriteMany", true, false),
             ("None", "ext4", "ReadWriteOnce", false, false),
         ] {
-            assert_eq!(with(fs_type, mode, read_only).is_given_to_group(&spec(policy)), given, "{policy} {fs_type} {mode}");
+            assert_eq!(with(fs_type, mode, read_only).applies_fs_group(&spec(policy)), given, "{policy} {fs_type} {mode}");
         }
     }
 
@@ -314,7 +314,7 @@ mod tests {
     fn fs_group_applies_to_inline_volumes_with_an_fs_type() {
         let is_given = |fs_type: &str| {
             let volume = serde_json::from_value(json!({"name": "v", "csi": {"driver": "d", "fsType": fs_type}})).unwrap();
-            VolumeSpec::inline(&pod(), &volume).unwrap().is_given_to_group(&DriverSpec::default())
+            VolumeSpec::inline(&pod(), &volume).unwrap().applies_fs_group(&DriverSpec::default())
         };
         assert!(is_given("ext4") && !is_given(""));
     }

@@ -17,7 +17,7 @@ const HEALTHY: &str = "Healthy";
 
 /// The devices of one resource that are allocated to a container.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Held {
+pub struct Allocation {
     /// UID of the pod.
     pub pod: String,
     /// Name of the container.
@@ -44,11 +44,11 @@ pub struct Inventory {
     /// A resource keeps its entry after its plugin disconnects.
     pub resources: BTreeMap<String, Vec<Device>>,
     /// Current allocations.
-    pub held: Vec<Held>,
+    pub held: Vec<Allocation>,
 }
 
 /// Whether a container is an ordinary init container, which exits before the next one starts.
-fn is_passing(pod: &Pod, container: &str) -> bool {
+fn is_ordinary_init_container(pod: &Pod, container: &str) -> bool {
     model::init_containers(pod).iter().any(|init| init.name == container && !model::is_sidecar(init))
 }
 
@@ -71,7 +71,8 @@ impl Inventory {
         let limits = spec.resources.as_ref().and_then(|resources| resources.limits.as_ref());
         let wanted = limits.into_iter().flatten().filter_map(|(name, amount)| {
             let amount = amount.0.parse::<Quantity>().ok().and_then(|amount| usize::try_from(amount.whole()).ok())?;
-            let has = |held: &Held| (held.pod.as_str(), &held.container, &held.resource) == (model::uid(pod), &spec.name, name);
+            let has =
+                |held: &Allocation| (held.pod.as_str(), &held.container, &held.resource) == (model::uid(pod), &spec.name, name);
             let is_claimed = model::extended_requests(pod, &spec.name).any(|mapping| mapping.resource_name == *name);
             let is_new = self.resources.contains_key(name) && amount > 0 && !is_claimed && !self.held.iter().any(has);
             is_new.then(|| (name.clone(), amount))
@@ -84,7 +85,7 @@ impl Inventory {
         let (mut passing, mut lasting) = (BTreeMap::<String, usize>::new(), BTreeMap::<String, usize>::new());
         for spec in containers {
             for (resource, amount) in self.wants(pod, spec) {
-                if is_passing(pod, &spec.name) {
+                if is_ordinary_init_container(pod, &spec.name) {
                     let most = passing.entry(resource).or_default();
                     *most = amount.max(*most);
                 } else {
@@ -139,8 +140,9 @@ impl Inventory {
             return Err(format!("no healthy devices present; cannot allocate unhealthy devices {resource}"));
         }
         let of_resource = || self.held.iter().filter(|held| held.resource == resource);
-        let passes =
-            |held: &&Held| held.pod == model::uid(pod) && held.container != spec.name && is_passing(pod, &held.container);
+        let passes = |held: &&Allocation| {
+            held.pod == model::uid(pod) && held.container != spec.name && is_ordinary_init_container(pod, &held.container)
+        };
         let taken: BTreeSet<&String> = of_resource().filter(|held| !passes(held)).flat_map(|held| &held.devices).collect();
         let passing: BTreeSet<&String> = of_resource().filter(passes).flat_map(|held| &held.devices).collect();
         let may_have = |device: &&&String| healthy.contains(**device) && !taken.contains(**device);
@@ -164,7 +166,7 @@ impl Inventory {
     }
 
     /// Records an allocation.
-    pub fn hold(&mut self, held: Held) {
+    pub fn hold(&mut self, held: Allocation) {
         self.held.push(held);
     }
 
@@ -178,7 +180,7 @@ impl Inventory {
     /// The container's `allocatedResourcesStatus`. A device is healthy unless reported otherwise.
     pub fn state_of(&self, pod: &str, container: &str) -> Vec<Value> {
         let held = self.held.iter().filter(|held| held.pod == pod && held.container == container);
-        let one = |held: &Held| {
+        let one = |held: &Allocation| {
             let known = self.resources.get(&held.resource).map(Vec::as_slice).unwrap_or_default();
             let is_ill = |id: &String| known.iter().any(|device| device.id == *id && device.health != HEALTHY);
             let health = |id: &String| json!({ "resourceID": id, "health": if is_ill(id) { "Unhealthy" } else { HEALTHY } });
@@ -188,7 +190,7 @@ impl Inventory {
     }
 
     /// The container's allocations.
-    pub fn held_by(&self, pod: &str, container: &str) -> Vec<Held> {
+    pub fn held_by(&self, pod: &str, container: &str) -> Vec<Allocation> {
         self.held.iter().filter(|held| held.pod == pod && held.container == container).cloned().collect()
     }
 }
@@ -208,7 +210,7 @@ mod tests {
         let mut inventory = inventory(&[("0", "Healthy"), ("1", "Unhealthy")]);
         let devices = ["0", "1"].map(str::to_owned).into();
         let needs = ContainerAllocateResponse::default();
-        inventory.hold(Held { pod: "p".into(), container: "c".into(), resource: GPU.into(), devices, needs });
+        inventory.hold(Allocation { pod: "p".into(), container: "c".into(), resource: GPU.into(), devices, needs });
         let wanted = json!([{"name": GPU, "resources": [
             {"resourceID": "0", "health": "Healthy"}, {"resourceID": "1", "health": "Unhealthy"},
         ]}]);
@@ -234,7 +236,7 @@ mod tests {
         let devices: BTreeSet<String> = choice.kept.into_iter().chain(choice.free).take(amount).collect();
         let (pod, container) = (model::uid(pod).to_owned(), spec.name.clone());
         let needs = ContainerAllocateResponse::default();
-        all.hold(Held { pod, container, resource: GPU.to_owned(), devices: devices.clone(), needs });
+        all.hold(Allocation { pod, container, resource: GPU.to_owned(), devices: devices.clone(), needs });
         Ok(devices.into_iter().collect())
     }
 

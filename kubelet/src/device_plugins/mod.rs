@@ -34,7 +34,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
-use self::inventory::{Choice, Held, Inventory};
+use self::inventory::{Allocation, Choice, Inventory};
 use crate::{
     Options,
     health::NodeHealth,
@@ -65,7 +65,7 @@ pub struct DevicePlugins {
     /// The number of registrations so far.
     registered: AtomicU64,
     /// Serializes allocations, because the plugin is called between choosing devices and recording them.
-    turn: tokio::sync::Mutex<()>,
+    allocation_lock: tokio::sync::Mutex<()>,
     /// Notified when a device is added, is removed or changes health.
     changed: Notify,
     /// Cancelled on kubelet shutdown.
@@ -86,7 +86,7 @@ impl DevicePlugins {
             inventory: Mutex::new(inventory),
             plugins: Mutex::default(),
             registered: AtomicU64::default(),
-            turn: tokio::sync::Mutex::default(),
+            allocation_lock: tokio::sync::Mutex::default(),
             changed: Notify::new(),
             cancel: cancel.clone(),
         })
@@ -100,7 +100,7 @@ impl DevicePlugins {
     /// Calls `PreStartContainer` where required, and returns the `Allocate` responses for the container's devices.
     pub async fn start(&self, pod: &Pod, spec: &ContainerSpec) -> Result<Vec<ContainerAllocateResponse>, String> {
         // An admitted pod already has its devices. If its checkpoint was lost, allocate new ones.
-        self.give(pod, spec, None).await?;
+        self.allocate(pod, spec, None).await?;
         let held = self.inventory.lock().held_by(model::uid(pod), &spec.name);
         for one in &held {
             let Some(plugin) = self.plugin(&one.resource).filter(|plugin| plugin.options.pre_start_required) else { continue };
@@ -149,18 +149,18 @@ impl DevicePlugins {
     }
 
     /// Allocates a container's devices, preferring the NUMA nodes in `near`.
-    pub async fn give(&self, pod: &Pod, spec: &ContainerSpec, near: Option<Nodes>) -> Result<(), String> {
+    pub async fn allocate(&self, pod: &Pod, spec: &ContainerSpec, near: Option<Nodes>) -> Result<(), String> {
         if self.inventory.lock().wants(pod, spec).is_empty() {
             return Ok(());
         }
-        let _turn = self.turn.lock().await;
+        let _turn = self.allocation_lock.lock().await;
         let wants = self.inventory.lock().wants(pod, spec);
         for (resource, amount) in wants {
             let choice = self.inventory.lock().choose(pod, spec, &resource, amount, near)?;
             let plugin = self.plugin(&resource).ok_or_else(|| format!("no device plugin is registered for {resource}"))?;
             let devices = preferred(&plugin, choice, amount).await?;
             let needs = needs(&plugin, &devices).await?;
-            let held = Held { pod: model::uid(pod).to_owned(), container: spec.name.clone(), resource, devices, needs };
+            let held = Allocation { pod: model::uid(pod).to_owned(), container: spec.name.clone(), resource, devices, needs };
             self.inventory.lock().hold(held);
             self.record();
         }

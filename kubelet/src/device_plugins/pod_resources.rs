@@ -99,7 +99,7 @@ fn of_pod(inventory: &Inventory, drivers: &Drivers, pod: &Pod) -> PodResources {
 #[async_trait]
 impl PodResourcesLister for Lister {
     async fn list(&self, _: Request<ListPodResourcesRequest>) -> Result<Response<ListPodResourcesResponse>, Status> {
-        metrics::exporter_asked("list", false);
+        metrics::pod_resources_request("list", false);
         let inventory = self.drivers.devices.inventory.lock();
         let active = |pod: &Arc<Pod>| !model::is_over(pod);
         let pods = self.pods.list().into_iter().filter(active);
@@ -112,7 +112,7 @@ impl PodResourcesLister for Lister {
         &self,
         _: Request<AllocatableResourcesRequest>,
     ) -> Result<Response<AllocatableResourcesResponse>, Status> {
-        metrics::exporter_asked("get_allocatable", false);
+        metrics::pod_resources_request("get_allocatable", false);
         let inventory = self.drivers.devices.inventory.lock();
         let devices = inventory.resources.keys().flat_map(|resource| grouped(&inventory, resource, |_| true)).collect();
         let cpu_ids = self.drivers.cpu_manager.allocatable().into_iter().map(i64::from).collect();
@@ -122,7 +122,7 @@ impl PodResourcesLister for Lister {
     async fn get(&self, request: Request<GetPodResourcesRequest>) -> Result<Response<GetPodResourcesResponse>, Status> {
         let GetPodResourcesRequest { pod_name, pod_namespace } = request.into_inner();
         let pod = self.pods.get(&pod_namespace, &pod_name);
-        metrics::exporter_asked("get", pod.is_none());
+        metrics::pod_resources_request("get", pod.is_none());
         let pod = pod.ok_or_else(|| Status::not_found(format!("pod {pod_name} in namespace {pod_namespace} not found")))?;
         let found = of_pod(&self.drivers.devices.inventory.lock(), &self.drivers, &pod);
         Ok(Response::new(GetPodResourcesResponse { pod_resources: Some(found) }))

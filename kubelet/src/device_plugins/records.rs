@@ -7,7 +7,7 @@ use kontiki_proto::deviceplugin::ContainerAllocateResponse;
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
-use super::inventory::{Held, Inventory};
+use super::inventory::{Allocation, Inventory};
 use crate::disk;
 
 const FILE: &str = "allocations.json";
@@ -36,7 +36,7 @@ pub fn read(folder: &Path) -> io::Result<Inventory> {
         let needs = BASE64_STANDARD.decode(record.needs).map_err(io::Error::other)?;
         let needs = ContainerAllocateResponse::decode(needs.as_slice()).map_err(io::Error::other)?;
         let Record { pod, container, resource, devices, .. } = record;
-        Ok(Held { pod, container, resource, devices: devices.into_iter().collect(), needs })
+        Ok(Allocation { pod, container, resource, devices: devices.into_iter().collect(), needs })
     });
     let resources: BTreeMap<_, _> = resources.into_iter().map(|name| (name, Vec::new())).collect();
     Ok(Inventory { resources, held: held.collect::<io::Result<_>>()? })
@@ -44,7 +44,7 @@ pub fn read(folder: &Path) -> io::Result<Inventory> {
 
 /// Writes the checkpoint atomically.
 pub fn write(folder: &Path, inventory: &Inventory) -> io::Result<()> {
-    let record = |held: &Held| Record {
+    let record = |held: &Allocation| Record {
         pod: held.pod.clone(),
         container: held.container.clone(),
         resource: held.resource.clone(),
@@ -66,7 +66,7 @@ mod tests {
         assert!(read(folder.path()).unwrap().held.is_empty());
         let needs = ContainerAllocateResponse { envs: [("A".to_owned(), "1".to_owned())].into(), ..Default::default() };
         let (pod, container, resource) = ("1".to_owned(), "main".to_owned(), "example.com/gpu".to_owned());
-        let held = Held { pod, container, resource: resource.clone(), devices: ["a".to_owned()].into(), needs };
+        let held = Allocation { pod, container, resource: resource.clone(), devices: ["a".to_owned()].into(), needs };
         let inventory = Inventory { resources: [(resource, Vec::new())].into(), held: vec![held] };
         write(folder.path(), &inventory).unwrap();
         let found = read(folder.path()).unwrap();

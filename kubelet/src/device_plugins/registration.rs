@@ -24,14 +24,14 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status, transport::Channel};
 
 use super::{DEADLINE, DevicePlugins, Plugin};
-use crate::plugins::Host;
+use crate::plugins::PluginHandler;
 
 /// The kubelet's socket. Plugins re-register when it is recreated.
 const SOCKET: &str = "kubelet.sock";
 /// The API version that plugins must support.
 const VERSION: &str = "v1beta1";
 /// How long a resource stays in the node's capacity after its plugin disconnects, to allow for a restart.
-const PATIENCE: Duration = Duration::from_secs(300);
+const DISCONNECT_GRACE_PERIOD: Duration = Duration::from_secs(300);
 
 /// Retry delay, before jitter, for a plugin that is not serving yet.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -88,7 +88,7 @@ impl Registration for RegistrationService {
             return Err(Status::unknown(refusal));
         }
         let endpoint = self.0.folder.join(endpoint);
-        let greeted = Arc::clone(&self.0).greet(resource_name.clone(), &endpoint).await;
+        let greeted = Arc::clone(&self.0).connect(resource_name.clone(), &endpoint).await;
         greeted.map_err(|error| {
             tracing::warn!(resource = resource_name, error, "a device plugin cannot register");
             Status::unknown(error)
@@ -99,7 +99,7 @@ impl Registration for RegistrationService {
 
 /// Registration through the generic plugin watcher directory.
 #[async_trait]
-impl Host for DevicePlugins {
+impl PluginHandler for DevicePlugins {
     fn plugin_type(&self) -> &'static str {
         "DevicePlugin"
     }
@@ -108,7 +108,7 @@ impl Host for DevicePlugins {
         if let Some(refusal) = refusal(&info.supported_versions, &info.name) {
             return Err(refusal);
         }
-        self.greet(info.name.clone(), endpoint).await
+        self.connect(info.name.clone(), endpoint).await
     }
 
     async fn forget(self: Arc<Self>, _endpoint: &Path, _name: &str) {
@@ -130,14 +130,14 @@ async fn options(client: &mut DevicePluginClient<Channel>) -> Result<Response<De
 
 impl DevicePlugins {
     /// Fetches a plugin's options, then watches its devices in a background task.
-    async fn greet(self: Arc<Self>, resource: String, endpoint: &Path) -> Result<(), String> {
+    async fn connect(self: Arc<Self>, resource: String, endpoint: &Path) -> Result<(), String> {
         let mut client = DevicePluginClient::new(plugin::channel(endpoint));
         let options = plugin::within(DEADLINE, options(&mut client)).await;
         let options =
             options.map_err(|status| format!("failed to get device plugin options: {}", plugin::error_message(&status)))?;
         tokio::spawn(async move {
             tokio::select! {
-                () = self.follow(resource, options, client) => {}
+                () = self.watch_devices(resource, options, client) => {}
                 () = self.cancel.cancelled() => {}
             }
         });
@@ -145,7 +145,7 @@ impl DevicePlugins {
     }
 
     /// Mirrors a plugin's `ListAndWatch` stream into the inventory, and marks the devices unhealthy when it ends.
-    async fn follow(&self, resource: String, options: DevicePluginOptions, mut client: DevicePluginClient<Channel>) {
+    async fn watch_devices(&self, resource: String, options: DevicePluginOptions, mut client: DevicePluginClient<Channel>) {
         let number = self.registered.fetch_add(1, Ordering::Relaxed);
         let plugin = Plugin { client: client.clone(), options, number };
         self.plugins.lock().insert(resource.clone(), plugin);
@@ -176,7 +176,7 @@ impl DevicePlugins {
             devices.iter_mut().for_each(|device| device.health = "Unhealthy".into());
         }
         self.notify();
-        tokio::time::sleep(PATIENCE).await;
+        tokio::time::sleep(DISCONNECT_GRACE_PERIOD).await;
         if self.plugins.lock().get(&resource).is_none() {
             self.inventory.lock().resources.insert(resource, Vec::new());
             self.notify();

@@ -29,7 +29,7 @@ pub struct Driver {
     pub channel: Channel,
     /// Cancelled when the driver is deregistered.
     pub gone: CancellationToken,
-    way: Client,
+    client: Client,
 }
 
 #[derive(Clone)]
@@ -51,13 +51,13 @@ impl Driver {
             let all = versions.join(", ");
             return Err(format!("none of the DRA gRPC services in supported versions {all} are supported"));
         };
-        Ok(Self { endpoint: endpoint.to_owned(), channel, gone: CancellationToken::new(), way })
+        Ok(Self { endpoint: endpoint.to_owned(), channel, gone: CancellationToken::new(), client: way })
     }
 
     /// Calls `NodePrepareResources`. Returns the devices or the error for each claim UID.
     pub async fn prepare(&self, claims: &[Claim]) -> Result<BTreeMap<String, Result<Vec<Device>, String>>, String> {
         let request = NodePrepareResourcesRequest { claims: claims.to_vec() };
-        let answer = match self.way.clone() {
+        let answer = match self.client.clone() {
             Client::V1(mut client) => plugin::within(DEADLINE, client.node_prepare_resources(request)).await,
             Client::V1Beta1(mut client) => plugin::within(DEADLINE, client.node_prepare_resources(request)).await,
         };
@@ -79,7 +79,7 @@ impl Driver {
     /// Calls `NodeUnprepareResources` for one claim.
     pub async fn unprepare(&self, claim: &Claim) -> Result<(), String> {
         let request = NodeUnprepareResourcesRequest { claims: vec![claim.clone()] };
-        let answer = match self.way.clone() {
+        let answer = match self.client.clone() {
             Client::V1(mut client) => plugin::within(DEADLINE, client.node_unprepare_resources(request)).await,
             Client::V1Beta1(mut client) => plugin::within(DEADLINE, client.node_unprepare_resources(request)).await,
         };
@@ -100,7 +100,7 @@ mod tests {
     async fn newest_supported_api_version_is_used() {
         let with = |versions: &[&str]| {
             let versions: Vec<_> = versions.iter().map(|version| (*version).to_owned()).collect();
-            Driver::new(Path::new("/none"), &versions).map(|driver| matches!(driver.way, Client::V1(_)))
+            Driver::new(Path::new("/none"), &versions).map(|driver| matches!(driver.client, Client::V1(_)))
         };
         assert_eq!(with(&["v1beta1.DRAPlugin", "v1.DRAPlugin"]), Ok(true));
         assert_eq!(with(&["v1beta1.DRAPlugin"]), Ok(false));

@@ -42,7 +42,7 @@ type Reports = BTreeMap<(String, String), (Report, Instant)>;
 /// Health reports by driver socket.
 #[derive(Default)]
 pub struct Health {
-    said: Mutex<BTreeMap<PathBuf, Reports>>,
+    reports: Mutex<BTreeMap<PathBuf, Reports>>,
     /// Notified when a device's health changes.
     changed: Notify,
 }
@@ -55,7 +55,7 @@ impl Health {
 
     /// A device's health and message, from the latest report by any of `endpoints`. `Unknown` if it is missing or expired.
     pub fn of(&self, endpoints: &[PathBuf], pool: &str, name: &str, now: Instant) -> (&'static str, Option<String>) {
-        let said = self.said.lock();
+        let said = self.reports.lock();
         let device = (pool.to_owned(), name.to_owned());
         let words = endpoints.iter().filter_map(|endpoint| said.get(endpoint)?.get(&device));
         let newest = words.max_by_key(|(_, at)| *at).filter(|(word, at)| now.saturating_duration_since(*at) <= word.good_for);
@@ -65,17 +65,17 @@ impl Health {
 
     /// Discards a driver's reports.
     pub fn forget(&self, endpoint: &Path) {
-        if self.said.lock().remove(endpoint).is_some() {
+        if self.reports.lock().remove(endpoint).is_some() {
             self.changed.notify_one();
         }
     }
 
     fn take(&self, endpoint: &Path, devices: Vec<DeviceHealth>, now: Instant) {
-        let mut said = self.said.lock();
+        let mut said = self.reports.lock();
         let known = said.entry(endpoint.to_owned()).or_default();
         let mut is_news = false;
         for device in devices {
-            let word = word(&device);
+            let word = parse_report(&device);
             let device = device.device.unwrap_or_default();
             let before = known.insert((device.pool_name, device.device_name), (word.clone(), now));
             is_news |= before.is_none_or(|(before, _)| before != word);
@@ -85,7 +85,7 @@ impl Health {
         }
     }
 
-    async fn hear(&self, driver: &Driver) -> Result<(), Status> {
+    async fn receive_reports(&self, driver: &Driver) -> Result<(), Status> {
         let mut client = DraResourceHealthClient::new(driver.channel.clone());
         let mut words = client.node_watch_resources(NodeWatchResourcesRequest {}).await?.into_inner();
         while let Some(said) = words.message().await? {
@@ -95,7 +95,7 @@ impl Health {
     }
 }
 
-fn word(said: &DeviceHealth) -> Report {
+fn parse_report(said: &DeviceHealth) -> Report {
     let state = match said.health() {
         HealthStatus::Healthy => "Healthy",
         HealthStatus::Unhealthy => "Unhealthy",
@@ -120,7 +120,7 @@ impl Claims {
     /// service.
     pub(super) async fn listen(self: Arc<Self>, driver: Driver) {
         loop {
-            let heard = self.health.hear(&driver).await;
+            let heard = self.health.receive_reports(&driver).await;
             self.health.forget(&driver.endpoint);
             if heard.is_err_and(|status| status.code() == Code::Unimplemented) {
                 return;
@@ -159,7 +159,7 @@ mod tests {
     #[test]
     fn long_message_is_truncated_at_a_character_boundary() {
         let said = DeviceHealth { message: "ä".repeat(MESSAGE_MAX), ..DeviceHealth::default() };
-        let message = word(&said).message;
+        let message = parse_report(&said).message;
         assert!(message.len() <= MESSAGE_MAX && message.ends_with("ä..."), "{message}");
     }
 }

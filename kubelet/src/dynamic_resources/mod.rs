@@ -35,7 +35,7 @@ use self::{
     health::Health,
     records::{Device, Prepared},
 };
-use crate::{Options, key_locks::KeyLocks, plugins::Host, pods::model};
+use crate::{Options, key_locks::KeyLocks, plugins::PluginHandler, pods::model};
 
 /// Initial and maximum backoff for unpreparing a claim.
 const RETRY: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));
@@ -199,12 +199,12 @@ impl Claims {
             };
             prepared.iter().filter(|(_, claim)| concerned(claim)).map(name).collect()
         };
-        let given_back = claims.iter().map(|claim| self.give_back(claim, &is_there));
+        let given_back = claims.iter().map(|claim| self.unprepare(claim, &is_there));
         // Run concurrently, so that an unresponsive driver does not block the others.
         futures::future::join_all(given_back).await.into_iter().collect()
     }
 
-    async fn give_back(&self, claim: &ClaimName, is_there: impl Fn(&str) -> bool) -> Result<(), String> {
+    async fn unprepare(&self, claim: &ClaimName, is_there: impl Fn(&str) -> bool) -> Result<(), String> {
         let _turn = self.locks.lock(&format!("{}/{}", claim.namespace, claim.name)).await;
         let drivers: Vec<String> = {
             let mut prepared = self.prepared.lock();
@@ -295,7 +295,7 @@ fn usable(claim: &Value, pod: &Pod) -> Result<BTreeSet<String>, String> {
 }
 
 /// Removes the driver at `endpoint` from the list and cancels its health stream.
-fn let_go(drivers: &mut Vec<Driver>, endpoint: &Path) {
+fn remove_driver(drivers: &mut Vec<Driver>, endpoint: &Path) {
     drivers.retain(|driver| {
         let stays = driver.endpoint != endpoint;
         if !stays {
@@ -306,7 +306,7 @@ fn let_go(drivers: &mut Vec<Driver>, endpoint: &Path) {
 }
 
 #[async_trait]
-impl Host for Claims {
+impl PluginHandler for Claims {
     fn plugin_type(&self) -> &'static str {
         "DRAPlugin"
     }
@@ -317,14 +317,14 @@ impl Host for Claims {
         tokio::spawn(self.cancel.clone().run_until_cancelled_owned(listen));
         let mut drivers = self.drivers.lock();
         let known = drivers.entry(info.name.clone()).or_default();
-        let_go(known, endpoint);
+        remove_driver(known, endpoint);
         known.push(driver);
         Ok(())
     }
 
     async fn forget(self: Arc<Self>, endpoint: &Path, name: &str) {
         if let Some(drivers) = self.drivers.lock().get_mut(name) {
-            let_go(drivers, endpoint);
+            remove_driver(drivers, endpoint);
         }
         self.health.forget(endpoint);
         let name = name.to_owned();

@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 use super::Claims;
 
 /// Grace period before deletion, to allow for a restart of the driver or the kubelet.
-const PATIENCE: Duration = Duration::from_secs(30);
+const GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// Delay before retrying a failed API request.
 const RETRY: Duration = Duration::from_secs(5);
 
@@ -25,7 +25,7 @@ pub async fn run(claims: Arc<Claims>, cancel: CancellationToken) {
 impl Claims {
     /// Deletes the ResourceSlices of `driver` (all drivers if `None`) unless it re-registers within the grace period.
     pub(super) async fn remove_slices(&self, driver: Option<&str>) {
-        tokio::time::sleep(PATIENCE).await;
+        tokio::time::sleep(GRACE_PERIOD).await;
         while let Err(error) = self.try_remove_slices(driver).await {
             tracing::debug!(%error, "cannot delete a driver's ResourceSlices; retrying");
             tokio::time::sleep(RETRY).await;

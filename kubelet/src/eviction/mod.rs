@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::{measure::processes, pressure::Policy};
 use self::{
-    pressure::{Seen, Shortage},
+    pressure::{Shortage, ThresholdState},
     rank::PodUse,
 };
 use crate::{
@@ -28,7 +28,7 @@ use crate::{
     health::{NodeHealth, Pressure},
     images::gc::Collector,
     metrics, node,
-    pods::{Handle, model, model::Ended},
+    pods::{Handle, model, model::Termination},
 };
 
 /// How often the node is measured.
@@ -52,7 +52,7 @@ pub struct Manager<'a> {
 impl Manager<'_> {
     /// Runs until cancelled.
     pub async fn run(&self, cancel: CancellationToken) {
-        let mut seen = Seen::default();
+        let mut seen = ThresholdState::default();
         let work = async {
             self.pods.synced().await;
             loop {
@@ -69,7 +69,7 @@ impl Manager<'_> {
     }
 
     /// Evaluates the thresholds and limits once. Returns the evicted pod, if any.
-    async fn synchronize(&self, seen: &mut Seen) -> Option<PodUse> {
+    async fn synchronize(&self, seen: &mut ThresholdState) -> Option<PodUse> {
         let policy = &self.options.configuration.eviction;
         let (pressures, short) = seen.evaluate(policy, &measure::node(self.options).await, Timestamp::now());
         self.health.set_pressures(pressures);
@@ -88,7 +88,7 @@ impl Manager<'_> {
                 return None;
             }
         }
-        self.one_for(worst).await
+        self.evict_for_shortage(worst).await
     }
 
     /// Evicts and returns a pod that exceeds an ephemeral storage limit, if any.
@@ -106,7 +106,7 @@ impl Manager<'_> {
     }
 
     /// Evicts and returns the highest-ranked evictable pod for a shortage.
-    async fn one_for(&self, shortage: &Shortage) -> Option<PodUse> {
+    async fn evict_for_shortage(&self, shortage: &Shortage) -> Option<PodUse> {
         let mut candidates = Vec::new();
         for pod in self.pods.active() {
             candidates.extend(measure::pod(self.options, pod).await);
@@ -117,7 +117,7 @@ impl Manager<'_> {
             let own = Duration::from_secs(model::grace_seconds(&one.pod).unsigned_abs());
             own.min(longest).max(GRACE)
         };
-        let evicted = candidates.into_iter().find(|one| self.evict(one, rank::told(shortage, one), grace(one), true));
+        let evicted = candidates.into_iter().find(|one| self.evict(one, rank::eviction_message(shortage, one), grace(one), true));
         if evicted.is_some() {
             metrics::evicted(shortage.signal.name());
         } else {
@@ -135,7 +135,7 @@ impl Manager<'_> {
         tracing::warn!(pod = model::describe(&one.pod), message, "evicting a pod");
         self.recorder.annotated(&model::reference(&one.pod, None), EventType::Warning, "Evicted", message.clone(), annotations);
         let reason = "Evicted".to_owned();
-        self.pods.end(model::uid(&one.pod), Ended { reason, message, refused: false, grace: Some(grace), is_disruption });
+        self.pods.end(model::uid(&one.pod), Termination { reason, message, refused: false, grace: Some(grace), is_disruption });
         true
     }
 

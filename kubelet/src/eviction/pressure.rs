@@ -72,14 +72,14 @@ impl Policy {
     }
 
     /// How long a threshold may be met before eviction starts. Zero for hard thresholds.
-    fn patience(&self, (signal, is_soft): Threshold) -> Duration {
+    fn grace_period(&self, (signal, is_soft): Threshold) -> Duration {
         self.soft.get(&signal).filter(|_| is_soft).map_or(Duration::ZERO, |(_, patience)| *patience)
     }
 }
 
 /// State carried between evaluations.
 #[derive(Clone, Debug, Default)]
-pub struct Seen {
+pub struct ThresholdState {
     /// When each pressure condition was last observed.
     pressures: BTreeMap<Pressure, Timestamp>,
     /// When each currently met threshold was first met.
@@ -88,7 +88,7 @@ pub struct Seen {
     unresolved: BTreeSet<Threshold>,
 }
 
-impl Seen {
+impl ThresholdState {
     /// Returns the pressure conditions, held for the transition period to prevent flapping, and the shortages that require
     /// eviction.
     pub fn evaluate(&mut self, policy: &Policy, measures: &Measures, now: Timestamp) -> (BTreeSet<Pressure>, Vec<Shortage>) {
@@ -99,7 +99,7 @@ impl Seen {
         let thresholds = met.iter().map(|shortage| (shortage.signal, shortage.is_soft));
         self.since = thresholds.map(|threshold| (threshold, self.since.get(&threshold).copied().unwrap_or(now))).collect();
         self.unresolved =
-            self.since.iter().filter(|(one, since)| passed(since) >= policy.patience(**one)).map(|(one, _)| *one).collect();
+            self.since.iter().filter(|(one, since)| passed(since) >= policy.grace_period(**one)).map(|(one, _)| *one).collect();
         met.retain(|shortage| self.unresolved.contains(&(shortage.signal, shortage.is_soft)));
         (self.pressures.keys().copied().collect(), met)
     }
@@ -152,7 +152,7 @@ mod tests {
 
     #[test]
     fn pressure_condition_persists_for_the_transition_period() {
-        let mut seen = Seen::default();
+        let mut seen = ThresholdState::default();
         let mut pressures = |disk, second| seen.evaluate(&policy(), &measures(900, disk), at(second)).0;
         assert!(pressures(900, 0).is_empty());
         assert_eq!(pressures(1, 10), BTreeSet::from([Pressure::Disk]));
@@ -162,7 +162,7 @@ mod tests {
 
     #[test]
     fn soft_threshold_honors_grace_period_and_minimum_reclaim() {
-        let mut seen = Seen::default();
+        let mut seen = ThresholdState::default();
         let mut due = |memory, second| -> Vec<_> {
             let (pressures, due) = seen.evaluate(&policy(), &measures(memory, 900), at(second));
             assert_eq!(pressures, BTreeSet::from([Pressure::Memory]), "the pressure condition is set without a grace period");

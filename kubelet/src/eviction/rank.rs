@@ -70,7 +70,7 @@ fn bytes(amount: u64) -> String {
 }
 
 /// Builds the Kubernetes eviction message and the event's annotations.
-pub fn told(shortage: &Shortage, one: &PodUse) -> (String, BTreeMap<String, String>) {
+pub fn eviction_message(shortage: &Shortage, one: &PodUse) -> (String, BTreeMap<String, String>) {
     let resource = shortage.signal.resource();
     let written = |amount| match shortage.signal {
         Signal::NodeFsInodes | Signal::ImageFsInodes | Signal::Pid => format!("{amount}"),
@@ -165,8 +165,8 @@ mod tests {
     #[test]
     fn eviction_message_names_the_resource_and_offending_containers() {
         let shortage = |signal| Shortage { signal, is_soft: false, least: 100 << 20, available: 52_429_000 };
-        let message = |signal, one: &PodUse| told(&shortage(signal), one).0;
-        let (said, annotations) = told(&shortage(Signal::Memory), &one("a", 0, "1Mi", 3 << 20));
+        let message = |signal, one: &PodUse| eviction_message(&shortage(signal), one).0;
+        let (said, annotations) = eviction_message(&shortage(Signal::Memory), &one("a", 0, "1Mi", 3 << 20));
         let wanted = "The node was low on resource: memory. Threshold quantity: 100Mi, available: 52429000. \
                       Container c was using 3Mi, request is 1Mi, has larger consumption of memory. ";
         assert_eq!(said, wanted);

@@ -130,14 +130,14 @@ impl ImageAccess {
 
     /// Records a pull with credentials. Must be called before the image becomes visible, so that a pod without credentials can
     /// never use it.
-    pub fn is_coming(&self, name: &str, id: &str, with: Credential) -> io::Result<()> {
+    pub fn record_authenticated_pull(&self, name: &str, id: &str, with: Credential) -> io::Result<()> {
         let mut coming = self.coming.lock();
         coming.insert(id.to_owned());
         self.change(|records| records.arrived(name, id, Some(with), self.verification.wants_proof()))
     }
 
     /// Records an anonymous pull.
-    pub fn is_for_anybody(&self, name: &str, id: &str) -> io::Result<()> {
+    pub fn record_anonymous_pull(&self, name: &str, id: &str) -> io::Result<()> {
         self.change(|records| records.arrived(name, id, None, self.verification.wants_proof()))
     }
 
@@ -190,7 +190,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let access = open(&folder).unwrap();
         assert!(access.is_for_all(NAME, "1"), "it was never pulled with credentials");
-        access.is_coming(NAME, "1", credential("a", "x")).unwrap();
+        access.record_authenticated_pull(NAME, "1", credential("a", "x")).unwrap();
         let access = open(&folder).unwrap();
         assert!(!access.is_for_all(NAME, "1"));
         for (own, may) in [(credential("a", "renewed"), true), (credential("b", "x"), true), (credential("b", "y"), false)] {
@@ -198,7 +198,7 @@ mod tests {
         }
         assert!(access.is_for_all("example.com/public", "1"), "a name that was never pulled with credentials stays public");
         assert!(!access.is_for_all("", "1"), "a reference by image ID does not bypass the check");
-        access.is_for_anybody(NAME, "1").unwrap();
+        access.record_anonymous_pull(NAME, "1").unwrap();
         assert!(access.is_for_all(NAME, "1"), "the registry allows anonymous pulls");
         access.forget(&access.private(), |_| true).unwrap();
         access.forget(&access.private(), |_| false).unwrap();
@@ -218,7 +218,7 @@ mod tests {
     #[test]
     fn image_stays_private_if_the_kubelet_exits_during_its_pull() {
         let folder = tempfile::tempdir().unwrap();
-        open(&folder).unwrap().is_coming(NAME, "1", credential("a", "x")).unwrap();
+        open(&folder).unwrap().record_authenticated_pull(NAME, "1", credential("a", "x")).unwrap();
         let access = open(&folder).unwrap();
         assert!(!access.is_for_all(NAME, "1") && access.is_for_all("example.com/other", "2"));
     }
@@ -227,7 +227,7 @@ mod tests {
     fn record_of_a_pull_in_progress_is_not_pruned() {
         let folder = tempfile::tempdir().unwrap();
         let access = open(&folder).unwrap();
-        access.is_coming(NAME, "1", credential("a", "x")).unwrap();
+        access.record_authenticated_pull(NAME, "1", credential("a", "x")).unwrap();
         for (is_there, is_known) in [(false, true), (true, true), (false, false)] {
             access.forget(&access.private(), |_| is_there).unwrap();
             assert_eq!(!access.is_for_all(NAME, "1"), is_known);
@@ -241,7 +241,7 @@ mod tests {
             fs::write(folder.path().join(FILE), damaged).unwrap();
             let access = open(&folder).unwrap();
             assert!(!access.is_for_all(NAME, "1"));
-            access.is_for_anybody(NAME, "1").unwrap();
+            access.record_anonymous_pull(NAME, "1").unwrap();
             let access = open(&folder).unwrap();
             assert!(
                 access.is_for_all(NAME, "1") && !access.is_for_all(NAME, "2"),
@@ -255,10 +255,10 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let access = ImageAccess::open(folder.path(), Verification::All).unwrap();
         assert!(!access.is_for_all(NAME, "1"), "an image without a pull record must be verified");
-        access.is_for_anybody(NAME, "1").unwrap();
+        access.record_anonymous_pull(NAME, "1").unwrap();
         assert!(access.is_for_all(NAME, "1") && !access.is_for_all("example.com/other", "1"));
         let access = ImageAccess::open(folder.path(), Verification::Never).unwrap();
-        access.is_coming(NAME, "2", credential("a", "x")).unwrap();
+        access.record_authenticated_pull(NAME, "2", credential("a", "x")).unwrap();
         assert!(access.is_for_all(NAME, "2"));
     }
 }

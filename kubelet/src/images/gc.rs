@@ -63,13 +63,13 @@ impl Collector {
             if let Some(bytes) = excess(policy, room.capacity_bytes, room.available_bytes) {
                 let freed = self.free(options, pods, bytes).await;
                 if freed < bytes {
-                    let message = complaint(room.capacity_bytes, room.available_bytes, freed);
+                    let message = failure_message(room.capacity_bytes, room.available_bytes, freed);
                     tracing::warn!(wanted = bytes, message);
                     recorder.event(&node::reference(&options.node_name), EventType::Warning, "FreeDiskSpaceFailed", &message);
                 }
             } else if policy.high < 100 || policy.age_max.is_some() {
                 let now = Timestamp::now();
-                let images = self.look(options, pods, now).await;
+                let images = self.detect_images(options, pods, now).await;
                 let old = policy.age_max.map(|age| expired(&images, &self.known.lock(), age, now));
                 remove(options, pods, old.unwrap_or_default()).await;
             }
@@ -79,13 +79,13 @@ impl Collector {
     /// Removes unused images until `bytes` are freed. Returns the bytes actually freed.
     pub async fn free(&self, options: &Options, pods: &Handle, bytes: u64) -> u64 {
         let now = Timestamp::now();
-        let images = self.look(options, pods, now).await;
+        let images = self.detect_images(options, pods, now).await;
         let chosen = choose(&images, &self.known.lock(), options.configuration.images.age_min, bytes, now);
         remove(options, pods, chosen).await
     }
 
     /// Lists the images and updates their usage timestamps.
-    async fn look(&self, options: &Options, pods: &Handle, now: Timestamp) -> Vec<Image> {
+    async fn detect_images(&self, options: &Options, pods: &Handle, now: Timestamp) -> Vec<Image> {
         let images = options.images.list_images().await.unwrap_or_default();
         let mut used = used(options, pods).await.unwrap_or_default();
         used.extend(images.iter().filter(|image| image.pinned).map(|image| image.id.clone()));
@@ -147,7 +147,7 @@ fn used_part(capacity: u64, available: u64) -> Option<u64> {
 }
 
 /// The event message for a failure to free enough space.
-fn complaint(capacity: u64, available: u64, freed: u64) -> String {
+fn failure_message(capacity: u64, available: u64, freed: u64) -> String {
     let units = ["KiB", "MiB", "GiB", "TiB"].into_iter().zip([10, 20, 30, 40]);
     let unit = units.rev().find(|(_, bits)| capacity >= 1 << bits);
     let size = unit.map_or_else(
@@ -216,9 +216,9 @@ mod tests {
         assert_eq!(excess(policy, 1000, 150), Some(50));
         assert_eq!(excess(Policy { high: 100, ..policy }, 1000, 0), None);
         assert_eq!(excess(policy, 0, 0), None);
-        let told = complaint(100 << 30, 5 << 30, 7);
+        let told = failure_message(100 << 30, 5 << 30, 7);
         assert!(told.contains("(95% of 100.0 GiB used)") && told.contains("(freed 7 bytes)"), "{told}");
-        assert!(complaint(1500 << 10, 0, 0).contains("(100% of 1.5 MiB used)"));
+        assert!(failure_message(1500 << 10, 0, 0).contains("(100% of 1.5 MiB used)"));
     }
 
     #[test]

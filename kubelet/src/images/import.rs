@@ -80,13 +80,13 @@ impl Import<'_> {
     /// The source is not a valid image archive, or a store cannot be written.
     pub fn run(&self, source: Source<'_>) -> io::Result<Imported> {
         let Some(first) = self.stores.first() else { return Ok(Imported::default()) };
-        let spool = first.staging().place();
+        let spool = first.staging().new_path();
         let (images, imported) = self.read(source, &spool)?;
         let mut arrivals = Vec::new();
         for store in self.stores {
             let digests = |image: &Image| image.layers.iter().map(|layer| layer.digest.clone()).collect();
             let of_store: Vec<_> = images.iter().map(|image| Ingest::new(store, digests(image))).collect();
-            self.unpack(images.iter().zip(&of_store).filter(|(image, _)| store.whole(&image.id).is_none()))?;
+            self.unpack(images.iter().zip(&of_store).filter(|(image, _)| store.find_complete(&image.id).is_none()))?;
             arrivals.push(of_store);
         }
         in_parallel(arrivals.iter().collect(), self.stores.len(), |of_store| {

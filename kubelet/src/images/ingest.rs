@@ -60,15 +60,15 @@ impl Ingest {
 
     /// Records the image, once all its layers are unpacked. Fills in its size and layers.
     pub fn finish(&self, image: ImageRecord) -> io::Result<Arc<ImageRecord>> {
-        if let Some(known) = self.store.alone().and_then(|_alone| self.store.name(&image))? {
+        if let Some(known) = self.store.lock().and_then(|_alone| self.store.name(&image))? {
             return Ok(known);
         }
         let pool = self.pool()?;
-        let places = layer_variant::places(pool, &self.layers)?;
+        let places = layer_variant::resolve_layers(pool, &self.layers)?;
         pool.sync()?;
         let distinct: BTreeSet<&String> = self.layers.iter().collect();
         let size = distinct.into_iter().filter_map(|layer| Unpacked::of(&pool.layer(layer))).map(|layer| layer.size).sum();
-        let _alone = self.store.alone()?;
+        let _alone = self.store.lock()?;
         match self.store.name(&image)? {
             Some(known) => Ok(known),
             None => self.store.insert(ImageRecord { size, layers: highest(&places), ..image }),

@@ -9,7 +9,7 @@ const DOCKER: (&str, &str) = ("index.docker.io", "docker.io");
 
 /// Whether `repository`, a full image name without a tag, matches the pattern `place`. Wildcards match within a host label, and
 /// the path matches as a prefix.
-pub fn fits(place: &str, repository: &str) -> bool {
+pub fn matches_pattern(place: &str, repository: &str) -> bool {
     let place = place.trim_start_matches("https://").trim_start_matches("http://");
     let (host, path) = place.split_once('/').unwrap_or((place, ""));
     // The registry API version is not part of the name.
@@ -28,12 +28,12 @@ fn is_host(pattern: &str, host: &str) -> bool {
     let (patterns, own) = (labels(pattern), labels(host));
     port(pattern) == port(host)
         && patterns.len() == own.len()
-        && patterns.iter().zip(&own).all(|(pattern, own)| is_like(pattern.as_bytes(), own.as_bytes()))
+        && patterns.iter().zip(&own).all(|(pattern, own)| glob_matches(pattern.as_bytes(), own.as_bytes()))
 }
 
 /// Glob match: `*` matches any sequence and `?` one character. Patterns come from untrusted Secrets, so backtracking is limited
 /// to the last `*`.
-fn is_like(pattern: &[u8], text: &[u8]) -> bool {
+fn glob_matches(pattern: &[u8], text: &[u8]) -> bool {
     let (mut at, mut read) = (0, 0);
     // The pattern and text positions at which to resume after the last `*`.
     let mut star: Option<(usize, usize)> = None;
@@ -78,16 +78,16 @@ mod tests {
             ("[fd00::1]:5000", "[fd00::1]:5000/a", true),
             ("[fd00::1]:5000", "[fd00::2]:5000/a", false),
         ] {
-            assert_eq!(fits(place, repository), wanted, "{place} {repository}");
+            assert_eq!(matches_pattern(place, repository), wanted, "{place} {repository}");
         }
     }
 
     #[test]
     fn many_wildcards_do_not_cause_exponential_backtracking() {
         let stars = "*".repeat(1 << 19);
-        assert!(fits(&format!("{stars}.io"), "quay.io/a") && !fits(&format!("{stars}x.io"), "quay.io/a"));
+        assert!(matches_pattern(&format!("{stars}.io"), "quay.io/a") && !matches_pattern(&format!("{stars}x.io"), "quay.io/a"));
         let (place, host) = ("*a".repeat(30), "a".repeat(60));
-        assert!(!fits(&format!("{place}b.io"), &format!("{host}.io/a")));
-        assert!(fits(&format!("{place}b*.io"), &format!("{host}b.io/a")));
+        assert!(!matches_pattern(&format!("{place}b.io"), &format!("{host}.io/a")));
+        assert!(matches_pattern(&format!("{place}b*.io"), &format!("{host}b.io/a")));
     }
 }

@@ -30,7 +30,7 @@ pub fn origin(name: &str) -> &str {
 
 /// Returns the names of the directories to stack for an image's layers, lowest first, creating layer variants where needed. The
 /// caller must hold a lease on the layers.
-pub fn places(pool: &Pool, digests: &[String]) -> io::Result<Vec<String>> {
+pub fn resolve_layers(pool: &Pool, digests: &[String]) -> io::Result<Vec<String>> {
     let (mut names, mut below) = (Vec::new(), Vec::new());
     for digest in digests {
         let layer = pool.layer(digest);
@@ -39,7 +39,7 @@ pub fn places(pool: &Pool, digests: &[String]) -> io::Result<Vec<String>> {
         let changes = Changes { links: link_sources(&below, &unpacked.links)?, ..changes(&below, &unpacked.implied)? };
         let name = if changes.is_empty() { digest.clone() } else { format!("{digest}{CHANGED}{}", changes.name()) };
         if !pool.layer(&name).is_dir() {
-            let staged = pool.staging().place();
+            let staged = pool.staging().new_path();
             changes.make(&layer, &staged).map_err(at(&layer))?;
             pool.publish(&name, &staged)?;
         }
@@ -53,7 +53,7 @@ pub fn places(pool: &Pool, digests: &[String]) -> io::Result<Vec<String>> {
 fn link_sources(below: &[PathBuf], links: &[(PathBuf, PathBuf)]) -> io::Result<Vec<(PathBuf, PathBuf)>> {
     let source = |(path, target): &(PathBuf, PathBuf)| {
         let parent = find(below, target.parent().unwrap_or(target))?.path;
-        match look(below, &parent.join(target.file_name().unwrap_or_default())) {
+        match lookup(below, &parent.join(target.file_name().unwrap_or_default())) {
             Some((file, metadata)) if !metadata.is_dir() => Ok((path.clone(), file)),
             _ => Err(invalid(format!("{} is a hard link to {}, which no layer contains", path.display(), target.display()))),
         }
@@ -71,7 +71,7 @@ struct Found {
 }
 
 /// The file that overlayfs would show at `path`. The parent components of `path` must not be symbolic links.
-fn look(below: &[PathBuf], path: &Path) -> Option<(PathBuf, fs::Metadata)> {
+fn lookup(below: &[PathBuf], path: &Path) -> Option<(PathBuf, fs::Metadata)> {
     for layer in below.iter().rev() {
         let (mut file, mut is_opaque) = (layer.clone(), false);
         let mut names = path.iter().peekable();
@@ -95,8 +95,8 @@ fn look(below: &[PathBuf], path: &Path) -> Option<(PathBuf, fs::Metadata)> {
 
 /// Resolves a path in a stack of layers, lowest first.
 fn find(below: &[PathBuf], path: &Path) -> io::Result<Found> {
-    let path = tree::resolve_with(path, |prefix| fs::read_link(look(below, prefix)?.0).ok())?;
-    let folder = look(below, &path).filter(|(_, metadata)| metadata.is_dir()).map(|(folder, _)| folder);
+    let path = tree::resolve_with(path, |prefix| fs::read_link(lookup(below, prefix)?.0).ok())?;
+    let folder = lookup(below, &path).filter(|(_, metadata)| metadata.is_dir()).map(|(folder, _)| folder);
     Ok(Found { path, folder })
 }
 
@@ -106,7 +106,7 @@ struct Changes {
     /// Directories to move, as source and destination, deepest first.
     moved: Vec<(PathBuf, PathBuf)>,
     /// Directories with the owner, group and mode that they inherit from a lower layer.
-    alike: Vec<(PathBuf, (u32, u32, u32))>,
+    inherited: Vec<(PathBuf, (u32, u32, u32))>,
     /// Hard links to create, as the link's path and the host path of its target in a lower layer.
     links: Vec<(PathBuf, PathBuf)>,
 }
@@ -117,7 +117,7 @@ fn changes(below: &[PathBuf], implied: &[PathBuf]) -> io::Result<Changes> {
     let mut folders = BTreeSet::new();
     let is_implied: BTreeSet<&Path> = implied.iter().map(PathBuf::as_path).collect();
     let replaces_link =
-        |parent: &Path| !is_implied.contains(parent) && look(below, parent).is_some_and(|(_, metadata)| metadata.is_symlink());
+        |parent: &Path| !is_implied.contains(parent) && lookup(below, parent).is_some_and(|(_, metadata)| metadata.is_symlink());
     // A directory with an entry of its own replaces a lower layer's symbolic link.
     for folder in implied.iter().filter(|folder| !folder.ancestors().any(replaces_link)) {
         let found = find(below, folder)?;
@@ -132,7 +132,7 @@ fn changes(below: &[PathBuf], implied: &[PathBuf]) -> io::Result<Changes> {
         let metadata = fs::metadata(there)?;
         let like = (metadata.uid(), metadata.gid(), metadata.mode() & 0o7777);
         if like != (0, 0, 0o755) {
-            changes.alike.push((folder, like));
+            changes.inherited.push((folder, like));
         }
     }
     Ok(changes)
@@ -141,7 +141,7 @@ fn changes(below: &[PathBuf], implied: &[PathBuf]) -> io::Result<Changes> {
 impl Changes {
     /// Whether the layer needs no variant.
     fn is_empty(&self) -> bool {
-        self.moved.is_empty() && self.alike.is_empty() && self.links.is_empty()
+        self.moved.is_empty() && self.inherited.is_empty() && self.links.is_empty()
     }
 
     /// A short hash that identifies these changes.
@@ -163,7 +163,7 @@ impl Changes {
             fs::create_dir_all(&to)?;
             merge(&from, &to)?;
         }
-        for (folder, (owner, group, mode)) in &self.alike {
+        for (folder, (owner, group, mode)) in &self.inherited {
             let Some(folder) = own(folder) else { continue };
             chown(&folder, Some(*owner), Some(*group))?;
             fs::set_permissions(&folder, std::os::unix::fs::PermissionsExt::from_mode(*mode))?;
@@ -272,6 +272,6 @@ mod tests {
         found.make(&layer, &fitted).unwrap();
         assert!(node.join("data/secret").exists() && !fitted.join("loot").exists());
         assert_eq!(fs::metadata(node.join("open")).unwrap().mode() & 0o7777, 0o700);
-        assert!(look(&[layer], Path::new("out/data")).is_none());
+        assert!(lookup(&[layer], Path::new("out/data")).is_none());
     }
 }

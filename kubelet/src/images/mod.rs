@@ -36,6 +36,6 @@ mod zstd;
 
 pub use self::config::ImageConfig;
 pub use self::import::{Import, Imported, Progress, Source};
-pub use self::keyring::fits;
+pub use self::keyring::matches_pattern;
 pub use self::pull::{Found, PULLS_AT_ONCE, Puller};
 pub use self::store::{ImageRecord, ImageStore, Origin};

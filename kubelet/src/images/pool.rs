@@ -26,7 +26,7 @@ use super::{
     compression,
     layer::Unpacked,
     layer_variant,
-    staging::{self, StagedPath, StagingDir, if_there},
+    staging::{self, StagedPath, StagingDir, ignore_not_found},
     tree::at,
 };
 
@@ -115,7 +115,7 @@ impl Pool {
             // harmless.
             let _ = lock.write_at(&position.to_le_bytes(), 0);
         });
-        let [directory, metadata] = [(); 2].map(|()| self.staging.place());
+        let [directory, metadata] = [(); 2].map(|()| self.staging.new_path());
         compression::unpack(packed, layer, &directory)?.write(&metadata)?;
         if self.has(layer) {
             return Ok(());
@@ -160,7 +160,7 @@ impl Pool {
         if fs::read_to_string(&file).unwrap_or_else(|_| "unreadable".to_owned()) == text {
             return Ok(());
         }
-        let staged = self.staging.place();
+        let staged = self.staging.new_path();
         let replace = || {
             let mut writer = File::create(&*staged)?;
             writer.write_all(text.as_bytes())?;
@@ -210,13 +210,13 @@ fn list(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let mut paths = Vec::new();
     let listed =
         fs::read_dir(directory).and_then(|mut entries| entries.try_for_each(|entry| entry.map(|entry| paths.push(entry.path()))));
-    if_there(listed).map_err(at(directory))?;
+    ignore_not_found(listed).map_err(at(directory))?;
     Ok(paths)
 }
 
 /// Adds the layers that a lease or reference file lists, as file names.
 fn read_names(file: &Path, names: &mut BTreeSet<String>) -> io::Result<()> {
-    if_there(fs::read_to_string(file).map(|text| names.extend(text.lines().map(file_name)))).map_err(at(file))
+    ignore_not_found(fs::read_to_string(file).map(|text| names.extend(text.lines().map(file_name)))).map_err(at(file))
 }
 
 #[cfg(test)]

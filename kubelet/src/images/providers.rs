@@ -29,8 +29,8 @@ use self::{
     configuration::{CacheType, Provider},
     service_account::AccountInfo,
 };
-use super::fits;
-use crate::{configuration::span, metrics, runtime::RegistryAuth};
+use super::matches_pattern;
+use crate::{configuration::parse_duration, metrics, runtime::RegistryAuth};
 
 /// Timeout for running a provider.
 const DEADLINE: Duration = Duration::from_secs(60);
@@ -53,7 +53,7 @@ struct Login {
 }
 
 /// A cache entry: the expiry time, and credentials by image pattern.
-type Remembered = (Instant, BTreeMap<String, Login>);
+type CacheEntry = (Instant, BTreeMap<String, Login>);
 
 /// The configured credential providers and their response cache.
 #[derive(Default)]
@@ -61,7 +61,7 @@ pub struct Providers {
     folder: PathBuf,
     all: Vec<Provider>,
     /// Cached responses, keyed by provider name, image scope and ServiceAccount key.
-    known: Mutex<HashMap<[String; 3], Remembered>>,
+    known: Mutex<HashMap<[String; 3], CacheEntry>>,
 }
 
 impl Providers {
@@ -75,7 +75,7 @@ impl Providers {
     }
 
     fn fitting(&self, repository: &str) -> impl Iterator<Item = &Provider> {
-        self.all.iter().filter(move |provider| provider.match_images.iter().any(|place| fits(place, repository)))
+        self.all.iter().filter(move |provider| provider.match_images.iter().any(|place| matches_pattern(place, repository)))
     }
 
     /// Node-level credentials for `repository`, a full image name without a tag. Failing providers are skipped. `has_account` is
@@ -112,18 +112,18 @@ impl Providers {
     }
 
     async fn of(&self, provider: &Provider, repository: &str, told: Option<&AccountInfo>) -> Vec<RegistryAuth> {
-        let logins = match self.remembered(&provider.name, repository, told) {
+        let logins = match self.cached(&provider.name, repository, told) {
             Some(logins) => logins,
-            None => self.ask(provider, repository, told).await.unwrap_or_else(|error| {
+            None => self.fetch(provider, repository, told).await.unwrap_or_else(|error| {
                 tracing::warn!(provider = provider.name, image = repository, error, "a credential provider failed");
                 BTreeMap::new()
             }),
         };
-        let fitting = logins.into_iter().rev().filter(|(place, _)| fits(place, repository));
+        let fitting = logins.into_iter().rev().filter(|(place, _)| matches_pattern(place, repository));
         fitting.map(|(_, Login { username, password })| RegistryAuth::login(username, password)).collect()
     }
 
-    fn remembered(&self, provider: &str, repository: &str, told: Option<&AccountInfo>) -> Option<BTreeMap<String, Login>> {
+    fn cached(&self, provider: &str, repository: &str, told: Option<&AccountInfo>) -> Option<BTreeMap<String, Login>> {
         let mut known = self.known.lock();
         let now = Instant::now();
         known.retain(|_, (until, _)| *until > now);
@@ -131,7 +131,7 @@ impl Providers {
         images.iter().find_map(|images| known.get(&key(provider, images, told))).map(|(_, logins)| logins.clone())
     }
 
-    async fn ask(
+    async fn fetch(
         &self,
         provider: &Provider,
         repository: &str,
@@ -140,7 +140,7 @@ impl Providers {
         let began = Instant::now();
         let output = tokio::time::timeout(DEADLINE, self.run(provider, repository, told)).await;
         let output = output.unwrap_or_else(|_| Err("the provider did not respond within a minute".to_owned()));
-        metrics::credentials_asked(&provider.name, output.is_err(), began.elapsed());
+        metrics::credential_provider_call(&provider.name, output.is_err(), began.elapsed());
         // The output may contain a password, so keep it out of the error.
         let answer: Response =
             serde_json::from_slice(&output?).map_err(|_| "the response is not a CredentialProviderResponse")?;
@@ -158,7 +158,7 @@ impl Providers {
             other => return Err(format!("cacheKeyType {other:?} is not Image, Registry or Global")),
         };
         let lasts = answer.cache_duration.as_deref().unwrap_or(&provider.default_cache_duration);
-        if let Some(lasts) = span(lasts).filter(|lasts| !lasts.is_zero()) {
+        if let Some(lasts) = parse_duration(lasts).filter(|lasts| !lasts.is_zero()) {
             self.known.lock().insert(key(&provider.name, images, told), (Instant::now() + lasts, answer.auth.clone()));
         }
         Ok(answer.auth)

@@ -102,7 +102,7 @@ impl Puller {
     ) -> Result<Arc<ImageRecord>, PullError> {
         let _permit = self.pulls.acquire().await.map_err(io::Error::other)?;
         let mut sources = Sources::new(reference, auth, &self.registries, &self.proxies);
-        let stored = self.store.find(&reference.whole()).filter(|image| self.store.whole(&image.id).is_some());
+        let stored = self.store.find(&reference.whole()).filter(|image| self.store.find_complete(&image.id).is_some());
         let manifest = match sources.resolve(reference, stored.as_ref()).await? {
             Resolved::Manifest(manifest) => manifest,
             Resolved::Unchanged(image) => {
@@ -113,7 +113,7 @@ impl Puller {
         let (image, layers) = describe(reference, &manifest, &sources).await?;
         let ingest = Arc::new(Ingest::new(&self.store, layers.clone()));
         let pull = Pull { reference, sources, ingest, downloads: Semaphore::new(DOWNLOADS_MAX) };
-        if self.store.whole(&image.id).is_none() {
+        if self.store.find_complete(&image.id).is_none() {
             let mut seen = BTreeSet::new();
             let distinct: Vec<usize> = (0..layers.len()).filter(|index| seen.insert(&layers[*index])).collect();
             let fetch = |index: usize| self.fetch_layer(&pull, &manifest.layers[index], &layers[index]);
@@ -132,7 +132,7 @@ impl Puller {
         if pull.ingest.has(layer) {
             return Ok(());
         }
-        let file = self.store.staging().place();
+        let file = self.store.staging().new_path();
         let permit = pull.downloads.acquire().await.map_err(io::Error::other)?;
         // Create the file synchronously: an async create could complete after a cancelled pull has cleaned up, leaking the file.
         let create = || std::fs::File::create(&*file).map(tokio::fs::File::from_std);

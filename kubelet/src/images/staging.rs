@@ -59,14 +59,14 @@ impl StagingDir {
     }
 
     /// Returns a new unique path in the staging directory.
-    pub fn place(&self) -> StagedPath {
+    pub fn new_path(&self) -> StagedPath {
         StagedPath(self.folder.join(uuid::Uuid::new_v4().to_string()))
     }
 
     /// Moves a file or directory into the staging directory. It is deleted when the result is dropped.
     pub fn discard(&self, path: &Path) -> io::Result<StagedPath> {
-        let away = self.place();
-        if_there(fs::rename(path, &*away)).map_err(at(path))?;
+        let away = self.new_path();
+        ignore_not_found(fs::rename(path, &*away)).map_err(at(path))?;
         Ok(away)
     }
 }
@@ -99,11 +99,11 @@ impl Drop for StagedPath {
 }
 
 fn remove(path: &Path) -> io::Result<()> {
-    if_there(if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) })
+    ignore_not_found(if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) })
 }
 
 /// Treats `NotFound` as success.
-pub fn if_there(result: io::Result<()>) -> io::Result<()> {
+pub fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         other => other,

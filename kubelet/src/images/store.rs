@@ -17,7 +17,7 @@ use sha2::{Digest, Sha256};
 use super::{
     ImageConfig, layer_variant, name,
     pool::{Pool, file_name},
-    staging::{self, StagingDir, if_there},
+    staging::{self, StagingDir, ignore_not_found},
     tree::at,
 };
 use crate::disk;
@@ -176,7 +176,7 @@ impl ImageStore {
 
     /// Takes the store's exclusive lock on records and layers, across threads and processes. Not reentrant; hold it for seconds
     /// at most.
-    pub(super) fn alone(&self) -> io::Result<File> {
+    pub(super) fn lock(&self) -> io::Result<File> {
         let layers = staging::lock(&self.root.join("layers"))?;
         // Invalidate the cache: the directory's mtime misses changes within one clock tick.
         self.known.lock().as_of = None;
@@ -218,15 +218,15 @@ impl ImageStore {
     }
 
     /// Returns the image with this ID if all of its layers exist.
-    pub(super) fn whole(&self, id: &str) -> Option<Arc<ImageRecord>> {
+    pub(super) fn find_complete(&self, id: &str) -> Option<Arc<ImageRecord>> {
         let record = self.up_to_date().images.get(id).cloned()?;
         record.layers.iter().all(|layer| self.layer(layer).is_dir()).then_some(record)
     }
 
     /// Adds the names of `image` to the stored image with the same ID. Returns `None` if that is missing or incomplete. The
-    /// caller must hold the [`alone`](Self::alone) lock.
+    /// caller must hold the [`lock`](Self::alone) lock.
     pub(super) fn name(&self, image: &ImageRecord) -> io::Result<Option<Arc<ImageRecord>>> {
-        let Some(there) = self.whole(&image.id) else { return Ok(None) };
+        let Some(there) = self.find_complete(&image.id) else { return Ok(None) };
         // Use the new configuration, because the stored record may lack some of its fields.
         let mut named = ImageRecord { config: image.config.clone(), ..ImageRecord::clone(&there) };
         merge(&mut named.tags, &image.tags);
@@ -236,7 +236,7 @@ impl ImageStore {
     }
 
     /// Adds an image whose layers are already stored, and removes its tags from other images. The caller must hold the
-    /// [`alone`](Self::alone) lock.
+    /// [`lock`](Self::alone) lock.
     pub(super) fn insert(&self, mut record: ImageRecord) -> io::Result<Arc<ImageRecord>> {
         let images = self.records()?;
         // Write the references before the record, so that another store cannot delete a recorded image's layers.
@@ -265,7 +265,7 @@ impl ImageStore {
     pub fn adopt(&self, image: &ImageRecord) -> io::Result<bool> {
         let layers: Vec<String> = with_origins(image.layers.iter()).into_iter().collect();
         let _lease = self.pool()?.lease(&layers)?;
-        let _alone = self.alone()?;
+        let _alone = self.lock()?;
         if !image.layers.iter().all(|layer| self.layer(layer).is_dir()) {
             return Ok(false);
         }
@@ -274,10 +274,10 @@ impl ImageStore {
 
     /// Removes an image, and the layers that no other image, pull or import uses.
     pub fn remove(&self, image: &str) -> io::Result<()> {
-        let alone = self.alone()?;
+        let alone = self.lock()?;
         let Some(record) = self.find(image) else { return Ok(()) };
         let (file, directory) = (self.path(&record.id), self.root.join("images"));
-        if_there(fs::remove_file(&file)).map_err(at(&file))?;
+        ignore_not_found(fs::remove_file(&file)).map_err(at(&file))?;
         // Sync the removal before deleting layers, so that a power failure cannot restore a record without its layers.
         File::open(&directory).and_then(|directory| directory.sync_all()).map_err(at(&directory))?;
         drop(alone);
@@ -286,7 +286,7 @@ impl ImageStore {
 
     /// Deletes the layers that no image, pull or import uses.
     pub(super) fn collect_layers(&self) -> io::Result<()> {
-        let alone = self.alone()?;
+        let alone = self.lock()?;
         let images = self.records()?;
         self.write_references(images.values().map(Arc::as_ref))?;
         let own = self.own.sweep(&with_origins(images.values().flat_map(|image| &image.layers)))?;
@@ -316,7 +316,7 @@ impl ImageStore {
     }
 
     fn write(&self, record: &ImageRecord) -> io::Result<()> {
-        let temporary = self.staging().place();
+        let temporary = self.staging().new_path();
         let bytes = serde_json::to_vec(record)?;
         let written = File::create(&*temporary).and_then(|mut file| file.write_all(&bytes).and_then(|()| file.sync_all()));
         let path = self.path(&record.id);
@@ -383,7 +383,7 @@ mod tests {
     fn failed_unpack_leaves_no_staged_files() {
         let folder = tempfile::tempdir().unwrap();
         let store = Arc::new(ImageStore::open(folder.path()).unwrap());
-        let packed = store.staging().place();
+        let packed = store.staging().new_path();
         fs::write(&*packed, b"\x1f\x8b is how gzip begins").unwrap();
         assert!(Ingest::new(&store, vec!["sha256:a".to_owned()]).unpack("sha256:a", &packed).is_err());
         drop(packed);

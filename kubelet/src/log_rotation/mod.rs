@@ -82,7 +82,7 @@ async fn rotate_if_needed(options: &Options, container: &Container, bytes_max: u
 
 /// Removes and compresses rotated files. Blocks.
 fn prune(log: &Path, files_max: usize) -> io::Result<()> {
-    for step in tidy(&before(log)?, files_max) {
+    for step in tidy(&rotated_files(log)?, files_max) {
         match step {
             Step::Remove(path) => fs::remove_file(path)?,
             Step::Pack(path) => pack(&path)?,
@@ -92,7 +92,7 @@ fn prune(log: &Path, files_max: usize) -> io::Result<()> {
 }
 
 /// Lists a log's rotated files.
-fn before(log: &Path) -> io::Result<Vec<PathBuf>> {
+fn rotated_files(log: &Path) -> io::Result<Vec<PathBuf>> {
     let (Some(folder), Some(name)) = (log.parent(), log.file_name()) else { return Ok(Vec::new()) };
     let prefix = format!("{}.", name.to_string_lossy());
     let mut found = Vec::new();
@@ -108,7 +108,7 @@ fn before(log: &Path) -> io::Result<Vec<PathBuf>> {
 /// Compresses a file atomically, so that readers never see a partial archive. The archive gets the original's permissions.
 fn pack(path: &Path) -> io::Result<()> {
     let with = |suffix: &str| PathBuf::from(format!("{}{suffix}", path.display()));
-    let (half, whole) = (with(retention::HALF), with(retention::PACKED));
+    let (half, whole) = (with(retention::TEMP_SUFFIX), with(retention::GZIP_SUFFIX));
     let mut plain = File::open(path)?;
     let packed = File::options().write(true).create(true).truncate(true).mode(plain.metadata()?.mode()).open(&half)?;
     let mut encoder = GzEncoder::new(packed, Compression::default());
@@ -120,7 +120,7 @@ fn pack(path: &Path) -> io::Result<()> {
 
 /// Removes a container's log and its rotated files. Blocks.
 pub fn remove(log: &Path) -> io::Result<()> {
-    let there = match before(log) {
+    let there = match rotated_files(log) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         there => there?,
     };

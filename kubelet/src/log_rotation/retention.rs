@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use jiff::Timestamp;
 
 /// Suffix of a compressed file.
-pub const PACKED: &str = ".gz";
+pub const GZIP_SUFFIX: &str = ".gz";
 /// Suffix of the temporary file used during compression.
-pub const HALF: &str = ".tmp";
+pub const TEMP_SUFFIX: &str = ".tmp";
 
 /// An action on a rotated log file.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,14 +26,14 @@ pub fn rotated(log: &Path, now: Timestamp) -> PathBuf {
 /// (uncompressed, because it may still have readers), and compressed older ones.
 pub fn tidy(there: &[PathBuf], files_max: usize) -> Vec<Step> {
     let ends = |path: &Path, end: &str| path.as_os_str().as_encoded_bytes().ends_with(end.as_bytes());
-    let packed = |path: &Path| PathBuf::from(format!("{}{PACKED}", path.display()));
+    let packed = |path: &Path| PathBuf::from(format!("{}{GZIP_SUFFIX}", path.display()));
     let (mut used, unused): (Vec<&PathBuf>, Vec<&PathBuf>) =
-        there.iter().partition(|path| !ends(path, HALF) && (ends(path, PACKED) || !there.contains(&packed(path))));
+        there.iter().partition(|path| !ends(path, TEMP_SUFFIX) && (ends(path, GZIP_SUFFIX) || !there.contains(&packed(path))));
     used.sort();
     let excess = used.len().saturating_sub(files_max.saturating_sub(2));
     let gone = unused.into_iter().chain(used.iter().copied().take(excess));
     let mut steps: Vec<Step> = gone.map(|path| Step::Remove(path.clone())).collect();
-    let kept = used.iter().skip(excess).filter(|path| !ends(path, PACKED));
+    let kept = used.iter().skip(excess).filter(|path| !ends(path, GZIP_SUFFIX));
     steps.extend(kept.map(|path| Step::Pack((*path).clone())));
     steps
 }

@@ -46,7 +46,7 @@ impl PodRange {
 
     /// Whether the range and `address` have the same IP family.
     #[must_use]
-    pub fn is_like(&self, address: &IpAddr) -> bool {
+    pub fn has_same_family(&self, address: &IpAddr) -> bool {
         self.0.is_v6() == address.is_ipv6()
     }
 }
@@ -78,7 +78,7 @@ impl Addresses {
 
     /// Releases the addresses that the sandbox still owns. They are first released when it stops, so they may have been
     /// reassigned by the time it is removed.
-    pub fn give_back(&mut self, addresses: impl Iterator<Item = IpAddr>, sandbox: &str) {
+    pub fn release(&mut self, addresses: impl Iterator<Item = IpAddr>, sandbox: &str) {
         for address in addresses {
             if self.owners.get(&address).is_some_and(|owner| owner == sandbox) {
                 self.owners.remove(&address);
@@ -104,10 +104,10 @@ mod tests {
                 [2, 3, 4, 5, 6].map(|number| format!("{first}{number}"))
             );
             let second = given[1];
-            addresses.give_back([second].into_iter(), "s1");
+            addresses.release([second].into_iter(), "s1");
             assert_eq!(addresses.take(&range, "next"), Some(vec![second]));
             // The previous owner releases the address again when it is removed.
-            addresses.give_back([second].into_iter(), "s1");
+            addresses.release([second].into_iter(), "s1");
             assert_eq!(addresses.take(&range, "third"), None, "the address still belongs to its new owner");
         }
     }

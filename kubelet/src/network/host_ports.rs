@@ -121,7 +121,7 @@ pub fn apply(ruleset: &str) -> Result<()> {
 
 /// Whether the rules are installed and have not been flushed. Checks the IPv4 table, which exists whenever any host port is
 /// mapped. Blocks.
-pub fn is_there() -> Result<bool> {
+pub fn is_installed() -> Result<bool> {
     has_rule(["ip", TABLE, "incoming"], "jump ports")
 }
 
@@ -239,9 +239,9 @@ mod tests {
         at_a_node(|_| {
             for flush in ["flush ruleset\n", "flush table ip kontiki-host-ports\n"] {
                 apply(&ruleset(&[port("tcp", None, 8080)], false, DNS, None))?;
-                assert!(is_there()?);
+                assert!(is_installed()?);
                 apply(flush)?;
-                assert!(!is_there()?, "{flush}");
+                assert!(!is_installed()?, "{flush}");
             }
             Ok(())
         });

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 /// Resolver limits: nameservers, search domains, and the length of one domain and of the whole search list.
 const SERVERS_MAX: usize = 3;
 const SEARCHES_MAX: usize = 32;
-const SEARCH_LETTERS_MAX: usize = 253;
-const SEARCHES_LETTERS_MAX: usize = 2048;
+const SEARCH_DOMAIN_LEN_MAX: usize = 253;
+const SEARCH_LIST_LEN_MAX: usize = 2048;
 
 /// The contents of a `resolv.conf`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -43,8 +43,8 @@ impl ResolvConf {
     /// The search domains and nameservers, deduplicated and truncated to the resolver limits.
     fn fitting(&self) -> (Vec<&str>, Vec<&str>) {
         let mut searches: Vec<&str> = once(&self.searches).take(SEARCHES_MAX).collect();
-        searches.retain(|domain| domain.len() <= SEARCH_LETTERS_MAX);
-        while searches.iter().map(|domain| domain.len() + 1).sum::<usize>() > SEARCHES_LETTERS_MAX + 1 {
+        searches.retain(|domain| domain.len() <= SEARCH_DOMAIN_LEN_MAX);
+        while searches.iter().map(|domain| domain.len() + 1).sum::<usize>() > SEARCH_LIST_LEN_MAX + 1 {
             searches.pop();
         }
         (searches, once(&self.servers).take(SERVERS_MAX).collect())
@@ -68,7 +68,7 @@ impl ResolvConf {
 
     /// Whether there are nameservers and all are loopback addresses, which pods cannot reach.
     #[must_use]
-    pub fn is_for_the_node_alone(&self) -> bool {
+    pub fn is_loopback_only(&self) -> bool {
         let is_own = |server: &String| server.parse::<IpAddr>().is_ok_and(|address| address.is_loopback());
         !self.servers.is_empty() && self.servers.iter().all(is_own)
     }
@@ -101,12 +101,12 @@ mod tests {
     #[test]
     fn systemd_resolved_stub_is_detected_as_loopback_only() {
         let own = ResolvConf::parse("# by systemd\nnameserver 127.0.0.53\noptions edns0 trust-ad\nsearch .\n");
-        assert!(own.is_for_the_node_alone() && own.searches.is_empty());
+        assert!(own.is_loopback_only() && own.searches.is_empty());
         let others =
             ResolvConf::parse("search old.example\n\tnameserver 10.0.0.2 # one\nnameserver ::1\nsearch a.example. b.example");
-        assert!(!others.is_for_the_node_alone());
+        assert!(!others.is_loopback_only());
         assert_eq!((others.servers.len(), others.searches.join(" ")), (2, "a.example b.example".to_owned()));
-        assert!(!ResolvConf::parse("").is_for_the_node_alone());
+        assert!(!ResolvConf::parse("").is_loopback_only());
     }
 
     #[test]

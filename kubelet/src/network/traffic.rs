@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crate::runtime::{Network, Traffic};
 
 /// Parses `/proc/net/dev` into counters by interface name.
-pub fn carried<'a>(text: &'a str) -> BTreeMap<&'a str, Network> {
+pub fn parse_counters<'a>(text: &'a str) -> BTreeMap<&'a str, Network> {
     let one = |line: &'a str| {
         let (name, numbers) = line.split_once(':')?;
         let numbers: Vec<u64> = numbers.split_whitespace().filter_map(|number| number.parse().ok()).collect();
@@ -29,7 +29,7 @@ mod tests {
         let text = "Inter-|   Receive\n face |bytes\n    lo: 1 2 3 0 0 0 0 0 4 5 6 0 0 0 0 0\n  eth0: 100 9 1 3 0 0 0 0 200 8 2 4 0 0 0 0\n";
         let received = Traffic { bytes: 100, packets: 9, errors: 1, dropped: 3 };
         let sent = Traffic { bytes: 200, packets: 8, errors: 2, dropped: 4 };
-        let found = carried(text);
+        let found = parse_counters(text);
         assert_eq!(found.get("eth0"), Some(&Network { received, sent }));
         assert_eq!(found.into_keys().collect::<Vec<_>>(), ["eth0", "lo"]);
     }

@@ -32,7 +32,7 @@ const NUMBER: u64 = 1;
 
 /// The configuration of the local tunnel endpoint.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct End {
+pub struct LocalEndpoint {
     /// Addresses of this node.
     pub own: Vec<IpAddr>,
     /// Source addresses for traffic from the node to remote pods, so that replies also use the tunnel.
@@ -43,7 +43,7 @@ pub struct End {
     pub mtu: u32,
 }
 
-impl End {
+impl LocalEndpoint {
     /// The source address for tunnel packets to `node`, whose firewall accepts only node addresses.
     fn own(&self, node: IpAddr) -> Option<IpAddr> {
         self.own.iter().copied().find(|own| own.is_ipv4() == node.is_ipv4())
@@ -65,7 +65,7 @@ pub fn link() -> LinkMessage {
 }
 
 /// Adds VXLAN encapsulation to a route, with `node` as the remote endpoint.
-pub fn encapsulate(route: RouteMessageBuilder<IpAddr>, end: &End, node: IpAddr) -> Result<RouteMessageBuilder<IpAddr>> {
+pub fn encapsulate(route: RouteMessageBuilder<IpAddr>, end: &LocalEndpoint, node: IpAddr) -> Result<RouteMessageBuilder<IpAddr>> {
     Ok(match (end.own(node), node) {
         (Some(IpAddr::V4(own)), IpAddr::V4(node)) => {
             route.encap_ip(vec![RouteIpTunnel::Id(NUMBER), RouteIpTunnel::Destination(node), RouteIpTunnel::Source(own)])

@@ -34,7 +34,7 @@ use crate::{Options, health::NodeHealth};
 /// Longest time between two patches of the status.
 const REPORT_PERIOD: Duration = Duration::from_secs(300);
 /// Interval for comparing the current status with the last reported status.
-const LOOK_PERIOD: Duration = Duration::from_secs(10);
+const STATUS_CHECK_PERIOD: Duration = Duration::from_secs(10);
 /// Timeout for listing images, after which the status reuses the previous list.
 const IMAGES_TIMEOUT: Duration = Duration::from_secs(2);
 /// Initial and maximum backoff after an error.
@@ -134,7 +134,7 @@ async fn try_register(events: &NodeEvents<'_>) -> Result<Conditions, Error> {
                 });
                 options.client.patch::<Value>(NODES, "", &options.node_name, Some("status"), patch(removal)).await?;
             }
-            events.record_reboot(&found, &object::boot());
+            events.record_reboot(&found, &object::boot_id());
             Ok(Conditions::of(&found))
         }
         Err(error) => Err(error),
@@ -143,7 +143,7 @@ async fn try_register(events: &NodeEvents<'_>) -> Result<Conditions, Error> {
 
 async fn report(events: &NodeEvents<'_>, node_health: &NodeHealth, mut own: OwnNode, mut conditions: Conditions) {
     let options = events.options;
-    let mut health = node_health.follow();
+    let mut health = node_health.subscribe();
     let mut sent: Option<(Value, tokio::time::Instant)> = None;
     // The resource version of the last status patch. Older versions from the watch are stale.
     let mut told_in = 0;
@@ -159,18 +159,18 @@ async fn report(events: &NodeEvents<'_>, node_health: &NodeHealth, mut own: OwnN
         let now = Timestamp::now();
         let told = health.borrow_and_update().clone();
         let seen = own.now();
-        let is_overwritten = seen.is_since(told_in) && conditions.give_up(&seen.status.conditions);
+        let is_overwritten = seen.is_since(told_in) && conditions.discard_overwritten(&seen.status.conditions);
         conditions.observe(&told, now).into_iter().for_each(|reason| events.record_status(reason));
         if std::mem::replace(&mut is_closed, seen.spec.unschedulable) != seen.spec.unschedulable {
             events.record_status(if is_closed { "NodeNotSchedulable" } else { "NodeSchedulable" });
         }
         let wanted = status(options, &images, &conditions, None);
         let is_old = |(before, at): &(Value, tokio::time::Instant)| *before != wanted || at.elapsed() >= REPORT_PERIOD;
-        // Restore the labels at most once per `LOOK_PERIOD`, in case another client keeps overwriting them.
-        let is_rested = sent.as_ref().is_none_or(|(_, at)| at.elapsed() >= LOOK_PERIOD);
+        // Restore the labels at most once per `STATUS_CHECK_PERIOD`, in case another client keeps overwriting them.
+        let is_rested = sent.as_ref().is_none_or(|(_, at)| at.elapsed() >= STATUS_CHECK_PERIOD);
         let is_relabelled = is_rested && seen.is_since(told_in) && !seen.has_labels(&lasting_labels());
         let due = is_overwritten || is_relabelled || sent.as_ref().is_none_or(is_old);
-        let mut wait = LOOK_PERIOD;
+        let mut wait = STATUS_CHECK_PERIOD;
         if due {
             let body = status(options, &images, &conditions, Some(now));
             let mut body = serde_json::json!({ "status": body });
@@ -182,7 +182,7 @@ async fn report(events: &NodeEvents<'_>, node_health: &NodeHealth, mut own: OwnN
                 Ok(node) => {
                     told_in = node["metadata"]["resourceVersion"].as_str().and_then(|own| own.parse().ok()).unwrap_or_default();
                     sent = Some((wanted, tokio::time::Instant::now()));
-                    node_health.was_told(told);
+                    node_health.mark_reported(told);
                     failures.reset();
                     pause = RETRY.0;
                 }

@@ -74,7 +74,7 @@ impl Conditions {
 
     /// Discards conditions that another writer, such as the node lifecycle controller, has overwritten, so that the next
     /// observation counts as a transition. Returns whether there were any.
-    pub fn give_up(&mut self, said: &[Condition]) -> bool {
+    pub fn discard_overwritten(&mut self, said: &[Condition]) -> bool {
         let before = self.since.len();
         self.since.retain(|kind, (state, _)| said.iter().all(|one| one.kind != *kind || one.status == word(*state)));
         self.since.len() != before
@@ -278,7 +278,7 @@ fn architecture() -> &'static str {
 }
 
 /// The kernel's boot ID.
-pub fn boot() -> String {
+pub fn boot_id() -> String {
     fs::read_to_string("/proc/sys/kernel/random/boot_id").map(|text| text.trim().to_owned()).unwrap_or_default()
 }
 
@@ -292,7 +292,7 @@ fn node_info(options: &Options) -> Value {
     let mut info = json!({
         "systemUUID": uuid.as_ref().unwrap_or(&machine),
         "machineID": machine,
-        "bootID": boot(),
+        "bootID": boot_id(),
         "kernelVersion": read("/proc/sys/kernel/osrelease"),
         "osImage": name,
         "containerRuntimeVersion": options.runtime.version(),
@@ -364,7 +364,7 @@ mod tests {
         assert_eq!(list[3]["lastTransitionTime"], "1970-01-01T00:00:00Z");
         assert_eq!(list[1]["lastTransitionTime"], "2026-01-01T00:00:00Z");
         let said = |status: &str| [Condition { kind: "DiskPressure".to_owned(), status: status.to_owned() }];
-        assert!(!conditions.give_up(&said("False")) && conditions.give_up(&said("Unknown")));
+        assert!(!conditions.discard_overwritten(&said("False")) && conditions.discard_overwritten(&said("Unknown")));
         conditions.observe(&Health::default(), Timestamp::UNIX_EPOCH);
         assert_eq!(conditions.list(None)[1]["lastTransitionTime"], "1970-01-01T00:00:00Z");
     }

@@ -69,7 +69,7 @@ pub struct OwnNode(watch::Receiver<Arc<Node>>);
 impl OwnNode {
     /// Watches the Node until cancelled.
     #[must_use]
-    pub fn follow(options: &Options, cancel: &CancellationToken) -> Self {
+    pub fn watch(options: &Options, cancel: &CancellationToken) -> Self {
         let (sender, receiver) = watch::channel(Arc::default());
         let own =
             ReflectorOptions { field_selector: format!("metadata.name={}", options.node_name), ..ReflectorOptions::default() };

@@ -63,7 +63,7 @@ impl Worker {
                 // Box this large future, so that idle workers do not hold its memory.
                 return Box::pin(self.start(pod, sandbox, container, *attempt, observed)).await;
             }
-            Action::GiveBack => return self.drivers.release(pod).await,
+            Action::ReleaseResources => return self.drivers.release(pod).await,
             Action::Resize { containers } => return self.resize(pod, containers, observed).await,
             // Handled by `act`.
             Action::Stop(_) => return,
@@ -150,7 +150,7 @@ impl Worker {
         work: impl Future<Output = Result<String, RuntimeError>> + Send + 'static,
     ) -> Result<String, RuntimeError> {
         let failed = |error: tokio::task::JoinError| RuntimeError::Failed { operation: "make", message: error.to_string() };
-        self.making.spawn(work).await.map_err(failed)?
+        self.pending_creates.spawn(work).await.map_err(failed)?
     }
 
     /// The handler of the pod's RuntimeClass. A failed lookup is an error, so that a pod never runs with weaker isolation than it

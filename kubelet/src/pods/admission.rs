@@ -9,7 +9,7 @@ use kontiki_api::taint::{NO_SCHEDULE, Taint};
 
 use super::{
     config,
-    model::{self, Ended},
+    model::{self, Termination},
     resize::{self, Amount, NodeResources},
     selection::tolerations,
 };
@@ -37,7 +37,7 @@ const SAFE_SYSCTLS: [&str; 12] = [
 ];
 
 /// The prefix of rejection reasons for insufficient resources, as in `OutOfcpu`.
-pub const NO_ROOM: &str = "OutOf";
+pub const INSUFFICIENT_RESOURCE_PREFIX: &str = "OutOf";
 
 /// UIDs of pods that have entered admission and were not rejected. Each pod is checked only against pods that entered before it.
 /// Otherwise, a batch of pods that together exceed the node's capacity would all be rejected.
@@ -60,28 +60,28 @@ impl Entered {
     }
 }
 
-fn refusal(reason: &str, message: impl Into<String>) -> Option<Ended> {
-    Some(Ended { reason: reason.to_owned(), message: message.into(), refused: true, ..Ended::default() })
+fn refusal(reason: &str, message: impl Into<String>) -> Option<Termination> {
+    Some(Termination { reason: reason.to_owned(), message: message.into(), refused: true, ..Termination::default() })
 }
 
 /// The rejection for a pod whose devices, CPUs or memory cannot be allocated.
-pub fn lacking(lack: AdmissionError) -> Ended {
-    Ended { reason: lack.reason.to_owned(), message: lack.message, refused: true, ..Ended::default() }
+pub fn lacking(lack: AdmissionError) -> Termination {
+    Termination { reason: lack.reason.to_owned(), message: lack.message, refused: true, ..Termination::default() }
 }
 
 /// The rejection for a critical pod if preemption cannot free enough of the `missing` resources.
-pub fn without_victims(missing: &str) -> Ended {
+pub fn without_victims(missing: &str) -> Termination {
     let why = format!("error finding a set of pods to preempt: no set of running pods found to reclaim resources: {missing}");
     let message = format!("Unexpected error while attempting to recover from admission failure: preemption: {why}");
-    Ended { reason: "UnexpectedAdmissionError".to_owned(), message, refused: true, ..Ended::default() }
+    Termination { reason: "UnexpectedAdmissionError".to_owned(), message, refused: true, ..Termination::default() }
 }
 
 /// The rejection for a pod whose volumes exceed their driver's attach limit.
-pub fn beyond_attachments(volumes: &[&str]) -> Ended {
+pub fn beyond_attachments(volumes: &[&str]) -> Termination {
     let all = volumes.join(" ");
     let lists = format!("unmounted volumes=[{all}], unattached volumes=[{all}], failed to process volumes=[]");
     let message = format!("Node has reached its volume attachment limit, rejecting pod. {lists}: context deadline exceeded");
-    Ended { reason: "VolumeAttachmentLimitExceeded".to_owned(), message, refused: true, ..Ended::default() }
+    Termination { reason: "VolumeAttachmentLimitExceeded".to_owned(), message, refused: true, ..Termination::default() }
 }
 
 /// The pod's ports that set `hostPort`.
@@ -99,7 +99,7 @@ fn collide(one: &ContainerPort, other: &ContainerPort) -> bool {
 }
 
 /// Rejects all pods during node shutdown, and non-critical pods under node pressure.
-pub fn refuse_for_health(pod: &Pod, health: &Health) -> Option<Ended> {
+pub fn refuse_for_health(pod: &Pod, health: &Health) -> Option<Termination> {
     if health.shutting_down {
         return refusal("NodeShutdown", "Pod was rejected as the node is shutting down.");
     }
@@ -119,7 +119,7 @@ pub fn refuse_for_health(pod: &Pod, health: &Health) -> Option<Ended> {
 
 /// Rejects a pod that sets sysctls in a host namespace, or unsafe ones that are not in `allowed`. A trailing `*`, as in `net.*`,
 /// matches by prefix.
-pub fn refuse_for_sysctls(pod: &Pod, allowed: &[String]) -> Option<Ended> {
+pub fn refuse_for_sysctls(pod: &Pod, allowed: &[String]) -> Option<Termination> {
     let spec = pod.spec.as_ref()?;
     for sysctl in spec.security_context.as_ref()?.sysctls.iter().flatten() {
         let name = sysctl.name.replace('/', ".");
@@ -137,7 +137,7 @@ pub fn refuse_for_sysctls(pod: &Pod, allowed: &[String]) -> Option<Ended> {
 }
 
 /// Rejects a pod that requires an AppArmor profile if AppArmor is disabled on the node.
-pub fn refuse_for_apparmor(pod: &Pod, is_enabled: impl FnOnce() -> bool) -> Option<Ended> {
+pub fn refuse_for_apparmor(pod: &Pod, is_enabled: impl FnOnce() -> bool) -> Option<Termination> {
     let mut all = model::init_containers(pod).iter().chain(model::containers(pod));
     let is_wanted = all.any(|spec| config::apparmor(pod, spec).is_some());
     let message = "Cannot enforce AppArmor: AppArmor is not enabled on the host";
@@ -145,7 +145,7 @@ pub fn refuse_for_apparmor(pod: &Pod, is_enabled: impl FnOnce() -> bool) -> Opti
 }
 
 /// Checks a pod's OS, the pod limit, resource requests and host ports. `others` are the node's other active pods.
-pub fn refuse(pod: &Pod, room: &NodeResources, others: &[Arc<Pod>], pods_max: u64) -> Option<Ended> {
+pub fn refuse(pod: &Pod, room: &NodeResources, others: &[Arc<Pod>], pods_max: u64) -> Option<Termination> {
     let pods_here = u64::try_from(others.len()).unwrap_or(u64::MAX);
     let spec = pod.spec.as_ref()?;
     if spec.os.as_ref().is_some_and(|system| system.name != "linux") {
@@ -158,18 +158,18 @@ pub fn refuse(pod: &Pod, room: &NodeResources, others: &[Arc<Pod>], pods_max: u6
     }
     if pods_here >= pods_max {
         let message = format!("Node didn't have enough resource: pods, requested: 1, used: {pods_here}, capacity: {pods_max}");
-        return refusal(&format!("{NO_ROOM}pods"), message);
+        return refusal(&format!("{INSUFFICIENT_RESOURCE_PREFIX}pods"), message);
     }
     let Amount { cpu, memory } = resize::requested(pod);
     let list = [("cpu", cpu, room.used.cpu, room.allocatable.cpu), ("memory", memory, room.used.memory, room.allocatable.memory)];
     let scarce = list.into_iter().find(|(_, wanted, used, all)| *wanted > 0 && used.saturating_add(*wanted) > *all);
     let Some((name, wanted, used, all)) = scarce else { return refuse_for_ports(pod, others) };
     let message = format!("Node didn't have enough resource: {name}, requested: {wanted}, used: {used}, capacity: {all}");
-    refusal(&format!("{NO_ROOM}{name}"), message)
+    refusal(&format!("{INSUFFICIENT_RESOURCE_PREFIX}{name}"), message)
 }
 
 /// Rejects a pod whose host port conflicts with another pod's.
-pub fn refuse_for_ports(pod: &Pod, others: &[Arc<Pod>]) -> Option<Ended> {
+pub fn refuse_for_ports(pod: &Pod, others: &[Arc<Pod>]) -> Option<Termination> {
     let taken: Vec<&ContainerPort> = others.iter().flat_map(|other| host_ports(other)).collect();
     let collides = host_ports(pod).any(|port| taken.iter().any(|other| collide(port, other)));
     let why = "Predicate NodePorts failed: node(s) didn't have free ports for the requested pod ports";

@@ -9,7 +9,7 @@ use tokio::sync::watch;
 
 use super::{
     admission, config,
-    model::{self, Ended, Failure, Observed},
+    model::{self, Failure, Observed, Termination},
     resize::{self, Allocation, Amount, NodeResources},
     selection,
     worker::{Desired, Worker},
@@ -25,7 +25,7 @@ impl Worker {
         if known || model::is_deleted(pod) || model::phase(pod) != "Pending" {
             return;
         }
-        let room = self.room(&others);
+        let room = self.node_resources(&others);
         let unwell = admission::refuse_for_health(pod, &self.health.now());
         let refused = || admission::refuse(pod, &room, &others, self.options.capacity.pods);
         let sysctls = || admission::refuse_for_sysctls(pod, &self.options.configuration.unsafe_sysctls);
@@ -34,10 +34,10 @@ impl Worker {
         let mismatch = self.mismatch(pod).await;
         if is_critical(pod)
             && mismatch.is_none()
-            && refused.as_ref().is_some_and(|refused| refused.reason.starts_with(admission::NO_ROOM))
+            && refused.as_ref().is_some_and(|refused| refused.reason.starts_with(admission::INSUFFICIENT_RESOURCE_PREFIX))
         {
             refused = self.preempt(pod, &others, &room, desired).await;
-            if desired.borrow().is_going() {
+            if desired.borrow().is_terminating() {
                 return;
             }
         }
@@ -53,16 +53,16 @@ impl Worker {
     }
 
     /// Marks a pod as rejected and records the event.
-    pub(super) fn reject(&self, pod: &Pod, refused: Ended) {
+    pub(super) fn reject(&self, pod: &Pod, refused: Termination) {
         self.pods.leave(pod);
         metrics::rejected(&refused.reason);
         self.event(pod, EventType::Warning, &refused.reason, &refused.message);
         let message = format!("Pod was rejected: {}", refused.message);
-        self.memory.lock().ended = Some(Ended { message, ..refused });
+        self.memory.lock().ended = Some(Termination { message, ..refused });
     }
 
     /// Checks that the pod matches the node. The cached Node may be stale, so a mismatch is confirmed against the API.
-    async fn mismatch(&self, pod: &Pod) -> Option<Ended> {
+    async fn mismatch(&self, pod: &Pod) -> Option<Termination> {
         selection::refuse(pod, &self.own.now())?;
         let node: Node = self.options.client.get(NODES, "", &self.options.node_name).await.ok()?;
         selection::refuse(pod, &node)
@@ -74,7 +74,7 @@ impl Worker {
         self.pods.list().into_iter().filter(active).collect()
     }
 
-    fn room(&self, others: &[Arc<Pod>]) -> NodeResources {
+    fn node_resources(&self, others: &[Arc<Pod>]) -> NodeResources {
         let capacity = self.options.allocatable();
         let whole = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
         let add = |sum: Amount, pod: &Arc<Pod>| {
@@ -86,7 +86,7 @@ impl Worker {
     }
 
     /// Watches the objects that the pod references.
-    pub(super) fn follow(&self, pod: &Pod) {
+    pub(super) fn watch_references(&self, pod: &Pod) {
         self.objects.follow(model::uid(pod), &volumes::objects::references(pod), &self.user);
     }
 
@@ -99,8 +99,10 @@ impl Worker {
     /// Allocates the pod's requested resources if they fit. Returns the pod with its allocated resources, which its containers
     /// run with.
     pub(super) fn allocate(&self, pod: &Pod, observed: &Observed) -> Pod {
-        let room =
-            || NodeResources { cpu_is_fixed: self.drivers.cpu_manager.has(model::uid(pod)), ..self.room(&self.others(pod)) };
+        let room = || NodeResources {
+            cpu_is_fixed: self.drivers.cpu_manager.has(model::uid(pod)),
+            ..self.node_resources(&self.others(pod))
+        };
         let before = self.memory.lock().allocation.clone();
         let next = before.grant(pod, room);
         let mut memory = self.memory.lock();

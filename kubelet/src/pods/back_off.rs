@@ -21,7 +21,7 @@ pub fn after(times: u32, longest: Duration) -> Duration {
 }
 
 /// Formats whole seconds as a Go duration: `10s`, `2m40s`, `5m0s`.
-pub fn in_words(duration: Duration) -> String {
+pub fn format_duration(duration: Duration) -> String {
     let seconds = duration.as_secs();
     if seconds < 60 { format!("{seconds}s") } else { format!("{}m{}s", seconds / 60, seconds % 60) }
 }
@@ -32,7 +32,7 @@ mod tests {
 
     #[test]
     fn backoff_doubles_up_to_five_minutes() {
-        let waits: Vec<_> = (0..8).map(|times| in_words(after(times, LONGEST))).collect();
+        let waits: Vec<_> = (0..8).map(|times| format_duration(after(times, LONGEST))).collect();
         assert_eq!(waits, ["0s", "10s", "20s", "40s", "1m20s", "2m40s", "5m0s", "5m0s"]);
         assert_eq!(after(1, Duration::from_secs(4)), Duration::from_secs(4));
     }

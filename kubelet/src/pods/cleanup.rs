@@ -42,10 +42,10 @@ async fn remove_logs(options: &Options, pod: &Pod) {
 impl Worker {
     /// Releases the volumes of a pod with no running containers. Other nodes may be waiting for them, and this node may need the
     /// space.
-    pub(super) async fn give_back_volumes(&self, pod: &Pod) {
+    pub(super) async fn release_volumes(&self, pod: &Pod) {
         self.pods.forget_claims(model::uid(pod));
         let folder = volumes::pod_folder(&self.options.root, pod);
-        if let Err(error) = volumes::give_back(&self.drivers.csi, &folder).await {
+        if let Err(error) = volumes::tear_down(&self.drivers.csi, &folder).await {
             tracing::warn!(pod = model::describe(pod), %error, "cannot remove the pod's volumes");
         }
     }
@@ -54,7 +54,7 @@ impl Worker {
     pub(super) async fn finish(&self, desired: &Desired) {
         let pod = &desired.pod;
         self.drivers.release(pod).await;
-        self.give_back_volumes(pod).await;
+        self.release_volumes(pod).await;
         let folder = volumes::pod_folder(&self.options.root, pod);
         if let Ok(Err(error)) = tokio::task::spawn_blocking(move || volumes::remove(&folder)).await {
             tracing::warn!(pod = model::describe(pod), %error, "cannot remove the pod's directory");

@@ -13,7 +13,7 @@ use kontiki_api::quantity::Quantity;
 
 use super::{
     model, names,
-    resize::{is_limited, sized, whole},
+    resize::{is_limited, pod_level, sized},
 };
 use crate::{
     Options,
@@ -164,17 +164,17 @@ fn pages<'a>(limits: impl Iterator<Item = (&'a String, Quantity)>) -> Pages {
 }
 
 /// The pod-level limit for a resource.
-pub fn whole_limit(pod: &Pod, name: &str) -> Option<Quantity> {
-    amount(&whole(pod).limits, name)
+pub fn pod_level_limit(pod: &Pod, name: &str) -> Option<Quantity> {
+    amount(&pod_level(pod).limits, name)
 }
 
 /// A container's cgroup settings. A missing limit defaults to the pod-level limit.
 pub fn resources(pod: &Pod, requirements: Option<&ResourceRequirements>, memory_capacity: u64) -> Resources {
     let empty = ResourceRequirements::default();
     let own = requirements.unwrap_or(&empty);
-    let limit = |name: &str| amount(&own.limits, name).or_else(|| whole_limit(pod, name));
+    let limit = |name: &str| amount(&own.limits, name).or_else(|| pod_level_limit(pod, name));
     let cpu_limit = limit("cpu");
-    let of_pod = whole(pod).limits;
+    let of_pod = pod_level(pod).limits;
     let all = [&of_pod, &own.limits].into_iter();
     let is_critical = pod.spec.as_ref().is_some_and(|spec| spec.priority_class_name.as_deref() == Some("system-node-critical"));
     // Node-critical pods are OOM-killed last, regardless of their requests.
@@ -202,7 +202,7 @@ fn oom_score_of(pod: &Pod, spec: &ContainerSpec, memory_capacity: u64) -> Option
 /// The container's memory request, plus an equal share of the pod-level request that exceeds the containers' total.
 fn memory_share(pod: &Pod, own: &ResourceRequirements) -> Option<Quantity> {
     let own = amount(&own.requests, "memory");
-    let Some(whole) = amount(&whole(pod).requests, "memory") else { return own };
+    let Some(whole) = amount(&pod_level(pod).requests, "memory") else { return own };
     let spec = sized(pod);
     let named = kontiki_api::kinds::pod::resources::of_containers(&spec, "requests").get("memory").map_or(0, |all| all.whole());
     let containers = model::containers(pod).len() + model::init_containers(pod).len();

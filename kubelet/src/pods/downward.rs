@@ -34,7 +34,7 @@ impl Amounts {
     /// Overrides the defaults with the pod-level limits, where set.
     pub fn of(&self, pod: &Pod) -> Self {
         let own = |(name, node): (&&'static str, &i128)| {
-            let limit = config::whole_limit(pod, name).map(|limit| i128::from(limit.milli())).filter(|limit| *limit > 0);
+            let limit = config::pod_level_limit(pod, name).map(|limit| i128::from(limit.milli())).filter(|limit| *limit > 0);
             (*name, limit.unwrap_or(*node))
         };
         Self(self.0.iter().map(own).collect())

@@ -35,7 +35,7 @@ pub struct Drivers {
 
 /// Additions to a container's configuration from device plugins and DRA drivers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Given {
+pub struct ContainerEdits {
     /// Environment variables. Variables in the pod spec take precedence.
     pub environment: Vec<(String, String)>,
     pub mounts: Vec<Mount>,
@@ -47,7 +47,7 @@ pub struct Given {
 impl Drivers {
     /// Allocates a new pod's devices, CPUs and memory. Rolls back on failure.
     pub async fn admit(&self, pod: &Pod) -> Result<(), AdmissionError> {
-        let _turn = self.placement.turn().await;
+        let _turn = self.placement.admission_lock().await;
         let given = Box::pin(self.place(pod)).await;
         if given.is_err() {
             self.devices.release(model::uid(pod));
@@ -62,18 +62,18 @@ impl Drivers {
     async fn place(&self, pod: &Pod) -> Result<(), AdmissionError> {
         let all = || model::init_containers(pod).iter().chain(model::containers(pod));
         let together = self.placement.rules.is_per_pod;
-        let of_pod = if together { self.agree(pod, &all().collect::<Vec<_>>())? } else { None };
+        let of_pod = if together { self.merge_hints(pod, &all().collect::<Vec<_>>())? } else { None };
         for spec in all() {
-            let near = if together { of_pod } else { self.agree(pod, &[spec])? };
-            self.devices.give(pod, spec, near).await?;
-            self.cpu_manager.give(pod, spec, near)?;
-            self.memory.give(pod, spec, near)?;
+            let near = if together { of_pod } else { self.merge_hints(pod, &[spec])? };
+            self.devices.allocate(pod, spec, near).await?;
+            self.cpu_manager.allocate(pod, spec, near)?;
+            self.memory.allocate(pod, spec, near)?;
         }
         Ok(())
     }
 
     /// Merges the containers' topology hints into one NUMA affinity.
-    fn agree(&self, pod: &Pod, containers: &[&ContainerSpec]) -> Result<Option<Nodes>, AdmissionError> {
+    fn merge_hints(&self, pod: &Pod, containers: &[&ContainerSpec]) -> Result<Option<Nodes>, AdmissionError> {
         if self.placement.rules.policy == Policy::None {
             return Ok(None);
         }
@@ -82,12 +82,12 @@ impl Drivers {
         let mut wishes: Vec<Hints> = self.devices.topology_hints(pod, containers);
         wishes.extend((processors > 0).then(|| self.cpu_manager.hints(processors)));
         wishes.extend((!memory.is_empty()).then(|| self.memory.hints(&memory)));
-        self.placement.agree(&wishes)
+        self.placement.merge_hints(&wishes)
     }
 
     /// Prepares a container's devices and claims, and returns the additions to its configuration.
-    pub async fn give(&self, pod: &Pod, spec: &ContainerSpec) -> Result<Given, String> {
-        let mut given = Given::default();
+    pub async fn give(&self, pod: &Pod, spec: &ContainerSpec) -> Result<ContainerEdits, String> {
+        let mut given = ContainerEdits::default();
         // Box these large futures to keep each pod's worker small.
         Box::pin(self.devices.start(pod, spec)).await?.into_iter().for_each(|needs| given.add(needs));
         Box::pin(self.claims.prepare(pod)).await?;
@@ -110,7 +110,7 @@ impl Drivers {
     }
 }
 
-impl Given {
+impl ContainerEdits {
     fn add(&mut self, needs: ContainerAllocateResponse) {
         let mut variables: Vec<_> = needs.envs.into_iter().collect();
         variables.sort();
@@ -141,7 +141,7 @@ mod tests {
     #[test]
     fn allocate_response_is_converted_to_runtime_settings() {
         let pair = |one: &str, other: &str| (one.to_owned(), other.to_owned());
-        let mut given = Given::default();
+        let mut given = ContainerEdits::default();
         given.add(ContainerAllocateResponse {
             envs: [pair("B", "2"), pair("A", "1")].into(),
             devices: vec![DeviceSpec { container_path: "/dev/x".into(), host_path: "/dev/y".into(), permissions: "r".into() }],

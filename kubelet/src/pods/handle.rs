@@ -11,7 +11,7 @@ use tokio::sync::Notify;
 
 use super::{
     Pods,
-    model::{self, Ended},
+    model::{self, Termination},
 };
 
 /// Lists and terminates the node's pods. Cheap to clone.
@@ -19,7 +19,7 @@ use super::{
 pub struct Handle {
     pods: Pods,
     /// Termination requests, by pod UID.
-    ended: Arc<Mutex<HashMap<String, Ended>>>,
+    ended: Arc<Mutex<HashMap<String, Termination>>>,
     /// UIDs of pods that are reported as not ready because the node is shutting down.
     withdrawn: Arc<Mutex<HashSet<String>>>,
     changed: Arc<Notify>,
@@ -47,7 +47,7 @@ impl Handle {
     }
 
     /// Requests a node-initiated termination of a pod. The first request for a pod wins.
-    pub fn end(&self, uid: &str, ended: Ended) {
+    pub fn end(&self, uid: &str, ended: Termination) {
         self.ended.lock().entry(uid.to_owned()).or_insert(ended);
         self.changed.notify_one();
     }
@@ -73,7 +73,7 @@ impl Handle {
     }
 
     /// The pod's termination request, if any.
-    pub(super) fn ended(&self, uid: &str) -> Option<Ended> {
+    pub(super) fn ended(&self, uid: &str) -> Option<Termination> {
         self.ended.lock().get(uid).cloned()
     }
 

@@ -32,7 +32,7 @@ use crate::{
     cgroups::swap_space,
     log_rotation,
     runtime::{ContainerConfig, ContainerState, Device, ImageVolume, Mount, Processes, Resources, RuntimeError},
-    volumes::{self, Access, Folders},
+    volumes::{self, Access, VolumePaths},
 };
 
 /// The pod-level state that a container needs in order to start.
@@ -42,7 +42,7 @@ struct Dependencies {
     /// The data that the container's environment variables reference.
     sources: Sources,
     /// Host directories of the pod's volumes.
-    folders: Folders,
+    folders: VolumePaths,
     /// IDs of the images that the runtime mounts itself, by volume name.
     image_volumes: BTreeMap<String, String>,
 }
@@ -57,14 +57,14 @@ impl Worker {
         attempt: u32,
         observed: &Observed,
     ) -> Result<(), NotStarted> {
-        let around = self.surroundings(pod, spec, self.addresses(pod, observed)).await?;
+        let around = self.prepare_dependencies(pod, spec, self.addresses(pod, observed)).await?;
         let image = if self.options.runtime.runs_processes(sandbox) {
             None
         } else {
             Some(self.image(pod, spec).await.map_err(NotStarted::from)?)
         };
         let processes = processes(pod, &spec.name, observed);
-        let config = self.settle(pod, spec, around, image, attempt, processes).await.map_err(|message| {
+        let config = self.build_config(pod, spec, around, image, attempt, processes).await.map_err(|message| {
             self.container_event(pod, spec, EventType::Warning, "Failed", &format!("Error: {message}"));
             NotStarted::new("CreateContainerConfigError", message)
         })?;
@@ -86,7 +86,12 @@ impl Worker {
     }
 
     /// Waits for the pod's NetworkPolicies, mounts its volumes and fetches the environment's sources.
-    async fn surroundings(&self, pod: &Pod, spec: &ContainerSpec, addresses: Vec<IpAddr>) -> Result<Dependencies, NotStarted> {
+    async fn prepare_dependencies(
+        &self,
+        pod: &Pod,
+        spec: &ContainerSpec,
+        addresses: Vec<IpAddr>,
+    ) -> Result<Dependencies, NotStarted> {
         if !model::host_network(pod) && !addresses.is_empty() && !(self.options.isolate)(pod, &addresses).await {
             let message = "network is not ready: the node has not applied the pod's network policies yet";
             self.event(pod, EventType::Warning, NO_NETWORK, message);
@@ -110,14 +115,14 @@ impl Worker {
             let text = folders.get(volume).and_then(|folder| env_file::read(folder, path));
             sources.files.extend(text.map(|text| ((volume.to_owned(), path.to_owned()), text)));
         }
-        self.pods.sees_claims(model::uid(pod), volumes::claim_folders(pod, &folders, &self.drivers.csi));
+        self.pods.set_claim_directories(model::uid(pod), volumes::claim_folders(pod, &folders, &self.drivers.csi));
         let image_volumes = self.image_volumes(pod, &folder, &mut folders).await?;
         Ok(Dependencies { addresses, sources, folders, image_volumes })
     }
 
     /// Builds the container's configuration, or fails with the Kubernetes error message. `image` is `None` if the sandbox runs
     /// plain processes instead of containers.
-    async fn settle(
+    async fn build_config(
         &self,
         pod: &Pod,
         spec: &ContainerSpec,
@@ -187,7 +192,7 @@ impl Worker {
         let sandbox = sandbox.map_err(|message| NotStarted::new("CreateContainerConfigError", message))?;
         let made = self.make(async move { runtime.create_container(&place, config, sandbox).await }).await;
         let id = made.map_err(|error| {
-            let message = words(error);
+            let message = error_message(error);
             self.container_event(pod, spec, EventType::Warning, "Failed", &format!("Error: {message}"));
             NotStarted::new("CreateContainerError", message)
         })?;
@@ -201,7 +206,7 @@ impl Worker {
         let started = self.make(async move { runtime.start_container(&starting).await.map(|()| starting) }).await;
         self.pods.started.count_container(pod, &spec.name, started.is_err());
         let Err(error) = started else { return true };
-        self.container_event(pod, spec, EventType::Warning, "Failed", &format!("Error: {}", words(error)));
+        self.container_event(pod, spec, EventType::Warning, "Failed", &format!("Error: {}", error_message(error)));
         false
     }
 
@@ -226,7 +231,7 @@ impl Worker {
         &self,
         pod: &Pod,
         folder: &Path,
-        folders: &mut Folders,
+        folders: &mut VolumePaths,
     ) -> Result<BTreeMap<String, String>, NotStarted> {
         let mut left_to_runtime = BTreeMap::new();
         for volume in pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default() {
@@ -313,13 +318,13 @@ impl Worker {
         let access = self.access(true);
         let folder = volumes::folder(&self.options.root, pod);
         let (folders, errors) = volumes::prepare(&access, pod, &folder, &sources).await;
-        self.pods.sees_claims(model::uid(pod), volumes::claim_folders(pod, &folders, &self.drivers.csi));
+        self.pods.set_claim_directories(model::uid(pod), volumes::claim_folders(pod, &folders, &self.drivers.csi));
         errors.iter().for_each(|(reason, message)| self.event(pod, EventType::Warning, reason, message));
     }
 }
 
 /// The runtime's error message, without the operation name.
-fn words(error: RuntimeError) -> String {
+fn error_message(error: RuntimeError) -> String {
     match error {
         RuntimeError::Failed { message, .. } => message,
         other => other.to_string(),

@@ -56,7 +56,7 @@ impl Worker {
     /// Writes new limits to the cgroups of a running pod.
     pub(super) async fn resize(&self, pod: &Pod, containers: &[(String, String)], observed: &Observed) {
         let sandbox = observed.sandboxes.last().map(|sandbox| sandbox.id.clone()).unwrap_or_default();
-        let done = match self.too_little(pod, containers, &sandbox).await {
+        let done = match self.check_memory_usage(pod, containers, &sandbox).await {
             Some(why) => Err(why),
             None => self.write_limits(pod, containers, &sandbox).await.map_err(|error| error.to_string()),
         };
@@ -102,7 +102,7 @@ impl Worker {
 
     /// Returns an error message if a new memory limit is at or below the working set, which would cause OOM kills. Reclaimable
     /// cache does not count.
-    async fn too_little(&self, pod: &Pod, containers: &[(String, String)], sandbox: &str) -> Option<String> {
+    async fn check_memory_usage(&self, pod: &Pod, containers: &[(String, String)], sandbox: &str) -> Option<String> {
         let cgroups = &self.options.cgroups;
         let mut refused = Vec::new();
         let has = self.memory.lock().group_limits.as_ref().and_then(|limits| limits.memory_limit);

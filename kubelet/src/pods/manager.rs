@@ -23,7 +23,7 @@ use super::{
     drivers::Drivers,
     environment::Service,
     handle::Handle,
-    model::{self, Ended},
+    model::{self, Termination},
     pod_list::Pods,
     qos_cgroups,
     worker::{Desired, Shared, Worker, retry_runtime},
@@ -227,7 +227,7 @@ impl Manager {
         }
     }
 
-    fn start_worker(&self, pod: Arc<Pod>, ended: Option<Ended>, cancel: &CancellationToken) -> Running {
+    fn start_worker(&self, pod: Arc<Pod>, ended: Option<Termination>, cancel: &CancellationToken) -> Running {
         let (desired, receiver) = watch::channel(Desired { pod, removed: false, ended });
         let wake = Arc::new(Notify::new());
         let shared = Shared {
@@ -250,7 +250,7 @@ impl Manager {
 }
 
 /// Updates a worker's desired state. Returns whether it changed.
-fn update(desired: &mut Desired, pod: &Arc<Pod>, ended: Option<Ended>) -> bool {
+fn update(desired: &mut Desired, pod: &Arc<Pod>, ended: Option<Termination>) -> bool {
     let since = |pod: &Pod| annotation(pod, SEEN).map(str::to_owned);
     // If the manifest was removed and restored, the pod must terminate before it starts again.
     desired.removed |= model::is_static(pod) && since(&desired.pod) != since(pod);
@@ -283,7 +283,7 @@ async fn release_orphaned_resources(options: Options, drivers: Drivers, folders:
         let (drivers, logs, folder) = (&drivers, options.logs.clone(), folder.path());
         async move {
             // The directory removal below deletes or reports any leftovers.
-            let _ = volumes::give_back(&drivers.csi, &folder).await;
+            let _ = volumes::tear_down(&drivers.csi, &folder).await;
             let remove = move || {
                 remove_logs(&logs, &folder)?;
                 volumes::remove(&folder)

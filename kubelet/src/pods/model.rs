@@ -90,7 +90,7 @@ pub struct Failure {
 
 /// The cause of a kubelet-initiated termination or rejection. The pod's containers may still be running.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Ended {
+pub struct Termination {
     /// The Kubernetes reason, such as `DeadlineExceeded`.
     pub reason: String,
     pub message: String,
@@ -102,7 +102,7 @@ pub struct Ended {
     pub is_disruption: bool,
 }
 
-impl Ended {
+impl Termination {
     /// Whether the containers' exit codes determine the final phase. A pod that was rejected or exceeded its deadline always
     /// fails.
     pub fn may_succeed(&self) -> bool {
@@ -127,13 +127,13 @@ pub struct WorkerState {
     /// survive the loss of containers in a power-off.
     pub next_attempts: BTreeMap<String, u32>,
     /// When each exit that triggered `RestartAllContainers` was observed, by container ID; in nanoseconds since the epoch.
-    pub begun_anew: BTreeMap<String, i64>,
+    pub restart_all_at: BTreeMap<String, i64>,
     /// When containers were found to be lost, by container ID; in nanoseconds since the epoch.
     pub lost_at: BTreeMap<String, i64>,
     /// Probe results, by container ID.
     pub verdicts: BTreeMap<String, Verdicts>,
     /// Set when the kubelet itself terminated or rejected the pod.
-    pub ended: Option<Ended>,
+    pub ended: Option<Termination>,
     /// Termination messages, by container ID.
     pub messages: BTreeMap<String, String>,
     /// `postStart` hook errors, by the ID of the container that was stopped as a result.

@@ -17,7 +17,7 @@ use super::{
 use crate::{
     Options,
     runtime::{ImageMount, Mount, Propagation},
-    volumes::{self, Folders, sub_path},
+    volumes::{self, VolumePaths, sub_path},
 };
 
 /// The default `terminationMessagePath`.
@@ -30,7 +30,7 @@ pub fn message_file(options: &Options, pod: &Pod, container: &str, attempt: u32)
 
 /// The mount's `subPath` or expanded `subPathExpr`. An unset or empty variable is an error, because it would expose more of the
 /// volume than intended.
-fn part(mount: &VolumeMount, environment: &[(String, String)]) -> Result<Option<String>, String> {
+fn sub_path_of(mount: &VolumeMount, environment: &[(String, String)]) -> Result<Option<String>, String> {
     let expression = mount.sub_path_expr.as_deref().filter(|expression| !expression.is_empty());
     let Some(expression) = expression else { return Ok(mount.sub_path.clone().filter(|path| !path.is_empty())) };
     let mut missing = BTreeSet::new();
@@ -48,7 +48,7 @@ fn part(mount: &VolumeMount, environment: &[(String, String)]) -> Result<Option<
 }
 
 /// Whether a volume is read-only regardless of the mount's settings.
-fn is_only_read(pod: &Pod, name: &str) -> bool {
+fn is_read_only(pod: &Pod, name: &str) -> bool {
     let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
     volumes.iter().any(|volume| volume.name == name && volumes::is_only_read(volume))
 }
@@ -73,7 +73,7 @@ pub fn split(
     let (mut own, mut images) = (Vec::new(), Vec::new());
     for mount in spec.volume_mounts.iter().flatten() {
         if let Some(image) = image_volumes.get(&mount.name) {
-            let sub_path = part(mount, environment)?.unwrap_or_default();
+            let sub_path = sub_path_of(mount, environment)?.unwrap_or_default();
             images.push(ImageMount { image: image.clone(), sub_path, container_path: Path::new("/").join(&mount.mount_path) });
         } else {
             let recursive_read_only = is_recursive_read_only(mount, has_recursive_read_only).then(|| "Enabled".to_owned());
@@ -94,7 +94,7 @@ fn volume(pod: &Pod, mount: &VolumeMount, host_path: PathBuf) -> Mount {
     Mount {
         host_path,
         container_path: Path::new("/").join(&mount.mount_path),
-        read_only: read_only || is_only_read(pod, &mount.name),
+        read_only: read_only || is_read_only(pod, &mount.name),
         recursive_read_only: read_only && is_recursive_read_only(mount, true),
         propagation,
     }
@@ -102,13 +102,13 @@ fn volume(pod: &Pod, mount: &VolumeMount, host_path: PathBuf) -> Mount {
 
 /// The host and container paths of a container's raw block volumes. Anything but a block device is rejected, because a directory
 /// could contain arbitrary user-created device nodes.
-pub fn devices(pod: &Pod, spec: &ContainerSpec, folders: &Folders) -> Result<Vec<Mount>, String> {
+pub fn devices(pod: &Pod, spec: &ContainerSpec, folders: &VolumePaths) -> Result<Vec<Mount>, String> {
     let device = |device: &VolumeDevice| {
         let host_path = folders.get(&device.name).ok_or_else(|| format!("volume {} is not available", device.name))?.clone();
         if !fs::metadata(&host_path).is_ok_and(|metadata| metadata.file_type().is_block_device()) {
             return Err(format!("volume {} is not a block device", device.name));
         }
-        let read_only = is_only_read(pod, &device.name);
+        let read_only = is_read_only(pod, &device.name);
         Ok(Mount { host_path, container_path: PathBuf::from(&device.device_path), read_only, ..Mount::default() })
     };
     spec.volume_devices.iter().flatten().map(device).collect()
@@ -120,7 +120,7 @@ pub fn mounts(
     pod: &Pod,
     spec: &ContainerSpec,
     attempt: u32,
-    folders: &Folders,
+    folders: &VolumePaths,
     environment: &[(String, String)],
     addresses: &[IpAddr],
 ) -> Result<Vec<Mount>, String> {
@@ -129,9 +129,9 @@ pub fn mounts(
     for (number, mount) in spec.volume_mounts.iter().flatten().enumerate() {
         let folder = folders.get(&mount.name).ok_or_else(|| format!("volume {} is not mounted", mount.name))?;
         let mut seen = folder.clone();
-        if let Some(part) = part(mount, environment)? {
+        if let Some(part) = sub_path_of(mount, environment)? {
             seen = own.join(sub_path::FOLDER).join(&mount.name).join(&spec.name).join(number.to_string());
-            sub_path::show(folder, &part, &seen)?;
+            sub_path::mount_sub_path(folder, &part, &seen)?;
         }
         mounts.push(volume(pod, mount, seen));
     }
@@ -178,7 +178,7 @@ mod tests {
             volume_devices: Some(vec![VolumeDevice { name: "v".into(), device_path: "/dev/x".into() }]),
             ..ContainerSpec::default()
         };
-        let folders = Folders::from([("v".to_owned(), PathBuf::from("/dev"))]);
+        let folders = VolumePaths::from([("v".to_owned(), PathBuf::from("/dev"))]);
         assert_eq!(devices(&Pod::default(), &spec, &folders), Err("volume v is not a block device".to_owned()));
     }
 
@@ -186,10 +186,10 @@ mod tests {
     fn sub_path_expr_expands_variables_and_rejects_missing_ones() {
         let environment = [("POD", "web"), ("NONE", "")].map(|(name, value)| (name.to_owned(), value.to_owned()));
         let mount = |expression: &str| VolumeMount { sub_path_expr: Some(expression.to_owned()), ..VolumeMount::default() };
-        assert_eq!(part(&mount("$(POD)/logs"), &environment).unwrap().as_deref(), Some("web/logs"));
+        assert_eq!(sub_path_of(&mount("$(POD)/logs"), &environment).unwrap().as_deref(), Some("web/logs"));
         let why = "missing value for NONE, OTHER".to_owned();
         assert_eq!(
-            part(&mount("$(OTHER)$(POD)$(NONE)"), &environment),
+            sub_path_of(&mount("$(OTHER)$(POD)$(NONE)"), &environment),
             Err(why),
             "an empty variable could expose the whole volume"
         );

@@ -14,12 +14,12 @@ use super::{
     back_off, config, crash_loop,
     model::{self, Observed, WorkerState, is_sidecar},
     resize,
-    restart::{Round, begins_anew, may_restart, restarts, survives_probes},
+    restart::{Round, may_restart, restarts, survives_probes, triggers_restart_all},
 };
 use crate::runtime::{Container, ContainerState, Sandbox, SandboxState};
 
 /// The event message for a container that `RestartAllContainers` stops.
-const ANEW: &str = "Restarting all containers of the pod";
+const RESTART_ALL_MESSAGE: &str = "Restarting all containers of the pod";
 
 /// A step in a plan.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,7 +47,7 @@ pub enum Action {
     /// Remove a container that is not running.
     Remove { id: String },
     /// Release the pod's devices, claims, and CPU and memory assignments.
-    GiveBack,
+    ReleaseResources,
     /// Apply the allocated limits to the cgroups of the pod and its running containers.
     Resize {
         /// The ID and name of each container.
@@ -123,7 +123,7 @@ fn has_ended(container: &Container) -> bool {
 
 /// Builds an action that stops a container, optionally marking it for restart.
 fn stop(container: &Container, grace: Duration, message: String, starts_anew: bool) -> Action {
-    Action::Stop(Stop { message, starts_anew, ..Stop::of(container, grace) })
+    Action::Stop(Stop { message, restarts: starts_anew, ..Stop::of(container, grace) })
 }
 
 fn grace(pod: &Pod) -> Duration {
@@ -192,7 +192,8 @@ fn run(pod: &Pod, observed: &Observed, memory: &WorkerState, now: Timestamp, pla
     let running = observed.containers.iter().filter(|container| container.state == ContainerState::Running);
     let past: Vec<_> = running.filter(|container| !is_ephemeral(pod, container) && !round.has(container)).collect();
     if !past.is_empty() {
-        plan.actions.extend(past.into_iter().map(|container| stop(container, Duration::ZERO, ANEW.to_owned(), false)));
+        plan.actions
+            .extend(past.into_iter().map(|container| stop(container, Duration::ZERO, RESTART_ALL_MESSAGE.to_owned(), false)));
         return;
     }
     for ephemeral in model::ephemeral_containers(pod) {
@@ -379,14 +380,17 @@ fn begin(
     let newest = observed.newest(name);
     // With `RestartAllContainers`, only the container that triggered the restart backs off.
     let round = Round::of(pod, observed, memory, now);
-    let waits = |newest: &&Container| has_ended(newest) && (round.has(newest) || begins_anew(spec, newest));
+    let waits = |newest: &&Container| has_ended(newest) && (round.has(newest) || triggers_restart_all(spec, newest));
     if let Some(newest) = newest.filter(|newest| newest.sandbox_id == sandbox.id).filter(waits) {
         let wait = crash_loop::wait(pod, spec, newest, observed, memory);
         let ended = Timestamp::from_nanosecond(i128::from(newest.finished_at)).unwrap_or(now);
         let due = ended.checked_add(wait).unwrap_or(now);
         if due > now {
-            let message =
-                format!("back-off {} restarting failed container={name} pod={}", back_off::in_words(wait), model::describe(pod));
+            let message = format!(
+                "back-off {} restarting failed container={name} pod={}",
+                back_off::format_duration(wait),
+                model::describe(pod)
+            );
             plan.waiting.insert(name.clone(), ("CrashLoopBackOff".to_owned(), message));
             plan.wake_at(due);
             return;

@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 use super::{admission::Entered, counters::Started, model};
 use crate::{
     static_pods::{MIRROR, StaticPods, annotation, mirror::is_mirror_of},
-    volumes::ClaimFolder,
+    volumes::ClaimMount,
 };
 
 /// The merged view of API pods and static pods. Cheap to clone.
@@ -25,7 +25,7 @@ pub struct Pods {
     /// Notified on pod changes, to sync the mirror pods.
     changed: Arc<Notify>,
     /// The PVC mount directories of running pods, by UID.
-    claims: Arc<Mutex<HashMap<String, Vec<ClaimFolder>>>>,
+    claims: Arc<Mutex<HashMap<String, Vec<ClaimMount>>>>,
     /// Pods that have entered admission.
     entered: Arc<Mutex<Entered>>,
     /// Counters of started pods and containers.
@@ -108,7 +108,7 @@ impl Pods {
     }
 
     /// Records the mount directories of a pod's PVCs.
-    pub(super) fn sees_claims(&self, uid: &str, folders: Vec<ClaimFolder>) {
+    pub(super) fn set_claim_directories(&self, uid: &str, folders: Vec<ClaimMount>) {
         // Keep an existing entry, which holds the state of its volumes' stats collection.
         self.claims.lock().entry(uid.to_owned()).or_insert(folders);
     }
@@ -119,7 +119,7 @@ impl Pods {
     }
 
     /// The mount directories of a pod's PVCs.
-    pub fn claims_of(&self, uid: &str) -> Vec<ClaimFolder> {
+    pub fn claims_of(&self, uid: &str) -> Vec<ClaimMount> {
         self.claims.lock().get(uid).cloned().unwrap_or_default()
     }
 

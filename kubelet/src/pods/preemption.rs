@@ -12,7 +12,7 @@ use tokio::sync::watch;
 
 use super::{
     admission, config,
-    model::{self, Ended},
+    model::{self, Termination},
     resize::{self, NodeResources},
     worker::{Desired, Worker},
 };
@@ -24,7 +24,7 @@ const MESSAGE: &str = "Preempted in order to admit critical pod";
 /// The minimum timeout for victims to terminate.
 const GONE_DEADLINE: Duration = Duration::from_secs(10);
 /// The polling interval while waiting for victims.
-const LOOK_PERIOD: Duration = Duration::from_millis(200);
+const POLL_PERIOD: Duration = Duration::from_millis(200);
 
 /// The missing resources: millicores, bytes of memory and pod slots. Never negative.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,7 +94,7 @@ fn take(mut pods: Vec<Arc<Pod>>, mut lack: Shortfall) -> Vec<Arc<Pod>> {
 }
 
 /// Whether `pod` may preempt `other`.
-fn goes_before(pod: &Pod, other: &Pod) -> bool {
+fn can_preempt(pod: &Pod, other: &Pod) -> bool {
     let priority = |pod: &Pod| pod.spec.as_ref().and_then(|spec| spec.priority);
     let matters_more = priority(pod).zip(priority(other)).is_some_and(|(own, other)| own > other);
     is_critical(pod) && !is_critical(other) || matters_more
@@ -103,7 +103,7 @@ fn goes_before(pod: &Pod, other: &Pod) -> bool {
 /// Selects the victims. If all eligible pods are not enough, returns the remaining shortfall as the error.
 fn victims(pod: &Pod, others: &[Arc<Pod>], lack: Shortfall) -> Result<Vec<Arc<Pod>>, Shortfall> {
     let of = |class: &str| -> Vec<Arc<Pod>> {
-        let less = others.iter().filter(|other| goes_before(pod, other));
+        let less = others.iter().filter(|other| can_preempt(pod, other));
         less.filter(|other| config::qos_class(other) == class).cloned().collect()
     };
     let (best_effort, burstable, guaranteed) = (of("BestEffort"), of("Burstable"), of("Guaranteed"));
@@ -125,7 +125,7 @@ impl Worker {
         others: &[Arc<Pod>],
         room: &NodeResources,
         desired: &mut watch::Receiver<Desired>,
-    ) -> Option<Ended> {
+    ) -> Option<Termination> {
         if let Some(refused) = admission::refuse_for_ports(pod, others) {
             return Some(refused);
         }
@@ -140,26 +140,28 @@ impl Worker {
             longest = longest.max(grace);
             self.event(victim, EventType::Warning, REASON, MESSAGE);
             let (reason, message) = (REASON.to_owned(), MESSAGE.to_owned());
-            self.handle
-                .end(model::uid(victim), Ended { reason, message, refused: false, grace: Some(grace), is_disruption: true });
+            self.handle.end(
+                model::uid(victim),
+                Termination { reason, message, refused: false, grace: Some(grace), is_disruption: true },
+            );
         }
         let gone = async {
             while !victims.iter().all(|victim| self.handle.is_over(victim)) {
-                tokio::time::sleep(LOOK_PERIOD).await;
+                tokio::time::sleep(POLL_PERIOD).await;
             }
         };
         // A victim that is slow to terminate must not block the critical pod.
-        unless_it_goes(desired, tokio::time::timeout((longest + longest / 2).max(GONE_DEADLINE), gone)).await;
+        until_terminating(desired, tokio::time::timeout((longest + longest / 2).max(GONE_DEADLINE), gone)).await;
         None
     }
 }
 
 /// Awaits `work`, returning early if the pod starts terminating.
-async fn unless_it_goes(desired: &mut watch::Receiver<Desired>, work: impl Future) {
+async fn until_terminating(desired: &mut watch::Receiver<Desired>, work: impl Future) {
     tokio::select! {
         _ = work => {}
         // A dropped sender means that the kubelet is shutting down.
-        _ = desired.wait_for(Desired::is_going) => {}
+        _ = desired.wait_for(Desired::is_terminating) => {}
     }
 }
 
@@ -223,7 +225,7 @@ mod tests {
             let deleted = json!({"metadata": {"name": "new", "deletionTimestamp": "2026-01-01T00:00:00Z"}});
             sender.send_modify(|desired| desired.pod = Arc::new(serde_json::from_value(deleted).unwrap()));
         };
-        tokio::join!(unless_it_goes(&mut desired, tokio::time::sleep(hour)), delete);
+        tokio::join!(until_terminating(&mut desired, tokio::time::sleep(hour)), delete);
         assert!(began.elapsed() < hour);
     }
 }

@@ -98,9 +98,9 @@ impl Worker {
     fn probe_callback(&self, pod: &Pod, spec: &ContainerSpec, id: &str, labels: Probed) -> probes::Callback {
         let (recorder, object) = (self.recorder.clone(), model::reference(pod, Some(spec)));
         let (wake, id) = (Arc::clone(&self.wake), id.to_owned());
-        let found = self.news.clone();
+        let found = self.probe_results.clone();
         Arc::new(move |kind, told| match told {
-            ProbeEvent::Answer(is_good, took) => {
+            ProbeEvent::Attempt(is_good, took) => {
                 let result = if is_good { "successful" } else { "failed" };
                 metrics::probed(&Probed { probe_type: kind.title(), result, ..labels.clone() }, took);
             }
@@ -110,7 +110,7 @@ impl Worker {
             ProbeEvent::Warning(message) => {
                 recorder.event(&object, EventType::Warning, "ProbeWarning", format!("{} probe warning: {message}", kind.title()));
             }
-            ProbeEvent::Unasked(message) => {
+            ProbeEvent::Errored(message) => {
                 let text = format!("{} probe errored and resulted in unknown state: {message}", kind.title());
                 recorder.event(&object, EventType::Warning, "Unhealthy", text);
             }
@@ -123,7 +123,7 @@ impl Worker {
 
     /// Moves pending probe results into the worker's state.
     pub(super) fn collect_probe_results(&self) {
-        let news = std::mem::take(&mut *self.news.lock());
+        let news = std::mem::take(&mut *self.probe_results.lock());
         let mut memory = self.memory.lock();
         for (id, kind, verdict) in news {
             let verdicts: &mut Verdicts = memory.verdicts.entry(id.clone()).or_default();

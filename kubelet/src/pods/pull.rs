@@ -21,7 +21,7 @@ use super::{
 use crate::{
     images::{
         access::Credential,
-        fits, name,
+        matches_pattern, name,
         providers::{self, Account},
     },
     metrics,
@@ -43,7 +43,7 @@ pub fn awaited(message: &str) -> &str {
 }
 
 /// Formats a duration in Go's style: milliseconds, or seconds with up to three decimals.
-pub fn in_words(duration: Duration) -> String {
+pub fn format_duration(duration: Duration) -> String {
     if duration < Duration::from_secs(1) {
         return format!("{}ms", duration.as_millis());
     }
@@ -110,7 +110,7 @@ impl Worker {
                 let duration = began.elapsed();
                 let size = self.options.images.image_status(image).await.ok().flatten().map_or(0, |image| image.size);
                 metrics::image_pulled(size, duration);
-                let took = in_words(duration);
+                let took = format_duration(duration);
                 let message = format!(
                     "Successfully pulled image \"{image}\" in {took} ({took} including waiting). Image size: {size} bytes."
                 );
@@ -147,7 +147,7 @@ impl Worker {
         let mut first = None;
         for (auth, credential) in self.credentials(pod, image).await {
             let found = |id: &str| {
-                let noted = self.images.is_coming(name, id, credential.clone());
+                let noted = self.images.record_authenticated_pull(name, id, credential.clone());
                 noted.map_err(|error| io::Error::other(unwritten(error)))
             };
             match self.options.images.pull_image(image, Some(&auth), &sandbox, &found).await {
@@ -159,7 +159,7 @@ impl Worker {
             }
         }
         let id = self.pull_for_all(pod, image, name, &sandbox).await.map_err(|error| first.unwrap_or(error))?;
-        self.images.is_for_anybody(name, &id).map_err(|error| RuntimeError::ImagePull(unwritten(error)))?;
+        self.images.record_anonymous_pull(name, &id).map_err(|error| RuntimeError::ImagePull(unwritten(error)))?;
         Ok(id)
     }
 
@@ -262,7 +262,7 @@ fn credentials_in(key: &str, config: &[u8], image: &str) -> Vec<RegistryAuth> {
             RegistryAuth { username, password, identity_token: field("identitytoken"), registry_token: field("registrytoken") };
         (auth != RegistryAuth::default()).then_some(auth)
     };
-    entries.filter(|(place, _)| fits(place, &repository)).filter_map(|(_, entry)| parse(entry)).collect()
+    entries.filter(|(place, _)| matches_pattern(place, &repository)).filter_map(|(_, entry)| parse(entry)).collect()
 }
 
 #[cfg(test)]
@@ -314,7 +314,7 @@ mod tests {
 
     #[test]
     fn durations_are_formatted_as_in_go() {
-        assert_eq!(in_words(Duration::from_millis(250)), "250ms");
-        assert_eq!(in_words(Duration::from_millis(1500)), "1.5s");
+        assert_eq!(format_duration(Duration::from_millis(250)), "250ms");
+        assert_eq!(format_duration(Duration::from_millis(1500)), "1.5s");
     }
 }

@@ -20,7 +20,7 @@ use super::{
 use crate::{Options, cgroups::Capacity, node, runtime::Resources};
 
 /// The minimum interval between syncs, to batch bursts of pod changes.
-const REST: Duration = Duration::from_secs(1);
+const MIN_SYNC_INTERVAL: Duration = Duration::from_secs(1);
 /// Retry delay for limits that a cgroup rejects because its usage exceeds them.
 const RETRY: Duration = Duration::from_secs(60);
 
@@ -56,7 +56,7 @@ pub async fn keep(options: Options, pods: Pods, changed: Arc<Notify>, recorder: 
                 recorder.event(&node, kind, "NodeAllocatableEnforced", "Updated Node Allocatable limit across pods");
             }
         }
-        tokio::time::sleep(REST).await;
+        tokio::time::sleep(MIN_SYNC_INTERVAL).await;
         let wait = if given.is_some() { Duration::MAX } else { RETRY };
         // Sync again on either a notification or the timeout.
         let _ = tokio::time::timeout(wait, changed.notified()).await;

@@ -23,14 +23,14 @@ use super::model;
 /// The resources allocated to a pod.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Allocation {
-    /// Resources by container name. A container without an entry uses its spec. Pod-level resources are under [`WHOLE`].
+    /// Resources by container name. A container without an entry uses its spec. Pod-level resources are under [`POD_LEVEL`].
     pub containers: BTreeMap<String, ResourceRequirements>,
     /// Set while a requested resize cannot be allocated.
     pub pending: Option<Pending>,
 }
 
 /// The key for pod-level resources. It is not a valid container name.
-const WHOLE: &str = "";
+const POD_LEVEL: &str = "";
 
 /// The reason and message of a pending resize.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -120,7 +120,8 @@ impl Allocation {
             let any = requests.is_some() || status.resources.is_some();
             any.then(|| (status.name.clone(), ResourceRequirements { requests, limits, ..ResourceRequirements::default() }))
         };
-        let whole = status.and_then(|status| status.resources.as_ref()).map(|told| (WHOLE.to_owned(), known_whole(pod, told)));
+        let whole =
+            status.and_then(|status| status.resources.as_ref()).map(|told| (POD_LEVEL.to_owned(), known_whole(pod, told)));
         Self { containers: statuses.filter_map(given).chain(whole).collect(), pending: None }
     }
 
@@ -135,7 +136,7 @@ impl Allocation {
     /// Allocates the spec's resources if they fit on the node. `room` is called only if they differ from the current allocation.
     pub fn grant(&self, pod: &Pod, room: impl FnOnce() -> NodeResources) -> Self {
         let wish = specs(pod).map(|spec| (spec.name.clone(), own(spec)));
-        let wish: BTreeMap<_, _> = wish.chain([(WHOLE.to_owned(), whole(pod))]).collect();
+        let wish: BTreeMap<_, _> = wish.chain([(POD_LEVEL.to_owned(), pod_level(pod))]).collect();
         let same = wish.iter().all(|(name, wanted)| self.containers.get(name).is_none_or(|given| alike(given, wanted)));
         if self.containers.is_empty() || same {
             return Self { containers: wish, pending: None };
@@ -169,7 +170,7 @@ impl Allocation {
     pub fn apply(&self, pod: &Pod) -> Pod {
         let mut pod = pod.clone();
         let Some(spec) = pod.spec.as_mut() else { return pod };
-        if let Some(given) = self.containers.get(WHOLE) {
+        if let Some(given) = self.containers.get(POD_LEVEL) {
             spec.resources = Some(given.clone()).filter(|given| given.limits.is_some() || given.requests.is_some());
         }
         for container in spec.containers.iter_mut().chain(spec.init_containers.iter_mut().flatten()) {
@@ -183,14 +184,14 @@ impl Allocation {
 }
 
 /// The pod-level resources (`spec.resources`).
-pub fn whole(pod: &Pod) -> ResourceRequirements {
+pub fn pod_level(pod: &Pod) -> ResourceRequirements {
     pod.spec.as_ref().and_then(|spec| spec.resources.clone()).unwrap_or_default()
 }
 
 /// The spec's pod-level resources, with their amounts taken from the status. The status also has totals derived from the
 /// containers, which are ignored.
 fn known_whole(pod: &Pod, told: &ResourceRequirements) -> ResourceRequirements {
-    let own = whole(pod);
+    let own = pod_level(pod);
     let known = |own: Option<BTreeMap<String, QuantityText>>, told: &Option<BTreeMap<String, QuantityText>>| {
         let mut own = own?;
         for (name, amount) in &mut own {
@@ -204,7 +205,7 @@ fn known_whole(pod: &Pod, told: &ResourceRequirements) -> ResourceRequirements {
 }
 
 /// The pod's `status.resources`: its pod-level resources, and the totals derived from its containers.
-pub fn told(pod: &Pod) -> ResourceRequirements {
+pub fn status_resources(pod: &Pod) -> ResourceRequirements {
     let spec = sized(pod);
     let text = |amounts: Amounts| {
         amounts.into_iter().map(|(name, amount)| {
@@ -213,7 +214,7 @@ pub fn told(pod: &Pod) -> ResourceRequirements {
         })
     };
     let requests: BTreeMap<_, _> = text(resources::pod_requests(&spec)).collect();
-    let mut limits = whole(pod).limits.unwrap_or_default();
+    let mut limits = pod_level(pod).limits.unwrap_or_default();
     limits.extend(text(resources::pod_limits(&spec)).filter(|(name, _)| is_limited(pod, name)));
     ResourceRequirements {
         requests: Some(requests).filter(|requests| !requests.is_empty()),
@@ -224,7 +225,7 @@ pub fn told(pod: &Pod) -> ResourceRequirements {
 
 /// Whether any quantity of this resource has a binary suffix, in which case totals use one too.
 fn is_binary(pod: &Pod, name: &str) -> bool {
-    let mut written = specs(pod).map(own).chain([whole(pod)]).flat_map(|resources| [resources.requests, resources.limits]);
+    let mut written = specs(pod).map(own).chain([pod_level(pod)]).flat_map(|resources| [resources.requests, resources.limits]);
     written.any(|list| list.is_some_and(|list| list.get(name).is_some_and(|amount| amount.0.ends_with('i'))))
 }
 
@@ -232,13 +233,13 @@ fn is_binary(pod: &Pod, name: &str) -> bool {
 /// has one.
 pub fn is_limited(pod: &Pod, name: &str) -> bool {
     matches!(name, "cpu" | "memory")
-        && (amount(&whole(pod).limits, name).is_some() || specs(pod).all(|spec| amount(&own(spec).limits, name).is_some()))
+        && (amount(&pod_level(pod).limits, name).is_some() || specs(pod).all(|spec| amount(&own(spec).limits, name).is_some()))
 }
 
 /// The resources for a container's cgroup. A missing limit defaults to the pod-level limit.
 pub fn effective(pod: &Pod, own: &ResourceRequirements) -> ResourceRequirements {
     let mut limits = own.limits.clone().unwrap_or_default();
-    for (name, limit) in whole(pod).limits.unwrap_or_default() {
+    for (name, limit) in pod_level(pod).limits.unwrap_or_default() {
         if matches!(name.as_str(), "cpu" | "memory") {
             limits.entry(name).or_insert(limit);
         }
@@ -351,7 +352,7 @@ mod tests {
             "a container without a limit inherits the pod-level limit"
         );
         assert_eq!(own_part(&has, &own), own);
-        given.status = serde_json::from_value(json!({"resources": told(&given)})).unwrap();
+        given.status = serde_json::from_value(json!({"resources": status_resources(&given)})).unwrap();
         given.spec.as_mut().unwrap().resources = with("800m").spec.unwrap().resources;
         assert_eq!(requested(&Allocation::known(&given).apply(&given)).cpu, 500, "the allocation is restored from the status");
     }
@@ -361,7 +362,7 @@ mod tests {
         for (parts, sum) in [(["1536Mi", "512Mi"], "2Gi"), (["1G", "500M"], "1500M")] {
             let container = |amount: &str| json!({"name": amount, "resources": {"requests": {"memory": amount}}});
             let pod = serde_json::from_value(json!({"spec": {"containers": parts.map(container)}})).unwrap();
-            assert_eq!(told(&pod).requests.unwrap()["memory"].0, sum);
+            assert_eq!(status_resources(&pod).requests.unwrap()["memory"].0, sum);
         }
     }
 

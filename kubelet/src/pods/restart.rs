@@ -60,12 +60,12 @@ fn all(pod: &Pod) -> impl Iterator<Item = &ContainerSpec> {
 }
 
 /// Whether the pod has a `RestartAllContainers` rule.
-pub fn may_begin_anew(pod: &Pod) -> bool {
+pub fn has_restart_all_rule(pod: &Pod) -> bool {
     all(pod).flat_map(|spec| spec.restart_policy_rules.iter().flatten()).any(|rule| rule.action == ALL)
 }
 
 /// Whether the container's exit triggers `RestartAllContainers`.
-pub fn begins_anew(spec: &ContainerSpec, container: &Container) -> bool {
+pub fn triggers_restart_all(spec: &ContainerSpec, container: &Container) -> bool {
     action(spec, container) == Some(ALL)
 }
 
@@ -73,7 +73,7 @@ pub fn begins_anew(spec: &ContainerSpec, container: &Container) -> bool {
 fn ends<'a>(pod: &'a Pod, observed: &'a Observed) -> impl Iterator<Item = &'a Container> {
     all(pod).flat_map(|spec| {
         let own = observed.containers.iter().filter(move |container| container.name == spec.name);
-        own.filter(move |container| begins_anew(spec, container))
+        own.filter(move |container| triggers_restart_all(spec, container))
     })
 }
 
@@ -81,19 +81,19 @@ impl WorkerState {
     /// Records when each exit that triggers `RestartAllContainers` was observed. All containers started by then belong to the
     /// previous round, even those started after the exit. A newer instance of the container means that its exit was already
     /// handled.
-    pub fn note_ends(&mut self, pod: &Pod, observed: &Observed, now: Timestamp) {
-        self.begun_anew.retain(|id, _| observed.containers.iter().any(|container| container.id == *id));
+    pub fn record_restart_all_exits(&mut self, pod: &Pod, observed: &Observed, now: Timestamp) {
+        self.restart_all_at.retain(|id, _| observed.containers.iter().any(|container| container.id == *id));
         for end in ends(pod, observed) {
             let is_newest = observed.newest(&end.name).is_some_and(|newest| newest.id == end.id);
             let noticed = if is_newest { now.as_nanosecond().try_into().unwrap_or(i64::MAX) } else { end.finished_at };
-            self.begun_anew.entry(end.id.clone()).or_insert(noticed);
+            self.restart_all_at.entry(end.id.clone()).or_insert(noticed);
         }
     }
 }
 
 impl WorkerState {
     /// Recovers pending restarts after a kubelet restart: the containers whose status is `CrashLoopBackOff`.
-    pub fn note_known(&mut self, pod: &Pod) {
+    pub fn restore_pending_restarts(&mut self, pod: &Pod) {
         let Some(status) = &pod.status else { return };
         let is_waiting = |status: &&ContainerStatus| {
             let waiting = status.state.as_ref().and_then(|state| state.waiting.as_ref());
@@ -117,7 +117,7 @@ pub struct Round {
 impl Round {
     /// Derives the round from the runtime's and the worker's state.
     pub fn of(pod: &Pod, observed: &Observed, memory: &WorkerState, now: Timestamp) -> Self {
-        let noticed = ends(pod, observed).filter_map(|end| memory.begun_anew.get(&end.id).copied());
+        let noticed = ends(pod, observed).filter_map(|end| memory.restart_all_at.get(&end.id).copied());
         // Ignore future times: after the clock steps back, newly started containers would never count as part of the round.
         let since = noticed.filter(|noticed| i128::from(*noticed) <= now.as_nanosecond()).max();
         Self { since: since.unwrap_or(0) }

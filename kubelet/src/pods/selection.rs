@@ -10,11 +10,11 @@ use kontiki_api::{
     taint::{NO_EXECUTE, Toleration, untolerated},
 };
 
-use super::model::{self, Ended};
+use super::model::{self, Termination};
 use crate::node::own::Node;
 
 /// Returns a rejection if the node does not match the pod's selector or affinity, or has an untolerated `NoExecute` taint.
-pub fn refuse(pod: &Pod, node: &Node) -> Option<Ended> {
+pub fn refuse(pod: &Pod, node: &Node) -> Option<Termination> {
     let is_selected = required(pod).matches(&node.metadata.name, &node.metadata.labels);
     let (predicate, why) = if !is_selected {
         ("NodeAffinity", "node(s) didn't match Pod's node affinity/selector")
@@ -24,7 +24,7 @@ pub fn refuse(pod: &Pod, node: &Node) -> Option<Ended> {
         return None;
     };
     let message = format!("Predicate {predicate} failed: {why}");
-    Some(Ended { reason: predicate.to_owned(), message, refused: true, ..Ended::default() })
+    Some(Termination { reason: predicate.to_owned(), message, refused: true, ..Termination::default() })
 }
 
 /// The pod's node selector and required node affinity.

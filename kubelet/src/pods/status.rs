@@ -75,13 +75,13 @@ impl Input<'_> {
     }
 
     /// Whether the containers after this init container may start.
-    fn has_done_its_part(&self, spec: &ContainerSpec) -> bool {
+    fn is_init_complete(&self, spec: &ContainerSpec) -> bool {
         if is_sidecar(spec) { self.is_started(spec) } else { self.has_succeeded(spec) }
     }
 
     fn is_initialized(&self) -> bool {
         let started = model::containers(self.pod).iter().any(|spec| self.newest(&spec.name).is_some());
-        started || model::init_containers(self.pod).iter().all(|spec| self.has_done_its_part(spec))
+        started || model::init_containers(self.pod).iter().all(|spec| self.is_init_complete(spec))
     }
 
     fn is_running(&self) -> bool {
@@ -155,7 +155,7 @@ impl Input<'_> {
                 _ => self.terminated(newest),
             };
             let before = self.observed.before_newest(&spec.name).map(|before| self.terminated(before));
-            last = before.or_else(|| self.told_before(newest)).unwrap_or(json!({}));
+            last = before.or_else(|| self.reported_last_state(newest)).unwrap_or(json!({}));
         }
         let known = self.memory.next_attempts.get(&spec.name).map_or(0, |next| next.saturating_sub(1));
         let started = self.is_started(spec);
@@ -193,7 +193,7 @@ impl Input<'_> {
 
     /// The previous container instance's termination state, taken from the API status. Used if the runtime has lost that
     /// instance, for example after a power loss.
-    fn told_before(&self, newest: &Container) -> Option<Value> {
+    fn reported_last_state(&self, newest: &Container) -> Option<Value> {
         let status = self.pod.status.as_ref()?;
         let all = [&status.container_statuses, &status.init_container_statuses].into_iter().flatten().flatten();
         let known = all.into_iter().find(|known| known.name == newest.name)?;
@@ -229,18 +229,18 @@ impl Input<'_> {
     }
 
     /// Whether the limits of the pod's cgroup match its allocation.
-    fn has_whole(&self) -> bool {
+    fn pod_limits_applied(&self) -> bool {
         self.memory.group_limits.as_ref().is_none_or(|has| *has == config::pod_resources(self.pod))
     }
 
     /// Sets the pod-level `allocatedResources` and the `resources` applied to the pod's cgroup.
-    fn whole_resources(&self, status: &mut Value) {
-        let told = resize::told(self.pod);
+    fn set_pod_resources(&self, status: &mut Value) {
+        let told = resize::status_resources(self.pod);
         if let Some(requests) = &told.requests {
             status["allocatedResources"] = json!(requests);
         }
         let before = || self.pod.status.as_ref().and_then(|status| status.resources.clone());
-        let has = if self.has_whole() { told } else { before().unwrap_or(told) };
+        let has = if self.pod_limits_applied() { told } else { before().unwrap_or(told) };
         status["resources"] = json!(has);
     }
 
@@ -306,7 +306,7 @@ impl Input<'_> {
             let specs: Vec<_> = ephemeral.iter().map(model::as_container).collect();
             status["ephemeralContainerStatuses"] = statuses(&specs, initial).into();
         }
-        self.whole_resources(&mut status);
+        self.set_pod_resources(&mut status);
         if let Some(start) = self.memory.start_time {
             status["startTime"] = json!(time(start));
         }

@@ -18,7 +18,7 @@ use crate::runtime::ContainerState;
 impl Worker {
     /// Records events for each container that enters restart or image pull backoff.
     pub(super) fn record_waiting_events(&self, pod: &Pod, plan: &Plan) {
-        let mut told = self.told.lock();
+        let mut told = self.reported_waits.lock();
         told.retain(|name, _| plan.waiting.contains_key(name));
         for (name, (reason, message)) in &plan.waiting {
             if told.get(name) == Some(message) {
@@ -55,7 +55,7 @@ impl Worker {
         for action in &plan.actions {
             let Action::Start { container, .. } = action else { continue };
             // Keep the reported waiting reason until the next start attempt completes.
-            let told = told_reason(&status.borrow(), container);
+            let told = reported_waiting_reason(&status.borrow(), container);
             waits.extend(told.or_else(|| unstarted(observed, memory, container)).map(|reason| (container.clone(), reason)));
         }
         for (name, failure) in memory.failures.iter().filter(|(name, _)| !name.is_empty() && !model::is_deleted(pod)) {
@@ -99,7 +99,7 @@ fn unstarted(observed: &Observed, memory: &WorkerState, container: &str) -> Opti
 }
 
 /// A container's waiting reason and message in `status`. `None` for the initial reasons, which have no message.
-fn told_reason(status: &Value, container: &str) -> Option<(String, String)> {
+fn reported_waiting_reason(status: &Value, container: &str) -> Option<(String, String)> {
     let lists = ["containerStatuses", "initContainerStatuses", "ephemeralContainerStatuses"].into_iter();
     let mut all = lists.filter_map(|list| status[list].as_array()).flatten();
     let waiting = &all.find(|status| status["name"] == container)?["state"]["waiting"];
@@ -143,12 +143,12 @@ mod tests {
     fn retried_container_keeps_reported_waiting_reason() {
         let told = |waiting: Value| {
             let status = json!({"containerStatuses": [{"name": "a", "state": {"waiting": waiting}}]});
-            told_reason(&status, "a")
+            reported_waiting_reason(&status, "a")
         };
         let (reason, message) = ("CreateContainerConfigError", "secret \"nope\" not found");
         assert_eq!(told(json!({"reason": reason, "message": message})), Some((reason.to_owned(), message.to_owned())));
         assert_eq!(told(json!({"reason": "ContainerCreating"})), None, "the initial reason does not indicate a failed attempt");
-        assert_eq!(told_reason(&json!({"containerStatuses": [{"name": "a", "state": {"running": {}}}]}), "a"), None);
-        assert_eq!(told_reason(&Value::Null, "a"), None);
+        assert_eq!(reported_waiting_reason(&json!({"containerStatuses": [{"name": "a", "state": {"running": {}}}]}), "a"), None);
+        assert_eq!(reported_waiting_reason(&Value::Null, "a"), None);
     }
 }

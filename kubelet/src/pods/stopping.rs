@@ -16,7 +16,7 @@ use super::{
 };
 
 /// Minimum time a container gets after its stop signal, even if the grace period is used up.
-const LEAST: Duration = Duration::from_secs(2);
+const GRACE_MIN: Duration = Duration::from_secs(2);
 /// A `preStop` hook normally exits with its container. A hook that is still running this long after the grace period is
 /// abandoned.
 const HOOK_END: Duration = Duration::from_secs(60);
@@ -47,7 +47,7 @@ impl Ended {
 impl Worker {
     /// Stops a container and waits for it to exit. `ended` tracks the containers being stopped with it.
     pub(super) async fn stop(&self, pod: &Pod, stop: &Stop, observed: &Observed, ended: &Ended) {
-        let Stop { id, container: name, grace, message, after, starts_anew } = stop;
+        let Stop { id, container: name, grace, message, after, restarts: starts_anew } = stop;
         if *starts_anew {
             self.memory.lock().replaced.insert(id.clone());
         }
@@ -58,7 +58,7 @@ impl Worker {
         }
         let end = async {
             ended.wait(after, grace.saturating_sub(began.elapsed())).await;
-            let left = grace.saturating_sub(began.elapsed()).max(LEAST);
+            let left = grace.saturating_sub(began.elapsed()).max(GRACE_MIN);
             if let Err(error) = self.options.runtime.stop_container(id, left).await {
                 tracing::warn!(pod = model::describe(pod), container = name, %error, "cannot stop a container");
                 // Wait before returning, because the worker retries the stop immediately.

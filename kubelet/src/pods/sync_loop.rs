@@ -53,12 +53,12 @@ struct Volumes {
     /// Whether another refresh has become necessary since the last one started.
     is_due: bool,
     /// Whether the volumes were released because the pod terminated.
-    are_back: bool,
+    are_released: bool,
 }
 
 impl SyncState {
     fn new(seen: Arc<Pod>, status: watch::Sender<Value>, sent: watch::Receiver<Value>, again: Arc<AtomicBool>) -> Self {
-        let volumes = Volumes { refresh: JoinSet::new(), refreshed: Instant::now(), is_due: false, are_back: false };
+        let volumes = Volumes { refresh: JoinSet::new(), refreshed: Instant::now(), is_due: false, are_released: false };
         Self { seen, status, sent, again, operation: "create", volumes }
     }
 
@@ -73,7 +73,7 @@ impl SyncState {
 
     /// Waits until the final status is written, so that watchers see it before the deletion, or until the pod is removed from the
     /// API.
-    async fn told(&mut self, desired: &mut watch::Receiver<Desired>) {
+    async fn wait_until_reported(&mut self, desired: &mut watch::Receiver<Desired>) {
         let last = self.status.borrow().clone();
         let told = async { drop(self.sent.wait_for(|sent| *sent == last || last.is_null()).await) };
         tokio::select! {
@@ -87,7 +87,7 @@ impl Worker {
     /// Runs until the pod is fully cleaned up or `cancel` fires. Cancellation leaves the containers running.
     pub(super) async fn run(self: Arc<Self>, mut desired: watch::Receiver<Desired>, cancel: CancellationToken) {
         let first = desired.borrow().pod.clone();
-        self.remember(&first);
+        self.restore_state(&first);
         self.admit(&first, &mut desired).await;
         let target = reporter::Target {
             client: self.options.client.clone(),
@@ -101,7 +101,7 @@ impl Worker {
         let (status, statuses) = watch::channel(Value::Null);
         let (sent_sender, sent) = watch::channel(Value::Null);
         let reporter = tokio::spawn(reporter::run(target, statuses, sent_sender));
-        self.follow(&first);
+        self.watch_references(&first);
         let state = SyncState::new(Arc::clone(&first), status, sent, again);
         tokio::select! {
             () = self.work(desired, state) => {}
@@ -113,13 +113,13 @@ impl Worker {
     }
 
     /// Restores the worker's state from the API object, in case the pod ran before a kubelet restart.
-    fn remember(&self, pod: &Pod) {
+    fn restore_state(&self, pod: &Pod) {
         let mut memory = self.memory.lock();
         memory.is_new = model::start_time(pod).is_none();
         memory.start_time = Some(model::start_time(pod).unwrap_or_else(Timestamp::now));
         memory.restart_wait_max = Some(self.options.configuration.restart_wait_max);
         memory.count_known(pod);
-        memory.note_known(pod);
+        memory.restore_pending_restarts(pod);
         memory.allocation = Allocation::known(pod);
     }
 
@@ -129,7 +129,7 @@ impl Worker {
             let now = desired.borrow_and_update().clone();
             let edited = is_edited(&state.seen, &now.pod);
             if edited {
-                self.follow(&now.pod);
+                self.watch_references(&now.pod);
             }
             let stale = self.user.stale.swap(false, Ordering::AcqRel) || edited;
             if stale {
@@ -144,7 +144,7 @@ impl Worker {
             metrics::worked(operation, began.elapsed());
             let Some(plan) = plan else { continue };
             if plan.gone {
-                state.told(&mut desired).await;
+                state.wait_until_reported(&mut desired).await;
                 state.volumes.refresh.shutdown().await;
                 self.finish(&now).await;
                 self.is_gone.store(true, Ordering::Release);
@@ -168,11 +168,11 @@ impl Worker {
     /// Starts a volume refresh if one is due, and releases the volumes once the pod has terminated.
     async fn keep_volumes(self: &Arc<Self>, now: &Desired, volumes: &mut Volumes) {
         let is_over = model::is_over(&now.pod);
-        if is_over && !std::mem::replace(&mut volumes.are_back, true) {
+        if is_over && !std::mem::replace(&mut volumes.are_released, true) {
             volumes.refresh.shutdown().await;
             // Release in the background, so that a slow driver does not block the handling of a deletion.
             let (worker, pod) = (Arc::clone(self), Arc::clone(&now.pod));
-            tokio::spawn(async move { worker.give_back_volumes(&pod).await });
+            tokio::spawn(async move { worker.release_volumes(&pod).await });
         }
         while volumes.refresh.try_join_next().is_some() {}
         volumes.is_due |= volumes.refreshed.elapsed() >= RESYNC;

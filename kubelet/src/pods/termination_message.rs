@@ -20,7 +20,7 @@ use crate::runtime::{Container, ContainerState};
 /// Maximum size of a termination message; longer messages are truncated.
 const BYTES_MAX: u64 = 4096;
 /// Maximum lines and bytes of the log used for `FallbackToLogsOnError`.
-const OF_LOGS: (usize, usize) = (80, 2048);
+const LOG_FALLBACK_MAX: (usize, usize) = (80, 2048);
 
 impl Worker {
     /// Reads the messages of containers that have exited since the last sync.
@@ -43,7 +43,7 @@ fn message(file: &Path, spec: &ContainerSpec, container: &Container) -> String {
     let left = beginning(file).unwrap_or_default();
     let from_logs = spec.termination_message_policy.as_deref() == Some("FallbackToLogsOnError");
     if left.is_empty() && from_logs && container.exit_code != 0 {
-        return crate::server::last_lines(&container.log_path, OF_LOGS.0, OF_LOGS.1);
+        return crate::server::last_lines(&container.log_path, LOG_FALLBACK_MAX.0, LOG_FALLBACK_MAX.1);
     }
     String::from_utf8_lossy(&left).into_owned()
 }

@@ -22,7 +22,7 @@ use super::{
     Handle, Pods,
     drivers::Drivers,
     environment::Service,
-    model::{self, Ended, Observed, WorkerState},
+    model::{self, Observed, Termination, WorkerState},
     plan::{self, Action, Plan},
     probing::Prober,
     status::{Input, is_terminal},
@@ -37,7 +37,7 @@ use crate::{
     runtime::RuntimeError,
     volumes::{
         Tokens,
-        objects::{Objects, User},
+        objects::{Objects, Subscriber},
     },
 };
 
@@ -65,12 +65,12 @@ pub struct Desired {
     /// Whether the pod was removed from the API.
     pub removed: bool,
     /// Set if the kubelet terminates the pod.
-    pub ended: Option<Ended>,
+    pub ended: Option<Termination>,
 }
 
 impl Desired {
     /// Whether the pod is terminating, for any reason.
-    pub fn is_going(&self) -> bool {
+    pub fn is_terminating(&self) -> bool {
         self.removed || model::is_deleted(&self.pod) || self.ended.is_some()
     }
 }
@@ -105,7 +105,7 @@ pub struct Worker {
     pub(super) pods: Pods,
     /// Watches the objects that the pod references.
     pub(super) objects: Arc<Objects>,
-    pub(super) user: User,
+    pub(super) user: Subscriber,
     pub(super) health: NodeHealth,
     pub(super) own: OwnNode,
     pub(super) drivers: Drivers,
@@ -117,11 +117,11 @@ pub struct Worker {
     pub(super) wake: Arc<Notify>,
     pub(super) probers: Mutex<HashMap<String, Prober>>,
     /// Probe results that no sync has consumed yet.
-    pub(super) news: Arc<Mutex<Vec<(String, Kind, bool)>>>,
+    pub(super) probe_results: Arc<Mutex<Vec<(String, Kind, bool)>>>,
     /// In-flight creations in the runtime. They complete even if their sync is cancelled, and `observe` waits for them.
-    pub(super) making: TaskTracker,
+    pub(super) pending_creates: TaskTracker,
     /// The last waiting message handled for events, by container name.
-    pub(super) told: Mutex<HashMap<String, String>>,
+    pub(super) reported_waits: Mutex<HashMap<String, String>>,
     /// Set once the pod is fully cleaned up and that is reported to the API server.
     pub(super) is_gone: Arc<AtomicBool>,
 }
@@ -129,7 +129,7 @@ pub struct Worker {
 impl Worker {
     pub(super) fn new(shared: Shared, recorder: Recorder, wake: Arc<Notify>) -> Self {
         let Shared { options, services, tokens, pods, objects, health, own, drivers, images, handle } = shared;
-        let user = User { wake: Arc::clone(&wake), ..User::default() };
+        let user = Subscriber { wake: Arc::clone(&wake), ..Subscriber::default() };
         let making = TaskTracker::new();
         // A closed tracker still accepts tasks, and `wait` requires it to be closed.
         making.close();
@@ -149,9 +149,9 @@ impl Worker {
             recorder,
             wake,
             probers: Mutex::default(),
-            news: Arc::default(),
-            making,
-            told: Mutex::default(),
+            probe_results: Arc::default(),
+            pending_creates: making,
+            reported_waits: Mutex::default(),
             is_gone: Arc::default(),
         }
     }
@@ -173,7 +173,7 @@ impl Worker {
             let mut memory = self.memory.lock();
             memory.is_withdrawn = self.handle.is_withdrawn(model::uid(&pod));
             memory.count_runs(&observed);
-            memory.note_ends(&pod, &observed, now);
+            memory.record_restart_all_exits(&pod, &observed, now);
             memory.note_losses(&pod, &observed, now);
             memory.clone()
         };
@@ -191,7 +191,7 @@ impl Worker {
         if is_terminal(input.phase()) && self.drivers.hold(&pod) {
             // Release devices first: once the terminal phase is visible, they may be allocated to other pods.
             let mut plan = Plan::default();
-            plan.actions.push(Action::GiveBack);
+            plan.actions.push(Action::ReleaseResources);
             return (pod, observed, plan);
         }
         if input.phase() == "Running" && std::mem::take(&mut self.memory.lock().is_new) {
@@ -212,7 +212,7 @@ impl Worker {
 
     /// The pod's state in the runtime. Waits while the runtime is down: acting on a guess could start the pod twice.
     pub(super) async fn observe(&self, uid: &str) -> Observed {
-        self.making.wait().await;
+        self.pending_creates.wait().await;
         let (mut sandboxes, containers) = retry_runtime(|| self.options.runtime.pod_state(uid)).await;
         sandboxes.sort_by_key(|sandbox| sandbox.attempt);
         Observed { sandboxes, containers }
@@ -224,7 +224,7 @@ impl Worker {
     }
 
     pub(super) fn has_recursive_read_only_mounts(&self) -> bool {
-        self.health.follow().borrow().runtime.has_recursive_read_only_mounts()
+        self.health.subscribe().borrow().runtime.has_recursive_read_only_mounts()
     }
 
     fn check_deadline(&self, pod: &Pod, now: Timestamp) {
@@ -232,7 +232,8 @@ impl Worker {
         if plan::deadline(pod, &memory).is_some_and(|deadline| deadline <= now) && memory.ended.is_none() {
             let message = "Pod was active on the node longer than the specified deadline".to_owned();
             self.event(pod, EventType::Normal, "DeadlineExceeded", &message);
-            memory.ended = Some(model::Ended { reason: "DeadlineExceeded".to_owned(), message, ..model::Ended::default() });
+            memory.ended =
+                Some(model::Termination { reason: "DeadlineExceeded".to_owned(), message, ..model::Termination::default() });
         }
     }
 

@@ -12,7 +12,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::net::TcpStream;
 
 /// Size limit of a response body.
-const ANSWER_BYTES_MAX: usize = 4 * 1024;
+const RESPONSE_BYTES_MAX: usize = 4 * 1024;
 /// Protobuf tags of field 1 as a string and as a varint.
 const TEXT: u8 = 0x0a;
 const NUMBER: u8 = 0x08;
@@ -26,7 +26,7 @@ fn request(service: &str) -> Bytes {
     let mut message = BytesMut::new();
     if !service.is_empty() {
         message.put_u8(TEXT);
-        put_number(service.len() as u64, &mut message);
+        put_varint(service.len() as u64, &mut message);
         message.put_slice(service.as_bytes());
     }
     let mut frame = BytesMut::with_capacity(message.len() + 5);
@@ -36,7 +36,7 @@ fn request(service: &str) -> Bytes {
     frame.freeze()
 }
 
-fn put_number(mut number: u64, to: &mut BytesMut) {
+fn put_varint(mut number: u64, to: &mut BytesMut) {
     while number >= 0x80 {
         to.put_u8((number & 0x7f) as u8 | 0x80);
         number >>= 7;
@@ -75,7 +75,7 @@ pub async fn check(address: SocketAddr, service: &str, timeout: Duration) -> Res
             .map_err(|error| error.to_string())?;
         let response = sender.send_request(request).await.map_err(|error| format!("error: health rpc probe failed: {error}"))?;
         let (head, body) = response.into_parts();
-        let collected = Limited::new(body, ANSWER_BYTES_MAX).collect().await;
+        let collected = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
         let collected = collected.map_err(|error| format!("error: health rpc probe failed: {error}"))?;
         let trailers = collected.trailers().cloned().unwrap_or_default();
         verdict(&head.headers, &trailers, collected.to_bytes(), service)
@@ -118,7 +118,7 @@ mod tests {
         assert_eq!(status(Bytes::from_static(b"\0\0\0\0\0")), Some(0));
         assert_eq!(status(Bytes::from_static(b"\0\0")), None);
         let mut long = BytesMut::new();
-        put_number(300, &mut long);
+        put_varint(300, &mut long);
         assert_eq!(long, &b"\xac\x02"[..]);
     }
 

@@ -38,7 +38,7 @@ pub struct Response {
 pub async fn get(url: &str, headers: &[HTTPHeader]) -> Result<Response, String> {
     let mut at = Url::parse(url).map_err(|error| format!("Get \"{url}\": {error}"))?;
     for _ in 0..=REDIRECTS_MAX {
-        let answer = ask(&at, headers).await.map_err(|error| format!("Get \"{at}\": {error}"))?;
+        let answer = get_once(&at, headers).await.map_err(|error| format!("Get \"{at}\": {error}"))?;
         match next(&at, &answer) {
             Some(next) => at = next,
             None => return Ok(answer),
@@ -54,7 +54,7 @@ fn next(at: &Url, answer: &Response) -> Option<Url> {
     (next.host_str() == at.host_str()).then_some(next)
 }
 
-async fn ask(url: &Url, headers: &[HTTPHeader]) -> Result<Response, String> {
+async fn get_once(url: &Url, headers: &[HTTPHeader]) -> Result<Response, String> {
     let (host, port) = (url.host_str().unwrap_or_default(), url.port_or_known_default().unwrap_or(80));
     let address = host.trim_matches(['[', ']']);
     let stream = TcpStream::connect((address, port)).await.map_err(|error| {

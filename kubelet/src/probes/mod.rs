@@ -80,7 +80,7 @@ pub type Callback = Arc<dyn Fn(Kind, ProbeEvent) + Send + Sync>;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ProbeEvent {
     /// An attempt completed: whether it succeeded, and its duration.
-    Answer(bool, Duration),
+    Attempt(bool, Duration),
     /// The probe's result changed.
     Verdict(bool),
     /// An attempt failed; holds the event message.
@@ -88,7 +88,7 @@ pub enum ProbeEvent {
     /// An attempt succeeded with a warning; holds the event message.
     Warning(String),
     /// The probe could not be run; holds the event message.
-    Unasked(String),
+    Errored(String),
 }
 
 fn seconds(value: Option<i32>, default: u64) -> Duration {
@@ -159,12 +159,12 @@ pub async fn run(
                 Outcome::Success => (true, None),
                 Outcome::Warning(message) => (true, Some(ProbeEvent::Warning(message))),
                 Outcome::Failure(message) => (false, Some(ProbeEvent::Failure(message))),
-                Outcome::Unasked(message) => {
-                    tell(kind, ProbeEvent::Unasked(message));
+                Outcome::Errored(message) => {
+                    tell(kind, ProbeEvent::Errored(message));
                     continue;
                 }
             };
-            tell(kind, ProbeEvent::Answer(is_good, took));
+            tell(kind, ProbeEvent::Attempt(is_good, took));
             if let Some(event) = event {
                 tell(kind, event);
             }

@@ -10,7 +10,7 @@ use tokio::net::TcpStream;
 
 use super::http;
 use crate::{
-    pods::{back_off::in_words, environment::expand},
+    pods::{back_off::format_duration, environment::expand},
     runtime::{ExecResult, RuntimeError, RuntimeService},
 };
 
@@ -23,7 +23,7 @@ pub enum Outcome {
     /// Holds the event message.
     Failure(String),
     /// The probe could not be run, which counts as neither success nor failure; holds the event message.
-    Unasked(String),
+    Errored(String),
 }
 
 /// Maximum attempts for a probe that cannot be run.
@@ -48,7 +48,7 @@ impl ProbeRunner {
     pub async fn run(&self, probe: &Probe, timeout: Duration) -> Outcome {
         let mut outcome = self.once(probe, timeout).await;
         for _ in 1..TRIES {
-            if matches!(outcome, Outcome::Unasked(_)) {
+            if matches!(outcome, Outcome::Errored(_)) {
                 outcome = self.once(probe, timeout).await;
             }
         }
@@ -61,7 +61,7 @@ impl ProbeRunner {
         }
         let port = probe.http_get.as_ref().map(|action| &action.port).or(probe.tcp_socket.as_ref().map(|action| &action.port));
         if let Some(Err(error)) = port.map(|port| number(&self.spec, port)) {
-            return Outcome::Unasked(error);
+            return Outcome::Errored(error);
         }
         let asked = async {
             if let Some(action) = &probe.http_get {
@@ -88,22 +88,22 @@ impl ProbeRunner {
             return format!("Get \"{url}\": context deadline exceeded (Client.Timeout exceeded while awaiting headers)");
         }
         match &probe.tcp_socket {
-            Some(action) => format!("dial tcp {}: i/o timeout", self.place(action).unwrap_or_default()),
-            None => format!("timeout: health rpc did not complete within {}", in_words(timeout)),
+            Some(action) => format!("dial tcp {}: i/o timeout", self.tcp_address(action).unwrap_or_default()),
+            None => format!("timeout: health rpc did not complete within {}", format_duration(timeout)),
         }
     }
 
     async fn exec(&self, action: &ExecAction, timeout: Duration) -> Outcome {
         let command = command(&self.spec, action);
         let words = command.join(" ");
-        told(&words, self.runtime.exec_sync(&self.container_id, command, timeout).await)
+        exec_outcome(&words, self.runtime.exec_sync(&self.container_id, command, timeout).await)
     }
 
     fn address(&self, host: Option<&String>, port: &IntOrString) -> Result<String, String> {
         Ok(address(host, self.address, number(&self.spec, port)?))
     }
 
-    fn place(&self, action: &TCPSocketAction) -> Result<String, String> {
+    fn tcp_address(&self, action: &TCPSocketAction) -> Result<String, String> {
         self.address(action.host.as_ref(), &action.port)
     }
 
@@ -128,7 +128,7 @@ impl ProbeRunner {
     }
 
     async fn connect(&self, action: &TCPSocketAction) -> Result<(), String> {
-        let place = self.place(action)?;
+        let place = self.tcp_address(action)?;
         let connected = TcpStream::connect(&place).await;
         connected.map(drop).map_err(|error| {
             let refused = error.kind() == std::io::ErrorKind::ConnectionRefused;
@@ -153,7 +153,7 @@ fn command(spec: &ContainerSpec, action: &ExecAction) -> Vec<String> {
 }
 
 /// Converts an exec result to a probe outcome.
-fn told(command: &str, result: Result<ExecResult, RuntimeError>) -> Outcome {
+fn exec_outcome(command: &str, result: Result<ExecResult, RuntimeError>) -> Outcome {
     match result {
         Ok(result) if result.exit_code == 0 => Outcome::Success,
         Ok(result) => {
@@ -162,9 +162,9 @@ fn told(command: &str, result: Result<ExecResult, RuntimeError>) -> Outcome {
             Outcome::Failure(String::from_utf8_lossy(&output).into_owned())
         }
         Err(RuntimeError::Timeout(after)) => {
-            Outcome::Failure(format!("command timed out: {command:?} timed out after {}", in_words(after)))
+            Outcome::Failure(format!("command timed out: {command:?} timed out after {}", format_duration(after)))
         }
-        Err(error) => Outcome::Unasked(error.to_string()),
+        Err(error) => Outcome::Errored(error.to_string()),
     }
 }
 
@@ -191,11 +191,11 @@ fn address(host: Option<&String>, pod: IpAddr, port: u16) -> String {
 
 /// Sends a GET for a lifecycle hook; any response counts as a success.
 pub async fn get(asker: &ProbeRunner, action: &HTTPGetAction) -> Result<(), String> {
-    tell(&asker.url(action)?, action.http_headers.as_deref().unwrap_or_default()).await
+    get_with_http_fallback(&asker.url(action)?, action.http_headers.as_deref().unwrap_or_default()).await
 }
 
 /// Sends a GET and ignores the status. If the server lacks TLS, retries over plain HTTP without the `Authorization` header.
-async fn tell(url: &str, headers: &[HTTPHeader]) -> Result<(), String> {
+async fn get_with_http_fallback(url: &str, headers: &[HTTPHeader]) -> Result<(), String> {
     let asked = http::get(url, headers).await.map(drop);
     let has_no_tls = asked.as_ref().is_err_and(|error| error.ends_with(http::NO_TLS));
     let Some(rest) = url.strip_prefix("https:").filter(|_| has_no_tls) else { return asked };
@@ -240,11 +240,14 @@ mod tests {
     #[test]
     fn runtime_error_is_not_a_probe_failure() {
         let ended = |exit_code| Ok(ExecResult { exit_code, stderr: b"no".to_vec(), ..ExecResult::default() });
-        assert_eq!((told("x", ended(0)), told("x", ended(1))), (Outcome::Success, Outcome::Failure("no".to_owned())));
+        assert_eq!(
+            (exec_outcome("x", ended(0)), exec_outcome("x", ended(1))),
+            (Outcome::Success, Outcome::Failure("no".to_owned()))
+        );
         let late = "command timed out: \"cat /x\" timed out after 1s".to_owned();
-        assert_eq!(told("cat /x", Err(RuntimeError::Timeout(Duration::from_secs(1)))), Outcome::Failure(late));
+        assert_eq!(exec_outcome("cat /x", Err(RuntimeError::Timeout(Duration::from_secs(1)))), Outcome::Failure(late));
         let lost = Err(RuntimeError::Failed { operation: "exec", message: "no shim".to_owned() });
-        assert_eq!(told("x", lost), Outcome::Unasked("exec: no shim".to_owned()));
+        assert_eq!(exec_outcome("x", lost), Outcome::Errored("exec: no shim".to_owned()));
     }
 
     #[test]
@@ -263,8 +266,8 @@ mod tests {
     async fn http_hook_succeeds_on_any_response() {
         let port = refusing().await;
         for scheme in ["http", "https"] {
-            assert_eq!(tell(&format!("{scheme}://127.0.0.1:{port}/"), &[]).await, Ok(()), "{scheme}");
+            assert_eq!(get_with_http_fallback(&format!("{scheme}://127.0.0.1:{port}/"), &[]).await, Ok(()), "{scheme}");
         }
-        assert!(tell("http://127.0.0.1:1/", &[]).await.is_err(), "the port is closed");
+        assert!(get_with_http_fallback("http://127.0.0.1:1/", &[]).await.is_err(), "the port is closed");
     }
 }

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 /// TTL of a cached authorization decision.
-const CACHE: Duration = Duration::from_secs(30);
+const CACHE_TTL: Duration = Duration::from_secs(30);
 /// Maximum number of cached decisions.
 const CACHE_MAX: usize = 256;
 
@@ -38,7 +38,7 @@ impl Subject {
     }
 
     /// Whether the client is exempt from the connection limit. This grants no permissions.
-    pub fn has_room(&self) -> bool {
+    pub fn is_exempt_from_connection_limit(&self) -> bool {
         self.name == API_SERVER || self.is_master()
     }
 }
@@ -115,11 +115,11 @@ impl Authorizer {
         let key = (credential, verb(method), subresources(path));
         let now = Instant::now();
         if let Some((at, answer)) = self.known.lock().get(&key)
-            && now.duration_since(*at) < CACHE
+            && now.duration_since(*at) < CACHE_TTL
         {
             return answer.clone();
         }
-        let answer = match self.ask(&key).await {
+        let answer = match self.review(&key).await {
             Ok(answer) => answer,
             Err(error) => {
                 tracing::warn!(%error, "cannot authorize a request with the API server");
@@ -127,7 +127,7 @@ impl Authorizer {
             }
         };
         let mut known = self.known.lock();
-        known.retain(|_, (at, _)| now.duration_since(*at) < CACHE);
+        known.retain(|_, (at, _)| now.duration_since(*at) < CACHE_TTL);
         if known.len() < CACHE_MAX {
             known.insert(key, (now, answer.clone()));
         }
@@ -150,7 +150,7 @@ impl Authorizer {
         }
     }
 
-    async fn ask(&self, (credential, verb, subresources): &AccessRequest) -> Result<Result<(), Refusal>, Error> {
+    async fn review(&self, (credential, verb, subresources): &AccessRequest) -> Result<Result<(), Refusal>, Error> {
         let Some(user) = self.user(credential).await? else { return Ok(Err(unknown())) };
         for subresource in *subresources {
             let review = json!({

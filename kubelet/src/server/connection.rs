@@ -26,11 +26,11 @@ use super::Body;
 /// Connections without a request for this long are closed, as in Kubernetes' kubelet.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 /// TCP keepalive idle time, probe interval and probe count. A peer that loses power never closes its connection.
-const SIGNS_OF_LIFE: (Duration, Duration, u32) = (Duration::from_secs(15), Duration::from_secs(15), 9);
+const KEEPALIVE: (Duration, Duration, u32) = (Duration::from_secs(15), Duration::from_secs(15), 9);
 
 /// Enables `TCP_NODELAY` for small responses, and keepalive to detect dead clients.
 pub fn prepare(stream: &TcpStream) -> std::io::Result<()> {
-    let (after, every, times) = SIGNS_OF_LIFE;
+    let (after, every, times) = KEEPALIVE;
     stream.set_nodelay(true)?;
     sockopt::set_tcp_keepidle(stream, after)?;
     sockopt::set_tcp_keepintvl(stream, every)?;
@@ -119,7 +119,7 @@ mod tests {
     use crate::server::text;
 
     /// Sends `says` and returns everything received until the connection closes. Panics after an hour.
-    async fn heard(says: &[u8]) -> String {
+    async fn exchange(says: &[u8]) -> String {
         let (near, mut far) = tokio::io::duplex(4096);
         let slow = |_| async {
             tokio::time::sleep(10 * IDLE_TIMEOUT).await;
@@ -137,8 +137,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn idle_connection_is_closed_but_slow_request_completes() {
-        assert_eq!(heard(b"").await, "");
-        assert_eq!(heard(b"GET / HTTP/1.1\r\nhost:").await, "");
-        assert!(heard(b"GET / HTTP/1.1\r\nhost: a\r\n\r\n").await.ends_with("late"));
+        assert_eq!(exchange(b"").await, "");
+        assert_eq!(exchange(b"GET / HTTP/1.1\r\nhost:").await, "");
+        assert!(exchange(b"GET / HTTP/1.1\r\nhost: a\r\n\r\n").await.ends_with("late"));
     }
 }

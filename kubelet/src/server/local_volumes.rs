@@ -21,13 +21,13 @@ pub async fn answer(options: &Options, method: &Method, name: &str) -> Response<
             return root.join(local::DIRECTORY).join(volume).try_exists().map(|exists| serde_json::json!({ "exists": exists }));
         }
         if is_deleted {
-            return local::forget(&root, &volume).map(|()| serde_json::json!({}));
+            return local::mark_deleted(&root, &volume).map(|()| serde_json::json!({}));
         }
         local::make(&root, &volume).map(|path| serde_json::json!({ "path": path }))
     };
     let done = tokio::task::spawn_blocking(work).await.map_err(io::Error::other).flatten();
     if is_deleted {
-        local::sweep_aside(options.root.clone());
+        local::sweep_in_background(options.root.clone());
     }
     done.map_or_else(|error| text(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()), |answer| json(&answer))
 }

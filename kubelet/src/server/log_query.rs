@@ -27,7 +27,7 @@ const NAME_MAX: usize = 256;
 /// Maximum `tailLines`.
 const LINES_MAX: i64 = 100_000;
 /// Timeout for listing journald's units.
-const PATIENCE: Duration = Duration::from_secs(30);
+const JOURNALD_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default, PartialEq)]
 struct LogQuery {
@@ -205,7 +205,7 @@ async fn file_of(folder: &Path, name: &str) -> Option<File> {
 /// The units that have journal entries, one per line; empty without journald.
 async fn known_to_journald() -> String {
     let asked = Command::new("journalctl").args(["--field", "_SYSTEMD_UNIT"]).kill_on_drop(true).output();
-    match timeout(PATIENCE, asked).await {
+    match timeout(JOURNALD_TIMEOUT, asked).await {
         Ok(Ok(told)) if told.status.success() => String::from_utf8_lossy(&told.stdout).into_owned(),
         _ => String::new(),
     }

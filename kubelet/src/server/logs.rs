@@ -20,7 +20,7 @@ use crate::runtime::{Container, ContainerState, RuntimeService};
 /// Poll interval for `follow=true`.
 const FOLLOW_PERIOD: Duration = Duration::from_millis(100);
 /// Chunks buffered for a slow client.
-const PIECES_MAX: usize = 8;
+const CHUNKS_MAX: usize = 8;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct LogOptions {
@@ -104,7 +104,7 @@ pub fn answer(runtime: &Arc<dyn RuntimeService>, container: Container, query: &Q
         Ok(wanted) => wanted,
         Err(message) => return text(StatusCode::BAD_REQUEST, message),
     };
-    let (sender, receiver) = mpsc::channel(PIECES_MAX);
+    let (sender, receiver) = mpsc::channel(CHUNKS_MAX);
     tokio::spawn(send(Arc::clone(runtime), container, wanted, sender));
     let pieces = stream::unfold(receiver, async |mut receiver| receiver.recv().await.map(|piece| (piece, receiver)));
     let body = StreamBody::new(futures::StreamExt::map(pieces, |piece: io::Result<Bytes>| piece.map(Frame::data)));

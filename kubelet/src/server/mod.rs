@@ -47,7 +47,7 @@ use crate::{
 /// Limit on concurrent TLS handshakes.
 const HANDSHAKES_MAX: usize = 512;
 /// Limit on concurrent connections. Clients with an API server or `system:masters` certificate are exempt.
-const STRANGERS_MAX: usize = 256;
+const UNTRUSTED_CONNECTIONS_MAX: usize = 256;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of a `/run` command.
 const RUN_TIMEOUT: Duration = Duration::from_secs(120);
@@ -69,8 +69,8 @@ struct Shared {
     pods: Pods,
     options: Options,
     auth: auth::Authorizer,
-    /// Enforces `STRANGERS_MAX`.
-    strangers: Semaphore,
+    /// Enforces `UNTRUSTED_CONNECTIONS_MAX`.
+    untrusted_connections: Semaphore,
     /// CPU usage rates for the Summary API.
     rates: Mutex<stats::Rates>,
     /// The registry for `/metrics`.
@@ -117,8 +117,9 @@ impl Server {
         let mut probes = Registry::default();
         crate::metrics::register_probes(&mut probes);
         let started = jiff::Timestamp::now();
-        let (options, strangers) = (options.clone(), Semaphore::new(STRANGERS_MAX));
-        let shared = Arc::new(Shared { runtime, pods, options, auth, strangers, rates, counted, probes, started });
+        let (options, strangers) = (options.clone(), Semaphore::new(UNTRUSTED_CONNECTIONS_MAX));
+        let shared =
+            Arc::new(Shared { runtime, pods, options, auth, untrusted_connections: strangers, rates, counted, probes, started });
         Ok(Self { listener, acceptor, shared })
     }
 
@@ -160,13 +161,17 @@ async fn connect(
     drop(handshake);
     let stream = shaken.map_err(|_| "TLS handshake timed out")?.map_err(|error| error.to_string())?;
     let subject = tls::subject(stream.get_ref().1);
-    let has_room = subject.as_ref().is_some_and(auth::Subject::has_room);
-    let _room = if has_room { None } else { Some(shared.strangers.try_acquire().map_err(|_| "too many untrusted connections")?) };
+    let has_room = subject.as_ref().is_some_and(auth::Subject::is_exempt_from_connection_limit);
+    let _room = if has_room {
+        None
+    } else {
+        Some(shared.untrusted_connections.try_acquire().map_err(|_| "too many untrusted connections")?)
+    };
     let answer = |request: Request<Incoming>| {
         let (shared, subject) = (Arc::clone(&shared), subject.clone());
         async move {
             let is_head = request.method() == Method::HEAD;
-            let mut answer = shared.answer(request, subject.as_ref()).await;
+            let mut answer = shared.handle(request, subject.as_ref()).await;
             // hyper strips the body of a HEAD response only for HTTP/1.
             if is_head {
                 *answer.body_mut() = Empty::new().map_err(|never| match never {}).boxed_unsync();
@@ -200,7 +205,7 @@ impl Query {
 }
 
 impl Shared {
-    async fn answer(&self, request: Request<Incoming>, subject: Option<&auth::Subject>) -> Response<Body> {
+    async fn handle(&self, request: Request<Incoming>, subject: Option<&auth::Subject>) -> Response<Body> {
         let path = request.uri().path().to_owned();
         let parts: Vec<&str> = path.trim_matches('/').split('/').collect();
         if let Err(refusal) = self.auth.admit(subject, request.method(), &path, request.headers()).await {

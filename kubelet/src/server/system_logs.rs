@@ -22,7 +22,7 @@ use tokio::{
 use super::{Body, text};
 
 /// Size of each read.
-const PIECE: usize = 64 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
 /// Characters that are percent-encoded in links.
 const RESERVED: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'#').add(b'%').add(b'&').add(b':').add(b'<').add(b'>').add(b'?');
 
@@ -95,7 +95,7 @@ pub(super) type Reader = Box<dyn AsyncRead + Send + Unpin>;
 /// Builds a response that streams `reader` until EOF.
 pub(super) fn stream(reader: Reader) -> Response<Body> {
     let pieces = try_unfold(reader, async |mut reader: Reader| {
-        let mut piece = BytesMut::with_capacity(PIECE);
+        let mut piece = BytesMut::with_capacity(CHUNK_BYTES);
         let read = reader.read_buf(&mut piece).await?;
         io::Result::Ok((read > 0).then(|| (Frame::data(Bytes::from(piece)), reader)))
     });

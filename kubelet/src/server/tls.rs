@@ -15,15 +15,15 @@ use super::auth::Subject;
 use crate::{Error, Options, options::Certificate};
 
 /// Resolves the node's current certificate on each handshake.
-struct Shown(Certificate);
+struct CertificateResolver(Certificate);
 
-impl fmt::Debug for Shown {
+impl fmt::Debug for CertificateResolver {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str("Shown")
     }
 }
 
-impl ResolvesServerCert for Shown {
+impl ResolvesServerCert for CertificateResolver {
     fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         Some((self.0)())
     }
@@ -45,7 +45,7 @@ pub fn acceptor(options: &Options) -> Result<TlsAcceptor, Error> {
         .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])
         .map_err(|error| wrong(&error))?
         .with_client_cert_verifier(verifier)
-        .with_cert_resolver(Arc::new(Shown(Arc::clone(&options.certificate))));
+        .with_cert_resolver(Arc::new(CertificateResolver(Arc::clone(&options.certificate))));
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(TlsAcceptor::from(Arc::new(config)))
 }

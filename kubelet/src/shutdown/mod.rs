@@ -23,14 +23,14 @@ use crate::{
     Options,
     health::NodeHealth,
     node,
-    pods::{Handle, model, model::Ended},
+    pods::{Handle, model, model::Termination},
     runtime::ContainerState,
 };
 
 /// Time allowed for an exchange with the API server, such as status updates after a group's grace period.
-const TELL_DEADLINE: Duration = Duration::from_secs(2);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Poll interval while waiting for pods or EndpointSlices.
-const LOOK_PERIOD: Duration = Duration::from_millis(200);
+const POLL_PERIOD: Duration = Duration::from_millis(200);
 /// Status message of the terminated pods.
 const MESSAGE: &str = "Pod was terminated in response to imminent node shutdown.";
 
@@ -40,7 +40,7 @@ pub async fn run(options: &Options, health: &NodeHealth, pods: &Handle, recorder
     health.shut_down();
     let (kind, reason) = (EventType::Normal, "Shutdown");
     recorder.event(&node::reference(&options.node_name), kind, reason, "Shutdown manager detected shutdown event");
-    if tokio::time::timeout(TELL_DEADLINE, pods.synced()).await.is_err() {
+    if tokio::time::timeout(REPORT_TIMEOUT, pods.synced()).await.is_err() {
         tracing::warn!("cannot list pods from an API server; shutting down without terminating them gracefully");
     }
     if periods.is_empty() {
@@ -50,12 +50,12 @@ pub async fn run(options: &Options, health: &NodeHealth, pods: &Handle, recorder
         withdraw::run(&options.client, pods, group.pods.iter().map(|(pod, _)| pod).cloned().collect()).await;
         tracing::info!(pods = group.pods.len(), grace = ?group.grace, "terminating pods for node shutdown");
         for (pod, grace) in &group.pods {
-            let ended = Ended {
+            let ended = Termination {
                 reason: "Terminated".to_owned(),
                 message: MESSAGE.to_owned(),
                 grace: Some(*grace),
                 is_disruption: true,
-                ..Ended::default()
+                ..Termination::default()
             };
             pods.end(model::uid(pod), ended);
         }
@@ -64,17 +64,17 @@ pub async fn run(options: &Options, health: &NodeHealth, pods: &Handle, recorder
                 until_over(options, pods, pod).await;
             }
         };
-        if tokio::time::timeout(group.grace + TELL_DEADLINE, over).await.is_err() {
+        if tokio::time::timeout(group.grace + REPORT_TIMEOUT, over).await.is_err() {
             tracing::warn!("pods did not terminate within their grace period; continuing the shutdown");
         }
     }
-    health.until_told(TELL_DEADLINE).await;
+    health.until_reported(REPORT_TIMEOUT).await;
 }
 
 /// Waits until a pod has no running containers and the API reflects its termination.
 async fn until_over(options: &Options, pods: &Handle, pod: &Pod) {
     while is_running(options, pod).await || !pods.is_over(pod) {
-        tokio::time::sleep(LOOK_PERIOD).await;
+        tokio::time::sleep(POLL_PERIOD).await;
     }
 }
 

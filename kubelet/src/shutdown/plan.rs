@@ -67,7 +67,7 @@ mod tests {
         Arc::new(serde_json::from_value(json!({"metadata": {"name": name}, "spec": spec})).unwrap())
     }
 
-    fn told(groups: &[Group]) -> Vec<String> {
+    fn summarize(groups: &[Group]) -> Vec<String> {
         let one = |(pod, grace): &(Arc<Pod>, Duration)| format!("{}:{}", model::name(pod), grace.as_secs());
         groups.iter().map(|group| group.pods.iter().map(one).collect::<Vec<_>>().join(" ")).collect()
     }
@@ -77,8 +77,8 @@ mod tests {
         let periods = periods(Duration::from_secs(30), Duration::from_secs(10));
         assert_eq!(total(&periods), Duration::from_secs(30));
         let pods = [pod("critical", CRITICAL_PRIORITY + 1000, 30), pod("slow", 0, 3600), pod("quick", 5, 1), pod("low", -7, 2)];
-        assert_eq!(told(&groups(&periods, &pods)), ["slow:20 quick:1 low:2", "critical:10"]);
-        assert_eq!(told(&groups(&periods, &pods[..1])), ["critical:10"]);
+        assert_eq!(summarize(&groups(&periods, &pods)), ["slow:20 quick:1 low:2", "critical:10"]);
+        assert_eq!(summarize(&groups(&periods, &pods[..1])), ["critical:10"]);
         assert!(groups(&[], &pods).is_empty());
     }
 
@@ -87,7 +87,7 @@ mod tests {
         let period = |priority, seconds| Period { priority, grace: Duration::from_secs(seconds) };
         let periods = [period(0, 60), period(1000, 50), period(10_000, 40)];
         let pods = [pod("a", 999, 100), pod("b", 1000, 100), pod("c", 9999, 100), pod("d", 10_000, 100), pod("e", 20_000, 100)];
-        assert_eq!(told(&groups(&periods, &pods)), ["a:60", "b:50 c:50", "d:40 e:40"]);
+        assert_eq!(summarize(&groups(&periods, &pods)), ["a:60", "b:50 c:50", "d:40 e:40"]);
     }
 
     #[test]

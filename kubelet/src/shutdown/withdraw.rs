@@ -34,7 +34,7 @@ pub async fn run(client: &Client, handle: &Handle, pods: Vec<Arc<Pod>>) {
                         break;
                     }
                 }
-                tokio::time::sleep(super::LOOK_PERIOD).await;
+                tokio::time::sleep(super::POLL_PERIOD).await;
             }
         }
     };

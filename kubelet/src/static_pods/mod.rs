@@ -65,7 +65,7 @@ pub fn start(
             return cancel.cancelled().await;
         };
         let removals = Arc::new(Removals::new());
-        let (mut known, mut since) = (Files::new(), Since::new());
+        let (mut known, mut since) = (Files::new(), FirstSeen::new());
         let mut period = tokio::time::interval(PERIOD);
         loop {
             tokio::select! {
@@ -108,13 +108,13 @@ pub fn start(
     receiver
 }
 
-type Files = BTreeMap<PathBuf, Seen>;
+type Files = BTreeMap<PathBuf, Fingerprint>;
 /// When each file was first seen.
-type Since = BTreeMap<PathBuf, Timestamp>;
+type FirstSeen = BTreeMap<PathBuf, Timestamp>;
 
 /// Updates the first-seen times. A file that was removed and recreated counts as new even if its contents are unchanged, so its
 /// pod restarts.
-fn note(since: &mut Since, files: &Files, removed: &BTreeSet<OsString>, now: Timestamp) {
+fn note(since: &mut FirstSeen, files: &Files, removed: &BTreeSet<OsString>, now: Timestamp) {
     let is_removed = |path: &Path| path.file_name().is_some_and(|name| removed.contains(name));
     since.retain(|path, _| files.contains_key(path) && !is_removed(path));
     for path in files.keys() {
@@ -124,7 +124,7 @@ fn note(since: &mut Since, files: &Files, removed: &BTreeSet<OsString>, now: Tim
 
 /// Metadata that changes when a file is modified or replaced, even if its mtime is preserved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Seen {
+struct Fingerprint {
     inode: u64,
     /// The ctime, as seconds and nanoseconds since the epoch.
     changed: (i64, i64),
@@ -153,14 +153,14 @@ fn files(place: &Path) -> io::Result<Files> {
         let Some(metadata) = fs::metadata(&path).ok().filter(fs::Metadata::is_file) else { continue };
         if metadata.len() <= BYTES_MAX {
             let changed = (metadata.ctime(), metadata.ctime_nsec());
-            found.insert(path, Seen { inode: metadata.ino(), changed, length: metadata.len() });
+            found.insert(path, Fingerprint { inode: metadata.ino(), changed, length: metadata.len() });
         }
     }
     Ok(found)
 }
 
 /// Parses the manifests, skipping invalid ones. If two pods have the same name, the first wins.
-fn pods(paths: &Since, node_name: &str) -> Vec<Arc<Pod>> {
+fn pods(paths: &FirstSeen, node_name: &str) -> Vec<Arc<Pod>> {
     let mut pods: Vec<Arc<Pod>> = Vec::new();
     for (path, since) in paths {
         let text = fs::read(path).map_err(|error| error.to_string());
@@ -198,7 +198,7 @@ mod tests {
         fs::create_dir(folder.path().join("f")).unwrap();
         let found = files(folder.path()).unwrap();
         assert_eq!(found.len(), 4);
-        let paths: Since = found.into_keys().map(|path| (path, Timestamp::UNIX_EPOCH)).collect();
+        let paths: FirstSeen = found.into_keys().map(|path| (path, Timestamp::UNIX_EPOCH)).collect();
         let names: Vec<_> = pods(&paths, "n").iter().map(|pod| pod.metadata.name.clone().unwrap()).collect();
         assert_eq!(names, ["a-n", "b-n"]);
     }
@@ -217,7 +217,7 @@ mod tests {
         let (path, other) = (folder.path().join("a.yaml"), folder.path().join("b.yaml"));
         [&path, &other].iter().for_each(|path| fs::write(path, text("a")).unwrap());
         let removals = Removals::new();
-        let mut since = Since::new();
+        let mut since = FirstSeen::new();
         let mut look = |second| {
             let removed = removals.take(folder.path());
             note(&mut since, &files(folder.path()).unwrap(), &removed, Timestamp::from_second(second).unwrap());
@@ -248,7 +248,7 @@ mod tests {
 
     #[test]
     fn recently_changed_file_is_not_settled() {
-        let seen = Seen { inode: 1, changed: (1000, 0), length: 1 };
+        let seen = Fingerprint { inode: 1, changed: (1000, 0), length: 1 };
         let files = Files::from([(PathBuf::from("a"), seen)]);
         let at = |seconds| is_settled(&files, SystemTime::UNIX_EPOCH + Duration::from_secs(seconds));
         assert_eq!([at(1000), at(1002), at(1003)], [false, false, true]);

@@ -39,14 +39,14 @@ struct Block {
 }
 
 /// Assignments by pod UID and container name.
-type Held = BTreeMap<String, BTreeMap<String, Block>>;
+type Assignments = BTreeMap<String, BTreeMap<String, Block>>;
 
 /// Tracks memory assignments on all NUMA nodes.
 pub struct MemoryManager {
     file: PathBuf,
     /// Allocatable memory per NUMA node; empty under the `None` policy.
     nodes: BTreeMap<u32, Amounts>,
-    held: Mutex<Held>,
+    held: Mutex<Assignments>,
 }
 
 impl MemoryManager {
@@ -104,7 +104,7 @@ impl MemoryManager {
     }
 
     /// Assigns memory to a container, preferring the NUMA nodes in `near`.
-    pub fn give(&self, pod: &Pod, spec: &ContainerSpec, near: Option<Nodes>) -> Result<(), AdmissionError> {
+    pub fn allocate(&self, pod: &Pod, spec: &ContainerSpec, near: Option<Nodes>) -> Result<(), AdmissionError> {
         let amounts = self.wanted(pod, std::iter::once(spec));
         if amounts.is_empty() || self.of(model::uid(pod), &spec.name).is_some() {
             return Ok(());
@@ -130,12 +130,15 @@ impl MemoryManager {
     /// A container's assignment, for the PodResources API.
     pub fn held_by(&self, pod: &str, container: &str) -> Vec<ContainerMemory> {
         let held = self.held.lock();
-        held.get(pod).and_then(|own| own.get(container)).map(|block| told(block.nodes, &block.amounts)).unwrap_or_default()
+        held.get(pod)
+            .and_then(|own| own.get(container))
+            .map(|block| container_memory(block.nodes, &block.amounts))
+            .unwrap_or_default()
     }
 
     /// The allocatable memory, for the PodResources API.
     pub fn allocatable(&self) -> Vec<ContainerMemory> {
-        self.nodes.iter().flat_map(|(node, amounts)| told(bit(*node), amounts)).collect()
+        self.nodes.iter().flat_map(|(node, amounts)| container_memory(bit(*node), amounts)).collect()
     }
 
     /// Releases the assignments of a terminated pod.
@@ -158,14 +161,14 @@ impl MemoryManager {
         self.held.lock().contains_key(pod)
     }
 
-    fn record(&self, held: &Held) {
+    fn record(&self, held: &Assignments) {
         if let Err(error) = disk::replace(&self.file, held) {
             tracing::error!(%error, "cannot save the memory assignments");
         }
     }
 }
 
-fn told(nodes: Nodes, amounts: &Amounts) -> Vec<ContainerMemory> {
+fn container_memory(nodes: Nodes, amounts: &Amounts) -> Vec<ContainerMemory> {
     let nodes: Vec<_> = numbers(nodes).map(|node| NumaNode { id: node.into() }).collect();
     let one = |(kind, bytes): (&String, &u64)| ContainerMemory {
         memory_type: kind.clone(),
@@ -196,7 +199,7 @@ mod tests {
         };
         let give = |uid: &str, amount: &str, near| {
             let pod = pod(uid, amount);
-            memory.give(&pod, &model::containers(&pod)[0], near).map(|()| memory.of(uid, "a").unwrap())
+            memory.allocate(&pod, &model::containers(&pod)[0], near).map(|()| memory.of(uid, "a").unwrap())
         };
         assert_eq!(give("1", "5Mi", None).unwrap(), "0");
         assert_eq!(give("2", "5Mi", Some(0b100)).unwrap(), "2", "the topology manager's NUMA node is preferred");

@@ -106,12 +106,12 @@ impl TopologyManager {
     }
 
     /// Acquires the lock that serializes admission. Under the `None` policy, no lock is taken.
-    pub async fn turn(&self) -> Option<MutexGuard<'_, ()>> {
+    pub async fn admission_lock(&self) -> Option<MutexGuard<'_, ()>> {
         if self.rules.policy == Policy::None { None } else { Some(self.turn.lock().await) }
     }
 
     /// Merges the hints of all resources into one set of NUMA nodes; `None` if there is no affinity.
-    pub fn agree(&self, wishes: &[Hints]) -> Result<Option<Nodes>, AdmissionError> {
+    pub fn merge_hints(&self, wishes: &[Hints]) -> Result<Option<Nodes>, AdmissionError> {
         let is_single = self.rules.policy == Policy::SingleNode;
         if self.rules.policy == Policy::None || wishes.is_empty() {
             return Ok(None);
@@ -195,28 +195,32 @@ mod tests {
     fn resources_that_fit_one_numa_node_are_aligned_on_it() {
         let (processors, devices) = (of(2, 4, [1, 2, 4, 4]), of(1, 1, [1, 0, 1, 1]));
         for policy in [Policy::BestEffort, Policy::Restricted, Policy::SingleNode] {
-            assert_eq!(placement(policy, false).agree(&[processors.clone(), devices.clone()]), Ok(Some(0b100)), "{policy:?}");
+            assert_eq!(
+                placement(policy, false).merge_hints(&[processors.clone(), devices.clone()]),
+                Ok(Some(0b100)),
+                "{policy:?}"
+            );
         }
-        assert_eq!(placement(Policy::None, false).agree(&[processors]), Ok(None));
-        assert_eq!(placement(Policy::SingleNode, false).agree(&[]), Ok(None), "without hints there is no NUMA affinity");
+        assert_eq!(placement(Policy::None, false).merge_hints(&[processors]), Ok(None));
+        assert_eq!(placement(Policy::SingleNode, false).merge_hints(&[]), Ok(None), "without hints there is no NUMA affinity");
     }
 
     #[test]
     fn unalignable_resources_are_rejected_by_strict_policies() {
         let apart = [of(2, 4, [4, 0, 0, 0]), of(1, 1, [0, 1, 0, 0])];
         for policy in [Policy::Restricted, Policy::SingleNode] {
-            assert_eq!(placement(policy, false).agree(&apart).unwrap_err().reason, "TopologyAffinityError", "{policy:?}");
+            assert_eq!(placement(policy, false).merge_hints(&apart).unwrap_err().reason, "TopologyAffinityError", "{policy:?}");
         }
-        let chosen = placement(Policy::BestEffort, false).agree(&apart).unwrap().unwrap();
+        let chosen = placement(Policy::BestEffort, false).merge_hints(&apart).unwrap().unwrap();
         assert_eq!(chosen.count_ones(), 1, "best-effort falls back to a single NUMA node");
         let wide = [of(6, 4, [4; 4])];
         assert_eq!(
-            placement(Policy::Restricted, false).agree(&wide),
+            placement(Policy::Restricted, false).merge_hints(&wide),
             Ok(Some(0b11)),
             "the request exceeds one NUMA node's capacity"
         );
-        assert!(placement(Policy::SingleNode, false).agree(&wide).is_err());
-        assert_eq!(placement(Policy::Restricted, true).agree(&wide), Ok(Some(0b110)), "adjacent NUMA nodes are preferred");
+        assert!(placement(Policy::SingleNode, false).merge_hints(&wide).is_err());
+        assert_eq!(placement(Policy::Restricted, true).merge_hints(&wide), Ok(Some(0b110)), "adjacent NUMA nodes are preferred");
     }
 
     #[test]

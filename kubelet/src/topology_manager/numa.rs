@@ -11,7 +11,7 @@ use kontiki_api::quantity::Quantity;
 use crate::cpu_manager::topology;
 
 /// The sysfs directory of NUMA nodes.
-pub const FOLDER: &str = "/sys/devices/system/node";
+pub const DIRECTORY: &str = "/sys/devices/system/node";
 
 /// Bytes by resource name: `memory` or `hugepages-<size>`.
 pub type Amounts = BTreeMap<String, u64>;

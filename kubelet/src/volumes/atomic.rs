@@ -28,7 +28,7 @@ pub type Entries = BTreeMap<String, Entry>;
 
 /// Replaces the directory's files with `entries`, unless they already match. Files are owned by `group`, if given.
 pub fn write(folder: &Path, entries: &Entries, group: Option<u32>) -> io::Result<()> {
-    let entries = entries.iter().map(|(path, entry)| plain(path).map(|path| (path, entry.clone())));
+    let entries = entries.iter().map(|(path, entry)| normalize(path).map(|path| (path, entry.clone())));
     let entries = &entries.collect::<io::Result<Entries>>()?;
     fs::create_dir_all(folder)?;
     fs::set_permissions(folder, fs::Permissions::from_mode(0o755))?;
@@ -75,7 +75,7 @@ fn is_own(target: &Path) -> bool {
 }
 
 /// Removes `.` and empty components. Rejects a path that is empty, absolute, contains `..` or has the reserved `..` prefix.
-fn plain(path: &str) -> io::Result<String> {
+fn normalize(path: &str) -> io::Result<String> {
     let names: Vec<&str> = path.split('/').filter(|name| !matches!(*name, "" | ".")).collect();
     let is_below = !path.starts_with('/') && !names.contains(&"..");
     if is_below && names.first().is_some_and(|first| !first.starts_with("..")) {

@@ -6,7 +6,7 @@ use kontiki_client::Client;
 
 use super::nfs::Export;
 use crate::{
-    csi::{Growth, VolumeSpec, growth},
+    csi::{PendingExpansion, VolumeSpec, growth},
     pods::model,
 };
 
@@ -15,7 +15,7 @@ pub const BLOCK_DEVICE: &str = "BlockDevice";
 
 /// The source of a PersistentVolume.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Place {
+pub enum VolumeSource {
     /// A path on the node.
     Node(NodeVolume),
     /// A CSI driver.
@@ -36,7 +36,7 @@ pub struct NodeVolume {
     /// The `fsType` for formatting an empty device. Set only for `local` volumes in Filesystem mode.
     pub file_system: Option<String>,
     /// The pending expansion of a `local` volume's PVC.
-    pub growth: Option<Growth>,
+    pub growth: Option<PendingExpansion>,
 }
 
 /// The name of a volume's PVC. For an ephemeral volume it is `<pod>-<volume>`.
@@ -82,7 +82,7 @@ fn misuse(pod: &Pod, name: &str, mode: &str) -> Option<String> {
 }
 
 /// Resolves a pod's volume through its PVC to the PV's source. `is_read` is set if the pod uses it read-only.
-pub async fn find(client: &Client, pod: &Pod, of_pod: &Volume, claim: &str, is_read: bool) -> Result<Place, String> {
+pub async fn find(client: &Client, pod: &Pod, of_pod: &Volume, claim: &str, is_read: bool) -> Result<VolumeSource, String> {
     let namespace = model::namespace(pod);
     let failed = |why: String| format!("error processing PVC {namespace}/{claim}: {why}");
     let found: Result<PersistentVolumeClaim, _> = client.get(PERSISTENT_VOLUME_CLAIMS, namespace, claim).await;
@@ -108,28 +108,28 @@ pub async fn find(client: &Client, pod: &Pod, of_pod: &Volume, claim: &str, is_r
     }
     let growth = growth(&found, &volume, is_read);
     match VolumeSpec::persistent(&volume, is_read) {
-        Some(wanted) => Ok(Place::Driver(Box::new(VolumeSpec { growth, ..wanted }))),
+        Some(wanted) => Ok(VolumeSource::Driver(Box::new(VolumeSpec { growth, ..wanted }))),
         None => place(&volume, growth, is_read),
     }
 }
 
-fn place(volume: &PersistentVolume, growth: Option<Growth>, is_read: bool) -> Result<Place, String> {
+fn place(volume: &PersistentVolume, growth: Option<PendingExpansion>, is_read: bool) -> Result<VolumeSource, String> {
     let spec = volume.spec.as_ref().ok_or("the PersistentVolume has no spec")?;
     let modes = spec.access_modes.as_deref().unwrap_or_default();
     let name = volume.metadata.name.clone().unwrap_or_default();
     let read_only = is_read || !modes.is_empty() && modes.iter().all(|mode| mode == "ReadOnlyMany");
     if let Some(host) = &spec.host_path {
         let (path, kind) = (host.path.clone(), host.type_.clone().unwrap_or_default());
-        return Ok(Place::Node(NodeVolume { name, path, kind, read_only, file_system: None, growth: None }));
+        return Ok(VolumeSource::Node(NodeVolume { name, path, kind, read_only, file_system: None, growth: None }));
     }
     let is_block = spec.volume_mode.as_deref() == Some("Block");
     if let Some(export) = Export::persistent(volume, is_read).filter(|_| !is_block) {
-        return Ok(Place::Server(export));
+        return Ok(VolumeSource::Server(export));
     }
     if let Some(local) = &spec.local {
         let kind = if is_block { BLOCK_DEVICE } else { "Directory" }.to_owned();
         let file_system = (!is_block).then(|| local.fs_type.clone().unwrap_or_default());
-        return Ok(Place::Node(NodeVolume { name, path: local.path.clone(), kind, read_only, file_system, growth }));
+        return Ok(VolumeSource::Node(NodeVolume { name, path: local.path.clone(), kind, read_only, file_system, growth }));
     }
     Err("no volume plugin matched".to_owned())
 }
@@ -181,14 +181,14 @@ mod tests {
             let (path, kind, file_system) = (path.into(), kind.into(), file_system.map(str::to_owned));
             assert_eq!(
                 place(&volume(source), None, false).unwrap(),
-                Place::Node(NodeVolume { name: "v".to_owned(), path, kind, read_only: true, file_system, growth: None })
+                VolumeSource::Node(NodeVolume { name: "v".to_owned(), path, kind, read_only: true, file_system, growth: None })
             );
         };
         on_node(json!({"hostPath": {"path": "/data", "type": "DirectoryOrCreate"}}), "/data", "DirectoryOrCreate", None);
         on_node(json!({"local": {"path": "/disk"}}), "/disk", "Directory", Some(""));
         on_node(json!({"local": {"path": "/dev/x"}, "volumeMode": "Block"}), "/dev/x", "BlockDevice", None);
         let shared = json!({"nfs": {"server": "s", "path": "/"}});
-        assert!(matches!(place(&volume(shared.clone()), None, true), Ok(Place::Server(_))));
+        assert!(matches!(place(&volume(shared.clone()), None, true), Ok(VolumeSource::Server(_))));
         let mut device = shared;
         device["volumeMode"] = json!("Block");
         assert_eq!(place(&volume(device), None, true).unwrap_err(), "no volume plugin matched");

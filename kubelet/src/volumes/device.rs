@@ -14,22 +14,22 @@ use nix::mount::{MsFlags, mount};
 use super::memory;
 
 /// The default `fsType` for formatting.
-const USUAL: &str = "ext4";
+const DEFAULT_FS_TYPE: &str = "ext4";
 /// blkid's exit code for a device without a known signature.
 const NOTHING_FOUND: i32 = 2;
 
 /// Whether a path is a block device.
-pub fn is_one(path: &Path) -> bool {
+pub fn is_block_device(path: &Path) -> bool {
     fs::metadata(path).is_ok_and(|metadata| metadata.file_type().is_block_device())
 }
 
 /// Mounts a device in a pod's directory, formatting it if empty. It stays mounted until the directory is removed.
-pub async fn show(device: PathBuf, at: PathBuf, file_system: String, read_only: bool) -> Result<(), String> {
-    let shown = tokio::task::spawn_blocking(move || show_now(&device, &at, &file_system, read_only));
+pub async fn format_and_mount(device: PathBuf, at: PathBuf, file_system: String, read_only: bool) -> Result<(), String> {
+    let shown = tokio::task::spawn_blocking(move || format_and_mount_blocking(&device, &at, &file_system, read_only));
     shown.await.map_err(|error| error.to_string())?
 }
 
-fn show_now(device: &Path, at: &Path, wanted: &str, read_only: bool) -> Result<(), String> {
+fn format_and_mount_blocking(device: &Path, at: &Path, wanted: &str, read_only: bool) -> Result<(), String> {
     fs::create_dir_all(at).map_err(|error| error.to_string())?;
     if memory::is_mounted(at) {
         return Ok(());
@@ -39,7 +39,7 @@ fn show_now(device: &Path, at: &Path, wanted: &str, read_only: bool) -> Result<(
         Some(kind) => kind,
         None if read_only => return Err(format!("cannot mount unformatted disk {shown} as it is read only")),
         None => {
-            let kind = if wanted.is_empty() { USUAL } else { wanted };
+            let kind = if wanted.is_empty() { DEFAULT_FS_TYPE } else { wanted };
             // `-F` skips the confirmation prompt, since blkid found the device empty.
             let options: &[&str] = if kind.starts_with("ext") { &["-F", "-m0"] } else { &[] };
             let made = run(&format!("mkfs.{kind}"), options, device)?;

@@ -15,7 +15,7 @@ pub enum Step {
     Stage,
     /// Publishing the volume to the pod.
     #[default]
-    Show,
+    Publish,
     /// Expanding the file system.
     Expand,
 }
@@ -23,7 +23,7 @@ pub enum Step {
 /// A volume setup error.
 #[derive(Debug, Default, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
-pub struct Fault {
+pub struct VolumeError {
     step: Step,
     message: String,
     /// Name of the PersistentVolume, if known.
@@ -32,7 +32,7 @@ pub struct Fault {
     is_block: bool,
 }
 
-impl From<String> for Fault {
+impl From<String> for VolumeError {
     fn from(message: String) -> Self {
         Self { message, ..Self::default() }
     }
@@ -40,12 +40,12 @@ impl From<String> for Fault {
 
 impl Step {
     /// Creates an error for this step.
-    pub fn failed(self, message: String) -> Fault {
-        Fault { step: self, message, ..Fault::default() }
+    pub fn failed(self, message: String) -> VolumeError {
+        VolumeError { step: self, message, ..VolumeError::default() }
     }
 }
 
-impl Fault {
+impl VolumeError {
     /// Attributes the error to a PersistentVolume.
     #[must_use]
     pub fn of(self, volume: &str, is_block: bool) -> Self {
@@ -62,7 +62,7 @@ impl Fault {
             Step::Confirm => ("MountVolume.WaitForAttach failed", "MapVolume.WaitForAttach failed"),
             Step::Open => ("MountVolume.NewMounter initialization failed", "MapVolume.EvalHostSymlinks failed"),
             Step::Stage => ("MountVolume.MountDevice failed", "MapVolume.SetUpDevice failed"),
-            Step::Show => ("MountVolume.SetUp failed", "MapVolume.MapPodDevice failed"),
+            Step::Publish => ("MountVolume.SetUp failed", "MapVolume.MapPodDevice failed"),
             Step::Expand => {
                 ("MountVolume.Setup failed while expanding volume", "MapVolume.MarkVolumeAsMounted failed while expanding volume")
             }
@@ -78,7 +78,7 @@ mod tests {
 
     #[test]
     fn event_names_failed_step_and_volume() {
-        let check = |fault: Fault, reason: &str, message: &str| {
+        let check = |fault: VolumeError, reason: &str, message: &str| {
             assert_eq!(fault.event("data"), (reason, message.to_owned()));
         };
         let because = || "why".to_owned();

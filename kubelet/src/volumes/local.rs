@@ -26,7 +26,7 @@ pub fn make(root: &Path, name: &str) -> io::Result<PathBuf> {
 }
 
 /// Renames a volume's directory so that [`sweep`] deletes it.
-pub fn forget(root: &Path, name: &str) -> io::Result<()> {
+pub fn mark_deleted(root: &Path, name: &str) -> io::Result<()> {
     let folder = root.join(DIRECTORY);
     match fs::rename(folder.join(name), folder.join(format!("{DELETED}{name}"))) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -35,7 +35,7 @@ pub fn forget(root: &Path, name: &str) -> io::Result<()> {
 }
 
 /// Deletes the renamed directories on a blocking thread, since they may be large.
-pub fn sweep_aside(root: PathBuf) {
+pub fn sweep_in_background(root: PathBuf) {
     tokio::task::spawn_blocking(move || {
         if let Err(error) = sweep(&root) {
             tracing::warn!(%error, "cannot remove the files of deleted volumes; retrying at the next start or volume deletion");
@@ -77,9 +77,9 @@ mod tests {
             "the mode of an existing directory is preserved"
         );
         let other = make(root.path(), "pvc-2").unwrap();
-        forget(root.path(), "pvc-1").unwrap();
+        mark_deleted(root.path(), "pvc-1").unwrap();
         assert!(!path.exists() && other.exists());
-        forget(root.path(), "pvc-1").unwrap();
+        mark_deleted(root.path(), "pvc-1").unwrap();
         sweep(root.path()).unwrap();
         let left: Vec<_> = fs::read_dir(root.path().join(DIRECTORY)).unwrap().map(|entry| entry.unwrap().path()).collect();
         assert_eq!(left, [other]);

@@ -18,7 +18,7 @@ use super::{
 use crate::pods::model;
 
 /// A volume directory to populate.
-pub struct Folder {
+pub struct ManagedDir {
     pub path: PathBuf,
     /// Whether the contents must never be written to disk.
     pub is_secret: bool,
@@ -29,7 +29,7 @@ pub struct Folder {
 }
 
 /// Replaces the directory's files with `entries`. Performs blocking I/O.
-pub fn fill(folder: &Folder, entries: &Entries) -> io::Result<()> {
+pub fn fill(folder: &ManagedDir, entries: &Entries) -> io::Result<()> {
     let path = &folder.path;
     let outer = path.parent().unwrap_or(path);
     fs::create_dir_all(outer)?;
@@ -98,7 +98,7 @@ mod tests {
     #[ignore = "needs root"]
     fn secret_volumes_are_stored_in_tmpfs() {
         let place = tempfile::tempdir().unwrap();
-        let folder = |name: &str, is_secret| Folder {
+        let folder = |name: &str, is_secret| ManagedDir {
             path: place.path().join("kind").join(name),
             is_secret,
             group: None,

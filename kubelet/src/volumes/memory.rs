@@ -23,7 +23,7 @@ pub fn is_mounted(at: &Path) -> bool {
 
 /// The size of a memory-backed emptyDir in bytes; 0 for the kernel's default. It is capped at the pod's memory limit, so that a
 /// write fails instead of causing an OOM kill.
-pub fn most(pod: &Pod, source: &EmptyDirVolumeSource, sources: &Sources) -> u64 {
+pub fn size_limit(pod: &Pod, source: &EmptyDirVolumeSource, sources: &Sources) -> u64 {
     let own = source.size_limit.as_ref().and_then(|limit| limit.0.parse::<Quantity>().ok()).map(|limit| limit.whole());
     let limits = [own, config::pod_resources(pod).memory_limit, sources.allocatable.memory()].into_iter().flatten();
     limits.filter_map(|limit| u64::try_from(limit).ok()).filter(|limit| *limit > 0).min().unwrap_or_default()
@@ -75,7 +75,7 @@ mod tests {
             let source = serde_json::from_value(json!({"medium": "Memory", "sizeLimit": own})).unwrap();
             let node = Capacity { cpu_millis: 1000, memory_bytes: 100 << 20, pods: 110, ephemeral_storage_bytes: 0 };
             let pod = serde_json::from_value(json!({"spec": {"containers": containers}})).unwrap();
-            super::most(&pod, &source, &Sources { allocatable: node.into(), ..Sources::default() }) >> 20
+            super::size_limit(&pod, &source, &Sources { allocatable: node.into(), ..Sources::default() }) >> 20
         };
         assert_eq!((most(None, None), most(None, Some("64Mi")), most(Some("10Mi"), Some("64Mi"))), (100, 64, 10));
         assert_eq!((most(Some("80Mi"), Some("64Mi")), most(Some("0"), None)), (64, 100));

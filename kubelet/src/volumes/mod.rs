@@ -40,16 +40,16 @@ use kontiki_client::Client;
 use nix::mount::{MntFlags, umount2};
 
 use self::{
-    claims::{BLOCK_DEVICE, Place},
+    claims::{BLOCK_DEVICE, VolumeSource},
     host_path::host_path,
     nfs::Export,
 };
 pub use self::{
-    error::{Fault, Step},
+    error::{Step, VolumeError},
     tokens::{Token, Tokens, token},
 };
 use crate::{
-    csi::{self, Csi, Gauge, VolumeSpec},
+    csi::{self, Csi, StatsCache, VolumeSpec},
     metrics,
     pods::{config, environment::Sources, model},
     walk,
@@ -69,29 +69,29 @@ pub struct Access<'a> {
 }
 
 /// Host paths by volume name.
-pub type Folders = BTreeMap<String, PathBuf>;
+pub type VolumePaths = BTreeMap<String, PathBuf>;
 
 /// A mounted PVC volume of a pod, for collecting stats.
 #[derive(Clone)]
-pub struct ClaimFolder {
+pub struct ClaimMount {
     /// Name of the pod's volume.
     pub volume: String,
     /// Name of the PVC.
     pub claim: String,
     pub path: PathBuf,
     /// Set while a stats query is in flight, so that a hung file system is not queried again.
-    pub is_asked: Arc<AtomicBool>,
+    pub is_query_in_flight: Arc<AtomicBool>,
     /// Fetches stats from the volume's CSI driver.
-    pub driver: Arc<Gauge>,
+    pub driver: Arc<StatsCache>,
 }
 
 /// The pod's mounted PVC volumes.
-pub fn claim_folders(pod: &Pod, folders: &Folders, csi: &Arc<Csi>) -> Vec<ClaimFolder> {
+pub fn claim_folders(pod: &Pod, folders: &VolumePaths, csi: &Arc<Csi>) -> Vec<ClaimMount> {
     let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
     let folder = |volume: &Volume| {
         let (claim, path) = (claims::claim_name(pod, volume)?, folders.get(&volume.name)?.clone());
-        let driver = Arc::new(Gauge::new(csi));
-        Some(ClaimFolder { volume: volume.name.clone(), claim, path, is_asked: Arc::default(), driver })
+        let driver = Arc::new(StatsCache::new(csi));
+        Some(ClaimMount { volume: volume.name.clone(), claim, path, is_query_in_flight: Arc::default(), driver })
     };
     volumes.iter().filter_map(folder).collect()
 }
@@ -101,7 +101,7 @@ pub type VolumeEvent = (&'static str, String);
 
 /// Sets up or refreshes a pod's volumes under `folder`, and returns their paths and failures. One failure does not block the
 /// other volumes.
-pub async fn prepare(access: &Access<'_>, pod: &Pod, folder: &Path, sources: &Sources) -> (Folders, Vec<VolumeEvent>) {
+pub async fn prepare(access: &Access<'_>, pod: &Pod, folder: &Path, sources: &Sources) -> (VolumePaths, Vec<VolumeEvent>) {
     let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
     let make = async |volume: &Volume| {
         let began = Instant::now();
@@ -115,7 +115,7 @@ pub async fn prepare(access: &Access<'_>, pod: &Pod, folder: &Path, sources: &So
     let used = used(pod);
     let wanted = volumes.iter().filter(|volume| volume.image.is_none() && used.contains(volume.name.as_str()));
     let made = futures::future::join_all(wanted.map(make)).await;
-    let (mut folders, mut errors) = (Folders::new(), Vec::new());
+    let (mut folders, mut errors) = (VolumePaths::new(), Vec::new());
     for one in made {
         match one {
             Ok((name, path)) => drop(folders.insert(name, path)),
@@ -126,7 +126,7 @@ pub async fn prepare(access: &Access<'_>, pod: &Pod, folder: &Path, sources: &So
 }
 
 /// Names of the volumes that containers use but that are not set up yet.
-pub fn missing<'a>(pod: &'a Pod, folders: &Folders) -> Vec<&'a str> {
+pub fn missing<'a>(pod: &'a Pod, folders: &VolumePaths) -> Vec<&'a str> {
     let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
     let used = used(pod);
     // Image volumes are mounted later.
@@ -173,7 +173,7 @@ pub fn plugin_name(volume: &Volume) -> Cow<'static, str> {
     kind.into()
 }
 
-async fn one(access: &Access<'_>, pod: &Pod, volume: &Volume, folder: &Path, sources: &Sources) -> Result<PathBuf, Fault> {
+async fn one(access: &Access<'_>, pod: &Pod, volume: &Volume, folder: &Path, sources: &Sources) -> Result<PathBuf, VolumeError> {
     if let Some(host) = &volume.host_path {
         return Ok(host_path(&host.path, host.type_.as_deref().unwrap_or_default())?);
     }
@@ -181,21 +181,21 @@ async fn one(access: &Access<'_>, pod: &Pod, volume: &Volume, folder: &Path, sou
         return access.csi.mount(access, pod, &wanted, folder).await;
     }
     if let Some(export) = Export::inline(volume) {
-        return Ok(export.show(folder).await?);
+        return Ok(export.set_up(folder).await?);
     }
     if let Some(claim) = claims::claim_name(pod, volume) {
         let found = claims::find(access.client, pod, volume, &claim, is_only_read(volume)).await;
         return match found.map_err(|error| Step::Find.failed(error))? {
-            Place::Driver(wanted) => {
+            VolumeSource::Driver(wanted) => {
                 let mounted = access.csi.mount(access, pod, &wanted, folder).await;
                 mounted.map_err(|fault| fault.of(&wanted.name, wanted.is_block))
             }
-            Place::Server(export) => {
+            VolumeSource::Server(export) => {
                 let name = export.name.clone();
-                export.show(folder).await.map_err(|error| Fault::from(error).of(&name, false))
+                export.set_up(folder).await.map_err(|error| VolumeError::from(error).of(&name, false))
             }
-            Place::Node(found) => {
-                let shown = node::show(pod, &volume.name, &found, folder, access.is_refresh, access.client).await;
+            VolumeSource::Node(found) => {
+                let shown = node::set_up(pod, &volume.name, &found, folder, access.is_refresh, access.client).await;
                 shown.map_err(|fault| fault.of(&found.name, found.kind == BLOCK_DEVICE))
             }
         };
@@ -204,7 +204,7 @@ async fn one(access: &Access<'_>, pod: &Pod, volume: &Volume, folder: &Path, sou
         let path = folder.join(EMPTY_DIR).join(&volume.name);
         if !access.is_refresh {
             let page = huge_page(pod, empty.medium.as_deref().unwrap_or_default())?;
-            let most = memory::most(pod, empty, sources);
+            let most = memory::size_limit(pod, empty, sources);
             empty_dir(&path, empty, page, most, ownership::group(pod)).map_err(|error| error.to_string())?;
         }
         return Ok(path);
@@ -226,7 +226,7 @@ async fn one(access: &Access<'_>, pod: &Pod, volume: &Volume, folder: &Path, sou
     };
     let is_secret = matches!(kind, "secret" | "projected");
     let inner = managed_dir::inner(pod, &volume.name);
-    let target = managed_dir::Folder { path: path.clone(), is_secret, group: ownership::group(pod), inner };
+    let target = managed_dir::ManagedDir { path: path.clone(), is_secret, group: ownership::group(pod), inner };
     let written = tokio::task::spawn_blocking(move || managed_dir::fill(&target, &files)).await;
     written.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
     Ok(path)
@@ -238,9 +238,9 @@ pub fn group(pod: &Pod) -> Option<u32> {
 }
 
 /// Applies `fsGroup` ownership to a volume according to the pod's `fsGroupChangePolicy`.
-pub async fn give(path: &Path, group: u32, pod: &Pod) -> Result<(), String> {
+pub async fn apply_fs_group(path: &Path, group: u32, pod: &Pod) -> Result<(), String> {
     let (target, only_on_mismatch) = (path.to_owned(), ownership::only_on_mismatch(pod));
-    let given = tokio::task::spawn_blocking(move || ownership::give(&target, group, only_on_mismatch)).await;
+    let given = tokio::task::spawn_blocking(move || ownership::apply(&target, group, only_on_mismatch)).await;
     given.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
 }
 
@@ -277,11 +277,11 @@ fn empty_dir(
         fs::create_dir_all(path)?;
         fs::set_permissions(path, fs::Permissions::from_mode(0o777))?;
     }
-    group.map_or(Ok(()), |group| ownership::give(path, group, false))
+    group.map_or(Ok(()), |group| ownership::apply(path, group, false))
 }
 
 /// Tears down the volumes of a terminated pod, waiting as long as its CSI drivers take.
-pub async fn give_back(csi: &Csi, pod: &Path) -> std::io::Result<()> {
+pub async fn tear_down(csi: &Csi, pod: &Path) -> std::io::Result<()> {
     let own = pod.join("volumes");
     let removed = |folders: Vec<PathBuf>| async {
         let remove = move || folders.iter().try_for_each(|folder| remove(folder));
@@ -292,7 +292,7 @@ pub async fn give_back(csi: &Csi, pod: &Path) -> std::io::Result<()> {
     // Remove subPath mounts first, since they keep CSI volumes busy. Other volumes must not wait for a driver that may never
     // return.
     let first = removed(std::iter::once(pod.join(sub_path::FOLDER)).chain(others).collect()).await;
-    csi.give_back(&own).await;
+    csi.unmount_all(&own).await;
     first.and(removed(vec![own]).await)
 }
 

@@ -56,7 +56,7 @@ impl Export {
     }
 
     /// Mounts the export under a pod's `volumes` directory. It stays mounted until the directory is removed.
-    pub async fn show(&self, volumes: &Path) -> Result<PathBuf, String> {
+    pub async fn set_up(&self, volumes: &Path) -> Result<PathBuf, String> {
         let words = |error: io::Error| error.to_string();
         let folder = volumes.join(FOLDER);
         fs::create_dir_all(&folder).map_err(words)?;

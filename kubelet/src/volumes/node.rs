@@ -13,10 +13,10 @@ use k8s_openapi::api::core::v1::Pod;
 use kontiki_client::Client;
 
 use super::{
+    apply_fs_group,
     claims::NodeVolume,
     device,
-    error::{Fault, Step},
-    give,
+    error::{Step, VolumeError},
     host_path::host_path,
     ownership,
 };
@@ -28,23 +28,23 @@ const BEGUN: &str = ".begun";
 const USED: &str = ".used";
 
 /// Sets up a PV as the pod's volume `name`, unless `is_refresh` is set, and performs any pending expansion.
-pub async fn show(
+pub async fn set_up(
     pod: &Pod,
     name: &str,
     volume: &NodeVolume,
     volumes: &Path,
     is_refresh: bool,
     client: &Client,
-) -> Result<PathBuf, Fault> {
+) -> Result<PathBuf, VolumeError> {
     let path = place(pod, name, volume, volumes, is_refresh).await?;
     grow(client, volume, &path).await.map_err(|error| Step::Expand.failed(error))?;
     Ok(path)
 }
 
-async fn place(pod: &Pod, name: &str, volume: &NodeVolume, volumes: &Path, is_refresh: bool) -> Result<PathBuf, Fault> {
+async fn place(pod: &Pod, name: &str, volume: &NodeVolume, volumes: &Path, is_refresh: bool) -> Result<PathBuf, VolumeError> {
     let source = PathBuf::from(&volume.path);
     let path = match &volume.file_system {
-        Some(_) if device::is_one(&source) => volumes.join(FOLDER).join(name),
+        Some(_) if device::is_block_device(&source) => volumes.join(FOLDER).join(name),
         _ => source.clone(),
     };
     if is_refresh {
@@ -52,14 +52,14 @@ async fn place(pod: &Pod, name: &str, volume: &NodeVolume, volumes: &Path, is_re
     }
     let Some(file_system) = &volume.file_system else { return Ok(host_path(&volume.path, &volume.kind)?) };
     if path == source {
-        look(&source).map_err(|error| Step::Open.failed(error))?;
+        check_directory(&source).map_err(|error| Step::Open.failed(error))?;
     } else {
-        device::show(source.clone(), path.clone(), file_system.clone(), volume.read_only).await?;
+        device::format_and_mount(source.clone(), path.clone(), file_system.clone(), volume.read_only).await?;
     }
     let words = |error: io::Error| error.to_string();
     if let Some(is_first) = begin(volumes, name, &source).map_err(words)? {
         if let Some(group) = ownership::group(pod).filter(|_| is_first && !volume.read_only) {
-            give(&path, group, pod).await?;
+            apply_fs_group(&path, group, pod).await?;
         }
         settle(volumes, name).map_err(words)?;
     }
@@ -67,7 +67,7 @@ async fn place(pod: &Pod, name: &str, volume: &NodeVolume, volumes: &Path, is_re
 }
 
 /// Checks that the path of a non-device local volume is a directory.
-fn look(path: &Path) -> Result<(), String> {
+fn check_directory(path: &Path) -> Result<(), String> {
     match fs::metadata(path) {
         Ok(found) if found.is_dir() => Ok(()),
         Ok(_) => Err("only directory and block device are supported".to_owned()),
@@ -81,7 +81,7 @@ async fn grow(client: &Client, volume: &NodeVolume, shown: &Path) -> Result<(), 
     let Some(growth) = volume.growth.as_ref().filter(|_| !volume.read_only) else { return Ok(()) };
     let source = PathBuf::from(&volume.path);
     if volume.file_system.is_some()
-        && device::is_one(&source)
+        && device::is_block_device(&source)
         && let Err(error) = device::grow(source, shown.to_owned()).await
     {
         growth.fail(client, &error, false).await?;

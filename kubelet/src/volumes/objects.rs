@@ -25,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 use crate::pods::{environment, model};
 
 /// Maximum number of watched objects per node. Further ones are polled once a minute.
-const FOLLOWED_MAX: usize = 400;
+const WATCHES_MAX: usize = 400;
 
 /// Identifies an object by resource, namespace and name.
 pub type Reference = (ResourceKey, String, String);
@@ -36,19 +36,19 @@ struct Changed {}
 
 /// A pod worker's subscription to changes.
 #[derive(Clone, Default)]
-pub struct User {
+pub struct Subscriber {
     /// Notified when a referenced object changes.
     pub wake: Arc<Notify>,
     /// Set when a referenced object changes.
     pub stale: Arc<AtomicBool>,
 }
 
-struct Followed {
-    users: Arc<Mutex<BTreeMap<String, User>>>,
+struct Watch {
+    users: Arc<Mutex<BTreeMap<String, Subscriber>>>,
     cancel: CancellationToken,
 }
 
-impl Drop for Followed {
+impl Drop for Watch {
     fn drop(&mut self) {
         self.cancel.cancel();
     }
@@ -57,7 +57,7 @@ impl Drop for Followed {
 /// The node's ConfigMap and Secret watches.
 pub struct Objects {
     client: Client,
-    followed: Mutex<BTreeMap<Reference, Followed>>,
+    followed: Mutex<BTreeMap<Reference, Watch>>,
 }
 
 impl Objects {
@@ -66,7 +66,7 @@ impl Objects {
     }
 
     /// Replaces a pod's subscriptions with `wanted`, starting and stopping watches as needed.
-    pub fn follow(&self, pod_uid: &str, wanted: &BTreeSet<Reference>, user: &User) {
+    pub fn follow(&self, pod_uid: &str, wanted: &BTreeSet<Reference>, user: &Subscriber) {
         let mut followed = self.followed.lock();
         followed.retain(|reference, one| {
             if !wanted.contains(reference) {
@@ -75,7 +75,7 @@ impl Objects {
             !one.users.lock().is_empty()
         });
         for reference in wanted {
-            if !followed.contains_key(reference) && followed.len() >= FOLLOWED_MAX {
+            if !followed.contains_key(reference) && followed.len() >= WATCHES_MAX {
                 continue;
             }
             let one = followed.entry(reference.clone()).or_insert_with(|| self.start(reference));
@@ -83,8 +83,8 @@ impl Objects {
         }
     }
 
-    fn start(&self, (key, namespace, name): &Reference) -> Followed {
-        let users: Arc<Mutex<BTreeMap<String, User>>> = Arc::default();
+    fn start(&self, (key, namespace, name): &Reference) -> Watch {
+        let users: Arc<Mutex<BTreeMap<String, Subscriber>>> = Arc::default();
         let cancel = CancellationToken::new();
         let told = Arc::clone(&users);
         let options = ReflectorOptions {
@@ -100,7 +100,7 @@ impl Objects {
         };
         // The reflector's cache is unused. Its callbacks continue until the token is cancelled.
         drop(Reflector::start(self.client.clone(), *key, options, on_change, cancel.clone()));
-        Followed { users, cancel }
+        Watch { users, cancel }
     }
 }
 

@@ -44,7 +44,7 @@ pub fn mode(mode: u32, is_folder: bool, read_only: bool) -> u32 {
 }
 
 /// Recursively applies the group and its permissions to a volume.
-pub fn give(path: &Path, group: u32, only_on_mismatch: bool) -> io::Result<()> {
+pub fn apply(path: &Path, group: u32, only_on_mismatch: bool) -> io::Result<()> {
     let path = &path.canonicalize()?;
     let metadata = path.metadata()?;
     let wanted = mode(metadata.mode() & 0o7777, metadata.is_dir(), false);
@@ -105,15 +105,15 @@ mod tests {
         let other = tempfile::NamedTempFile::new().unwrap();
         std::os::unix::fs::symlink(other.path(), folder.path().join("a/link")).unwrap();
         let group = nix::unistd::getgid().as_raw();
-        give(folder.path(), group, false).unwrap();
+        apply(folder.path(), group, false).unwrap();
         let mode = |path: &str| folder.path().join(path).metadata().unwrap().mode() & 0o7777;
         assert_eq!((mode("a/b"), mode("a") & 0o2070, mode("a/link")), (0o660, 0o2070, 0o600));
-        give(folder.path(), group, true).unwrap();
+        apply(folder.path(), group, true).unwrap();
     }
 
     #[test]
     fn chown_failure_is_ignored() {
         // Not even root can change this file's owner.
-        give(Path::new("/proc/sys/kernel/ostype"), nix::unistd::getgid().as_raw(), false).unwrap();
+        apply(Path::new("/proc/sys/kernel/ostype"), nix::unistd::getgid().as_raw(), false).unwrap();
     }
 }

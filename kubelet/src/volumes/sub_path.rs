@@ -25,7 +25,7 @@ pub const FOLDER: &str = "volume-subpaths";
 
 /// Bind-mounts a subPath of a volume at `at`, replacing any previous mount. Missing directories are created with the volume's
 /// mode.
-pub fn show(volume: &Path, part: &str, at: &Path) -> Result<(), String> {
+pub fn mount_sub_path(volume: &Path, part: &str, at: &Path) -> Result<(), String> {
     let wanted = Path::new(part);
     if wanted.is_absolute() {
         return Err(format!("subPath {part:?} must be a relative path"));
@@ -66,7 +66,7 @@ fn open(volume: &Path, part: &Path) -> io::Result<OwnedFd> {
 }
 
 fn bind(found: &OwnedFd, at: &Path) -> io::Result<()> {
-    hide(at)?;
+    remove_mount_point(at)?;
     at.parent().map_or(Ok(()), fs::create_dir_all)?;
     if FileType::from_raw_mode(fstat(found)?.st_mode) == FileType::Directory {
         fs::create_dir(at)?;
@@ -82,7 +82,7 @@ fn bind(found: &OwnedFd, at: &Path) -> io::Result<()> {
 }
 
 /// Removes a previous container's mount at `at`. A container that is still running keeps its own mount.
-fn hide(at: &Path) -> io::Result<()> {
+fn remove_mount_point(at: &Path) -> io::Result<()> {
     loop {
         match unmount(at) {
             Ok(()) => {}
@@ -140,7 +140,7 @@ mod tests {
         }
         assert!(!folder.path().join("beside/x").exists());
         for part in ["../x", "/etc", "a/../../x"] {
-            assert!(show(&volume, part, &folder.path().join("at")).is_err(), "{part}");
+            assert!(mount_sub_path(&volume, part, &folder.path().join("at")).is_err(), "{part}");
         }
     }
 
@@ -152,12 +152,12 @@ mod tests {
         fs::create_dir_all(volume.join("part")).unwrap();
         fs::write(volume.join("part/own"), "own").unwrap();
         fs::write(volume.join("file"), "a file").unwrap();
-        show(&volume, "part", &at).unwrap();
+        mount_sub_path(&volume, "part", &at).unwrap();
         fs::rename(volume.join("part"), volume.join("before")).unwrap();
         symlink("/", volume.join("part")).unwrap();
         assert_eq!(fs::read_to_string(at.join("own")).unwrap(), "own");
         // On a container restart the mount is replaced, and the previously mounted files stay intact.
-        show(&volume, "file", &at).unwrap();
+        mount_sub_path(&volume, "file", &at).unwrap();
         assert_eq!(fs::read_to_string(&at).unwrap(), "a file");
         super::super::remove(&folder.path().join(FOLDER)).unwrap();
         assert!(!folder.path().join(FOLDER).exists() && volume.join("before/own").exists());

@@ -16,7 +16,7 @@ use crate::pods::model;
 /// Maximum age of a token before renewal, as in Kubernetes.
 const USED_MAX: Duration = Duration::from_secs(24 * 3600);
 /// The default `expirationSeconds`.
-const USUAL_SECONDS: i64 = 3600;
+const DEFAULT_EXPIRATION_SECONDS: i64 = 3600;
 
 /// A ServiceAccount token.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -60,7 +60,7 @@ impl Tokens {
 /// Returns a ServiceAccount token bound to the pod, renewing it when due. An empty audience means the API server.
 pub async fn token(access: &Access<'_>, pod: &Pod, audience: &str, seconds: Option<i64>) -> Result<Token, String> {
     let audiences: Vec<&str> = Some(audience).into_iter().filter(|audience| !audience.is_empty()).collect();
-    let seconds = seconds.unwrap_or(USUAL_SECONDS);
+    let seconds = seconds.unwrap_or(DEFAULT_EXPIRATION_SECONDS);
     let key = format!("{} {audiences:?} {seconds}", model::uid(pod));
     if let Some(known) = access.tokens.fresh(&key, Instant::now()) {
         return Ok(known);

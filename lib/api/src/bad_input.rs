@@ -126,7 +126,7 @@ proptest! {
 }
 
 /// This thread's CPU time in nanoseconds, which excludes other load on the machine.
-fn worked() -> u64 {
+fn thread_cpu_time() -> u64 {
     // Yield so that the scheduler updates the counter, which otherwise lags by up to a few milliseconds.
     std::thread::yield_now();
     let all = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap();
@@ -137,9 +137,9 @@ fn worked() -> u64 {
 type Long = (&'static str, fn(usize) -> Vec<u8>, fn(&[u8]));
 
 const LONG: [Long; 9] = [
-    ("lists in lists", |depth| in_itself("[", "]", depth), read_deep),
-    ("objects in objects", |depth| in_itself("{\"spec\":", "}", depth), read_deep),
-    ("objects in lists", |depth| in_itself("{\"a\":[", "]}", depth), read_deep),
+    ("lists in lists", |depth| nested("[", "]", depth), read_deep),
+    ("objects in objects", |depth| nested("{\"spec\":", "}", depth), read_deep),
+    ("objects in lists", |depth| nested("{\"a\":[", "]}", depth), read_deep),
     ("many fields", many_fields, |body| {
         let expected = Expected::of(pods()).unwrap();
         assert!(decode::decode(body, expected, FieldValidation::Warn).unwrap().warnings.len() <= 100);
@@ -196,7 +196,7 @@ fn long_name(count: usize) -> Vec<u8> {
     json!({"apiVersion": "v1", "kind": "Pod", "spec": {"containers": [container]}}).to_string().into_bytes()
 }
 
-fn in_itself(open: &str, close: &str, depth: usize) -> Vec<u8> {
+fn nested(open: &str, close: &str, depth: usize) -> Vec<u8> {
     [open.repeat(depth), close.repeat(depth)].concat().into_bytes()
 }
 
@@ -240,9 +240,9 @@ fn cpu_time_scales_linearly_with_input_depth_and_length() {
     for (what, make, read) in LONG {
         let [few, many] = [MANY / 16, MANY].map(|size| {
             let input = make(size);
-            let before = worked();
+            let before = thread_cpu_time();
             read(&input);
-            worked() - before
+            thread_cpu_time() - before
         });
         // Measurements below a millisecond are mostly noise.
         assert!(many < 100 * few.max(1_000_000), "{what}: {few} ns, then {many} ns");

@@ -9,7 +9,7 @@ use crate::kinds::{check::At, kind::Errors};
 
 /// The error messages specific to strict validation. Values that an object already has are exempt, because they may predate these
 /// rules.
-const NEWER_WORDS: [&str; 3] = [
+const STRICT_ERRORS: [&str; 3] = [
     "must not have leading 0s in IP or prefix length",
     "must not have an IPv4-mapped IPv6 address",
     "must not have bits set beyond the prefix length",
@@ -128,7 +128,7 @@ pub fn cidr_error(text: &str) -> Option<&'static str> {
         return Some("must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)");
     };
     let (address, length) = text.split_once('/')?;
-    let [zeros, mapped, bits] = NEWER_WORDS;
+    let [zeros, mapped, bits] = STRICT_ERRORS;
     match address.parse() {
         Err(_) => Some(zeros),
         Ok(_) if length.len() > 1 && length.starts_with('0') => Some(zeros),
@@ -156,7 +156,7 @@ pub(crate) fn check_address(at: &At<'_>, errors: &mut Errors) {
 /// Drops the strict validation errors for CIDRs that the old object already had.
 pub fn ratchet<'a>(errors: &mut Errors, had: impl Iterator<Item = &'a str>) {
     let had: Vec<String> = had.map(|text| format!("{text:?}")).collect();
-    errors.retain(|error| !NEWER_WORDS.contains(&error.detail.as_str()) || !had.contains(&error.value));
+    errors.retain(|error| !STRICT_ERRORS.contains(&error.detail.as_str()) || !had.contains(&error.value));
 }
 
 /// Like `address_error`, but also requires the canonical form.

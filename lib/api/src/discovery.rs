@@ -137,7 +137,7 @@ fn group_entry(served: Served<'_>, group: &'static str) -> Value {
     json!({ "name": group, "versions": versions, "preferredVersion": versions.first() })
 }
 
-fn put_words(entry: &mut Value, field: &str, words: &[&str]) {
+fn set_if_non_empty(entry: &mut Value, field: &str, words: &[&str]) {
     if !words.is_empty() {
         entry[field] = words.into();
     }
@@ -218,8 +218,8 @@ fn aggregated_resource(resource: &Resource) -> Value {
         "singularResource": resource.singular,
         "verbs": verbs(resource),
     });
-    put_words(&mut entry, "shortNames", resource.short_names);
-    put_words(&mut entry, "categories", resource.categories);
+    set_if_non_empty(&mut entry, "shortNames", resource.short_names);
+    set_if_non_empty(&mut entry, "categories", resource.categories);
     if !resource.subresources.is_empty() {
         let parts = resource.subresources.iter().map(|part| {
             json!({

@@ -20,7 +20,7 @@ pub mod encode;
 mod transcode;
 mod wire;
 
-use wire::{Parts, Wire};
+use wire::{FieldReader, Wire};
 
 pub const MEDIA_TYPE: &str = "application/vnd.kubernetes.protobuf";
 const MAGIC: &[u8] = b"k8s\0";
@@ -65,9 +65,9 @@ pub fn decode(bytes: &[u8]) -> Result<Value, ProtobufError> {
 /// Like `decode`, for stored objects. `older` resolves the types of removed API versions by version and kind.
 pub fn decode_stored(bytes: &[u8], older: impl Fn(&str, &str) -> Option<&'static Type>) -> Result<Value, ProtobufError> {
     let unknown = bytes.strip_prefix(MAGIC).ok_or(if bytes.is_empty() { ProtobufError::Empty } else { ProtobufError::Magic })?;
-    let type_meta = Parts::bytes_of(unknown, 1)?;
-    let (api_version, kind) = (text(Parts::bytes_of(type_meta, 1)?)?, text(Parts::bytes_of(type_meta, 2)?)?);
-    let raw = Parts::bytes_of(unknown, 2)?;
+    let type_meta = FieldReader::bytes_of(unknown, 1)?;
+    let (api_version, kind) = (text(FieldReader::bytes_of(type_meta, 1)?)?, text(FieldReader::bytes_of(type_meta, 2)?)?);
+    let raw = FieldReader::bytes_of(unknown, 2)?;
     let of = type_of(&api_version, &kind)
         .or_else(|| older(&api_version, &kind))
         .ok_or_else(|| ProtobufError::Kind(api_version.clone(), kind.clone()))?;
@@ -90,7 +90,7 @@ fn message(of: &Type, within: &[u32], bytes: &[u8], object: &mut Map<String, Val
     if depth > DEPTH_MAX {
         return Err(ProtobufError::Illegal("nesting".to_owned()));
     }
-    let mut parts = Parts(bytes);
+    let mut parts = FieldReader(bytes);
     while let Some((number, wire)) = parts.next()? {
         let is_there = |field: &&Field| {
             field.numbers.get(within.len()) == Some(&number) && field.numbers.iter().zip(within).all(|(own, outer)| own == outer)
@@ -115,8 +115,8 @@ fn field_value(field: &Field, wire: &Wire<'_>, object: &mut Map<String, Value>, 
         }
         Shape::Map(item) => {
             let Wire::Bytes(entry) = wire else { return Err(illegal()) };
-            let key = text(Parts::bytes_of(entry, 1)?)?;
-            let bytes = Parts::bytes_of(entry, 2)?;
+            let key = text(FieldReader::bytes_of(entry, 1)?)?;
+            let bytes = FieldReader::bytes_of(entry, 2)?;
             let value = match item.as_ref() {
                 // A protobuf map value cannot be repeated, so the list is wrapped in a message.
                 Shape::List(inner) => list_in_message(inner, bytes, depth)?,
@@ -137,7 +137,7 @@ fn field_value(field: &Field, wire: &Wire<'_>, object: &mut Map<String, Value>, 
 }
 
 fn list_in_message(item: &Shape, bytes: &[u8], depth: usize) -> Result<Value, ProtobufError> {
-    let mut parts = Parts(bytes);
+    let mut parts = FieldReader(bytes);
     let mut list = Vec::new();
     while let Some((number, wire)) = parts.next()? {
         if number == 1 {
@@ -169,7 +169,7 @@ fn value(shape: &Shape, wire: &Wire<'_>, depth: usize) -> Result<Option<Value>, 
         }
         // RawExtension: field 1 holds JSON.
         (Shape::Any, Wire::Bytes(bytes)) => {
-            let raw = Parts::bytes_of(bytes, 1)?;
+            let raw = FieldReader::bytes_of(bytes, 1)?;
             if raw.is_empty() {
                 return Ok(None);
             }
@@ -177,7 +177,7 @@ fn value(shape: &Shape, wire: &Wire<'_>, depth: usize) -> Result<Option<Value>, 
         }
         (Shape::Scalar(Scalar::String), Wire::Bytes(bytes)) => text(bytes)?.into(),
         (Shape::Scalar(Scalar::Bytes), Wire::Bytes(bytes)) => STANDARD.encode(bytes).into(),
-        (Shape::Scalar(Scalar::Quantity), Wire::Bytes(bytes)) => text(Parts::bytes_of(bytes, 1)?)?.into(),
+        (Shape::Scalar(Scalar::Quantity), Wire::Bytes(bytes)) => text(FieldReader::bytes_of(bytes, 1)?)?.into(),
         (Shape::Scalar(Scalar::IntOrString), Wire::Bytes(bytes)) => int_or_string(bytes)?,
         (Shape::Scalar(scalar @ (Scalar::Time | Scalar::MicroTime)), Wire::Bytes(bytes)) => return time(*scalar, bytes),
         // Negative int32 values are sign-extended to 64 bits on the wire.
@@ -189,7 +189,7 @@ fn value(shape: &Shape, wire: &Wire<'_>, depth: usize) -> Result<Option<Value>, 
 }
 
 fn int_or_string(bytes: &[u8]) -> Result<Value, ProtobufError> {
-    let mut parts = Parts(bytes);
+    let mut parts = FieldReader(bytes);
     let (mut is_text, mut number, mut words) = (false, 0_i64, String::new());
     while let Some((field, wire)) = parts.next()? {
         match (field, wire) {
@@ -203,7 +203,7 @@ fn int_or_string(bytes: &[u8]) -> Result<Value, ProtobufError> {
 }
 
 fn time(scalar: Scalar, bytes: &[u8]) -> Result<Option<Value>, ProtobufError> {
-    let mut parts = Parts(bytes);
+    let mut parts = FieldReader(bytes);
     let (mut seconds, mut nanoseconds) = (0_i64, 0_i32);
     while let Some((field, wire)) = parts.next()? {
         match (field, wire) {

@@ -15,7 +15,7 @@ use crate::{object::meta, status::Status};
 /// Media types that both endpoints support.
 const OFFERED: [&str; 3] = ["application/json", "application/yaml", "text/plain"];
 /// First segments of API paths, which `/statusz` omits from its list of debugging paths.
-const OF_THE_API: [&str; 5] = [".well-known", "api", "apis", "openapi", "openid"];
+const API_PATH_PREFIXES: [&str; 5] = [".well-known", "api", "apis", "openapi", "openid"];
 const WARNING: &str = "This endpoint is not meant to be machine parseable, has no formatting compatibility guarantees and is for debugging purposes only.";
 
 /// The component that serves the endpoints.
@@ -43,8 +43,11 @@ pub struct Page {
 pub fn statusz(component: Component<'_>, paths: &[&str], now: Timestamp, accept: &str) -> Result<Page, Status> {
     let seconds = now.duration_since(component.started).as_secs().max(0);
     let paths: BTreeSet<&str> = paths.iter().filter_map(|path| path.split('/').nth(1)).collect();
-    let paths: Vec<String> =
-        paths.into_iter().filter(|part| !part.is_empty() && !OF_THE_API.contains(part)).map(|part| format!("/{part}")).collect();
+    let paths: Vec<String> = paths
+        .into_iter()
+        .filter(|part| !part.is_empty() && !API_PATH_PREFIXES.contains(part))
+        .map(|part| format!("/{part}"))
+        .collect();
     let lines = || {
         let up = format!("{} hr {:02} min {:02} sec", seconds / 3600, seconds / 60 % 60, seconds % 60);
         let started = component.started.strftime("%a %b %e %H:%M:%S UTC %Y");

@@ -87,7 +87,7 @@ fn no_such_key(key: &Value) -> EvalError {
 }
 
 /// The error for a value that cannot be a list index.
-fn no_place(index: &Value) -> EvalError {
+fn invalid_index(index: &Value) -> EvalError {
     EvalError::new(match index {
         Value::Double(number) => format!("unsupported index value {number} in list"),
         other => format!("unsupported index type '{}' in list", other.type_name()),
@@ -249,7 +249,7 @@ impl Evaluation<'_> {
         };
         let found = match &operand {
             Value::List(items) => {
-                let Some(Key::Int(at)) = index.as_key() else { return Err(no_place(&index)) };
+                let Some(Key::Int(at)) = index.as_key() else { return Err(invalid_index(&index)) };
                 let found = usize::try_from(at).ok().and_then(|at| items.get(at)).cloned();
                 found.ok_or_else(|| EvalError::new(format!("index out of bounds: {at}")))
             }
@@ -280,7 +280,7 @@ impl Evaluation<'_> {
     /// Evaluates a call to a member function or a namespaced global function.
     fn member(&mut self, expression: &Expr, target: &Expr, function: &str, arguments: &[Expr]) -> Result {
         if let Some(name) = qualified_name(target).map(|prefix| format!("{prefix}.{function}"))
-            && signatures::is_bare(&name)
+            && signatures::is_global(&name)
         {
             let values = self.values(arguments)?;
             return self.function(expression, &name, None, &values);

@@ -5,7 +5,7 @@
 /// Escape sequences for property names.
 const ESCAPES: [(&str, &str); 4] = [("__", "__underscores__"), (".", "__dot__"), ("-", "__dash__"), ("/", "__slash__")];
 /// CEL keywords.
-const WORDS: [&str; 4] = ["true", "false", "null", "in"];
+const KEYWORDS: [&str; 4] = ["true", "false", "null", "in"];
 /// Reserved words, which cannot be used as identifiers.
 const RESERVED: [&str; 17] = [
     "as",
@@ -32,7 +32,7 @@ pub(crate) fn is_reserved(name: &str) -> bool {
 }
 
 fn is_keyword(name: &str) -> bool {
-    WORDS.contains(&name) || is_reserved(name)
+    KEYWORDS.contains(&name) || is_reserved(name)
 }
 
 fn begins(name: &str) -> bool {

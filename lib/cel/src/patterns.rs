@@ -13,9 +13,9 @@ use crate::{
 };
 
 /// Capacity of the per-evaluation cache.
-const OWN_MAX: usize = 8;
+const LOCAL_CACHE_CAPACITY: usize = 8;
 /// Maximum number of entries in the shared cache. `KEPT_SIZE_MAX` is the maximum size of one entry.
-const KEPT_MAX: usize = 64;
+const SHARED_CACHE_CAPACITY: usize = 64;
 const KEPT_SIZE_MAX: usize = 4 << 10;
 
 /// The per-evaluation cache. It also caches compile errors.
@@ -31,8 +31,8 @@ impl Patterns {
         let place = match self.0.iter().position(|(known, _)| known == pattern) {
             Some(place) => place,
             None => {
-                self.0.truncate(OWN_MAX - 1);
-                self.0.insert(0, (Arc::clone(pattern), KEPT.get(pattern)));
+                self.0.truncate(LOCAL_CACHE_CAPACITY - 1);
+                self.0.insert(0, (Arc::clone(pattern), SHARED_CACHE.get(pattern)));
                 0
             }
         };
@@ -66,11 +66,11 @@ pub fn check(expression: &Expr) -> Result<(), String> {
 }
 
 /// The shared LRU cache, most recently used first.
-struct Kept(Mutex<Vec<(Arc<str>, Expression)>>);
+struct SharedCache(Mutex<Vec<(Arc<str>, Expression)>>);
 
-static KEPT: Kept = Kept(Mutex::new(Vec::new()));
+static SHARED_CACHE: SharedCache = SharedCache(Mutex::new(Vec::new()));
 
-impl Kept {
+impl SharedCache {
     fn get(&self, pattern: &Arc<str>) -> Result<Expression, String> {
         if let Some(known) = self.find(pattern) {
             return Ok(known);
@@ -79,7 +79,7 @@ impl Kept {
         let made = compile_expression(pattern)?;
         if made.size() <= KEPT_SIZE_MAX {
             let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-            all.truncate(KEPT_MAX - 1);
+            all.truncate(SHARED_CACHE_CAPACITY - 1);
             all.insert(0, (Arc::clone(pattern), made.clone()));
         }
         Ok(made)
@@ -121,9 +121,9 @@ mod tests {
 
     #[test]
     fn frequently_used_pattern_stays_cached() {
-        let kept = Kept(Mutex::default());
+        let kept = SharedCache(Mutex::default());
         let constant = Arc::from("^a+$");
-        for number in 0..3 * KEPT_MAX {
+        for number in 0..3 * SHARED_CACHE_CAPACITY {
             assert_eq!(kept.find(&constant).is_some(), number > 0, "{number}");
             assert!(kept.get(&constant).is_ok_and(|expression| expression.is_match("aa")));
             assert!(kept.get(&Arc::from(format!("^b{number}$"))).is_ok());
@@ -133,6 +133,6 @@ mod tests {
         let huge = Arc::from("a".repeat(KEPT_SIZE_MAX + 1));
         assert!(kept.get(&huge).is_ok() && kept.find(&huge).is_none());
         assert!(kept.get(&Arc::from("(")).is_err());
-        assert!(kept.0.lock().is_ok_and(|all| all.len() == KEPT_MAX));
+        assert!(kept.0.lock().is_ok_and(|all| all.len() == SHARED_CACHE_CAPACITY));
     }
 }

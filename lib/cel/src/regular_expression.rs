@@ -75,7 +75,7 @@ pub fn compile_expression(pattern: &str) -> Result<Expression, String> {
     }
 }
 
-fn mistake(what: &str, shown: &str) -> String {
+fn syntax_error(what: &str, shown: &str) -> String {
     format!("{what}: `{shown}`")
 }
 
@@ -95,7 +95,7 @@ impl<'a> Translation<'a> {
             match letter {
                 '(' => self.open_group()?,
                 ')' => {
-                    let Some(open) = self.open.checked_sub(1) else { return Err(mistake("unexpected )", pattern)) };
+                    let Some(open) = self.open.checked_sub(1) else { return Err(syntax_error("unexpected )", pattern)) };
                     (self.open, self.is_repeatable) = (open, true);
                     self.copy(1);
                 }
@@ -107,7 +107,7 @@ impl<'a> Translation<'a> {
                 '*' | '+' | '?' => self.repeat(before, 1)?,
                 '{' => match counted(before) {
                     Some((length, counts)) if counts.is_empty() || *counts.end() > REPEAT_MAX => {
-                        return Err(mistake("invalid repeat count", &before[..length]));
+                        return Err(syntax_error("invalid repeat count", &before[..length]));
                     }
                     Some((length, _)) => self.repeat(before, length)?,
                     None => self.literal('{', 1),
@@ -120,7 +120,7 @@ impl<'a> Translation<'a> {
                 letter => self.literal(letter, letter.len_utf8()),
             }
         }
-        if self.open > 0 { Err(mistake("missing closing )", pattern)) } else { Ok(()) }
+        if self.open > 0 { Err(syntax_error("missing closing )", pattern)) } else { Ok(()) }
     }
 
     fn copy(&mut self, length: usize) {
@@ -138,7 +138,7 @@ impl<'a> Translation<'a> {
     /// Copies a repetition operator of `length` bytes and its optional lazy `?`. Rejects a second operator after it.
     fn repeat(&mut self, before: &str, length: usize) -> Result<(), String> {
         if !self.is_repeatable {
-            return Err(mistake("missing argument to repetition operator", &before[..length]));
+            return Err(syntax_error("missing argument to repetition operator", &before[..length]));
         }
         self.copy(length);
         if self.rest.starts_with('?') {
@@ -150,17 +150,17 @@ impl<'a> Translation<'a> {
             _ => 0,
         };
         let end = before.len() - self.rest.len() + next;
-        if next > 0 { Err(mistake("invalid nested repetition operator", &before[..end])) } else { Ok(()) }
+        if next > 0 { Err(syntax_error("invalid nested repetition operator", &before[..end])) } else { Ok(()) }
     }
 
     fn open_group(&mut self) -> Result<(), String> {
         let length = match self.rest.strip_prefix("(?") {
             None => 1,
             Some(named) if named.starts_with("P<") || named.starts_with('<') => {
-                let length = self.rest.find('>').ok_or_else(|| mistake("invalid named capture", self.rest))?;
+                let length = self.rest.find('>').ok_or_else(|| syntax_error("invalid named capture", self.rest))?;
                 let name = &self.rest[self.rest.find('<').unwrap_or_default() + 1..length];
                 if name.is_empty() || !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_') {
-                    return Err(mistake("invalid named capture", &self.rest[..=length]));
+                    return Err(syntax_error("invalid named capture", &self.rest[..=length]));
                 }
                 length + 1
             }
@@ -168,7 +168,7 @@ impl<'a> Translation<'a> {
                 let end = flags.find(|flag| !"imsU-".contains(flag)).unwrap_or(flags.len());
                 if !flags[end..].starts_with([':', ')']) {
                     let shown = flags[end..].chars().next().map_or(0, char::len_utf8);
-                    return Err(mistake("invalid or unsupported Perl syntax", &self.rest[..2 + end + shown]));
+                    return Err(syntax_error("invalid or unsupported Perl syntax", &self.rest[..2 + end + shown]));
                 }
                 if flags[end..].starts_with(')') {
                     self.copy(2 + end + 1);
@@ -206,7 +206,7 @@ impl<'a> Translation<'a> {
                     self.out.push_str(&class);
                     self.rest = &self.rest[length..];
                 } else {
-                    let (letter, length) = escaped_letter(self.rest)?;
+                    let (letter, length) = escaped_char(self.rest)?;
                     self.literal(letter, length);
                 }
             }
@@ -226,7 +226,7 @@ impl<'a> Translation<'a> {
         let mut is_first = true;
         while is_first || !rest.starts_with(']') {
             if rest.is_empty() {
-                return Err(mistake("missing closing ]", all));
+                return Err(syntax_error("missing closing ]", all));
             }
             is_first = false;
             if let Some(end) = rest.strip_prefix("[:").and_then(|name| name.find(":]")) {
@@ -237,16 +237,16 @@ impl<'a> Translation<'a> {
                 rest = &rest[length..];
             } else {
                 let from = rest;
-                let (low, length) = class_letter(rest)?;
+                let (low, length) = class_char(rest)?;
                 rest = &rest[length..];
                 let mut high = low;
                 if rest.starts_with('-') && !rest.starts_with("-]") && rest.len() > 1 {
-                    let (end, length) = class_letter(&rest[1..])?;
+                    let (end, length) = class_char(&rest[1..])?;
                     rest = &rest[1 + length..];
                     high = end;
                 }
                 if high < low {
-                    return Err(mistake("invalid character class range", &from[..from.len() - rest.len()]));
+                    return Err(syntax_error("invalid character class range", &from[..from.len() - rest.len()]));
                 }
                 self.out.push_str(&regex::escape(low.encode_utf8(&mut [0; 4])));
                 if high > low {
@@ -295,11 +295,11 @@ fn escaped_class(text: &str) -> Result<Option<(String, usize)>, String> {
                 Some(name) => Some(2 + name.len_utf8()),
                 None => None,
             };
-            let length = length.ok_or_else(|| mistake("invalid character class range", text))?;
+            let length = length.ok_or_else(|| syntax_error("invalid character class range", text))?;
             let class = &text[..length];
             let is_known = Regex::new(&class.replace("{^", "{")).is_ok();
             return match (class.strip_prefix(r"\p{^"), class.strip_prefix(r"\P{^")) {
-                _ if !is_known => Err(mistake("invalid character class range", class)),
+                _ if !is_known => Err(syntax_error("invalid character class range", class)),
                 (Some(name), _) => Ok(Some((format!(r"\P{{{name}"), length))),
                 (_, Some(name)) => Ok(Some((format!(r"\p{{{name}"), length))),
                 _ => Ok(Some((class.to_owned(), length))),
@@ -311,19 +311,19 @@ fn escaped_class(text: &str) -> Result<Option<(String, usize)>, String> {
 }
 
 /// Parses one possibly escaped character in a class. Also returns its source length.
-fn class_letter(text: &str) -> Result<(char, usize), String> {
+fn class_char(text: &str) -> Result<(char, usize), String> {
     match text.chars().next() {
-        Some('\\') => escaped_letter(text),
+        Some('\\') => escaped_char(text),
         Some(letter) => Ok((letter, letter.len_utf8())),
-        None => Err(mistake("missing closing ]", text)),
+        None => Err(syntax_error("missing closing ]", text)),
     }
 }
 
 /// Decodes an escape sequence into its character and source length.
-fn escaped_letter(text: &str) -> Result<(char, usize), String> {
+fn escaped_char(text: &str) -> Result<(char, usize), String> {
     let escaped = &text[1..];
     let Some(letter) = escaped.chars().next() else { return Err("trailing backslash at end of expression: ``".into()) };
-    let invalid = || mistake("invalid escape sequence", &text[..1 + letter.len_utf8()]);
+    let invalid = || syntax_error("invalid escape sequence", &text[..1 + letter.len_utf8()]);
     let code = |digits: &str, radix: u32| u32::from_str_radix(digits, radix).ok().and_then(char::from_u32).ok_or_else(invalid);
     let is_octal = |byte: &u8| (b'0'..=b'7').contains(byte);
     let simple = match letter {

@@ -40,7 +40,7 @@ pub fn of(function: &str) -> &'static [Signature] {
 
 /// Whether a global function has this qualified name.
 #[must_use]
-pub fn is_bare(function: &str) -> bool {
+pub fn is_global(function: &str) -> bool {
     of(function).iter().any(|signature| signature.receiver.is_none())
 }
 
@@ -113,7 +113,7 @@ mod tests {
     fn every_line_of_the_signature_table_is_parsed() {
         let count: usize = TABLE.values().map(Vec::len).sum();
         assert_eq!(count, include_str!("signatures.txt").lines().count());
-        assert!(is_bare("sets.contains") && !is_bare("contains"));
+        assert!(is_global("sets.contains") && !is_global("contains"));
         assert_eq!(of("join")[1].arguments, [Type::String]);
     }
 }

@@ -39,7 +39,7 @@ pub fn count_tasks_by(count: fn() -> Tasks) {
 pub struct Runtime;
 
 /// Garbage collector and allocator gauges that are always zero.
-const NEVER: [(&str, &str); 17] = [
+const ZERO_GAUGES: [(&str, &str); 17] = [
     ("go_gc_duration_seconds_count", "Always 0: there is no garbage collector"),
     ("go_gc_duration_seconds_sum", "Always 0: there is no garbage collector"),
     ("go_gc_gogc_percent", "Always 0: there is no garbage collector"),
@@ -60,7 +60,7 @@ const NEVER: [(&str, &str); 17] = [
 ];
 
 /// Allocator counters that are always zero.
-const NEVER_COUNTED: [(&str, &str); 3] = [
+const ZERO_COUNTERS: [(&str, &str); 3] = [
     ("go_memstats_alloc_bytes", "Always 0: allocated bytes are not counted"),
     ("go_memstats_frees", "Always 0: frees are not counted"),
     ("go_memstats_mallocs", "Always 0: allocations are not counted"),
@@ -68,13 +68,13 @@ const NEVER_COUNTED: [(&str, &str); 3] = [
 
 /// Values from `/proc/self/status`. Missing ones are zero.
 #[derive(Debug, Default, PartialEq)]
-struct Held {
+struct ProcessStatus {
     threads: u64,
     /// Anonymous memory, including swap.
     bytes: u64,
 }
 
-impl Held {
+impl ProcessStatus {
     fn read(status: &str) -> Self {
         let number = |name: &str| {
             let rest = status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
@@ -90,7 +90,7 @@ fn gauge(encoder: &mut DescriptorEncoder<'_>, name: &str, help: &str, value: f64
 
 impl Collector for Runtime {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), Error> {
-        let held = Held::read(&fs::read_to_string("/proc/self/status").unwrap_or_default());
+        let held = ProcessStatus::read(&fs::read_to_string("/proc/self/status").unwrap_or_default());
         let tasks = TASKS.get().map_or_else(Tasks::default, |count| count());
         let bytes = held.bytes as f64;
         for (name, help, value) in [
@@ -107,10 +107,10 @@ impl Collector for Runtime {
         ] {
             gauge(&mut encoder, name, help, value)?;
         }
-        for (name, help) in NEVER {
+        for (name, help) in ZERO_GAUGES {
             gauge(&mut encoder, name, help, 0.0)?;
         }
-        for (name, help) in NEVER_COUNTED {
+        for (name, help) in ZERO_COUNTERS {
             ConstCounter::new(0_u64).encode(encoder.encode_descriptor(name, help, None, MetricType::Counter)?)?;
         }
         let help = "Always 0: there is no garbage collector";
@@ -133,8 +133,8 @@ mod tests {
     #[test]
     fn memory_usage_excludes_file_backed_pages() {
         let status = "Name:\ta\nVmRSS:\t  900 kB\nRssAnon:\t     300 kB\nRssFile:\t 600 kB\nVmSwap:\t  20 kB\nThreads:\t7\n";
-        assert_eq!(Held::read(status), Held { threads: 7, bytes: 320 * 1024 });
-        assert_eq!(Held::read(""), Held::default());
+        assert_eq!(ProcessStatus::read(status), ProcessStatus { threads: 7, bytes: 320 * 1024 });
+        assert_eq!(ProcessStatus::read(""), ProcessStatus::default());
     }
 
     #[test]

@@ -25,7 +25,7 @@ fn write_members(text: &mut String, members: &serde_json::Map<String, Value>, in
         if at > 0 {
             start_line(text, indent);
         }
-        write_word(text, name);
+        write_string(text, name);
         text.push(':');
         match value {
             Value::Object(members) if !members.is_empty() => {
@@ -70,7 +70,7 @@ fn start_line(text: &mut String, indent: usize) {
 fn write_leaf(text: &mut String, value: &Value, indent: usize) {
     match value {
         Value::String(words) if is_block(words) => return write_block(text, words, indent),
-        Value::String(words) => write_word(text, words),
+        Value::String(words) => write_string(text, words),
         // Numbers, booleans, null, `{}` and `[]` are written as in JSON.
         other => text.push_str(&other.to_string()),
     }
@@ -100,7 +100,7 @@ fn write_block(text: &mut String, words: &str, indent: usize) {
 }
 
 /// Writes a string on one line, quoting it if necessary.
-fn write_word(text: &mut String, word: &str) {
+fn write_string(text: &mut String, word: &str) {
     if is_plain(word) {
         return text.push_str(word);
     }
@@ -127,11 +127,15 @@ fn is_printable(letter: char) -> bool {
 fn is_plain(word: &str) -> bool {
     let is_begun = word.starts_with(|first: char| first.is_alphanumeric() || matches!(first, '/' | '_' | '$' | '('));
     let is_harmless = |letter: char| letter.is_alphanumeric() || " /_.$()+-:;=@%~^*?!<>|".contains(letter);
-    is_begun && word.chars().all(is_harmless) && !word.ends_with([' ', ':']) && !word.contains(": ") && !is_something_else(word)
+    is_begun
+        && word.chars().all(is_harmless)
+        && !word.ends_with([' ', ':'])
+        && !word.contains(": ")
+        && !resolves_to_non_string(word)
 }
 
 /// Whether the unquoted string would resolve to a boolean, null, number or timestamp.
-fn is_something_else(word: &str) -> bool {
+fn resolves_to_non_string(word: &str) -> bool {
     let digits = word.replace('_', "");
     let is_clock = || {
         let mut parts = digits.trim_start_matches(['+', '-']).split(':');

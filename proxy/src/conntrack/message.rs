@@ -49,7 +49,7 @@ pub struct Flow {
     /// Original destination, before DNAT.
     pub destination: (IpAddr, u16),
     /// Source of the reply direction: the destination after DNAT.
-    pub answered_by: (IpAddr, u16),
+    pub reply_source: (IpAddr, u16),
     /// Whether a reply has been seen.
     pub is_answered: bool,
     /// Raw attributes of the original tuple, used to delete the entry.
@@ -164,7 +164,7 @@ fn flow(bytes: &[u8]) -> Option<Flow> {
     Some(Flow {
         protocol: *inside(protocol, NUMBER)?.first()?,
         destination: (address(inside(original, ADDRESSES)?, V4_DESTINATION, V6_DESTINATION)?, port(protocol, DESTINATION_PORT)?),
-        answered_by: (address(inside(reply, ADDRESSES)?, V4_SOURCE, V6_SOURCE)?, port(inside(reply, PROTOCOL)?, SOURCE_PORT)?),
+        reply_source: (address(inside(reply, ADDRESSES)?, V4_SOURCE, V6_SOURCE)?, port(inside(reply, PROTOCOL)?, SOURCE_PORT)?),
         is_answered: inside(bytes, STATUS).and_then(four).is_some_and(|status| u32::from_be_bytes(status) & SEEN_REPLY != 0),
         tuple: original.to_vec(),
     })
@@ -202,7 +202,7 @@ mod tests {
         let answers = parse(&bytes);
         let [Answer::Flow(flow), Answer::End(0)] = answers.as_slice() else { panic!("{answers:?}") };
         assert_eq!(flow.destination, ("10.96.0.7".parse().unwrap(), 53));
-        assert_eq!(flow.answered_by, ("10.244.0.2".parse().unwrap(), 5353));
+        assert_eq!(flow.reply_source, ("10.244.0.2".parse().unwrap(), 5353));
         let asked = delete(Family::V4, flow);
         assert_eq!(inside(&asked[HEADER + FAMILY..], ORIGINAL).unwrap(), original);
     }

@@ -56,9 +56,9 @@ pub fn is_stale(flow: &Flow, frontends: &Frontends) -> bool {
     let of = |address| frontends.get(&(flow.protocol, address, port));
     let is_settled = flow.protocol == TCP && flow.is_answered;
     let Some(endpoints) = of(Some(address)).or_else(|| of(None)).filter(|_| !is_settled) else { return false };
-    let is_lost = flow.protocol == TCP && flow.answered_by != flow.destination;
+    let is_lost = flow.protocol == TCP && flow.reply_source != flow.destination;
     // A flow without DNAT becomes stale as soon as there is an endpoint.
-    !endpoints.contains(&flow.answered_by) && (is_lost || !endpoints.is_empty())
+    !endpoints.contains(&flow.reply_source) && (is_lost || !endpoints.is_empty())
 }
 
 /// A host port mapping: host IP (`None` for all addresses), host port, and the pod's address and port.
@@ -79,7 +79,7 @@ pub fn of_host_ports(own: &[IpAddr], ports: &[HostPort]) -> Frontends {
 }
 
 /// Deletes stale flows and returns their number. Performs blocking netlink I/O.
-pub fn forget(family: Family, frontends: &Frontends) -> std::io::Result<usize> {
+pub fn delete_stale(family: Family, frontends: &Frontends) -> std::io::Result<usize> {
     let mut socket = socket::Socket::open()?;
     let only_unanswered = frontends.keys().all(|(protocol, ..)| *protocol == TCP);
     let flows = socket.flows(family, only_unanswered)?;
@@ -102,7 +102,7 @@ mod tests {
     }
 
     fn flow(to: &str, answered_by: &str) -> Flow {
-        Flow { protocol: UDP, destination: place(to), answered_by: place(answered_by), is_answered: true, tuple: Vec::new() }
+        Flow { protocol: UDP, destination: place(to), reply_source: place(answered_by), is_answered: true, tuple: Vec::new() }
     }
 
     fn frontends(list: &[(Option<&str>, u16, &[&str])]) -> Frontends {
@@ -197,9 +197,9 @@ except TimeoutError: print('silence')";
             lead("10.244.0.2");
             let now = frontends(&[(Some("10.96.0.7"), 8080, &["10.244.0.2:8080"])]);
             let now = now.into_iter().map(|((_, address, port), endpoints)| ((TCP, address, port), endpoints)).collect();
-            assert_eq!(forget(Family::V4, &now).unwrap(), 1);
+            assert_eq!(delete_stale(Family::V4, &now).unwrap(), 1);
             assert_eq!(run("python3", &["-c", ASK]), "answered");
-            assert_eq!(forget(Family::V4, &now).unwrap(), 0);
+            assert_eq!(delete_stale(Family::V4, &now).unwrap(), 0);
         });
         tried.join().unwrap();
     }

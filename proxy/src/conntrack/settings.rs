@@ -15,7 +15,7 @@ const SETTINGS: [(&str, usize); 3] = [
 ];
 /// Conntrack table size: entries per CPU, minimum and maximum.
 const CONNECTIONS: (usize, usize, usize) = (32_768, 131_072, 1_048_576);
-const MOST: &str = "/proc/sys/net/netfilter/nf_conntrack_max";
+const CONNTRACK_MAX_PATH: &str = "/proc/sys/net/netfilter/nf_conntrack_max";
 const BUCKETS: &str = "/sys/module/nf_conntrack/parameters/hashsize";
 
 fn write(file: &str, value: usize) {
@@ -43,7 +43,7 @@ pub fn set() {
         write(&format!("/proc/sys/net/netfilter/nf_conntrack_{name}"), value);
     }
     let wanted = table_size(available_parallelism().map_or(1, usize::from));
-    raise(MOST, wanted);
+    raise(CONNTRACK_MAX_PATH, wanted);
     raise(BUCKETS, wanted / 4);
 }
 

@@ -50,7 +50,7 @@ impl Socket {
         }
     }
 
-    fn ask(&mut self, request: &[u8], mut each: impl FnMut(Flow)) -> io::Result<i32> {
+    fn request(&mut self, request: &[u8], mut each: impl FnMut(Flow)) -> io::Result<i32> {
         send(self.socket.as_raw_fd(), request, MsgFlags::empty())?;
         loop {
             for answer in self.receive()? {
@@ -66,7 +66,7 @@ impl Socket {
     /// Lists the flows of an IP family. Older kernels ignore `only_unanswered` and return all flows.
     pub fn flows(&mut self, family: Family, only_unanswered: bool) -> io::Result<Vec<Flow>> {
         let mut flows = Vec::new();
-        match self.ask(&message::dump(family, only_unanswered), |flow| flows.push(flow))? {
+        match self.request(&message::dump(family, only_unanswered), |flow| flows.push(flow))? {
             0 => Ok(flows),
             error => Err(io::Error::from_raw_os_error(-error)),
         }
@@ -74,7 +74,7 @@ impl Socket {
 
     /// Deletes a flow. Succeeds if it does not exist.
     pub fn delete(&mut self, family: Family, flow: &Flow) -> io::Result<()> {
-        match self.ask(&message::delete(family, flow), |_| {})? {
+        match self.request(&message::delete(family, flow), |_| {})? {
             0 | NO_SUCH_ENTRY => Ok(()),
             error => Err(io::Error::from_raw_os_error(-error)),
         }

@@ -131,7 +131,7 @@ impl Zone<'_> {
         }
     }
 
-    fn whole(&self, service: &Service) -> String {
+    fn fqdn(&self, service: &Service) -> String {
         format!("{}.{}.svc.{}", service.metadata.name, service.metadata.namespace, self.domain)
     }
 
@@ -175,7 +175,7 @@ impl Zone<'_> {
         let records = match kind {
             Kind::A | Kind::Aaaa => addresses(kind, all),
             Kind::Srv if service.is_headless() => self.ports_of(service, &endpoints, |_, _| true),
-            Kind::Srv => service.spec.ports.iter().map(|port| Record::Srv(port.port, self.whole(service))).collect(),
+            Kind::Srv => service.spec.ports.iter().map(|port| Record::Srv(port.port, self.fqdn(service))).collect(),
             _ => BTreeSet::new(),
         };
         Answer::Found(records.into_iter().collect())
@@ -187,7 +187,7 @@ impl Zone<'_> {
         endpoints: &[(IpAddr, String, &Slice)],
         wanted: impl Fn(&str, &str) -> bool,
     ) -> BTreeSet<Record> {
-        let whole = self.whole(service);
+        let whole = self.fqdn(service);
         let mut records = BTreeSet::new();
         for (_, host, slice) in endpoints {
             let ports = slice.ports.iter().filter(|port| wanted(&port.name, &port.protocol)).filter_map(|port| port.port);
@@ -210,9 +210,10 @@ impl Zone<'_> {
         }
         Answer::Found(match kind {
             Kind::Srv if service.is_headless() => of_endpoints.into_iter().collect(),
-            Kind::Srv => named().map(|port| Record::Srv(port.port, self.whole(service))).collect(),
+            Kind::Srv => named().map(|port| Record::Srv(port.port, self.fqdn(service))).collect(),
             _ => {
-                let of_endpoints = self.beside(&Vec::from_iter(of_endpoints)).into_iter().map(|(_, address)| address);
+                let of_endpoints =
+                    self.additional_addresses(&Vec::from_iter(of_endpoints)).into_iter().map(|(_, address)| address);
                 addresses(kind, service.addresses().into_iter().chain(of_endpoints)).into_iter().collect()
             }
         })
@@ -231,7 +232,7 @@ impl Zone<'_> {
     fn names_of(&self, address: IpAddr, kind: Kind) -> Answer {
         let mut names = BTreeSet::new();
         for service in self.index.with_address(address) {
-            let whole = self.whole(service);
+            let whole = self.fqdn(service);
             if service.addresses().contains(&address) {
                 names.insert(whole);
             } else {
@@ -255,7 +256,7 @@ impl Zone<'_> {
 
     /// Returns the addresses of SRV targets, for the additional section. All records must belong to one Service.
     #[must_use]
-    pub fn beside(&self, records: &[Record]) -> BTreeSet<(String, IpAddr)> {
+    pub fn additional_addresses(&self, records: &[Record]) -> BTreeSet<(String, IpAddr)> {
         let mut names = BTreeSet::new();
         for record in records {
             if let Record::Srv(_, target) = record {
@@ -263,7 +264,7 @@ impl Zone<'_> {
             }
         }
         let Some(service) = names.first().and_then(|name| self.service_of(name)) else { return BTreeSet::new() };
-        let whole = self.whole(service);
+        let whole = self.fqdn(service);
         let endpoints = if service.is_headless() { self.endpoints(service) } else { Vec::new() };
         let of_endpoints = endpoints.into_iter().map(|(address, host, _)| (format!("{host}.{whole}"), address));
         let own = service.addresses().into_iter().map(|address| (whole.clone(), address));

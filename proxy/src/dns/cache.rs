@@ -9,9 +9,9 @@ use hickory_proto::op::Message;
 
 /// Cache capacity. When the cache is full, expired entries are evicted. If no entry has expired, the cache is cleared.
 const ANSWERS_MAX: usize = 2048;
-/// Maximum lifetime of a cached response. `NOTHING_LIFE` is the lifetime of a negative response.
-const LIFE_MAX: Duration = Duration::from_secs(30);
-const NOTHING_LIFE: Duration = Duration::from_secs(5);
+/// Maximum lifetime of a cached response. `NEGATIVE_TTL` is the lifetime of a negative response.
+const TTL_MAX: Duration = Duration::from_secs(30);
+const NEGATIVE_TTL: Duration = Duration::from_secs(5);
 
 /// Cache key: the lower-case query name and the numeric record type.
 pub type Question = (String, u16);
@@ -39,7 +39,7 @@ impl Cache {
     /// Caches a response, unless it is truncated or has a zero TTL.
     pub fn put(&mut self, question: Question, message: &Message, now: Instant) {
         let shortest = message.answers.iter().map(|record| record.ttl).min();
-        let life = shortest.map_or(NOTHING_LIFE, |seconds| Duration::from_secs(seconds.into()).min(LIFE_MAX));
+        let life = shortest.map_or(NEGATIVE_TTL, |seconds| Duration::from_secs(seconds.into()).min(TTL_MAX));
         if life.is_zero() || message.metadata.truncation {
             return;
         }

@@ -24,7 +24,7 @@ const DEADLINE: Duration = Duration::from_secs(2);
 const DATAGRAM_BYTES_MAX: usize = 4096;
 
 /// Size of the ID at the start of a DNS message.
-const NUMBER_BYTES: usize = 2;
+const ID_BYTES: usize = 2;
 
 /// Returns the nameservers in a node's `resolv.conf`, excluding this server to avoid a forwarding loop. A link-local address may
 /// have a zone, as in `fe80::1%eth0`.
@@ -39,7 +39,7 @@ pub fn resolvers(resolv_conf: &str, own: Ipv4Addr) -> Vec<SocketAddr> {
 
 /// Maximum number of queries in flight. Each holds a socket, for seconds if the upstream servers are down. The kubelet shares
 /// this process and must not run out of file descriptors, of which a service gets 1024 by default.
-const QUESTIONS_MAX: usize = 256;
+const IN_FLIGHT_MAX: usize = 256;
 
 /// A list of equivalent DNS servers.
 pub struct Upstream {
@@ -47,17 +47,17 @@ pub struct Upstream {
     /// Index of the server that responded last. Queries start there, because a dead server costs a full timeout.
     first: AtomicUsize,
     /// Limits the number of queries in flight.
-    room: Arc<Semaphore>,
+    in_flight: Arc<Semaphore>,
 }
 
 impl Upstream {
     pub fn new(resolvers: Vec<SocketAddr>) -> Self {
-        Self { resolvers, first: AtomicUsize::new(0), room: Arc::new(Semaphore::new(QUESTIONS_MAX)) }
+        Self { resolvers, first: AtomicUsize::new(0), in_flight: Arc::new(Semaphore::new(IN_FLIGHT_MAX)) }
     }
 
     /// Creates an `Upstream` for different servers that shares the in-flight query limit with `self`.
     pub fn with_servers(&self, resolvers: Vec<SocketAddr>) -> Self {
-        Self { resolvers, first: AtomicUsize::new(0), room: Arc::clone(&self.room) }
+        Self { resolvers, first: AtomicUsize::new(0), in_flight: Arc::clone(&self.in_flight) }
     }
 
     /// The servers, in their configured order.
@@ -68,20 +68,20 @@ impl Upstream {
     /// Tries the servers in turn and returns the first response. Fails immediately if too many queries are in flight. The query
     /// gets a random ID, so that a pod cannot spoof the response and poison the shared cache.
     pub async fn forward(&self, query: &[u8]) -> io::Result<Vec<u8>> {
-        let Some((own, rest)) = query.split_at_checked(NUMBER_BYTES) else { return Err(io::ErrorKind::InvalidInput.into()) };
-        let number: [u8; NUMBER_BYTES] = rand::random();
-        let mut answer = self.ask_all(&[&number, rest].concat()).await?;
-        answer[..NUMBER_BYTES].copy_from_slice(own);
+        let Some((own, rest)) = query.split_at_checked(ID_BYTES) else { return Err(io::ErrorKind::InvalidInput.into()) };
+        let number: [u8; ID_BYTES] = rand::random();
+        let mut answer = self.query_in_turn(&[&number, rest].concat()).await?;
+        answer[..ID_BYTES].copy_from_slice(own);
         Ok(answer)
     }
 
-    async fn ask_all(&self, query: &[u8]) -> io::Result<Vec<u8>> {
+    async fn query_in_turn(&self, query: &[u8]) -> io::Result<Vec<u8>> {
         let too_many = |_| io::Error::new(io::ErrorKind::ResourceBusy, "too many queries to upstream resolvers are pending");
-        let _room = self.room.try_acquire().map_err(too_many)?;
+        let _room = self.in_flight.try_acquire().map_err(too_many)?;
         let mut last = io::Error::new(io::ErrorKind::NotFound, "the node has no resolver");
         let first = self.first.load(Ordering::Relaxed);
         for (place, server) in self.resolvers.iter().enumerate().cycle().skip(first).take(self.resolvers.len()) {
-            match tokio::time::timeout(DEADLINE, ask(*server, query)).await {
+            match tokio::time::timeout(DEADLINE, query_udp(*server, query)).await {
                 Ok(Ok(answer)) => {
                     self.first.store(place, Ordering::Relaxed);
                     return Ok(answer);
@@ -94,7 +94,7 @@ impl Upstream {
     }
 }
 
-async fn ask(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
+async fn query_udp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     let own: IpAddr = if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((own, 0)).await?;
     socket.connect(server).await?;
@@ -103,11 +103,11 @@ async fn ask(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     loop {
         let length = socket.recv(&mut answer).await?;
         // Ignore responses with a different ID.
-        if length > 3 && answer[..NUMBER_BYTES] == query[..NUMBER_BYTES] {
+        if length > 3 && answer[..ID_BYTES] == query[..ID_BYTES] {
             // Retry over TCP if the TC (truncated) bit is set.
             if answer[2] & 0x02 != 0 {
                 drop(socket);
-                return ask_by_stream(server, query).await;
+                return query_tcp(server, query).await;
             }
             answer.truncate(length);
             return Ok(answer);
@@ -115,14 +115,14 @@ async fn ask(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     }
 }
 
-async fn ask_by_stream(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
+async fn query_tcp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     let mut stream = TcpStream::connect(server).await?;
     let length = u16::try_from(query.len()).map_err(|_| io::ErrorKind::InvalidInput)?;
     stream.write_all(&[&length.to_be_bytes(), query].concat()).await?;
     let length = stream.read_u16().await?;
     let mut answer = vec![0; length.into()];
     stream.read_exact(&mut answer).await?;
-    if answer.len() < NUMBER_BYTES { Err(io::ErrorKind::InvalidData.into()) } else { Ok(answer) }
+    if answer.len() < ID_BYTES { Err(io::ErrorKind::InvalidData.into()) } else { Ok(answer) }
 }
 
 #[cfg(test)]
@@ -161,7 +161,7 @@ mod tests {
     async fn queries_over_the_in_flight_limit_fail_immediately() {
         let silent = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let upstream = Upstream::new(vec![silent.local_addr().unwrap()]);
-        let mut questions: FuturesUnordered<_> = (0..QUESTIONS_MAX + 50).map(|_| upstream.forward(QUERY)).collect();
+        let mut questions: FuturesUnordered<_> = (0..IN_FLIGHT_MAX + 50).map(|_| upstream.forward(QUERY)).collect();
         for _ in 0..50 {
             assert_eq!(questions.next().await.unwrap().unwrap_err().kind(), io::ErrorKind::ResourceBusy);
         }

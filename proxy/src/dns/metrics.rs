@@ -61,7 +61,7 @@ fn type_of(asked: &str) -> &'static str {
 }
 
 /// Metric labels of a query and its response.
-pub struct Asked {
+pub struct QueryLabels {
     /// The cluster domain, or `.` for external names.
     pub zone: String,
     /// True for UDP, false for TCP.
@@ -74,7 +74,7 @@ pub struct Asked {
     pub code: String,
 }
 
-pub(super) fn count(asked: Asked, took: Duration) {
+pub(super) fn count(asked: QueryLabels, took: Duration) {
     let proto = if asked.datagram { "udp" } else { "tcp" };
     let family = if asked.v4 { "1" } else { "2" };
     let zone = asked.zone;

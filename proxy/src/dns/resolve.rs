@@ -77,13 +77,13 @@ fn plain(name: &Name) -> String {
     name.to_ascii().to_lowercase().trim_end_matches('.').to_owned()
 }
 
-fn whole(text: &str) -> Option<Name> {
+fn fqdn(text: &str) -> Option<Name> {
     Name::from_ascii(format!("{text}.")).ok()
 }
 
 /// Whether a query may use the shared cache. Disabled recursion, a class other than IN, DNSSEC flags or EDNS options such as
 /// client subnet can change the response, and such a response must not be served from the cache to other pods.
-fn is_common(query: &[u8]) -> bool {
+fn is_cacheable(query: &[u8]) -> bool {
     let Ok(message) = Message::from_vec(query) else { return false };
     // Many clients send an EDNS cookie, which does not affect the answer.
     let is_cookie = |(code, _): &(EdnsCode, EdnsOption)| *code == EdnsCode::Cookie;
@@ -103,7 +103,7 @@ fn shuffle_addresses(records: &mut Vec<WireRecord>) {
 }
 
 impl Resolver {
-    fn ask(&self, name: &str, kind: Kind) -> (Answer, BTreeSet<(String, IpAddr)>) {
+    fn resolve_locally(&self, name: &str, kind: Kind) -> (Answer, BTreeSet<(String, IpAddr)>) {
         let routes = self.router.current();
         if let Some(records) = routes.hosts.records(name, kind) {
             return (Answer::Found(records), BTreeSet::new());
@@ -114,7 +114,7 @@ impl Resolver {
             Answer::Elsewhere => routes.hosts.reverse_records(name, kind).map_or(Answer::Elsewhere, Answer::Found),
             answer => answer,
         };
-        let beside = if let Answer::Found(records) = &answer { zone.beside(records) } else { BTreeSet::new() };
+        let beside = if let Answer::Found(records) = &answer { zone.additional_addresses(records) } else { BTreeSet::new() };
         (answer, beside)
     }
 
@@ -131,11 +131,11 @@ impl Resolver {
     }
 
     async fn look_up(&self, asked: &Name, kind: RecordType, query: &[u8]) -> Reply {
-        let (answer, beside) = self.ask(&plain(asked), kind_of(kind));
+        let (answer, beside) = self.resolve_locally(&plain(asked), kind_of(kind));
         let mut reply =
             Reply { code: ResponseCode::NoError, authoritative: true, answers: vec![], authorities: vec![], additionals: vec![] };
         match answer {
-            Answer::Elsewhere => return self.elsewhere(asked, kind, query).await,
+            Answer::Elsewhere => return self.resolve_upstream(asked, kind, query).await,
             Answer::NoSuchName => {
                 reply.code = ResponseCode::NXDomain;
                 reply.authorities.extend(self.authority());
@@ -157,7 +157,7 @@ impl Resolver {
                     reply.authorities.extend(self.authority());
                 }
                 for (name, address) in beside {
-                    reply.additionals.extend(whole(&name).and_then(|name| self.wire(&name, &Record::Address(address))));
+                    reply.additionals.extend(fqdn(&name).and_then(|name| self.wire(&name, &Record::Address(address))));
                 }
             }
         }
@@ -169,8 +169,8 @@ impl Resolver {
     async fn chase(&self, mut target: String, kind: RecordType) -> (ResponseCode, Vec<WireRecord>) {
         let mut found = Vec::new();
         for _ in 0..CHASE_MAX {
-            let Some(name) = whole(&target) else { break };
-            match self.ask(&target, kind_of(kind)).0 {
+            let Some(name) = fqdn(&target) else { break };
+            match self.resolve_locally(&target, kind_of(kind)).0 {
                 Answer::NoSuchName => return (ResponseCode::NXDomain, found),
                 Answer::NotYetKnown => return (ResponseCode::ServFail, found),
                 Answer::Found(records) => {
@@ -186,7 +186,7 @@ impl Resolver {
                     message.metadata.recursion_desired = true;
                     message.add_query(Query::query(name.clone(), kind));
                     let Ok(query) = message.to_vec() else { break };
-                    let reply = self.elsewhere(&name, kind, &query).await;
+                    let reply = self.resolve_upstream(&name, kind, &query).await;
                     found.extend(reply.answers);
                     return (reply.code, found);
                 }
@@ -195,9 +195,9 @@ impl Resolver {
         (ResponseCode::NoError, found)
     }
 
-    async fn elsewhere(&self, asked: &Name, kind: RecordType, query: &[u8]) -> Reply {
+    async fn resolve_upstream(&self, asked: &Name, kind: RecordType, query: &[u8]) -> Reply {
         let question = (plain(asked), u16::from(kind));
-        let is_common = is_common(query);
+        let is_common = is_cacheable(query);
         let routes = self.router.current();
         let known = if is_common { routes.cache.lock().get(&question, Instant::now()) } else { None };
         let is_cached = known.is_some();
@@ -236,20 +236,20 @@ impl Resolver {
 
     /// Returns the zone's SOA record, which sets the negative caching TTL.
     fn authority(&self) -> Option<WireRecord> {
-        self.wire(&whole(&self.domain)?, &Record::Soa)
+        self.wire(&fqdn(&self.domain)?, &Record::Soa)
     }
 
     fn wire(&self, name: &Name, record: &Record) -> Option<WireRecord> {
         let data = match record {
             Record::Address(IpAddr::V4(address)) => RData::A(A(*address)),
             Record::Address(IpAddr::V6(address)) => RData::AAAA(AAAA(*address)),
-            Record::Cname(target) => RData::CNAME(CNAME(whole(target)?)),
-            Record::Srv(port, target) => RData::SRV(SRV::new(0, 100, *port, whole(target)?)),
-            Record::Ptr(target) => RData::PTR(PTR(whole(target)?)),
+            Record::Cname(target) => RData::CNAME(CNAME(fqdn(target)?)),
+            Record::Srv(port, target) => RData::SRV(SRV::new(0, 100, *port, fqdn(target)?)),
+            Record::Ptr(target) => RData::PTR(PTR(fqdn(target)?)),
             Record::Txt(text) => RData::TXT(TXT::new(vec![text.clone()])),
-            Record::Ns(target) => RData::NS(NS(whole(target)?)),
+            Record::Ns(target) => RData::NS(NS(fqdn(target)?)),
             Record::Soa => {
-                let (server, mail) = (whole(&format!("ns.dns.{}", self.domain))?, whole(&format!("hostmaster.{}", self.domain))?);
+                let (server, mail) = (fqdn(&format!("ns.dns.{}", self.domain))?, fqdn(&format!("hostmaster.{}", self.domain))?);
                 RData::SOA(SOA::new(server, mail, 1, 7200, 1800, 86_400, TTL))
             }
         };

@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     PORT, SocketHolder,
     config_map::Loader,
-    metrics::{self, Asked},
+    metrics::{self, QueryLabels},
     release_sockets,
     resolve::{Reply, Resolver},
     routing::Router,
@@ -41,7 +41,7 @@ use crate::{
 /// Delay before retrying a failed bind, such as when the port is in use.
 const RETRY: Duration = Duration::from_secs(2);
 /// Interval for checking that the server's address is still assigned.
-const LOOK_PERIOD: Duration = Duration::from_secs(2);
+const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum time that queries stay queued at startup while the Services are loading. `LOAD_INTERVAL` is the polling interval.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(4);
 const LOAD_INTERVAL: Duration = Duration::from_millis(5);
@@ -139,7 +139,7 @@ impl Server {
             cancel.run_until_cancelled(held),
             udp::serve(self.datagrams, Arc::clone(&self.handler), cancel.clone()),
             tcp::serve(self.streams, self.handler, cancel.clone()),
-            cancel.run_until_cancelled(keep_address(self.address, LOOK_PERIOD, failures.clone())),
+            cancel.run_until_cancelled(keep_address(self.address, ADDRESS_CHECK_INTERVAL, failures.clone())),
         );
     }
 }
@@ -208,7 +208,7 @@ impl Handler {
     fn count(&self, request: &Request, code: ResponseCode, took: Duration) {
         let Ok(info) = request.request_info() else { return };
         let own = self.resolver.is_own(info.query.original().name());
-        let asked = Asked {
+        let asked = QueryLabels {
             zone: if own { format!("{}.", self.resolver.domain) } else { ".".to_owned() },
             datagram: request.protocol() == Protocol::Udp,
             v4: request.src().is_ipv4(),

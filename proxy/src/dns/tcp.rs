@@ -20,23 +20,23 @@ use crate::connections::{self, Limits};
 /// Limits on concurrent connections.
 const CONNECTIONS_MAX: Limits = Limits { all: 512, each: 32 };
 /// Timeout for reading a query, and for writing its response.
-const SILENCE_MAX: Duration = Duration::from_secs(10);
+const IO_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Serves queries until `cancel` fires.
 pub async fn serve(listener: TcpListener, handler: Arc<impl RequestHandler>, cancel: CancellationToken) {
     let converse = move |stream, from| {
         let handler = Arc::clone(&handler);
         async move {
-            let ended = converse(stream, from, &*handler).await;
+            let ended = serve_connection(stream, from, &*handler).await;
             tracing::debug!(%from, ?ended, "DNS connection over TCP ended");
         }
     };
     connections::serve(listener, CONNECTIONS_MAX, converse, super::DRAIN_TIMEOUT, cancel).await;
 }
 
-async fn converse(mut stream: TcpStream, from: SocketAddr, handler: &impl RequestHandler) -> io::Result<()> {
+async fn serve_connection(mut stream: TcpStream, from: SocketAddr, handler: &impl RequestHandler) -> io::Result<()> {
     loop {
-        let question = timeout(SILENCE_MAX, read(&mut stream)).await??;
+        let question = timeout(IO_TIMEOUT, read(&mut stream)).await??;
         let request = Request::from_bytes(question, from, Protocol::Tcp).map_err(io::Error::other)?;
         if request.metadata.message_type == MessageType::Response {
             return Err(io::ErrorKind::InvalidData.into());
@@ -45,7 +45,7 @@ async fn converse(mut stream: TcpStream, from: SocketAddr, handler: &impl Reques
         handler.handle_request::<_, TokioTime>(&request, response.clone()).await;
         let answer = response.take();
         let length = u16::try_from(answer.len()).map_err(io::Error::other)?;
-        timeout(SILENCE_MAX, stream.write_all(&[&length.to_be_bytes(), answer.as_slice()].concat())).await??;
+        timeout(IO_TIMEOUT, stream.write_all(&[&length.to_be_bytes(), answer.as_slice()].concat())).await??;
     }
 }
 

@@ -22,7 +22,7 @@ const QUESTION_BYTES_MAX: usize = 4096;
 /// Maximum number of concurrent queries. Nearly all pending queries are waiting for upstream servers.
 const QUESTIONS_MAX: usize = 1024;
 /// Socket receive buffer size. All pods of a node may start at once, and the kernel's default holds only a few hundred queries.
-const WAITING_BYTES_MAX: usize = 4 << 20;
+const RECEIVE_BUFFER_BYTES: usize = 4 << 20;
 /// Size of the DNS message header.
 const HEADER_BYTES: usize = 12;
 /// Delay after a receive error.
@@ -36,7 +36,7 @@ pub fn answer_bytes_max(request: &Request) -> u16 {
 
 /// Serves queries until `cancel` fires. Queries over the concurrency limit are dropped, and the client retries.
 pub async fn serve(socket: UdpSocket, handler: Arc<impl RequestHandler>, cancel: CancellationToken) {
-    if let Err(error) = setsockopt(&socket, RcvBufForce, &WAITING_BYTES_MAX) {
+    if let Err(error) = setsockopt(&socket, RcvBufForce, &RECEIVE_BUFFER_BYTES) {
         tracing::debug!(%error, "cannot enlarge the receive buffer; bursts of queries may be dropped");
     }
     let (socket, room) = (Arc::new(socket), Arc::new(Semaphore::new(QUESTIONS_MAX)));

@@ -40,15 +40,15 @@ impl Cache {
     pub fn new(node: &str, policies: Vec<Arc<Policy>>, namespaces: Vec<Arc<Namespace>>) -> Self {
         let mut picture = Self { node: node.to_owned(), places: HashMap::new(), own: BTreeSet::new() };
         for namespace in namespaces {
-            picture.place(&namespace.metadata.name).namespace = Some(Arc::clone(&namespace));
+            picture.namespace_mut(&namespace.metadata.name).namespace = Some(Arc::clone(&namespace));
         }
         for policy in policies {
-            picture.place(&policy.metadata.namespace).policies.push(Arc::clone(&policy));
+            picture.namespace_mut(&policy.metadata.namespace).policies.push(Arc::clone(&policy));
         }
         picture
     }
 
-    fn place(&mut self, name: &str) -> &mut NamespaceState {
+    fn namespace_mut(&mut self, name: &str) -> &mut NamespaceState {
         self.places
             .entry(name.to_owned())
             .or_insert_with(|| NamespaceState { name: name.to_owned(), ..NamespaceState::default() })
@@ -61,7 +61,7 @@ impl Cache {
         } else {
             self.own.remove(key);
         }
-        let place = self.place(&key.0);
+        let place = self.namespace_mut(&key.0);
         if known.is_empty() {
             place.pods.remove(&key.1);
         } else {
@@ -70,7 +70,7 @@ impl Cache {
     }
 
     /// Iterates over all cached namespaces.
-    pub fn places(&self) -> impl Iterator<Item = &NamespaceState> {
+    pub fn namespaces(&self) -> impl Iterator<Item = &NamespaceState> {
         self.places.values()
     }
 
@@ -94,7 +94,7 @@ impl Cache {
     /// Returns the keys of all pods.
     #[must_use]
     pub fn keys(&self) -> BTreeSet<Key> {
-        self.places().flat_map(|place| place.pods.keys().map(|name| (place.name.clone(), name.clone()))).collect()
+        self.namespaces().flat_map(|place| place.pods.keys().map(|name| (place.name.clone(), name.clone()))).collect()
     }
 
     /// The pods of this node with their addresses.

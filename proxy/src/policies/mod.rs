@@ -44,7 +44,7 @@ use crate::{
 };
 
 /// Changes within this window are batched into one transaction.
-const GATHER: Duration = Duration::from_millis(5);
+const BATCH_WINDOW: Duration = Duration::from_millis(5);
 /// Delay before retrying rules that the kernel rejected.
 const RETRY: Duration = Duration::from_secs(1);
 /// Timeout of one wait for a pod's rules. The caller can then report the delay and retry.
@@ -56,25 +56,25 @@ const ANNOUNCED_MAX: Duration = Duration::from_secs(60);
 /// Changes that affect policies since the last sync.
 #[derive(Default)]
 struct PendingChanges {
-    bell: Notify,
+    notify: Notify,
     changes: Mutex<Changes>,
 }
 
 #[derive(Default)]
 struct Changes {
     /// Whether a policy or namespace has changed, which requires a full recomputation.
-    has_everything: bool,
+    needs_full_sync: bool,
     pods: BTreeSet<Key>,
 }
 
 impl PendingChanges {
-    fn tell(&self, change: impl FnOnce(&mut Changes)) {
+    fn record(&self, change: impl FnOnce(&mut Changes)) {
         change(&mut self.changes.lock());
-        self.bell.notify_one();
+        self.notify.notify_one();
     }
 
-    fn tell_of(&self, pod: Key) {
-        self.tell(|changes| {
+    fn record_pod(&self, pod: Key) {
+        self.record(|changes| {
             changes.pods.insert(pod);
         });
     }
@@ -95,7 +95,7 @@ pub struct Policies {
     families: BTreeSet<Family>,
     policies: Reflector<Policy>,
     checkpoints: PathBuf,
-    news: Arc<PendingChanges>,
+    pending: Arc<PendingChanges>,
     /// Starting pods whose IP is assigned but not yet published in the API.
     announced: Mutex<BTreeMap<Key, (Arc<Pod>, Instant)>>,
     /// The pod addresses whose rules are applied in the kernel.
@@ -116,10 +116,10 @@ impl Policies {
     ) -> Arc<Self> {
         let families = node_addresses.iter().map(Family::of).collect();
         let news = Arc::<PendingChanges>::default();
-        let policies = reflector(client, NETWORK_POLICIES, &checkpoints, &news, tell_of_all, cancel);
+        let policies = reflector(client, NETWORK_POLICIES, &checkpoints, &news, request_full_sync, cancel);
         let (client, node) = (client.clone(), node.to_owned());
         let (announced, covered) = (Mutex::default(), watch::Sender::default());
-        Arc::new(Self { client, node, dns, families, policies, checkpoints, news, announced, covered })
+        Arc::new(Self { client, node, dns, families, policies, checkpoints, pending: news, announced, covered })
     }
 
     /// Whether the policies have been listed from an API server, not just loaded from a checkpoint. A checkpoint may lack a
@@ -150,7 +150,7 @@ impl Policies {
         }
         let key = (pod.metadata.namespace.clone(), pod.metadata.name.clone());
         self.announced.lock().insert(key.clone(), (Arc::new(pod), Instant::now()));
-        self.news.tell_of(key.clone());
+        self.pending.record_pod(key.clone());
         let mut covered = self.covered.subscribe();
         let is_covered = covered.wait_for(|covered| addresses.iter().all(|address| covered.contains(&(key.clone(), *address))));
         tokio::time::timeout(ISOLATION_MAX, is_covered).await.is_ok()
@@ -160,19 +160,19 @@ impl Policies {
     pub async fn run(&self, failures: &Failures, cancel: &CancellationToken) {
         let failures = failures.clone();
         tokio::select! {
-            () = self.keep(async move |script| failures.record(Part::Policies, nft::apply(&script).await), nft::LOOK_PERIOD) => {}
+            () = self.sync_loop(async move |script| failures.record(Part::Policies, nft::apply(&script).await), nft::CHECK_INTERVAL) => {}
             () = cancel.cancelled() => {}
         }
     }
 
     /// The sync loop. `apply` runs an nftables script, and `period` is the interval for checking that the tables still exist.
-    async fn keep(&self, apply: impl AsyncFn(String) -> Result<(), Error>, period: Duration) {
+    async fn sync_loop(&self, apply: impl AsyncFn(String) -> Result<(), Error>, period: Duration) {
         self.policies.synced().await;
         let mut tables: Vec<Table> = self.families.iter().map(|family| Table::new(*family, self.dns)).collect();
         let (mut around, mut picture) = (None, Cache::new(&self.node, Vec::new(), Vec::new()));
         let mut looks = nft::Checks::new(period);
         loop {
-            let mut changes = self.news.take();
+            let mut changes = self.pending.take();
             let policies = self.policies.list();
             // Pods and namespaces are watched only while a policy exists.
             let is_new = policies.is_empty() == around.is_some();
@@ -180,9 +180,9 @@ impl Policies {
                 around = if policies.is_empty() { None } else { Some(Reflectors::follow(self).await) };
             }
             changes.pods.extend(self.forget_announced(around.as_ref()));
-            let is_whole = is_new || changes.has_everything;
+            let is_whole = is_new || changes.needs_full_sync;
             if is_whole {
-                picture = self.look(policies, around.as_ref());
+                picture = self.build_cache(policies, around.as_ref());
                 changes.pods = picture.keys();
             } else {
                 changes.pods.iter().for_each(|key| picture.set_pod(key, self.known(around.as_ref(), key)));
@@ -203,16 +203,16 @@ impl Policies {
             self.covered.send_replace(picture.covered());
             let held =
                 tables.iter().map(|table| (name(table.family), (table.held == Some(true)).then_some(table.generation))).collect();
-            let lost = nft::wait(&self.news.bell, held, rules::NEVER_EMPTY, &mut looks).await;
+            let lost = nft::wait(&self.pending.notify, held, rules::NEVER_EMPTY, &mut looks).await;
             for table in tables.iter_mut().filter(|table| lost.contains(&name(table.family))) {
                 table.held = None;
             }
-            tokio::time::sleep(GATHER).await;
+            tokio::time::sleep(BATCH_WINDOW).await;
         }
     }
 
     /// Rebuilds the whole cache. Announced pods are included even if there are no policies, because `isolate` waits for them.
-    fn look(&self, policies: Vec<Arc<Policy>>, around: Option<&Reflectors>) -> Cache {
+    fn build_cache(&self, policies: Vec<Arc<Policy>>, around: Option<&Reflectors>) -> Cache {
         let namespaces = around.map(|around| around.namespaces.list()).unwrap_or_default();
         let mut picture = Cache::new(&self.node, policies, namespaces);
         let known = around.map(|around| around.pods.entries()).unwrap_or_default();
@@ -220,7 +220,7 @@ impl Policies {
         keys.extend(self.announced.lock().keys().cloned());
         keys.iter().for_each(|key| picture.set_pod(key, self.known(around, key)));
         // `@dns` cannot collide with a real pod name.
-        picture.set_pod(&("kube-system".to_owned(), "@dns".to_owned()), vec![Arc::new(Pod::of_names(self.dns))]);
+        picture.set_pod(&("kube-system".to_owned(), "@dns".to_owned()), vec![Arc::new(Pod::cluster_dns(self.dns))]);
         picture
     }
 
@@ -257,34 +257,34 @@ struct Reflectors {
 
 impl Reflectors {
     /// Starts both reflectors and waits until they are synced.
-    async fn follow(Policies { client, news, policies, checkpoints, .. }: &Policies) -> Self {
+    async fn follow(Policies { client, pending: news, policies, checkpoints, .. }: &Policies) -> Self {
         // The pod and namespace checkpoints are not updated while no policy exists, so delete them unless the policies also come
         // from a checkpoint.
         for resource in [PODS, NAMESPACES].into_iter().filter(|_| policies.is_listed()) {
             drop(tokio::fs::remove_file(checkpoint(checkpoints, resource)).await);
         }
         let cancel = CancellationToken::new();
-        let pods = reflector(client, PODS, checkpoints, news, tell_of_pod, &cancel);
-        let namespaces = reflector(client, NAMESPACES, checkpoints, news, tell_of_all, &cancel);
+        let pods = reflector(client, PODS, checkpoints, news, on_pod_change, &cancel);
+        let namespaces = reflector(client, NAMESPACES, checkpoints, news, request_full_sync, &cancel);
         tokio::join!(pods.synced(), namespaces.synced());
         Self { pods, namespaces, _until_dropped: cancel.drop_guard() }
     }
 }
 
-fn tell_of_all<T: PartialEq>(news: &PendingChanges, change: &Change<T>) {
+fn request_full_sync<T: PartialEq>(news: &PendingChanges, change: &Change<T>) {
     if change.old != change.new {
-        news.tell(|changes| changes.has_everything = true);
+        news.record(|changes| changes.needs_full_sync = true);
     }
 }
 
-fn tell_of_pod(news: &PendingChanges, change: &Change<Pod>) {
-    if is_seen(change) {
-        news.tell_of((change.key.namespace.clone(), change.key.name.clone()));
+fn on_pod_change(news: &PendingChanges, change: &Change<Pod>) {
+    if is_relevant(change) {
+        news.record_pod((change.key.namespace.clone(), change.key.name.clone()));
     }
 }
 
 /// Whether a pod change is relevant to policies. Most are not.
-fn is_seen(change: &Change<Pod>) -> bool {
+fn is_relevant(change: &Change<Pod>) -> bool {
     change.old.as_deref().and_then(Pod::seen) != change.new.as_deref().and_then(Pod::seen)
 }
 
@@ -353,7 +353,7 @@ impl Table {
 
 /// Returns the nftables name of an IP family's policy table.
 pub(crate) fn name(family: Family) -> String {
-    format!("{} kontiki-policies", base::word(family))
+    format!("{} kontiki-policies", base::family_keyword(family))
 }
 
 #[cfg(test)]

@@ -177,7 +177,7 @@ pub struct PodIp {
 impl Pod {
     /// Returns a synthetic CoreDNS pod for the node-local DNS server, so that policies can select it by the usual labels.
     #[must_use]
-    pub fn of_names(address: Ipv4Addr) -> Self {
+    pub fn cluster_dns(address: Ipv4Addr) -> Self {
         let port = |name: &str, protocol: &str, container_port| ContainerPort {
             name: name.to_owned(),
             container_port,

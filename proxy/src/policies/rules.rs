@@ -20,7 +20,7 @@ use super::{
     sets::{Members, Sets},
 };
 use crate::{
-    base::{address_type, word},
+    base::{address_type, family_keyword},
     endpoints::Family,
     index::Key,
     ranges::outermost,
@@ -35,7 +35,7 @@ pub const NEVER_EMPTY: &str = "egress";
 /// `dns`: in other clusters the DNS server is a pod, so egress policies must apply to it.
 #[must_use]
 pub fn base(family: Family, dns: Ipv4Addr) -> String {
-    let (ip, address) = (word(family), address_type(family));
+    let (ip, address) = (family_keyword(family), address_type(family));
     let asking = if family == Family::V4 { format!("ip daddr {dns} ip saddr vmap @leaving") } else { String::new() };
     format!(
         "\
@@ -105,17 +105,17 @@ impl Rules {
     pub fn change(&mut self, picture: &Cache, pods: &BTreeSet<Key>) -> BTreeMap<Key, Fragment> {
         let (mut changes, mut parts) = (BTreeMap::new(), pods.clone());
         for key in pods {
-            let mut writer = Writer { picture, family: self.family, sets: BTreeMap::new() };
+            let mut writer = Writer { cache: picture, family: self.family, sets: BTreeMap::new() };
             changes.insert(key.clone(), writer.pod(key));
             let before = self.uses.remove(key).unwrap_or_default();
             for (name, members) in writer.sets.iter().filter(|(name, _)| !before.contains_key(*name)) {
-                if self.sets.take(name, members) {
+                if self.sets.acquire(name, members) {
                     changes.insert(of_set(name), members.definition(self.family));
                     parts.extend(members.pods(picture, self.family));
                 }
             }
             for (name, members) in before.iter().filter(|(name, _)| !writer.sets.contains_key(*name)) {
-                if self.sets.leave(name, members) {
+                if self.sets.release(name, members) {
                     changes.insert(of_set(name), Fragment::default());
                     parts.extend(members.pods(picture, self.family));
                 }
@@ -139,7 +139,7 @@ fn of_set(name: &str) -> Key {
 }
 
 struct Writer<'a> {
-    picture: &'a Cache,
+    cache: &'a Cache,
     family: Family,
     /// The sets that the generated rules reference, by name.
     sets: BTreeMap<String, Members>,
@@ -149,7 +149,7 @@ impl Writer<'_> {
     /// Returns a pod's chains and map elements. Empty if the pod is on another node or no policy selects it.
     fn pod(&mut self, key: &Key) -> Fragment {
         let mut fragment = Fragment::default();
-        let known = self.picture.own(key).rev().find_map(|pod| Some((pod, pod.address(self.family)?)));
+        let known = self.cache.own(key).rev().find_map(|pod| Some((pod, pod.address(self.family)?)));
         let Some((pod, address)) = known else { return fragment };
         for direction in [Direction::Ingress, Direction::Egress] {
             let [_, map, prefix, _] = direction.words();
@@ -172,7 +172,7 @@ impl Writer<'_> {
         let is_about = |policy: &&Policy| {
             policy.spec.policy_types.iter().any(|known| known == kind) && policy.spec.pod_selector.matches(&pod.metadata.labels)
         };
-        let place = self.picture.of(&pod.metadata.namespace);
+        let place = self.cache.of(&pod.metadata.namespace);
         let policies: Vec<&Policy> = place.iter().flat_map(|place| &place.policies).map(AsRef::as_ref).filter(is_about).collect();
         if policies.is_empty() {
             return None;
@@ -202,7 +202,7 @@ impl Writer<'_> {
         let [.., side] = direction.words();
         let condition = |peer: &Peer| match &peer.ip_block {
             Some(block) => network(block, side, self.family),
-            None => Some(format!("{} {side} @{} ", word(self.family), self.pods(namespace, peer))),
+            None => Some(format!("{} {side} @{} ", family_keyword(self.family), self.pods(namespace, peer))),
         };
         rule.peers.iter().filter_map(condition).collect()
     }
@@ -225,7 +225,7 @@ impl Writer<'_> {
             }
             (Some(PortName::Number(number)), _) => format!("meta l4proto {protocol} th dport {number} "),
             (Some(PortName::Name(name)), _) => {
-                let ip = word(self.family);
+                let ip = family_keyword(self.family);
                 let ports = Members::Ports { protocol: port.protocol.clone(), port: name.clone() };
                 format!("{ip} daddr . meta l4proto . th dport @{} ", self.set(ports))
             }
@@ -237,7 +237,7 @@ impl Writer<'_> {
         let pods = peer.pod_selector.as_deref().cloned().unwrap_or_default();
         self.set(match peer.namespace_selector.as_deref() {
             Some(namespaces) => Members::Across { namespaces: namespaces.clone(), pods },
-            None => Members::Near { namespace: own.to_owned(), pods },
+            None => Members::InNamespace { namespace: own.to_owned(), pods },
         })
     }
 
@@ -251,7 +251,7 @@ impl Writer<'_> {
 /// Returns the match expression for an IP block, or `None` if it is of the other family. CIDRs are normalized, because `nft`
 /// accepts fewer notations than stored objects may use. The exceptions form one anonymous set.
 fn network(block: &IpBlock, side: &str, family: Family) -> Option<String> {
-    let ip = word(family);
+    let ip = family_keyword(family);
     let range = |text: &String| Cidr::parse(text).filter(|range| range.is_v6() == (family == Family::V6));
     let whole = range(&block.cidr)?;
     let parts = outermost(block.except.iter().filter_map(range).collect());

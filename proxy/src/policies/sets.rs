@@ -22,7 +22,7 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Members {
     /// Selected pods in one namespace.
-    Near { namespace: String, pods: LabelSelector },
+    InNamespace { namespace: String, pods: LabelSelector },
     /// Selected pods in all selected namespaces.
     Across { namespaces: LabelSelector, pods: LabelSelector },
     /// A named port, across all pods.
@@ -39,7 +39,7 @@ impl Members {
     #[must_use]
     pub fn name(&self) -> String {
         match self {
-            Self::Near { namespace, pods } => format!("peers-{}", digest(&format!("in {namespace}: {pods}"))),
+            Self::InNamespace { namespace, pods } => format!("peers-{}", digest(&format!("in {namespace}: {pods}"))),
             Self::Across { namespaces, pods } => format!("peers-{}", digest(&format!("where {namespaces}: {pods}"))),
             Self::Ports { protocol, port } => format!("ports-{}", digest(&format!("{protocol} {port}"))),
         }
@@ -50,7 +50,7 @@ impl Members {
     pub fn definition(&self, family: Family) -> Fragment {
         let address = address_type(family);
         let definition = match self {
-            Self::Near { .. } | Self::Across { .. } => format!("type {address};"),
+            Self::InNamespace { .. } | Self::Across { .. } => format!("type {address};"),
             Self::Ports { .. } => format!("type {address} . inet_proto . inet_service;"),
         };
         Fragment { sets: BTreeMap::from([(self.name(), definition)]), ..Fragment::default() }
@@ -58,12 +58,12 @@ impl Members {
 
     /// Returns the namespace that the set is restricted to, or an empty string.
     fn home(&self) -> &str {
-        if let Self::Near { namespace, .. } = self { namespace } else { "" }
+        if let Self::InNamespace { namespace, .. } = self { namespace } else { "" }
     }
 
     fn come_from(&self, place: &NamespaceState) -> bool {
         match self {
-            Self::Near { namespace, .. } => *namespace == place.name,
+            Self::InNamespace { namespace, .. } => *namespace == place.name,
             Self::Across { namespaces, .. } => {
                 place.namespace.as_ref().is_some_and(|namespace| namespaces.matches(&namespace.metadata.labels))
             }
@@ -75,7 +75,7 @@ impl Members {
     fn elements(&self, pod: &Pod, family: Family) -> Vec<String> {
         let Some(address) = pod.address(family) else { return Vec::new() };
         match self {
-            Self::Near { pods, .. } | Self::Across { pods, .. } => {
+            Self::InNamespace { pods, .. } | Self::Across { pods, .. } => {
                 pods.matches(&pod.metadata.labels).then(|| address.to_string()).into_iter().collect()
             }
             Self::Ports { protocol, port } => {
@@ -87,7 +87,7 @@ impl Members {
 
     /// Returns the pods that contribute elements to the set.
     pub fn pods<'a>(&'a self, picture: &'a Cache, family: Family) -> impl Iterator<Item = Key> + 'a {
-        let places = picture.places().filter(move |place| self.come_from(place));
+        let places = picture.namespaces().filter(move |place| self.come_from(place));
         places.flat_map(move |place| {
             let meant =
                 place.pods.iter().filter(move |(_, known)| known.iter().any(|pod| !self.elements(pod, family).is_empty()));
@@ -108,7 +108,7 @@ pub struct Sets(HashMap<String, BTreeMap<String, Set>>);
 
 impl Sets {
     /// Adds a reference to a set. Returns true if it is the first.
-    pub fn take(&mut self, name: &str, members: &Members) -> bool {
+    pub fn acquire(&mut self, name: &str, members: &Members) -> bool {
         let near = self.0.entry(members.home().to_owned()).or_default();
         let set = near.entry(name.to_owned()).or_insert_with(|| Set { members: members.clone(), users: 0 });
         set.users += 1;
@@ -116,7 +116,7 @@ impl Sets {
     }
 
     /// Releases a reference to a set. Returns true if it was the last.
-    pub fn leave(&mut self, name: &str, members: &Members) -> bool {
+    pub fn release(&mut self, name: &str, members: &Members) -> bool {
         let Some(near) = self.0.get_mut(members.home()) else { return false };
         let Some(set) = near.get_mut(name) else { return false };
         set.users = set.users.saturating_sub(1);

@@ -45,10 +45,10 @@ fn of(policies: &[Value]) -> BTreeMap<Key, Fragment> {
 fn of_family(policies: &[Value], family: Family) -> BTreeMap<Key, Fragment> {
     let pods =
         [pod("shop", "web", "a", "10.244.0.2"), pod("shop", "db", "a", "10.244.0.3"), pod("else", "web", "b", "10.244.1.2")];
-    wanted(&picture(policies, &pods), family)
+    wanted(&cache_of(policies, &pods), family)
 }
 
-fn picture(policies: &[Value], pods: &[Value]) -> Cache {
+fn cache_of(policies: &[Value], pods: &[Value]) -> Cache {
     let namespaces = ["shop", "else"].map(|name| json!({"metadata": {"name": name, "labels": {"name": name}}}));
     let mut picture = Cache::new("a", read(policies), read(&namespaces));
     for pod in read::<Pod>(pods) {
@@ -179,7 +179,7 @@ fn terminated_and_host_network_pods_are_ignored() {
     let mut of_node = pod("shop", "db", "a", "192.168.7.1");
     of_node["spec"]["hostNetwork"] = json!(true);
     let policies = [policy(json!({"podSelector": {}, "policyTypes": ["Ingress"]}))];
-    assert!(wanted(&picture(&policies, &[ended, of_node]), Family::V4).is_empty());
+    assert!(wanted(&cache_of(&policies, &[ended, of_node]), Family::V4).is_empty());
 }
 
 #[test]
@@ -193,7 +193,7 @@ fn only_policy_relevant_pod_changes_trigger_a_sync() {
     let check = |old: Option<&Value>, new: Option<&Value>, wanted: bool| {
         let read = |pod: Option<&Value>| pod.map(|pod| Arc::new(serde_json::from_value(pod.clone()).unwrap()));
         let change = Change { key: ObjectKey::new("shop", "web"), old: read(old), new: read(new) };
-        assert_eq!(is_seen(&change), wanted, "{old:?} {new:?}");
+        assert_eq!(is_relevant(&change), wanted, "{old:?} {new:?}");
     };
     let new = with("status", "podIPs", json!([]));
     check(None, Some(&new), false);
@@ -211,7 +211,7 @@ fn node_local_dns_is_selected_by_the_kube_dns_labels() {
     let policies = [policy(json!({"podSelector": {}, "policyTypes": ["Egress"], "egress": egress}))];
     let namespace = json!({"metadata": {"name": "kube-system"}});
     let mut picture = Cache::new("a", read(&policies), read(&[namespace]));
-    let names = Pod::of_names(DNS);
+    let names = Pod::cluster_dns(DNS);
     for pod in [names, serde_json::from_value(pod("shop", "web", "a", "10.244.0.2")).unwrap()] {
         picture.set_pod(&(pod.metadata.namespace.clone(), pod.metadata.name.clone()), vec![Arc::new(pod)]);
     }
@@ -236,7 +236,7 @@ proptest! {
     fn incremental_pod_changes_match_a_full_recomputation(
         changes in proptest::collection::vec((0_u8..2, 0_u8..3, 0_u8..2, 0_u8..2, 0_u8..4), 1..20),
     ) {
-        let (mut picture, mut rules) = (picture(&selective(), &[]), Rules::new(Family::V4));
+        let (mut picture, mut rules) = (cache_of(&selective(), &[]), Rules::new(Family::V4));
         let mut held: BTreeMap<Key, Fragment> = BTreeMap::new();
         for (namespace, name, app, node, address) in changes {
             let key = (["shop", "else"][usize::from(namespace)].to_owned(), format!("pod{name}"));
@@ -253,10 +253,10 @@ proptest! {
 }
 
 /// An API server that never responds.
-struct Silence;
+struct UnresponsiveApi;
 
 #[async_trait]
-impl Transport for Silence {
+impl Transport for UnresponsiveApi {
     async fn send(&self, _: http::Request<Bytes>) -> Result<http::Response<ResponseBody>, kontiki_client::error::Error> {
         std::future::pending().await
     }
@@ -269,7 +269,7 @@ struct OnePod;
 impl Transport for OnePod {
     async fn send(&self, request: http::Request<Bytes>) -> Result<http::Response<ResponseBody>, kontiki_client::error::Error> {
         if request.uri().query().is_some_and(|query| query.contains("watch=")) {
-            return Silence.send(request).await;
+            return UnresponsiveApi.send(request).await;
         }
         let items = if request.uri().path().ends_with("/pods") { vec![pod("shop", "db", "a", "10.244.0.3")] } else { vec![] };
         let list = json!({"metadata": {"resourceVersion": "1"}, "items": items}).to_string();
@@ -287,26 +287,26 @@ fn proxier(api: impl Transport, policies: &[Value]) -> Policies {
         dns: DNS,
         families: [Family::V4, Family::V6].into(),
         policies: Reflector::fixed(known),
-        news: Arc::default(),
+        pending: Arc::default(),
         announced: Mutex::default(),
         covered: watch::Sender::default(),
     }
 }
 
 /// Whether `isolate` succeeds for a new pod while the API server is unresponsive.
-async fn hears(policies: &[Value]) -> bool {
-    let proxier = proxier(Silence, policies);
+async fn isolation_succeeds(policies: &[Value]) -> bool {
+    let proxier = proxier(UnresponsiveApi, policies);
     let pod = serde_json::from_value(pod("shop", "web", "a", "10.244.0.2")).unwrap();
     tokio::select! {
-        () = proxier.keep(async |_| Ok(()), nft::LOOK_PERIOD) => false,
+        () = proxier.sync_loop(async |_| Ok(()), nft::CHECK_INTERVAL) => false,
         holds = proxier.isolate(pod) => holds,
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn new_pod_waits_for_the_api_only_if_policies_exist() {
-    assert!(hears(&[]).await);
-    assert!(!hears(&[policy(json!({"podSelector": {}, "policyTypes": ["Ingress"]}))]).await);
+    assert!(isolation_succeeds(&[]).await);
+    assert!(!isolation_succeeds(&[policy(json!({"podSelector": {}, "policyTypes": ["Ingress"]}))]).await);
 }
 
 #[test]
@@ -314,7 +314,7 @@ async fn new_pod_waits_for_the_api_only_if_policies_exist() {
 fn flushed_policy_rules_are_restored() {
     in_a_namespace(|| async {
         let proxier = proxier(OnePod, &[policy(json!({"podSelector": {}, "policyTypes": ["Ingress"]}))]);
-        let keep = proxier.keep(async |script| nft::apply(&script).await, Duration::from_millis(50));
+        let keep = proxier.sync_loop(async |script| nft::apply(&script).await, Duration::from_millis(50));
         flush_once("ip kontiki-policies", keep).await;
     });
 }
@@ -324,12 +324,12 @@ fn flushed_policy_rules_are_restored() {
 fn flushed_policy_rules_are_restored_under_constant_churn() {
     in_a_namespace(|| async {
         let proxier = proxier(OnePod, &[policy(json!({"podSelector": {}, "policyTypes": ["Ingress"]}))]);
-        let keep = proxier.keep(async |script| nft::apply(&script).await, Duration::from_millis(200));
+        let keep = proxier.sync_loop(async |script| nft::apply(&script).await, Duration::from_millis(200));
         // Queue another change after every sync.
         let mut rounds = proxier.covered.subscribe();
         let churn = async {
             while rounds.changed().await.is_ok() {
-                proxier.news.tell_of(("else".to_owned(), "web".to_owned()));
+                proxier.pending.record_pod(("else".to_owned(), "web".to_owned()));
             }
         };
         tokio::select! {
@@ -359,7 +359,7 @@ fn kernel_accepts_every_kind_of_policy() {
     ]
     .iter()
     .map(|policies| {
-        let picture = picture(policies, &[pod("shop", "web", "a", "10.244.0.2"), pod("shop", "db", "a", "10.244.0.3")]);
+        let picture = cache_of(policies, &[pod("shop", "web", "a", "10.244.0.2"), pod("shop", "db", "a", "10.244.0.3")]);
         tables.iter_mut().map(|table| table.change(&picture, &picture.keys(), true)).collect()
     })
     .collect();

@@ -15,7 +15,7 @@ fn proxier(index: Index) -> Proxier {
         reserved: Reserved::default(),
         all_node_addresses: watch::channel(Arc::default()).1,
         index: Arc::new(RwLock::new(index)),
-        news: Arc::default(),
+        pending: Arc::default(),
         services: Reflector::fixed([]),
         slices: Reflector::fixed([]),
         node: Reflector::fixed([]),
@@ -33,7 +33,7 @@ fn proxier(index: Index) -> Proxier {
 #[ignore = "needs root"]
 fn flushed_service_rules_are_restored() {
     in_a_namespace(|| async {
-        flush_once("ip kontiki", proxier(Index::default()).keep(Duration::from_hours(1))).await;
+        flush_once("ip kontiki", proxier(Index::default()).sync_loop(Duration::from_hours(1))).await;
     });
 }
 

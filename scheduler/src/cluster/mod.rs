@@ -94,9 +94,9 @@ pub struct Cluster {
     order: Vec<usize>,
     order_is_stale: bool,
     /// Node name by pod UID.
-    places: AHashMap<String, String>,
+    node_by_pod: AHashMap<String, String>,
     /// Pods on nodes that are not in the cache, by node name.
-    homeless: HashMap<String, Vec<Arc<Pod>>>,
+    pods_on_unknown_nodes: HashMap<String, Vec<Arc<Pod>>>,
     generation: u64,
     /// Size in bytes of each image, and the number of nodes that have it.
     images: HashMap<String, (i64, usize)>,
@@ -159,7 +159,7 @@ impl Cluster {
     }
 
     /// Returns the generations of the objects, other than nodes and pods, that affect this pod.
-    pub fn surroundings(&self, pod: &Pod) -> Generations {
+    pub fn generations(&self, pod: &Pod) -> Generations {
         let storage = if pod.spec.claims.is_empty() { 0 } else { self.surroundings.storage };
         Generations { storage, ..self.surroundings }
     }
@@ -202,7 +202,7 @@ impl Cluster {
             self.change(&name, |info| info.node = node);
         } else {
             let mut info = NodeInfo::new(node);
-            self.homeless.remove(&name).into_iter().flatten().for_each(|pod| info.add(pod));
+            self.pods_on_unknown_nodes.remove(&name).into_iter().flatten().for_each(|pod| info.add(pod));
             let slot = self.slots.iter().position(Option::is_none).unwrap_or(self.slots.len());
             if slot == self.slots.len() {
                 self.slots.push(None);
@@ -221,7 +221,7 @@ impl Cluster {
         self.count_images(name, -1);
         let Some(slot) = self.by_name.remove(name) else { return };
         if let Some(info) = self.slots[slot].take().filter(|info| !info.pods.is_empty()) {
-            self.homeless.insert(name.to_owned(), info.pods);
+            self.pods_on_unknown_nodes.insert(name.to_owned(), info.pods);
         }
         self.order_is_stale = true;
         self.reorder();
@@ -264,20 +264,20 @@ impl Cluster {
         if self.by_name.contains_key(node) {
             self.change(node, |info| info.add(pod));
         } else {
-            self.homeless.entry(node.to_owned()).or_default().push(pod);
+            self.pods_on_unknown_nodes.entry(node.to_owned()).or_default().push(pod);
         }
-        self.places.insert(uid, node.to_owned());
+        self.node_by_pod.insert(uid, node.to_owned());
     }
 
     /// Removes a pod from its node and returns the node's name.
     pub fn displace(&mut self, uid: &str) -> Option<String> {
-        let node = self.places.remove(uid)?;
+        let node = self.node_by_pod.remove(uid)?;
         if self.by_name.contains_key(&node) {
             self.change(&node, |info| info.remove(uid));
-        } else if let Some(pods) = self.homeless.get_mut(&node) {
+        } else if let Some(pods) = self.pods_on_unknown_nodes.get_mut(&node) {
             pods.retain(|pod| pod.metadata.uid != uid);
             if pods.is_empty() {
-                self.homeless.remove(&node);
+                self.pods_on_unknown_nodes.remove(&node);
             }
         }
         Some(node)
@@ -291,7 +291,7 @@ impl Cluster {
 
     /// The node that a pod is on.
     pub fn place_of(&self, uid: &str) -> Option<&str> {
-        self.places.get(uid).map(String::as_str)
+        self.node_by_pod.get(uid).map(String::as_str)
     }
 
     /// Sets or clears a pod's nominated node. Returns whether that frees capacity on a previously nominated node.

@@ -12,7 +12,7 @@ use crate::model::{
 #[derive(Clone, Debug)]
 pub struct AssumedVolume {
     before: Arc<Volume>,
-    promised: Arc<Volume>,
+    assumed: Arc<Volume>,
 }
 
 /// The node selected for provisioning a PVC, and the assumed pods that depend on it.
@@ -57,13 +57,13 @@ impl Cluster {
         let promised = Arc::new(Volume { claim: Some(owner), ..(**volume).clone() });
         self.volumes.insert(volume.metadata.name.clone(), Arc::clone(&promised));
         self.touch_storage();
-        AssumedVolume { before: Arc::clone(volume), promised }
+        AssumedVolume { before: Arc::clone(volume), assumed: promised }
     }
 
     /// Reverts an assumed binding, unless a newer version of the PV has been observed.
     pub fn take_back(&mut self, promise: &AssumedVolume) {
         let name = &promise.before.metadata.name;
-        if self.volumes.get(name).is_some_and(|volume| Arc::ptr_eq(volume, &promise.promised)) {
+        if self.volumes.get(name).is_some_and(|volume| Arc::ptr_eq(volume, &promise.assumed)) {
             self.volumes.insert(name.clone(), Arc::clone(&promise.before));
             self.touch_storage();
         }

@@ -12,7 +12,7 @@ pub const CLAIM_RELEASED: &str = "deallocation of ResourceClaim completed";
 /// DRA PostFilter message if no claim is deallocated.
 pub const CLAIMS_KEPT: &str = "still not schedulable";
 /// DRA PostFilter message for a pod that was rejected before the DRA plugin's PreFilter ran.
-const NOT_ASKED: &str = "not found";
+const PRE_FILTER_NOT_RUN: &str = "not found";
 
 fn counted<'a>(reasons: impl Iterator<Item = (&'a str, usize)>) -> String {
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
@@ -24,7 +24,7 @@ fn counted<'a>(reasons: impl Iterator<Item = (&'a str, usize)>) -> String {
 
 /// Formats a PreFilter rejection. `preemption` is the preemption result, which exists only if the DRA plugin's PreFilter ran.
 pub fn before_filters(nodes: usize, refusal: &Rejection, preemption: Option<&str>) -> String {
-    let after = preemption.map_or_else(|| NOT_ASKED.to_owned(), |why| format!("{NO_CLAIMS}, preemption: {why}"));
+    let after = preemption.map_or_else(|| PRE_FILTER_NOT_RUN.to_owned(), |why| format!("{NO_CLAIMS}, preemption: {why}"));
     format!("0/{nodes} nodes are available: {}. {after}", refusal.reasons.join(", "))
 }
 

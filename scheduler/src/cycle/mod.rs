@@ -89,22 +89,23 @@ impl Scheduler {
         self.turn = self.turn.wrapping_add(1);
         if let Some(refusal) = pre_filter(pod, cluster) {
             ended(ExtensionPoint::PreFilter, StepStatus::UnschedulableAndUnresolvable);
-            return hopeless(&refusal, message::before_filters(cluster.len(), &refusal, None), false);
+            return unresolvable(&refusal, message::before_filters(cluster.len(), &refusal, None), false);
         }
         let shape = self.shapes.of(pod, cluster);
         if let Some(refusal) = dynamic_resources::before_filters(&shape.subject) {
             ended(ExtensionPoint::PreFilter, StepStatus::UnschedulableAndUnresolvable);
             let (why, forgets_nomination) = default_preemption::on_no_node(pod, cluster);
             let message = message::before_filters(cluster.len(), &refusal, Some(&why));
-            return hopeless(&refusal, message, forgets_nomination);
+            return unresolvable(&refusal, message, forgets_nomination);
         }
         ended(ExtensionPoint::PreFilter, StepStatus::Success);
         let nodes: Vec<(usize, &NodeInfo)> = cluster.nodes().collect();
         let start = self.start % nodes.len();
-        let Found { shape, fitting, refusals, left_out, looked, global } = match search(pod, &nodes, start, cluster, shape) {
-            Ok(found) => found,
-            Err(refusal) => return hopeless(&refusal, message::aborted(&refusal), true),
-        };
+        let Found { shape, fitting, refusals, left_out, evaluated: looked, global } =
+            match search(pod, &nodes, start, cluster, shape) {
+                Ok(found) => found,
+                Err(refusal) => return unresolvable(&refusal, message::aborted(&refusal), true),
+            };
         ended(ExtensionPoint::Filter, StepStatus::Success);
         if fitting.is_empty() {
             let refused: Vec<_> =
@@ -165,7 +166,7 @@ fn pre_filter(pod: &Pod, cluster: &Cluster) -> Option<Rejection> {
 }
 
 /// Builds the decision for a rejection that applies to all nodes.
-fn hopeless(refusal: &Rejection, message: String, forgets_nomination: bool) -> Decision {
+fn unresolvable(refusal: &Rejection, message: String, forgets_nomination: bool) -> Decision {
     let (plugins, is_undecided) = (BTreeSet::from([refusal.plugin]), refusal.everywhere);
     Decision::Refused(Box::new(Refused { message, plugins, preemption: None, forgets_nomination, release: None, is_undecided }))
 }
@@ -188,7 +189,7 @@ fn refuse(
         // If device plugins lack capacity, a DRA driver may still publish devices for the extended resource.
         plugins.insert(dynamic_resources::NAME);
     }
-    let release = dynamic_resources::useless(subject, refused.iter().map(|(info, _, refusal)| (*info, refusal)));
+    let release = dynamic_resources::claim_to_deallocate(subject, refused.iter().map(|(info, _, refusal)| (*info, refusal)));
     let claims = match &release {
         Some(_) => message::CLAIM_RELEASED,
         None if devices.is_none_or(DeviceRequests::is_nothing) => message::NO_CLAIMS,

@@ -39,7 +39,7 @@ pub struct Found<'a> {
     /// Number of nodes skipped because the pod's node affinity restricts it to other nodes by name.
     pub left_out: usize,
     /// Number of nodes evaluated.
-    pub looked: usize,
+    pub evaluated: usize,
     /// Cluster-wide state, computed only if the pod depends on it.
     pub global: Global<'a>,
 }
@@ -55,8 +55,8 @@ pub fn search<'a>(
     let names = pod.spec.node_affinity.names();
     let (candidates, left_out) = candidates(pod, nodes, names.as_ref(), start);
     let wanted = wanted(nodes.len());
-    let mut asked = Asked { fitting: Vec::with_capacity(wanted), refusals: Vec::new(), looked: 0 };
-    let together = nodes.iter().any(|(_, info)| info.with_affinity > 0) || shape.subject.looks_around();
+    let mut asked = FilterResults { fitting: Vec::with_capacity(wanted), refusals: Vec::new(), looked: 0 };
+    let together = nodes.iter().any(|(_, info)| info.with_affinity > 0) || shape.subject.needs_global_state();
     if together {
         // Each node's result depends on the pods of all other nodes.
         for (slot, info) in nodes {
@@ -70,7 +70,7 @@ pub fn search<'a>(
             }
             let (slot, info) = nodes[index];
             refresh(shape, slot, info, cluster)?;
-            asked.add(index, beside_nominated(pod, &shape.subject, info, cluster, shape.local(slot), None));
+            asked.add(index, filter_with_nominated_pods(pod, &shape.subject, info, cluster, shape.local(slot), None));
         }
     }
     let shape = &*shape;
@@ -82,21 +82,21 @@ pub fn search<'a>(
                 break;
             }
             let (slot, info) = nodes[index];
-            asked.add(index, beside_nominated(pod, &shape.subject, info, cluster, shape.local(slot), Some(&global)));
+            asked.add(index, filter_with_nominated_pods(pod, &shape.subject, info, cluster, shape.local(slot), Some(&global)));
         }
     }
-    let Asked { fitting, refusals, looked } = asked;
-    Ok(Found { shape, fitting, refusals, left_out, looked, global })
+    let FilterResults { fitting, refusals, looked } = asked;
+    Ok(Found { shape, fitting, refusals, left_out, evaluated: looked, global })
 }
 
 /// The filter results so far.
-struct Asked {
+struct FilterResults {
     fitting: Vec<usize>,
     refusals: Vec<(usize, Rejection)>,
     looked: usize,
 }
 
-impl Asked {
+impl FilterResults {
     fn add(&mut self, index: usize, refusal: Option<Rejection>) {
         self.looked += 1;
         match refusal {
@@ -126,7 +126,7 @@ fn candidates(pod: &Pod, nodes: &[(usize, &NodeInfo)], names: Option<&BTreeSet<&
 }
 
 /// Filters a node both with and without its nominated pods of equal or higher priority. Returns the first rejection.
-fn beside_nominated(
+fn filter_with_nominated_pods(
     pod: &Pod,
     subject: &PodContext,
     info: &NodeInfo,
@@ -134,7 +134,7 @@ fn beside_nominated(
     local: &Local,
     global: Option<&Global<'_>>,
 ) -> Option<Rejection> {
-    let crowded = default_preemption::crowded(pod, info, cluster);
+    let crowded = default_preemption::with_nominated_pods(pod, info, cluster);
     // Also check without the nominated pods, because the pod's affinity must not rely on a pod that is only nominated.
     let beside = crowded.and_then(|crowded| default_preemption::refusal(subject, info, &crowded, cluster, local, global));
     beside.or_else(|| global::refusal(subject, info, local, global))

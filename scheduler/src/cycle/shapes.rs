@@ -35,7 +35,7 @@ impl Shapes {
     /// Returns the entry for a pod's shape, creating it if it is missing or stale.
     pub fn of(&mut self, pod: &Arc<Pod>, cluster: &Cluster) -> &mut Shape {
         self.clock += 1;
-        let surroundings = cluster.surroundings(pod);
+        let surroundings = cluster.generations(pod);
         let stale =
             self.known.get(&pod.shape).is_none_or(|shape| shape.surroundings != surroundings || shape.has_stale_spread(cluster));
         if stale {
@@ -66,7 +66,7 @@ impl Shape {
     /// discarding a shape means evaluating every node again.
     fn has_stale_spread(&self, cluster: &Cluster) -> bool {
         self.workloads_generation != cluster.workloads_generation()
-            && pod_topology_spread::wishes(&self.subject.pod, cluster).0 != self.subject.soft
+            && pod_topology_spread::soft_constraints(&self.subject.pod, cluster).0 != self.subject.soft
     }
 
     /// Re-evaluates a node if its generation has changed.

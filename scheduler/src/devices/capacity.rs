@@ -25,7 +25,7 @@ pub fn taken(device: &Device, wish: &ExactRequest) -> Option<Amounts> {
     }
     let one = |(name, capacity): (&String, &Capacity)| {
         let amount = amount(capacity, asked.get(name).map(|text| read(text)));
-        let is_given = capacity.request_policy.as_ref().is_none_or(|policy| gives(policy, amount));
+        let is_given = capacity.request_policy.as_ref().is_none_or(|policy| policy_allows(policy, amount));
         is_given.then(|| (name.clone(), amount))
     };
     device.capacity.iter().map(one).collect()
@@ -58,7 +58,7 @@ fn next_in(range: &Range, asked: Quantity) -> Quantity {
     }
 }
 
-fn gives(policy: &RequestPolicy, amount: Quantity) -> bool {
+fn policy_allows(policy: &RequestPolicy, amount: Quantity) -> bool {
     if policy.default.as_deref().is_some_and(|default| read(default) == amount) {
         return true;
     }

@@ -85,14 +85,14 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use serde_json::{Value, json};
 
-    use crate::plugins::dynamic_resources::tests::{claim, decide, gpus, one, slice, wish};
+    use crate::plugins::dynamic_resources::tests::{claim, decide, exact_request, gpus, one, slice};
 
     #[test]
     fn cel_cost_of_identical_selectors_is_charged_once_per_pod() {
         let mut all = gpus(10);
         let nested = |inner: String, number: usize| format!("[1, 2, 3, 4, 5, 6, 7, 8, 9].all(n{number}, {inner})");
         let costly = (0..4).fold("n0 + n1 + n2 + n3 > 0".to_owned(), nested);
-        let request = |number: usize| json!({"name": format!("r{number}"), "exactly": wish(1, &costly)});
+        let request = |number: usize| json!({"name": format!("r{number}"), "exactly": exact_request(1, &costly)});
         let requests: Vec<Value> = (0..10).map(request).collect();
         claim(&mut all, "c", &json!({"requests": requests}), &json!({}));
         assert_eq!(decide(&all, &["c"]).unwrap().1.allocate[0].1.len(), 10);

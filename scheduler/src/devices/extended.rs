@@ -48,7 +48,7 @@ pub(super) fn of(pod: &Pod, stock: &Inventory, chooser: &mut Chooser<'_>) -> Res
             ..ExactRequest::default()
         };
         let any = chooser.alternative(resource, resource.to_owned(), &wish)?;
-        let of = |(name, count)| Alternative { name, wish: ExactRequest { count, ..wish.clone() }, ..any.clone() };
+        let of = |(name, count)| Alternative { name, request: ExactRequest { count, ..wish.clone() }, ..any.clone() };
         found.push(Extended { resource: resource.to_owned(), requests: wanted.into_iter().map(of).collect(), mappings });
     }
     Ok(found)
@@ -69,7 +69,7 @@ pub fn on(extended: &[Extended], node: &Node) -> Option<(Open, Vec<Mapping>)> {
 /// Returns the request names and counts for one resource, and the container mappings. Regular init containers reuse the devices
 /// of later containers, and share one extra request for any shortfall.
 fn requests(asked: Vec<&ExtendedRequest>) -> (Vec<(String, i64)>, Vec<Mapping>) {
-    let (passing, lasting): (Vec<&ExtendedRequest>, Vec<_>) = asked.into_iter().partition(|one| one.passes);
+    let (passing, lasting): (Vec<&ExtendedRequest>, Vec<_>) = asked.into_iter().partition(|one| one.runs_to_completion);
     let name = |one: &ExtendedRequest| format!("container-{}-request-{}", one.number, one.place);
     let mapping = |user: &ExtendedRequest, used: &ExtendedRequest| Mapping {
         container_name: user.container.clone(),

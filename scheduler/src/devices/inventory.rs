@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use crate::model::{
     Labels, Meta,
-    devices::{Allocated, Device, DeviceClass, DeviceId, Place, ResourceClaim, ResourceSlice},
+    devices::{Allocated, Device, DeviceClass, DeviceId, NodeSelection, ResourceClaim, ResourceSlice},
 };
 
 use super::{
@@ -34,7 +34,7 @@ impl Offer {
         &self.slice.spec.devices[self.number]
     }
 
-    fn place(&self) -> &Place {
+    fn place(&self) -> &NodeSelection {
         let spec = &self.slice.spec;
         if spec.per_device_node_selection == Some(true) { &self.device().place } else { &spec.place }
     }
@@ -70,7 +70,7 @@ pub type Counter = (String, String, String, String);
 
 /// Device availability after existing and assumed allocations.
 #[derive(Clone, Debug, Default)]
-pub struct Left {
+pub struct Availability {
     /// Devices that are allocated exclusively.
     pub taken: HashSet<DeviceId>,
     /// Consumed capacity of each shared device.
@@ -78,10 +78,10 @@ pub struct Left {
     /// Remaining value of each shared counter, in thousandths.
     pub counters: HashMap<Counter, i128>,
     /// Pools that are unusable on at least some nodes.
-    pub flawed: Vec<UnusablePool>,
+    pub unusable_pools: Vec<UnusablePool>,
 }
 
-impl Left {
+impl Availability {
     /// Whether a device is allocated, exclusively or in part.
     pub fn has(&self, device: &DeviceId) -> bool {
         self.taken.contains(device) || self.shared.contains_key(device)
@@ -113,7 +113,7 @@ pub struct Inventory {
     /// Keys of generated extended resource claims, by pod UID.
     extended: HashMap<String, (String, String)>,
     /// Assumed allocations by claim UID, or by pod UID if the claim is yet to be created.
-    promised: HashMap<String, AssumedAllocation>,
+    assumed: HashMap<String, AssumedAllocation>,
     /// Cache derived from `slices`.
     catalogue: Mutex<Catalogue>,
 }
@@ -138,11 +138,11 @@ impl Inventory {
     pub fn set_claim(&mut self, key: (String, String), claim: Option<Arc<ResourceClaim>>) {
         match claim {
             Some(claim) => {
-                let written = self.promised.get(&claim.metadata.uid).and_then(|promised| promised.written);
+                let written = self.assumed.get(&claim.metadata.uid).and_then(|promised| promised.written);
                 if claim.status.allocation.is_some() || written.is_some_and(|at| at <= claim.metadata.resource_version) {
                     // The API shows the allocation, or a later version in which it has already been released.
-                    self.promised.remove(&claim.metadata.uid);
-                    claim.extended_for().map(|pod| self.promised.remove(pod));
+                    self.assumed.remove(&claim.metadata.uid);
+                    claim.extended_for().map(|pod| self.assumed.remove(pod));
                 }
                 if let Some(pod) = claim.extended_for() {
                     self.extended.insert(pod.to_owned(), key.clone());
@@ -150,11 +150,11 @@ impl Inventory {
                 let uid = claim.metadata.uid.clone();
                 let before = self.claims.insert(key, claim).filter(|before| before.metadata.uid != uid);
                 // The claim was deleted and recreated between two syncs, so the old claim's allocation will never be observed.
-                before.map(|before| self.promised.remove(&before.metadata.uid));
+                before.map(|before| self.assumed.remove(&before.metadata.uid));
             }
             None => {
                 if let Some(before) = self.claims.remove(&key) {
-                    self.promised.remove(&before.metadata.uid);
+                    self.assumed.remove(&before.metadata.uid);
                     if let Some(pod) = before.extended_for().filter(|pod| self.extended.get(*pod) == Some(&key)) {
                         self.extended.remove(pod);
                     }
@@ -165,7 +165,7 @@ impl Inventory {
 
     /// Assumes an allocation until it is observed in the API or reverted.
     pub fn promise(&mut self, claim: &str, devices: Vec<Allocated>) {
-        self.promised.insert(claim.to_owned(), AssumedAllocation { devices, written: None });
+        self.assumed.insert(claim.to_owned(), AssumedAllocation { devices, written: None });
     }
 
     /// Records that an assumed allocation was written to the API. The allocation stays assumed until the written resource version
@@ -174,9 +174,9 @@ impl Inventory {
     pub fn confirm(&mut self, written: &Meta) -> bool {
         let known = self.claim(&written.namespace, &written.name);
         if known.is_none_or(|known| known.metadata.resource_version >= written.resource_version) {
-            return self.promised.remove(&written.uid).is_some();
+            return self.assumed.remove(&written.uid).is_some();
         }
-        if let Some(promised) = self.promised.get_mut(&written.uid) {
+        if let Some(promised) = self.assumed.get_mut(&written.uid) {
             promised.written = Some(written.resource_version);
         }
         false
@@ -189,12 +189,12 @@ impl Inventory {
 
     /// Reverts an assumed allocation.
     pub fn take_back(&mut self, claim: &str) {
-        self.promised.remove(claim);
+        self.assumed.remove(claim);
     }
 
     /// Whether the claim with this UID has an assumed allocation.
     pub fn is_promised(&self, claim: &str) -> bool {
-        self.promised.contains_key(claim)
+        self.assumed.contains_key(claim)
     }
 
     /// Returns the slices of each pool's latest generation, by driver and pool name.
@@ -247,8 +247,8 @@ impl Inventory {
     }
 
     /// Computes device availability from the existing and assumed allocations.
-    pub fn left(&self, offers: &[Offer]) -> Left {
-        let mut left = Left::default();
+    pub fn left(&self, offers: &[Offer]) -> Availability {
+        let mut left = Availability::default();
         for device in self.allocated() {
             if device.share_id.is_none() {
                 left.taken.insert(device.id.clone());
@@ -261,7 +261,7 @@ impl Inventory {
             }
         }
         left.counters = self.counters(offers, &left);
-        left.flawed = self.pools().values().filter_map(|slices| UnusablePool::of(slices)).collect();
+        left.unusable_pools = self.pools().values().filter_map(|slices| UnusablePool::of(slices)).collect();
         left
     }
 
@@ -269,12 +269,12 @@ impl Inventory {
     fn allocated(&self) -> impl Iterator<Item = &Allocated> {
         let allocations = self.claims.values().filter_map(|claim| claim.status.allocation.as_ref());
         let known = allocations.flat_map(|allocation| &allocation.devices.results);
-        let promised = self.promised.values().flat_map(|promised| &promised.devices);
+        let promised = self.assumed.values().flat_map(|promised| &promised.devices);
         known.chain(promised).filter(|device| device.admin_access != Some(true))
     }
 
     /// Returns the shared counters minus the consumption of the allocated devices.
-    fn counters(&self, offers: &[Offer], taken: &Left) -> HashMap<Counter, i128> {
+    fn counters(&self, offers: &[Offer], taken: &Availability) -> HashMap<Counter, i128> {
         let mut left = HashMap::new();
         for slice in self.pools().into_values().flatten() {
             for set in &slice.spec.shared_counters {

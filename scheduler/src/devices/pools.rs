@@ -27,7 +27,7 @@ impl UnusablePool {
     /// Returns `None` if the slices form a complete, valid pool.
     pub fn of(slices: &[&Arc<ResourceSlice>]) -> Option<Self> {
         let all: Vec<&SliceSpec> = slices.iter().map(|slice| &slice.spec).collect();
-        let is_flawed = !has_as_many(&all) || contradict(&all, &all);
+        let is_flawed = !has_expected_slice_count(&all) || contradict(&all, &all);
         is_flawed.then(|| Self(slices.iter().copied().cloned().collect()))
     }
 
@@ -39,8 +39,8 @@ impl UnusablePool {
             return None;
         }
         // If the node's own slices form a complete pool, ignore the others.
-        let known = if has_as_many(&near) { &near } else { &all };
-        if !has_as_many(known) {
+        let known = if has_expected_slice_count(&near) { &near } else { &all };
+        if !has_expected_slice_count(known) {
             return Some(PoolProblem::Changing);
         }
         contradict(&near, known).then_some(PoolProblem::Invalid)
@@ -58,7 +58,7 @@ impl UnusablePool {
 }
 
 /// Whether the number of slices equals their `resourceSliceCount`.
-fn has_as_many(slices: &[&SliceSpec]) -> bool {
+fn has_expected_slice_count(slices: &[&SliceSpec]) -> bool {
     slices.first().is_some_and(|spec| i64::try_from(slices.len()) == Ok(spec.pool.resource_slice_count))
 }
 

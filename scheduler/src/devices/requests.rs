@@ -8,7 +8,7 @@ use super::{
     Inventory, Offer,
     catalogue::Choice,
     extended::{self, Extended},
-    inventory::Left,
+    inventory::Availability,
     search::{DEVICES_MAX, TIMED_OUT, is_meant},
 };
 use crate::model::{
@@ -36,7 +36,7 @@ pub struct DeviceRequests {
     /// Extended resources that need a generated claim on nodes where no device plugin provides them.
     pub extended: Vec<Extended>,
     /// Device availability for the new allocations.
-    pub left: Left,
+    pub left: Availability,
 }
 
 /// An unallocated claim.
@@ -53,11 +53,11 @@ pub struct Alternative {
     /// `request`, or `request/alternative`.
     pub name: String,
     /// The request as specified in the claim.
-    pub wish: ExactRequest,
+    pub request: ExactRequest,
     /// Matching devices on all nodes, plus the devices for which a selector returned an error.
     pub offers: Arc<Choice>,
     /// Selector evaluation errors, by device.
-    pub mistakes: Arc<SelectorErrors>,
+    pub selector_errors: Arc<SelectorErrors>,
     /// Driver configuration from the DeviceClass.
     pub class_config: Vec<Value>,
     /// Bitmask of the claim's constraints that apply to this request.
@@ -84,7 +84,7 @@ impl DeviceRequests {
             return Ok(wanted);
         }
         let offers = stock.offers();
-        let mut chooser = Chooser { stock, offers: &offers, spent: 0 };
+        let mut chooser = Chooser { inventory: stock, offers: &offers, spent: 0 };
         for name in &pod.device_claims {
             let Some(name) = name else {
                 return Err("waiting for dynamic resource controller to create the ResourceClaim".to_owned());
@@ -129,7 +129,7 @@ fn least(claim: &ResourceClaim) -> usize {
 
 /// Evaluates device selectors within a cost limit, because the evaluation blocks the scheduling of all other pods.
 pub(super) struct Chooser<'a> {
-    stock: &'a Inventory,
+    inventory: &'a Inventory,
     offers: &'a [Offer],
     spent: u64,
 }
@@ -157,22 +157,22 @@ impl Chooser<'_> {
 
     /// Finds a request's candidate devices. A selector error for a device takes effect only if the search tries that device.
     pub(super) fn alternative(&mut self, claim: &str, name: String, wish: &ExactRequest) -> Result<Alternative, String> {
-        let class = self.stock.classes.get(&wish.device_class_name);
+        let class = self.inventory.classes.get(&wish.device_class_name);
         let class = class.ok_or_else(|| format!("request {name}: device class {} does not exist", wish.device_class_name))?;
         let expressions: Vec<String> =
             class.spec.selectors.iter().chain(&wish.selectors).map(|expression| expression.text.clone()).collect();
-        let (offers, mistakes) = match self.stock.chosen(&expressions) {
+        let (offers, mistakes) = match self.inventory.chosen(&expressions) {
             Some(offers) => (offers, SelectorErrors::new()),
             None => {
                 let (offers, mistakes) = self.choose(claim, class, wish)?;
                 if mistakes.is_empty() {
-                    self.stock.remember(expressions, Arc::clone(&offers));
+                    self.inventory.remember(expressions, Arc::clone(&offers));
                 }
                 (offers, mistakes)
             }
         };
         let class_config = class.spec.config.clone();
-        Ok(Alternative { name, wish: wish.clone(), offers, mistakes: Arc::new(mistakes), class_config, constraints: 0 })
+        Ok(Alternative { name, request: wish.clone(), offers, selector_errors: Arc::new(mistakes), class_config, constraints: 0 })
     }
 
     /// Evaluates the class's and the request's selectors on each device. Returns the candidates and the evaluation errors.

@@ -128,7 +128,7 @@ fn rank(open: &Open, picks: &[Pick<'_>]) -> i64 {
 /// Builds `spec.devices.requests` for a generated claim.
 fn requests(open: &Open) -> Vec<Value> {
     let request = |alternative: &Alternative| {
-        let wish = &alternative.wish;
+        let wish = &alternative.request;
         let exactly = json!({
             "deviceClassName": wish.device_class_name, "allocationMode": wish.allocation_mode, "count": wish.count,
         });
@@ -141,7 +141,7 @@ fn allocated(pick: &Pick<'_>) -> Allocated {
     let consumed = pick.share.iter().flatten().map(|(name, amount)| (name.clone(), amount.to_binary()));
     Allocated {
         id: pick.offer.id.clone(),
-        admin_access: pick.alternative.wish.admin_access,
+        admin_access: pick.alternative.request.admin_access,
         share_id: pick.share.as_ref().map(|_| String::new()),
         consumed_capacity: consumed.collect(),
         binding_conditions: pick.offer.device().binding_conditions.clone(),
@@ -152,7 +152,7 @@ fn allocation(claim: &ResourceClaim, picks: &[Pick<'_>], node: &str) -> Value {
     let result = |pick: &Pick<'_>| {
         let DeviceId { driver, pool, device } = &pick.offer.id;
         let mut result = json!({ "request": pick.alternative.name, "driver": driver, "pool": pool, "device": device });
-        let wish = &pick.alternative.wish;
+        let wish = &pick.alternative.request;
         if let Some(shared) = wish.admin_access {
             result["adminAccess"] = json!(shared);
         }
@@ -193,7 +193,7 @@ fn config(claim: &ResourceClaim, picks: &[Pick<'_>]) -> Vec<Value> {
             continue;
         }
         known.push(name);
-        let is_same = |class: &&mut (&Alternative, _)| class.0.wish.device_class_name == alternative.wish.device_class_name;
+        let is_same = |class: &&mut (&Alternative, _)| class.0.request.device_class_name == alternative.request.device_class_name;
         match classes.iter_mut().find(is_same) {
             Some((_, names)) => names.push(name),
             None => classes.push((alternative, vec![name])),

@@ -7,7 +7,7 @@ use kontiki_api::taint::Taint;
 use super::{
     Alternative, Offer, Open,
     capacity::{self, Amounts, read},
-    inventory::{Counter, Left, consumed},
+    inventory::{Availability, Counter, consumed},
     pools::{PoolProblem, UnusablePool},
 };
 use crate::model::{
@@ -37,17 +37,17 @@ pub struct Pick<'a> {
 }
 
 impl Pick<'_> {
-    fn is_of_administrator(&self) -> bool {
-        self.alternative.wish.admin_access == Some(true)
+    fn has_admin_access(&self) -> bool {
+        self.alternative.request.admin_access == Some(true)
     }
 }
 
 /// The search state used as memoization key: the indexes of the next claim and request, and the picks so far, sorted.
-type Position<'a> = (usize, usize, Vec<Had<'a>>);
+type Position<'a> = (usize, usize, Vec<PickKey<'a>>);
 
 /// The parts of a pick that affect the rest of the search.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-struct Had<'a> {
+struct PickKey<'a> {
     device: &'a DeviceId,
     /// Bitmask of the constraints shared with later requests. `None` if the pick is for another claim.
     constraints: Option<u64>,
@@ -57,7 +57,7 @@ struct Had<'a> {
 
 struct Search<'a> {
     open: &'a [Open],
-    left: &'a Left,
+    left: &'a Availability,
     node: &'a Node,
     /// Pools that are unusable on this node.
     flawed: Vec<(&'a UnusablePool, PoolProblem)>,
@@ -90,13 +90,13 @@ pub enum Failure {
 ///
 /// # Errors
 /// The claims cannot all be satisfied, a selector failed, or the search exceeded its limit.
-pub fn search<'a>(open: &'a [Open], left: &'a Left, node: &'a Node) -> Result<Vec<Pick<'a>>, Failure> {
+pub fn search<'a>(open: &'a [Open], left: &'a Availability, node: &'a Node) -> Result<Vec<Pick<'a>>, Failure> {
     let flaw = |pool: &'a UnusablePool| Some((pool, pool.on(&node.metadata.name, &node.metadata.labels)?));
-    let flawed: Vec<_> = left.flawed.iter().filter_map(flaw).collect();
+    let flawed: Vec<_> = left.unusable_pools.iter().filter_map(flaw).collect();
     if let Some(unknown) = unknown(open, &flawed) {
         return Err(Failure::Here(unknown));
     }
-    if let Some(mistake) = mistake_about_all(open, node) {
+    if let Some(mistake) = all_mode_selector_error(open, node) {
         return Err(Failure::Everywhere(mistake.to_owned()));
     }
     let (taken, spent, dead_ends) = (HashSet::new(), HashMap::new(), HashSet::new());
@@ -112,16 +112,16 @@ pub fn search<'a>(open: &'a [Open], left: &'a Left, node: &'a Node) -> Result<Ve
 }
 
 fn wants_all(alternative: &&Alternative) -> bool {
-    alternative.wish.allocation_mode == "All"
+    alternative.request.allocation_mode == "All"
 }
 
 /// Returns the first selector error on this node's devices for a request with `allocationMode: All`.
-fn mistake_about_all<'a>(open: &'a [Open], node: &Node) -> Option<&'a str> {
+fn all_mode_selector_error<'a>(open: &'a [Open], node: &Node) -> Option<&'a str> {
     let (name, labels) = (&node.metadata.name, &node.metadata.labels);
     let mut alternatives = open.iter().flat_map(|open| open.requests.iter().flatten()).filter(wants_all);
     alternatives.find_map(|alternative| {
         let reached = alternative.offers.reached_from(name, labels);
-        reached.into_iter().find_map(|offer| alternative.mistakes.get(&offer.id)).map(String::as_str)
+        reached.into_iter().find_map(|offer| alternative.selector_errors.get(&offer.id)).map(String::as_str)
     })
 }
 
@@ -166,7 +166,7 @@ impl<'a> Search<'a> {
         }
         for alternative in alternatives {
             let (name, labels) = (&self.node.metadata.name, &self.node.metadata.labels);
-            let wish = &alternative.wish;
+            let wish = &alternative.request;
             let is_offered = |offer: &&Offer| !self.flawed.iter().any(|(pool, _)| pool.has(&offer.id));
             let mut usable: Vec<&'a Offer> = alternative.offers.reached_from(name, labels);
             usable.retain(is_offered);
@@ -198,13 +198,13 @@ impl<'a> Search<'a> {
         }
         let later = self.open[claim].requests[number..].iter().flatten();
         let awaited = later.fold(0_u64, |all, alternative| all | alternative.constraints);
-        let had = |pick: &Pick<'a>| Had {
+        let had = |pick: &Pick<'a>| PickKey {
             device: &pick.offer.id,
             constraints: (pick.claim == claim).then_some(pick.alternative.constraints & awaited),
-            is_of_administrator: pick.is_of_administrator(),
+            is_of_administrator: pick.has_admin_access(),
             share: pick.share.clone(),
         };
-        let mut all: Vec<Had<'a>> = self.picks.iter().map(had).collect();
+        let mut all: Vec<PickKey<'a>> = self.picks.iter().map(had).collect();
         all.sort_unstable();
         Some((claim, number, all))
     }
@@ -215,7 +215,7 @@ impl<'a> Search<'a> {
             return self.request(claim, number + 1);
         }
         // A request may get several shares of one device, except in `All` mode.
-        let may_again = |offer: &Offer| offer.device().is_shared() && alternative.wish.allocation_mode != "All";
+        let may_again = |offer: &Offer| offer.device().is_shared() && alternative.request.allocation_mode != "All";
         for (index, offer) in usable.iter().enumerate() {
             let are_too_few = usable.len() - index < count && !usable[index..].iter().any(|other| may_again(other));
             if are_too_few || self.ends_at(alternative, offer) {
@@ -236,30 +236,30 @@ impl<'a> Search<'a> {
     /// Counts an attempt and returns whether to abort: the limit is exceeded, or a selector failed for this device.
     fn ends_at(&mut self, alternative: &'a Alternative, offer: &Offer) -> bool {
         self.tries += 1;
-        let is_asked_about = || alternative.wish.admin_access == Some(true) || !self.is_taken(offer);
-        let mistake = || alternative.mistakes.get(&offer.id).filter(|_| is_asked_about()).map(String::as_str);
+        let is_asked_about = || alternative.request.admin_access == Some(true) || !self.is_taken(offer);
+        let mistake = || alternative.selector_errors.get(&offer.id).filter(|_| is_asked_about()).map(String::as_str);
         let late = (self.tries > TRIES_MAX).then_some(TIMED_OUT);
         self.ended = self.ended.or(late).or_else(mistake);
         self.ended.is_some()
     }
 
     fn take(&mut self, claim: usize, alternative: &'a Alternative, offer: &'a Offer) -> bool {
-        let (wish, device) = (&alternative.wish, offer.device());
+        let (wish, device) = (&alternative.request, offer.device());
         let Some(share) = self.share(wish, offer) else { return false };
         let pick = Pick { claim, alternative, offer, share: device.is_shared().then_some(share) };
         // Admin access ignores other allocations, but a claim still gets each device only once.
         let is_seen =
             || self.picks.iter().any(|other| other.claim == claim && other.share.is_none() && other.offer.id == offer.id);
-        let is_free = match pick.is_of_administrator() {
+        let is_free = match pick.has_admin_access() {
             true => !is_seen(),
-            false => !self.is_taken(offer) && (self.is_begun(offer) || self.has_counters(offer)),
+            false => !self.is_taken(offer) && (self.has_allocated_share(offer) || self.has_counters(offer)),
         };
         let constraints = &self.open[claim].claim.spec.devices.constraints;
         if !is_free || !constraints.iter().all(|constraint| self.holds(constraint, &pick)) {
             return false;
         }
-        if !pick.is_of_administrator() {
-            if !self.is_begun(offer) {
+        if !pick.has_admin_access() {
+            if !self.has_allocated_share(offer) {
                 self.spend(offer, 1);
             }
             if !device.is_shared() {
@@ -271,9 +271,9 @@ impl<'a> Search<'a> {
     }
 
     fn give_back(&mut self) {
-        if let Some(pick) = self.picks.pop().filter(|pick| !pick.is_of_administrator()) {
+        if let Some(pick) = self.picks.pop().filter(|pick| !pick.has_admin_access()) {
             self.taken.remove(&pick.offer.id);
-            if !self.is_begun(pick.offer) {
+            if !self.has_allocated_share(pick.offer) {
                 self.spend(pick.offer, -1);
             }
         }
@@ -284,8 +284,8 @@ impl<'a> Search<'a> {
     }
 
     /// Whether a share of the device is already allocated. A shared device consumes its counters only once.
-    fn is_begun(&self, offer: &Offer) -> bool {
-        let is_same = |pick: &Pick<'_>| pick.share.is_some() && !pick.is_of_administrator() && pick.offer.id == offer.id;
+    fn has_allocated_share(&self, offer: &Offer) -> bool {
+        let is_same = |pick: &Pick<'_>| pick.share.is_some() && !pick.has_admin_access() && pick.offer.id == offer.id;
         self.left.shared.contains_key(&offer.id) || self.picks.iter().any(is_same)
     }
 
@@ -344,10 +344,10 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use serde_json::{Value, json};
 
-    use crate::plugins::dynamic_resources::tests::{claim, decide, gpus, one, slice, wish};
+    use crate::plugins::dynamic_resources::tests::{claim, decide, exact_request, gpus, one, slice};
 
     fn singles(count: usize) -> Vec<Value> {
-        (0..count).map(|number| json!({"name": format!("r{number}"), "exactly": wish(1, "")})).collect()
+        (0..count).map(|number| json!({"name": format!("r{number}"), "exactly": exact_request(1, "")})).collect()
     }
 
     #[test]

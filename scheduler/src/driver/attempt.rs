@@ -37,13 +37,13 @@ pub struct Attempt {
     /// Devices to allocate first.
     pub devices: Devices,
     /// Limits how many bindings make API requests concurrently.
-    pub turns: Arc<Semaphore>,
+    pub permits: Arc<Semaphore>,
     /// Serializes writes to each ResourceClaim.
     pub claims: Arc<claims::ClaimLocks>,
     /// Claims whose allocations have been written so far.
     pub given: claims::Given,
     /// Cancels this binding.
-    pub recall: Arc<BindCancellation>,
+    pub cancellation: Arc<BindCancellation>,
 }
 
 impl Attempt {
@@ -59,7 +59,7 @@ impl Attempt {
         if result.is_err() && self.devices.make.is_some() {
             withdraw(&self.client, &self.pod).await;
         }
-        if matches!(result, Err(BindError::Recalled)) {
+        if matches!(result, Err(BindError::Cancelled)) {
             // Release the devices allocated for this node, because they would make the pod unschedulable on all other nodes.
             claims::give_back(&self.client, &self.pod).await;
             let node = self.client.get::<Node>(NODES, "", &self.node).await;
@@ -68,18 +68,18 @@ impl Attempt {
             }
         }
         if let Err(error) = &result {
-            self.tell(error).await;
+            self.report_failure(error).await;
         }
         result
     }
 
     /// Reports a binding failure, unless the pod is already bound or deleted.
-    async fn tell(&self, error: &BindError) {
+    async fn report_failure(&self, error: &BindError) {
         let (client, pod, meta) = (&self.client, &self.pod, &self.pod.metadata);
         if error.is_settled() && !self.waits() {
             return;
         }
-        let _turn = self.turn().await;
+        let _turn = self.permit().await;
         if error.is_settled() {
             // The conflict or NotFound error may be about a claim or volume while the pod is still pending, so clear the pod's
             // nominated node.
@@ -97,26 +97,26 @@ impl Attempt {
         let message = match error {
             BindError::Api(_) => format!("binding rejected: {error}"),
             BindError::Devices(_) | BindError::Preparation(_) => format!("running PreBind plugin \"DynamicResources\": {error}"),
-            BindError::Recalled | BindError::NodeGone(_) if self.volumes.is_empty() => {
+            BindError::Cancelled | BindError::NodeGone(_) if self.volumes.is_empty() => {
                 format!("running PreBind plugin \"DynamicResources\": {error}")
             }
             _ => format!("running PreBind plugin \"VolumeBinding\": binding volumes: {error}"),
         };
-        self.recorder.record(report::happening(pod, EventType::Warning, ("FailedScheduling", "Scheduling"), &message));
+        self.recorder.record(report::pod_event(pod, EventType::Warning, ("FailedScheduling", "Scheduling"), &message));
         report::write(client, pod, report::failed(pod, &message, Timestamp::now())).await;
     }
 
-    async fn turn(&self) -> Option<OwnedSemaphorePermit> {
-        if self.waits() { Arc::clone(&self.turns).acquire_owned().await.ok() } else { None }
+    async fn permit(&self) -> Option<OwnedSemaphorePermit> {
+        if self.waits() { Arc::clone(&self.permits).acquire_owned().await.ok() } else { None }
     }
 
     async fn bind(&self) -> Result<(), BindError> {
         if self.waits() || !self.devices.is_empty() {
             self.timed(ExtensionPoint::PreBind, self.prepare()).await?;
         }
-        let _turn = self.turn().await;
-        if !self.recall.end() {
-            return Err(BindError::Recalled);
+        let _turn = self.permit().await;
+        if !self.cancellation.commit() {
+            return Err(BindError::Cancelled);
         }
         self.timed(ExtensionPoint::Bind, bind::pod(&self.client, &self.pod, &self.node)).await
     }
@@ -125,22 +125,22 @@ impl Attempt {
     async fn prepare(&self) -> Result<(), BindError> {
         let (client, pod, node) = (&self.client, &self.pod, &self.node);
         if self.waits() && pod.status.nominated_node_name != *node {
-            let _turn = self.turn().await;
+            let _turn = self.permit().await;
             report::write(client, pod, report::expected(pod, Some(node))).await;
         }
         if !self.volumes.is_empty() {
-            let turn = self.turn().await;
-            bind::ask_for_volumes(client, node, &self.volumes).await?;
+            let turn = self.permit().await;
+            bind::request_volumes(client, node, &self.volumes).await?;
             drop(turn);
             self.unless_recalled(bind::volumes(client, node, &self.volumes)).await?;
         }
-        let turn = self.turn().await;
+        let turn = self.permit().await;
         let prepare = claims::allocate(client, pod, &self.devices, &self.claims, &self.given).await?;
         drop(turn);
         if !prepare.is_empty() {
             let note = format!("waiting for binding conditions for device on node {node}");
             let why = ("BindingConditionsPending", "Scheduling");
-            self.recorder.record(report::happening(pod, EventType::Normal, why, &note));
+            self.recorder.record(report::pod_event(pod, EventType::Normal, why, &note));
             self.unless_recalled(claims::ready(client, pod, &prepare)).await?;
         }
         Ok(())
@@ -150,7 +150,7 @@ impl Attempt {
     async fn unless_recalled(&self, wait: impl Future<Output = Result<(), BindError>>) -> Result<(), BindError> {
         tokio::select! {
             result = wait => result,
-            () = self.recall.called() => Err(BindError::Recalled),
+            () = self.cancellation.cancelled() => Err(BindError::Cancelled),
         }
     }
 

@@ -18,7 +18,7 @@ use crate::{
 /// How long a pod waits for its volumes.
 const VOLUMES_DEADLINE: Duration = Duration::from_secs(600);
 /// Initial and maximum interval for polling claims.
-pub const LOOKS: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
+pub const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
 
 const CLAIMS: ResourceKey =
     ResourceKey { group: "", version: "v1", plural: "persistentvolumeclaims", kind: "PersistentVolumeClaim", namespaced: true };
@@ -45,7 +45,7 @@ pub enum BindError {
     Preparation(String),
     /// The binding was cancelled while waiting, for example by preemption.
     #[error("context canceled")]
-    Recalled,
+    Cancelled,
     /// The node was deleted during the binding.
     #[error("failed to get node {0:?}: node {0:?} not found")]
     NodeGone(String),
@@ -62,9 +62,9 @@ impl BindError {
 }
 
 /// Starts a volume plan: pre-binds existing PVs and annotates PVCs for provisioning.
-pub async fn ask_for_volumes(client: &Client, node: &str, plan: &Plan) -> Result<(), BindError> {
+pub async fn request_volumes(client: &Client, node: &str, plan: &Plan) -> Result<(), BindError> {
     for (claim, volume) in &plan.bind {
-        promise(client, claim, volume).await?;
+        set_claim_ref(client, claim, volume).await?;
     }
     for claim in &plan.provision {
         let meta = &claim.metadata;
@@ -89,7 +89,7 @@ pub async fn volumes(client: &Client, node: &str, plan: &Plan) -> Result<(), Bin
 }
 
 /// Sets a PV's `claimRef`. The PV controller completes the binding.
-async fn promise(client: &Client, claim: &Claim, volume: &Volume) -> Result<(), BindError> {
+async fn set_claim_ref(client: &Client, claim: &Claim, volume: &Volume) -> Result<(), BindError> {
     let meta = &claim.metadata;
     let mut patch = json!({
         "metadata": { "uid": volume.metadata.uid, "resourceVersion": volume.resource_version },
@@ -121,7 +121,7 @@ async fn check_reach(client: &Client, volume: &str, node: &str) -> Result<(), Bi
 async fn bound(client: &Client, claim: &Claim, node: &str, plan: &Plan) -> Result<String, BindError> {
     let (namespace, name) = (&claim.metadata.namespace, &claim.metadata.name);
     let provisioned = plan.provision.iter().any(|other| other.metadata.uid == claim.metadata.uid);
-    let mut wait = LOOKS.0;
+    let mut wait = POLL_INTERVALS.0;
     loop {
         let now: Claim = client.get(CLAIMS, namespace, name).await?;
         if now.is_bound() {
@@ -132,7 +132,7 @@ async fn bound(client: &Client, claim: &Claim, node: &str, plan: &Plan) -> Resul
             return Err(BindError::Provisioning(name.clone()));
         }
         tokio::time::sleep(wait.mul_f64(rand::random_range(0.5..1.0))).await;
-        wait = (wait * 2).min(LOOKS.1);
+        wait = (wait * 2).min(POLL_INTERVALS.1);
     }
 }
 

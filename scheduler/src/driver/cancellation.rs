@@ -8,13 +8,13 @@ use tokio_util::sync::CancellationToken;
 pub struct BindCancellation {
     called: CancellationToken,
     /// Whether the binding is committed, so that it cannot be cancelled.
-    is_late: Mutex<bool>,
+    is_committed: Mutex<bool>,
 }
 
 impl BindCancellation {
     /// Cancels the binding. Returns false if it is already committed.
-    pub fn call(&self) -> bool {
-        let is_late = self.is_late.lock();
+    pub fn cancel(&self) -> bool {
+        let is_late = self.is_committed.lock();
         if !*is_late {
             self.called.cancel();
         }
@@ -22,14 +22,14 @@ impl BindCancellation {
     }
 
     /// Commits the binding. Returns false if it is already cancelled.
-    pub fn end(&self) -> bool {
-        let mut is_late = self.is_late.lock();
+    pub fn commit(&self) -> bool {
+        let mut is_late = self.is_committed.lock();
         *is_late = !self.called.is_cancelled();
         *is_late
     }
 
     /// Waits until the binding is cancelled.
-    pub async fn called(&self) {
+    pub async fn cancelled(&self) {
         self.called.cancelled().await;
     }
 }
@@ -41,7 +41,7 @@ mod tests {
     #[test]
     fn binding_is_either_committed_or_cancelled() {
         let (early, late) = (BindCancellation::default(), BindCancellation::default());
-        assert!(early.call() && !early.end());
-        assert!(late.end() && !late.call());
+        assert!(early.cancel() && !early.commit());
+        assert!(late.commit() && !late.cancel());
     }
 }

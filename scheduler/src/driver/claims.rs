@@ -12,7 +12,7 @@ use kontiki_client::{Client, DeleteOptions, Error, ListParams, Patch};
 use serde_json::{Value, json};
 use tokio::sync::{Mutex, MutexGuard};
 
-use super::bind::{BindError, LOOKS};
+use super::bind::{BindError, POLL_INTERVALS};
 use crate::{
     devices::result::{Made, Plan, are_ready},
     model::{EXTENDED_RESOURCE_CLAIM, Meta, Pod, devices::ResourceClaim},
@@ -56,7 +56,7 @@ pub async fn allocate(
         if !kept["status"]["allocation"].is_null() {
             return Err(BindError::Devices(format!("{}/{}", meta.namespace, meta.name)));
         }
-        let written = give(client, &kept, allocation, &user).await?;
+        let written = write_allocation(client, &kept, allocation, &user).await?;
         given.lock().push(written.metadata);
     }
     for claim in &plan.share {
@@ -77,7 +77,7 @@ pub async fn allocate(
 }
 
 /// Writes a claim's `allocation` and `reservedFor`, and returns the updated claim.
-async fn give(client: &Client, claim: &Value, allocation: &Value, user: &Value) -> Result<ResourceClaim, Error> {
+async fn write_allocation(client: &Client, claim: &Value, allocation: &Value, user: &Value) -> Result<ResourceClaim, Error> {
     let meta = &claim["metadata"];
     let status = json!({ "allocation": complete(allocation.clone()), "reservedFor": [user] });
     let patch = Patch::Merge(json!({ "metadata": { "resourceVersion": meta["resourceVersion"] }, "status": status }));
@@ -98,13 +98,13 @@ async fn make(client: &Client, pod: &Pod, made: &Made, user: &Value) -> Result<R
         "spec": { "devices": { "requests": made.requests } },
     });
     let claim: Value = client.create(RESOURCE_CLAIMS, &meta.namespace, &body).await?;
-    let claim = give(client, &claim, &made.allocation, user).await?;
+    let claim = write_allocation(client, &claim, &made.allocation, user).await?;
     let told = json!({ "resourceClaimName": claim.metadata.name, "requestMappings": made.mappings });
-    tell(client, pod, &told).await?;
+    set_extended_claim_status(client, pod, &told).await?;
     Ok(claim)
 }
 
-async fn tell(client: &Client, pod: &Pod, claim: &Value) -> Result<(), Error> {
+async fn set_extended_claim_status(client: &Client, pod: &Pod, claim: &Value) -> Result<(), Error> {
     let meta = &pod.metadata;
     let patch = json!({ "metadata": { "uid": meta.uid }, "status": { "extendedResourceClaimStatus": claim } });
     client.patch::<Value>(PODS, &meta.namespace, &meta.name, Some("status"), Patch::Merge(patch)).await.map(drop)
@@ -125,7 +125,7 @@ pub async fn withdraw(client: &Client, pod: &Pod) -> Result<(), Error> {
         client.patch::<Value>(RESOURCE_CLAIMS, &meta.namespace, name, None, Patch::Strategic(unprotected)).await?;
         client.delete(RESOURCE_CLAIMS, &meta.namespace, name, &DeleteOptions::with_uid(uid)).await?;
     }
-    tell(client, pod, &Value::Null).await
+    set_extended_claim_status(client, pod, &Value::Null).await
 }
 
 /// Adds the non-deterministic fields: the allocation timestamp and a unique ID for each share.
@@ -181,13 +181,13 @@ pub async fn release(client: &Client, pod: &Pod, claim: &str) -> Result<(), Erro
 }
 
 async fn until_ready(client: &Client, claim: &ResourceClaim) -> Result<(), BindError> {
-    let mut wait = LOOKS.0;
+    let mut wait = POLL_INTERVALS.0;
     loop {
         let now: Value = client.get(RESOURCE_CLAIMS, &claim.metadata.namespace, &claim.metadata.name).await?;
         if are_ready(&now).map_err(BindError::Preparation)? {
             return Ok(());
         }
         tokio::time::sleep(wait.mul_f64(rand::random_range(0.5..1.0))).await;
-        wait = (wait * 2).min(LOOKS.1);
+        wait = (wait * 2).min(POLL_INTERVALS.1);
     }
 }

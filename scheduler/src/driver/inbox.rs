@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 /// The pending changes of one resource.
 pub struct Inbox<T> {
-    news: Arc<Mutex<HashMap<ObjectKey, Option<Arc<T>>>>>,
+    pending: Arc<Mutex<HashMap<ObjectKey, Option<Arc<T>>>>>,
     reflector: Reflector<T>,
 }
 
@@ -32,16 +32,16 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Inbox<T> {
             notify.notify_one();
         };
         let reflector = Reflector::start(client.clone(), key, ReflectorOptions::default(), on_change, cancel.clone());
-        Self { news, reflector }
+        Self { pending: news, reflector }
     }
 
     /// Drains the pending changes. `None` marks a deletion.
     pub fn take(&self) -> HashMap<ObjectKey, Option<Arc<T>>> {
-        std::mem::take(&mut *self.news.lock())
+        std::mem::take(&mut *self.pending.lock())
     }
 
     /// Applies the pending changes to `table`. Returns whether there were any.
-    pub fn pour<K: Ord>(&self, table: &mut BTreeMap<K, Arc<T>>, name: impl Fn(ObjectKey) -> K) -> bool {
+    pub fn apply_to<K: Ord>(&self, table: &mut BTreeMap<K, Arc<T>>, name: impl Fn(ObjectKey) -> K) -> bool {
         let news = self.take();
         let any = !news.is_empty();
         for (key, object) in news {

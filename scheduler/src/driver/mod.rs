@@ -55,15 +55,15 @@ const BATCH_TIME: Duration = Duration::from_millis(10);
 /// Maximum number of concurrent status updates and evictions.
 const REPORTS_MAX: usize = 32;
 /// Minimum interval for recounting pending pods for metrics. There may be thousands of pods, and events every millisecond.
-const COUNT: Duration = Duration::from_secs(1);
+const METRICS_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum sleep when there are no events.
 const IDLE: Duration = Duration::from_secs(10);
 
 /// The result of a binding cycle.
-struct Ended {
+struct BindResult {
     pod: Arc<Pod>,
     failed: bool,
-    promises: Vec<AssumedVolume>,
+    assumed_volumes: Vec<AssumedVolume>,
     /// PVCs that were to be provisioned for the pod's node.
     selected: Vec<Arc<Claim>>,
     /// Keys of the assumed device allocations: claim UIDs, or the pod's UID for a generated claim.
@@ -82,13 +82,13 @@ struct Driver {
     binds: Arc<Semaphore>,
     reports: Arc<Semaphore>,
     /// Tasks that report unschedulable pods and evict victims. A task returns the preemptor's UID if an eviction failed.
-    telling: JoinSet<Option<String>>,
+    report_tasks: JoinSet<Option<String>>,
     claims: Arc<claims::ClaimLocks>,
-    ended: mpsc::Sender<Ended>,
+    ended: mpsc::Sender<BindResult>,
     /// Cancellation handles of the bindings that wait for volumes or devices, by pod UID.
-    recalls: HashMap<String, Arc<BindCancellation>>,
+    cancellations: HashMap<String, Arc<BindCancellation>>,
     /// Preemptions in progress, by preemptor UID.
-    rooms: HashMap<String, PendingPreemption>,
+    preemptions: HashMap<String, PendingPreemption>,
 }
 
 /// Runs the scheduling loop until `cancel` fires.
@@ -102,15 +102,15 @@ pub async fn lead(options: Options, cancel: CancellationToken) {
         loop {
             let now = Instant::now();
             if observed.apply(&mut driver.cluster, &mut driver.queue, &driver.schedulers, now) {
-                driver.call_back_lost();
+                driver.cancel_orphaned_bindings();
             }
             while let Ok(ended) = endings.try_recv() {
                 driver.end(&ended, now);
             }
-            while let Some(told) = driver.telling.try_join_next() {
-                driver.told(told, now);
+            while let Some(told) = driver.report_tasks.try_join_next() {
+                driver.on_report_done(told, now);
             }
-            driver.queue.tire(now);
+            driver.queue.flush_unschedulable(now);
             driver.cluster.reorder();
             if driver.batch(&cancel).await {
                 tokio::task::yield_now().await;
@@ -126,7 +126,7 @@ pub async fn lead(options: Options, cancel: CancellationToken) {
             tokio::select! {
                 () = changed.notified() => {}
                 Some(ended) = endings.recv() => driver.end(&ended, Instant::now()),
-                Some(told) = driver.telling.join_next() => driver.told(told, Instant::now()),
+                Some(told) = driver.report_tasks.join_next() => driver.on_report_done(told, Instant::now()),
                 () = tokio::time::sleep(wait.max(Duration::from_millis(1))) => {}
             }
         }
@@ -146,14 +146,14 @@ impl Pace {
         if now < self.0 {
             return Some(self.0 - now);
         }
-        self.0 = now + COUNT;
+        self.0 = now + METRICS_INTERVAL;
         None
     }
 }
 
 impl Driver {
     /// Returns a driver with an empty cache, and the receiver of its binding results.
-    fn new(options: Options, cancel: &CancellationToken) -> (Self, mpsc::Receiver<Ended>) {
+    fn new(options: Options, cancel: &CancellationToken) -> (Self, mpsc::Receiver<BindResult>) {
         let host = options.identity.split('_').next().unwrap_or_default();
         let recorder = SeriesRecorder::start(options.client.clone(), host, cancel.clone());
         let (ended, endings) = mpsc::channel(BINDS_MAX);
@@ -166,11 +166,11 @@ impl Driver {
             scheduler: Scheduler::default(),
             binds: Arc::new(Semaphore::new(BINDS_MAX)),
             reports: Arc::new(Semaphore::new(REPORTS_MAX)),
-            telling: JoinSet::new(),
+            report_tasks: JoinSet::new(),
             claims: Arc::default(),
             ended,
-            recalls: HashMap::new(),
-            rooms: HashMap::new(),
+            cancellations: HashMap::new(),
+            preemptions: HashMap::new(),
         };
         (driver, endings)
     }
@@ -184,7 +184,7 @@ impl Driver {
                 break;
             }
             let Some(next) = self.queue.pop(now) else { return false };
-            if self.rooms.get(&next.pod.metadata.uid).is_some_and(|room| room.is_to_come(&next.pod, &self.cluster, now)) {
+            if self.preemptions.get(&next.pod.metadata.uid).is_some_and(|room| room.is_pending(&next.pod, &self.cluster, now)) {
                 self.queue.postpone(&next.pod.metadata.uid, now);
                 continue;
             }
@@ -262,13 +262,13 @@ impl Driver {
             node,
             volumes: plan,
             devices,
-            turns,
+            permits: turns,
             claims: Arc::clone(&self.claims),
             given: claims::Given::default(),
-            recall: Arc::clone(&recall),
+            cancellation: Arc::clone(&recall),
         };
         if attempt.waits() {
-            self.recalls.insert(attempt.pod.metadata.uid.clone(), recall);
+            self.cancellations.insert(attempt.pod.metadata.uid.clone(), recall);
         }
         // Bindings that wait for storage or DRA drivers take no permit here, so they cannot block other bindings. Their number is
         // bounded only by the number of pods.
@@ -285,19 +285,21 @@ impl Driver {
             if !failed {
                 let meta = &pod.metadata;
                 let note = format!("Successfully assigned {}/{} to {node}", meta.namespace, meta.name);
-                recorder.record(report::happening(&pod, EventType::Normal, ("Scheduled", "Binding"), &note));
+                recorder.record(report::pod_event(&pod, EventType::Normal, ("Scheduled", "Binding"), &note));
                 metrics::observe_bound(next.first.elapsed(), next.attempts);
             }
             drop(permit);
             // The send fails only if the scheduling loop has stopped.
-            let _ = ended.send(Ended { pod, failed, promises, selected, claims, given: given.into_inner() }).await;
+            let _ = ended
+                .send(BindResult { pod, failed, assumed_volumes: promises, selected, claims, given: given.into_inner() })
+                .await;
         });
     }
 
     /// Handles a binding result. A success is confirmed later by the pod watch. A failure reverts the assumed state and requeues
     /// the pods that were waiting for those resources.
-    fn end(&mut self, ended: &Ended, now: Instant) {
-        self.recalls.remove(&ended.pod.metadata.uid);
+    fn end(&mut self, ended: &BindResult, now: Instant) {
+        self.cancellations.remove(&ended.pod.metadata.uid);
         for claim in &ended.given {
             if self.cluster.devices.confirm(claim) {
                 self.cluster.touch();
@@ -308,7 +310,7 @@ impl Driver {
             return;
         }
         let mut events = Vec::new();
-        for promise in &ended.promises {
+        for promise in &ended.assumed_volumes {
             self.cluster.take_back(promise);
             events.push(Event::Storage);
         }
@@ -330,7 +332,7 @@ impl Driver {
 
     /// Sets or clears a pod's nominated node, and requeues pods that may fit on the previously nominated node.
     fn expect(&mut self, pod: &Arc<Pod>, node: Option<&str>) {
-        self.rooms.remove(&pod.metadata.uid);
+        self.preemptions.remove(&pod.metadata.uid);
         if self.cluster.nominate(pod, node) {
             self.queue.event(&Event::PodUnawaited(Arc::clone(pod)), Instant::now());
         }
@@ -338,9 +340,9 @@ impl Driver {
 
     /// Cancels the binding of victims that are still waiting for volumes or devices, so that they can be scheduled elsewhere.
     /// Returns the preemption with the remaining victims.
-    fn call_back(&self, preemptor: &Pod, mut preemption: Preemption) -> Preemption {
+    fn cancel_waiting_victims(&self, preemptor: &Pod, mut preemption: Preemption) -> Preemption {
         preemption.victims.retain(|victim| {
-            let is_called = self.recalls.get(&victim.metadata.uid).is_some_and(|recall| recall.call());
+            let is_called = self.cancellations.get(&victim.metadata.uid).is_some_and(|recall| recall.cancel());
             if is_called {
                 let (by, node) = (&preemptor.metadata.uid, &preemption.node);
                 let note = format!("Preempted by pod {by} on node {node} (in kube-scheduler memory).");
@@ -352,10 +354,10 @@ impl Driver {
     }
 
     /// Cancels waiting bindings whose pod or node has been deleted, since they can never complete.
-    fn call_back_lost(&self) {
+    fn cancel_orphaned_bindings(&self) {
         let is_lost = |uid: &str| self.cluster.place_of(uid).is_none_or(|node| self.cluster.node(node).is_none());
-        for (_, recall) in self.recalls.iter().filter(|(uid, _)| is_lost(uid)) {
-            recall.call();
+        for (_, recall) in self.cancellations.iter().filter(|(uid, _)| is_lost(uid)) {
+            recall.cancel();
         }
     }
 
@@ -368,7 +370,7 @@ impl Driver {
         }
         self.queue.refused(&pod.metadata.uid, refused.plugins, Instant::now());
         let why = ("FailedScheduling", "Scheduling");
-        self.recorder.record(report::happening(&pod, EventType::Warning, why, &refused.message));
+        self.recorder.record(report::pod_event(&pod, EventType::Warning, why, &refused.message));
         let mut withdrawn = Vec::new();
         let nominated = match &refused.preemption {
             Some(preemption) => {
@@ -377,8 +379,8 @@ impl Driver {
                 self.expect(&pod, Some(&preemption.node));
                 withdrawn.iter().for_each(|other| self.expect(other, None));
                 let now = Instant::now();
-                self.rooms.retain(|_, room| !room.is_over(now));
-                self.rooms.insert(pod.metadata.uid.clone(), PendingPreemption::new(preemption, now));
+                self.preemptions.retain(|_, room| !room.is_over(now));
+                self.preemptions.insert(pod.metadata.uid.clone(), PendingPreemption::new(preemption, now));
                 Some(Some(preemption.node.as_str()))
             }
             None if refused.forgets_nomination => {
@@ -398,8 +400,8 @@ impl Driver {
         let Ok(permit) = Arc::clone(&self.reports).acquire_owned().await else { return };
         let (client, recorder) = (self.client.clone(), self.recorder.clone());
         let Refused { message, preemption, release, .. } = refused;
-        let preemption = preemption.map(|preemption| self.call_back(&pod, preemption));
-        self.telling.spawn(async move {
+        let preemption = preemption.map(|preemption| self.cancel_waiting_victims(&pod, preemption));
+        self.report_tasks.spawn(async move {
             if let Some(patch) = patch {
                 report::write(&client, &pod, patch).await;
             }
@@ -414,7 +416,7 @@ impl Driver {
                 tracing::debug!(pod = pod.metadata.name, claim, %error, "cannot release the claim's devices");
             }
             let all_go = match preemption {
-                Some(preemption) => report::make_room(&client, &recorder, &pod, &preemption).await,
+                Some(preemption) => report::evict_victims(&client, &recorder, &pod, &preemption).await,
                 None => true,
             };
             drop(permit);
@@ -424,7 +426,7 @@ impl Driver {
 
     /// Handles a finished report task. If an eviction failed, requeues the preemptor, which would otherwise keep waiting for the
     /// victim to terminate.
-    fn told(&mut self, told: Result<Option<String>, JoinError>, now: Instant) {
+    fn on_report_done(&mut self, told: Result<Option<String>, JoinError>, now: Instant) {
         if let Ok(Some(uid)) = told {
             self.queue.retry(&uid, now);
         }

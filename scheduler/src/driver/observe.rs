@@ -116,7 +116,7 @@ impl Observed {
         }
         self.storage(cluster, &mut events);
         self.devices(cluster, &mut events);
-        self.budgets.pour(&mut cluster.budgets, |key| (key.namespace, key.name));
+        self.budgets.apply_to(&mut cluster.budgets, |key| (key.namespace, key.name));
         for (key, node) in self.nodes.take() {
             match node {
                 Some(node) if cluster.node(&key.name).is_some_and(|info| is_same(&info.node, &node)) => {}
@@ -149,14 +149,14 @@ impl Observed {
     }
 
     fn storage(&self, cluster: &mut Cluster, events: &mut Vec<Event>) {
-        let mut changed = self.claims.pour(&mut cluster.claims, |key| (key.namespace, key.name));
+        let mut changed = self.claims.apply_to(&mut cluster.claims, |key| (key.namespace, key.name));
         if changed {
             cluster.settle_selected();
         }
-        changed |= self.volumes.pour(&mut cluster.volumes, |key| key.name);
-        changed |= self.classes.pour(&mut cluster.classes, |key| key.name);
-        changed |= self.drivers.pour(&mut cluster.drivers, |key| key.name);
-        changed |= self.capacities.pour(&mut cluster.capacities, |key| (key.namespace, key.name));
+        changed |= self.volumes.apply_to(&mut cluster.volumes, |key| key.name);
+        changed |= self.classes.apply_to(&mut cluster.classes, |key| key.name);
+        changed |= self.drivers.apply_to(&mut cluster.drivers, |key| key.name);
+        changed |= self.capacities.apply_to(&mut cluster.capacities, |key| (key.namespace, key.name));
         let mut detached = false;
         for (key, attachment) in self.attachments.take() {
             detached |= attachment.is_none();
@@ -166,7 +166,7 @@ impl Observed {
         if detached {
             events.push(Event::VolumeDetached);
         }
-        if self.csi_nodes.pour(&mut cluster.csi_nodes, |key| key.name) {
+        if self.csi_nodes.apply_to(&mut cluster.csi_nodes, |key| key.name) {
             changed = true;
             events.push(Event::CsiNode);
         }
@@ -195,7 +195,7 @@ impl Observed {
                 None => cluster.devices.classes.remove(&key.name),
             };
         }
-        more |= self.slices.pour(&mut cluster.devices.slices, |key| key.name);
+        more |= self.slices.apply_to(&mut cluster.devices.slices, |key| key.name);
         if more || !changed.is_empty() {
             cluster.touch();
             // Unless devices may have become available, wake only the pods that use the changed claims.

@@ -30,7 +30,7 @@ impl PendingPreemption {
 
     /// Whether the preemptor must still wait: the deadline has not passed, and a victim is not terminating yet or
     /// `nominatedNodeName` is not set yet.
-    pub fn is_to_come(&self, pod: &Pod, cluster: &Cluster, now: Instant) -> bool {
+    pub fn is_pending(&self, pod: &Pod, cluster: &Cluster, now: Instant) -> bool {
         let stays = |other: &Arc<Pod>| other.metadata.deletion_timestamp.is_none() && self.victims.contains(&other.metadata.uid);
         let all_go = !cluster.node(&self.node).is_some_and(|info| info.pods.iter().any(stays));
         !(self.is_over(now) || all_go && pod.status.nominated_node_name == self.node)
@@ -53,13 +53,13 @@ mod tests {
         let room = PendingPreemption::new(&Preemption { node: "a".to_owned(), victims }, now);
         let waits = pod("p", json!({}), json!({"nominated": "a"}));
         all.displace("one");
-        assert!(room.is_to_come(&waits, &all, now));
+        assert!(room.is_pending(&waits, &all, now));
         all.place(pod("two", json!({}), json!({"deleted": "2024-01-01T00:00:00Z"})), "a");
-        assert!(!room.is_to_come(&waits, &all, now));
+        assert!(!room.is_pending(&waits, &all, now));
         assert!(
-            room.is_to_come(&pod("p", json!({}), json!({})), &all, now),
+            room.is_pending(&pod("p", json!({}), json!({})), &all, now),
             "the preemption is pending until nominatedNodeName is set"
         );
-        assert!(!room.is_to_come(&pod("p", json!({}), json!({})), &all, now + DEADLINE));
+        assert!(!room.is_pending(&pod("p", json!({}), json!({})), &all, now + DEADLINE));
     }
 }

@@ -38,7 +38,7 @@ fn reference(pod: &Pod) -> ObjectReference {
 }
 
 /// Builds an event for a pod, truncating `note` if necessary. `reason` and `action` are single CamelCase words.
-pub fn happening(pod: &Pod, type_: EventType, (reason, action): (&'static str, &'static str), note: &str) -> SeriesEvent {
+pub fn pod_event(pod: &Pod, type_: EventType, (reason, action): (&'static str, &'static str), note: &str) -> SeriesEvent {
     let note = if note.len() > NOTE_MAX {
         format!("{}{CUT}", &note[..note.floor_char_boundary(NOTE_MAX - CUT.len())])
     } else {
@@ -49,7 +49,7 @@ pub fn happening(pod: &Pod, type_: EventType, (reason, action): (&'static str, &
 
 /// Builds the `Preempted` event for a victim.
 pub fn preempted(victim: &Pod, preemptor: &Pod, note: &str) -> SeriesEvent {
-    let told = happening(victim, EventType::Normal, ("Preempted", "Preempting"), note);
+    let told = pod_event(victim, EventType::Normal, ("Preempted", "Preempting"), note);
     SeriesEvent { by: preemptor.scheduler().to_owned(), related: Some(reference(preemptor)), ..told }
 }
 
@@ -120,7 +120,7 @@ async fn patch_status(client: &Client, pod: &Pod, patch: Value) -> Result<(), Er
 }
 
 /// Sets `DisruptionTarget` on each victim and deletes it with its own grace period. Returns whether all evictions succeeded.
-pub async fn make_room(client: &Client, recorder: &SeriesRecorder, preemptor: &Arc<Pod>, preemption: &Preemption) -> bool {
+pub async fn evict_victims(client: &Client, recorder: &SeriesRecorder, preemptor: &Arc<Pod>, preemption: &Preemption) -> bool {
     let scheduler = preemptor.scheduler();
     let evict = async |victim: &Arc<Pod>| {
         let meta = &victim.metadata;

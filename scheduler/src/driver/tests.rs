@@ -25,14 +25,14 @@ use crate::{
 /// An API server that responds to every request with the same object, and records request paths and bodies.
 struct Echo {
     object: Value,
-    told: Mutex<Vec<(String, Value)>>,
+    requests: Mutex<Vec<(String, Value)>>,
 }
 
 #[async_trait]
 impl Transport for Echo {
     async fn send(&self, request: http::Request<Bytes>) -> Result<http::Response<ResponseBody>, Error> {
         if let Ok(body) = serde_json::from_slice(request.body()) {
-            self.told.lock().push((request.uri().path().to_owned(), body));
+            self.requests.lock().push((request.uri().path().to_owned(), body));
         }
         let body = Full::new(Bytes::from(self.object.to_string()));
         Ok(http::Response::new(body.map_err(Into::into).boxed_unsync()))
@@ -40,12 +40,12 @@ impl Transport for Echo {
 }
 
 fn echo(object: Value) -> (Arc<Echo>, Client) {
-    let api = Arc::new(Echo { object, told: Mutex::default() });
+    let api = Arc::new(Echo { object, requests: Mutex::default() });
     (Arc::clone(&api), Client::new(api, "test"))
 }
 
 /// Returns a driver with node `a` and a PVC `c` that is never provisioned.
-fn without_volumes(amounts: Value, cancel: &CancellationToken) -> (Arc<Echo>, Driver, mpsc::Receiver<Ended>) {
+fn without_volumes(amounts: Value, cancel: &CancellationToken) -> (Arc<Echo>, Driver, mpsc::Receiver<BindResult>) {
     let claim = json!({
         "metadata": {"name": "c", "namespace": "n", "uid": "c", "annotations": {"volume.kubernetes.io/selected-node": "a"}},
         "spec": {"storageClassName": "late", "accessModes": ["ReadWriteMany"], "resources": {"requests": {"storage": "1Gi"}}},
@@ -74,7 +74,7 @@ async fn pod_waiting_for_a_volume_is_preempted_without_deletion() {
     assert!(ended.failed && ended.pod.metadata.name == "waits");
     driver.end(&ended, Instant::now());
     assert_eq!(driver.cluster.place_of("waits"), None, "the preempted pod is removed from its node in the cache");
-    let told = api.told.lock().clone();
+    let told = api.requests.lock().clone();
     assert!(!told.iter().any(|(path, _)| path.ends_with("/pods/waits")), "the preempted pod must not be deleted: {told:?}");
     cancel.cancel();
 }
@@ -88,13 +88,13 @@ async fn volume_wait_is_cancelled_when_the_node_or_pod_is_deleted() {
         let volumes = json!([{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}]);
         driver.queue.set(&pod("waits", json!({"cpu": "1"}), json!({"volumes": volumes})), Instant::now());
         while driver.batch(&cancel).await {}
-        driver.call_back_lost();
+        driver.cancel_orphaned_bindings();
         assert!(
             tokio::time::timeout(Duration::from_secs(60), endings.recv()).await.is_err(),
             "the binding keeps waiting while the pod and the node exist"
         );
         lose(&mut driver.cluster);
-        driver.call_back_lost();
+        driver.cancel_orphaned_bindings();
         assert!(tokio::time::timeout(Duration::from_secs(60), endings.recv()).await.unwrap().unwrap().failed);
         cancel.cancel();
     }
@@ -110,7 +110,7 @@ async fn pods_waiting_for_volumes_do_not_block_other_bindings() {
         driver.queue.set(&pod(&format!("waits-{number}"), json!({"cpu": "0"}), json!({"volumes": volumes})), now);
     }
     driver.queue.set(&pod("plain", json!({"cpu": "0"}), json!({"priority": -1})), now);
-    let is_bound = || api.told.lock().iter().any(|(path, _)| path.ends_with("/pods/plain/binding"));
+    let is_bound = || api.requests.lock().iter().any(|(path, _)| path.ends_with("/pods/plain/binding"));
     let work = async {
         while driver.batch(&cancel).await {}
         while !is_bound() {
@@ -119,13 +119,13 @@ async fn pods_waiting_for_volumes_do_not_block_other_bindings() {
     };
     assert!(tokio::time::timeout(Duration::from_secs(1), work).await.is_ok(), "the pod without volumes was not bound");
     assert_eq!(
-        api.told.lock().iter().filter(|(path, _)| path.ends_with("/binding")).count(),
+        api.requests.lock().iter().filter(|(path, _)| path.ends_with("/binding")).count(),
         1,
         "the pods with volumes are not bound yet"
     );
     let is_told =
         |(path, told): &(String, Value)| path.ends_with("/pods/waits-0/status") && told["status"]["nominatedNodeName"] == "a";
-    assert!(api.told.lock().iter().any(is_told), "the cluster autoscaler needs nominatedNodeName");
+    assert!(api.requests.lock().iter().any(is_told), "the cluster autoscaler needs nominatedNodeName");
     cancel.cancel();
 }
 
@@ -149,7 +149,7 @@ async fn device_selector_error_is_reported_as_scheduler_error() {
     let claims = json!([{"name": "c", "resourceClaimName": "c"}]);
     driver.queue.set(&pod("p", json!({}), json!({"resourceClaims": claims})), Instant::now());
     let told = || {
-        let told = api.told.lock();
+        let told = api.requests.lock();
         let status = told.iter().find(|(path, _)| path.ends_with("/pods/p/status"));
         status.map(|(_, patch)| patch["status"]["conditions"][0]["reason"].clone())
     };
@@ -186,7 +186,7 @@ async fn binding_fails_if_the_provisioned_volume_does_not_match_the_node() {
 }
 
 /// Runs a binding whose PVC is never provisioned, and returns the last status patch.
-async fn told_without_a_volume(api: &Echo, client: Client) -> Value {
+async fn status_after_failed_provisioning(api: &Echo, client: Client) -> Value {
     let cancel = CancellationToken::new();
     let attempt = Attempt {
         recorder: SeriesRecorder::start(client.clone(), "host", cancel.clone()),
@@ -195,14 +195,14 @@ async fn told_without_a_volume(api: &Echo, client: Client) -> Value {
         node: "a".to_owned(),
         volumes: with_a_new_volume(),
         devices: Devices::default(),
-        turns: Arc::new(Semaphore::new(1)),
+        permits: Arc::new(Semaphore::new(1)),
         claims: Arc::default(),
         given: claims::Given::default(),
-        recall: Arc::default(),
+        cancellation: Arc::default(),
     };
     assert!(attempt.run().await.is_err());
     cancel.cancel();
-    let told = api.told.lock().clone();
+    let told = api.requests.lock().clone();
     let (_, patch) = told.iter().rfind(|(path, _)| path.ends_with("/pods/p/status")).unwrap();
     patch["status"].clone()
 }
@@ -210,11 +210,11 @@ async fn told_without_a_volume(api: &Echo, client: Client) -> Value {
 #[tokio::test(start_paused = true)]
 async fn binding_failure_is_reported_unless_the_pod_is_bound() {
     let (api, client) = echo(json!({"metadata": {"name": "c"}}));
-    let status = told_without_a_volume(&api, client).await;
+    let status = status_after_failed_provisioning(&api, client).await;
     assert_eq!(status["conditions"][0]["reason"], "SchedulerError");
     assert_eq!(status.get("nominatedNodeName"), Some(&Value::Null), "nominatedNodeName is cleared");
     let (api, client) = echo(json!({"metadata": {"name": "c"}, "spec": {"nodeName": "a"}}));
-    let status = told_without_a_volume(&api, client).await;
+    let status = status_after_failed_provisioning(&api, client).await;
     assert_eq!(status, json!({"nominatedNodeName": "a"}), "no failure is reported for a pod that is already bound");
 }
 
@@ -237,7 +237,7 @@ impl Transport for Contended {
 async fn pvc_conflict_clears_the_nominated_node() {
     let (api, _) = echo(Value::Null);
     let client = Client::new(Arc::new(Contended(Arc::clone(&api))), "test");
-    assert_eq!(told_without_a_volume(&api, client).await, json!({"nominatedNodeName": null}));
+    assert_eq!(status_after_failed_provisioning(&api, client).await, json!({"nominatedNodeName": null}));
 }
 
 #[tokio::test(start_paused = true)]
@@ -259,12 +259,12 @@ async fn failed_binding_requeues_pods_waiting_for_its_resources() {
     assert_eq!(driver.queue.pop(later).unwrap().pod.metadata.name, "second");
 }
 
-fn failure_of(pod: Arc<Pod>) -> Ended {
-    Ended { pod, failed: true, promises: Vec::new(), selected: Vec::new(), claims: Vec::new(), given: Vec::new() }
+fn failure_of(pod: Arc<Pod>) -> BindResult {
+    BindResult { pod, failed: true, assumed_volumes: Vec::new(), selected: Vec::new(), claims: Vec::new(), given: Vec::new() }
 }
 
 /// Stores claim `c` in the cache as unallocated at `version`.
-fn tell_of_claim(driver: &mut Driver, version: &str) {
+fn observe_claim(driver: &mut Driver, version: &str) {
     let claim = json!({"metadata": {"name": "c", "namespace": "n", "uid": "c", "resourceVersion": version}});
     driver.cluster.devices.set_claim(("n".into(), "c".into()), Some(Arc::new(serde_json::from_value(claim).unwrap())));
 }
@@ -276,11 +276,11 @@ async fn written_allocation_stays_assumed_until_a_newer_version_is_observed() {
         let (_, client) = echo(Value::Null);
         let (mut driver, _endings) = Driver::new(Options::new(client, "test".to_owned()), &CancellationToken::new());
         driver.cluster.devices.promise("c", Vec::new());
-        tell_of_claim(&mut driver, seen);
+        observe_claim(&mut driver, seen);
         let (claims, given) = (vec!["c".to_owned()], vec![serde_json::from_value(written.clone()).unwrap()]);
-        driver.end(&Ended { failed, claims, given, ..failure_of(pod("p", json!({}), json!({}))) }, Instant::now());
+        driver.end(&BindResult { failed, claims, given, ..failure_of(pod("p", json!({}), json!({}))) }, Instant::now());
         assert_eq!(driver.cluster.devices.is_promised("c"), is_taken, "{failed} {seen}");
-        tell_of_claim(&mut driver, "12");
+        observe_claim(&mut driver, "12");
         assert!(!driver.cluster.devices.is_promised("c"), "the devices were released before the allocation was observed");
     }
 }
@@ -306,9 +306,9 @@ async fn preemptor_is_retried_if_eviction_fails() {
         driver.cluster.place(pod("low", json!({"cpu": "1"}), json!({})), "a");
         driver.queue.set(&pod("urgent", json!({"cpu": "1"}), json!({"priority": 10})), Instant::now());
         while driver.batch(&cancel).await {}
-        let told = driver.telling.join_next().await.unwrap();
+        let told = driver.report_tasks.join_next().await.unwrap();
         let now = Instant::now();
-        driver.told(told, now);
+        driver.on_report_done(told, now);
         assert_eq!(driver.queue.pop(now + Duration::from_secs(60)).is_some(), is_tried);
         cancel.cancel();
     }
@@ -335,7 +335,7 @@ async fn failed_device_binding_deallocates_claims_without_other_consumers() {
         let (api, client) = echo(claim.clone());
         let failed = claims::ready(&client, &asking, &[Arc::new(serde_json::from_value(claim).unwrap())]).await;
         assert!(matches!(failed, Err(BindError::Preparation(_))));
-        let told = api.told.lock().clone();
+        let told = api.requests.lock().clone();
         let paths: Vec<_> = told.iter().map(|(path, _)| path.rsplit('/').nth(1).unwrap()).collect();
         assert_eq!(paths, ["c", "other"], "all of the pod's claims are released, so that none pins it to the node");
         assert_eq!(told[0].1, json!({"metadata": {"resourceVersion": "7"}, "status": left}));
@@ -393,16 +393,16 @@ async fn repeated_failed_scheduling_events_form_a_series() {
     let recorder = SeriesRecorder::start(client, "server-1", cancel.clone());
     for _ in 0..3 {
         let why = ("FailedScheduling", "Scheduling");
-        recorder.record(report::happening(&pod("p", json!({}), json!({})), EventType::Warning, why, &"é".repeat(1000)));
+        recorder.record(report::pod_event(&pod("p", json!({}), json!({})), EventType::Warning, why, &"é".repeat(1000)));
     }
     let all_are_told = async {
-        while api.told.lock().len() < 2 {
+        while api.requests.lock().len() < 2 {
             tokio::task::yield_now().await;
         }
     };
     tokio::time::timeout(Duration::from_secs(30), all_are_told).await.unwrap();
     cancel.cancel();
-    let told = api.told.lock().clone();
+    let told = api.requests.lock().clone();
     let ((path, event), (repeated, series)) = (&told[0], &told[1]);
     assert!(path.starts_with("/apis/events.k8s.io/v1/namespaces/") && path.ends_with("/events"), "{path}");
     assert_eq!((&event["reportingController"], &event["action"]), (&json!("default-scheduler"), &json!("Scheduling")));

@@ -31,7 +31,7 @@ pub struct SliceSpec {
     pub pool: Pool,
     /// The nodes that can access the devices.
     #[serde(flatten)]
-    pub place: Place,
+    pub place: NodeSelection,
     /// Whether each device has its own node selection, which replaces `place`.
     pub per_device_node_selection: Option<bool>,
     #[serde(deserialize_with = "super::list")]
@@ -64,13 +64,13 @@ pub struct Pool {
 /// The nodes that can access a device. Matches no node if no field is set.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub struct Place {
+pub struct NodeSelection {
     pub node_name: Option<String>,
     pub node_selector: Option<Value>,
     pub all_nodes: Option<bool>,
 }
 
-impl Place {
+impl NodeSelection {
     /// Whether the node with this name and these labels has access.
     pub fn includes(&self, name: &str, labels: &Labels) -> bool {
         let selects = |selector: &Value| selects(selector, name, labels);
@@ -104,7 +104,7 @@ pub struct Device {
     pub binds_to_node: Option<bool>,
     /// The nodes that can access the device, if the slice sets `perDeviceNodeSelection`.
     #[serde(flatten)]
-    pub place: Place,
+    pub place: NodeSelection,
     /// The pool's shared counters that the device consumes while it is allocated.
     #[serde(deserialize_with = "super::list")]
     pub consumes_counters: Vec<CounterSet>,

@@ -9,7 +9,7 @@ pub struct ExtendedRequest {
     pub number: usize,
     pub container: String,
     /// Whether the container exits before the next one starts (a non-sidecar init container).
-    pub passes: bool,
+    pub runs_to_completion: bool,
     pub resource: String,
     /// Index of this request among the container's requests, sorted by name.
     pub place: usize,
@@ -32,7 +32,7 @@ pub fn requests(spec: &Value) -> Vec<ExtendedRequest> {
                 found.push(ExtendedRequest {
                     number,
                     container: container["name"].as_str().unwrap_or_default().to_owned(),
-                    passes,
+                    runs_to_completion: passes,
                     resource: resource.clone(),
                     place: requests().filter(|(name, _)| *name < resource).count(),
                     amount,

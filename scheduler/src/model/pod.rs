@@ -137,13 +137,13 @@ pub struct PodStatus {
     allocated_resources: Option<Texts>,
     /// ResourceClaims generated for the pod from templates.
     #[serde(deserialize_with = "super::list")]
-    resource_claim_statuses: Vec<MadeClaim>,
+    resource_claim_statuses: Vec<ResourceClaimStatus>,
 }
 
 /// A ResourceClaim generated from a template. `resource_claim_name` is `None` if no claim was needed.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct MadeClaim {
+struct ResourceClaimStatus {
     name: String,
     resource_claim_name: Option<String>,
 }
@@ -174,7 +174,7 @@ impl From<Raw> for Pod {
     }
 }
 
-fn device_claims(spec: &Value, made: &[MadeClaim]) -> Vec<Option<String>> {
+fn device_claims(spec: &Value, made: &[ResourceClaimStatus]) -> Vec<Option<String>> {
     let claims = spec["resourceClaims"].as_array().into_iter().flatten();
     let name = |claim: &Value| match claim["resourceClaimName"].as_str() {
         Some(name) => Some(Some(name.to_owned())),

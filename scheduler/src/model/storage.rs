@@ -284,7 +284,7 @@ impl From<Value> for StorageCapacity {
 
 impl StorageCapacity {
     /// Whether a volume of this class and size can be provisioned for a node with these labels.
-    pub fn has_room(&self, class: &str, bytes: i64, labels: &Labels) -> bool {
+    pub fn has_capacity(&self, class: &str, bytes: i64, labels: &Labels) -> bool {
         self.class == class && self.largest >= bytes && self.topology.as_ref().is_some_and(|topology| topology.matches(labels))
     }
 }

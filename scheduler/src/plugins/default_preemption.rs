@@ -18,7 +18,7 @@ use crate::{
 /// Plugin name.
 pub const NAME: &str = "DefaultPreemption";
 /// Minimum number of candidate nodes to find: a percentage of the nodes where preemption might help, and an absolute count.
-const CANDIDATES_LEAST: (usize, usize) = (10, 100);
+const MIN_CANDIDATES: (usize, usize) = (10, 100);
 /// Condition type of a pod that is about to be evicted.
 const DISRUPTION_TARGET: &str = "DisruptionTarget";
 /// Reason of the `DisruptionTarget` condition on a preemption victim.
@@ -59,7 +59,7 @@ pub fn preempt(
         return Outcome::NotEligible(why.to_owned());
     }
     let potential: Vec<_> = refused.iter().filter(|(_, _, refusal)| refusal.resolvable).collect();
-    let most = (potential.len() * CANDIDATES_LEAST.0 / 100).max(CANDIDATES_LEAST.1);
+    let most = (potential.len() * MIN_CANDIDATES.0 / 100).max(MIN_CANDIDATES.1);
     let (mut found, mut failed): (Vec<Candidate<'_>>, Vec<Vec<String>>) = (Vec::new(), Vec::new());
     for offset in 0..potential.len() {
         let (info, local, _) = potential[(turn + offset) % potential.len()];
@@ -124,7 +124,7 @@ impl Candidate<'_> {
 }
 
 /// A copy of the node with its nominated pods of equal or higher priority added; `None` if there are none.
-pub fn crowded(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> Option<NodeInfo> {
+pub fn with_nominated_pods(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> Option<NodeInfo> {
     let before = |other: &&Arc<Pod>| other.metadata.uid != pod.metadata.uid && other.spec.priority >= pod.spec.priority;
     let mut others = cluster.nominated(info.name()).iter().filter(before).peekable();
     others.peek().is_some().then(|| {
@@ -171,11 +171,13 @@ fn victims(
     }
     let mut changed = NodeInfo::new(Arc::clone(&info.node));
     others.into_iter().for_each(|other| changed.add(other));
-    let together = subject.looks_around() || !global.kept_out.is_empty();
+    let together = subject.needs_global_state() || !global.existing_anti_affinity.is_empty();
     let global = together.then_some(global);
     let ask = |changed: &NodeInfo| refusal(subject, info, changed, cluster, local, global);
     // Nominated pods may never be bound, so the pod must fit both with and without them.
-    let fits = |changed: &NodeInfo| crowded(pod, changed, cluster).and_then(|crowded| ask(&crowded)).or_else(|| ask(changed));
+    let fits = |changed: &NodeInfo| {
+        with_nominated_pods(pod, changed, cluster).and_then(|crowded| ask(&crowded)).or_else(|| ask(changed))
+    };
     if let Some(refusal) = fits(&changed) {
         return Err(refusal.reasons);
     }

@@ -26,7 +26,7 @@ pub fn before_filters(subject: &PodContext) -> Option<Rejection> {
 ///
 /// # Errors
 /// The node cannot access the allocated devices, or the claims cannot be allocated on it.
-pub fn look(subject: &PodContext, info: &NodeInfo) -> Result<i64, Rejection> {
+pub fn evaluate(subject: &PodContext, info: &NodeInfo) -> Result<i64, Rejection> {
     let Some(wanted) = subject.devices.as_ref().ok().filter(|wanted| !wanted.is_nothing()) else { return Ok(0) };
     plan(wanted, &info.node).map(|plan| plan.rank).map_err(|failure| match failure {
         Failure::Here(reason) => Rejection::unresolvable(NAME, reason),
@@ -36,7 +36,10 @@ pub fn look(subject: &PodContext, info: &NodeInfo) -> Result<i64, Rejection> {
 
 /// Finds a claim that no other pod uses and whose allocation excludes otherwise feasible nodes. Deallocating it lets the pod get
 /// other devices.
-pub fn useless<'a>(subject: &PodContext, mut refused: impl Iterator<Item = (&'a NodeInfo, &'a Rejection)>) -> Option<String> {
+pub fn claim_to_deallocate<'a>(
+    subject: &PodContext,
+    mut refused: impl Iterator<Item = (&'a NodeInfo, &'a Rejection)>,
+) -> Option<String> {
     let wanted = subject.devices.as_ref().ok().filter(|wanted| !wanted.allocated.is_empty())?;
     let uid = subject.pod.metadata.uid.as_str();
     let is_own = |claim: &ResourceClaim| claim.status.reserved_for.iter().all(|user| user["uid"] == uid);
@@ -109,14 +112,14 @@ pub(crate) mod tests {
     }
 
     /// A request for `count` devices that match a CEL expression. An empty expression matches any device.
-    pub fn wish(count: i64, expression: &str) -> Value {
+    pub fn exact_request(count: i64, expression: &str) -> Value {
         let selectors = if expression.is_empty() { json!([]) } else { json!([{"cel": {"expression": expression}}]) };
         json!({"deviceClassName": "gpu", "allocationMode": "ExactCount", "count": count, "selectors": selectors})
     }
 
     /// A claim with one request.
     pub fn one(count: i64, expression: &str) -> Value {
-        json!({"requests": [{"name": "r", "exactly": wish(count, expression)}]})
+        json!({"requests": [{"name": "r", "exactly": exact_request(count, expression)}]})
     }
 
     /// Schedules a pod with these claims. Returns the node and plan, or the failure message.
@@ -173,8 +176,8 @@ pub(crate) mod tests {
         let mut all = gpus(4);
         let constraint = |kind: &str| json!({kind: format!("{DRIVER}/root")});
         let requests = json!([
-            {"name": "first", "exactly": wish(1, "")},
-            {"name": "second", "exactly": wish(1, "device.attributes['gpu.example.com'].index == 3")},
+            {"name": "first", "exactly": exact_request(1, "")},
+            {"name": "second", "exactly": exact_request(1, "device.attributes['gpu.example.com'].index == 3")},
         ]);
         claim(&mut all, "c", &json!({"requests": requests, "constraints": [constraint("matchAttribute")]}), &json!({}));
         assert!(outcome(&all, &["c"]).ends_with(" 2+3"), "{}", outcome(&all, &["c"]));
@@ -185,9 +188,9 @@ pub(crate) mod tests {
     #[test]
     fn first_satisfiable_subrequest_is_allocated() {
         let mut all = gpus(2);
-        let mut many = wish(3, "");
+        let mut many = exact_request(3, "");
         many["name"] = json!("many");
-        let mut few = wish(1, "");
+        let mut few = exact_request(1, "");
         few["name"] = json!("few");
         let config = |request: &str| json!({"requests": [request], "opaque": {"driver": DRIVER, "parameters": {}}});
         let devices =
@@ -208,7 +211,7 @@ pub(crate) mod tests {
     #[test]
     fn allocation_mode_all_allocates_every_device_or_fails() {
         let mut all = gpus(2);
-        let mut wish = wish(1, "");
+        let mut wish = exact_request(1, "");
         wish["allocationMode"] = json!("All");
         claim(&mut all, "c", &json!({"requests": [{"name": "r", "exactly": wish}]}), &json!({}));
         assert!(outcome(&all, &["c"]).ends_with(" 0+1"));
@@ -230,9 +233,9 @@ pub(crate) mod tests {
     #[test]
     fn class_config_appears_once_in_allocation() {
         let mut all = gpus(2);
-        let mut second = wish(1, "");
+        let mut second = exact_request(1, "");
         second["tolerations"] = json!([{"key": "k", "operator": "Exists", "tolerationSeconds": 5}]);
-        let requests = json!([{"name": "first", "exactly": wish(1, "")}, {"name": "second", "exactly": second}]);
+        let requests = json!([{"name": "first", "exactly": exact_request(1, "")}, {"name": "second", "exactly": second}]);
         claim(&mut all, "c", &json!({"requests": requests}), &json!({}));
         let (_, plan) = decide(&all, &["c"]).unwrap();
         let devices = &plan.allocate[0].2["devices"];
@@ -268,7 +271,7 @@ pub(crate) mod tests {
         let spec = json!({"driver": DRIVER, "pool": pool, "nodeName": "a", "devices": [device], "sharedCounters": slots});
         slice(&mut all, "new", &spec);
         let part = |count: i64, memory: &str| {
-            let mut wish = wish(count, "device.allowMultipleAllocations");
+            let mut wish = exact_request(count, "device.allowMultipleAllocations");
             wish["capacity"] = json!({"requests": {"memory": memory}});
             json!({"requests": [{"name": "r", "exactly": wish}]})
         };
@@ -362,7 +365,7 @@ pub(crate) mod tests {
             outcome(&all, &["c"]),
             "running \"DynamicResources\" filter plugin: claim n/c: selector #0: CEL runtime error: no such key: none"
         );
-        let (mut first, mut second) = (wish(1, ""), wish(1, mistaken));
+        let (mut first, mut second) = (exact_request(1, ""), exact_request(1, mistaken));
         (first["name"], second["name"]) = (json!("first"), json!("second"));
         claim(&mut all, "c", &json!({"requests": [{"name": "r", "firstAvailable": [first, second]}]}), &json!({}));
         assert!(outcome(&all, &["c"]).ends_with(" 0"), "a device that is never evaluated causes no error");
@@ -404,7 +407,7 @@ pub(crate) mod tests {
         let mut all = gpus(10);
         let costly = "[1, 2, 3, 4, 5, 6, 7, 8, 9].all(a, [1, 2, 3, 4, 5, 6, 7, 8, 9].all(b, \
                       [1, 2, 3, 4, 5, 6, 7, 8, 9].all(c, [1, 2, 3, 4, 5, 6, 7, 8, 9].all(d, a + b + c + d > 0))))";
-        let mut wish = wish(1, costly);
+        let mut wish = exact_request(1, costly);
         wish["selectors"] = json!(vec![wish["selectors"][0].clone(); 32]);
         let requests: Vec<Value> = (0..32).map(|number| json!({"name": format!("r{number}"), "exactly": wish})).collect();
         claim(&mut all, "c", &json!({"requests": requests}), &json!({}));
@@ -416,8 +419,8 @@ pub(crate) mod tests {
     fn allocation_timeout_aborts_search_on_all_nodes() {
         let mut all = gpus(20);
         let mut requests: Vec<Value> =
-            (0..10).map(|number| json!({"name": format!("r{number}"), "exactly": wish(1, "")})).collect();
-        requests.push(json!({"name": "none", "exactly": wish(1, "device.attributes['gpu.example.com'].index == 99")}));
+            (0..10).map(|number| json!({"name": format!("r{number}"), "exactly": exact_request(1, "")})).collect();
+        requests.push(json!({"name": "none", "exactly": exact_request(1, "device.attributes['gpu.example.com'].index == 99")}));
         claim(&mut all, "c", &json!({"requests": requests}), &json!({}));
         let message = outcome(&all, &["c"]);
         assert_eq!(message, "running \"DynamicResources\" filter plugin: timed out trying to allocate devices");

@@ -39,9 +39,9 @@ pub struct Global<'a> {
     /// Pods per required anti-affinity term and domain.
     pub anti: Vec<AHashMap<&'a str, i64>>,
     /// Number of existing pods' required anti-affinity terms that match the incoming pod.
-    pub kept_out: Sums<'a>,
+    pub existing_anti_affinity: Sums<'a>,
     /// Summed weights of the matching inter-pod affinity terms, for scoring.
-    pub wishes: Sums<'a>,
+    pub affinity_weights: Sums<'a>,
     /// Number of uses of the pod's `ReadWriteOncePod` claims by existing pods.
     pub exclusive: i64,
 }
@@ -97,7 +97,7 @@ impl<'a> Global<'a> {
                 *sums.entry(value).or_default() += sign * count;
             }
         }
-        for (sums, own) in [(&mut self.kept_out, &local.kept_out), (&mut self.wishes, &local.wishes)] {
+        for (sums, own) in [(&mut self.existing_anti_affinity, &local.kept_out), (&mut self.affinity_weights, &local.wishes)] {
             for (key, amount) in own {
                 if let Some(value) = value(key) {
                     *sums.entry(key.as_str()).or_default().entry(value).or_default() += sign * amount;

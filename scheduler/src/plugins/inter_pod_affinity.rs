@@ -21,7 +21,7 @@ const REQUIRED_WEIGHT: i64 = 1;
 
 /// Matches the incoming pod's terms against the node's pods and their terms against the incoming pod. Stores the counts in
 /// `local`.
-pub fn look(pod: &Pod, info: &NodeInfo, cluster: &Cluster, local: &mut Local) {
+pub fn count_matches(pod: &Pod, info: &NodeInfo, cluster: &Cluster, local: &mut Local) {
     let (near, away) = (&pod.spec.pod_affinity, &pod.spec.pod_anti_affinity);
     local.anti = vec![0; away.required.len()];
     let selective = pod.has_pod_affinity();
@@ -93,7 +93,7 @@ pub fn check(global: &Global<'_>, subject: &PodContext, info: &NodeInfo) -> Opti
         return Some(Rejection::resolvable(NAME, "node(s) didn't match pod anti-affinity rules"));
     }
     let kept_out = global
-        .kept_out
+        .existing_anti_affinity
         .iter()
         .any(|(key, sums)| labels.get(*key).is_some_and(|value| sums.get(value.as_str()).is_some_and(|count| *count > 0)));
     kept_out.then(|| Rejection::resolvable(NAME, "node(s) didn't satisfy existing pods anti-affinity rules"))
@@ -108,13 +108,13 @@ fn is_first(global: &Global<'_>, subject: &PodContext, info: &NodeInfo) -> bool 
 
 /// Scores the feasible nodes by the affinity weights of their domains.
 pub fn scores(global: &Global<'_>, fitting: &[(&NodeInfo, &Local)]) -> Option<Vec<i64>> {
-    if global.wishes.is_empty() {
+    if global.affinity_weights.is_empty() {
         return None;
     }
     let raw = |(info, _): &(&NodeInfo, &Local)| -> i64 {
         let labels = &info.node.metadata.labels;
         let of = |(key, sums): (&&str, &ahash::AHashMap<&str, i64>)| sums.get(labels.get(*key)?.as_str()).copied();
-        global.wishes.iter().filter_map(of).sum()
+        global.affinity_weights.iter().filter_map(of).sum()
     };
     let mut raw: Vec<i64> = fitting.iter().map(raw).collect();
     let (least, most) = (raw.iter().copied().min().unwrap_or(0), raw.iter().copied().max().unwrap_or(0));

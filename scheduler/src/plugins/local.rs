@@ -32,7 +32,7 @@ pub struct PodContext {
 
 impl PodContext {
     pub fn new(pod: Arc<Pod>, cluster: &Cluster) -> Self {
-        let (soft, soft_wants_all) = pod_topology_spread::wishes(&pod, cluster);
+        let (soft, soft_wants_all) = pod_topology_spread::soft_constraints(&pod, cluster);
         let hard = pod.spec.spread.iter().filter(|constraint| !constraint.soft).cloned().collect();
         let exclusive = volume_restrictions::exclusive_claims(&pod, cluster);
         let exclusive_claims = exclusive.into_iter().map(str::to_owned).collect();
@@ -44,7 +44,7 @@ impl PodContext {
 
     /// Whether the pod needs cluster-wide state, even if no existing pod has affinity terms.
     #[must_use]
-    pub fn looks_around(&self) -> bool {
+    pub fn needs_global_state(&self) -> bool {
         !self.hard.is_empty() || !self.soft.is_empty() || !self.exclusive_claims.is_empty() || self.pod.has_pod_affinity()
     }
 }
@@ -97,7 +97,7 @@ impl Local {
         let mut local = Self { generation: info.generation, refusal: filter(pod, info, cluster), ..Self::default() };
         let mut devices = 0;
         if local.refusal.is_none() {
-            local.late = match dynamic_resources::look(subject, info) {
+            local.late = match dynamic_resources::evaluate(subject, info) {
                 Ok(rank) => {
                     devices = rank;
                     node_declared_features::filter(pod, &info.node)
@@ -114,7 +114,7 @@ impl Local {
         }
         local.hard = pod_topology_spread::counts(pod, &subject.hard, true, info);
         local.soft = pod_topology_spread::counts(pod, &subject.soft, subject.soft_wants_all, info);
-        inter_pod_affinity::look(pod, info, cluster, &mut local);
+        inter_pod_affinity::count_matches(pod, info, cluster, &mut local);
         let claims: Vec<&str> = subject.exclusive_claims.iter().map(String::as_str).collect();
         local.exclusive = volume_restrictions::uses(&claims, &pod.metadata.namespace, info);
         local

@@ -23,17 +23,17 @@ pub const WEIGHT: i64 = 2;
 
 /// Returns the pod's soft constraints, and whether a node needs all of their topology labels. A pod without constraints gets the
 /// system defaults if it belongs to a Service or controller.
-pub fn wishes(pod: &Pod, cluster: &Cluster) -> (Vec<SpreadConstraint>, bool) {
+pub fn soft_constraints(pod: &Pod, cluster: &Cluster) -> (Vec<SpreadConstraint>, bool) {
     if !pod.spec.spread.is_empty() {
         return (pod.spec.spread.iter().filter(|constraint| constraint.soft).cloned().collect(), true);
     }
-    let selector = kindred(pod, cluster);
+    let selector = default_selector(pod, cluster);
     let wishes = if selector.is_empty() { Vec::new() } else { SpreadConstraint::system_defaults(&selector) };
     (wishes, false)
 }
 
 /// The selector for the default constraints: the combined selectors of the pod's Services and its controller.
-fn kindred(pod: &Pod, cluster: &Cluster) -> LabelSelector {
+fn default_selector(pod: &Pod, cluster: &Cluster) -> LabelSelector {
     let (namespace, labels) = (&pod.metadata.namespace, &pod.metadata.labels);
     let services = cluster.workloads("Service", namespace).filter_map(|service| service.selector.as_ref());
     let mut selectors: Vec<&LabelSelector> = services.filter(|selector| selector.matches(labels)).collect();

@@ -169,7 +169,7 @@ fn why_not_made(claim: &Claim, info: &NodeInfo, cluster: &Cluster) -> Option<&'s
     let class = class.filter(|class| !matches!(class.provisioner.as_str(), "" | NO_PROVISIONER) && class.allows(labels));
     let Some(class) = class else { return Some(NONE_FREE) };
     let asks = cluster.drivers.get(&class.provisioner).is_some_and(|driver| driver.tells_capacity);
-    let has_room = || cluster.capacities.values().any(|capacity| capacity.has_room(&claim.class, claim.size, labels));
+    let has_room = || cluster.capacities.values().any(|capacity| capacity.has_capacity(&claim.class, claim.size, labels));
     (asks && !has_room()).then_some("node(s) did not have enough free storage")
 }
 
@@ -340,7 +340,7 @@ mod tests {
         claim(&mut all, "m", "made", &json!({}));
         let shared = Arc::clone(all.claim("n", "m").unwrap());
         let [one, other] = ["one", "other"].map(|name| pod(name, json!({}), json!({})));
-        let before = all.surroundings(&one);
+        let before = all.generations(&one);
         for node in ["b", "a"] {
             all.select(&shared, node, &one);
             check(&all, &["m"], &format!("{node} [] [\"m\"]"));
@@ -350,7 +350,7 @@ mod tests {
         assert_eq!(all.selected_node(&shared), Some("a"));
         assert!(all.deselect(&shared, &other) && !all.deselect(&shared, &other));
         assert_eq!(all.selected_node(&shared), None);
-        assert_eq!(all.surroundings(&one), before, "cached results of pods without PVCs stay valid");
+        assert_eq!(all.generations(&one), before, "cached results of pods without PVCs stay valid");
     }
 
     #[test]

@@ -13,12 +13,12 @@ pub use chart::AsciiChart;
 pub use percentiles::PercentileStats;
 
 /// Number of buckets: one for zero and one per bit length.
-const PLACES: usize = u64::BITS as usize + 1;
+const BUCKETS: usize = u64::BITS as usize + 1;
 
 /// Sample counts in power-of-two buckets. `T` is the original crate's user data type and is unused here.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Histogram<T = ()> {
-    seen: [u64; PLACES],
+    seen: [u64; BUCKETS],
     beside: PhantomData<T>,
 }
 
@@ -31,7 +31,7 @@ impl<T> Default for Histogram<T> {
 impl<T> Histogram<T> {
     #[must_use]
     pub const fn new() -> Self {
-        Self { seen: [0; PLACES], beside: PhantomData }
+        Self { seen: [0; BUCKETS], beside: PhantomData }
     }
 
     /// Records one sample.

@@ -29,7 +29,7 @@ pub fn to_entry(kv: &KeyValue) -> Option<Entry> {
 }
 
 /// Converts a call to an etcd request.
-pub fn question(call: &Call) -> Request {
+pub fn to_request(call: &Call) -> Request {
     match call.success.first() {
         Some(step) if !call.transaction => request(step),
         _ => Request::RequestTxn(transaction(call)),

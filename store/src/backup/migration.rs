@@ -12,11 +12,11 @@ use crate::service::Options;
 use crate::service::identity::Begin;
 
 /// The subdirectory of the data directory that holds etcd's files.
-pub(super) const LEFT: &str = "member";
+pub(super) const ETCD_MEMBER_DIR: &str = "member";
 
 /// Creates a member's state from etcd's files in the data directory. Returns `false` if there is no etcd data. Blocks.
 pub fn take_over(options: &Options) -> Result<bool, BackupError> {
-    let left = options.data_dir.join(LEFT);
+    let left = options.data_dir.join(ETCD_MEMBER_DIR);
     let path = left.join("snap/db");
     let log = options.log_dir.clone().unwrap_or_else(|| left.join("wal"));
     // An inaccessible database, or a WAL without a database, must be an error. Otherwise the member would start empty and never
@@ -111,11 +111,11 @@ mod tests {
     /// request of type `field`.
     fn left(folder: &Path, field: usize) {
         for name in ["snap", "wal"] {
-            std::fs::create_dir_all(folder.join(LEFT).join(name)).unwrap();
+            std::fs::create_dir_all(folder.join(ETCD_MEMBER_DIR).join(name)).unwrap();
         }
         let kv = KeyValue { key: "k".into(), create_revision: 2, mod_revision: 2, version: 1, value: "v".into(), lease: 0 };
         let member = br#"{"id":17,"peerURLs":["http://a:2380"],"name":"a","clientURLs":["http://a:2379"]}"#;
-        let mut writer = bolt::Writer::new(File::create(folder.join(LEFT).join("snap/db")).unwrap()).unwrap();
+        let mut writer = bolt::Writer::new(File::create(folder.join(ETCD_MEMBER_DIR).join("snap/db")).unwrap()).unwrap();
         for (bucket, key, value) in [
             ("key", version::key(2, 0, false), version::value(kv)),
             ("members", b"11".to_vec(), member.to_vec()),
@@ -127,7 +127,7 @@ mod tests {
         let put = pb::PutRequest { key: "k".into(), value: "w".into(), ..Default::default() }.encode_to_vec();
         let entries = [unapplied::tests::request(9, 4, &put), unapplied::tests::request(10, field, b"")];
         let segment = wal::tests::of_member(17, 18, &entries, 8);
-        std::fs::write(folder.join(LEFT).join("wal/0000000000000000-0000000000000000.wal"), segment).unwrap();
+        std::fs::write(folder.join(ETCD_MEMBER_DIR).join("wal/0000000000000000-0000000000000000.wal"), segment).unwrap();
     }
 
     #[test]
@@ -174,7 +174,7 @@ mod tests {
     fn inaccessible_etcd_data_is_an_error() {
         let folder = tempfile::tempdir().unwrap();
         // A symlink loop fails even for root.
-        std::os::unix::fs::symlink(LEFT, folder.path().join(LEFT)).unwrap();
+        std::os::unix::fs::symlink(ETCD_MEMBER_DIR, folder.path().join(ETCD_MEMBER_DIR)).unwrap();
         let nowhere = std::net::SocketAddr::from(([127, 0, 0, 1], 0));
         let options = Options::new("a", folder.path().to_owned(), nowhere, nowhere);
         assert!(matches!(take_over(&options), Err(BackupError::Io(_))));
@@ -184,7 +184,8 @@ mod tests {
     fn interrupted_import_leaves_no_usable_state() {
         let folder = tempfile::tempdir().unwrap();
         left(folder.path(), LEASE_ENDED);
-        let (file, state) = (File::open(folder.path().join(LEFT).join("snap/db")).unwrap(), folder.path().join("state"));
+        let (file, state) =
+            (File::open(folder.path().join(ETCD_MEMBER_DIR).join("snap/db")).unwrap(), folder.path().join("state"));
         std::fs::create_dir(&state).unwrap();
         // Skips the cleanup in `fill`, as a crash would.
         assert!(matches!(fill_state(file, &state, None, |_| Err(BackupError::Unwanted)), Err(BackupError::Unwanted)));

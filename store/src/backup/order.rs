@@ -47,30 +47,30 @@ impl Change {
     }
 }
 
-type Tell<'a> = &'a mut dyn FnMut(i64, &Change) -> Result<(), BackupError>;
+type Emit<'a> = &'a mut dyn FnMut(i64, &Change) -> Result<(), BackupError>;
 
 /// Calls `tell` for every change, in order, with its sub-revision.
-pub fn each(database: &Database, mut sorted: Sorted, compacted: i64, tell: Tell<'_>) -> Result<(), BackupError> {
+pub fn each(database: &Database, mut sorted: Sorted, compacted: i64, tell: Emit<'_>) -> Result<(), BackupError> {
     let (mut changes, mut next) = (Vec::new(), 0);
     while let Some((revision, record)) = sorted.pop()? {
         let last = changes.last().map(|change: &Change| change.revision);
         if last.is_some_and(|last| last != revision) || changes.len() == ORDERED_MAX {
-            let behind = tell_some(database, std::mem::take(&mut changes), next, compacted, tell)?;
+            let behind = emit_batch(database, std::mem::take(&mut changes), next, compacted, tell)?;
             next = if last == Some(revision) { behind } else { 0 };
         }
         changes.push(Change { revision, record });
     }
-    tell_some(database, changes, next, compacted, tell)?;
+    emit_batch(database, changes, next, compacted, tell)?;
     Ok(())
 }
 
 /// Emits a batch of one revision's changes, starting at sub-revision `next`. Returns the next unused sub-revision.
-fn tell_some(
+fn emit_batch(
     database: &Database,
     mut changes: Vec<Change>,
     mut next: usize,
     compacted: i64,
-    tell: Tell<'_>,
+    tell: Emit<'_>,
 ) -> Result<usize, BackupError> {
     let Some(revision) = changes.first().map(|first| first.revision) else { return Ok(next) };
     let is_whole = revision >= compacted;

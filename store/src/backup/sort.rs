@@ -71,7 +71,7 @@ impl Sorter {
         let mut runs: Vec<_> = begins.zip(&self.ends).map(run).collect();
         runs.push(Box::new(Cursor::new(last)));
         let mut sorted = Sorted { runs, next: BinaryHeap::new() };
-        (0..sorted.runs.len()).try_for_each(|run| sorted.look(run))?;
+        (0..sorted.runs.len()).try_for_each(|run| sorted.advance(run))?;
         Ok(sorted)
     }
 }
@@ -101,7 +101,7 @@ pub struct Sorted {
 
 impl Sorted {
     /// Pushes a run's next revision onto the heap.
-    fn look(&mut self, run: usize) -> io::Result<()> {
+    fn advance(&mut self, run: usize) -> io::Result<()> {
         if self.runs[run].fill_buf()?.is_empty() {
             return Ok(());
         }
@@ -118,7 +118,7 @@ impl Sorted {
         self.runs[run].read_exact(&mut length)?;
         let mut record = vec![0; u32::from_le_bytes(length) as usize];
         self.runs[run].read_exact(&mut record)?;
-        self.look(run)?;
+        self.advance(run)?;
         Ok(Some((revision, record)))
     }
 }

@@ -64,7 +64,7 @@ struct Snapshot {
 
 /// The commit index from `raftpb.HardState`.
 #[derive(Clone, PartialEq, Eq, Message)]
-struct Decided {
+struct HardState {
     #[prost(uint64, tag = "3")]
     commit: u64,
 }
@@ -180,7 +180,7 @@ fn read(mut segment: impl Read, index: u64, log: &mut Log) -> io::Result<()> {
                 while log.entries.pop_if(|known| known.index >= entry.index).is_some() {}
                 log.entries.extend(Some(entry).filter(|entry| entry.index > index));
             }
-            STATE => log.committed = Decided::decode(data)?.commit,
+            STATE => log.committed = HardState::decode(data)?.commit,
             SNAPSHOT => log.snapshot = log.snapshot.max(Snapshot::decode(data)?.index),
             _ => {}
         }
@@ -224,7 +224,7 @@ pub(super) mod tests {
     pub fn of_member(member_id: u64, cluster_id: u64, entries: &[Entry], commit: u64) -> Vec<u8> {
         let entries = entries.iter().map(|entry| (ENTRY, entry.encode_to_vec()));
         let around =
-            [(METADATA, Metadata { member_id, cluster_id }.encode_to_vec()), (STATE, Decided { commit }.encode_to_vec())];
+            [(METADATA, Metadata { member_id, cluster_id }.encode_to_vec()), (STATE, HardState { commit }.encode_to_vec())];
         segment(&around.into_iter().chain(entries).collect::<Vec<_>>())
     }
 

@@ -115,7 +115,7 @@ impl WalMirror {
     /// # Errors
     /// The directory cannot be read or written.
     pub fn open(data_dir: &Path, identity: Identity, is_new: bool, segments_max: u64) -> io::Result<Option<Self>> {
-        let member = data_dir.join(super::migration::LEFT);
+        let member = data_dir.join(super::migration::ETCD_MEMBER_DIR);
         if member.join("snap").exists() {
             return Ok(None);
         }

@@ -45,18 +45,18 @@ struct Task {
 
 /// Marks one part of the task, the connection or its calls, as ready to be polled.
 struct WakeFlag {
-    rung: AtomicBool,
+    woken: AtomicBool,
     task: Arc<Task>,
 }
 
 impl WakeFlag {
     /// The flag starts set, so that everything is polled the first time.
     fn new(task: &Arc<Task>) -> Arc<Self> {
-        Arc::new(Self { rung: AtomicBool::new(true), task: task.clone() })
+        Arc::new(Self { woken: AtomicBool::new(true), task: task.clone() })
     }
 
-    fn has_rung(&self) -> bool {
-        self.rung.swap(false, Ordering::SeqCst)
+    fn take_woken(&self) -> bool {
+        self.woken.swap(false, Ordering::SeqCst)
     }
 }
 
@@ -66,7 +66,7 @@ impl Wake for WakeFlag {
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        self.rung.store(true, Ordering::SeqCst);
+        self.woken.store(true, Ordering::SeqCst);
         if !self.task.is_at_work.load(Ordering::SeqCst) {
             self.task.waker.wake();
         }
@@ -94,11 +94,11 @@ impl<C: Future> ConnectionTask<C> {
 
     /// Polls the parts that were woken. Returns `Ready` when the connection has ended.
     fn round(&mut self) -> Poll<()> {
-        if self.of_calls.has_rung() {
+        if self.of_calls.take_woken() {
             let waker = Waker::from(self.of_calls.clone());
             while let Poll::Ready(Some(())) = self.calls.poll_next_unpin(&mut Context::from_waker(&waker)) {}
         }
-        if self.of_connection.has_rung() {
+        if self.of_connection.take_woken() {
             let waker = Waker::from(self.of_connection.clone());
             let context = &mut Context::from_waker(&waker);
             let ended = self.connection.as_mut().poll(context).is_ready();
@@ -121,7 +121,7 @@ impl<C: Future> ConnectionTask<C> {
     }
 
     fn has_something_to_do(&self) -> bool {
-        self.of_calls.rung.load(Ordering::SeqCst) || self.of_connection.rung.load(Ordering::SeqCst)
+        self.of_calls.woken.load(Ordering::SeqCst) || self.of_connection.woken.load(Ordering::SeqCst)
     }
 }
 

@@ -18,7 +18,7 @@ use tonic::{Code, Status};
 use tower::Service;
 
 use super::CommonName;
-use super::http::{TEXT, page};
+use super::http::{TEXT, text_response};
 use super::serve::admit;
 use crate::limits::REQUEST_BYTES_MAX;
 use crate::service::Handle;
@@ -105,7 +105,7 @@ impl Gateway {
         // auth is enabled.
         let is_named = request.extensions().get::<CommonName>().is_some_and(|name| !name.0.is_empty());
         if is_named && handle.core.state.auth().enabled {
-            return page(StatusCode::BAD_REQUEST, TEXT, NAME_IS_IGNORED.to_owned());
+            return text_response(StatusCode::BAD_REQUEST, TEXT, NAME_IS_IGNORED.to_owned());
         }
         let path = request.uri().path();
         let rest = path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"));
@@ -156,7 +156,7 @@ impl Gateway {
             answer = Some(frame?);
         }
         let answer = answer.ok_or_else(|| Status::internal("no response"))?;
-        Ok(page(StatusCode::OK, JSON, json(&answer)?))
+        Ok(text_response(StatusCode::OK, JSON, json(&answer)?))
     }
 }
 
@@ -302,7 +302,7 @@ fn refused(status: &Status) -> Response<Body> {
         Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
         _ => StatusCode::INTERNAL_SERVER_ERROR,
     };
-    page(code, JSON, error(status).to_string())
+    text_response(code, JSON, error(status).to_string())
 }
 
 #[cfg(test)]

@@ -60,7 +60,7 @@ struct Method {
     is_unary: bool,
     started: Counter,
     /// Calls completed with `OK`, the common case.
-    well: Counter,
+    succeeded: Counter,
     /// Messages received and sent. For unary methods, these alias `started` and `well`.
     received: Counter,
     sent: Counter,
@@ -124,7 +124,7 @@ impl Meter {
             let is_unary = kind == "unary";
             let (received, sent) = if is_unary { (started.clone(), well.clone()) } else { Default::default() };
             let is_read = (service, method) == ("etcdserverpb.KV", "Range");
-            Arc::new(Method { labels, is_unary, started, well, received, sent, duration: OnceLock::new(), is_read })
+            Arc::new(Method { labels, is_unary, started, succeeded: well, received, sent, duration: OnceLock::new(), is_read })
         };
         let known = kinds().into_iter().filter_map(|(path, kind)| {
             let (service, name) = path.strip_prefix('/')?.split_once('/')?;
@@ -269,7 +269,7 @@ impl Drop for Ending {
             tracing::warn!("time spent" = ?taken, method, code, "request stats");
         }
         match self.code.unwrap_or(Code::Cancelled) {
-            Code::Ok => method.well.inc(),
+            Code::Ok => method.succeeded.inc(),
             other => meter.handled.get_or_create(&handled_labels(&method.labels, other)).inc(),
         };
     }

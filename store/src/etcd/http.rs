@@ -78,10 +78,10 @@ impl HttpEndpoints {
         }
         let known = matches!(path.as_str(), "/health" | "/version" | "/metrics" | "/debug/vars") || Check::of(&path).is_some();
         if !known || serves == Serves::Grpc {
-            return page(StatusCode::NOT_FOUND, TEXT, "404 page not found\n".to_owned());
+            return text_response(StatusCode::NOT_FOUND, TEXT, "404 page not found\n".to_owned());
         }
         if request.method() != Method::GET {
-            let mut refused = page(StatusCode::METHOD_NOT_ALLOWED, TEXT, "Method Not Allowed\n".to_owned());
+            let mut refused = text_response(StatusCode::METHOD_NOT_ALLOWED, TEXT, "Method Not Allowed\n".to_owned());
             refused.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET"));
             return refused;
         }
@@ -92,7 +92,7 @@ impl HttpEndpoints {
             // The part of Go's `expvar` output that is not specific to the Go runtime.
             "/debug/vars" => {
                 let words: Vec<String> = std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
-                page(StatusCode::OK, JSON, serde_json::json!({ "cmdline": words }).to_string())
+                text_response(StatusCode::OK, JSON, serde_json::json!({ "cmdline": words }).to_string())
             }
             "/health" => self.health(&query).await,
             _ => self.checks(&path, &query).await,
@@ -107,7 +107,7 @@ impl HttpEndpoints {
             "etcdcluster": cluster,
             "storage": format!("{}.0", crate::API_VERSION),
         });
-        page(StatusCode::OK, JSON, text.to_string())
+        text_response(StatusCode::OK, JSON, text.to_string())
     }
 
     async fn metrics(&self) -> Response<Body> {
@@ -116,8 +116,8 @@ impl HttpEndpoints {
         let text = kontiki_metrics::text(&self.registry.lock());
         self.asked.written(text.is_ok());
         match text {
-            Ok(text) => page(StatusCode::OK, kontiki_metrics::MEDIA_TYPE, text),
-            Err(_) => page(StatusCode::INTERNAL_SERVER_ERROR, TEXT, "cannot encode metrics\n".to_owned()),
+            Ok(text) => text_response(StatusCode::OK, kontiki_metrics::MEDIA_TYPE, text),
+            Err(_) => text_response(StatusCode::INTERNAL_SERVER_ERROR, TEXT, "cannot encode metrics\n".to_owned()),
         }
     }
 
@@ -127,13 +127,13 @@ impl HttpEndpoints {
         match health::unhealthy(&self.services.handle, &excluded, serializable).await {
             None => {
                 self.asked.healthy.inc();
-                page(StatusCode::OK, JSON, r#"{"health":"true","reason":""}"#.to_owned())
+                text_response(StatusCode::OK, JSON, r#"{"health":"true","reason":""}"#.to_owned())
             }
             Some(reason) => {
                 self.asked.unhealthy.inc();
                 tracing::warn!(reason, "serving /health false");
                 let text = serde_json::json!({ "health": "false", "reason": reason });
-                page(StatusCode::SERVICE_UNAVAILABLE, JSON, format!("{text}\n"))
+                text_response(StatusCode::SERVICE_UNAVAILABLE, JSON, format!("{text}\n"))
             }
         }
     }
@@ -151,15 +151,15 @@ impl HttpEndpoints {
         let (healthy, report) = health::report(&results);
         if !healthy {
             tracing::warn!(path, report, "health check failed");
-            return page(StatusCode::SERVICE_UNAVAILABLE, TEXT, format!("{report}\n"));
+            return text_response(StatusCode::SERVICE_UNAVAILABLE, TEXT, format!("{report}\n"));
         }
         let report = if query.has("verbose") { report } else { String::new() };
-        page(StatusCode::OK, TEXT, format!("{report}ok\n"))
+        text_response(StatusCode::OK, TEXT, format!("{report}ok\n"))
     }
 }
 
 /// Builds a text response with content type `kind`.
-pub(crate) fn page(status: StatusCode, kind: &'static str, text: String) -> Response<Body> {
+pub(crate) fn text_response(status: StatusCode, kind: &'static str, text: String) -> Response<Body> {
     let mut response = Response::new(Body::new(http_body_util::Full::new(bytes::Bytes::from(text))));
     *response.status_mut() = status;
     let headers = response.headers_mut();

@@ -39,7 +39,7 @@ use crate::error::Error;
 use crate::kv::Kv;
 use crate::service::Handle;
 
-pub(crate) use self::http::page;
+pub(crate) use self::http::text_response;
 pub(crate) use self::serve::{Listener, Serves, serve};
 
 /// State shared by all services.

@@ -13,7 +13,7 @@ struct Reach {
     /// All events up to this revision have been queued on the stream.
     position: i64,
     /// The last revision sent to the watch, in an event or a progress notification.
-    told: i64,
+    last_sent: i64,
 }
 
 /// The progress of all watches on one stream.
@@ -28,7 +28,7 @@ impl Progress {
     /// Registers a watch that starts after revision `position`. The client may have received that revision from another member,
     /// so no lower revision may be reported.
     pub(super) fn begin(&mut self, id: i64, position: i64) {
-        self.watches.insert(id, Reach { position, told: position });
+        self.watches.insert(id, Reach { position, last_sent: position });
     }
 
     /// Unregisters a watch.
@@ -39,7 +39,7 @@ impl Progress {
     /// Records that revisions up to `revision` are being sent to a watch.
     pub(super) fn tell(&mut self, id: i64, revision: i64) {
         if let Some(reach) = self.watches.get_mut(&id) {
-            reach.told = reach.told.max(revision);
+            reach.last_sent = reach.last_sent.max(revision);
         }
     }
 
@@ -65,13 +65,13 @@ impl Progress {
     pub(super) fn answer(&mut self, current: i64) -> Option<i64> {
         let asked = self.asked?;
         let slowest = self.watches.values().map(|reach| reach.position).min().map_or(current, |slowest| slowest.min(current));
-        let told = self.watches.values().map(|reach| reach.told).max().unwrap_or_default();
+        let told = self.watches.values().map(|reach| reach.last_sent).max().unwrap_or_default();
         if slowest < told.max(asked) {
             return None;
         }
         self.asked = None;
         for reach in self.watches.values_mut() {
-            reach.told = reach.told.max(slowest);
+            reach.last_sent = reach.last_sent.max(slowest);
         }
         Some(slowest)
     }
@@ -81,7 +81,7 @@ impl Progress {
 mod tests {
     use super::Progress;
 
-    fn asked(current: i64) -> Progress {
+    fn requested_at(current: i64) -> Progress {
         let mut progress = Progress::default();
         progress.ask(current);
         progress
@@ -89,7 +89,7 @@ mod tests {
 
     #[test]
     fn progress_reports_revision_of_slowest_watch() {
-        let mut progress = asked(20);
+        let mut progress = requested_at(20);
         progress.begin(1, 10);
         progress.begin(2, 10);
         progress.reach(2, 30);
@@ -101,7 +101,7 @@ mod tests {
 
     #[test]
     fn progress_is_never_below_an_event_already_sent() {
-        let mut progress = asked(10);
+        let mut progress = requested_at(10);
         progress.begin(1, 10);
         progress.begin(2, 10);
         progress.tell(1, 12);
@@ -113,7 +113,7 @@ mod tests {
 
     #[test]
     fn watch_from_past_revision_does_not_regress_progress() {
-        let mut progress = asked(50);
+        let mut progress = requested_at(50);
         progress.begin(1, 50);
         assert_eq!(progress.answer(50), Some(50));
         progress.begin(2, 5);
@@ -125,7 +125,7 @@ mod tests {
 
     #[test]
     fn progress_waits_for_remaining_fragments() {
-        let mut progress = asked(7);
+        let mut progress = requested_at(7);
         progress.begin(1, 7);
         progress.tell(1, 9);
         assert_eq!(progress.answer(9), None);
@@ -135,7 +135,7 @@ mod tests {
 
     #[test]
     fn progress_waits_until_member_reaches_watch_start() {
-        let mut progress = asked(50);
+        let mut progress = requested_at(50);
         progress.begin(1, 99);
         assert_eq!([50, 98, 99].map(|current| progress.answer(current)), [None, None, Some(99)]);
     }

@@ -155,7 +155,7 @@ async fn accept(front: Front, listener: Listener, config: Option<Arc<rustls::Ser
     while let Some(Some(Ok(connection))) = stop.run_until_cancelled(incoming.recv()).await {
         let mut front = front.clone();
         front.name = connection.common_name().filter(|_| name_users).map(CommonName);
-        tokio::spawn(converse(connection, front, stop.clone()));
+        tokio::spawn(serve_connection(connection, front, stop.clone()));
     }
 }
 
@@ -178,7 +178,7 @@ fn builder(options: &Options, calls: &Calls) -> Builder<Calls> {
     builder
 }
 
-async fn converse(connection: Connection, front: Front, stop: CancellationToken) {
+async fn serve_connection(connection: Connection, front: Front, stop: CancellationToken) {
     let (calls, gathering) = (Calls::default(), CoalescingIo::new(connection));
     let builder = builder(&front.pages.services().handle.core.options, &calls);
     let serving = builder.serve_connection(TokioIo::new(gathering.clone()), front);
@@ -221,7 +221,7 @@ impl hyper::service::Service<Request<Incoming>> for Front {
             return Box::pin(async move { Ok(pages.answer(request, serves).await.map(Reply::Other)) });
         }
         if self.pages.services().handle.core.options.tells_authorities {
-            tell_authority(request.uri());
+            log_authority(request.uri());
         }
         let call = self.meter.begin(request.uri().path());
         self.count(request.headers(), call.is_unary());
@@ -231,7 +231,7 @@ impl hyper::service::Service<Request<Incoming>> for Front {
         }
         let Some(frequent) = FastPath::of(&request) else {
             let answering = self.routes.clone().call(request.map(|body| call.request(body)));
-            return Box::pin(async move { Ok(call.response(as_go_says(answering.await?)).map(Reply::Other)) });
+            return Box::pin(async move { Ok(call.response(map_message_too_large(answering.await?)).map(Reply::Other)) });
         };
         let (services, mut keys, bytes_max) = (self.pages.services().clone(), self.keys.clone(), self.request_bytes_max);
         Box::pin(async move {
@@ -239,7 +239,7 @@ impl hyper::service::Service<Request<Incoming>> for Front {
                 Ok(answer) => Ok(answer),
                 Err((request, call)) => {
                     let answer = keys.call(request.map(|body| call.request(body))).await?;
-                    Ok(call.response(as_go_says(answer)).map(Reply::Other))
+                    Ok(call.response(map_message_too_large(answer)).map(Reply::Other))
                 }
             }
         })
@@ -247,14 +247,14 @@ impl hyper::service::Service<Request<Incoming>> for Front {
 }
 
 /// Logs the `:authority` header in a line that ends like Go's HTTP/2 debug output.
-fn tell_authority(uri: &::http::Uri) {
+fn log_authority(uri: &::http::Uri) {
     let authority = uri.authority().map_or("", |authority| authority.as_str());
     // Standard error may be closed.
     drop(writeln!(std::io::stderr(), "http2: decoded hpack field header field \":authority\" = {authority:?}"));
 }
 
 /// Rewrites tonic's oversized-message error to the code and text of grpc-go, which clients expect.
-fn as_go_says(answer: Response<Body>) -> Response<Body> {
+fn map_message_too_large(answer: Response<Body>) -> Response<Body> {
     let too_large = |status: &tonic::Status| status.code() == Code::OutOfRange && status.message().starts_with(TOO_LARGE);
     let Some(status) = tonic::Status::from_header_map(answer.headers()).filter(too_large) else { return answer };
     let numbers: Vec<&str> =

@@ -41,7 +41,7 @@ const ELECTIONS_WITHOUT_LEADER: u32 = 3;
 /// The watch ID of responses that are not addressed to a single watch.
 const ALL: i64 = -1;
 /// Default and minimum interval between progress notifications, as in etcd.
-const NOTE_INTERVAL: Duration = Duration::from_secs(10 * 60);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10 * 60);
 const NOTE_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 #[derive(Clone)]
@@ -108,14 +108,14 @@ impl WatchServer {
 pub(super) struct Leader {
     required: bool,
     known: tokio::sync::watch::Receiver<crate::kv::Leadership>,
-    patience: Duration,
+    timeout: Duration,
 }
 
 impl Leader {
     /// Reads the `hasleader` metadata of a request.
     pub(super) fn of<T>(request: &Request<T>, handle: &Handle) -> Self {
         let required = request.metadata().get("hasleader").is_some_and(|value| value == "true");
-        Self { required, known: handle.leadership(), patience: handle.core.options.election.1 * ELECTIONS_WITHOUT_LEADER }
+        Self { required, known: handle.leadership(), timeout: handle.core.options.election.1 * ELECTIONS_WITHOUT_LEADER }
     }
 
     /// Completes once there has been no leader for too long. Never completes if the stream does not require a leader.
@@ -127,7 +127,7 @@ impl Leader {
                 // A stream that does not require a leader lasts until the member stops.
                 std::future::pending::<()>().await;
             }
-            if tokio::time::timeout(self.patience, known.wait_for(|known| known.leader_id.is_some())).await.is_err() {
+            if tokio::time::timeout(self.timeout, known.wait_for(|known| known.leader_id.is_some())).await.is_err() {
                 return Error::NoLeader;
             }
         }
@@ -149,7 +149,7 @@ struct Watching {
     notify: bool,
     /// Whether the client allows large responses to be fragmented.
     fragment: bool,
-    last_told: Instant,
+    last_sent: Instant,
 }
 
 /// The state of one gRPC watch stream.
@@ -234,7 +234,7 @@ impl Session {
         if let Some(reason) = self.refusal(&create).await {
             let refused = self.response(ALL, current);
             let refused = pb::WatchResponse { created: true, canceled: true, cancel_reason: reason, ..refused };
-            return self.outgoing.say(&refused).await;
+            return self.outgoing.push_response(&refused).await;
         }
         let id = match create.watch_id {
             0 => self.free_id(),
@@ -253,9 +253,9 @@ impl Session {
             let due = last_told + self.note_interval();
             self.note.get_or_insert(due);
         }
-        self.park(id, Watching { position, _counted: counted, _pace: pace, notify, fragment, last_told });
+        self.park(id, Watching { position, _counted: counted, _pace: pace, notify, fragment, last_sent: last_told });
         let created = self.response(id, current);
-        self.outgoing.say(&pb::WatchResponse { created: true, ..created }).await
+        self.outgoing.push_response(&pb::WatchResponse { created: true, ..created }).await
     }
 
     /// The reason to reject a create request, if any.
@@ -317,7 +317,7 @@ impl Session {
         }
         self.progress.end(id);
         let ended = self.response(id, self.handle.revision());
-        self.outgoing.say(&pb::WatchResponse { canceled: true, ..ended }).await?;
+        self.outgoing.push_response(&pb::WatchResponse { canceled: true, ..ended }).await?;
         self.tell_progress().await
     }
 
@@ -336,7 +336,7 @@ impl Session {
                     match read {
                         Ok(read) => &mut told.insert((before, read)).1,
                         Err(lost) => {
-                            self.outgoing.say(&crate::watch::end(state.as_ref(), *id, lost, current)).await?;
+                            self.outgoing.push_response(&crate::watch::end(state.as_ref(), *id, lost, current)).await?;
                             ended.push(*id);
                             continue;
                         }
@@ -353,10 +353,10 @@ impl Session {
             } else {
                 let head = pb::WatchResponse { header: Some(state.header(revision)), watch_id: *id, ..Default::default() };
                 fail_points::pass(FailPoint::BeforeWatchResponse).await;
-                self.outgoing.tell(head, told, watch.fragment).await?;
+                self.outgoing.push_events(head, told, watch.fragment).await?;
                 self.handle.served().events.inc_by(told.count() as u64);
                 self.progress.tell(*id, revision);
-                watch.last_told = Instant::now();
+                watch.last_sent = Instant::now();
             }
             self.progress.reach(*id, revision);
         }
@@ -380,7 +380,7 @@ impl Session {
         let current = self.unpark();
         self.parked.iter_mut().for_each(|(id, _)| self.progress.reach(*id, current));
         match self.progress.answer(current) {
-            Some(revision) => self.outgoing.say(&self.response(ALL, revision)).await,
+            Some(revision) => self.outgoing.push_response(&self.response(ALL, revision)).await,
             None => Ok(()),
         }
     }
@@ -388,7 +388,7 @@ impl Session {
     /// How long a watch must be idle before it gets a progress notification.
     fn note_interval(&self) -> Duration {
         let given = self.handle.core.options.watch_progress_interval;
-        if given.is_zero() { NOTE_INTERVAL } else { given.max(NOTE_INTERVAL_MIN) }
+        if given.is_zero() { PROGRESS_INTERVAL } else { given.max(NOTE_INTERVAL_MIN) }
     }
 
     /// Sends progress notifications to the idle watches that requested them.
@@ -399,17 +399,17 @@ impl Session {
         let all = reading.chain(self.parked.iter_mut().map(|(id, watch)| (*id, current, watch)));
         let (mut due, mut note) = (Vec::new(), None);
         for (id, revision, watch) in all.filter(|(_, _, watch)| watch.notify) {
-            if watch.last_told + interval <= now {
-                watch.last_told = now;
+            if watch.last_sent + interval <= now {
+                watch.last_sent = now;
                 // A resumed watch may be ahead of this member. A lower revision would make its client rewind and receive events
                 // twice.
                 due.extend((revision > 0 && revision >= watch.position.next - 1).then_some((id, revision)));
             }
-            note = note.into_iter().chain([watch.last_told + interval]).min();
+            note = note.into_iter().chain([watch.last_sent + interval]).min();
         }
         self.note = note;
         for (id, revision) in due {
-            self.outgoing.say(&self.response(id, revision)).await?;
+            self.outgoing.push_response(&self.response(id, revision)).await?;
             self.progress.tell(id, revision);
         }
         Ok(())

@@ -94,12 +94,17 @@ impl Outgoing {
     }
 
     /// Queues a response without events.
-    pub(super) async fn say(&mut self, response: &pb::WatchResponse) -> Result<(), Gone> {
+    pub(super) async fn push_response(&mut self, response: &pb::WatchResponse) -> Result<(), Gone> {
         self.put(response, &[]).await
     }
 
     /// Queues events for a watch, split into fragments if `fragment` is set.
-    pub(super) async fn tell(&mut self, head: pb::WatchResponse, told: &EncodedEvents, fragment: bool) -> Result<(), Gone> {
+    pub(super) async fn push_events(
+        &mut self,
+        head: pb::WatchResponse,
+        told: &EncodedEvents,
+        fragment: bool,
+    ) -> Result<(), Gone> {
         self.events += i64::try_from(told.count()).unwrap_or(i64::MAX);
         let around = || pb::WatchResponse { fragment: true, ..head.clone() }.encoded_len();
         let bytes_max = if fragment { self.fragment_bytes.saturating_sub(around() + 1) } else { usize::MAX };

@@ -36,7 +36,7 @@ const UNREACHABLE_PAUSE: (Duration, Duration) = (Duration::from_millis(50), Dura
 
 /// Multiplier for openraft's vote timeout. A longer timeout is safe: the candidate retries in the meantime, and a late response
 /// stays valid until the candidate starts another election.
-const VOTE_PATIENCE: u32 = 10;
+const VOTE_TIMEOUT_FACTOR: u32 = 10;
 
 /// The backoff after `failures` consecutive failures.
 fn pause(failures: u32) -> Duration {
@@ -60,7 +60,7 @@ pub struct Connection {
     /// Number of consecutive failures to open an append stream.
     failures: u32,
     /// The channel for streamed appends.
-    way: AppendChannel,
+    appends: AppendChannel,
     heartbeats: Heartbeats,
     /// When the last heartbeat was due.
     beat: Option<Instant>,
@@ -80,17 +80,17 @@ impl Connection {
             counters,
             pipelined,
             failures: 0,
-            way: AppendChannel::default(),
+            appends: AppendChannel::default(),
             heartbeats: Heartbeats::default(),
             beat: None,
         }
     }
 
     /// Replaces the connections if the peer's URL has changed.
-    fn look(&mut self) {
+    fn refresh_url(&mut self) {
         if let Some(url) = self.network.url_of(self.target).filter(|url| *url != self.url) {
             self.client = self.network.client(self.target, &url);
-            self.way = AppendChannel::default();
+            self.appends = AppendChannel::default();
             self.heartbeats = Heartbeats::default();
             self.url = url;
         }
@@ -98,7 +98,7 @@ impl Connection {
 
     /// The gRPC client for the peer's current URL.
     fn client(&mut self) -> &mut PeerClient<Line> {
-        self.look();
+        self.refresh_url();
         &mut self.client
     }
 }
@@ -202,12 +202,12 @@ impl RaftNetworkV2<Config> for Connection {
             });
         }
         Box::pin(async move {
-            self.look();
+            self.refresh_url();
             let is_cut_off = self.network.cut_off.clone();
             let tell =
                 move |message: pb::AppendRequest| pb::AppendRequest { cut_off: is_cut_off.load(Ordering::Relaxed), ..message };
             let requests = input.map(messages(self.network.cluster())).map(tell);
-            let answers = match self.way.stream(&self.network, self.target, &self.url, requests).await {
+            let answers = match self.appends.stream(&self.network, self.target, &self.url, requests).await {
                 Ok(answers) => answers,
                 Err(error) => {
                     // openraft backs off only between the messages of a stream. If opening the stream fails, it would retry
@@ -308,7 +308,7 @@ impl Connection {
         if is_late(self.beat.replace(now), now, self.network.interval) {
             self.network.metrics.peers.late_heartbeats.inc();
         }
-        self.look();
+        self.refresh_url();
         let (cluster, cut_off) = (self.network.cluster(), self.network.cut_off.load(Ordering::Relaxed));
         let request = pb::AppendRequest { cluster, cut_off, ..append_request(append) };
         let answer = self.heartbeats.send(&self.network, self.target, &self.url, request).await;
@@ -331,9 +331,9 @@ impl Connection {
             leadership_transfer: rpc.leadership_transfer,
             pre_vote,
         };
-        let time = option.hard_ttl() * VOTE_PATIENCE;
+        let time = option.hard_ttl() * VOTE_TIMEOUT_FACTOR;
         runtime::wait(time);
-        self.look();
+        self.refresh_url();
         let mut client = self.network.voting_client(self.target, &self.url);
         let answer = client.vote(request(message, time)).await;
         if answer.is_ok() {

@@ -41,7 +41,7 @@ pub struct Machine {
     /// The last flushed state, up to which the log may be purged.
     flushed: Arc<Mutex<Option<SnapshotMeta>>>,
     pace: Pace,
-    transcript: Arc<Mutex<Option<WalMirror>>>,
+    wal_mirror: Arc<Mutex<Option<WalMirror>>>,
     /// Notified after each write to the WAL mirror.
     written: Arc<Notify>,
     /// Held while the WAL mirror is synced, so that a log purge waits for a sync in progress.
@@ -53,19 +53,19 @@ impl Machine {
     #[must_use]
     pub fn new(state: Arc<State>, waiters: Arc<Waiters>, metrics: Arc<Metrics>, pace: Pace) -> Self {
         let (flushed, transcript, written, syncing) = (Arc::default(), Arc::default(), Arc::default(), Arc::default());
-        Self { state, waiters, metrics, flushed, pace, transcript, written, syncing }
+        Self { state, waiters, metrics, flushed, pace, wal_mirror: transcript, written, syncing }
     }
 
     /// Sets the WAL mirror, which records applied entries for etcd's tools.
     #[must_use]
     pub fn writing(self, transcript: Option<WalMirror>) -> Self {
-        *self.transcript.lock() = transcript;
+        *self.wal_mirror.lock() = transcript;
         self
     }
 
     /// Writes to the WAL mirror. On failure, the mirror is removed and the member continues without it.
     fn note(&self, write: impl FnOnce(&mut WalMirror) -> Result<(), IoError>) {
-        let mut transcript = self.transcript.lock();
+        let mut transcript = self.wal_mirror.lock();
         if let Some(Err(error)) = transcript.as_mut().map(write) {
             tracing::warn!(%error, "cannot write the etcd-format WAL mirror");
             transcript.take().into_iter().for_each(WalMirror::remove);
@@ -73,9 +73,9 @@ impl Machine {
     }
 
     /// Syncs the WAL mirror without delaying applies. Blocks.
-    fn sync_transcript(&self) {
+    fn sync_wal_mirror(&self) {
         let _turn = self.syncing.lock();
-        let unsynced = self.transcript.lock().as_mut().map(WalMirror::unsynced);
+        let unsynced = self.wal_mirror.lock().as_mut().map(WalMirror::unsynced);
         let synced = unsynced.and_then(Result::transpose).map(|file| file.and_then(|file| file.sync_all()));
         self.note(|_| synced.unwrap_or(Ok(())));
     }
@@ -83,9 +83,9 @@ impl Machine {
     /// Syncs the WAL mirror after writes, until the member stops. The first write after an idle period is synced immediately:
     /// etcd's robustness suite reads the mirror right after its last response, on a file system that exposes only synced data.
     pub async fn keep_transcript(self, stop: CancellationToken) {
-        while self.transcript.lock().is_some() && stop.run_until_cancelled(self.written.notified()).await.is_some() {
+        while self.wal_mirror.lock().is_some() && stop.run_until_cancelled(self.written.notified()).await.is_some() {
             let this = self.clone();
-            drop(crate::blocking::run(move || this.sync_transcript()).await);
+            drop(crate::blocking::run(move || this.sync_wal_mirror()).await);
             stop.run_until_cancelled(tokio::time::sleep(SYNC_PERIOD)).await;
         }
     }
@@ -188,7 +188,7 @@ impl RaftStateMachine<Config> for Machine {
                 fail_points::pass(FailPoint::AfterApplySnapshot).await;
                 tracing::info!("applied snapshot");
                 self.note(WalMirror::skip);
-                crate::blocking::here(|| self.sync_transcript());
+                crate::blocking::here(|| self.sync_wal_mirror());
                 // The sender may have been in the middle of a physical compaction.
                 self.clean();
             }
@@ -215,7 +215,7 @@ impl RaftSnapshotBuilder<Config> for Machine {
         let flush = move || {
             let flushed = if fault::makes(InjectedBug::PurgeUnflushed) { Ok(this.state.applied()) } else { this.state.flush() };
             // The mirror must be durable before the log is purged.
-            this.sync_transcript();
+            this.sync_wal_mirror();
             flushed
         };
         let begin = Instant::now();
@@ -259,7 +259,7 @@ mod tests {
         for _ in 0..100 {
             tokio::task::yield_now().await;
         }
-        assert!(machine.transcript.lock().as_mut().unwrap().unsynced().unwrap().is_none());
+        assert!(machine.wal_mirror.lock().as_mut().unwrap().unsynced().unwrap().is_none());
         keeper.abort();
     }
 }

@@ -32,7 +32,7 @@ pub enum DiscoveryError {
 }
 
 /// A registration: its create revision, its key, and the member's name and URLs.
-type Came = (i64, String, String);
+type Registration = (i64, String, String);
 
 impl Remote {
     /// Registers a member, given as `NAME=URL,...`, and waits for the others. Returns all members in the same format.
@@ -57,7 +57,7 @@ impl Remote {
         text.parse().ok().filter(|size| *size > 0).ok_or(DiscoveryError::BadSize(text))
     }
 
-    async fn came(&self, folder: &str) -> Result<Vec<Came>, Error> {
+    async fn came(&self, folder: &str) -> Result<Vec<Registration>, Error> {
         let mut end = folder.as_bytes().to_vec();
         // Incrementing the trailing slash gives the end of the prefix range.
         if let Some(last) = end.last_mut() {
@@ -71,7 +71,7 @@ impl Remote {
 }
 
 /// The first `size` members to register, or `Full` if the key `own` is not among them. `None` until enough have registered.
-fn first(mut came: Vec<Came>, size: usize, own: &str) -> Option<Result<String, DiscoveryError>> {
+fn first(mut came: Vec<Registration>, size: usize, own: &str) -> Option<Result<String, DiscoveryError>> {
     came.sort_unstable();
     came.truncate(size);
     if came.len() < size {
@@ -89,7 +89,7 @@ mod tests {
 
     #[test]
     fn earliest_registered_members_form_the_cluster() {
-        let came = |members: &[(i64, &str)]| -> Vec<Came> {
+        let came = |members: &[(i64, &str)]| -> Vec<Registration> {
             members.iter().map(|(revision, name)| (*revision, (*name).to_owned(), format!("{name}=http://{name}"))).collect()
         };
         assert_eq!(first(came(&[(7, "a")]), 2, "a"), None);

@@ -52,12 +52,12 @@ impl Endpoints {
     }
 
     /// The active member.
-    pub(super) fn turn(&self) -> ActiveMember {
+    pub(super) fn active(&self) -> ActiveMember {
         self.turn.borrow().clone()
     }
 
     /// Fails over from `failed` to the next member, unless another caller already has.
-    pub(super) fn give_up(&self, failed: &ActiveMember) {
+    pub(super) fn fail_over(&self, failed: &ActiveMember) {
         self.turn.send_if_modified(|now| {
             let is_its_turn = now.number == failed.number;
             if is_its_turn {
@@ -118,9 +118,9 @@ mod tests {
         let endpoints = Endpoints::new(members(&["http://a:1"]));
         assert!(!endpoints.replace(vec![]), "at least one endpoint is required");
         assert!(!endpoints.replace(members(&["http://a:1"])));
-        let first = endpoints.turn();
+        let first = endpoints.active();
         assert!(endpoints.replace(members(&["http://a:1", "http://b:1"])));
-        assert_eq!(endpoints.turn().number, first.number);
+        assert_eq!(endpoints.active().number, first.number);
         assert!(!endpoints.all_failed(1));
     }
 
@@ -129,11 +129,11 @@ mod tests {
         let connector = Connector::new(None).unwrap();
         let members = ["http://a:1", "http://b:1"].map(|url| (url.to_owned(), connector.clone()));
         let endpoints = Endpoints::new(members.to_vec());
-        let first = endpoints.turn();
+        let first = endpoints.active();
         let over = endpoints.over(&first);
-        endpoints.give_up(&first);
-        endpoints.give_up(&first);
+        endpoints.fail_over(&first);
+        endpoints.fail_over(&first);
         over.await;
-        assert_eq!(endpoints.turn().number, first.number + 1);
+        assert_eq!(endpoints.active().number, first.number + 1);
     }
 }

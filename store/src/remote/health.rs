@@ -12,21 +12,21 @@ use crate::kv::Leadership;
 /// Interval between health checks.
 const PERIOD: Duration = Duration::from_millis(500);
 /// Health check timeout: longer than an election or a brief load spike.
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Polls the active member and publishes the leader on `known`, until all receivers are dropped.
 pub(super) async fn follow(endpoints: Arc<Endpoints>, known: watch::Sender<Leadership>) {
     let mut failures = 0;
     loop {
-        let turn = endpoints.turn();
-        let seen = tokio::time::timeout(PATIENCE, leadership(&turn)).await.ok().flatten();
+        let turn = endpoints.active();
+        let seen = tokio::time::timeout(TIMEOUT, leadership(&turn)).await.ok().flatten();
         let wait = match seen {
             Some(_) => {
                 failures = 0;
                 PERIOD
             }
             None => {
-                endpoints.give_up(&turn);
+                endpoints.fail_over(&turn);
                 failures += 1;
                 endpoints.pause(failures)
             }

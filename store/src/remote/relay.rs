@@ -30,7 +30,7 @@ use crate::socket::{Bound, Listener};
 use crate::tls::{self, Callers, Connection, TlsFiles};
 
 /// Grace period for a member's response after failing over from it.
-const LAST_WORD: Duration = Duration::from_secs(1);
+const FAILOVER_GRACE: Duration = Duration::from_secs(1);
 /// Error message for a call whose member failed. Clients retry as they would on a direct connection.
 const GONE: &str = "the member serving this call is unavailable";
 /// Paths of the health check, which succeeds if a member responds.
@@ -87,10 +87,14 @@ impl Remote {
     async fn answer(&self, request: Request<Incoming>) -> Response<Body> {
         let kind = request.headers().get(header::CONTENT_TYPE).map(HeaderValue::as_bytes);
         if kind.is_some_and(|kind| kind.starts_with(b"application/grpc")) {
-            return self.lead_on(request).await;
+            return self.forward(request).await;
         }
         if !HEALTH.contains(&request.uri().path()) {
-            return crate::etcd::page(StatusCode::NOT_FOUND, "text/plain; charset=utf-8", "404 page not found\n".to_owned());
+            return crate::etcd::text_response(
+                StatusCode::NOT_FOUND,
+                "text/plain; charset=utf-8",
+                "404 page not found\n".to_owned(),
+            );
         }
         let nothing = pb::RangeRequest { key: "health".into(), count_only: true, ..pb::RangeRequest::default() };
         let (status, health, reason) = match self.range(nothing).await {
@@ -98,17 +102,17 @@ impl Remote {
             Err(error) => (StatusCode::SERVICE_UNAVAILABLE, "false", error.to_string()),
         };
         let text = serde_json::json!({ "health": health, "reason": reason }).to_string();
-        crate::etcd::page(status, "application/json", text)
+        crate::etcd::text_response(status, "application/json", text)
     }
 
     /// Forwards a call to the active member, and retries on the next one if nothing was sent.
-    async fn lead_on(&self, request: Request<Incoming>) -> Response<Body> {
+    async fn forward(&self, request: Request<Incoming>) -> Response<Body> {
         let (head, body) = request.into_parts();
         let kept = Arc::new(Mutex::new(Some(Body::new(body))));
         let is_watch = head.uri.path().starts_with("/etcdserverpb.Watch/");
         let mut failures = 0;
         loop {
-            let turn = self.endpoints.turn();
+            let turn = self.endpoints.active();
             let Some(body) = kept.lock().take() else { return Status::unavailable(GONE).into_http() };
             let body = Lent { body: Some(body), is_begun: false, owner: kept.clone() };
             let request = Request::from_parts(head.clone(), Body::new(body));
@@ -120,7 +124,7 @@ impl Remote {
                     return answer.map(|body| Body::new(Answer { body, over, is_over: false }));
                 }
                 Err(error) => {
-                    self.endpoints.give_up(&turn);
+                    self.endpoints.fail_over(&turn);
                     failures += 1;
                     if self.endpoints.all_failed(failures) {
                         return Status::unavailable(format!("no member is reachable: {error}")).into_http();
@@ -130,7 +134,7 @@ impl Remote {
         }
     }
 
-    /// Awaits a call. After a failover from the call's member, waits at most `LAST_WORD` longer and then returns `None`.
+    /// Awaits a call. After a failover from the call's member, waits at most `FAILOVER_GRACE` longer and then returns `None`.
     async fn in_time<T>(&self, turn: &ActiveMember, calling: impl Future<Output = T>) -> Option<T> {
         let mut calling = std::pin::pin!(calling);
         tokio::select! {
@@ -138,7 +142,7 @@ impl Remote {
             answer = &mut calling => return Some(answer),
             () = self.endpoints.over(turn) => {}
         }
-        tokio::time::timeout(LAST_WORD, calling).await.ok()
+        tokio::time::timeout(FAILOVER_GRACE, calling).await.ok()
     }
 }
 

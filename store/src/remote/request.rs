@@ -11,7 +11,7 @@ use super::endpoints::{ActiveMember, Endpoints};
 use crate::error::Error;
 
 /// How long to keep waiting for the response to an in-flight write after a failover.
-const LAST_WORD: Duration = Duration::from_millis(500);
+const FAILOVER_GRACE: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RetryPolicy {
@@ -32,7 +32,7 @@ enum Verdict {
     /// Return this error to the caller.
     Tell(Error),
     /// Fail over and retry.
-    AskAnother,
+    FailOver,
 }
 
 impl Endpoints {
@@ -49,7 +49,7 @@ impl Endpoints {
         let deadline = Instant::now() + manner.deadline;
         let mut failures = 0;
         loop {
-            let turn = self.turn();
+            let turn = self.active();
             let mut request = Request::new(question.clone());
             // Makes a member without a leader fail fast instead of holding the request.
             request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
@@ -63,7 +63,7 @@ impl Endpoints {
                 return Err(error);
             }
             tracing::debug!(%failure, "failing over from a store member");
-            self.give_up(&turn);
+            self.fail_over(&turn);
             failures += 1;
             if tokio::time::timeout_at(deadline, tokio::time::sleep(self.pause(failures))).await.is_err() {
                 return Err(Error::NoLeader);
@@ -85,7 +85,7 @@ impl Endpoints {
         }
         // Another task has failed over from this member. Wait briefly for a write's outcome, which arrives promptly or not at
         // all.
-        let patience = if manner.repeatable { Duration::ZERO } else { LAST_WORD };
+        let patience = if manner.repeatable { Duration::ZERO } else { FAILOVER_GRACE };
         let lost = |_| Err(Status::from_error(std::io::Error::from(std::io::ErrorKind::ConnectionAborted).into()));
         tokio::time::timeout(patience, answer).await.unwrap_or_else(lost)
     }
@@ -93,14 +93,14 @@ impl Endpoints {
 
 fn verdict(failure: &Status, repeatable: bool) -> Verdict {
     if was_not_sent(failure) {
-        return Verdict::AskAnother;
+        return Verdict::FailOver;
     }
     // A status with a source was generated locally: the connection was lost or the response was invalid.
     if failure.source().is_some() {
-        return if repeatable { Verdict::AskAnother } else { Verdict::Tell(Error::TimeoutConnectionLost) };
+        return if repeatable { Verdict::FailOver } else { Verdict::Tell(Error::TimeoutConnectionLost) };
     }
     match error(failure) {
-        Error::NoLeader | Error::NotLeader | Error::NotSupportedForLearner => Verdict::AskAnother,
+        Error::NoLeader | Error::NotLeader | Error::NotSupportedForLearner => Verdict::FailOver,
         Error::LeaderChanged
         | Error::Timeout
         | Error::TimeoutLeaderFailure
@@ -109,7 +109,7 @@ fn verdict(failure: &Status, repeatable: bool) -> Verdict {
         | Error::Stopped
             if repeatable =>
         {
-            Verdict::AskAnother
+            Verdict::FailOver
         }
         error => Verdict::Tell(error),
     }
@@ -142,11 +142,11 @@ mod tests {
         let said = |error: Error| Status::from(error);
         let tell = Verdict::Tell;
         for (failure, change, read) in [
-            (unreachable(), Verdict::AskAnother, Verdict::AskAnother),
-            (said(Error::NoLeader), Verdict::AskAnother, Verdict::AskAnother),
-            (broken(), tell(Error::TimeoutConnectionLost), Verdict::AskAnother),
-            (said(Error::Timeout), tell(Error::Timeout), Verdict::AskAnother),
-            (said(Error::Stopped), tell(Error::Stopped), Verdict::AskAnother),
+            (unreachable(), Verdict::FailOver, Verdict::FailOver),
+            (said(Error::NoLeader), Verdict::FailOver, Verdict::FailOver),
+            (broken(), tell(Error::TimeoutConnectionLost), Verdict::FailOver),
+            (said(Error::Timeout), tell(Error::Timeout), Verdict::FailOver),
+            (said(Error::Stopped), tell(Error::Stopped), Verdict::FailOver),
             (said(Error::Compacted), tell(Error::Compacted), tell(Error::Compacted)),
             (said(Error::NoSpace), tell(Error::NoSpace), tell(Error::NoSpace)),
         ] {

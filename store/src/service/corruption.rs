@@ -76,12 +76,12 @@ pub async fn hash(core: &Core, revision: i64) -> Result<wire_pb::HashResponse, E
 }
 
 /// Awaits a peer's response, with a timeout scaled from the local duration `took`.
-async fn with_patience<T>(took: Duration, answer: impl Future<Output = T>) -> Result<T, Error> {
+async fn with_scaled_timeout<T>(took: Duration, answer: impl Future<Output = T>) -> Result<T, Error> {
     tokio::time::timeout(ANSWER_TIMEOUT + took * SLOWER_MAX, answer).await.map_err(|_| Error::Timeout)
 }
 
 async fn hash_of(mut peer: PeerClient<Line>, revision: i64, took: Duration) -> Result<wire_pb::HashResponse, Status> {
-    let answer = with_patience(took, peer.hash(wire_pb::HashRequest { revision })).await?;
+    let answer = with_scaled_timeout(took, peer.hash(wire_pb::HashRequest { revision })).await?;
     Ok(answer?.into_inner())
 }
 
@@ -204,7 +204,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn peer_hash_timeout_scales_with_local_duration() {
         for (own, other, is_compared) in [(0, 4, true), (0, 6, false), (60, 244, true), (60, 246, false)] {
-            let answer = with_patience(Duration::from_secs(own), tokio::time::sleep(Duration::from_secs(other))).await;
+            let answer = with_scaled_timeout(Duration::from_secs(own), tokio::time::sleep(Duration::from_secs(other))).await;
             assert_eq!(answer.is_ok(), is_compared, "the peer takes {other} s, the local member {own} s");
         }
     }

@@ -32,7 +32,7 @@ pub struct Deadlines {
     /// The leader and term that the deadlines belong to.
     under: Option<LeaderId>,
     /// The time of the last expiry scan.
-    looked: Option<Instant>,
+    last_scan: Option<Instant>,
 }
 
 impl Deadlines {
@@ -50,7 +50,7 @@ impl Deadlines {
     pub fn end(&mut self, leader: LeaderId, (lease, ttl, left): Lease, renew: bool, now: Instant) -> Option<Instant> {
         // Register the leader now, or its first expiry scan would discard earlier renewals.
         self.begin(leader);
-        self.go_on(now);
+        self.extend_after_stall(now);
         let deadline = self.ends.entry(lease).or_insert(now + seconds(left));
         if renew {
             if *deadline <= now {
@@ -74,24 +74,24 @@ impl Deadlines {
 
     /// Records one of the leader's frequent expiry scans. Without a quorum no holder can renew, so the deadlines are extended.
     pub fn look(&mut self, has_quorum: bool, now: Instant) {
-        self.go_on(now);
-        self.looked = Some(now);
+        self.extend_after_stall(now);
+        self.last_scan = Some(now);
         if !has_quorum {
-            self.spare(now, now);
+            self.extend(now, now);
         }
     }
 
     /// Extends the deadlines after a long gap between scans: the leader was stalled and could not receive renewals either.
-    fn go_on(&mut self, now: Instant) {
-        if let Some(looked) = self.looked.filter(|looked| now - *looked > seconds(LEASE_TTL_SECONDS_MIN)) {
-            self.spare(looked, now);
-            self.looked = Some(now);
+    fn extend_after_stall(&mut self, now: Instant) {
+        if let Some(looked) = self.last_scan.filter(|looked| now - *looked > seconds(LEASE_TTL_SECONDS_MIN)) {
+            self.extend(looked, now);
+            self.last_scan = Some(now);
         }
     }
 
     /// Gives each lease at least the minimum TTL from `now`. Leases that had expired by `then` stay expired, because their
     /// revocation may already have been proposed.
-    fn spare(&mut self, then: Instant, now: Instant) {
+    fn extend(&mut self, then: Instant, now: Instant) {
         let earliest = now + seconds(LEASE_TTL_SECONDS_MIN);
         for deadline in self.ends.values_mut().filter(|deadline| **deadline > then) {
             *deadline = earliest.max(*deadline);

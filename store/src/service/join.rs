@@ -17,14 +17,14 @@ use crate::raft::server::TOO_OLD;
 use crate::tls::Connector;
 
 /// Overall timeout for fetching the member list from the running members.
-const FOUND_WITHIN: Duration = Duration::from_secs(30);
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout of one request to one member.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay between rounds of requests.
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// Timeout of the check whether a member was already bootstrapped: 1 s, as in etcd.
-const KNOWN_WITHIN: Duration = Duration::from_secs(1);
+const BOOTSTRAP_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Rejects bootstrapping a member that has already run. Without its data, the member could vote twice in a term, and writes that
 /// it acknowledged as part of a quorum could be lost.
@@ -48,7 +48,7 @@ pub async fn refuse_known(options: &Options, begin: &Begin, connector: &Connecto
         }
     });
     let mut known = pin!(asked.collect::<FuturesUnordered<_>>().filter_map(ready));
-    match tokio::time::timeout(KNOWN_WITHIN, known.next()).await {
+    match tokio::time::timeout(BOOTSTRAP_CHECK_TIMEOUT, known.next()).await {
         Ok(Some(member)) => Err(StartError::Bootstrapped(member)),
         Ok(None) | Err(_) => Ok(()),
     }
@@ -56,7 +56,7 @@ pub async fn refuse_known(options: &Options, begin: &Begin, connector: &Connecto
 
 /// Fetches this member's identity from the first other member that responds.
 pub async fn identity(options: &Options, connector: Connector) -> Result<Begin, StartError> {
-    let deadline = Instant::now() + FOUND_WITHIN;
+    let deadline = Instant::now() + DISCOVERY_TIMEOUT;
     let others: Vec<&String> =
         options.initial_cluster.iter().filter(|(name, _)| *name != options.name).map(|(_, url)| url).collect();
     let mut last = "--initial-cluster lists no other member".to_owned();

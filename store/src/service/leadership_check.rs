@@ -83,7 +83,7 @@ struct VoteResponse {
 #[derive(Default)]
 pub struct LeadershipCheck {
     round: u64,
-    owing: BTreeSet<u64>,
+    outstanding: BTreeSet<u64>,
     answers: FuturesUnordered<BoxFuture<'static, VoteResponse>>,
 }
 
@@ -103,7 +103,7 @@ impl LeadershipCheck {
             self.ask(core, member);
         }
         while let Some(told) = self.answers.next().await {
-            self.owing.remove(&told.member);
+            self.outstanding.remove(&told.member);
             if told.round < self.round {
                 // Stale response: the member may have voted for another leader since.
                 self.ask(core, told.member);
@@ -118,7 +118,7 @@ impl LeadershipCheck {
     }
 
     fn ask(&mut self, core: &Arc<Core>, member: u64) {
-        if !self.owing.insert(member) {
+        if !self.outstanding.insert(member) {
             return;
         }
         let (core, round) = (core.clone(), self.round);

@@ -24,7 +24,7 @@ const INTERVAL: Duration = Duration::from_millis(500);
 pub struct Lessor {
     deadlines: Mutex<Deadlines>,
     /// Whether a checkpoint of remaining TTLs is in flight.
-    noting: watch::Sender<bool>,
+    checkpointing: watch::Sender<bool>,
 }
 
 impl Lessor {
@@ -41,7 +41,7 @@ impl Lessor {
     /// a renewal. This can take as long as a write.
     pub async fn noted(&self, ttl: i64) {
         if is_long(ttl) {
-            drop(self.noting.subscribe().wait_for(|noting| !noting).await);
+            drop(self.checkpointing.subscribe().wait_for(|noting| !noting).await);
         }
     }
 }
@@ -89,13 +89,13 @@ pub async fn run(core: Arc<Core>) {
 
 /// Checkpoints the remaining TTLs of long leases in the log.
 async fn note(core: &Core, leader: LeaderId) {
-    core.lessor.noting.send_replace(true);
+    core.lessor.checkpointing.send_replace(true);
     let (leases, now) = (core.state.leases(), Instant::now());
     let notes = core.lessor.deadlines.lock().checkpoints(&leases, now);
     let submit = |note| super::propose::submit_under(core, leader, Operation::LeaseCheckpoint(note));
     let submitted: Vec<_> = notes.into_iter().map(submit).collect();
     let failed = futures::future::join_all(submitted).await.into_iter().find_map(Result::err);
-    core.lessor.noting.send_replace(false);
+    core.lessor.checkpointing.send_replace(false);
     if let Some(error) = failed {
         tracing::debug!(%error, "cannot checkpoint the remaining lease TTLs yet");
     }

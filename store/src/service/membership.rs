@@ -29,7 +29,7 @@ const SILENCE_MAX: Duration = Duration::from_millis(1500);
 /// Timeout of the leadership transfer at shutdown.
 const HAND_OVER_MAX: Duration = Duration::from_secs(1);
 /// Timeout for notifying a member of its removal: it may be down.
-const FAREWELL_MAX: Duration = Duration::from_millis(500);
+const REMOVAL_NOTICE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Delay before a change is retried.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
@@ -150,7 +150,7 @@ pub async fn change_as_leader(core: &Core, request: wire_pb::ChangeMembershipReq
             tokio::time::sleep(RETRY_PAUSE).await;
         }
     }
-    let _turn = turn(core)?;
+    let _turn = lock_changes(core)?;
     let known = known(core)?;
     let learners_max = usize::try_from(request.learners_max).unwrap_or(usize::MAX);
     match change {
@@ -183,7 +183,7 @@ pub async fn change_as_leader(core: &Core, request: wire_pb::ChangeMembershipReq
 }
 
 /// Takes the membership change lock. Returns a retryable error if another change is in progress.
-fn turn(core: &Core) -> Result<tokio::sync::MutexGuard<'_, ()>, Error> {
+fn lock_changes(core: &Core) -> Result<tokio::sync::MutexGuard<'_, ()>, Error> {
     core.changing.try_lock().map_err(|_| Error::LeaderChanged)
 }
 
@@ -243,7 +243,7 @@ async fn remove(core: &Core, id: u64) -> Result<u64, Error> {
     // The member receives no more entries. If this notification is lost, it detects its removal by querying the others, provided
     // they are still running.
     let farewell = gone.removed(wire_pb::RemovedRequest { member: id });
-    if !matches!(tokio::time::timeout(FAREWELL_MAX, farewell).await, Ok(Ok(_))) {
+    if !matches!(tokio::time::timeout(REMOVAL_NOTICE_TIMEOUT, farewell).await, Ok(Ok(_))) {
         tracing::debug!(id = format!("{id:x}"), "a member may not have been notified of its removal");
     }
     Ok(index)
@@ -309,11 +309,11 @@ pub async fn run(core: Arc<Core>) {
 /// Returns the next voter change that the leader should make automatically.
 fn due(core: &Core) -> Option<Change> {
     let membership = core.membership().ok()?;
-    half_made(membership.membership()).or_else(|| joining(core).map(Change::Promote))
+    incomplete_change(membership.membership()).or_else(|| joining(core).map(Change::Promote))
 }
 
 async fn make_due(core: &Core) -> Result<(), Error> {
-    let _turn = turn(core)?;
+    let _turn = lock_changes(core)?;
     match due(core) {
         Some(Change::Remove(id)) => remove(core, id).await.map(drop),
         Some(Change::Promote(id)) => promote(core, id).await.map(drop),
@@ -323,7 +323,7 @@ async fn make_due(core: &Core) -> Result<(), Error> {
 
 /// Returns the change that is stuck in joint consensus, where both the old and the new voters need a quorum. The second step is
 /// skipped if the request is cancelled or the leader fails; repeating the change completes it.
-fn half_made(membership: &Membership) -> Option<Change> {
+fn incomplete_change(membership: &Membership) -> Option<Change> {
     let [old, new] = membership.get_joint_config().as_slice() else { return None };
     let goes = old.difference(new).next().copied().map(Change::Remove);
     goes.or_else(|| new.difference(old).next().copied().map(Change::Promote))
@@ -404,7 +404,9 @@ mod tests {
     fn incomplete_change_is_derived_from_joint_configuration() {
         let of = |voters: &[&[u64]]| {
             let members: BTreeMap<u64, Peer> = (1..=3).map(|id| (id, Peer::default())).collect();
-            half_made(&Membership::new(voters.iter().map(|ids| ids.iter().copied().collect()).collect(), members).unwrap())
+            incomplete_change(
+                &Membership::new(voters.iter().map(|ids| ids.iter().copied().collect()).collect(), members).unwrap(),
+            )
         };
         assert_eq!(of(&[&[1, 2]]), None);
         assert_eq!(of(&[&[1, 2], &[1, 2, 3]]), Some(Change::Promote(3)));

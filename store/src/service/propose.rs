@@ -21,7 +21,7 @@ use crate::raft::framed::unary::{self, Question, Unanswered};
 use crate::raft::types::LeaderId;
 
 /// Maximum batches in flight: enough to write the next batch while the previous one is being replicated.
-const UNDER_WAY_MAX: usize = 3;
+const IN_FLIGHT_MAX: usize = 3;
 /// Delay after a rejected batch, before the leader is looked up again.
 const REFUSED_PAUSE: Duration = Duration::from_millis(5);
 
@@ -101,16 +101,16 @@ struct Load {
 /// relative to the in-flight load waits for more proposals or for another batch to complete. If nothing is in flight, the batch
 /// is always sent.
 fn is_worth_a_round(waiting: usize, is_full: bool, under_way: Load) -> bool {
-    under_way.batches == 0 || under_way.batches < UNDER_WAY_MAX && (is_full || waiting * 2 >= under_way.proposals)
+    under_way.batches == 0 || under_way.batches < IN_FLIGHT_MAX && (is_full || waiting * 2 >= under_way.proposals)
 }
 
 /// Guard that counts a batch as in flight until it is dropped.
-struct UnderWay {
+struct InFlightBatch {
     load: Arc<watch::Sender<Load>>,
     proposals: usize,
 }
 
-impl UnderWay {
+impl InFlightBatch {
     fn begin(load: &Arc<watch::Sender<Load>>, proposals: usize) -> Self {
         load.send_modify(|load| {
             load.batches += 1;
@@ -120,7 +120,7 @@ impl UnderWay {
     }
 }
 
-impl Drop for UnderWay {
+impl Drop for InFlightBatch {
     fn drop(&mut self) {
         self.load.send_modify(|load| {
             load.batches -= 1;
@@ -131,14 +131,14 @@ impl Drop for UnderWay {
 
 /// Proposals collected for the next batch.
 #[derive(Default)]
-struct Gathered {
+struct PendingBatch {
     numbers: Vec<u64>,
     bytes: usize,
     /// The proposal that exceeded the size limit; it starts the following batch.
     left: Option<u64>,
 }
 
-impl Gathered {
+impl PendingBatch {
     fn add(&mut self, core: &Core, number: u64) {
         self.bytes += core.waiters.peek(number, size).unwrap_or(0);
         if self.bytes > BATCH_BYTES_MAX && !self.numbers.is_empty() {
@@ -165,7 +165,7 @@ impl Gathered {
 /// Batches and sends queued proposals until the member stops.
 pub async fn run(core: Arc<Core>, mut queue: mpsc::Receiver<u64>) {
     let mut leader = core.leader.subscribe();
-    let mut gathered = Gathered::default();
+    let mut gathered = PendingBatch::default();
     let load = Arc::new(watch::Sender::new(Load::default()));
     let mut changes = load.subscribe();
     loop {
@@ -182,7 +182,7 @@ pub async fn run(core: Arc<Core>, mut queue: mpsc::Receiver<u64>) {
         {
             core.metrics.proposals_pending.set(i64::try_from(core.waiters.len()).unwrap_or(i64::MAX));
             let numbers = gathered.take(&core);
-            let (core, under_way) = (core.clone(), UnderWay::begin(&load, numbers.len()));
+            let (core, under_way) = (core.clone(), InFlightBatch::begin(&load, numbers.len()));
             tokio::spawn(async move {
                 send(&core, current, numbers).await;
                 drop(under_way);
@@ -308,7 +308,7 @@ mod tests {
             (40, false, under_way(2, 80), true),
             (39, false, under_way(2, 80), false),
             (39, true, under_way(2, 80), true),
-            (1000, true, under_way(UNDER_WAY_MAX, 10), false),
+            (1000, true, under_way(IN_FLIGHT_MAX, 10), false),
         ] {
             assert_eq!(is_worth_a_round(waiting, is_full, load), goes, "{waiting} proposals waiting, {load:?} in flight");
         }

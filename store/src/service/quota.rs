@@ -16,7 +16,7 @@ use crate::limits::PROPOSAL_TIMEOUT;
 /// Interval between quota checks.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Clearing the alarm is attempted once per this many checks.
-const LOOKS: u32 = 10;
+const CHECKS_PER_CLEAR: u32 = 10;
 /// Poll interval of a write that waits for compaction to free space.
 const CLEANING_INTERVAL: Duration = Duration::from_millis(50);
 /// Quota cost of a lease.
@@ -65,11 +65,11 @@ pub async fn check(core: &Core, operation: &Operation) -> Result<(), Error> {
         return Ok(());
     }
     // Boxed so that this rare path does not enlarge the future of every write.
-    Box::pin(wait_for_room(core, cost)).await
+    Box::pin(wait_for_space(core, cost)).await
 }
 
 /// Waits for compacted revisions to be deleted before raising the alarm, which would block all other writers too.
-async fn wait_for_room(core: &Core, cost: u64) -> Result<(), Error> {
+async fn wait_for_space(core: &Core, cost: u64) -> Result<(), Error> {
     let enough = || fits(core.state.database().bytes(), core.options.quota_bytes, cost);
     let cleaned = async {
         while !enough() && !core.state.is_clean() {
@@ -102,7 +102,7 @@ async fn change(core: &Core, action: AlarmAction) -> Result<(), Error> {
 pub async fn run(core: Arc<Core>) {
     let mut interval = tokio::time::interval(INTERVAL);
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    for look in (0..LOOKS).cycle() {
+    for look in (0..CHECKS_PER_CLEAR).cycle() {
         tokio::select! {
             _ = interval.tick() => {}
             () = core.stop.cancelled() => return,

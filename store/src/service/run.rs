@@ -33,7 +33,7 @@ use crate::tls::{self, Connection};
 const PROGRESS_PERIOD: Duration = Duration::from_secs(1);
 
 /// A source of incoming peer connections.
-pub(super) enum Entrance {
+pub(super) enum PeerSource {
     /// A socket and its TLS configuration.
     Socket(Bound, Option<Arc<rustls::ServerConfig>>),
     /// Connections supplied through a channel.
@@ -45,7 +45,7 @@ pub(super) async fn consensus(
     core: Arc<Core>,
     members: BTreeMap<u64, Peer>,
     queues: Queues,
-    peers: Vec<Entrance>,
+    peers: Vec<PeerSource>,
     budget: Arc<Budget>,
 ) -> Result<(), StartError> {
     let machine = Machine::new(core.state.clone(), core.waiters.clone(), core.metrics.clone(), core.cleaning_pace())
@@ -74,7 +74,7 @@ pub(super) async fn consensus(
     if let Some(interval) = core.options.compaction_check_interval {
         tokio::spawn(corruption::after_compactions(core.clone(), interval));
     }
-    tokio::spawn(introduce(core.clone()));
+    tokio::spawn(publish_attributes(core.clone()));
     if core.is_alone() {
         // The only voter does not need to wait for an election timeout.
         raft.campaign().await?;
@@ -86,18 +86,18 @@ pub(super) async fn consensus(
     Ok(())
 }
 
-fn serve_peers(core: &Arc<Core>, raft: &Engine, peers: Vec<Entrance>, budget: &Arc<Budget>) -> Result<(), StartError> {
+fn serve_peers(core: &Arc<Core>, raft: &Engine, peers: Vec<PeerSource>, budget: &Arc<Budget>) -> Result<(), StartError> {
     for entrance in peers {
         let failed = |source| StartError::Io { what: "cannot listen for peers".to_owned(), source };
         let incoming = match entrance {
-            Entrance::Socket(bound, config) => {
+            PeerSource::Socket(bound, config) => {
                 let from_their_address = core.options.peer_tls.as_ref().is_some_and(|files| files.from_their_address);
                 let callers = tls::Callers { kind: "peer", are_members: true, from_their_address, may_be_clear: false };
                 let (incoming, accepting) = tls::accept(callers, bound.listen().map_err(failed)?, config, core.stop.clone());
                 tokio::spawn(accepting);
                 incoming
             }
-            Entrance::Streams(streams) => streams,
+            PeerSource::Streams(streams) => streams,
         };
         let incoming = ReceiverStream::new(framed::serve::sort(core.clone(), raft.clone(), incoming));
         let service = PeerServer::new(PeerService::new(raft.clone(), core.clone(), budget.clone()))
@@ -204,7 +204,7 @@ fn first_revision() -> i64 {
 
 /// Publishes this member's name, client URLs and version if they are missing or outdated, then marks the member ready once it has
 /// caught up.
-async fn introduce(core: Arc<Core>) {
+async fn publish_attributes(core: Arc<Core>) {
     // Set the first revision before becoming ready, so that no client resumes from a pre-restore revision.
     while core.state.is_restored() {
         let operation = wire_pb::proposal::Operation::FirstRevision(wire_pb::FirstRevision { revision: first_revision() });

@@ -18,7 +18,7 @@ use super::lessor::Lessor;
 use super::membership::Reachable;
 use super::options::Options;
 use super::reachability::Callers;
-use super::run::{Entrance, consensus};
+use super::run::{PeerSource, consensus};
 use super::waiters::Waiters;
 use super::{force_new_cluster, join};
 use crate::address::{Address, EndpointUrl};
@@ -156,8 +156,8 @@ impl Service {
         let listeners = Listeners::bind(&options).await?;
         let peer_tls = options.peer_tls.as_ref().map(tls::server_config).transpose()?;
         let client_tls = options.client_tls.as_ref().map(tls::server_config).transpose()?;
-        let entrance = |(bound, secure)| Entrance::Socket(bound, peer_tls.clone().filter(|_| secure));
-        let world = World {
+        let entrance = |(bound, secure)| PeerSource::Socket(bound, peer_tls.clone().filter(|_| secure));
+        let world = Dependencies {
             log: None,
             connector: Connector::calling_from(options.peer_tls.as_ref(), options.peer_address)?,
             peers: listeners.peers.into_iter().map(entrance).collect(),
@@ -173,10 +173,10 @@ impl Service {
     /// returned handle.
     pub async fn start_within(options: Options, surroundings: Environment) -> Result<Handle, StartError> {
         let Environment { log, dial, peers } = surroundings;
-        let world = World {
+        let world = Dependencies {
             log: Some(log),
             connector: Connector::over(dial),
-            peers: vec![Entrance::Streams(peers)],
+            peers: vec![PeerSource::Streams(peers)],
             client_address: Address::Port("0.0.0.0:0".to_owned()),
         };
         member(options, world, Consensus::of_caller()).await
@@ -194,14 +194,14 @@ pub struct Environment {
 }
 
 /// A member's disk and network dependencies.
-struct World {
+struct Dependencies {
     log: Option<Arc<dyn Device>>,
     connector: Connector,
-    peers: Vec<Entrance>,
+    peers: Vec<PeerSource>,
     client_address: Address,
 }
 
-async fn member(options: Options, world: World, runtime: Consensus) -> Result<Handle, StartError> {
+async fn member(options: Options, world: Dependencies, runtime: Consensus) -> Result<Handle, StartError> {
     create(&options.data_dir)?;
     if identity::read(&options.data_dir)?.is_none() {
         let options = options.clone();
@@ -264,7 +264,7 @@ impl Listeners {
             serves(&options.listen_metrics, Serves::Metrics),
         ];
         let mut clients = Vec::new();
-        for Spoken { address, serves, tls, clear } in together(wanted.into_iter().flatten()) {
+        for ListenerSpec { address, serves, tls, clear } in merge_listeners(wanted.into_iter().flatten()) {
             let bound = bind("clients", &address).await?;
             let socket = bound.listen().map_err(io("cannot listen for clients"))?;
             clients.push(crate::etcd::Listener { socket, tls, clear, serves });
@@ -277,7 +277,7 @@ impl Listeners {
 
 /// The services and transports (TLS, plaintext) of one listen address.
 #[derive(Debug, PartialEq, Eq)]
-struct Spoken {
+struct ListenerSpec {
     address: Address,
     serves: Serves,
     tls: bool,
@@ -285,13 +285,13 @@ struct Spoken {
 }
 
 /// Merges `http` and `https` URLs on the same port into one listener, as etcd does.
-fn together(places: impl Iterator<Item = (EndpointUrl, Serves)>) -> Vec<Spoken> {
-    let mut all: Vec<Spoken> = Vec::new();
+fn merge_listeners(places: impl Iterator<Item = (EndpointUrl, Serves)>) -> Vec<ListenerSpec> {
+    let mut all: Vec<ListenerSpec> = Vec::new();
     for (EndpointUrl { address, tls }, serves) in places {
         let same = all.iter_mut().find(|known| known.address == address && known.serves == serves);
         match same.filter(|known| matches!(known.address, Address::Port(_)) && known.tls != tls && known.clear == tls) {
             Some(known) => (known.tls, known.clear) = (true, true),
-            None => all.push(Spoken { address, serves, tls, clear: !tls }),
+            None => all.push(ListenerSpec { address, serves, tls, clear: !tls }),
         }
     }
     all
@@ -331,7 +331,7 @@ fn files(
             None => open_log(&options, &metrics)?,
         };
         let state_dir = options.data_dir.join("state");
-        let state = Arc::new(once_free(|| State::open(&state_dir, identity, budget.clone(), tokens.clone()))?);
+        let state = Arc::new(retry_while_locked(|| State::open(&state_dir, identity, budget.clone(), tokens.clone()))?);
         state.keep_to(options.log_version)?;
         Ok(Files { log, state, metrics })
     }
@@ -345,7 +345,7 @@ fn open_log(options: &Options, metrics: &Arc<Metrics>) -> Result<LogStore, Start
         return Err(StartError::LogLost(log_dir));
     }
     create(&log_dir)?;
-    let log = once_free(|| LogStore::open(&log_dir, metrics.clone()))?;
+    let log = retry_while_locked(|| LogStore::open(&log_dir, metrics.clone()))?;
     // Only a separate log directory can outlive the member's data directory.
     if !has_had_one && options.log_dir.is_some() && log.has_vote() {
         return Err(StartError::LogOfAnother(log_dir));
@@ -444,7 +444,7 @@ fn transcript(options: &Options, identity: Identity, is_new: bool, log: &LogStor
 const FILES_FREE_WITHIN: Duration = Duration::from_secs(5);
 
 /// Retries `open` while a previous member still holds the file lock. Blocks.
-fn once_free<T, E: std::error::Error>(open: impl Fn() -> Result<T, E>) -> Result<T, E> {
+fn retry_while_locked<T, E: std::error::Error>(open: impl Fn() -> Result<T, E>) -> Result<T, E> {
     let deadline = Instant::now() + FILES_FREE_WITHIN;
     loop {
         match open() {
@@ -473,11 +473,15 @@ mod tests {
     #[test]
     fn tls_and_plaintext_urls_on_one_port_share_a_listener() {
         let place = |port: &str, tls| (EndpointUrl { address: Address::Port(port.to_owned()), tls }, Serves::Everything);
-        let spoken =
-            |port: &str, tls, clear| Spoken { address: Address::Port(port.to_owned()), serves: Serves::Everything, tls, clear };
-        let all = together([place("a:1", false), place("a:2", true), place("a:1", true)].into_iter());
+        let spoken = |port: &str, tls, clear| ListenerSpec {
+            address: Address::Port(port.to_owned()),
+            serves: Serves::Everything,
+            tls,
+            clear,
+        };
+        let all = merge_listeners([place("a:1", false), place("a:2", true), place("a:1", true)].into_iter());
         assert_eq!(all, [spoken("a:1", true, true), spoken("a:2", true, false)]);
-        let twice = together([place("a:1", true), place("a:1", true)].into_iter());
+        let twice = merge_listeners([place("a:1", true), place("a:1", true)].into_iter());
         assert_eq!(twice.len(), 2, "duplicate URLs are not merged, so the second bind fails");
     }
 }

@@ -20,7 +20,7 @@ pub const STEP: usize = 500;
 
 /// If at least this many versions of a key are deleted, the key is skipped for the rest of the run, because each rescan would
 /// have to step over all the deleted versions.
-const OFTEN: usize = 100;
+const HOT_KEY_VERSIONS: usize = 100;
 
 /// Throttling of physical compaction.
 #[derive(Clone, Debug)]
@@ -79,7 +79,7 @@ pub fn clean(
         if !taken.contains(key) && !often.contains(key) {
             let before = removed.versions;
             versions(database, key, compacted, &mut batch, &mut removed)?;
-            let done = if removed.versions - before < OFTEN { &mut taken } else { &mut often };
+            let done = if removed.versions - before < HOT_KEY_VERSIONS { &mut taken } else { &mut often };
             done.insert(key.into());
         }
         if revision < compacted {

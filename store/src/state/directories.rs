@@ -32,7 +32,7 @@ pub fn current(root: &Path) -> Result<String, StateError> {
     if !(there.contains(&name) || there.is_empty() && name == FIRST) {
         return Err(StateError::Damaged("file CURRENT, which names its directory,"));
     }
-    if has_lost_its_head(&root.join(&name)) {
+    if lacks_current_file(&root.join(&name)) {
         return Err(StateError::Damaged("list of tables"));
     }
     if named.is_none() {
@@ -43,7 +43,7 @@ pub fn current(root: &Path) -> Result<String, StateError> {
 
 /// Whether a database has SST files but lacks RocksDB's own `CURRENT` file. RocksDB would create an empty database there and
 /// delete the SST files at the next start.
-fn has_lost_its_head(database: &Path) -> bool {
+fn lacks_current_file(database: &Path) -> bool {
     let mut files = std::fs::read_dir(database).into_iter().flatten().flatten().map(|entry| entry.path());
     !database.join(CURRENT).exists() && files.any(|file| file.extension().is_some_and(|extension| extension == "sst"))
 }

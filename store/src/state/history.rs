@@ -15,7 +15,7 @@ use crate::mvcc::range::{KeyRange, RangeEnd};
 use crate::watch::Batch;
 
 /// Maximum number of changes that [`Recent::is_unchanged`] scans, because it blocks writers.
-const LOOKED_THROUGH_MAX: usize = 1000;
+const SCANNED_CHANGES_MAX: usize = 1000;
 
 /// A contiguous sequence of the most recent changes, limited in total size.
 #[derive(Debug, Default)]
@@ -90,7 +90,7 @@ impl Recent {
         };
         let [skip, take] = [after + 1 - first, to - after].map(|count| usize::try_from(count).unwrap_or(0));
         let changes = self.changes.iter().skip(skip).take(take);
-        take <= LOOKED_THROUGH_MAX && changes.flat_map(|kept| keys_of(&kept.change)).all(|kv| !range.contains(&kv.key))
+        take <= SCANNED_CHANGES_MAX && changes.flat_map(|kept| keys_of(&kept.change)).all(|kv| !range.contains(&kv.key))
     }
 
     /// Discards all changes, e.g. when the state is replaced.

@@ -8,7 +8,7 @@ use kontiki_proto::mvccpb::KeyValue;
 
 use super::database::{Database, StateError};
 use super::keys::Version;
-use super::view::{self, Copies, Found, Overlay, Wanted};
+use super::view::{self, CopyArena, Found, Overlay, Wanted};
 use crate::limits::RECENT_EVENTS_BYTES_MAX;
 use crate::mvcc::range::KeyRange;
 use crate::mvcc::{compare, select};
@@ -26,10 +26,10 @@ pub fn found(database: &Database, overlay: &Overlay, request: &pb::RangeRequest,
     if request.count_only || select::is_plain(request) {
         return view::scan(database, overlay, &range, wanted);
     }
-    let (mut found, mut copies) = (Found::default(), Copies::default());
+    let (mut found, mut copies) = (Found::default(), CopyArena::default());
     // With a limit, allocate each copy separately: few keys are kept, and each would pin a whole shared allocation.
     let mut copy = |bytes: &[u8]| if request.limit > 0 { Bytes::copy_from_slice(bytes) } else { copies.of(bytes) };
-    pass(database, overlay, &range, revision, |version| {
+    for_each_live_key(database, overlay, &range, revision, |version| {
         found.count += 1;
         if select::admits(request, version.create_revision, version.mod_revision) {
             found.kvs.push(copied(version, wanted.values, &mut copy));
@@ -43,7 +43,7 @@ pub fn found(database: &Database, overlay: &Overlay, request: &pb::RangeRequest,
 pub fn holds(database: &Database, overlay: &Overlay, condition: &pb::Compare, revision: i64) -> Result<bool, StateError> {
     let by_value = condition.target == CompareTarget::Value as i32;
     let mut so_far = None;
-    pass(database, overlay, &KeyRange::new(&condition.key, &condition.range_end), revision, |version| {
+    for_each_live_key(database, overlay, &KeyRange::new(&condition.key, &condition.range_end), revision, |version| {
         let holds = || compare::holds(condition, &[copied(version, by_value, Bytes::copy_from_slice)]);
         so_far = Some(so_far.unwrap_or(true) && holds());
     })?;
@@ -52,8 +52,8 @@ pub fn holds(database: &Database, overlay: &Overlay, condition: &pb::Compare, re
 
 /// Returns the keys that a range deletion removes. Values are included until their total exceeds the capacity of recent history.
 pub fn removable(database: &Database, overlay: &Overlay, range: &KeyRange, revision: i64) -> Result<Found, StateError> {
-    let (mut kvs, mut copies, mut bytes) = (Vec::new(), Copies::default(), 0);
-    pass(database, overlay, range, revision, |version| {
+    let (mut kvs, mut copies, mut bytes) = (Vec::new(), CopyArena::default(), 0);
+    for_each_live_key(database, overlay, range, revision, |version| {
         kvs.push(copied(version, bytes <= RECENT_EVENTS_BYTES_MAX, |bytes| copies.of(bytes)));
         bytes += version.value.len();
     })?;
@@ -67,7 +67,7 @@ fn copied(found: &Version<'_>, with_value: bool, mut copy: impl FnMut(&[u8]) -> 
 }
 
 /// Calls `call` for each live key of a range in key order, merging stored and pending writes.
-fn pass(
+fn for_each_live_key(
     database: &Database,
     overlay: &Overlay,
     range: &KeyRange,

@@ -9,7 +9,7 @@ use super::keys::Version;
 use super::operations;
 use super::range_scan;
 use super::shared::{Body, Encoded};
-use super::store::{Present, State};
+use super::store::{ReadView, State};
 use super::view::{self, Overlay};
 use crate::buffer_pool;
 use crate::error::Error;
@@ -23,7 +23,7 @@ const READS_MAX: u32 = 10;
 impl State {
     /// Reads the current state, retrying if a concurrent compaction or snapshot installation may have removed data that the read
     /// needed. `read` returns the oldest revision that it accessed, and its result.
-    fn whole<T>(&self, mut read: impl FnMut(&Present) -> Result<(i64, T), Error>) -> Result<T, Error> {
+    fn read_consistent<T>(&self, mut read: impl FnMut(&ReadView) -> Result<(i64, T), Error>) -> Result<T, Error> {
         for _ in 0..READS_MAX {
             let (oldest, found) = read(&self.present())?;
             if oldest >= self.compacted() {
@@ -35,7 +35,7 @@ impl State {
 
     /// Serves a range request from local state.
     pub fn range(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
-        self.whole(|present| {
+        self.read_consistent(|present| {
             let revision = operations::readable(request.revision, present.revision, present.compacted)?;
             let found = range_scan::found(&present.database, &Overlay::new(), request, revision)
                 .map_err(|error| self.unreadable(&error))?;
@@ -60,10 +60,10 @@ impl State {
         if range.end != RangeEnd::Single {
             return self.range_shared(request, &range, limit, room);
         }
-        self.whole(|present| {
+        self.read_consistent(|present| {
             let revision = operations::readable(request.revision, present.revision, present.compacted)?;
             let mut answer = Answer::new(encoded::head(room, &self.header(present.revision)));
-            let count = match self.lately(&range.start, revision) {
+            let count = match self.recent_version(&range.start, revision) {
                 Some(found) => {
                     found.iter().take(limit).for_each(|kv| add(request, &mut answer, &kv.into()));
                     usize::from(found.is_some())
@@ -93,7 +93,7 @@ impl State {
 
     /// Reads and encodes a response without its header.
     fn body(&self, request: &pb::RangeRequest, range: &KeyRange, limit: usize) -> Result<Body, Error> {
-        self.whole(|present| {
+        self.read_consistent(|present| {
             let revision = operations::readable(request.revision, present.revision, present.compacted)?;
             let mut answer = Answer::new(Vec::with_capacity(encoded::FIRST_BYTES));
             let count = self.visit(present, range, revision, limit, |found| add(request, &mut answer, found))?;
@@ -104,7 +104,7 @@ impl State {
 
     fn visit(
         &self,
-        present: &Present,
+        present: &ReadView,
         range: &KeyRange,
         revision: i64,
         limit: usize,
@@ -121,8 +121,8 @@ impl State {
 
     /// Serves a read-only transaction.
     pub fn read_only_txn(&self, request: &pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
-        self.whole(|present| {
-            let Present { database, revision, compacted } = present;
+        self.read_consistent(|present| {
+            let ReadView { database, revision, compacted } = present;
             let answer = operations::read_only(database, request, *revision, *compacted);
             let mut response = answer.map_err(|error| self.unreadable(&error))??;
             response.header = Some(self.header(*revision));
@@ -133,7 +133,7 @@ impl State {
 
     /// Hashes the live keys and values at a revision; zero means the latest.
     pub fn hash(&self, revision: i64) -> Result<kontiki_proto::kontiki::store::v1::HashResponse, Error> {
-        self.whole(|present| {
+        self.read_consistent(|present| {
             let at = operations::readable(revision, present.revision, present.compacted)?;
             let hash = view::digest(&present.database, at).map_err(|error| self.unreadable(&error))?;
             let (compact_revision, last_revision) = (present.compacted, present.revision);

@@ -17,7 +17,7 @@ const TABLE_BYTES: u64 = 32 << 20;
 const LEVEL_BYTES: u64 = 32 << 20;
 /// Number of L0 files that triggers a compaction. A higher value rewrites the base level proportionally less often, but every
 /// lookup checks the filters of all L0 files.
-const NEW_TABLES: i32 = 8;
+const L0_COMPACTION_TRIGGER: i32 = 8;
 /// Compression per level. The upper levels are rewritten soon, and compressing them costs about 2% of write time.
 const COMPRESSION: [DBCompressionType; 3] = [DBCompressionType::None, DBCompressionType::None, DBCompressionType::Lz4];
 /// Maximum number of open SST files. Each keeps its index and filter in memory, about 1% of its size.
@@ -125,7 +125,7 @@ impl Budget {
         options.set_arena_block_size(64 * 1024);
         options.set_target_file_size_base(TABLE_BYTES);
         options.set_max_bytes_for_level_base(LEVEL_BYTES);
-        options.set_level_zero_file_num_compaction_trigger(NEW_TABLES);
+        options.set_level_zero_file_num_compaction_trigger(L0_COMPACTION_TRIGGER);
         options.set_compression_per_level(&COMPRESSION);
         // RocksDB's background threads ignore simulated time, and would make a snapshot's files nondeterministic.
         options.set_disable_auto_compactions(cfg!(feature = "simulation"));

@@ -15,7 +15,7 @@ use crate::error::Error;
 
 /// Deduplication key: the request fields that determine the response for a given state.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Asked {
+struct RequestKey {
     key: Bytes,
     range_end: Bytes,
     revision: i64,
@@ -24,7 +24,7 @@ struct Asked {
     count_only: bool,
 }
 
-impl From<&pb::RangeRequest> for Asked {
+impl From<&pb::RangeRequest> for RequestKey {
     fn from(request: &pb::RangeRequest) -> Self {
         let pb::RangeRequest { key, range_end, revision, limit, keys_only, count_only, .. } = request;
         // Copy the keys: they are slices of the connection's read buffer and would pin it.
@@ -70,13 +70,13 @@ impl Shared {
 /// Registry of in-flight shared responses.
 #[derive(Debug, Default)]
 pub struct Answers {
-    under_way: Mutex<HashMap<Asked, Weak<Shared>>>,
+    under_way: Mutex<HashMap<RequestKey, Weak<Shared>>>,
 }
 
 impl Answers {
     /// Returns the in-flight response to an identical request, or registers a new one.
     pub fn join(&self, request: &pb::RangeRequest) -> Arc<Shared> {
-        let asked = Asked::from(request);
+        let asked = RequestKey::from(request);
         let mut under_way = self.under_way.lock();
         if let Some(shared) = under_way.get(&asked).and_then(Weak::upgrade) {
             return shared;
@@ -89,7 +89,7 @@ impl Answers {
 
     /// Unregisters `old`, so that later requests cannot join it.
     pub fn leave(&self, request: &pb::RangeRequest, old: &Arc<Shared>) {
-        let asked = Asked::from(request);
+        let asked = RequestKey::from(request);
         let mut under_way = self.under_way.lock();
         if under_way.get(&asked).is_some_and(|shared| std::ptr::eq(shared.as_ptr(), Arc::as_ptr(old))) {
             under_way.remove(&asked);

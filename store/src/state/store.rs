@@ -36,7 +36,7 @@ use crate::watch::resume::{self, ResumeMode};
 use crate::watch::{Batch, History, Lost};
 
 /// How long a thread waits for the apply lock before handing its other tasks to another worker.
-const PATIENCE: Duration = Duration::from_millis(5);
+const INLINE_LOCK_TIMEOUT: Duration = Duration::from_millis(5);
 
 /// The TTLs and grant index of a [`Lease`], without its keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,7 +68,7 @@ pub struct State {
     /// Write-locked for the whole duration of an apply.
     pub(super) memory: RwLock<Memory>,
     /// Metadata needed by every request; only locked briefly.
-    pub(super) known: RwLock<Known>,
+    pub(super) known: RwLock<RequestMetadata>,
     recent: RwLock<Recent>,
     /// Watches waiting for a write to their keys.
     pub(crate) parking: Arc<Parking>,
@@ -92,7 +92,7 @@ pub struct State {
 }
 
 /// A consistent view of the database and its revisions at the start of a read.
-pub(super) struct Present {
+pub(super) struct ReadView {
     pub(super) database: Arc<Database>,
     /// The last revision.
     pub(super) revision: i64,
@@ -102,7 +102,7 @@ pub(super) struct Present {
 
 /// A copy of the parts of `Memory` that requests need, as of the last applied batch of entries.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Known {
+pub(super) struct RequestMetadata {
     pub(super) compacted: i64,
     auth: Arc<Auth>,
     alarms: BTreeSet<(i32, u64)>,
@@ -110,7 +110,7 @@ pub(super) struct Known {
     removed: BTreeSet<u64>,
 }
 
-impl Known {
+impl RequestMetadata {
     fn of(memory: &Memory, member: u64) -> Self {
         let peer = memory.membership.membership().get_node(&member);
         Self {
@@ -146,7 +146,7 @@ impl State {
             parking: Arc::new(Parking::new(memory.revision)),
             tokens,
             database: RwLock::new(Arc::new(database)),
-            known: RwLock::new(Known::of(&memory, identity.member_id)),
+            known: RwLock::new(RequestMetadata::of(&memory, identity.member_id)),
             memory: RwLock::new(memory),
             recent: RwLock::default(),
             answers: Answers::default(),
@@ -185,7 +185,7 @@ impl State {
             // Update before the apply becomes visible. Hold the lock until the revision is updated too, because reads use both.
             let known = applied.described.then(|| {
                 let mut known = self.known.write();
-                *known = Known::of(&memory, self.identity.member_id);
+                *known = RequestMetadata::of(&memory, self.identity.member_id);
                 known
             });
             (applied, memory.revision, memory.applied.map_or(0, |applied| applied.index), known)
@@ -237,7 +237,7 @@ impl State {
     }
 
     /// Returns a key's latest version if it is in recent history and not newer than `revision`.
-    pub(super) fn lately(&self, key: &Bytes, revision: i64) -> Option<Option<KeyValue>> {
+    pub(super) fn recent_version(&self, key: &Bytes, revision: i64) -> Option<Option<KeyValue>> {
         self.recent.read().newest(key, revision)
     }
 
@@ -248,15 +248,15 @@ impl State {
     }
 
     /// Takes a consistent view for a read.
-    pub(super) fn present(&self) -> Present {
+    pub(super) fn present(&self) -> ReadView {
         // Writers hold this lock until all three values are consistent.
         let known = self.known.read();
-        Present { database: self.database(), revision: self.current_revision(), compacted: known.compacted }
+        ReadView { database: self.database(), revision: self.current_revision(), compacted: known.compacted }
     }
 
     /// Read-locks the in-memory state, waiting for any apply in progress. A large deletion can take seconds.
     pub(super) fn memory(&self) -> RwLockReadGuard<'_, Memory> {
-        self.memory.try_read_for(PATIENCE).unwrap_or_else(|| crate::blocking::here(|| self.memory.read()))
+        self.memory.try_read_for(INLINE_LOCK_TIMEOUT).unwrap_or_else(|| crate::blocking::here(|| self.memory.read()))
     }
 
     /// The last applied position and membership.

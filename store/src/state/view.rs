@@ -183,13 +183,13 @@ fn at(versions: &[Pending], revision: i64) -> Option<&KeyValue> {
 
 /// An arena for small copies. In a large range, one allocation per key and value would cost more than reading them.
 #[derive(Default)]
-pub(super) struct Copies {
+pub(super) struct CopyArena {
     room: BytesMut,
     /// Size of the last allocation. Sizes double, so that a small range allocates little.
     allocated: usize,
 }
 
-impl Copies {
+impl CopyArena {
     pub(super) fn of(&mut self, bytes: &[u8]) -> Bytes {
         if self.room.capacity() < bytes.len() {
             self.allocated = (self.allocated * 2).clamp(COPIES_BYTES.0, COPIES_BYTES.1);
@@ -220,7 +220,7 @@ pub fn visit(
 }
 
 fn stored(database: &Database, range: &KeyRange, wanted: Wanted) -> Result<Found, StateError> {
-    let (mut kvs, mut copies) = (Vec::new(), Copies::default());
+    let (mut kvs, mut copies) = (Vec::new(), CopyArena::default());
     let count = page(database, range, wanted.revision, wanted.limit.unwrap_or(usize::MAX), |key, revision, record| {
         let key = copies.of(&keys::unescaped(key));
         let kv = keys::key_value(key, revision, record, |value| if wanted.values { copies.of(value) } else { Bytes::new() });

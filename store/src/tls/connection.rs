@@ -61,7 +61,7 @@ impl Dial for Tcp {
                 Some(from) => connect_from(from, &host, port).await?,
             };
             stream.set_nodelay(true)?;
-            crate::socket::watch_over(&stream);
+            crate::socket::enable_keepalive(&stream);
             let stream: Box<dyn Io> = Box::new(stream);
             Ok(stream)
         })
@@ -194,7 +194,7 @@ pub fn accept(
                     // Nagle's algorithm would delay small responses until the previous ACK.
                     drop(stream.set_nodelay(true));
                     if callers.are_members {
-                        crate::socket::watch_over(&stream);
+                        crate::socket::enable_keepalive(&stream);
                     }
                     let remote = stream.peer_addr().ok().map(crate::socket::caller);
                     let address = remote.filter(|_| callers.from_their_address).map(|remote| remote.ip());
@@ -205,12 +205,12 @@ pub fn accept(
                             Some(_) if callers.may_be_clear && !wants_tls(&stream).await => None,
                             acceptor => acceptor,
                         };
-                        shake_hands(stream, caller, acceptor, sender).await;
+                        handshake(stream, caller, acceptor, sender).await;
                     }));
                 }
                 Ok(Accepted::File(stream)) => {
                     let caller = Caller { kind: callers.kind, remote: process(&stream), address: None };
-                    drop(tokio::spawn(shake_hands(stream, caller, acceptor, sender)));
+                    drop(tokio::spawn(handshake(stream, caller, acceptor, sender)));
                 }
                 // Out of file descriptors, or the connection was aborted: back off.
                 Err(_) => tokio::time::sleep(Duration::from_millis(10)).await,
@@ -234,7 +234,7 @@ fn process(stream: &UnixStream) -> String {
     format!("{process} of user {}", other.uid())
 }
 
-pub(super) async fn shake_hands<S: Io + 'static>(
+pub(super) async fn handshake<S: Io + 'static>(
     stream: S,
     caller: Caller,
     acceptor: Option<TlsAcceptor>,
@@ -242,7 +242,7 @@ pub(super) async fn shake_hands<S: Io + 'static>(
 ) {
     let connection = match acceptor {
         None => Connection::clear(Box::new(stream)),
-        Some(acceptor) => match tokio::time::timeout(HANDSHAKE_TIMEOUT, prove(stream, caller.address, acceptor)).await {
+        Some(acceptor) => match tokio::time::timeout(HANDSHAKE_TIMEOUT, accept_tls(stream, caller.address, acceptor)).await {
             Ok(Ok(connection)) => connection,
             Ok(Err(error)) => {
                 tracing::warn!(remote_addr = caller.remote, error, "rejected connection on {} endpoint", caller.kind);
@@ -255,11 +255,11 @@ pub(super) async fn shake_hands<S: Io + 'static>(
 }
 
 /// Performs the TLS handshake and checks the client certificate against `address`, if set.
-async fn prove<S: Io + 'static>(stream: S, address: Option<IpAddr>, acceptor: TlsAcceptor) -> Result<Connection, String> {
+async fn accept_tls<S: Io + 'static>(stream: S, address: Option<IpAddr>, acceptor: TlsAcceptor) -> Result<Connection, String> {
     let stream = acceptor.accept(stream).await.map_err(|error| super::names::handshake_error(&error))?;
     let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
     if let Some((certificate, address)) = shown.zip(address) {
-        super::names::Bearer::of(certificate).may_come_from(address).await?;
+        super::names::SubjectAltNames::of(certificate).may_come_from(address).await?;
     }
     let peer = shown.and_then(super::names::common_name).map(Arc::from);
     Ok(Connection { io: Box::new(stream), peer })

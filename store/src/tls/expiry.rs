@@ -9,7 +9,7 @@ const LAST_PART: u64 = 10;
 
 /// A certificate's expiry status: valid, due for renewal or expired.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Age {
+pub(super) enum ExpiryStatus {
     #[default]
     Good,
     Late,
@@ -38,11 +38,11 @@ impl Validity {
         Self { late: over - over.saturating_sub(begin) / LAST_PART, over }
     }
 
-    pub(super) fn age(self, now: UnixTime) -> Age {
+    pub(super) fn age(self, now: UnixTime) -> ExpiryStatus {
         match now.as_secs() {
-            now if now > self.over => Age::Over,
-            now if now >= self.late => Age::Late,
-            _ => Age::Good,
+            now if now > self.over => ExpiryStatus::Over,
+            now if now >= self.late => ExpiryStatus::Late,
+            _ => ExpiryStatus::Good,
         }
     }
 }
@@ -57,6 +57,6 @@ mod tests {
     fn certificate_is_due_for_renewal_in_last_tenth_of_lifetime() {
         let life = Validity::between(1000, 2000);
         let ages = [1000, 1899, 1900, 2000, 2001].map(|now| life.age(UnixTime::since_unix_epoch(Duration::from_secs(now))));
-        assert_eq!(ages, [Age::Good, Age::Good, Age::Late, Age::Late, Age::Over]);
+        assert_eq!(ages, [ExpiryStatus::Good, ExpiryStatus::Good, ExpiryStatus::Late, ExpiryStatus::Late, ExpiryStatus::Over]);
     }
 }

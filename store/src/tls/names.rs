@@ -52,12 +52,12 @@ fn alert_text(name: &str) -> String {
 
 /// A certificate's IP and DNS subject alternative names (SANs).
 #[derive(Debug, Default)]
-pub(super) struct Bearer {
+pub(super) struct SubjectAltNames {
     addresses: Vec<IpAddr>,
     hosts: Vec<String>,
 }
 
-impl Bearer {
+impl SubjectAltNames {
     pub(super) fn of(certificate: &CertificateDer<'_>) -> Self {
         let mut bearer = Self::default();
         let Ok((_, parsed)) = X509Certificate::from_der(certificate) else { return bearer };
@@ -145,13 +145,13 @@ fn host_matches(pattern: &str, host: &str) -> bool {
 /// Returns a verifier that accepts any server certificate, checking only that the server holds its private key.
 #[must_use]
 pub fn anyone(provider: Arc<CryptoProvider>) -> Arc<dyn ServerCertVerifier> {
-    Arc::new(Anyone(provider))
+    Arc::new(InsecureVerifier(provider))
 }
 
 #[derive(Debug)]
-struct Anyone(Arc<CryptoProvider>);
+struct InsecureVerifier(Arc<CryptoProvider>);
 
-impl ServerCertVerifier for Anyone {
+impl ServerCertVerifier for InsecureVerifier {
     fn verify_server_cert(
         &self,
         _end_entity: &CertificateDer<'_>,
@@ -219,7 +219,7 @@ mod tests {
         let check = async |names: &[&str], from: &str| {
             let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
             let certificate = rcgen::CertificateParams::new(names).unwrap().self_signed(&key).unwrap();
-            Bearer::of(certificate.der()).may_come_from(from.parse().unwrap()).await
+            SubjectAltNames::of(certificate.der()).may_come_from(from.parse().unwrap()).await
         };
         assert_eq!(check(&["127.0.0.1"], "127.0.0.1").await, Ok(()));
         assert_eq!(check(&["127.0.0.1"], "::ffff:127.0.0.1").await, Ok(()));

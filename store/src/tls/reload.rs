@@ -13,7 +13,7 @@ use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::UnixTime;
 
-use super::expiry::{Age, Validity};
+use super::expiry::{ExpiryStatus, Validity};
 use super::{TlsError, chain};
 
 /// A server or client certificate chain and key, whose files are checked for changes at each handshake.
@@ -33,7 +33,7 @@ struct Read {
     identity: Arc<CertifiedKey>,
     life: Validity,
     /// Expiry status at the last handshake.
-    age: Age,
+    age: ExpiryStatus,
 }
 
 /// File metadata for change detection: device, inode, length and mtime (seconds, nanoseconds).
@@ -52,7 +52,7 @@ impl ReloadingCert {
         // Take the stamps first, so that a change during the read triggers a reload.
         let files = files(&cert, &key);
         let identity = read(&cert, &key, &provider)?;
-        let read = Read { files, life: Validity::of(&identity), age: Age::Good, identity };
+        let read = Read { files, life: Validity::of(&identity), age: ExpiryStatus::Good, identity };
         Ok(Arc::new(Self { cert, key, provider, read: Mutex::new(read) }))
     }
 
@@ -80,9 +80,9 @@ impl ReloadingCert {
         if std::mem::replace(&mut last.age, age) != age {
             let cert = self.cert.display();
             match age {
-                Age::Good => {}
-                Age::Late => tracing::warn!(%cert, "the certificate expires soon: renew it"),
-                Age::Over => tracing::warn!(%cert, "the certificate has expired and will be rejected: renew it"),
+                ExpiryStatus::Good => {}
+                ExpiryStatus::Late => tracing::warn!(%cert, "the certificate expires soon: renew it"),
+                ExpiryStatus::Over => tracing::warn!(%cert, "the certificate has expired and will be rejected: renew it"),
             }
         }
         last.identity.clone()

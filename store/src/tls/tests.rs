@@ -8,7 +8,7 @@ use rustls::ServerConfig;
 use rustls_pki_types::{CertificateDer, ServerName};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-use super::connection::{Caller, shake_hands};
+use super::connection::{Caller, handshake};
 use super::{TlsFiles, client_config, revoked, server_config};
 
 /// A self-signed CA certificate for `localhost`, like those from `openssl req -x509`.
@@ -99,7 +99,7 @@ async fn handshake_times_out_after_ten_seconds() {
     let (sender, mut accepted) = tokio::sync::mpsc::channel(1);
     let caller = Caller { kind: "client", remote: String::new(), address: None };
     let begin = tokio::time::Instant::now();
-    shake_hands(there, caller, Some(acceptor), sender).await;
+    handshake(there, caller, Some(acceptor), sender).await;
     assert_eq!(begin.elapsed().as_secs(), 10);
     assert!(accepted.recv().await.is_none());
     drop(silent);

@@ -24,22 +24,22 @@ struct Inner {
     /// Parked watches as (stream, watch ID), by key range.
     watches: Ranges<(Arc<Woken>, i64)>,
     /// Streams with woken watches that have not been notified yet.
-    unaware: Vec<Arc<Woken>>,
+    unnotified: Vec<Arc<Woken>>,
 }
 
 /// A stream's woken watches, as (watch ID, first revision that may have events).
 #[derive(Default)]
 struct Woken {
     watches: Mutex<Vec<(i64, i64)>>,
-    told: Notify,
+    notify: Notify,
 }
 
 impl Inner {
     fn wake(&mut self, watches: Vec<(Arc<Woken>, i64)>, revision: i64) {
         for (woken, id) in watches {
             woken.watches.lock().push((id, revision));
-            if !self.unaware.last().is_some_and(|last| Arc::ptr_eq(last, &woken)) {
-                self.unaware.push(woken);
+            if !self.unnotified.last().is_some_and(|last| Arc::ptr_eq(last, &woken)) {
+                self.unnotified.push(woken);
             }
         }
     }
@@ -58,7 +58,7 @@ impl Parking {
     /// Creates an empty registry at the store's current revision.
     #[must_use]
     pub fn new(revision: i64) -> Self {
-        Self(Mutex::new(Inner { revision, watches: Ranges::default(), unaware: Vec::new() }))
+        Self(Mutex::new(Inner { revision, watches: Ranges::default(), unnotified: Vec::new() }))
     }
 
     /// Records the keys changed by each revision and advances to `last`. Must be called before `last` becomes readable.
@@ -85,8 +85,8 @@ impl Parking {
 
     /// Notifies the streams whose watches were woken.
     pub fn announce(&self) {
-        let unaware = std::mem::take(&mut self.0.lock().unaware);
-        unaware.iter().for_each(|woken| woken.told.notify_one());
+        let unaware = std::mem::take(&mut self.0.lock().unnotified);
+        unaware.iter().for_each(|woken| woken.notify.notify_one());
     }
 }
 
@@ -136,7 +136,7 @@ impl<T> Parked<T> {
 
     /// Waits until a watch is woken. May return spuriously.
     pub async fn stirred(&self) {
-        self.woken.told.notified().await;
+        self.woken.notify.notified().await;
     }
 
     /// Removes and returns the woken watches, each with the first revision that may have events for it. The remaining watches

@@ -65,7 +65,7 @@ async fn a_write_on_any_member_is_read_on_every_member() {
 }
 
 /// Returns a metric's value by name and labels, or 0 if it is absent.
-fn figure(member: &Handle, name: &str) -> f64 {
+fn metric_value(member: &Handle, name: &str) -> f64 {
     let mut registry = prometheus_client::registry::Registry::default();
     member.register_metrics(&mut registry);
     let mut text = String::new();
@@ -80,9 +80,9 @@ async fn peer_traffic_is_counted_in_metrics() {
     let id = |member: usize| format!("{:x}", cluster.member(member).member_id());
     let is_counted = |leader: usize, follower: usize| {
         let (to, from) = (format!("{{To=\"{}\"}}", id(follower)), format!("{{From=\"{}\"}}", id(leader)));
-        figure(cluster.member(leader), &format!("etcd_network_peer_sent_bytes_total{to}")) >= 10_000.0
-            && figure(cluster.member(follower), &format!("etcd_network_peer_received_bytes_total{from}")) >= 10_000.0
-            && figure(cluster.member(leader), &format!("etcd_network_peer_round_trip_time_seconds_count{to}")) >= 1.0
+        metric_value(cluster.member(leader), &format!("etcd_network_peer_sent_bytes_total{to}")) >= 10_000.0
+            && metric_value(cluster.member(follower), &format!("etcd_network_peer_received_bytes_total{from}")) >= 10_000.0
+            && metric_value(cluster.member(leader), &format!("etcd_network_peer_round_trip_time_seconds_count{to}")) >= 1.0
     };
     let counting = async {
         loop {
@@ -165,9 +165,9 @@ async fn a_member_far_behind_gets_a_snapshot() {
     assert_ne!(current, "state-0", "the snapshot replaced the state directory");
     let [from, to] = [leader, behind].map(|member| format!("{:x}", cluster.member(member).member_id()));
     let is_counted = || {
-        figure(cluster.member(leader), &format!("etcd_network_snapshot_send_success{{To=\"{to}\"}}")) >= 1.0
-            && figure(cluster.member(behind), &format!("etcd_network_snapshot_receive_success{{From=\"{from}\"}}")) >= 1.0
-            && figure(cluster.member(behind), "etcd_snap_db_fsync_duration_seconds_count") >= 1.0
+        metric_value(cluster.member(leader), &format!("etcd_network_snapshot_send_success{{To=\"{to}\"}}")) >= 1.0
+            && metric_value(cluster.member(behind), &format!("etcd_network_snapshot_receive_success{{From=\"{from}\"}}")) >= 1.0
+            && metric_value(cluster.member(behind), "etcd_snap_db_fsync_duration_seconds_count") >= 1.0
     };
     // The sender records success slightly later.
     let counting = async {

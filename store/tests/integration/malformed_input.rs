@@ -21,7 +21,7 @@ use crate::common::Running;
 use crate::single_member::{channel, member, within};
 
 /// Timeout for a response to malformed input, which may never come.
-const PATIENCE: Duration = Duration::from_millis(200);
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(200);
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// Counts the panics of all threads so far.
@@ -125,13 +125,13 @@ fn noise(seed: u64) -> Vec<u8> {
 }
 
 /// Sends the bytes and reads until EOF or timeout. Connection errors are ignored.
-async fn shout(address: SocketAddr, bytes: Vec<u8>) {
+async fn send_raw(address: SocketAddr, bytes: Vec<u8>) {
     let talk = async {
         let mut stream = TcpStream::connect(address).await?;
         stream.write_all(&bytes).await?;
         stream.read_to_end(&mut vec![]).await
     };
-    drop(tokio::time::timeout(PATIENCE, talk).await);
+    drop(tokio::time::timeout(RESPONSE_TIMEOUT, talk).await);
 }
 
 /// Sends a raw gRPC message with the length prefix `claimed`. Returns the status in the response headers, if any.
@@ -149,7 +149,7 @@ async fn call(mut channel: Channel, path: &str, message: &[u8], claimed: usize) 
         let code = answer.headers().get("grpc-status")?;
         Some(Code::from_bytes(code.as_bytes()))
     };
-    tokio::time::timeout(PATIENCE, answering).await.ok().flatten()
+    tokio::time::timeout(RESPONSE_TIMEOUT, answering).await.ok().flatten()
 }
 
 /// The KV, Watch and Lease methods, each with a well-formed request.
@@ -214,7 +214,7 @@ async fn garbage_on_client_and_peer_ports_does_not_affect_clients() {
     let mut slow = TcpStream::connect(clients).await.unwrap();
     for (round, part) in (0..).zip(PREFACE.chunks(2)) {
         slow.write_all(part).await.unwrap();
-        let shouts = (0..8).map(|number| shout(if number < 4 { clients } else { peers }, noise(round * 8 + number)));
+        let shouts = (0..8).map(|number| send_raw(if number < 4 { clients } else { peers }, noise(round * 8 + number)));
         tokio::join!(join_all(shouts), works(&handle, round));
     }
     assert_eq!(panics(), before);

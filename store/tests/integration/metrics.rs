@@ -14,7 +14,7 @@ use crate::common::Running;
 use crate::single_member::{channel, member, within};
 
 /// The metrics that etcd 3.6 exports after a read, a write and a health check, grouped by name prefix.
-const ETCDS: [(&str, &str); 14] = [
+const ETCD_METRICS: [(&str, &str); 14] = [
     ("etcd_", "cluster_version"),
     ("etcd_debugging_", "auth_revision lease_granted_total lease_renewed_total lease_revoked_total lease_ttl_total"),
     ("etcd_debugging_disk_backend_commit_", "rebalance_duration_seconds spill_duration_seconds write_duration_seconds"),
@@ -61,7 +61,7 @@ const ETCDS: [(&str, &str); 14] = [
     ),
 ];
 
-async fn page(handle: &Running, path: &str) -> String {
+async fn http_get(handle: &Running, path: &str) -> String {
     let mut stream = tokio::net::TcpStream::connect(handle.client_address().to_string()).await.unwrap();
     let request = format!("GET {path} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
@@ -71,7 +71,7 @@ async fn page(handle: &Running, path: &str) -> String {
 }
 
 /// Returns a metric's value by name and labels.
-fn figure(page: &str, name: &str) -> f64 {
+fn metric_value(page: &str, name: &str) -> f64 {
     let value = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     value.unwrap_or_else(|| panic!("{name} is missing in {page}")).parse().unwrap()
 }
@@ -97,10 +97,10 @@ async fn all_etcd_metrics_are_exported_and_reflect_activity() {
     client.compact(pb::CompactionRequest { revision: 3, physical: true }).await.unwrap();
     MaintenanceClient::new(channel(&handle).await).hash(pb::HashRequest {}).await.unwrap();
     handle.lease_grant(pb::LeaseGrantRequest { ttl: 60, id: 0 }).await.unwrap();
-    page(&handle, "/readyz").await;
-    let page = page(&handle, "/metrics").await;
+    http_get(&handle, "/readyz").await;
+    let page = http_get(&handle, "/metrics").await;
     let types: Vec<&str> = page.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next()).collect();
-    let names = ETCDS.iter().flat_map(|(begin, ends)| ends.split_whitespace().map(move |end| format!("{begin}{end}")));
+    let names = ETCD_METRICS.iter().flat_map(|(begin, ends)| ends.split_whitespace().map(move |end| format!("{begin}{end}")));
     let missing: Vec<String> = names.filter(|name| !types.contains(&name.as_str())).collect();
     assert!(missing.is_empty(), "{missing:?} are missing in {page}");
     let id = format!("{:x}", handle.member_id());
@@ -122,10 +122,10 @@ async fn all_etcd_metrics_are_exported_and_reflect_activity() {
         ("promhttp_metric_handler_requests_in_flight", 1.0),
         (&format!("etcd_network_known_peers{{Local=\"{id}\",Remote=\"{id}\"}}"), 1.0),
     ] {
-        assert!((figure(&page, name) - expected).abs() < f64::EPSILON, "{name} is not {expected} in {page}");
+        assert!((metric_value(&page, name) - expected).abs() < f64::EPSILON, "{name} is not {expected} in {page}");
     }
-    assert!(figure(&page, "etcd_disk_wal_write_duration_seconds_count") >= 3.0);
-    assert!(figure(&page, "go_memstats_heap_inuse_bytes") > 1e6);
+    assert!(metric_value(&page, "etcd_disk_wal_write_duration_seconds_count") >= 3.0);
+    assert!(metric_value(&page, "go_memstats_heap_inuse_bytes") > 1e6);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -145,8 +145,8 @@ async fn watch_counts_as_slow_until_client_has_read_all_events() {
     let watching = WatchClient::new(within(narrow.connect()).await.unwrap()).watch(requests).await;
     let mut answers = watching.unwrap().into_inner();
     let figures = async || {
-        let page = page(&handle, "/metrics").await;
-        ["slow_watcher_total", "pending_events_total"].map(|name| figure(&page, &format!("etcd_debugging_mvcc_{name}")))
+        let page = http_get(&handle, "/metrics").await;
+        ["slow_watcher_total", "pending_events_total"].map(|name| metric_value(&page, &format!("etcd_debugging_mvcc_{name}")))
     };
     let waiting = async { while !matches!(figures().await, [slow, pending] if slow > 0.0 && pending > 0.0) {} };
     within(waiting).await;
@@ -156,7 +156,7 @@ async fn watch_counts_as_slow_until_client_has_read_all_events() {
     }
     let all_read = async { while figures().await != [0.0, 0.0] {} };
     within(all_read).await;
-    let page = page(&handle, "/metrics").await;
+    let page = http_get(&handle, "/metrics").await;
     let name = "grpc_server_msg_sent_total{grpc_method=\"Watch\",grpc_service=\"etcdserverpb.Watch\",grpc_type=\"bidi_stream\"}";
-    assert!(figure(&page, name) >= 2.0, "the create response and at least one event response were sent");
+    assert!(metric_value(&page, name) >= 2.0, "the create response and at least one event response were sent");
 }

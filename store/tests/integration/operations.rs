@@ -118,11 +118,11 @@ async fn a_learner_is_promoted_once_it_has_caught_up() {
     assert!(b.range(pb::RangeRequest { serializable: true, ..request.clone() }).await.is_ok());
     let refused = json(second.0, "/v3/kv/put", r#"{"key":"aw=="}"#).await;
     assert!(refused.contains(&Error::NotSupportedForLearner.to_string()), "{refused}");
-    assert!(page(second.0, "/health").await.contains(r#""health":"true""#));
-    assert!(page(second.0, "/readyz").await.contains("[+]linearizable_read ok\n[-]non_learner failed: not supported"));
+    assert!(http_get(second.0, "/health").await.contains(r#""health":"true""#));
+    assert!(http_get(second.0, "/readyz").await.contains("[+]linearizable_read ok\n[-]non_learner failed: not supported"));
     until(|| async { a.member_change(Change::Promote(learner.id)).await.ok() }).await;
     until(|| async { b.range(request.clone()).await.ok() }).await;
-    let metrics = page(first.0, "/metrics").await;
+    let metrics = http_get(first.0, "/metrics").await;
     let peer = format!("{{Local=\"{:x}\",Remote=\"{:x}\"}} 1\n", a.member_id(), b.member_id());
     for line in [
         "etcd_server_learner_promote_successes 1\n",
@@ -306,8 +306,8 @@ async fn writes_over_quota_are_rejected_until_space_is_freed() {
     }
     assert!(a.status().await.unwrap().raft_applied_index < before + 10, "repeatedly rejected writes do not each add a log entry");
     assert_eq!(a.put(put("k", "")).await, Err(Error::NoSpace), "small writes are also rejected while the alarm is active");
-    assert!(page(first.0, "/health").await.contains("ALARM NOSPACE"));
-    assert!(page(first.0, "/health?exclude=NOSPACE").await.contains(r#""health":"true""#));
+    assert!(http_get(first.0, "/health").await.contains("ALARM NOSPACE"));
+    assert!(http_get(first.0, "/health?exclude=NOSPACE").await.contains(r#""health":"true""#));
     a.delete_range(pb::DeleteRangeRequest { key: "k".into(), ..Default::default() }).await.unwrap();
     a.compact(pb::CompactionRequest { revision: a.revision(), physical: true }).await.unwrap();
     // The alarm clears automatically.
@@ -432,15 +432,15 @@ async fn http_endpoints_and_json_gateway_share_the_grpc_port() {
     assert!(json(first.0, "/v3/maintenance/status", "{}").await.contains(r#""dbSizeInUse":"#));
     assert!(json(first.0, "/v3/maintenance/hash", "{}").await.contains(r#""hash":"#));
     a.put(put("k", "v")).await.unwrap();
-    assert!(page(first.0, "/version").await.contains(r#""etcdserver":"3.6"#));
-    assert!(page(first.0, "/debug/vars").await.contains(r#"{"cmdline":["#));
-    assert!(page(first.0, "/health").await.ends_with(r#"{"health":"true","reason":""}"#));
-    assert!(page(first.0, "/readyz?verbose").await.contains("[+]linearizable_read ok\n"));
+    assert!(http_get(first.0, "/version").await.contains(r#""etcdserver":"3.6"#));
+    assert!(http_get(first.0, "/debug/vars").await.contains(r#"{"cmdline":["#));
+    assert!(http_get(first.0, "/health").await.ends_with(r#"{"health":"true","reason":""}"#));
+    assert!(http_get(first.0, "/readyz?verbose").await.contains("[+]linearizable_read ok\n"));
     let channel = Channel::from_shared(format!("http://{}", first.0)).unwrap().connect().await.unwrap();
     pb::kv_client::KvClient::new(channel).put(put("k", "v")).await.unwrap();
     a.defragment().await.unwrap();
     a.lease_grant(pb::LeaseGrantRequest { ttl: 60, id: 0 }).await.unwrap();
-    let metrics = page(first.0, "/metrics").await;
+    let metrics = http_get(first.0, "/metrics").await;
     for name in [
         "etcd_server_health_success 1\n",
         "etcd_server_health_failures 0\n",
@@ -461,21 +461,21 @@ async fn http_endpoints_and_json_gateway_share_the_grpc_port() {
     ] {
         assert!(metrics.contains(name), "{name} is missing");
     }
-    assert!(page(first.0, "/nothing").await.starts_with("HTTP/1.1 404"));
+    assert!(http_get(first.0, "/nothing").await.starts_with("HTTP/1.1 404"));
     assert!(json(first.0, "/v3/kv/range", r#"{"key":"aw=="}"#).await.contains(r#""value":"dg==""#));
 }
 
 async fn json(address: SocketAddr, path: &str, body: &str) -> String {
     let length = body.len();
     let head = format!("POST {path} HTTP/1.1\r\nHost: a\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{body}");
-    talk(address, &head).await
+    http_request(address, &head).await
 }
 
-async fn page(address: SocketAddr, path: &str) -> String {
-    talk(address, &format!("GET {path} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")).await
+async fn http_get(address: SocketAddr, path: &str) -> String {
+    http_request(address, &format!("GET {path} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")).await
 }
 
-async fn talk(address: SocketAddr, request: &str) -> String {
+async fn http_request(address: SocketAddr, request: &str) -> String {
     let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut answer = String::new();

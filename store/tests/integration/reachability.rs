@@ -23,7 +23,7 @@ const DEADLINE: Duration = Duration::from_secs(30);
 
 /// A TCP proxy in front of a member's peer port. It closes new connections from addresses in `refused`. When an address is added
 /// to `refused`, its existing connections are silently blackholed in both directions.
-async fn door(listener: TcpListener, member: SocketAddr, refused: watch::Receiver<Vec<IpAddr>>) {
+async fn peer_proxy(listener: TcpListener, member: SocketAddr, refused: watch::Receiver<Vec<IpAddr>>) {
     while let Ok((mut caller, from)) = listener.accept().await {
         let mut refused = refused.clone();
         if refused.borrow().contains(&from.ip()) {
@@ -63,7 +63,7 @@ impl Cluster {
         let refused: Vec<_> = refused.iter().map(|member| places[*member]).collect();
         let doors: Vec<_> = places.iter().map(|_| watch::Sender::new(refused.clone())).collect();
         for ((outside, inside), refused) in at(2381).zip(at(2380)).zip(&doors) {
-            tokio::spawn(door(TcpListener::bind(outside).await.unwrap(), inside, refused.subscribe()));
+            tokio::spawn(peer_proxy(TcpListener::bind(outside).await.unwrap(), inside, refused.subscribe()));
         }
         let mut members = Vec::new();
         for (number, (client, peer)) in at(2379).zip(at(2380)).enumerate() {

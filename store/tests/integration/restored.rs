@@ -78,16 +78,16 @@ async fn repeated_restores_never_reuse_a_revision() {
 
 /// How the third member's restored state differs from the state of the other two members.
 #[derive(Clone, Copy, Debug)]
-enum Oddity {
+enum Divergence {
     Value,
     FewerRevisions,
     MoreRevisions,
 }
 
-const ODDITIES: [Oddity; 3] = [Oddity::Value, Oddity::FewerRevisions, Oddity::MoreRevisions];
+const ODDITIES: [Divergence; 3] = [Divergence::Value, Divergence::FewerRevisions, Divergence::MoreRevisions];
 
 /// Restores three members with matching logs, of which the third has a different state.
-async fn with_an_odd_one(folder: &Path, oddity: Oddity) -> Vec<Options> {
+async fn with_an_odd_one(folder: &Path, oddity: Divergence) -> Vec<Options> {
     const VALUE: &[u8] = b"what all should have";
     let (file, other) = (folder.join("snapshot.db"), folder.join("other.db"));
     let first = start(&cluster(folder, &["first"])).await;
@@ -98,9 +98,9 @@ async fn with_an_odd_one(folder: &Path, oddity: Oddity) -> Vec<Options> {
     bytes[value] ^= 1;
     std::fs::write(&other, bytes).unwrap();
     let odd = match oddity {
-        Oddity::Value => (&other, 5),
-        Oddity::FewerRevisions => (&file, 4),
-        Oddity::MoreRevisions => (&file, 6),
+        Divergence::Value => (&other, 5),
+        Divergence::FewerRevisions => (&file, 4),
+        Divergence::MoreRevisions => (&file, 6),
     };
     let members = cluster(folder, &["a", "b", "odd"]);
     for (options, (file, bump)) in members.iter().zip([(&file, 5), (&file, 5), odd]) {
@@ -125,7 +125,7 @@ async fn named(member: &Running) -> Vec<pb::AlarmMember> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn compaction_triggers_corruption_check() {
     let folder = tempfile::tempdir().unwrap();
-    let mut members = with_an_odd_one(folder.path(), Oddity::Value).await;
+    let mut members = with_an_odd_one(folder.path(), Divergence::Value).await;
     members.iter_mut().for_each(|options| options.compaction_check_interval = Some(Duration::ZERO));
     let running = start(&members).await;
     let revision = running[0].put(put("more")).await.unwrap().header.unwrap().revision;
@@ -142,7 +142,7 @@ async fn compaction_triggers_corruption_check() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn member_down_during_compaction_is_checked_when_it_returns() {
     let folder = tempfile::tempdir().unwrap();
-    let mut members = with_an_odd_one(folder.path(), Oddity::Value).await;
+    let mut members = with_an_odd_one(folder.path(), Divergence::Value).await;
     members.iter_mut().for_each(|options| options.compaction_check_interval = Some(Duration::ZERO));
     let running = start(&members[..2]).await;
     let revision = running[0].put(put("more")).await.unwrap().header.unwrap().revision;

@@ -60,7 +60,7 @@ fn with_token<T>(token: &str, message: T) -> Request<T> {
     request
 }
 
-async fn begin_users(way: &Channel) {
+async fn enable_auth(way: &Channel) {
     let mut auth = AuthClient::new(way.clone());
     let root = pb::AuthUserAddRequest { name: "root".into(), password: "secret".into(), ..Default::default() };
     auth.user_add(root).await.unwrap();
@@ -101,7 +101,7 @@ async fn users_and_tokens_are_immediately_visible_on_other_members() {
         let listed = there.user_list(pb::AuthUserListRequest {}).await.unwrap().into_inner().users;
         assert!(listed.contains(&name), "{name} is not among {listed:?}");
     }
-    begin_users(first).await;
+    enable_auth(first).await;
     for _ in 0..TIMES {
         let token = token(first).await;
         let read = pb::RangeRequest { key: "k".into(), ..Default::default() };
@@ -124,7 +124,7 @@ async fn invalid_token_rejects_watch_but_keeps_stream_open() {
     let folder = tempfile::tempdir().unwrap();
     let member = crate::single_member::member(&folder).await;
     let way = channel(&member).await;
-    begin_users(&way).await;
+    enable_auth(&way).await;
     let mut stream = watches(&way, "letters.7").await;
     for _ in 0..2 {
         let refused = begin_watch(&mut stream).await;
@@ -140,7 +140,7 @@ async fn auth_status_requires_admin_once_auth_is_enabled() {
     let (_member, way) = members(&folder, 1, "simple").await.remove(0);
     let mut auth = AuthClient::new(way.clone());
     assert!(!auth.auth_status(pb::AuthStatusRequest {}).await.unwrap().into_inner().enabled);
-    begin_users(&way).await;
+    enable_auth(&way).await;
     assert_eq!(auth.auth_status(pb::AuthStatusRequest {}).await.unwrap_err().message(), Error::UserEmpty.to_string());
     let token = token(&way).await;
     assert!(auth.auth_status(with_token(&token, pb::AuthStatusRequest {})).await.unwrap().into_inner().enabled);
@@ -157,7 +157,7 @@ async fn jwt_with_old_auth_revision_allows_admin_requests_but_not_key_access() {
     std::fs::write(&key, "a secret of the members").unwrap();
     let auth_token = format!("jwt,sign-method=HS256,priv-key={}", key.display());
     let (_member, way) = members(&folder, 1, &auth_token).await.remove(0);
-    begin_users(&way).await;
+    enable_auth(&way).await;
     let token = token(&way).await;
     for name in ["r", "s"] {
         let role = pb::AuthRoleAddRequest { name: name.into() };
@@ -178,7 +178,7 @@ async fn serializable_read_with_stale_token_needs_no_quorum_after_auth_disable()
     let mut members = members(&folder, 2, "simple").await;
     let (other, _) = members.remove(1);
     let (member, way) = members.remove(0);
-    begin_users(&way).await;
+    enable_auth(&way).await;
     let token = token(&way).await;
     AuthClient::new(way.clone()).auth_disable(with_token(&token, pb::AuthDisableRequest {})).await.unwrap();
     let asked_in_vain = || {
@@ -203,7 +203,7 @@ async fn changing_to_empty_password_disables_password_login() {
     let user =
         pb::AuthUserAddRequest { name: "u".into(), password: "p".into(), hashed_password: "x".into(), ..Default::default() };
     auth.user_add(user).await.unwrap();
-    begin_users(&way).await;
+    enable_auth(&way).await;
     auth.authenticate(pb::AuthenticateRequest { name: "u".into(), password: "p".into() }).await.unwrap();
     let change = pb::AuthUserChangePasswordRequest { name: "u".into(), ..Default::default() };
     auth.user_change_password(with_token(&token(&way).await, change)).await.unwrap();
@@ -220,7 +220,7 @@ async fn password_can_be_changed_by_supplying_a_hash() {
     let folder = tempfile::tempdir().unwrap();
     let (_member, way) = members(&folder, 1, "simple").await.remove(0);
     let mut auth = AuthClient::new(way.clone());
-    begin_users(&way).await;
+    enable_auth(&way).await;
     let token = token(&way).await;
     let change = |hash: &str| {
         let (name, hashed_password) = ("root".to_owned(), hash.to_owned());
@@ -241,7 +241,7 @@ async fn password_login_of_no_password_user_returns_specific_error() {
     let mut auth = AuthClient::new(way.clone());
     let options = Some(kontiki_proto::authpb::UserAddOptions { no_password: true });
     auth.user_add(pb::AuthUserAddRequest { name: "u".into(), options, ..Default::default() }).await.unwrap();
-    begin_users(&way).await;
+    enable_auth(&way).await;
     let refused = auth.authenticate(pb::AuthenticateRequest { name: "u".into(), password: "p".into() }).await.unwrap_err();
     assert_eq!(refused.message(), "auth: authentication failed, password was given for no password user");
     assert_eq!(refused.code(), tonic::Code::Unknown);
@@ -262,7 +262,7 @@ async fn failed_relock_does_not_release_held_lock() {
     auth.role_grant_permission(pb::AuthRoleGrantPermissionRequest { name: "r".into(), perm }).await.unwrap();
     auth.user_add(pb::AuthUserAddRequest { name: "u".into(), password: "p".into(), ..Default::default() }).await.unwrap();
     auth.user_grant_role(pb::AuthUserGrantRoleRequest { user: "u".into(), role: "r".into() }).await.unwrap();
-    begin_users(&way).await;
+    enable_auth(&way).await;
     let own = auth.authenticate(pb::AuthenticateRequest { name: "u".into(), password: "p".into() }).await.unwrap().into_inner();
     let refused = within(locks.lock(with_token(&own.token, jobs()))).await.unwrap_err();
     assert_eq!(refused.message(), Error::PermissionDenied.to_string());

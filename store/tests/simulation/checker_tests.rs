@@ -21,7 +21,7 @@ fn wrong_or_wrongly_rejected_historical_read_is_detected() {
     let holding = |value| Some(BTreeMap::from([(0, Entry { value, created: 2, modified: 2, version: 1 })]));
     let states = States::from([(2, holding(7)), (3, holding(7))]);
     let passes = |revision, found| {
-        historical_reads::check(&Past { looks: vec![HistoricalRead { revision, found }], compacted: 3 }, &states).is_ok()
+        historical_reads::check(&Past { reads: vec![HistoricalRead { revision, found }], compacted: 3 }, &states).is_ok()
     };
     assert!(passes(3, holding(7)));
     assert!(passes(2, None), "revision 2 is compacted");

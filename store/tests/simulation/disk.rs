@@ -26,7 +26,7 @@ pub struct Disk {
     speed: Speed,
     inner: Mutex<Inner>,
     /// If set, syncs report success without making data durable.
-    pub lies: AtomicBool,
+    pub ignores_sync: AtomicBool,
     /// If set, all writes fail.
     pub broken: AtomicBool,
     /// Current minimum duration of a sync.
@@ -75,7 +75,7 @@ impl Disk {
     pub fn new(speed: Speed, random: StdRng) -> Self {
         let inner = Inner { random, seen: Image::default(), durable: Image::default(), unsynced: vec![] };
         let (lies, broken) = (AtomicBool::new(false), AtomicBool::new(false));
-        Self { speed, inner: Mutex::new(inner), lies, broken, stall_ms: Mutex::new(0), syncs: AtomicU64::new(0) }
+        Self { speed, inner: Mutex::new(inner), ignores_sync: lies, broken, stall_ms: Mutex::new(0), syncs: AtomicU64::new(0) }
     }
 
     /// Simulates a power cut. A random prefix of the unsynced writes survives.
@@ -132,7 +132,7 @@ impl Device for Disk {
         if !time.is_zero() {
             tokio::time::sleep(time).await;
         }
-        if !self.lies.load(Ordering::SeqCst) {
+        if !self.ignores_sync.load(Ordering::SeqCst) {
             let inner = &mut *self.inner.lock();
             for records in inner.unsynced.drain(..upto) {
                 inner.durable.apply(&records);

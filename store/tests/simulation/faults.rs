@@ -13,7 +13,7 @@ pub enum Fault {
     /// One direction of a link is blocked.
     Cut(usize, usize),
     /// A blocked direction is restored.
-    Mend(usize, usize),
+    Heal(usize, usize),
     /// All connections between two members break.
     Reset(usize, usize),
     /// A member's process is suspended.
@@ -63,10 +63,10 @@ pub fn draw(random: &mut StdRng, members: usize, (from_ms, to_ms): (u64, u64), c
             4..=5 => {
                 for peer in (0..members).filter(|peer| *peer != one) {
                     schedule.extend([(now, Fault::Cut(one, peer)), (now, Fault::Cut(peer, one))]);
-                    schedule.extend([(until, Fault::Mend(one, peer)), (until, Fault::Mend(peer, one))]);
+                    schedule.extend([(until, Fault::Heal(one, peer)), (until, Fault::Heal(peer, one))]);
                 }
             }
-            6..=7 => schedule.extend([(now, Fault::Cut(one, other)), (until, Fault::Mend(one, other))]),
+            6..=7 => schedule.extend([(now, Fault::Cut(one, other)), (until, Fault::Heal(one, other))]),
             8 => schedule.push((now, Fault::Reset(one, other))),
             9..=10 => schedule.extend([(now, Fault::Pause(one)), (until, Fault::Resume(one))]),
             11 => {
@@ -92,7 +92,7 @@ fn hold_back(random: &mut StdRng, members: usize, one: usize, from_ms: u64, sche
         let silent = from_ms + random.random_range(5..20);
         let heard = until + random.random_range(0..20);
         schedule.extend([(from_ms, Fault::Cut(peer, one)), (silent, Fault::Cut(one, peer))]);
-        schedule.extend([(heard, Fault::Mend(peer, one)), (heard + random.random_range(20..200), Fault::Mend(one, peer))]);
+        schedule.extend([(heard, Fault::Heal(peer, one)), (heard + random.random_range(20..200), Fault::Heal(one, peer))]);
     }
 }
 

@@ -38,7 +38,7 @@ pub async fn reader(handle: Handle, past: Arc<Mutex<Past>>, trace: Arc<Trace>, m
                 continue;
             }
         };
-        past.lock().looks.push(HistoricalRead { revision, found });
+        past.lock().reads.push(HistoricalRead { revision, found });
     }
 }
 

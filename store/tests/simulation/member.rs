@@ -60,7 +60,7 @@ struct Running {
 
 impl Member {
     /// Whether both watchers have received all their events up to `revision`.
-    pub fn has_told(&self, revision: i64) -> bool {
+    pub fn watchers_caught_up(&self, revision: i64) -> bool {
         let (all, one) = (self.watched.lock(), self.parked.lock());
         let told = |watched: &Watched| watched.messages.last().map_or(1, |last| last.revision);
         let last_of_one =

@@ -93,7 +93,7 @@ fn rejoining_member_disrupts_leader_only_without_pre_vote(root: &Path) -> Result
         cut_off(&cluster, (leader + 1) % 3);
         cluster.pass(3000);
         demand(cluster.terms()[leader] == term, "there was an election without it")?;
-        cluster.network.mend();
+        cluster.network.heal();
         cluster.pass(2000);
         let answers = write(&mut cluster, leader, 1, 1)?;
         all_have(&mut cluster, &answers)?;
@@ -110,7 +110,7 @@ fn write_to_partitioned_leader_is_forwarded_or_has_unknown_outcome(root: &Path) 
         let leader = cluster.leader()?;
         cut_off(&cluster, leader);
         let answers = write(&mut cluster, leader, 1, away_ms)?;
-        cluster.network.mend();
+        cluster.network.heal();
         // A connection attempt that started during the partition times out after five seconds.
         cluster.pass(5000);
         let told = answers.revisions.lock().clone();

@@ -90,7 +90,7 @@ impl Network {
     }
 
     /// Restores all links.
-    pub fn mend(&self) {
+    pub fn heal(&self) {
         self.inner.lock().cut.clear();
     }
 

@@ -13,7 +13,7 @@ use crate::network::host;
 use crate::trace::Trace;
 
 /// Request timeout, after which the operator retries on a random member.
-const PATIENCE_MS: u64 = 1500;
+const REQUEST_TIMEOUT_MS: u64 = 1500;
 /// Minimum interval between attempts.
 const PAUSE_MS: u64 = 100;
 
@@ -38,33 +38,33 @@ impl MemberChange {
 #[derive(Default)]
 pub struct Operator {
     /// Pending changes, in order.
-    pub wishes: Vec<MemberChange>,
+    pub pending: Vec<MemberChange>,
     /// Whether the current attempt succeeded; `None` until it completes.
-    said: Arc<Mutex<Option<bool>>>,
+    outcome: Arc<Mutex<Option<bool>>>,
     asked_ms: Option<u64>,
 }
 
 impl Operator {
     /// Advances the current change, and returns it if it has just completed.
     pub fn step(&mut self, seed: u64, members: &[Member], trace: &Arc<Trace>) -> Option<MemberChange> {
-        let wish = *self.wishes.first()?;
+        let wish = *self.pending.first()?;
         if matches!(wish, MemberChange::Remove(_)) && members.last().is_some_and(|joined| joined.handle().is_none()) {
             // A joining member checks the member count against its initial cluster, so it must start before a removal.
             return None;
         }
         let now = trace.now_ms();
-        let said = self.said.lock().take();
+        let said = self.outcome.lock().take();
         if said == Some(true) {
             trace.note(format_args!("done: {wish:?}"));
-            self.wishes.remove(0);
+            self.pending.remove(0);
             self.asked_ms = None;
             return Some(wish);
         }
-        let pause = if said == Some(false) { PAUSE_MS } else { PATIENCE_MS };
+        let pause = if said == Some(false) { PAUSE_MS } else { REQUEST_TIMEOUT_MS };
         match self.asked_ms {
-            Some(asked) if now < asked + PATIENCE_MS && said.is_none() => return None,
+            Some(asked) if now < asked + REQUEST_TIMEOUT_MS && said.is_none() => return None,
             Some(asked) if now < asked + pause => {
-                *self.said.lock() = said;
+                *self.outcome.lock() = said;
                 return None;
             }
             _ => {}
@@ -74,9 +74,9 @@ impl Operator {
         let chosen = usize::try_from(mix(seed, now)).unwrap_or(0).checked_rem(able.len())?;
         let (member, handle) = (able[chosen], able[chosen].handle()?);
         self.asked_ms = Some(now);
-        self.said = Arc::default();
+        self.outcome = Arc::default();
         trace.note(format_args!("member {} receives: {wish:?}", member.number));
-        let (said, trace) = (self.said.clone(), trace.clone());
+        let (said, trace) = (self.outcome.clone(), trace.clone());
         member.spawn(async move {
             let done = ask(&handle, wish, now, &trace).await;
             *said.lock() = Some(done);

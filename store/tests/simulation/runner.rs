@@ -68,7 +68,7 @@ pub fn folder() -> PathBuf {
 pub fn many(seeds: u64) -> ExitCode {
     let begin = Instant::now();
     let failed: Mutex<Vec<u64>> = Mutex::default();
-    side_by_side(seeds, |seed| {
+    run_parallel(seeds, |seed| {
         if let Err(said) = run(seed) {
             println!("{said}\nto replay with a trace: make simulate SEED={seed}\n");
             failed.lock().push(seed);
@@ -83,7 +83,7 @@ pub fn many(seeds: u64) -> ExitCode {
 pub fn mutations() -> ExitCode {
     checker_tests::all();
     let missed: Mutex<Vec<&str>> = Mutex::default();
-    side_by_side(u64::try_from(MUTATIONS.len()).unwrap_or(0), |number| {
+    run_parallel(u64::try_from(MUTATIONS.len()).unwrap_or(0), |number| {
         let Some(mutation) = usize::try_from(number - 1).ok().and_then(|place| MUTATIONS.get(place)) else { return };
         match find(mutation) {
             Some((seed, check)) => println!("mutation {}: found by {check} in seed {seed}", mutation.name),
@@ -106,7 +106,7 @@ fn find(mutation: &Mutation) -> Option<(u64, &'static str)> {
 }
 
 /// Runs `work` for `1..=upto`, with one thread per CPU.
-fn side_by_side(upto: u64, work: impl Fn(u64) + Sync) {
+fn run_parallel(upto: u64, work: impl Fn(u64) + Sync) {
     let next = AtomicU64::new(1);
     let worker = || {
         loop {

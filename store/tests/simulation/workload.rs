@@ -37,7 +37,7 @@ pub async fn client(name: String, handle: Handle, history: Arc<History>, mut ran
 }
 
 async fn ask(handle: &Handle, call: &Call) -> Result<Answer, Error> {
-    Ok(wire::answer(match wire::question(call) {
+    Ok(wire::answer(match wire::to_request(call) {
         Request::RequestPut(request) => Response::ResponsePut(handle.put(request).await?),
         Request::RequestRange(request) => Response::ResponseRange(handle.range(request).await?),
         Request::RequestDeleteRange(request) => Response::ResponseDeleteRange(handle.delete_range(request).await?),

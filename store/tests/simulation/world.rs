@@ -123,7 +123,9 @@ pub fn run(seed: u64, mistake: Option<Injection>, root: &Path) -> Report {
     let mut world = World::new(seed, root);
     match mistake {
         Some(Injection::Store(mistake)) => kontiki_store::fault::make(mistake),
-        Some(Injection::LyingDisks) => world.members.iter().for_each(|member| member.disk.lies.store(true, Ordering::SeqCst)),
+        Some(Injection::LyingDisks) => {
+            world.members.iter().for_each(|member| member.disk.ignores_sync.store(true, Ordering::SeqCst))
+        }
         Some(Injection::Network(forgery)) => world.network.forge(forgery),
         Some(Injection::FastClocks) => world.members.iter_mut().for_each(|member| member.speed *= 2),
         None => {}
@@ -268,14 +270,14 @@ impl World {
             }
             Fault::Start(member) => self.start(member)?,
             Fault::Cut(from, to) => self.network.set_cut(from, to, true),
-            Fault::Mend(from, to) => self.network.set_cut(from, to, false),
+            Fault::Heal(from, to) => self.network.set_cut(from, to, false),
             Fault::Reset(one, other) => self.network.reset(one, other),
             Fault::Pause(member) => self.members[member].paused = true,
             Fault::Resume(member) => self.members[member].paused = false,
             Fault::Stall(member, time) => *self.members[member].disk.stall_ms.lock() = time,
             Fault::Drift(member, speed) => self.members[member].speed = speed,
-            Fault::Add(member) => self.operator.wishes.push(MemberChange::Add(member)),
-            Fault::Remove(member) => self.operator.wishes.push(MemberChange::Remove(member)),
+            Fault::Add(member) => self.operator.pending.push(MemberChange::Add(member)),
+            Fault::Remove(member) => self.operator.pending.push(MemberChange::Remove(member)),
             Fault::Flip(member, number) => {
                 self.members[member].damaged = true;
                 self.members[member].disk.flip(number);
@@ -288,7 +290,7 @@ impl World {
     /// Repairs all faults and restarts members whose disk failed.
     fn heal(&mut self) -> Result<(), String> {
         self.trace.note(format_args!("everything heals"));
-        self.network.mend();
+        self.network.heal();
         for number in 0..self.members.len() {
             let was_broken = self.members[number].disk.broken.load(Ordering::SeqCst);
             // Also restart a joining member that failed to start because no peer responded.
@@ -311,7 +313,7 @@ impl World {
             let living = || self.members.iter().filter(|member| member.belongs && !member.gave_up());
             let revisions: Vec<Option<i64>> = living().map(|member| Some(member.handle()?.revision())).collect();
             let Some(highest) = check::convergence::agreed(&revisions, self.history.last_revision()) else { continue };
-            if self.operator.wishes.is_empty() && living().all(|member| member.has_told(highest)) {
+            if self.operator.pending.is_empty() && living().all(|member| member.watchers_caught_up(highest)) {
                 return Ok(highest);
             }
         }
@@ -327,7 +329,7 @@ impl World {
         linearizability::check(&operations).map_err(|error| format!("linearizability: {error}"))?;
         let watched: Vec<_> = self.members.iter().map(|member| member.watched.lock().clone()).collect();
         let parked: Vec<_> = self.members.iter().map(|member| member.parked.lock().clone()).collect();
-        check::heard(&watched, &parked, &self.past.lock())?;
+        check::check_watches(&watched, &parked, &self.past.lock())?;
         check::leases::check(&self.leases.lock(), &watched)?;
         self.check_hashes(revision)
     }

@@ -12,7 +12,7 @@ const FRAME_HEAD: usize = 9;
 /// HTTP/2's default maximum frame size, which every server supports.
 const FRAME_BYTES_MAX: usize = 16 * 1024;
 /// Size of the receive buffer; large enough to always complete a partially received frame.
-const ROOM_BYTES: usize = 4 * FRAME_BYTES_MAX;
+const BUFFER_BYTES: usize = 4 * FRAME_BYTES_MAX;
 /// The largest flow control window that HTTP/2 allows.
 const WINDOW_MAX: u32 = (1 << 31) - 1;
 /// Number of bytes consumed between WINDOW_UPDATE frames.
@@ -73,7 +73,7 @@ pub struct Http2<S> {
     is_secure: bool,
     authority: String,
     /// The receive buffer; `room[received]` holds the unprocessed bytes.
-    room: Vec<u8>,
+    buffer: Vec<u8>,
     received: Range<usize>,
     call: u32,
     is_ended: bool,
@@ -133,8 +133,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Http2<S> {
         stream.write_all(&hello).await?;
         stream.flush().await?;
         // Wraps around so that the first stream ID is 1.
-        let (room, call) = (vec![0; ROOM_BYTES], u32::MAX);
-        Ok(Self { stream, is_secure, authority, room, received: 0..0, call, is_ended: true, unread: 0 })
+        let (room, call) = (vec![0; BUFFER_BYTES], u32::MAX);
+        Ok(Self { stream, is_secure, authority, buffer: room, received: 0..0, call, is_ended: true, unread: 0 })
     }
 
     /// Starts a call. Any remaining response data of the previous call is ignored.
@@ -175,13 +175,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Http2<S> {
                 None => self.receive().await?,
             }
         };
-        Ok(Some(&self.room[piece]))
+        Ok(Some(&self.buffer[piece]))
     }
 
     async fn receive(&mut self) -> Result<(), Error> {
-        self.room.copy_within(self.received.clone(), 0);
+        self.buffer.copy_within(self.received.clone(), 0);
         self.received = 0..self.received.len();
-        match self.stream.read(&mut self.room[self.received.end..]).await? {
+        match self.stream.read(&mut self.buffer[self.received.end..]).await? {
             0 => Err(gone("the server closed the connection")),
             more => {
                 self.received.end += more;
@@ -194,7 +194,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Http2<S> {
     /// Returns `None` if more data is needed.
     async fn take_frame(&mut self) -> Result<Option<Range<usize>>, Error> {
         loop {
-            let Some((head, rest)) = self.room[self.received.clone()].split_first_chunk::<FRAME_HEAD>() else { return Ok(None) };
+            let Some((head, rest)) = self.buffer[self.received.clone()].split_first_chunk::<FRAME_HEAD>() else {
+                return Ok(None);
+            };
             let [long, longer, length, kind, flags, stream @ ..] = *head;
             let (length, stream) = (u32::from_be_bytes([0, long, longer, length]) as usize, u32::from_be_bytes(stream));
             if length > FRAME_BYTES_MAX {
@@ -226,7 +228,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Http2<S> {
                 }
             }
             SETTINGS if flags & ACK == 0 => put_frame(&mut answer, SETTINGS, ACK, 0, &[]),
-            PING if flags & ACK == 0 => put_frame(&mut answer, PING, ACK, 0, &self.room[payload]),
+            PING if flags & ACK == 0 => put_frame(&mut answer, PING, ACK, 0, &self.buffer[payload]),
             RESET | GO_AWAY => return Err(gone("the server ended the call")),
             _ => {}
         }

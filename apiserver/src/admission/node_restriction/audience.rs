@@ -12,7 +12,7 @@ use super::super::{Context, Request, lookup};
 use crate::authorization::{Attributes, Decision};
 
 /// In-tree volume types and the CSI drivers they are migrated to.
-const TAKEN_OVER: [(&str, &str); 7] = [
+const MIGRATED_DRIVERS: [(&str, &str); 7] = [
     ("awsElasticBlockStore", "ebs.csi.aws.com"),
     ("azureDisk", "disk.csi.azure.com"),
     ("azureFile", "file.csi.azure.com"),
@@ -101,7 +101,7 @@ async fn driver(context: &Context, namespace: &str, pod: &Value, volume: &Value)
 fn driver_name(source: &Value) -> &str {
     let is_there = |kind: &str| source.get(kind).is_some_and(Value::is_object);
     match text(source, "/csi/driver") {
-        "" => TAKEN_OVER.into_iter().find(|(kind, _)| is_there(kind)).map_or("", |(_, driver)| driver),
+        "" => MIGRATED_DRIVERS.into_iter().find(|(kind, _)| is_there(kind)).map_or("", |(_, driver)| driver),
         driver => driver,
     }
 }

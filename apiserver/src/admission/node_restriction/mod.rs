@@ -44,7 +44,7 @@ impl Plugin for NodeRestriction {
             Operation::Create if request.is(&PODS) => lookup::find(&context.storage, &NODES, "", node).await?,
             _ => None,
         };
-        let facts = Facts { node, pod: pod.as_ref(), itself: itself.as_ref() };
+        let facts = NodeContext { node, pod: pod.as_ref(), itself: itself.as_ref() };
         facts.check(request, object, old).map_err(|refusal| match refusal {
             Refusal::Forbidden(why) => request.forbidden(why),
             Refusal::NotFound(resource, name) => Status::not_found("", resource, &name),
@@ -66,7 +66,7 @@ fn bound_pod<'a>(request: &'a Request<'_>, object: &'a Value) -> Option<&'a str>
 }
 
 /// Inputs to the decision, in addition to the request.
-struct Facts<'a> {
+struct NodeContext<'a> {
     node: &'a str,
     /// The pod that [`bound_pod`] names.
     pod: Option<&'a Value>,
@@ -85,7 +85,7 @@ fn forbid(why: impl Into<String>) -> Result<(), Refusal> {
     Err(Refusal::Forbidden(why.into()))
 }
 
-impl Facts<'_> {
+impl NodeContext<'_> {
     fn check(&self, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Refusal> {
         let node = self.node;
         let key = &request.resource.key;

@@ -3,12 +3,12 @@
 use kontiki_api::object::{Pointer, meta, text};
 use serde_json::Value;
 
-use super::{Facts, Refusal, forbid};
+use super::{NodeContext, Refusal, forbid};
 use crate::admission::{Operation, Request, service_account::names_secrets};
 
 const MIRROR: &str = "kubernetes.io/config.mirror";
 
-impl Facts<'_> {
+impl NodeContext<'_> {
     pub(super) fn check_pod(&self, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Refusal> {
         let node = self.node;
         let own = |pod: &Value| text(pod, "/spec/nodeName") == node;

@@ -15,7 +15,7 @@ fn check(path: (&str, &str, &str), operation: Operation, name: &str, object: &Va
     request.subresource = part;
     let pod = json!({"metadata": {"name": "p", "uid": "u"}, "spec": {"nodeName": "n"}});
     let itself = json!({"metadata": {"name": "n", "uid": "1"}});
-    let facts = Facts { node: "n", pod: Some(&pod), itself: Some(&itself) };
+    let facts = NodeContext { node: "n", pod: Some(&pod), itself: Some(&itself) };
     facts.check(&request, object, old).map_err(|refusal| match refusal {
         Refusal::Forbidden(why) => why,
         Refusal::NotFound(resource, name) => format!("{resource} {name} not found"),

@@ -64,21 +64,21 @@ impl Limits {
 
 /// A token bucket: the tokens that were left at time `at`.
 #[derive(Clone, Copy, Debug)]
-struct Allowance {
+struct TokenBucket {
     events: f64,
     at: Instant,
 }
 
 impl Limit {
     /// Tries to take one token. Returns whether it succeeded, and the updated bucket.
-    fn take(&self, left: Option<Allowance>, now: Instant) -> (bool, Allowance) {
+    fn take(&self, left: Option<TokenBucket>, now: Instant) -> (bool, TokenBucket) {
         let most = f64::from(self.burst);
         let events = left.map_or(most, |left| {
             let earned = now.saturating_duration_since(left.at).as_secs_f64() * f64::from(self.qps);
             (left.events + earned).min(most)
         });
         let allowed = events >= 1.0;
-        (allowed, Allowance { events: if allowed { events - 1.0 } else { events }, at: now })
+        (allowed, TokenBucket { events: if allowed { events - 1.0 } else { events }, at: now })
     }
 
     /// Time for an empty bucket to refill completely.
@@ -86,13 +86,13 @@ impl Limit {
         Duration::from_secs_f64(f64::from(self.burst) / f64::from(self.qps))
     }
 
-    fn places(&self) -> usize {
+    fn max_buckets(&self) -> usize {
         if self.cache_size == 0 { 4096 } else { self.cache_size }
     }
 }
 
 pub struct EventRateLimit {
-    limits: Vec<(Limit, Mutex<HashMap<String, Allowance>>)>,
+    limits: Vec<(Limit, Mutex<HashMap<String, TokenBucket>>)>,
 }
 
 impl EventRateLimit {
@@ -129,10 +129,10 @@ impl Plugin for EventRateLimit {
                 reached.push(format!("limit reached on type {:?} for key {key}", limit.r#type));
             }
             // Full buckets need no entry. If dropping them frees no space, evict an arbitrary one.
-            if known.len() >= limit.places() && !known.contains_key(&key) {
+            if known.len() >= limit.max_buckets() && !known.contains_key(&key) {
                 let full = limit.full_after();
                 known.retain(|_, left| now.saturating_duration_since(left.at) < full);
-                if known.len() >= limit.places()
+                if known.len() >= limit.max_buckets()
                     && let Some(any) = known.keys().next().cloned()
                 {
                     known.remove(&any);

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::admission::{Context, Operation, Plugin, Request, lookup};
 
-fn lies_in_one(request: &Request<'_>) -> bool {
+fn is_namespaced(request: &Request<'_>) -> bool {
     !request.namespace.is_empty() && !matches!(request.resource.key, ResourceKey { group: "", plural: "namespaces", .. })
 }
 
@@ -27,7 +27,7 @@ impl Plugin for NamespaceExists {
     }
 
     fn handles(&self, request: &Request<'_>) -> bool {
-        request.operation != Operation::Connect && lies_in_one(request)
+        request.operation != Operation::Connect && is_namespaced(request)
     }
 
     async fn validate(&self, context: &Context, request: &Request<'_>, _: &Value, _: &Value) -> Result<(), Status> {
@@ -52,7 +52,7 @@ impl Plugin for NamespaceAutoProvision {
     }
 
     fn handles(&self, request: &Request<'_>) -> bool {
-        request.operation == Operation::Create && !request.dry_run && lies_in_one(request)
+        request.operation == Operation::Create && !request.dry_run && is_namespaced(request)
     }
 
     async fn mutate(&self, context: &Context, request: &Request<'_>, _: &mut Value, _: &Value) -> Result<(), Status> {

@@ -11,7 +11,7 @@ use super::writes_pod;
 use crate::admission::{Context, Operation, Plugin, Request, lookup};
 
 const ANNOTATION: &str = "scheduler.alpha.kubernetes.io/node-selector";
-const EVERYWHERE: &str = "clusterDefaultNodeSelector";
+const CLUSTER_DEFAULT: &str = "clusterDefaultNodeSelector";
 
 /// Allowed node selector labels, by namespace. The `clusterDefaultNodeSelector` entry is the default selector for namespaces
 /// without the annotation.
@@ -66,7 +66,7 @@ impl PodNodeSelector {
 
     async fn of_namespace(&self, context: &Context, request: &Request<'_>) -> Result<Labels, Status> {
         let namespace = lookup::find(&context.storage, &NAMESPACES, "", request.namespace).await?.unwrap_or_default();
-        meta::annotation(&namespace, ANNOTATION).map_or_else(|| self.of(EVERYWHERE), parse)
+        meta::annotation(&namespace, ANNOTATION).map_or_else(|| self.of(CLUSTER_DEFAULT), parse)
     }
 }
 

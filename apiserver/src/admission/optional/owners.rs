@@ -25,7 +25,7 @@ impl Plugin for OwnerReferencesPermissionEnforcement {
 
     fn handles(&self, request: &Request<'_>) -> bool {
         // A pod status update cannot change owner references, regardless of what the kubelet sends.
-        matches!(request.operation, Operation::Create | Operation::Update) && !request.is_part(&PODS, "status")
+        matches!(request.operation, Operation::Create | Operation::Update) && !request.is_subresource(&PODS, "status")
     }
 
     async fn validate(&self, context: &Context, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
@@ -38,7 +38,7 @@ impl Plugin for OwnerReferencesPermissionEnforcement {
         {
             return Err(request.forbidden(format!("cannot set an ownerRef on a resource you can't delete: {why}")));
         }
-        let held_up = held_up(object, old);
+        let held_up = newly_blocked_owners(object, old);
         if held_up.is_empty() || refusal(finalization("*", "*", "*", "", "*")).await.is_none() {
             return Ok(());
         }
@@ -79,7 +79,7 @@ fn text<'a>(owner: &'a Value, field: &str) -> &'a str {
 }
 
 /// Owner references on which this request sets `blockOwnerDeletion`.
-fn held_up<'a>(object: &'a Value, old: &Value) -> Vec<&'a Value> {
+fn newly_blocked_owners<'a>(object: &'a Value, old: &Value) -> Vec<&'a Value> {
     let holds = |owner: &Value| owner["blockOwnerDeletion"] == true;
     let before = |owner: &Value| owners(old).iter().any(|known| known["uid"] == owner["uid"] && holds(known));
     owners(object).iter().filter(|owner| holds(owner) && !before(owner)).collect()

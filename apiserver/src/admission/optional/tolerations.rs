@@ -44,7 +44,7 @@ impl Plugin for PodTolerationRestriction {
         let mut added = Vec::new();
         if request.operation == Operation::Create {
             let namespace = lookup::find(&context.storage, &NAMESPACES, "", request.namespace).await?.unwrap_or_default();
-            added = said(&namespace, DEFAULTS)?.unwrap_or_else(|| self.0.default.clone());
+            added = annotated_tolerations(&namespace, DEFAULTS)?.unwrap_or_else(|| self.0.default.clone());
         }
         if qos_class(&object["spec"]) != "BestEffort" {
             added.push(json!({ "key": "node.kubernetes.io/memory-pressure", "operator": "Exists", "effect": "NoSchedule" }));
@@ -55,7 +55,7 @@ impl Plugin for PodTolerationRestriction {
 
     async fn validate(&self, context: &Context, request: &Request<'_>, object: &Value, _: &Value) -> Result<(), Status> {
         let namespace = lookup::find(&context.storage, &NAMESPACES, "", request.namespace).await?.unwrap_or_default();
-        let (allowed, whose) = match said(&namespace, ALLOWED)? {
+        let (allowed, whose) = match annotated_tolerations(&namespace, ALLOWED)? {
             Some(allowed) => (allowed, "namespace"),
             None => (self.0.whitelist.clone(), "cluster"),
         };
@@ -71,7 +71,7 @@ impl Plugin for PodTolerationRestriction {
 }
 
 /// Parses the tolerations in a namespace annotation; `None` if the annotation is absent.
-fn said(namespace: &Value, annotation: &str) -> Result<Option<Vec<Value>>, Status> {
+fn annotated_tolerations(namespace: &Value, annotation: &str) -> Result<Option<Vec<Value>>, Status> {
     match meta::annotation(namespace, annotation) {
         None => Ok(None),
         Some("") => Ok(Some(Vec::new())),

@@ -60,7 +60,8 @@ pub fn app_armor(pod: &Pod<'_>) -> Option<Finding> {
     if setters.is_empty() {
         return None;
     }
-    let types = pod.said("appArmorProfile").filter(|profile| !allowed(profile)).map(|profile| text(profile, "/type"));
+    let types =
+        pod.security_context_values("appArmorProfile").filter(|profile| !allowed(profile)).map(|profile| text(profile, "/type"));
     let values: Vec<String> = sorted(types).into_iter().map(str::to_owned).chain(marked).collect();
     let detail = format!("{} must not set AppArmor profile type to {}", setters.join(" and "), quoted(&values));
     finding(&plural("forbidden AppArmor profile", values.len()), detail)
@@ -157,7 +158,7 @@ pub fn selinux(pod: &Pod<'_>, engine: bool) -> Option<Finding> {
     let sets = |options: &Value, field: &str| !text(options, field).is_empty();
     let bad = |options: &Value| bad_type(options) || sets(options, "/user") || sets(options, "/role");
     let setters = pod.setters("seLinuxOptions", bad)?;
-    let said = || pod.said("seLinuxOptions");
+    let said = || pod.security_context_values("seLinuxOptions");
     let types = sorted(said().filter(|options| bad_type(options)).map(|options| text(options, "/type")));
     let mut data = Vec::new();
     if !types.is_empty() {
@@ -195,7 +196,8 @@ pub fn confines(profile: &Value) -> bool {
 
 pub fn seccomp(pod: &Pod<'_>) -> Option<Finding> {
     let setters = pod.setters("seccompProfile", |profile| !confines(profile))?;
-    let types = pod.said("seccompProfile").filter(|profile| !confines(profile)).map(|profile| text(profile, "/type"));
+    let types =
+        pod.security_context_values("seccompProfile").filter(|profile| !confines(profile)).map(|profile| text(profile, "/type"));
     let detail = format!("{setters} must not set securityContext.seccompProfile.type to {}", quoted(sorted(types)));
     finding("seccompProfile", detail)
 }

@@ -43,7 +43,7 @@ const WORKLOADS: [(&str, &str, &str); 8] = [
 /// Audit annotation that records the enforced level and version.
 const ENFORCED: &str = "pod-security.kubernetes.io/enforce-policy";
 /// Maximum number of existing pods to check when a namespace's enforce level changes.
-const NAMED_MAX: usize = 3000;
+const CHECKED_PODS_MAX: usize = 3000;
 
 pub struct PodSecurity(pub Configuration);
 
@@ -55,7 +55,7 @@ impl Plugin for PodSecurity {
 
     fn handles(&self, request: &Request<'_>) -> bool {
         let write = matches!(request.operation, Operation::Create | Operation::Update);
-        let pods = request.is(&PODS) || request.is_part(&PODS, "ephemeralcontainers");
+        let pods = request.is(&PODS) || request.is_subresource(&PODS, "ephemeralcontainers");
         write && (pods || request.is(&NAMESPACES) || template_of(request).is_some())
     }
 
@@ -95,7 +95,7 @@ impl Plugin for PodSecurity {
             Runtime::Unknown if !is_pod => Runtime::Containers,
             runtime => runtime,
         };
-        judge(request, &policy, &Pod { runtime, ..Pod::of(holder) }, is_pod)
+        apply_policy(request, &policy, &Pod { runtime, ..Pod::of(holder) }, is_pod)
     }
 }
 
@@ -106,7 +106,7 @@ fn template_of(request: &Request<'_>) -> Option<&'static str> {
     known.filter(|_| request.subresource.is_empty()).map(|(_, _, pointer)| *pointer)
 }
 
-fn judge(request: &Request<'_>, policy: &Policy, pod: &Pod<'_>, enforce: bool) -> Result<(), Status> {
+fn apply_policy(request: &Request<'_>, policy: &Policy, pod: &Pod<'_>, enforce: bool) -> Result<(), Status> {
     let enforced = if enforce {
         request.annotate(ENFORCED, policy.enforce.to_string());
         let violations = evaluate(policy.enforce, pod);
@@ -154,7 +154,7 @@ impl PodSecurity {
         }
         if self.0.exemptions.namespaces.iter().any(|exempt| exempt == name) {
             if !policy.is_privileged() && policy != self.0.defaults {
-                let told = policy.told(object);
+                let told = policy.describe_labels(object);
                 request.warn(format!("namespace {name:?} is exempt from Pod Security, and the policy ({told}) will be ignored"));
             }
             return Ok(());
@@ -178,7 +178,7 @@ impl PodSecurity {
 
 fn warnings_of(policy: &Policy, namespace: &str, pods: &[Value], classes: &[Value]) -> Vec<String> {
     let mut groups: Vec<(String, String, usize)> = Vec::new();
-    for pod in pods.iter().take(NAMED_MAX) {
+    for pod in pods.iter().take(CHECKED_PODS_MAX) {
         let checked = Pod { runtime: Runtime::find(classes, pod), ..Pod::of(pod) };
         let Some(violations) = evaluate(policy.enforce, &checked) else { continue };
         let reasons = violations.reasons();
@@ -193,8 +193,9 @@ fn warnings_of(policy: &Policy, namespace: &str, pods: &[Value], classes: &[Valu
         }
     }
     let count = pods.len();
-    let partly = (count > NAMED_MAX)
-        .then(|| format!("new PodSecurity enforce level only checked against the first {NAMED_MAX} of {count} existing pods"));
+    let partly = (count > CHECKED_PODS_MAX).then(|| {
+        format!("new PodSecurity enforce level only checked against the first {CHECKED_PODS_MAX} of {count} existing pods")
+    });
     let head = (!groups.is_empty()).then(|| {
         format!("existing pods in namespace {namespace:?} violate the new PodSecurity enforce level \"{}\"", policy.enforce)
     });

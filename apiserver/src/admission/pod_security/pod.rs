@@ -72,7 +72,7 @@ impl<'a> Pod<'a> {
     }
 
     /// The values of `field` in the security contexts of the pod and its containers.
-    pub fn said(&self, field: &str) -> impl Iterator<Item = &'a Value> {
+    pub fn security_context_values(&self, field: &str) -> impl Iterator<Item = &'a Value> {
         let holders = std::iter::once(self.spec).chain(self.containers.clone());
         let field = field.to_owned();
         holders.filter_map(move |holder| holder["securityContext"].get(&field)).filter(|value| !value.is_null())

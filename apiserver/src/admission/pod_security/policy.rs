@@ -114,7 +114,7 @@ impl Policy {
     }
 
     /// Formats the non-privileged modes set by labels, for the warning that an exempt namespace ignores them.
-    pub fn told(&self, namespace: &Value) -> String {
+    pub fn describe_labels(&self, namespace: &Value) -> String {
         let is_labelled = |mode: &str| {
             let label = |suffix: &str| meta::label(namespace, &format!("pod-security.kubernetes.io/{mode}{suffix}"));
             label("").or_else(|| label("-version")).is_some()

@@ -50,7 +50,7 @@ type Reply = oneshot::Sender<Result<(), Refusal>>;
 #[derive(Default)]
 pub struct ChargeQueue {
     waiting: Mutex<Vec<(Charge, Reply)>>,
-    turn: Arc<tokio::sync::Mutex<()>>,
+    batch_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl ChargeQueue {
@@ -59,7 +59,7 @@ impl ChargeQueue {
     pub async fn submit(&self, storage: &Storage, namespace: &str, charge: Charge) -> Result<(), Refusal> {
         let (told, mut answer) = oneshot::channel();
         self.waiting.lock().push((charge, told));
-        let turn = Arc::clone(&self.turn).lock_owned().await;
+        let turn = Arc::clone(&self.batch_lock).lock_owned().await;
         let mut verdict = answer.try_recv();
         if matches!(verdict, Err(TryRecvError::Empty)) {
             let waiting = std::mem::take(&mut *self.waiting.lock());
@@ -125,7 +125,7 @@ async fn charge_all(storage: &Storage, namespace: &str, charges: &[Charge]) -> R
         let in_vain: Vec<_> =
             before.iter().zip(&verdicts).filter(|(_, after)| in_vain(after)).map(|(before, _)| before).collect();
         for (known, quota) in quotas.iter().enumerate().take(index) {
-            give_back(storage, namespace, meta::name(quota.object()), &sum(in_vain.iter().copied(), known)).await;
+            roll_back(storage, namespace, meta::name(quota.object()), &sum(in_vain.iter().copied(), known)).await;
         }
         written?;
     }
@@ -145,7 +145,7 @@ fn decide(charges: &[Charge], quotas: &[Transaction<'_>], now: Timestamp) -> Vec
     let mut quotas: Vec<Value> = quotas.iter().map(|quota| quota.object().clone()).collect();
     let decide = |charge: &Charge| {
         let added = quotas.iter().map(|quota| charge.admit(quota, now)).collect::<Result<Vec<_>, _>>()?;
-        quotas.iter_mut().zip(&added).for_each(|(quota, added)| use_more(quota, added));
+        quotas.iter_mut().zip(&added).for_each(|(quota, added)| add_usage(quota, added));
         Ok(added)
     };
     charges.iter().map(decide).collect()
@@ -183,7 +183,7 @@ async fn write(
             return Ok(());
         }
         let mut after = quota.object().clone();
-        use_more(&mut after, &added);
+        add_usage(&mut after, &added);
         let written = unless_gone(quota.commit(Ok(Outcome::Store(after, Guard::default()))).await)?;
         if !matches!(written, Some(None)) {
             return Ok(());
@@ -193,7 +193,7 @@ async fn write(
             let Ok(lists) = verdict else { continue };
             match charge.admit(&now_used, now) {
                 Ok(added) => {
-                    use_more(&mut now_used, &added);
+                    add_usage(&mut now_used, &added);
                     lists[index] = added;
                 }
                 Err(why) => *verdict = Err(why),
@@ -202,7 +202,7 @@ async fn write(
     }
 }
 
-fn use_more(quota: &mut Value, added: &List) {
+fn add_usage(quota: &mut Value, added: &List) {
     if !added.0.is_empty() {
         let mut used = List::parse(quota.at("/status/used"));
         used.add_all(added);
@@ -211,7 +211,7 @@ fn use_more(quota: &mut Value, added: &List) {
 }
 
 /// Rolls back charges that another quota rejected. If this fails, the quota controller's recount corrects the usage.
-async fn give_back(storage: &Storage, namespace: &str, name: &str, excess: &List) {
+async fn roll_back(storage: &Storage, namespace: &str, name: &str, excess: &List) {
     let Some(resource) = registry::of(&RESOURCE_QUOTAS) else { return };
     if excess.0.is_empty() {
         return;
@@ -288,7 +288,7 @@ mod tests {
     async fn batch_completes_when_lock_holder_is_cancelled() {
         let handle = with_quotas("9").await;
         let (storage, line) = (&handle.server().storage, ChargeQueue::default());
-        let turn = Arc::clone(&line.turn).lock_owned().await;
+        let turn = Arc::clone(&line.batch_lock).lock_owned().await;
         let [mut first, mut second] = [(); 2].map(|()| Box::pin(line.submit(storage, "default", charge(false))));
         assert!(futures::poll!(&mut first).is_pending() && futures::poll!(&mut second).is_pending());
         drop(turn);

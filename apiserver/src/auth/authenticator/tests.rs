@@ -170,7 +170,7 @@ async fn certificate_expiry_is_enforced_on_open_connections() {
     let authenticator = authenticator(&[account()]).with_front_proxy(front_proxy);
     let admin = UserInfo::authenticated("admin", [""; 0]);
     let ends = Some(at("2026-01-01T00:00:00Z"));
-    let peer = Peer { user: Some(admin.into()), is_front_proxy: true, is_stranger: false, ends };
+    let peer = Peer { user: Some(admin.into()), is_front_proxy: true, is_untrusted: false, ends };
     let named = HeaderMap::from_iter([(http::HeaderName::from_static("x-remote-user"), http::HeaderValue::from_static("ann"))]);
     for (headers, name) in [(HeaderMap::new(), "admin"), (named, "ann")] {
         let user = async |now: &str| {
@@ -240,7 +240,7 @@ async fn user_headers_are_trusted_only_from_front_proxy() {
     let authenticator = authenticator(&[account()]).with_front_proxy(front_proxy);
     let now = at("2026-01-01T00:00:00Z");
     let named = HeaderMap::from_iter([(http::HeaderName::from_static("x-remote-user"), http::HeaderValue::from_static("ann"))]);
-    let proxy = Peer { is_front_proxy: true, is_stranger: true, ..Peer::default() };
+    let proxy = Peer { is_front_proxy: true, is_untrusted: true, ..Peer::default() };
     let user = async |peer: &Peer, headers: &HeaderMap| {
         authenticator.authenticate(peer, "/", headers, now).await.map(|found| found.user.name.clone())
     };

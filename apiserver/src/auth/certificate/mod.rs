@@ -75,7 +75,7 @@ pub struct Peer {
     /// Whether the client is a front proxy, whose user identity headers are trusted.
     pub is_front_proxy: bool,
     /// Whether the client presented a certificate that fails verification against the client CA.
-    pub is_stranger: bool,
+    pub is_untrusted: bool,
     /// The earliest expiry time in the presented chain.
     pub ends: Option<Timestamp>,
 }
@@ -132,7 +132,7 @@ impl Clients {
         });
         // Ignore certificates that have already expired: they are not part of the verified path.
         let ends = chain.iter().filter_map(end).filter(|end| end.as_second() >= now.as_secs().cast_signed()).min();
-        Peer { user: if is_user { user(leaf).map(Arc::new) } else { None }, is_front_proxy, is_stranger: !is_user, ends }
+        Peer { user: if is_user { user(leaf).map(Arc::new) } else { None }, is_front_proxy, is_untrusted: !is_user, ends }
     }
 }
 

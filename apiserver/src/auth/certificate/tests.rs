@@ -89,7 +89,7 @@ fn front_proxy_and_user_certificates_are_not_interchangeable() {
         });
         let tls = server_config(Some(users.pem.as_bytes()), front_proxy, &serving(Arc::new(NoCertificate))).unwrap();
         let peer = tls.clients.peer(&[leaf], UnixTime::now());
-        (peer.user.map(|user| user.name.clone()), peer.is_front_proxy, peer.is_stranger)
+        (peer.user.map(|user| user.name.clone()), peer.is_front_proxy, peer.is_untrusted)
     };
     let ann = || Some("ann".to_owned());
     assert_eq!(peer(Some(&["front"]), users.leaf("ann")), (ann(), false, false));
@@ -125,7 +125,7 @@ fn added_ca_applies_to_next_connection() {
     let followed =
         ReloadingTls::new(CaFiles { users: Some(users.clone()), front_proxy: None }, serving(Arc::new(NoCertificate))).unwrap();
     let is_known =
-        |authority: &self::Authority| !followed.now().clients.peer(&[authority.leaf("ann")], UnixTime::now()).is_stranger;
+        |authority: &self::Authority| !followed.now().clients.peer(&[authority.leaf("ann")], UnixTime::now()).is_untrusted;
     assert_eq!((is_known(&before), is_known(&added)), (true, false));
     write(&(before.pem.clone() + &added.pem));
     assert_eq!((is_known(&before), is_known(&added)), (true, true));
@@ -210,7 +210,7 @@ fn shake_hands(client: Arc<Own>) -> Result<(Option<String>, bool), rustls::Error
         client.process_new_packets()?;
     }
     let peer = tls.clients.peer(server.peer_certificates().unwrap(), UnixTime::now());
-    Ok((peer.user.map(|user| user.name.clone()), peer.is_stranger))
+    Ok((peer.user.map(|user| user.name.clone()), peer.is_untrusted))
 }
 
 #[test]
@@ -284,7 +284,7 @@ fn corrupted_certificate_never_authenticates_as_another_user() {
     let tls = server_config(Some(users.pem.as_bytes()), None, &serving(Arc::new(NoCertificate))).unwrap();
     let named = |leaf: Vec<u8>| {
         let peer = tls.clients.peer(&[CertificateDer::from(leaf)], UnixTime::now());
-        assert!(peer.user.is_some() || peer.is_stranger, "a corrupted certificate must not be treated as a missing one");
+        assert!(peer.user.is_some() || peer.is_untrusted, "a corrupted certificate must not be treated as a missing one");
         peer.user.map(|user| (user.name.clone(), user.groups.clone()))
     };
     let valid = users.leaf("somebody-with-a-name-that-damage-often-hits").to_vec();

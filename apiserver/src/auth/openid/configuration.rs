@@ -14,7 +14,7 @@ use serde_json::json;
 
 use super::{
     file::{ClaimRule, Extra, File, IssuerFields, Jwt, Mapping, UserRule},
-    issuer::{ALGORITHMS, Issuer, Rule, Source, document, url_mistake},
+    issuer::{ALGORITHMS, Issuer, Rule, Source, document, url_error},
     reload::ConfigurationFile,
 };
 use crate::{
@@ -162,7 +162,7 @@ impl Reader<'_> {
             self.required(&format!("{at}.url"), "");
         }
         for (field, url) in [("url", &issuer.url), ("discoveryURL", &issuer.discovery_url)] {
-            if let Some(why) = url_mistake(url).filter(|_| !url.is_empty()) {
+            if let Some(why) = url_error(url).filter(|_| !url.is_empty()) {
                 self.invalid(&format!("{at}.{field}"), url, why);
             }
         }
@@ -288,7 +288,7 @@ impl Reader<'_> {
         self.unique(extra.iter().map(|one| one.key.as_str()), |index| format!("{at}[{index}].key"));
         let one = |(index, one): (usize, &Extra)| {
             let at = format!("{at}[{index}]");
-            if let Some(why) = key_mistake(&one.key) {
+            if let Some(why) = extra_key_error(&one.key) {
                 self.invalid(&format!("{at}.key"), &one.key, why);
             }
             let at = format!("{at}.valueExpression");
@@ -325,7 +325,7 @@ fn names_claim(expression: &str, claim: &str) -> bool {
 }
 
 /// Validates the key of an extra attribute; returns the error message, if any.
-fn key_mistake(key: &str) -> Option<&'static str> {
+fn extra_key_error(key: &str) -> Option<&'static str> {
     let (domain, path) = key.split_once('/').unwrap_or_default();
     let is_under = |owner: &str| domain.strip_suffix(owner).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'));
     if path.is_empty() || !names::dns_subdomain(&domain.to_lowercase()).is_empty() {

@@ -1,6 +1,6 @@
 //! Builds an issuer from kube-apiserver's `--oidc-*` flags. Pure.
 
-use super::issuer::{ALGORITHMS, Issuer, Source, document, url_mistake};
+use super::issuer::{ALGORITHMS, Issuer, Source, document, url_error};
 
 /// The values of the `--oidc-*` flags.
 #[derive(Clone, Debug, Default)]
@@ -37,7 +37,7 @@ impl Issuer {
         let mut mistakes = Vec::new();
         if settings.issuer_url.is_empty() || settings.client_id.is_empty() {
             mistakes.push("--oidc-issuer-url and --oidc-client-id must be specified together".to_owned());
-        } else if let Some(why) = url_mistake(&settings.issuer_url) {
+        } else if let Some(why) = url_error(&settings.issuer_url) {
             mistakes.push(format!("--oidc-issuer-url: {why}"));
         }
         let mut algorithms = Vec::new();

@@ -69,7 +69,7 @@ pub(super) fn document(issuer: &str) -> String {
 }
 
 /// Validates an issuer URL; returns the error message, if any.
-pub(super) fn url_mistake(url: &str) -> Option<&'static str> {
+pub(super) fn url_error(url: &str) -> Option<&'static str> {
     let Some(rest) = url.strip_prefix("https://") else { return Some("URL scheme must be https") };
     let host = rest.split(['/', '?', '#']).next().unwrap_or_default();
     let mistakes = [
@@ -93,7 +93,7 @@ impl Issuer {
         let variables = variable("claims", &Value::Object(claims.clone()));
         let claims = Claims { all: claims, variables };
         let (name, groups, uid) = self.identity(&claims)?;
-        let extra = self.facts(&claims)?;
+        let extra = self.extra_attributes(&claims)?;
         if let Some((name, wanted)) = self.required.iter().find(|(name, wanted)| claims.text(name) != wanted) {
             let found = claims.text(name);
             return Err(format!("oidc: required claim {name} value does not match. Got = {found}, want = {wanted}"));
@@ -138,7 +138,7 @@ impl Issuer {
         Ok((name, groups.map_err(|why| format!("oidc: groups: {why}"))?, uid.map_err(|why| format!("oidc: uid: {why}"))?))
     }
 
-    fn facts(&self, claims: &Claims<'_>) -> Result<BTreeMap<String, Vec<String>>, String> {
+    fn extra_attributes(&self, claims: &Claims<'_>) -> Result<BTreeMap<String, Vec<String>>, String> {
         let mut facts = BTreeMap::new();
         if !claims.text("jti").is_empty() {
             facts.insert(user::CREDENTIAL_ID.to_owned(), vec![format!("JTI={}", claims.text("jti"))]);

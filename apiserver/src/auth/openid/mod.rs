@@ -43,7 +43,7 @@ const KEYS_PAUSE: Duration = Duration::from_secs(1);
 /// Key refresh interval; bounds how long a revoked key stays trusted.
 const REFRESH: Duration = Duration::from_secs(3600);
 /// Maximum time that a request with an unknown key ID waits for a key refresh.
-const PATIENCE: Duration = Duration::from_secs(5);
+const KEY_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// One of the issuer's keys.
 struct Key {
@@ -72,12 +72,12 @@ impl OpenId {
         let own =
             Arc::new(Self { issuer, is_found: watch::Sender::default(), keys: watch::Sender::default(), wanted: Notify::new() });
         let follower = Arc::clone(&own);
-        tokio::spawn(async move { shutdown.run_until_cancelled(follower.follow(pause)).await });
+        tokio::spawn(async move { shutdown.run_until_cancelled(follower.refresh_keys(pause)).await });
         own
     }
 
-    async fn follow(&self, pause: Duration) {
-        while let Err(error) = self.place().await {
+    async fn refresh_keys(&self, pause: Duration) {
+        while let Err(error) = self.discover_jwks_uri().await {
             tracing::warn!(issuer = self.issuer.url, error, "OIDC discovery failed; retrying");
             tokio::time::sleep(PAUSE).await;
         }
@@ -106,7 +106,7 @@ impl OpenId {
     }
 
     /// Fetches the discovery document and returns its `jwks_uri`.
-    async fn place(&self) -> Result<String, String> {
+    async fn discover_jwks_uri(&self) -> Result<String, String> {
         let document = self.get(&self.issuer.document).await?;
         if document["issuer"] != self.issuer.url.as_str() {
             return Err(format!("the discovery document names a different issuer: {}", document["issuer"]));
@@ -116,7 +116,7 @@ impl OpenId {
     }
 
     async fn fetch(&self) -> Result<Vec<Key>, String> {
-        let set = self.get(&self.place().await?).await?;
+        let set = self.get(&self.discover_jwks_uri().await?).await?;
         let keys = set["keys"].as_array().into_iter().flatten();
         // Skip keys that do not parse, such as those not meant for signatures.
         let keys = keys.filter_map(|key| serde_json::from_value::<Jwk>(key.clone()).ok());
@@ -173,11 +173,11 @@ impl OpenId {
         named.is_none_or(|name| !self.keys.borrow().iter().any(|key| key.id.as_ref() == Some(&name)))
     }
 
-    /// Requests a rate-limited key refresh and waits for it, up to [`PATIENCE`].
+    /// Requests a rate-limited key refresh and waits for it, up to [`KEY_WAIT_TIMEOUT`].
     async fn wait_for_keys(&self) {
         let mut keys = self.keys.subscribe();
         self.wanted.notify_one();
-        let _ = tokio::time::timeout(PATIENCE, keys.changed()).await;
+        let _ = tokio::time::timeout(KEY_WAIT_TIMEOUT, keys.changed()).await;
     }
 }
 

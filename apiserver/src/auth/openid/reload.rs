@@ -55,13 +55,13 @@ pub struct Issuers {
 }
 
 /// A reload failure.
-struct Refusal {
+struct ReloadError {
     error: String,
     /// Whether a retry with the same file may succeed.
     is_temporary: bool,
 }
 
-impl Refusal {
+impl ReloadError {
     fn temporary(error: impl std::fmt::Display) -> Self {
         Self { error: error.to_string(), is_temporary: true }
     }
@@ -82,7 +82,7 @@ impl Issuers {
         if let Some(file) = file {
             own.reloads.register("apiserver_authentication_config_controller", registry);
             own.reloads.in_force(&hash(&file.text));
-            tokio::spawn(Arc::clone(&own).follow(file, shutdown.clone()));
+            tokio::spawn(Arc::clone(&own).poll_file(file, shutdown.clone()));
         }
         own
     }
@@ -92,14 +92,14 @@ impl Issuers {
         Arc::clone(&self.now.read().all)
     }
 
-    async fn follow(self: Arc<Self>, mut file: ConfigurationFile, shutdown: CancellationToken) {
+    async fn poll_file(self: Arc<Self>, mut file: ConfigurationFile, shutdown: CancellationToken) {
         // Always read the file on the first iteration, in case it changed since startup.
         let mut seen = None;
         loop {
             let found = Some(stamp(&file.path));
             if found != seen {
                 seen = found;
-                if let Err(Refusal { error, is_temporary }) = self.look(&mut file, &shutdown).await {
+                if let Err(ReloadError { error, is_temporary }) = self.reload(&mut file, &shutdown).await {
                     self.reloads.reloaded(false, Timestamp::now());
                     let path = file.path.display();
                     tracing::error!(%path, error, "cannot reload the authentication configuration; keeping the previous one");
@@ -116,8 +116,8 @@ impl Issuers {
     }
 
     /// Reloads the file and applies it if it changed.
-    async fn look(&self, file: &mut ConfigurationFile, shutdown: &CancellationToken) -> Result<(), Refusal> {
-        let text = tokio::fs::read(&file.path).await.map_err(Refusal::temporary)?;
+    async fn reload(&self, file: &mut ConfigurationFile, shutdown: &CancellationToken) -> Result<(), ReloadError> {
+        let text = tokio::fs::read(&file.path).await.map_err(ReloadError::temporary)?;
         if text == file.text {
             return Ok(());
         }
@@ -127,13 +127,13 @@ impl Issuers {
         });
         let users = users.map_err(|error| {
             file.text.clone_from(&text);
-            Refusal { error, is_temporary: false }
+            ReloadError { error, is_temporary: false }
         })?;
         let fresh = IssuerSet::start(users.issuers, shutdown);
         let ready = futures::future::join_all(fresh.all.iter().map(|issuer| issuer.ready()));
         if tokio::time::timeout(DISCOVERY_TIMEOUT, ready).await.is_err() {
             fresh.ended.cancel();
-            return Err(Refusal::temporary("timed out waiting for OIDC discovery of all issuers"));
+            return Err(ReloadError::temporary("timed out waiting for OIDC discovery of all issuers"));
         }
         std::mem::replace(&mut *self.now.write(), fresh).ended.cancel();
         self.reloads.reloaded(true, Timestamp::now());
@@ -182,7 +182,7 @@ mod tests {
             (json!([]), true, None),
         ] {
             write(issuers_now.clone());
-            assert_eq!(issuers.look(&mut file, &shutdown).await.is_ok(), is_good, "{issuers_now}");
+            assert_eq!(issuers.reload(&mut file, &shutdown).await.is_ok(), is_good, "{issuers_now}");
             assert_eq!(name().await.as_deref(), expected, "{issuers_now}");
         }
     }

@@ -33,10 +33,10 @@ impl Secret {
 }
 
 #[derive(Clone)]
-struct Notary(Arc<Mutex<Secret>>);
+struct FakeSigner(Arc<Mutex<Secret>>);
 
 #[tonic::async_trait]
-impl ExternalJwtSigner for Notary {
+impl ExternalJwtSigner for FakeSigner {
     async fn sign(&self, request: Request<pb::SignJwtRequest>) -> Result<Response<pb::SignJwtResponse>, Status> {
         let secret = self.0.lock();
         let header = URL_SAFE_NO_PAD.encode(json!({"alg": "ES256", "kid": secret.id, "typ": secret.kind}).to_string());
@@ -83,7 +83,7 @@ async fn external_signer_signs_tokens_and_rotates_keys() {
     let secret = Arc::new(Mutex::new(Secret::new("one")));
     let signer = Arc::new(Signer::new(&socket));
     let mut registry = Registry::default();
-    let notary = Notary(Arc::clone(&secret));
+    let notary = FakeSigner(Arc::clone(&secret));
     let (life, ()) = tokio::join!(signer.begin(&mut registry), async {
         // Start the signer late, so that the client has to wait for it.
         let stream = UnixListenerStream::new(UnixListener::bind(&socket).unwrap());

@@ -16,13 +16,13 @@ const LEASES: &str = "kube-node-lease";
 /// Authorizes a node's request. `rules` are the rules of the `system:node` ClusterRole.
 #[must_use]
 pub fn authorize(graph: &Graph, rules: &[&PolicyRule], node: &str, request: &Attributes) -> Decision {
-    match judge(graph, rules, node, request) {
+    match check(graph, rules, node, request) {
         Ok(()) => Decision::Allowed(String::new()),
         Err(reason) => Decision::Denied(reason),
     }
 }
 
-fn judge(graph: &Graph, rules: &[&PolicyRule], node: &str, request: &Attributes) -> Result<(), String> {
+fn check(graph: &Graph, rules: &[&PolicyRule], node: &str, request: &Attributes) -> Result<(), String> {
     // An empty name would match a list of all nodes, and the `spec.nodeName` of unscheduled pods.
     if node.is_empty() {
         return deny(r#"unknown node for user "system:node:""#);

@@ -48,7 +48,7 @@ fn ask(graph: &Graph, path: &str, verb: &str, namespace: &str, name: &str, field
         ..Attributes::default()
     };
     let rule = PolicyRule::resources(&["get", "list", "watch"], &[""], &["services"]);
-    judge(graph, &[&rule], "n", &request)
+    check(graph, &[&rule], "n", &request)
 }
 
 #[test]

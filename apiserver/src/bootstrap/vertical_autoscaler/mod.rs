@@ -15,7 +15,7 @@ use kontiki_vpa::{AUTOSCALERS, CHECKPOINTS};
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
-use super::{RETRY, ask, ensure_until_done, exists, roles};
+use super::{RETRY, ensure_until_done, exists, roles, send};
 use crate::{admission::VERTICAL_AUTOSCALER, service::Handle};
 
 /// How long readiness waits for the installation, which an unavailable admission webhook can block.
@@ -86,7 +86,7 @@ async fn create(handle: &Handle, manifest: &str) -> Result<(), String> {
     let crd = kontiki_yaml::decode(manifest.as_bytes())?.value;
     let name = crd["metadata"]["name"].as_str().unwrap_or_default();
     let path = CUSTOM_RESOURCE_DEFINITIONS.path("", name);
-    let created = ask(handle, Method::POST, &CUSTOM_RESOURCE_DEFINITIONS.path("", ""), Bytes::from(crd.to_string())).await?;
+    let created = send(handle, Method::POST, &CUSTOM_RESOURCE_DEFINITIONS.path("", ""), Bytes::from(crd.to_string())).await?;
     if created.0 != 201 {
         return exists(created);
     }
@@ -97,5 +97,5 @@ async fn create(handle: &Handle, manifest: &str) -> Result<(), String> {
         "fieldsV1": { "f:metadata": { "f:annotations": { ".": {} } } },
     });
     let patch = json!({ "metadata": { "managedFields": [owner] } });
-    exists(ask(handle, Method::PATCH, &path, Bytes::from(patch.to_string())).await?)
+    exists(send(handle, Method::PATCH, &path, Bytes::from(patch.to_string())).await?)
 }

@@ -94,14 +94,14 @@ fn write_notifies_only_matching_field_watchers() {
         cache.put(decode_object(&Encryption::default(), resource, "/registry/pods/a/p", &stored, revision).unwrap());
     };
     pod("n7", 1);
-    assert_eq!(cache.watchers_told(), 1);
+    assert_eq!(cache.notification_count(), 1);
     // Moving the pod notifies the watchers of both the old and the new node.
     pod("n8", 2);
-    assert_eq!(cache.watchers_told(), 3);
+    assert_eq!(cache.notification_count(), 3);
     assert_eq!((taken(&watchers[7]), taken(&watchers[8]), taken(&watchers[9])), (vec![1, 2], vec![2], vec![]));
     drop(watchers);
     pod("n8", 3);
-    assert_eq!(cache.watchers_told(), 3);
+    assert_eq!(cache.notification_count(), 3);
 }
 
 /// Watches 1,000 label values in one namespace, and one of them also cluster-wide and in another namespace.
@@ -120,7 +120,7 @@ fn write_notifies_only_matching_label_watchers() {
     let [everywhere, elsewhere, tier] =
         [("", "app=7"), ("b", "app=7"), ("a", "tier=web")].map(|(namespace, selector)| watch(namespace, selector, 0));
     put("7", 1);
-    assert_eq!(cache.watchers_told(), 3);
+    assert_eq!(cache.notification_count(), 3);
     put("8", 2);
     cache.delete("/registry/configmaps/a/x", 3);
     assert_eq!([&watchers[7], &watchers[8], &watchers[9]].map(taken), [vec![1, 2], vec![2, 3], vec![]]);

@@ -25,7 +25,7 @@ struct Provider {
 }
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-struct Wrong {
+struct InvalidKeyLabels {
     provider_name: String,
     error: &'static str,
 }
@@ -40,7 +40,7 @@ struct Key {
 #[derive(Clone)]
 pub struct Metrics {
     seconds: Family<Call, Histogram>,
-    wrong_keys: Family<Wrong, Counter>,
+    wrong_keys: Family<InvalidKeyLabels, Counter>,
     sources: Family<Provider, Gauge>,
     keys: Family<Key, Gauge>,
     server: String,
@@ -76,11 +76,11 @@ impl Metrics {
 
     /// Counts an invalid key ID in a Status response.
     pub fn wrong_key(&self, provider: &str, error: &'static str) {
-        self.wrong_keys.get_or_create(&Wrong { provider_name: provider.to_owned(), error }).inc();
+        self.wrong_keys.get_or_create(&InvalidKeyLabels { provider_name: provider.to_owned(), error }).inc();
     }
 
     /// Sets the size of the DEK source cache.
-    pub fn remembered(&self, provider: &str, sources: usize) {
+    pub fn set_cache_size(&self, provider: &str, sources: usize) {
         let labels = Provider { provider_name: provider.to_owned() };
         self.sources.get_or_create(&labels).set(i64::try_from(sources).unwrap_or(i64::MAX));
     }

@@ -126,7 +126,7 @@ impl Service {
     fn remember(&self, id: [u8; 32], key: seeds::Decrypted, metrics: &Metrics) {
         let mut seeds = self.seeds.lock();
         seeds.put(id, key);
-        metrics.remembered(self.name(), seeds.len());
+        metrics.set_cache_size(self.name(), seeds.len());
     }
 
     /// Checks the plugin's status, and rotates the seed if its key ID has changed.
@@ -134,17 +134,17 @@ impl Service {
     /// # Errors
     /// The plugin is unhealthy. The current seed remains in use until it expires.
     pub async fn check(&self, metrics: &Metrics) -> Result<(), String> {
-        let checked = self.look(metrics).await;
+        let checked = self.probe(metrics).await;
         self.state.lock().problem = checked.as_ref().err().cloned();
         checked
     }
 
-    async fn look(&self, metrics: &Metrics) -> Result<(), String> {
+    async fn probe(&self, metrics: &Metrics) -> Result<(), String> {
         let name = self.name();
         let status = self.plugin.status(metrics).await.map_err(|error| {
             format!("failed to perform status section of the healthz check for KMS Provider {name}, error: {error}")
         })?;
-        let mut errors = self.state.lock().judge(&status);
+        let mut errors = self.state.lock().validate_status(&status);
         match envelope::check_key_id(&status.key_id) {
             Err((code, why)) => {
                 metrics.wrong_key(name, code);
@@ -196,7 +196,7 @@ impl Service {
 
     /// Spawns a task that polls the plugin until `shutdown` or until the provider is dropped. Calls `wake` when failed
     /// decryptions should be retried.
-    pub fn keep(self: &Arc<Self>, metrics: Metrics, wake: impl Fn() + Send + 'static, shutdown: CancellationToken) {
+    pub fn spawn_poller(self: &Arc<Self>, metrics: Metrics, wake: impl Fn() + Send + 'static, shutdown: CancellationToken) {
         let (service, mut was_well) = (Arc::downgrade(self), self.problem().is_none());
         tokio::spawn(async move {
             loop {
@@ -221,7 +221,7 @@ impl Service {
 
 impl State {
     /// Validates the health and API version in a Status response, and returns the errors.
-    fn judge(&mut self, status: &StatusResponse) -> Vec<String> {
+    fn validate_status(&mut self, status: &StatusResponse) -> Vec<String> {
         let mut errors = Vec::new();
         let StatusResponse { version, healthz, .. } = status;
         if healthz != "ok" {

@@ -14,7 +14,7 @@ use super::envelope::DataKey;
 /// Cache capacity. Each server start and each key rotation adds a seed, which is needed until its values are rewritten.
 const SEEDS_MAX: usize = 4096;
 /// Initial and maximum backoff for retrying failed decryptions.
-const AGAIN: (Duration, Duration) = (Duration::from_secs(20), Duration::from_secs(640));
+const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_secs(20), Duration::from_secs(640));
 
 /// A decrypted seed, or the plugin's error.
 pub type Decrypted = Result<Arc<DataKey>, String>;
@@ -64,7 +64,7 @@ impl Seeds {
             self.again = None;
             return false;
         }
-        let (first, longest) = AGAIN;
+        let (first, longest) = RETRY_BACKOFF;
         let (at, wait) = self.again.filter(|_| !has_recovered).unwrap_or((now, first));
         if now < at {
             return false;

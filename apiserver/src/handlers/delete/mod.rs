@@ -193,7 +193,7 @@ pub async fn collection(server: &ApiServer, call: &Call, resource: &'static Reso
     let options = &options;
     let deletions = futures::stream::iter(names).map(async |(namespace, name)| {
         let mut request = admission_request(call, resource, &namespace, &name, options)?;
-        request.is_one_of_many = true;
+        request.is_delete_collection = true;
         match run(server, Some(&request), resource, &namespace, &name, options).await {
             Err(status) if status.code != 404 => Err(status),
             _ => Ok(()),

@@ -48,7 +48,7 @@ pub(super) fn next(resource: &Resource, old: Value, options: &Options, now: Time
     }
     let grace = resource.strategy.grace_period_seconds(&object, options.grace_period_seconds);
     let (seconds, deadline) = match (left, grace.unwrap_or(0)) {
-        (Some(left), _) => hurried(&object, left, options.grace_period_seconds.unwrap_or(0), now),
+        (Some(left), _) => shortened_grace(&object, left, options.grace_period_seconds.unwrap_or(0), now),
         (None, seconds) => (seconds, now.checked_add(SignedDuration::from_secs(seconds)).unwrap_or(now)),
     };
     let waits = |list: Option<&Value>| list.and_then(Value::as_array).is_some_and(|list| !list.is_empty());
@@ -58,7 +58,7 @@ pub(super) fn next(resource: &Resource, old: Value, options: &Options, now: Time
     let is_gone = seconds == 0 && is_emptied && !waits(meta::get(&object, "finalizers"));
     // Kinds with graceful deletion get a `deletionTimestamp` even when they are removed immediately.
     if (begins || left.is_some()) && (!is_gone || grace.is_some()) {
-        set_end(resource, &mut object, seconds, deadline);
+        mark_deleted(resource, &mut object, seconds, deadline);
     }
     if is_gone {
         let guard = on_remove(resource, &object);
@@ -69,7 +69,7 @@ pub(super) fn next(resource: &Resource, old: Value, options: &Options, now: Time
 }
 
 /// Sets the deletion timestamp and grace period. Starting a deletion increments the generation.
-fn set_end(resource: &Resource, object: &mut Value, seconds: i64, deadline: Timestamp) {
+fn mark_deleted(resource: &Resource, object: &mut Value, seconds: i64, deadline: Timestamp) {
     // Kubernetes has separate delete logic for these two kinds, which sets neither the grace period nor the generation.
     let is_plain = ![NAMESPACES, CUSTOM_RESOURCE_DEFINITIONS].contains(&resource.key);
     if is_plain && resource.strategy.has_generation() && !meta::is_deleting(object) {
@@ -83,7 +83,7 @@ fn set_end(resource: &Resource, object: &mut Value, seconds: i64, deadline: Time
 }
 
 /// Returns the shortened grace period and its deadline, both measured from the first delete request.
-fn hurried(object: &Value, left: i64, seconds: i64, now: Timestamp) -> (i64, Timestamp) {
+fn shortened_grace(object: &Value, left: i64, seconds: i64, now: Timestamp) -> (i64, Timestamp) {
     let end = object["metadata"]["deletionTimestamp"].as_str().and_then(|end| end.parse::<Timestamp>().ok());
     let end = end.and_then(|end| end.checked_sub(SignedDuration::from_secs(left.saturating_sub(seconds))).ok());
     match end.filter(|end| *end >= now) {

@@ -228,7 +228,7 @@ async fn idle_watch_resumed_on_new_server_switches_to_the_cache() {
     let beside = cache.subscribe(Interest::Namespace("/registry/configmaps/default/".to_owned()), i64::MAX).unwrap();
     tokio::select! {
         event = watcher.event() => panic!("nothing has happened: {event:?}"),
-        () = testing::eventually(async || (beside.company() == 2).then_some(())) => {}
+        () = testing::eventually(async || (beside.watcher_count() == 2).then_some(())) => {}
     }
     post(&after, MAPS, &config_map("c")).await;
     assert_eq!(watcher.event().await, event("ADDED", "c"));

@@ -15,7 +15,7 @@ use crate::{
     cache::{CachedObject, Event},
     grpc::EventWriter,
     handlers::encode::{self, Source},
-    limits::WATCH_PIECE_BYTES,
+    limits::WATCH_CHUNK_BYTES,
     negotiate::{Accepted, Encoding, Form},
 };
 
@@ -73,7 +73,7 @@ impl Frames {
 
     /// Whether the buffer is large enough to send as a chunk.
     pub(super) fn is_full(&self) -> bool {
-        self.written.len() >= WATCH_PIECE_BYTES
+        self.written.len() >= WATCH_CHUNK_BYTES
     }
 
     /// Drains the buffer; `None` if it is empty.
@@ -145,7 +145,7 @@ impl Frames {
     fn write(&mut self, event_type: &str, object: &[u8], encoding: Encoding) {
         if self.written.is_empty() {
             let frame = object.len() + FRAME_BYTES;
-            self.written.reserve(frame + (self.expected.saturating_sub(1) * frame).min(WATCH_PIECE_BYTES));
+            self.written.reserve(frame + (self.expected.saturating_sub(1) * frame).min(WATCH_CHUNK_BYTES));
         }
         self.expected = self.expected.saturating_sub(1);
         if let Some(writer) = &self.grpc {

@@ -20,7 +20,7 @@ fn too_old(version: i64, compacted: i64) -> Status {
 
 /// Whether compaction has removed the previous state of a changed or deleted object. That state is needed to determine the event
 /// type.
-fn lacks_past(event: &mvccpb::Event) -> bool {
+fn lacks_previous_value(event: &mvccpb::Event) -> bool {
     event.prev_kv.is_none() && event.kv.as_ref().is_some_and(|kv| kv.version != 1)
 }
 
@@ -49,7 +49,7 @@ impl Watch {
         self.send_node_changes().await?;
         match self.cache.subscribe(self.interest.clone(), self.reached) {
             Ok(subscription) => Ok(subscription),
-            Err(_) => self.follow_history().await,
+            Err(_) => self.stream_from_history().await,
         }
     }
 
@@ -74,7 +74,7 @@ impl Watch {
     }
 
     /// Streams events from the store's history until the next event is within the cache's window.
-    async fn follow_history(&mut self) -> Result<Subscription, Ended> {
+    async fn stream_from_history(&mut self) -> Result<Subscription, Ended> {
         let (key, range_end) = match &self.interest {
             Interest::Object(key) => (key.as_str(), Bytes::new()),
             _ => (self.prefix.as_str(), keys::range_end(&self.prefix)),
@@ -101,7 +101,7 @@ impl Watch {
                 return self.end_with(&too_old(self.reached, response.compact_revision)).await;
             }
             for event in &response.events {
-                if lacks_past(event) {
+                if lacks_previous_value(event) {
                     return self.end_with(&too_old(self.reached, event.kv.as_ref().map_or(0, |kv| kv.mod_revision))).await;
                 }
                 self.write_stored(event).await?;

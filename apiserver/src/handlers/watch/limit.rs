@@ -20,7 +20,7 @@ struct Open {
 }
 
 /// A slot for one open watch, released on drop.
-pub struct Place {
+pub struct WatchSlot {
     watches: Arc<Watches>,
     user: String,
 }
@@ -29,7 +29,7 @@ pub struct Place {
 ///
 /// # Errors
 /// 429 if the per-user or total limit is reached.
-pub fn take(watches: &Arc<Watches>, user: &str) -> Result<Place, Status> {
+pub fn take(watches: &Arc<Watches>, user: &str) -> Result<WatchSlot, Status> {
     let mut open = watches.open.lock();
     let count = open.of_user.get(user).copied().unwrap_or_default();
     if open.all >= WATCHES_MAX || count >= WATCHES_OF_USER_MAX {
@@ -38,10 +38,10 @@ pub fn take(watches: &Arc<Watches>, user: &str) -> Result<Place, Status> {
     open.of_user.insert(user.to_owned(), count + 1);
     open.all += 1;
     drop(open);
-    Ok(Place { watches: Arc::clone(watches), user: user.to_owned() })
+    Ok(WatchSlot { watches: Arc::clone(watches), user: user.to_owned() })
 }
 
-impl Drop for Place {
+impl Drop for WatchSlot {
     fn drop(&mut self) {
         let mut open = self.watches.open.lock();
         open.all -= 1;
@@ -62,7 +62,7 @@ mod tests {
     #[test]
     fn watch_slots_are_limited_per_user() {
         let watches = Arc::new(Watches::default());
-        let mut places: Vec<Place> = (0..WATCHES_OF_USER_MAX).map(|_| take(&watches, "greedy").unwrap()).collect();
+        let mut places: Vec<WatchSlot> = (0..WATCHES_OF_USER_MAX).map(|_| take(&watches, "greedy").unwrap()).collect();
         assert_eq!(take(&watches, "greedy").err().unwrap().code, 429);
         assert!(take(&watches, "other").is_ok());
         places.pop();

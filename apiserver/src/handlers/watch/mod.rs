@@ -31,7 +31,7 @@ use super::encode;
 use crate::{
     cache::{CachedObject, Change, Event, Interest, ResourceCache, Subscription},
     grpc::EventWriter,
-    limits::{BOOKMARK_PERIOD, WATCH_BATCH, WATCH_QUEUE, watch_rest},
+    limits::{BOOKMARK_PERIOD, WATCH_BATCH, WATCH_QUEUE, watch_batch_delay},
     negotiate::{self, Form},
     response::{self, Body, Made},
     service::{ApiServer, Call},
@@ -142,7 +142,7 @@ impl Watch {
                 Some(self.begin(state, end_mark).await?)
             }
             Start::After(version) => {
-                self.look_for(version).await?;
+                self.reject_future_revision(version).await?;
                 (self.reached, self.known) = (version, version);
                 self.cache.subscribe(self.interest.clone(), version).ok()
             }
@@ -150,7 +150,7 @@ impl Watch {
         loop {
             subscription = match subscription {
                 Some(subscription) => {
-                    self.follow_cache(&subscription).await?;
+                    self.stream_from_cache(&subscription).await?;
                     None
                 }
                 None => Some(Box::pin(self.catch_up()).await?),
@@ -160,7 +160,7 @@ impl Watch {
 
     /// Ends the watch with 410 if `version` is ahead of the store, as after a restore from backup. The client would otherwise
     /// miss every event up to that version. A cache that merely lags catches up instead.
-    async fn look_for(&mut self, version: i64) -> Result<(), Ended> {
+    async fn reject_future_revision(&mut self, version: i64) -> Result<(), Ended> {
         if version <= self.storage.caches.current_revision() {
             return Ok(());
         }
@@ -199,12 +199,12 @@ impl Watch {
     /// Filters objects by the selectors and converts them to the watched API version in one batch.
     async fn selected_state(&mut self, mut objects: Vec<Arc<CachedObject>>) -> Result<Vec<Arc<CachedObject>>, Ended> {
         let selected = |object: &Arc<CachedObject>| object.selected(self.resource, &self.labels, &self.fields);
-        if !self.looks_inside() {
+        if !self.selects_custom_fields() {
             objects.retain(selected);
         }
         match self.storage.serve_all(self.resource, objects).await {
             Ok(mut objects) => {
-                if self.looks_inside() {
+                if self.selects_custom_fields() {
                     objects.retain(selected);
                 }
                 Ok(objects)
@@ -214,7 +214,7 @@ impl Watch {
     }
 
     /// Streams events from the cache. Returns `Ok` if the watcher lags so far that its next event has left the cache's window.
-    async fn follow_cache(&mut self, subscription: &Subscription) -> Result<(), Ended> {
+    async fn stream_from_cache(&mut self, subscription: &Subscription) -> Result<(), Ended> {
         let mut next_bookmark = Instant::now() + BOOKMARK_PERIOD.mul_f64(rand::random_range(0.5..1.0));
         next_bookmark = next_bookmark.min(self.last_bookmark());
         let mut rested = Instant::now();
@@ -237,7 +237,7 @@ impl Watch {
                 if now >= self.deadline {
                     return Err(Ended);
                 }
-                rested = now + watch_rest(subscription.company());
+                rested = now + watch_batch_delay(subscription.watcher_count());
             }
             self.reached = self.reached.max(complete);
             let now = Instant::now();
@@ -285,7 +285,8 @@ impl Watch {
             return Ok(());
         }
         self.reached = event.revision;
-        let converted = if self.looks_inside() { Some(Box::pin(self.served_change(&event.change)).await?) } else { None };
+        let converted =
+            if self.selects_custom_fields() { Some(Box::pin(self.served_change(&event.change)).await?) } else { None };
         let (now, before) = converted.as_ref().unwrap_or(&event.change).states();
         let selected = |object: &&Arc<CachedObject>| {
             object.key.starts_with(&self.prefix) && object.selected(self.resource, &self.labels, &self.fields)
@@ -309,7 +310,7 @@ impl Watch {
 
     /// Whether the field selector uses custom resource fields. Their paths can differ by version, so objects are converted before
     /// matching.
-    fn looks_inside(&self) -> bool {
+    fn selects_custom_fields(&self) -> bool {
         self.resource.strategy.custom().is_some() && self.fields.looks_inside()
     }
 

@@ -15,20 +15,20 @@ fn admin() -> Peer {
 }
 
 /// The idle timeout in these tests.
-const PATIENCE: Duration = Duration::from_secs(1);
+const TEST_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Generous timeout for any test step.
 const DEADLINE: Duration = Duration::from_secs(10);
 
 /// Returns the client side of a new in-memory connection.
 fn connect(handle: &Handle, client: Peer) -> DuplexStream {
-    connect_with(handle, client, PATIENCE)
+    connect_with(handle, client, TEST_IDLE_TIMEOUT)
 }
 
 fn connect_with(handle: &Handle, client: Peer, patience: Duration) -> DuplexStream {
     let server = Server { grpc: Grpc::new(handle.clone()), handle: handle.clone(), component: None };
     let (near, far) = tokio::io::duplex(1 << 16);
     let (calls, leaving) = (RequestExecutor::default(), CancellationToken::new());
-    tokio::spawn(converse(near, Session { server, client, address: None, calls, leaving }, patience));
+    tokio::spawn(serve_http(near, Session { server, client, address: None, calls, leaving }, patience));
     far
 }
 
@@ -110,7 +110,10 @@ async fn idle_connections_are_closed_but_watches_stay_open() {
         let end = tokio::time::timeout(DEADLINE, stream.read(&mut [0])).await;
         assert_eq!(end.unwrap().unwrap(), 0);
     }
-    assert!(tokio::time::timeout(3 * PATIENCE, &mut connection).await.is_err(), "a connection with an open watch must stay open");
+    assert!(
+        tokio::time::timeout(3 * TEST_IDLE_TIMEOUT, &mut connection).await.is_err(),
+        "a connection with an open watch must stay open"
+    );
     drop(events);
     assert!(tokio::time::timeout(DEADLINE, &mut connection).await.is_ok(), "the idle connection must be closed");
     drop(asks);

@@ -20,12 +20,12 @@ pub fn describe(document: &mut Document, spec: &Value, pod: Option<&Value>) {
                 document.line(heading, title);
             }
             document.line(1, &format!("{name_indent}{}:", show(&container["name"])));
-            one(document, container, statuses.iter().find(|status| status["name"] == container["name"]), pod);
+            describe_container(document, container, statuses.iter().find(|status| status["name"] == container["name"]), pod);
         }
     }
 }
 
-fn one(document: &mut Document, container: &Value, status: Option<&Value>, pod: Option<&Value>) {
+fn describe_container(document: &mut Document, container: &Value, status: Option<&Value>, pod: Option<&Value>) {
     if let Some(status) = status {
         document.value(2, "Container ID", &status["containerID"]);
     }

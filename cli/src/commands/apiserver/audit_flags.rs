@@ -5,8 +5,8 @@ use crate::flags::Support::{Honoured, Refused, Satisfied};
 use crate::flags::{Flag, flag};
 
 const BATCH: &str = "up to 10,000 events are queued, and requests never block on auditing";
-const WHOLE: &str = "events are never truncated";
-const ONE: &str = "only one batch is in flight at a time";
+const NO_TRUNCATION: &str = "events are never truncated";
+const SINGLE_BATCH: &str = "only one batch is in flight at a time";
 
 pub const AUDIT: &[Flag] = &[
     flag("audit-policy-file", Text, "", Honoured, "Path to the audit Policy"),
@@ -36,9 +36,9 @@ pub const AUDIT: &[Flag] = &[
     flag("audit-log-batch-throttle-enable", Bool, "false", Satisfied(BATCH), "Throttle batches"),
     flag("audit-log-batch-throttle-qps", Text, "0", Satisfied(BATCH), "Maximum average batches per second"),
     flag("audit-log-batch-throttle-burst", Number, "0", Satisfied(BATCH), "Maximum burst of batches"),
-    flag("audit-log-truncate-enabled", Bool, "false", Refused(WHOLE), "Truncate large events and batches"),
-    flag("audit-log-truncate-max-batch-size", Number, "10485760", Satisfied(WHOLE), "Maximum batch size, in bytes"),
-    flag("audit-log-truncate-max-event-size", Number, "102400", Satisfied(WHOLE), "Maximum event size, in bytes"),
+    flag("audit-log-truncate-enabled", Bool, "false", Refused(NO_TRUNCATION), "Truncate large events and batches"),
+    flag("audit-log-truncate-max-batch-size", Number, "10485760", Satisfied(NO_TRUNCATION), "Maximum batch size, in bytes"),
+    flag("audit-log-truncate-max-event-size", Number, "102400", Satisfied(NO_TRUNCATION), "Maximum event size, in bytes"),
     flag("audit-webhook-config-file", Text, "", Honoured, "Path to the kubeconfig of the audit webhook"),
     flag(
         "audit-webhook-version",
@@ -65,10 +65,10 @@ pub const AUDIT: &[Flag] = &[
     flag("audit-webhook-batch-buffer-size", Number, "10000", Satisfied(BATCH), "Number of events to buffer"),
     flag("audit-webhook-batch-max-size", Number, "400", Honoured, "Maximum number of events in a batch"),
     flag("audit-webhook-batch-max-wait", Duration, "30s", Honoured, "Maximum wait before a batch is sent"),
-    flag("audit-webhook-batch-throttle-enable", Bool, "true", Satisfied(ONE), "Throttle batches"),
-    flag("audit-webhook-batch-throttle-qps", Text, "10", Satisfied(ONE), "Maximum average batches per second"),
-    flag("audit-webhook-batch-throttle-burst", Number, "15", Satisfied(ONE), "Maximum burst of batches"),
-    flag("audit-webhook-truncate-enabled", Bool, "false", Refused(WHOLE), "Truncate large events and batches"),
-    flag("audit-webhook-truncate-max-batch-size", Number, "10485760", Satisfied(WHOLE), "Maximum batch size, in bytes"),
-    flag("audit-webhook-truncate-max-event-size", Number, "102400", Satisfied(WHOLE), "Maximum event size, in bytes"),
+    flag("audit-webhook-batch-throttle-enable", Bool, "true", Satisfied(SINGLE_BATCH), "Throttle batches"),
+    flag("audit-webhook-batch-throttle-qps", Text, "10", Satisfied(SINGLE_BATCH), "Maximum average batches per second"),
+    flag("audit-webhook-batch-throttle-burst", Number, "15", Satisfied(SINGLE_BATCH), "Maximum burst of batches"),
+    flag("audit-webhook-truncate-enabled", Bool, "false", Refused(NO_TRUNCATION), "Truncate large events and batches"),
+    flag("audit-webhook-truncate-max-batch-size", Number, "10485760", Satisfied(NO_TRUNCATION), "Maximum batch size, in bytes"),
+    flag("audit-webhook-truncate-max-event-size", Number, "102400", Satisfied(NO_TRUNCATION), "Maximum event size, in bytes"),
 ];

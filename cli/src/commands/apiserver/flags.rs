@@ -26,7 +26,7 @@ const POLLED: &str = "metrics do not poll the store";
 const HEALTH: &str = "the store's health is monitored continuously";
 /// Accepted values of `--tls-min-version`. The empty string selects the default.
 const TLS_VERSIONS: &[&str] = &["VersionTLS10", "VersionTLS11", "VersionTLS12", "VersionTLS13", ""];
-const SOUND_TLS: &str = "TLS 1.2 and 1.3 always use forward secrecy and authenticated ciphers";
+const SECURE_TLS: &str = "TLS 1.2 and 1.3 always use forward secrecy and authenticated ciphers";
 const ONE_VERSION: &str = "only Kubernetes 1.36 is served, without version emulation";
 const LOGGING: &str = "KONTIKI_LOG sets the log level, and logs go to standard error as text";
 const METRICS: &str = "all metrics are always served";
@@ -99,7 +99,7 @@ const SERVING: &[Flag] = &[
     flag("tls-private-key-file", Text, "", Honoured, "Path to the private key for --tls-cert-file"),
     flag("cert-dir", Text, "/var/run/kubernetes", Honoured, "Directory for the generated self-signed certificate"),
     flag("tls-cipher-suites", List, "", Honoured, "TLS 1.2 cipher suites; suites other than ECDHE with AEAD are ignored"),
-    flag("tls-curve-preferences", List, "", Satisfied(SOUND_TLS), "Preferred key exchange curves"),
+    flag("tls-curve-preferences", List, "", Satisfied(SECURE_TLS), "Preferred key exchange curves"),
     flag(
         "tls-min-version",
         OneOf(TLS_VERSIONS),
@@ -389,7 +389,7 @@ mod tests {
         names.dedup();
         assert_eq!(names.len(), count);
         for flag in TABLE.flags() {
-            assert!(crate::flags::sound(flag.kind, flag.default), "{}", flag.name);
+            assert!(crate::flags::is_valid(flag.kind, flag.default), "{}", flag.name);
         }
     }
 }

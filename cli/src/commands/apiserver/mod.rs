@@ -11,7 +11,7 @@ use anyhow::Result;
 use kontiki_deploy::output;
 use tokio_util::sync::CancellationToken;
 
-use self::options::Choice;
+use self::options::ValidatedOptions;
 use crate::flags::{Settings, variables};
 
 /// Raw arguments of `kontiki apiserver`. kube-apiserver's flags are parsed with a separate table.
@@ -49,7 +49,7 @@ pub fn run(arguments: &Arguments) -> Result<ExitCode> {
 
 /// Returns a token that is cancelled `delay` after `signal`. `leaving` is cancelled without delay, so that load balancers'
 /// readiness checks fail before the shutdown.
-fn after(signal: CancellationToken, leaving: CancellationToken, delay: Duration) -> CancellationToken {
+fn delayed_shutdown(signal: CancellationToken, leaving: CancellationToken, delay: Duration) -> CancellationToken {
     let cancel = CancellationToken::new();
     let ended = cancel.clone();
     tokio::spawn(async move {
@@ -61,8 +61,8 @@ fn after(signal: CancellationToken, leaving: CancellationToken, delay: Duration)
     cancel
 }
 
-async fn serve(choice: Choice) -> Result<()> {
-    let cancel = after(super::until_signal()?, choice.server.settings.leaving.clone(), choice.shutdown_delay);
+async fn serve(choice: ValidatedOptions) -> Result<()> {
+    let cancel = delayed_shutdown(super::until_signal()?, choice.server.settings.leaving.clone(), choice.shutdown_delay);
     if choice.server.kubelet_client.is_some() && choice.server.kubelet_ca.is_none() {
         tracing::warn!("without --kubelet-certificate-authority the certificates of kubelets are not verified");
     }
@@ -80,7 +80,7 @@ mod tests {
     #[tokio::test]
     async fn server_becomes_unready_before_the_shutdown_delay_ends() {
         let (signal, leaving) = (CancellationToken::new(), CancellationToken::new());
-        let end = after(signal.clone(), leaving.clone(), Duration::from_hours(1));
+        let end = delayed_shutdown(signal.clone(), leaving.clone(), Duration::from_hours(1));
         signal.cancel();
         leaving.cancelled().await;
         assert!(!end.is_cancelled());
@@ -89,7 +89,7 @@ mod tests {
     #[tokio::test]
     async fn zero_shutdown_delay_stops_the_server_immediately() {
         let signal = CancellationToken::new();
-        let end = after(signal.clone(), CancellationToken::new(), Duration::ZERO);
+        let end = delayed_shutdown(signal.clone(), CancellationToken::new(), Duration::ZERO);
         signal.cancel();
         end.cancelled().await;
     }

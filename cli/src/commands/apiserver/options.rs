@@ -34,7 +34,7 @@ use crate::{
 const CERTIFICATE: &str = "apiserver";
 
 /// Legacy flags that are mutually exclusive with `--authorization-config`.
-const FORMER_AUTHORIZATION: [&str; 5] = [
+const LEGACY_AUTHORIZATION_FLAGS: [&str; 5] = [
     "authorization-mode",
     "authorization-webhook-config-file",
     "authorization-webhook-version",
@@ -43,7 +43,7 @@ const FORMER_AUTHORIZATION: [&str; 5] = [
 ];
 
 /// Validated options for the API server and its connection to the store.
-pub struct Choice {
+pub struct ValidatedOptions {
     pub server: Options,
     /// URLs of the store's members.
     pub members: Vec<String>,
@@ -54,9 +54,9 @@ pub struct Choice {
 }
 
 /// Converts the flags to options, or returns the validation errors.
-pub fn read(settings: &Settings) -> Result<Choice, Vec<String>> {
+pub fn read(settings: &Settings) -> Result<ValidatedOptions, Vec<String>> {
     let mut mistakes = Vec::new();
-    let choice = Reader { settings, mistakes: &mut mistakes }.choice();
+    let choice = Reader { settings, errors: &mut mistakes }.build();
     match choice {
         Some(choice) if mistakes.is_empty() => Ok(choice),
         _ => Err(mistakes),
@@ -65,16 +65,16 @@ pub fn read(settings: &Settings) -> Result<Choice, Vec<String>> {
 
 struct Reader<'a> {
     settings: &'a Settings,
-    mistakes: &'a mut Vec<String>,
+    errors: &'a mut Vec<String>,
 }
 
 impl Reader<'_> {
-    fn wrong(&mut self, mistake: impl Into<String>) {
-        self.mistakes.push(mistake.into());
+    fn add_error(&mut self, mistake: impl Into<String>) {
+        self.errors.push(mistake.into());
     }
 
     fn value<T>(&mut self, result: Result<T, impl std::fmt::Display>, flag: &str) -> Option<T> {
-        result.map_err(|error| self.wrong(format!("--{flag}: {error}"))).ok()
+        result.map_err(|error| self.add_error(format!("--{flag}: {error}"))).ok()
     }
 
     fn file(&self, flag: &str) -> Option<PathBuf> {
@@ -84,7 +84,7 @@ impl Reader<'_> {
     fn required(&mut self, flag: &str, why: &str) -> Option<PathBuf> {
         let file = self.file(flag);
         if file.is_none() {
-            self.wrong(format!("--{flag} must be specified: {why}"));
+            self.add_error(format!("--{flag} must be specified: {why}"));
         }
         file
     }
@@ -95,22 +95,22 @@ impl Reader<'_> {
             (Some(certificate), Some(key)) => Some((certificate, key)),
             (None, None) => None,
             _ => {
-                self.wrong(format!("--{certificate} and --{key} must be specified together"));
+                self.add_error(format!("--{certificate} and --{key} must be specified together"));
                 None
             }
         }
     }
 
-    fn choice(mut self) -> Option<Choice> {
+    fn build(mut self) -> Option<ValidatedOptions> {
         let members = self.settings.list("etcd-servers");
         if members.is_empty() {
-            self.wrong("--etcd-servers must be specified");
+            self.add_error("--etcd-servers must be specified");
         }
         let (ca, identity) = (self.file("etcd-cafile"), self.pair("etcd-certfile", "etcd-keyfile"));
         let store_files = ClientFiles { ca, identity, ..ClientFiles::default() };
         self.check_versions();
         let (audit, front_proxy) = (self.audit(), self.front_proxy());
-        let choices = self.choices();
+        let choices = self.server_settings();
         let encryption = self.encryption();
         let kubelet_client = self.pair("kubelet-client-certificate", "kubelet-client-key");
         let proxy_client = self.pair("proxy-client-cert-file", "proxy-client-key-file");
@@ -121,7 +121,7 @@ impl Reader<'_> {
         let certificate = self.certificate(advertise.ip(), service_networks)?;
         let server = Options {
             name: format!("apiserver-{advertise}"),
-            entrances: ListenOptions { address: listen, handover: None, components: Vec::new() },
+            listen: ListenOptions { address: listen, handover: None, components: Vec::new() },
             advertise,
             service_networks,
             client_ca: self.file("client-ca-file"),
@@ -137,11 +137,11 @@ impl Reader<'_> {
             encryption,
             settings: choices,
         };
-        Some(Choice { server, members, store_files, shutdown_delay: self.settings.duration("shutdown-delay-duration") })
+        Some(ValidatedOptions { server, members, store_files, shutdown_delay: self.settings.duration("shutdown-delay-duration") })
     }
 
     /// Builds the authorizer chain from the authorization flags.
-    fn authorities(&mut self) -> AuthorizationConfig {
+    fn authorizers(&mut self) -> AuthorizationConfig {
         let text = |flag: &str| self.settings.text(flag).to_owned();
         let arguments = authorization::Arguments {
             authorization_config: self.file("authorization-config"),
@@ -150,11 +150,12 @@ impl Reader<'_> {
             authorization_webhook_cache_authorized_ttl: self.settings.duration("authorization-webhook-cache-authorized-ttl"),
             authorization_webhook_cache_unauthorized_ttl: self.settings.duration("authorization-webhook-cache-unauthorized-ttl"),
         };
-        if arguments.authorization_config.is_some() && FORMER_AUTHORIZATION.iter().any(|flag| self.settings.is_given(flag)) {
-            self.wrong("--authorization-config can not be specified when --authorization-mode or --authorization-webhook-* flags are defined");
+        if arguments.authorization_config.is_some() && LEGACY_AUTHORIZATION_FLAGS.iter().any(|flag| self.settings.is_given(flag))
+        {
+            self.add_error("--authorization-config can not be specified when --authorization-mode or --authorization-webhook-* flags are defined");
         }
-        arguments.authorities(&self.settings.list("authorization-mode")).unwrap_or_else(|mistake| {
-            self.wrong(mistake);
+        arguments.authorizers(&self.settings.list("authorization-mode")).unwrap_or_else(|mistake| {
+            self.add_error(mistake);
             AuthorizationConfig::default()
         })
     }
@@ -166,7 +167,7 @@ impl Reader<'_> {
             let version = if name == "api/v1" { "v1" } else { name };
             let is_served = name == "api/ga" || registry::all().iter().any(|resource| resource.key.api_version() == version);
             if !is_served || wanted != "true" {
-                self.wrong(format!(
+                self.add_error(format!(
                     "--runtime-config={entry} cannot be honoured: only the default API versions of Kubernetes 1.36 are served"
                 ));
             }
@@ -177,11 +178,11 @@ impl Reader<'_> {
     fn addresses(&mut self) -> Option<(SocketAddr, SocketAddr)> {
         let port = u16::try_from(self.settings.number("secure-port")).ok().filter(|port| *port != 0);
         if port.is_none() {
-            self.wrong("--secure-port must be between 1 and 65535");
+            self.add_error("--secure-port must be between 1 and 65535");
         }
         let bind = self.value(self.settings.text("bind-address").parse::<IpAddr>(), "bind-address");
         let advertise = match self.settings.text("advertise-address") {
-            "" => bind.filter(|bind| !bind.is_unspecified()).map_or_else(own_address, Ok),
+            "" => bind.filter(|bind| !bind.is_unspecified()).map_or_else(default_route_address, Ok),
             given => given.parse().map_err(|error| format!("{error}")),
         };
         let advertise = self.value(advertise, "advertise-address");
@@ -198,7 +199,7 @@ impl Reader<'_> {
             // The first issuer is used for new tokens. The rest are former issuers.
             [issuer, ..] => Some(issuer.clone()),
             [] => {
-                self.wrong("--service-account-issuer must be specified: it is the issuer of ServiceAccount tokens");
+                self.add_error("--service-account-issuer must be specified: it is the issuer of ServiceAccount tokens");
                 None
             }
         }
@@ -212,7 +213,7 @@ impl Reader<'_> {
             return Some(Signing::Local { key, others });
         }
         if !others.is_empty() || self.settings.is_given("service-account-signing-key-file") {
-            self.wrong(
+            self.add_error(
                 "can't set `--service-account-signing-key-file` and/or `--service-account-key-file` with \
                  `--service-account-signing-endpoint` (They are mutually exclusive)",
             );
@@ -220,7 +221,7 @@ impl Reader<'_> {
         let is_plain =
             |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte));
         if socket.strip_prefix('@').is_some_and(|name| !name.split('.').all(is_plain)) {
-            self.wrong(format!(
+            self.add_error(format!(
                 "invalid value {socket:?} passed for `--service-account-signing-endpoint`, when prefixed with @ must be a valid \
                  abstract socket name"
             ));
@@ -234,7 +235,7 @@ impl Reader<'_> {
             return self.pair("tls-cert-file", "tls-private-key-file");
         }
         let folder = PathBuf::from(self.settings.text("cert-dir"));
-        let made = own_certificate(&folder, &[advertise, networks.first.address(1), IpAddr::from([127, 0, 0, 1])]);
+        let made = ensure_self_signed_certificate(&folder, &[advertise, networks.first.address(1), IpAddr::from([127, 0, 0, 1])]);
         self.value(made.map_err(|error| format!("{error:#}")), "cert-dir")
     }
 
@@ -246,7 +247,7 @@ impl Reader<'_> {
 
     fn audit(&mut self) -> Option<Audit> {
         let webhook = self.webhooks().audit().unwrap_or_else(|mistake| {
-            self.wrong(mistake);
+            self.add_error(mistake);
             None
         });
         let place = self.file("audit-log-path").map(|log| self.audit_file(log));
@@ -254,7 +255,7 @@ impl Reader<'_> {
             return None;
         }
         // Without a policy, auditing is disabled even if a backend is configured.
-        Some(Audit { policy: self.file("audit-policy-file")?, place, webhook })
+        Some(Audit { policy: self.file("audit-policy-file")?, log_file: place, webhook })
     }
 
     fn audit_file(&self, log: PathBuf) -> audit::FileSettings {
@@ -301,20 +302,20 @@ impl Reader<'_> {
         let reload = self.settings.is_on("encryption-provider-config-automatic-reload");
         let file = self.file("encryption-provider-config");
         if reload && file.is_none() {
-            self.wrong("--encryption-provider-config-automatic-reload must be set with --encryption-provider-config");
+            self.add_error("--encryption-provider-config-automatic-reload must be set with --encryption-provider-config");
         }
         file.map(|file| (file, reload))
     }
 
-    fn choices(&mut self) -> Choices {
+    fn server_settings(&mut self) -> Choices {
         let requests = self.settings.number("max-requests-inflight") + self.settings.number("max-mutating-requests-inflight");
         let requests_max = u32::try_from(requests).unwrap_or(0);
         if requests_max == 0 {
-            self.wrong("the sum of --max-requests-inflight and --max-mutating-requests-inflight must be greater than 0");
+            self.add_error("the sum of --max-requests-inflight and --max-mutating-requests-inflight must be greater than 0");
         }
-        let users = self.users();
+        let users = self.authentication_config();
         if users.anonymous.is_some() && self.settings.is_given("anonymous-auth") {
-            self.wrong("--anonymous-auth cannot be set when --authentication-config configures anonymous access");
+            self.add_error("--anonymous-auth cannot be set when --authentication-config configures anonymous access");
         }
         let of_flag = if self.settings.is_on("anonymous-auth") { Anonymous::Everywhere } else { Anonymous::Nowhere };
         let mut choices = Choices {
@@ -327,8 +328,8 @@ impl Reader<'_> {
             audiences: self.settings.list("api-audiences"),
             former_issuers: self.settings.list("service-account-issuer").into_iter().skip(1).collect(),
             anonymous: users.anonymous.unwrap_or(of_flag),
-            authorities: self.authorities(),
-            keys_uri: self.keys_uri(),
+            authorities: self.authorizers(),
+            keys_uri: self.jwks_uri(),
             kubelet_addresses: self.settings.list("kubelet-preferred-address-types"),
             bootstrap_tokens: self.settings.is_on("enable-bootstrap-token-auth"),
             requests_max,
@@ -344,10 +345,10 @@ impl Reader<'_> {
             admission_control_config_file: self.file("admission-control-config-file"),
         };
         if let Err(mistake) = self.webhooks().apply_tokens(&mut choices) {
-            self.wrong(mistake);
+            self.add_error(mistake);
         }
         let settled = [admission.apply(&mut choices), self.limits().map_or(Ok(()), |limits| limits.apply(&mut choices))];
-        self.mistakes.extend(settled.into_iter().filter_map(Result::err).flatten());
+        self.errors.extend(settled.into_iter().filter_map(Result::err).flatten());
         choices
     }
 
@@ -374,7 +375,7 @@ impl Reader<'_> {
     }
 
     /// Builds the authentication configuration: JWT issuers and anonymous access.
-    fn users(&mut self) -> AuthenticationConfig {
+    fn authentication_config(&mut self) -> AuthenticationConfig {
         let text = |flag: &str| self.settings.text(flag).to_owned();
         let arguments = oidc::Arguments {
             authentication_config: self.file("authentication-config"),
@@ -389,15 +390,15 @@ impl Reader<'_> {
             oidc_signing_algs: self.settings.list("oidc-signing-algs"),
         };
         let own = self.settings.list("service-account-issuer").into_iter().next().unwrap_or_default();
-        arguments.users(&own).unwrap_or_else(|mistakes| {
-            self.mistakes.extend(mistakes);
+        arguments.authentication_config(&own).unwrap_or_else(|mistakes| {
+            self.errors.extend(mistakes);
             AuthenticationConfig::default()
         })
     }
 }
 
 /// Returns the source address of the default route. No packet is sent.
-fn own_address() -> Result<IpAddr, String> {
+fn default_route_address() -> Result<IpAddr, String> {
     let socket = UdpSocket::bind(("0.0.0.0", 0)).and_then(|socket| socket.connect(("192.0.2.1", 9)).map(|()| socket));
     let address = socket.and_then(|socket| socket.local_addr());
     address.map(|address| address.ip()).map_err(|error| format!("must be specified because there is no default route ({error})"))
@@ -415,7 +416,7 @@ fn named_certificate(given: &str) -> Result<(Pair, Vec<String>), &'static str> {
 }
 
 /// Returns the certificate and key in `folder`, generating them if either is missing. The certificate file includes its CA.
-fn own_certificate(folder: &Path, addresses: &[IpAddr]) -> anyhow::Result<Pair> {
+fn ensure_self_signed_certificate(folder: &Path, addresses: &[IpAddr]) -> anyhow::Result<Pair> {
     let file = |extension: &str| folder.join(format!("{CERTIFICATE}.{extension}"));
     if !(file("crt").exists() && file("key").exists()) {
         std::fs::create_dir_all(folder)?;

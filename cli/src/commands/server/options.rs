@@ -63,7 +63,7 @@ pub fn server(arguments: &Arguments, identity: Identity, flags: BTreeMap<String,
     let headers = user_headers(arguments)?;
     let api_server = api_server::Options {
         name,
-        entrances: ListenOptions { address: advertise, handover: arguments.handover_socket.clone(), components: Vec::new() },
+        listen: ListenOptions { address: advertise, handover: arguments.handover_socket.clone(), components: Vec::new() },
         advertise,
         service_networks: ServiceNetworks::parse(&cluster.service_cidr, address).map_err(anyhow::Error::msg)?,
         client_ca: Some(credentials.client_ca),
@@ -110,12 +110,12 @@ fn audit(arguments: &Arguments) -> Result<Option<Audit>> {
         bail!("--audit-policy-file requires --audit-log-path or --audit-webhook-config-file");
     }
     let place = arguments.audit_log_path.clone().map(audit::FileSettings::new);
-    Ok(arguments.audit_policy_file.clone().map(|policy| Audit { policy, place, webhook }))
+    Ok(arguments.audit_policy_file.clone().map(|policy| Audit { policy, log_file: place, webhook }))
 }
 
 fn settings(arguments: &Arguments, issuer: &str, flags: BTreeMap<String, String>) -> Result<Settings> {
     let joined = |errors: Vec<String>| anyhow!(errors.join("; "));
-    let users = arguments.oidc.clone().users(issuer).map_err(joined)?;
+    let users = arguments.oidc.clone().authentication_config(issuer).map_err(joined)?;
     let mut settings = Settings {
         flags,
         bootstrap_tokens: arguments.enable_bootstrap_token_auth,

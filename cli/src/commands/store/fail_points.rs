@@ -31,26 +31,26 @@ pub(super) async fn serve_if_enabled() -> Result<()> {
     tokio::spawn(async move {
         while let Ok((connection, _)) = listener.accept().await {
             let server = hyper::server::conn::http1::Builder::new();
-            tokio::spawn(server.serve_connection(TokioIo::new(connection), service_fn(answer)));
+            tokio::spawn(server.serve_connection(TokioIo::new(connection), service_fn(handle_request)));
         }
     });
     Ok(())
 }
 
-async fn answer(request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infallible> {
+async fn handle_request(request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infallible> {
     let (head, body) = request.into_parts();
     let text = match Limited::new(body, BODY_BYTES_MAX).collect().await {
         Ok(body) => String::from_utf8_lossy(&body.to_bytes()).into_owned(),
         // Substitute an invalid failpoint term for an unreadable body, so that a PUT fails.
         Err(_) => "?".to_owned(),
     };
-    let (status, said) = decide(&head.method, head.uri.path().trim_start_matches('/'), &text);
+    let (status, said) = route(&head.method, head.uri.path().trim_start_matches('/'), &text);
     let mut response = Response::new(Full::new(said.into()));
     *response.status_mut() = status;
     Ok(response)
 }
 
-fn decide(method: &Method, name: &str, text: &str) -> (StatusCode, String) {
+fn route(method: &Method, name: &str, text: &str) -> (StatusCode, String) {
     let done = |done: Result<(), String>| match done {
         Ok(()) => (StatusCode::NO_CONTENT, String::new()),
         Err(why) => (StatusCode::BAD_REQUEST, format!("{why}\n")),
@@ -76,11 +76,11 @@ mod tests {
     fn endpoint_sets_lists_and_clears_failpoints_like_gofail() {
         // No test in this process reaches this failpoint.
         let name = "defragBeforeCopy";
-        assert_eq!(decide(&Method::PUT, name, r#"sleep("2s")"#), (StatusCode::NO_CONTENT, String::new()));
-        assert!(decide(&Method::GET, "", "").1.contains("defragBeforeCopy=sleep(\"2000ms\")\n"));
-        assert_eq!(decide(&Method::DELETE, name, "").0, StatusCode::NO_CONTENT);
-        assert_eq!(decide(&Method::GET, name, ""), (StatusCode::OK, "\n".to_owned()));
-        assert_eq!(decide(&Method::PUT, "nowhere", "panic").0, StatusCode::BAD_REQUEST);
-        assert_eq!(decide(&Method::PUT, name, "return(1)").0, StatusCode::BAD_REQUEST);
+        assert_eq!(route(&Method::PUT, name, r#"sleep("2s")"#), (StatusCode::NO_CONTENT, String::new()));
+        assert!(route(&Method::GET, "", "").1.contains("defragBeforeCopy=sleep(\"2000ms\")\n"));
+        assert_eq!(route(&Method::DELETE, name, "").0, StatusCode::NO_CONTENT);
+        assert_eq!(route(&Method::GET, name, ""), (StatusCode::OK, "\n".to_owned()));
+        assert_eq!(route(&Method::PUT, "nowhere", "panic").0, StatusCode::BAD_REQUEST);
+        assert_eq!(route(&Method::PUT, name, "return(1)").0, StatusCode::BAD_REQUEST);
     }
 }

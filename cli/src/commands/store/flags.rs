@@ -16,7 +16,7 @@ const APPLIED: &str = "log entries are applied in batches";
 
 /// etcd's flags.
 pub static TABLE: Table =
-    Table { groups: &[("", FLAGS)], former, variables: "ETCD_", unknown: "flag provided but not defined: -" };
+    Table { groups: &[("", FLAGS)], resolve_deprecated, variables: "ETCD_", unknown: "flag provided but not defined: -" };
 
 /// In the order of etcd's help.
 const FLAGS: &[Flag] = &[
@@ -308,7 +308,7 @@ const OLD: &[Flag] = &[
 ];
 
 /// Resolves a deprecated flag name.
-fn former(name: &str) -> Option<&'static Flag> {
+fn resolve_deprecated(name: &str) -> Option<&'static Flag> {
     let by_name = |name: &str| FLAGS.iter().chain(OLD).find(|flag| flag.name == name);
     match RENAMED.iter().find(|(old, _)| *old == name) {
         Some((_, new)) => by_name(new),

@@ -95,7 +95,7 @@ impl Members {
             let address = &self.addresses[member];
             let connected = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
             let connected = connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-            self.note(member, connected.is_err());
+            self.record_result(member, connected.is_err());
             match connected {
                 Ok(stream) => return Ok(stream),
                 Err(error) => {
@@ -107,7 +107,7 @@ impl Members {
         Err(last)
     }
 
-    fn note(&self, member: usize, failed: bool) {
+    fn record_result(&self, member: usize, failed: bool) {
         self.failed.lock().unwrap_or_else(std::sync::PoisonError::into_inner)[member] = failed.then(Instant::now);
     }
 }

@@ -123,7 +123,7 @@ struct Config {
     members: Vec<String>,
     files: ClientFiles,
     identity: Option<TlsFiles>,
-    follow: Duration,
+    sync_interval: Duration,
 }
 
 fn configure(settings: &Settings) -> Result<Config, String> {
@@ -156,7 +156,7 @@ fn configure(settings: &Settings) -> Result<Config, String> {
         super::options::versions(settings, &settings.list("listen-cipher-suites"), identity)?;
     }
     let members = settings.list("endpoints").into_iter().map(url).collect();
-    Ok(Config { listen, members, files, identity, follow: settings.duration("endpoints-auto-sync-interval") })
+    Ok(Config { listen, members, files, identity, sync_interval: settings.duration("endpoints-auto-sync-interval") })
 }
 
 async fn serve(config: Config) -> Result<ExitCode> {
@@ -168,10 +168,10 @@ async fn serve(config: Config) -> Result<ExitCode> {
     tracing::info!(%address, endpoints = config.members.join(","), "started gRPC proxy");
     kontiki_node::systemd::ready();
     let following = async {
-        if config.follow.is_zero() {
+        if config.sync_interval.is_zero() {
             std::future::pending::<()>().await;
         } else {
-            remote.follow_members(config.follow, &config.files).await;
+            remote.follow_members(config.sync_interval, &config.files).await;
         }
     };
     tokio::select! {

@@ -5,7 +5,7 @@ use kontiki_store::Options;
 use crate::flags::Settings;
 
 /// Flags that etcd has deprecated, with their warnings.
-const LEAVING: [(&str, &str); 2] = [
+const DEPRECATED_FLAGS: [(&str, &str); 2] = [
     ("max-snapshots", "--max-snapshots is deprecated in 3.6 and will be decommissioned in 3.8."),
     (
         "v2-deprecation",
@@ -15,7 +15,7 @@ const LEAVING: [(&str, &str); 2] = [
 
 /// Logs the deprecation warnings and the member's settings.
 pub fn log(settings: &Settings, options: &Options) {
-    for leaving in leaving(settings) {
+    for leaving in deprecation_warnings(settings) {
         tracing::warn!("{leaving}");
     }
     let text = |flag: &str| settings.text(flag);
@@ -45,14 +45,14 @@ pub fn log(settings: &Settings, options: &Options) {
         auto_compaction_mode = text("auto-compaction-mode"),
         auto_compaction_retention = text("auto-compaction-retention"),
         max_learners = settings.number("max-learners"),
-        // The default is enforced regardless of the flag; see `LEAVING`.
+        // The default is enforced regardless of the flag; see `DEPRECATED_FLAGS`.
         v2_deprecation = settings.default_of("v2-deprecation"),
         "starting an etcd server"
     );
 }
 
-fn leaving(settings: &Settings) -> Vec<&'static str> {
-    LEAVING.iter().filter(|(flag, _)| settings.is_given(flag)).map(|(_, text)| *text).collect()
+fn deprecation_warnings(settings: &Settings) -> Vec<&'static str> {
+    DEPRECATED_FLAGS.iter().filter(|(flag, _)| settings.is_given(flag)).map(|(_, text)| *text).collect()
 }
 
 #[cfg(test)]
@@ -64,7 +64,7 @@ mod tests {
     fn deprecation_warnings_cover_only_flags_that_are_set() {
         let leaving = |arguments: &[&str]| {
             let arguments: Vec<String> = arguments.iter().map(|argument| (*argument).to_owned()).collect();
-            leaving(&Settings::new(&super::super::flags::TABLE, &arguments, &Default::default()).unwrap())
+            deprecation_warnings(&Settings::new(&super::super::flags::TABLE, &arguments, &Default::default()).unwrap())
         };
         assert!(leaving(&["--max-wals=3"]).is_empty());
         let told = leaving(&["--max-snapshots=10"]);

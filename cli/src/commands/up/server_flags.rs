@@ -38,7 +38,7 @@ pub fn validate(wanted: &KindCluster) -> Result<()> {
     let plugins = admission::Arguments { admission_control_config_file: None, ..FromArgMatches::from_arg_matches(&matches)? };
     plugins.apply(&mut Settings::default()).map_err(invalid)?;
     let issuer = format!("https://kubernetes.default.svc.{}", wanted.settings.dns_domain);
-    oidc::Arguments::from_arg_matches(&matches)?.users(&issuer).map_err(invalid)?;
+    oidc::Arguments::from_arg_matches(&matches)?.authentication_config(&issuer).map_err(invalid)?;
     if let Some(path) = on_host("audit-policy-file") {
         let policy = std::fs::read(&path).with_context(|| format!("read {}", path.display()))?;
         audit::Policy::parse(&policy).with_context(|| path.display().to_string())?;

@@ -23,7 +23,7 @@ const BURST: u32 = 25;
 /// Interval at which the rate limiter regains one token.
 const REFILL: Duration = Duration::from_secs(300);
 /// Capacity of each of the correlator's caches.
-const REMEMBERED_MAX: usize = 4096;
+const CACHE_CAPACITY: usize = 4096;
 
 /// An event to send.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,21 +50,21 @@ struct Similar {
 }
 
 /// An approximate LRU cache with two generations, keyed by hash.
-struct Recent<V> {
+struct LruCache<V> {
     young: HashMap<u64, V, RandomState>,
     old: HashMap<u64, V, RandomState>,
 }
 
-impl<V> Default for Recent<V> {
+impl<V> Default for LruCache<V> {
     fn default() -> Self {
         Self { young: HashMap::default(), old: HashMap::default() }
     }
 }
 
-impl<V> Recent<V> {
+impl<V> LruCache<V> {
     fn entry(&mut self, key: u64, new: impl FnOnce() -> V) -> &mut V {
         let known = self.old.remove(&key);
-        if self.young.len() >= REMEMBERED_MAX / 2 && !self.young.contains_key(&key) {
+        if self.young.len() >= CACHE_CAPACITY / 2 && !self.young.contains_key(&key) {
             self.old = std::mem::take(&mut self.young);
         }
         self.young.entry(key).or_insert_with(|| known.unwrap_or_else(new))
@@ -75,10 +75,10 @@ impl<V> Recent<V> {
 #[derive(Default)]
 pub struct Correlator {
     hasher: RandomState,
-    known: Recent<Known>,
-    similar: Recent<Similar>,
+    known: LruCache<Known>,
+    similar: LruCache<Similar>,
     /// Per object, the time at which its token bucket is full again.
-    whole_at: Recent<Instant>,
+    bucket_full_at: LruCache<Instant>,
 }
 
 impl Correlator {
@@ -90,7 +90,7 @@ impl Correlator {
             self.hash((component, &object.api_version, &object.kind, &object.namespace, &object.name, &object.uid, type_));
         let group = self.hash((about, reason));
         let exact = self.hash((group, message, &object.field_path));
-        let are_many = self.are_many(group, self.hash(message), now);
+        let are_many = self.should_aggregate(group, self.hash(message), now);
         let message = if are_many { format!("(combined from similar events): {message}") } else { message.clone() };
         let new = || Known { name: name(&object.name, at), count: 0, first: at };
         let known = self.known.entry(if are_many { group } else { exact }, new);
@@ -104,7 +104,7 @@ impl Correlator {
     }
 
     /// Records the message and returns whether its group has reached the aggregation threshold.
-    fn are_many(&mut self, group: u64, message: u64, now: Instant) -> bool {
+    fn should_aggregate(&mut self, group: u64, message: u64, now: Instant) -> bool {
         let similar = self.similar.entry(group, || Similar { messages: HashSet::default(), last: now });
         if now.duration_since(similar.last) > SIMILAR_FOR {
             similar.messages.clear();
@@ -120,7 +120,7 @@ impl Correlator {
 
     /// Takes a token from the object's rate limiter. Returns false if none is left.
     fn is_allowed(&mut self, about: u64, now: Instant) -> bool {
-        let whole_at = self.whole_at.entry(about, || now);
+        let whole_at = self.bucket_full_at.entry(about, || now);
         let since = (*whole_at).max(now);
         if since - now > REFILL * (BURST - 1) {
             return false;
@@ -186,12 +186,12 @@ mod tests {
 
     #[test]
     fn cache_is_bounded_and_keeps_recently_used_entries() {
-        let mut recent = Recent::default();
+        let mut recent = LruCache::default();
         for key in 0..50_000 {
             recent.entry(key, || key);
             recent.entry(0, || 1);
         }
-        assert!(recent.young.len() + recent.old.len() <= REMEMBERED_MAX);
+        assert!(recent.young.len() + recent.old.len() <= CACHE_CAPACITY);
         assert_eq!(*recent.entry(0, || 1), 0);
     }
 }

@@ -21,7 +21,7 @@ const ENDS_AFTER: Duration = Duration::from_secs(360);
 /// Number of sweeps between refreshes of an ongoing series. Events expire after an hour.
 const RENEWED_AFTER: u32 = 5;
 /// Maximum number of tracked events. Beyond it, each occurrence is sent as a new event.
-const REMEMBERED_MAX: usize = 16_384;
+const CACHE_CAPACITY: usize = 16_384;
 
 /// Alias of [`SeriesEvent`].
 pub type Happening = SeriesEvent;
@@ -58,7 +58,7 @@ impl SeriesRecorder {
         let (sender, mut receiver) = mpsc::channel(PENDING_MAX);
         let sink = Sink { client, host: host.to_owned() };
         tokio::spawn(async move {
-            let mut known = Known::default();
+            let mut known = SeriesCache::default();
             let mut look = tokio::time::interval(ENDS_AFTER);
             look.set_missed_tick_behavior(MissedTickBehavior::Delay);
             loop {
@@ -67,7 +67,7 @@ impl SeriesRecorder {
                         Some((happening, at)) => known.observe(happening, at).into_iter().collect(),
                         None => return,
                     },
-                    _ = look.tick() => known.look(Timestamp::now()),
+                    _ = look.tick() => known.sweep(Timestamp::now()),
                     () = cancel.cancelled() => return,
                 };
                 for event in told {
@@ -105,20 +105,20 @@ struct PendingEvent {
 
 /// Cache of recent events, used to detect repeats.
 #[derive(Default)]
-struct Known {
+struct SeriesCache {
     hasher: RandomState,
     events: HashMap<u64, PendingEvent, RandomState>,
-    looks: u32,
+    sweeps: u32,
 }
 
-impl Known {
+impl SeriesCache {
     /// Records an occurrence. Returns an event to send for the first and second occurrence only.
     fn observe(&mut self, happening: Arc<SeriesEvent>, at: Timestamp) -> Option<PendingEvent> {
         let key = self.key(&happening);
         let Some(known) = self.events.get_mut(&key) else {
             let told = PendingEvent { happening, first: at, series: None };
             // Normal events are not expected to repeat, so only warnings are tracked.
-            if told.happening.type_ == EventType::Warning && self.events.len() < REMEMBERED_MAX {
+            if told.happening.type_ == EventType::Warning && self.events.len() < CACHE_CAPACITY {
                 self.events.insert(key, told.clone());
             }
             return Some(told);
@@ -138,13 +138,13 @@ impl Known {
 
     /// Evicts events that have not repeated for `ENDS_AFTER`, and returns the series that ended. Every `RENEWED_AFTER` sweeps, it
     /// also returns the ongoing series to refresh them.
-    fn look(&mut self, now: Timestamp) -> Vec<PendingEvent> {
+    fn sweep(&mut self, now: Timestamp) -> Vec<PendingEvent> {
         let last = |told: &PendingEvent| told.series.map_or(told.first, |(_, last)| last);
         let is_over = |told: &PendingEvent| now.duration_since(last(told)).unsigned_abs() >= ENDS_AFTER;
         let ended = self.events.extract_if(|_, told| is_over(told));
         let mut told: Vec<PendingEvent> = ended.map(|(_, told)| told).collect();
-        self.looks = self.looks.wrapping_add(1);
-        if self.looks.is_multiple_of(RENEWED_AFTER) {
+        self.sweeps = self.sweeps.wrapping_add(1);
+        if self.sweeps.is_multiple_of(RENEWED_AFTER) {
             told.extend(self.events.values().cloned());
         }
         told.retain(|told| told.series.is_some());
@@ -214,7 +214,7 @@ mod tests {
         Timestamp::from_second(second).unwrap()
     }
 
-    fn happening(name: &str, note: &str) -> Arc<SeriesEvent> {
+    fn occurrence(name: &str, note: &str) -> Arc<SeriesEvent> {
         let regarding = ObjectReference { name: name.to_owned(), ..ObjectReference::default() };
         let (type_, reason, action) = (EventType::Warning, "FailedScheduling", "Scheduling");
         Arc::new(SeriesEvent { by: "test".into(), regarding, related: None, type_, reason, action, note: note.to_owned() })
@@ -222,29 +222,29 @@ mod tests {
 
     #[test]
     fn repeat_starts_a_series_whose_final_count_is_sent() {
-        let mut known = Known::default();
+        let mut known = SeriesCache::default();
         let mut observe = |second| {
-            let told = known.observe(happening("a", &format!("{second} of 5 nodes are full")), at(second));
+            let told = known.observe(occurrence("a", &format!("{second} of 5 nodes are full")), at(second));
             told.map(|told| (told.first, told.series))
         };
         assert_eq!(observe(0), Some((at(0), None)));
         assert_eq!(observe(1), Some((at(0), Some((2, at(1))))));
         assert_eq!((observe(2), observe(3)), (None, None), "further repeats are counted but not sent");
-        assert!(known.observe(happening("a", "something else"), at(3)).is_some());
+        assert!(known.observe(occurrence("a", "something else"), at(3)).is_some());
         let series = |told: Vec<PendingEvent>| told.into_iter().map(|told| told.series).collect::<Vec<_>>();
-        assert_eq!(known.look(at(300)), []);
-        assert_eq!(series(known.look(at(363))), [Some((4, at(3)))], "an event that never repeated is not sent again");
+        assert_eq!(known.sweep(at(300)), []);
+        assert_eq!(series(known.sweep(at(363))), [Some((4, at(3)))], "an event that never repeated is not sent again");
         assert_eq!(known.events.len(), 0);
-        assert_eq!(known.observe(happening("a", "0 of 5 nodes are full"), at(400)).map(|told| told.series), Some(None));
+        assert_eq!(known.observe(occurrence("a", "0 of 5 nodes are full"), at(400)).map(|told| told.series), Some(None));
     }
 
     #[test]
     fn ongoing_series_is_refreshed_before_its_event_expires() {
-        let mut known = Known::default();
+        let mut known = SeriesCache::default();
         let told: usize = (0..10)
             .map(|look| {
-                known.observe(happening("a", "full"), at(look * 300));
-                known.look(at(look * 300)).len()
+                known.observe(occurrence("a", "full"), at(look * 300));
+                known.sweep(at(look * 300)).len()
             })
             .sum();
         assert_eq!(told, 2);
@@ -252,10 +252,10 @@ mod tests {
 
     #[test]
     fn event_cache_is_bounded() {
-        let mut known = Known::default();
-        for number in 0..REMEMBERED_MAX + 10 {
-            assert!(known.observe(happening(&number.to_string(), "full"), at(0)).is_some());
+        let mut known = SeriesCache::default();
+        for number in 0..CACHE_CAPACITY + 10 {
+            assert!(known.observe(occurrence(&number.to_string(), "full"), at(0)).is_some());
         }
-        assert_eq!(known.events.len(), REMEMBERED_MAX);
+        assert_eq!(known.events.len(), CACHE_CAPACITY);
     }
 }

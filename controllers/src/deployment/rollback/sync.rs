@@ -26,7 +26,7 @@ use crate::{
     indexers,
     model::{Condition, Pod, Workload},
     pod_control::Owner,
-    run::gone,
+    run::ignore_not_found,
 };
 
 /// Interval between checks of a revision that is not good yet.
@@ -60,7 +60,7 @@ pub async fn reconcile(
         pods.sort_by_key(|pod| pod.metadata.creation_timestamp);
         let attempts = attempts(context, &pods).await;
         if let Some(failure) = super::failure(deployment, new, &pods, &attempts, settings, Timestamp::now()) {
-            gone(roll_back(context, deployment, new, target, failure).await)?;
+            ignore_not_found(roll_back(context, deployment, new, target, failure).await)?;
         }
     }
     Ok((!marks::is_good(new) && deployment.spec.replicas > 0).then_some(POLL))

@@ -22,7 +22,7 @@ use crate::{
     model::Pod,
     node_lifecycle::Node,
     pod_control::reference,
-    run::{self, Queue, Reconciled, gone, seen},
+    run::{self, Queue, Reconciled, ignore_not_found, wait_for_cache},
 };
 
 context!(Context reads attachments, storage_drivers, volumes, claims, nodes, pods);
@@ -38,11 +38,11 @@ struct State {
     /// For attachments that no pod needs but the node still reports as in use: when they became unneeded, by attachment UID.
     unwanted: Mutex<HashMap<String, Instant>>,
     /// The time of the last attach error that was reported as an event, by attachment UID.
-    told: Mutex<HashMap<String, String>>,
+    reported_errors: Mutex<HashMap<String, String>>,
     /// Volumes whose Multi-Attach error has been reported, by node.
     contested: Mutex<HashMap<String, BTreeSet<String>>>,
     /// The node of each attachment that is in flight and not in the cache yet, by driver and volume handle.
-    promised: Mutex<HashMap<String, String>>,
+    reservations: Mutex<HashMap<String, String>>,
 }
 
 /// Reserves a volume for a node until its attachment is in the cache.
@@ -53,8 +53,8 @@ struct Reservation<'a> {
 
 impl<'a> Reservation<'a> {
     /// Reserves `volume` for `node`. Returns `None` if another node holds the reservation.
-    fn give(state: &'a State, volume: &str, node: &str) -> Option<Self> {
-        let mut promised = state.promised.lock();
+    fn acquire(state: &'a State, volume: &str, node: &str) -> Option<Self> {
+        let mut promised = state.reservations.lock();
         let holder = promised.entry(volume.to_owned()).or_insert_with(|| node.to_owned());
         (holder == node).then(|| Self { state, volume: volume.to_owned() })
     }
@@ -62,7 +62,7 @@ impl<'a> Reservation<'a> {
 
 impl Drop for Reservation<'_> {
     fn drop(&mut self) {
-        self.state.promised.lock().remove(&self.volume);
+        self.state.reservations.lock().remove(&self.volume);
     }
 }
 
@@ -198,7 +198,7 @@ impl NodeSync {
     /// Creates the planned attachments. An exclusive volume that another node has acquired since planning moves to `taken`.
     async fn attach(&self, plan: &mut Plan) -> Result<(), Error> {
         for volume in std::mem::take(&mut plan.attach) {
-            let promise = Reservation::give(&self.state, &unique_name(&volume).unwrap_or_default(), &self.node);
+            let promise = Reservation::acquire(&self.state, &unique_name(&volume).unwrap_or_default(), &self.node);
             if is_exclusive(&volume) && (promise.is_none() || self.is_elsewhere(&volume)) {
                 plan.taken.push(volume);
             } else {
@@ -217,7 +217,7 @@ impl NodeSync {
         // Bypass the cache, which may be stale: detaching a mounted disk loses data.
         let now = match self.context.client().get::<Node>(NODES, "", &self.node).await {
             Ok(node) => Some(node),
-            Err(error) => gone(Err(error)).map(|()| None)?,
+            Err(error) => ignore_not_found(Err(error)).map(|()| None)?,
         };
         let mut is_done = true;
         for attachment in attachments {
@@ -225,7 +225,7 @@ impl NodeSync {
                 is_done = false;
             } else {
                 detach(&self.context, attachment).await?;
-                self.state.told.lock().remove(&attachment.metadata.uid);
+                self.state.reported_errors.lock().remove(&attachment.metadata.uid);
             }
         }
         Ok(is_done)
@@ -264,7 +264,7 @@ impl NodeSync {
         }
         for attachment in here.iter().filter(|attachment| !attachment.status.attached) {
             let Some(error) = &attachment.status.attach_error else { continue };
-            let before = self.state.told.lock().insert(attachment.metadata.uid.clone(), error.time.clone());
+            let before = self.state.reported_errors.lock().insert(attachment.metadata.uid.clone(), error.time.clone());
             if before.as_ref() != Some(&error.time) {
                 let volume = &attachment.spec.source.persistent_volume_name;
                 let words = format!("AttachVolume.Attach failed for volume {volume:?} : {}", error.message);
@@ -313,7 +313,7 @@ async fn attach(context: &Context, volume: &Volume, node: &str) -> Result<(), Er
         _ => {}
     }
     // Wait for the cache, or another node's sync would consider the volume free.
-    seen(|| context.attachments.get("", &name).is_some()).await;
+    wait_for_cache(|| context.attachments.get("", &name).is_some()).await;
     Ok(())
 }
 
@@ -326,17 +326,17 @@ async fn update_node_status(context: &Context, node: &Node, attached: &[String])
     let list: Vec<Value> = attached.iter().map(|name| json!({ "name": name, "devicePath": "" })).collect();
     let status = json!({ "volumesAttached": Some(list).filter(|list| !list.is_empty()) });
     let patch = Patch::Merge(json!({ "metadata": { "uid": node.metadata.uid }, "status": status }));
-    gone(context.client().patch::<Value>(NODES, "", &node.metadata.name, Some("status"), patch).await.map(drop))?;
+    ignore_not_found(context.client().patch::<Value>(NODES, "", &node.metadata.name, Some("status"), patch).await.map(drop))?;
     let is_shown = |node: Arc<Node>| node.status.volumes_attached.iter().map(|volume| &volume.name).eq(attached);
     // Wait for the cache, or the next sync would repeat the events.
-    seen(|| context.nodes.get("", &node.metadata.name).is_none_or(is_shown)).await;
+    wait_for_cache(|| context.nodes.get("", &node.metadata.name).is_none_or(is_shown)).await;
     Ok(attached.iter().filter(|name| !before.contains(name)).cloned().collect())
 }
 
 /// Deletes a VolumeAttachment, which makes the driver detach the volume. Call this after updating the node's status.
 async fn detach(context: &Context, attachment: &Attachment) -> Result<(), Error> {
     let options = DeleteOptions::with_uid(&attachment.metadata.uid);
-    gone(context.client().delete(VOLUME_ATTACHMENTS, "", &attachment.metadata.name, &options).await)
+    ignore_not_found(context.client().delete(VOLUME_ATTACHMENTS, "", &attachment.metadata.name, &options).await)
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 
 use std::path::{Component, Path, PathBuf};
 
-use kontiki_kubelet::configuration::span;
+use kontiki_kubelet::configuration::parse_duration;
 use serde_json::Value;
 
 use super::{Translated, features, report::Report, yaml};
@@ -99,7 +99,7 @@ pub fn translate(component: &str, flag: Flag<'_>, files: &Files<'_>, settings: &
         _ if is_tuning(name) => return report.no_effect(field, "`kontiki server` has no such tuning"),
         ("apiServer", _) => api_server(&flag, files, settings, report).map(|value| (*name, value)),
         ("controllerManager", "node-cidr-mask-size-ipv4") => Some(("node-cidr-mask-size", value.clone())),
-        ("controllerManager", "node-monitor-grace-period") => match span(value) {
+        ("controllerManager", "node-monitor-grace-period") => match parse_duration(value) {
             Some(period) => Some((GRACE_PERIOD, period.as_secs().to_string())),
             None => return report.refuse(&format!("{field} {value}"), "use a duration such as 40s"),
         },

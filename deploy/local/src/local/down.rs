@@ -127,7 +127,7 @@ mod tests {
         let spec = ClusterSpec::new("c", 1, 0, 1);
         provision::provision(&paths, &spec, None, &lock::take(&paths).unwrap()).unwrap();
         let mine = paths.root().join("notes");
-        for file in [paths.supervisor_lock(), paths.supervisor_log(), paths.made_places(), mine.clone()] {
+        for file in [paths.supervisor_lock(), paths.supervisor_log(), paths.created_mount_points(), mine.clone()] {
             fs::write(file, "x").unwrap();
         }
         assert!(matches!(remove_data(&paths).unwrap(), Outcome::DirectoryKept(..)));

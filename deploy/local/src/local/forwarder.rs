@@ -53,7 +53,7 @@ const READY_DEADLINE: Duration = Duration::from_secs(10);
 /// ready server instead of hanging on a paused or partitioned one.
 const LOST_AFTER: Duration = Duration::from_secs(2);
 /// Retry interval for binding a port that is in use.
-const TAKEN_PERIOD: Duration = Duration::from_secs(1);
+const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Capacity of the channels that pass accepted connections and UDP listeners to the link thread.
 const PENDING_MAX: usize = 256;
 /// Listen backlog; the default of `net.core.somaxconn`.
@@ -156,7 +156,11 @@ pub fn start(listeners: Listeners, paths: &Paths, specs: watch::Receiver<Cluster
     let mut tasks: Vec<_> = listeners.tcp.into_iter().map(begin).collect();
     tasks.extend([
         link,
-        tokio::spawn(listen_for_services(entrances, LinkChannels { connections: sender, doors: doors_sender }, cancel.clone())),
+        tokio::spawn(listen_for_services(
+            entrances,
+            LinkChannels { connections: sender, udp_listeners: doors_sender },
+            cancel.clone(),
+        )),
     ]);
     Forwarder { tasks }
 }
@@ -164,7 +168,7 @@ pub fn start(listeners: Listeners, paths: &Paths, specs: watch::Receiver<Cluster
 /// Channels to the link thread.
 struct LinkChannels {
     connections: mpsc::Sender<Accepted>,
-    doors: mpsc::Sender<UdpListener>,
+    udp_listeners: mpsc::Sender<UdpListener>,
 }
 
 impl LinkChannels {
@@ -179,7 +183,9 @@ impl LinkChannels {
             }
             Protocol::Udp => {
                 let door = UdpListener::open(address, node_port, stop)?;
-                self.doors.try_send(door).map_err(|_| std::io::Error::other("too many UDP ports are being opened at once"))
+                self.udp_listeners
+                    .try_send(door)
+                    .map_err(|_| std::io::Error::other("too many UDP ports are being opened at once"))
             }
         }
     }
@@ -218,7 +224,7 @@ async fn listen_for_services(mut entrances: watch::Receiver<ForwardedPorts>, inw
         }
         tokio::select! {
             changed = entrances.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(TAKEN_PERIOD), if !taken.is_empty() => {}
+            () = tokio::time::sleep(BIND_RETRY_INTERVAL), if !taken.is_empty() => {}
             () = cancel.cancelled() => return,
         }
     }

@@ -35,7 +35,7 @@ const NEIGHBOUR_RETRY: &str = "50";
 
 /// Shortens the neighbour retransmission interval of an interface in this thread's namespace. A failure, for example in a
 /// container with read-only sysctls, is only logged because it merely slows down startup.
-fn find_neighbours_soon(interface: &str, ip_family: IpFamily) {
+fn shorten_neighbour_retry(interface: &str, ip_family: IpFamily) {
     for address in ip_family.on_link(LINK_ADDRESS) {
         let family = if address.is_ipv4() { "ipv4" } else { "ipv6" };
         let setting = format!("/proc/sys/net/{family}/neigh/{interface}/retrans_time_ms");
@@ -70,7 +70,7 @@ pub fn create(path: &Path, ip_family: IpFamily) -> Result<()> {
         for address in ip_family.on_link(LINK_ADDRESS) {
             add_address(&handle, bridge, address, prefix_length(address)).await.context("give the bridge its address")?;
         }
-        find_neighbours_soon(BRIDGE, ip_family);
+        shorten_neighbour_retry(BRIDGE, ip_family);
         set_up(&handle, "lo").await
     })
 }
@@ -181,7 +181,7 @@ pub fn attach(path: &Path, node: &str, address: Ipv4Addr, ip_family: IpFamily) -
             for address in ip_family.on_link(address) {
                 add_address(&handle, interface, address, prefix_length(address)).await.context("give the node its address")?;
             }
-            find_neighbours_soon(INTERFACE, ip_family);
+            shorten_neighbour_retry(INTERFACE, ip_family);
             set_up(&handle, INTERFACE).await?;
             set_up(&handle, "lo").await?;
             for gateway in ip_family.on_link(LINK_ADDRESS) {

@@ -153,7 +153,7 @@ impl Change {
             bail!("it holds {volume}");
         }
         if node.role == Role::Server {
-            self.wait_until_agents_know(&remaining)?;
+            self.wait_for_server_discovery(&remaining)?;
             let (kubeconfig, node) = (kubeconfig.clone(), node.clone());
             link::inside(&paths.link(), async move |_| operator.remove_member(&kubeconfig, &node).await)?;
         }
@@ -171,7 +171,7 @@ impl Change {
 
     /// Waits until every running agent has discovered at least one remaining server. Otherwise the agent would be disconnected
     /// until its next start.
-    fn wait_until_agents_know(&self, remaining: &ClusterSpec) -> Result<()> {
+    fn wait_for_server_discovery(&self, remaining: &ClusterSpec) -> Result<()> {
         let servers: Vec<IpAddr> = remaining.server_nodes().iter().map(|server| server.address.into()).collect();
         let end = Instant::now() + LEARN_DEADLINE;
         for agent in remaining.nodes().iter().filter(|node| node.role == Role::Agent) {

@@ -73,7 +73,7 @@ impl Paths {
             self.synced_encryption(),
             self.layers(),
             self.pki(),
-            self.made_places(),
+            self.created_mount_points(),
             self.supervisor_log(),
             self.supervisor_lock(),
             self.spec(),
@@ -195,7 +195,7 @@ impl Paths {
 
     /// File that lists the mount points created on the host.
     #[must_use]
-    pub fn made_places(&self) -> PathBuf {
+    pub fn created_mount_points(&self) -> PathBuf {
         self.root.join("made-places")
     }
 

@@ -18,7 +18,7 @@ use super::{faults, lock, paths::Paths, supervisor};
 use crate::spec::{ClusterSpec, Node};
 
 /// Timeout for a killed supervisor to exit.
-const GONE_WITHIN: Duration = Duration::from_secs(10);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Kills a supervisor of another build. Uses SIGKILL, because a graceful shutdown would also stop the nodes.
 pub(super) fn kill_other_supervisor(paths: &Paths) -> Result<()> {
@@ -30,7 +30,7 @@ pub(super) fn kill_other_supervisor(paths: &Paths) -> Result<()> {
     }
     // The supervisor is exiting. It can still hold its lock after `/proc/PID/exe` has disappeared, so wait until the lock is
     // released.
-    supervisor::wait_until_gone(paths, GONE_WITHIN);
+    supervisor::wait_until_gone(paths, EXIT_TIMEOUT);
     Ok(())
 }
 

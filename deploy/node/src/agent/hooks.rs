@@ -33,14 +33,14 @@ pub(super) fn isolate(policies: Option<Arc<Policies>>) -> kontiki_kubelet::Isola
 }
 
 /// Deletes the conntrack entries of UDP host ports, so that datagrams reach the pods that own the ports now.
-pub(super) fn flush_conntrack(node_ips: Vec<IpAddr>) -> embedded::Forget {
+pub(super) fn flush_conntrack(node_ips: Vec<IpAddr>) -> embedded::FlushConntrack {
     Arc::new(move |ports| {
         let datagrams = ports.iter().filter(|(_, port)| port.protocol == "udp");
         let ports: Vec<_> = datagrams.map(|(pod, port)| (port.address, port.host_port, (*pod, port.pod_port))).collect();
         let frontends = conntrack::of_host_ports(&node_ips, &ports);
         let of = |family| frontends.keys().any(|(_, address, _)| address.is_some_and(|address| Family::of(&address) == family));
         for family in [Family::V4, Family::V6].into_iter().filter(|family| of(*family)) {
-            if let Err(error) = conntrack::forget(family, &frontends) {
+            if let Err(error) = conntrack::delete_stale(family, &frontends) {
                 tracing::warn!(%error, "cannot flush conntrack; UDP host ports may still point to deleted pods");
             }
         }

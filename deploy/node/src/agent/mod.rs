@@ -264,7 +264,7 @@ fn credential_providers(paths: Option<&(PathBuf, PathBuf)>) -> Result<Providers>
 
 /// Pods cannot reach a nameserver on the node's loopback, so they get systemd-resolved's upstream servers instead.
 fn resolv_conf_for_pods(of_node: String) -> String {
-    let is_reachable = !ResolvConf::parse(&of_node).is_for_the_node_alone();
+    let is_reachable = !ResolvConf::parse(&of_node).is_loopback_only();
     if is_reachable { of_node } else { std::fs::read_to_string(SYSTEMD_RESOLV_CONF).unwrap_or(of_node) }
 }
 

@@ -142,7 +142,7 @@ impl Prepared {
             (Signing::Local { .. }, keys) => keys.context("no ServiceAccount signing key")?,
         };
         let audit = match (self.policy, options.audit) {
-            (Some(policy), Some(Audit { place, webhook, .. })) => {
+            (Some(policy), Some(Audit { log_file: place, webhook, .. })) => {
                 let mut log = audit::Log::new(policy);
                 if let Some(place) = place {
                     let path = place.path.display().to_string();
@@ -174,7 +174,7 @@ impl Prepared {
         };
         let handle = service::start(service, metrics, cancel.clone());
         let bootstrap = tokio::spawn(bootstrap::run(handle.clone(), Arc::clone(&self.tls), cancel.clone()));
-        Ok(Running { handle, entrances: options.entrances, tls: self.tls, bootstrap })
+        Ok(Running { handle, entrances: options.listen, tls: self.tls, bootstrap })
     }
 }
 

@@ -11,7 +11,7 @@ pub struct Options {
     /// Name of the server.
     pub name: String,
     /// The sockets that the API server listens on.
-    pub entrances: server::ListenOptions,
+    pub listen: server::ListenOptions,
     /// The address published in the endpoints of the `kubernetes` Service.
     pub advertise: SocketAddr,
     /// Service CIDRs.
@@ -61,7 +61,7 @@ pub struct Audit {
     /// Path of the audit Policy.
     pub policy: PathBuf,
     /// The log file backend.
-    pub place: Option<audit::FileSettings>,
+    pub log_file: Option<audit::FileSettings>,
     /// The webhook backend.
     pub webhook: Option<audit::webhook::Settings>,
 }

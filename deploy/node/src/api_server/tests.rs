@@ -9,7 +9,7 @@ use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConnection, cr
 use super::*;
 
 /// Performs a handshake and returns the certificate that the server presents.
-fn shown(server: &Arc<rustls::ServerConfig>, client: &Arc<ClientConfig>) -> Vec<u8> {
+fn served_certificate(server: &Arc<rustls::ServerConfig>, client: &Arc<ClientConfig>) -> Vec<u8> {
     let mut server = ServerConnection::new(server.clone()).unwrap();
     let mut client = ClientConnection::new(client.clone(), "localhost".try_into().unwrap()).unwrap();
     while client.is_handshaking() {
@@ -46,7 +46,7 @@ fn renewed_certificate_is_served_at_next_handshake() {
     let address: SocketAddr = "127.0.0.1:6443".parse().unwrap();
     let options = Options {
         name: "a".to_owned(),
-        entrances: server::ListenOptions { address, handover: None, components: vec![] },
+        listen: server::ListenOptions { address, handover: None, components: vec![] },
         advertise: address,
         service_networks: ServiceNetworks::parse("10.96.0.0/16", address.ip()).unwrap(),
         client_ca: Some(file("ca.crt")),
@@ -68,8 +68,8 @@ fn renewed_certificate_is_served_at_next_handshake() {
     let client = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
     let client = client.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots).with_no_client_auth();
     let client = Arc::new(client);
-    assert_eq!(shown(&server, &client), first);
+    assert_eq!(served_certificate(&server, &client), first);
     let second = renew();
     assert_ne!(first, second);
-    assert_eq!(shown(&server, &client), second);
+    assert_eq!(served_certificate(&server, &client), second);
 }

@@ -13,7 +13,7 @@ use nix::ifaddrs::getifaddrs;
 /// Longest node name: a node's name is also the value of its `kubernetes.io/hostname` label.
 const NAME_LENGTH_MAX: usize = 63;
 /// A documentation address (RFC 5737), used to select the default route.
-const ELSEWHERE: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
+const DEFAULT_ROUTE_PROBE: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
 
 /// The requested name, or else the host name in lower case.
 pub(super) fn name(requested: Option<&str>) -> Result<String> {
@@ -40,7 +40,7 @@ pub(super) fn default_address(peer: Option<IpAddr>, flag: &str) -> Result<IpAddr
         socket.connect((target, 9)).ok()?;
         Some(socket.local_addr().ok()?.ip()).filter(|address| !address.is_loopback())
     };
-    if let Some(address) = peer.and_then(source).or_else(|| source(ELSEWHERE)) {
+    if let Some(address) = peer.and_then(source).or_else(|| source(DEFAULT_ROUTE_PROBE)) {
         return Ok(address);
     }
     match local_addresses()?.into_iter().filter(|address| address.is_ipv4() && !address.is_loopback()).collect::<Vec<_>>()[..] {

@@ -67,7 +67,7 @@ async fn remove(layout: &Layout, purge: bool, progress: Progress) -> Result<Unin
         remove_node(layout, state.as_ref(), progress).await?;
     }
     if layout.is_node && layout.agent_dir().join("kubelet").exists() {
-        remove_if_empty(Path::new(root_dir::PLACE));
+        remove_if_empty(Path::new(root_dir::DEFAULT_PATH));
     }
     remove_unit(layout.role).await?;
     if layout.role == Role::Server {

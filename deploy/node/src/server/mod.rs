@@ -77,7 +77,7 @@ pub(crate) struct Prepared {
 pub(crate) fn prepare(options: Options) -> Result<Prepared> {
     let Options { store, mut api_server, controllers, root_ca, has_scheduler } = options;
     let components = Components::prepare(&api_server.name, controllers, &root_ca, has_scheduler)?;
-    api_server.entrances.components.extend(components.metrics_endpoints(api_server.advertise.ip()));
+    api_server.listen.components.extend(components.metrics_endpoints(api_server.advertise.ip()));
     Ok(Prepared { store, api_server: api_server.prepare()?, components })
 }
 

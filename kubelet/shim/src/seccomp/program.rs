@@ -157,7 +157,7 @@ fn search(ranges: &[Range]) -> Option<Vec<sock_filter>> {
 
 /// A symbolic jump target.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum To {
+enum JumpTarget {
     /// The next instruction.
     Next,
     /// Past this condition, which matched.
@@ -175,10 +175,10 @@ fn compile_rule(rule: &Rule) -> Option<Vec<sock_filter>> {
         let end = code.len() + part.len();
         for (mut instruction, true_to, false_to) in part {
             let behind = code.len() + 1;
-            let distance = |to: To| match to {
-                To::Next => Some(0),
-                To::True => u8::try_from(end - behind).ok(),
-                To::False => u8::try_from(length - behind).ok(),
+            let distance = |to: JumpTarget| match to {
+                JumpTarget::Next => Some(0),
+                JumpTarget::True => u8::try_from(end - behind).ok(),
+                JumpTarget::False => u8::try_from(length - behind).ok(),
             };
             (instruction.jt, instruction.jf) = (distance(true_to)?, distance(false_to)?);
             code.push(instruction);
@@ -189,42 +189,47 @@ fn compile_rule(rule: &Rule) -> Option<Vec<sock_filter>> {
 }
 
 /// Compares a 64-bit argument in two halves, because classic BPF is 32-bit. The high half decides unless it is equal.
-fn compare(condition: Condition) -> Vec<(sock_filter, To, To)> {
+fn compare(condition: Condition) -> Vec<(sock_filter, JumpTarget, JumpTarget)> {
     let halves = |value: u64| ((value >> 32) as u32, value as u32);
     let low = ARGUMENTS + 8 * condition.argument;
-    let load = |offset| (instruction(LOAD, offset), To::Next, To::Next);
+    let load = |offset| (instruction(LOAD, offset), JumpTarget::Next, JumpTarget::Next);
     let jump = |code, k, yes, no| (instruction(code, k), yes, no);
     let equal = |value: u64, yes, no, high_differs| {
         let (high_half, low_half) = halves(value);
-        vec![load(low + 4), jump(JUMP_EQUAL, high_half, To::Next, high_differs), load(low), jump(JUMP_EQUAL, low_half, yes, no)]
+        vec![
+            load(low + 4),
+            jump(JUMP_EQUAL, high_half, JumpTarget::Next, high_differs),
+            load(low),
+            jump(JUMP_EQUAL, low_half, yes, no),
+        ]
     };
     let order = |value: u64, code, if_more, if_less| {
         let (high_half, low_half) = halves(value);
         vec![
             load(low + 4),
-            jump(JUMP_GREATER, high_half, if_more, To::Next),
-            jump(JUMP_EQUAL, high_half, To::Next, if_less),
+            jump(JUMP_GREATER, high_half, if_more, JumpTarget::Next),
+            jump(JUMP_EQUAL, high_half, JumpTarget::Next, if_less),
             load(low),
             jump(code, low_half, if_more, if_less),
         ]
     };
     match condition.comparison {
-        Comparison::Equal(value) => equal(value, To::True, To::False, To::False),
-        Comparison::NotEqual(value) => equal(value, To::False, To::True, To::True),
-        Comparison::Greater(value) => order(value, JUMP_GREATER, To::True, To::False),
-        Comparison::GreaterOrEqual(value) => order(value, JUMP_GREATER_OR_EQUAL, To::True, To::False),
-        Comparison::Less(value) => order(value, JUMP_GREATER_OR_EQUAL, To::False, To::True),
-        Comparison::LessOrEqual(value) => order(value, JUMP_GREATER, To::False, To::True),
+        Comparison::Equal(value) => equal(value, JumpTarget::True, JumpTarget::False, JumpTarget::False),
+        Comparison::NotEqual(value) => equal(value, JumpTarget::False, JumpTarget::True, JumpTarget::True),
+        Comparison::Greater(value) => order(value, JUMP_GREATER, JumpTarget::True, JumpTarget::False),
+        Comparison::GreaterOrEqual(value) => order(value, JUMP_GREATER_OR_EQUAL, JumpTarget::True, JumpTarget::False),
+        Comparison::Less(value) => order(value, JUMP_GREATER_OR_EQUAL, JumpTarget::False, JumpTarget::True),
+        Comparison::LessOrEqual(value) => order(value, JUMP_GREATER, JumpTarget::False, JumpTarget::True),
         Comparison::Masked { mask, value } => {
             let ((high_mask, low_mask), (high_half, low_half)) = (halves(mask), halves(value));
-            let and = |mask| (instruction(AND, mask), To::Next, To::Next);
+            let and = |mask| (instruction(AND, mask), JumpTarget::Next, JumpTarget::Next);
             vec![
                 load(low + 4),
                 and(high_mask),
-                jump(JUMP_EQUAL, high_half, To::Next, To::False),
+                jump(JUMP_EQUAL, high_half, JumpTarget::Next, JumpTarget::False),
                 load(low),
                 and(low_mask),
-                jump(JUMP_EQUAL, low_half, To::True, To::False),
+                jump(JUMP_EQUAL, low_half, JumpTarget::True, JumpTarget::False),
             ]
         }
     }

@@ -112,7 +112,7 @@ fn enabling_sharing_keeps_existing_layers_in_place() {
 
     let running = Arc::new(ImageStore::open(&cluster.path("a")).unwrap());
     add(&cluster.node("a"), "new", &[&old, &new]).unwrap();
-    assert!(running.whole("old").is_some() && running.whole("new").is_some());
+    assert!(running.find_complete("old").is_some() && running.find_complete("new").is_some());
     running.remove("old").unwrap();
     assert_eq!(running.layer(&digest(&old)), own, "the layer stays in place because containers may have it mounted");
     assert_eq!((cluster.layers("a"), cluster.layers("shared")), (1, 1));

@@ -4,7 +4,7 @@
 
 use serde::Deserialize;
 
-use crate::configuration::span;
+use crate::configuration::parse_duration;
 
 /// Supported API versions of the request and response, newest first.
 const VERSIONS: [&str; 3] = [
@@ -90,14 +90,14 @@ pub enum CacheType {
 /// Parses the providers. Reports all validation errors together.
 pub(super) fn read(text: &str) -> Result<Vec<Provider>, Error> {
     let file: File = kontiki_yaml::from_slice_strict(text.as_bytes())?;
-    let mut mistakes: Vec<String> = file.providers.iter().flat_map(mistakes).collect();
+    let mut mistakes: Vec<String> = file.providers.iter().flat_map(validate).collect();
     if file.providers.is_empty() {
         mistakes.push("providers: at least one is required".to_owned());
     }
     if mistakes.is_empty() { Ok(file.providers) } else { Err(Error::Values(mistakes)) }
 }
 
-fn mistakes(provider: &Provider) -> Vec<String> {
+fn validate(provider: &Provider) -> Vec<String> {
     let mut mistakes = Vec::new();
     let Provider { name, api_version, match_images, default_cache_duration, token_attributes, .. } = provider;
     if name.is_empty() || name.contains(['/', ' ']) || name == "." || name == ".." {
@@ -109,7 +109,7 @@ fn mistakes(provider: &Provider) -> Vec<String> {
     if match_images.is_empty() {
         mistakes.push(format!("providers.matchImages: {name} needs at least one pattern"));
     }
-    if span(default_cache_duration).is_none() {
+    if parse_duration(default_cache_duration).is_none() {
         mistakes.push(format!("providers.defaultCacheDuration {default_cache_duration:?}: must be a duration such as 12h"));
     }
     let Some(attributes) = token_attributes else { return mistakes };
@@ -138,7 +138,7 @@ mod tests {
 
     use super::*;
 
-    fn told(change: impl FnOnce(&mut Value)) -> Vec<String> {
+    fn validation_errors(change: impl FnOnce(&mut Value)) -> Vec<String> {
         let attributes = json!({"serviceAccountTokenAudience": "registry", "cacheType": "Token", "requireServiceAccount": true,
             "requiredServiceAccountAnnotationKeys": ["a"], "optionalServiceAccountAnnotationKeys": ["b"]});
         let mut provider = json!({"name": "helper", "apiVersion": VERSIONS[0], "matchImages": ["*.example.com"],
@@ -154,7 +154,7 @@ mod tests {
 
     #[test]
     fn token_attributes_are_validated() {
-        assert_eq!(told(|_| {}), Vec::<String>::new());
+        assert_eq!(validation_errors(|_| {}), Vec::<String>::new());
         for (field, value, expected) in [
             ("serviceAccountTokenAudience", json!(""), "serviceAccountTokenAudience is required"),
             (
@@ -164,12 +164,12 @@ mod tests {
             ),
             ("optionalServiceAccountAnnotationKeys", json!(["a"]), "annotation keys cannot be both required and optional"),
         ] {
-            let mistakes = told(|provider| provider["tokenAttributes"][field] = value);
+            let mistakes = validation_errors(|provider| provider["tokenAttributes"][field] = value);
             assert_eq!(mistakes, [format!("providers.tokenAttributes of helper: {expected}")]);
         }
-        let older = told(|provider| provider["apiVersion"] = json!(VERSIONS[1]));
+        let older = validation_errors(|provider| provider["apiVersion"] = json!(VERSIONS[1]));
         assert!(older[0].ends_with("only supported for credentialprovider.kubelet.k8s.io/v1 API version"), "{older:?}");
-        let unknown = told(|provider| provider["tokenAttributes"]["cacheType"] = json!("Pod"));
+        let unknown = validation_errors(|provider| provider["tokenAttributes"]["cacheType"] = json!("Pod"));
         assert_eq!(unknown, ["cannot parse the CredentialProviderConfig"]);
     }
 }

@@ -22,7 +22,7 @@ use crate::network::{
     host_ports,
     namespace::{add_address, find, index_of},
     route_table::{self, Range},
-    tunnel::{self, End},
+    tunnel::{self, LocalEndpoint},
     wireguard,
 };
 
@@ -50,7 +50,7 @@ struct Installed {
 
 pub struct Kernel {
     handle: Handle,
-    end: End,
+    end: LocalEndpoint,
     resynced: Option<Instant>,
     routes: BTreeMap<Range, Installed>,
     /// The index of each tunnel's interface that has been set up since the last resync.
@@ -65,7 +65,7 @@ impl Kernel {
     pub fn new(handle: Handle) -> Self {
         Self {
             handle,
-            end: End::default(),
+            end: LocalEndpoint::default(),
             resynced: None,
             routes: BTreeMap::new(),
             interfaces: BTreeMap::new(),
@@ -90,7 +90,7 @@ impl Kernel {
     }
 
     /// Starts a sync with the new endpoint settings, and invalidates stale cached state.
-    pub async fn update(&mut self, end: End) -> Result<()> {
+    pub async fn update(&mut self, end: LocalEndpoint) -> Result<()> {
         self.is_guarded &= end.nodes == self.end.nodes;
         let is_due = (&end.sources, end.mtu) != (&self.end.sources, self.end.mtu)
             || self.resynced.is_none_or(|at| at.elapsed() >= RESYNC)
@@ -300,7 +300,7 @@ mod tests {
                 let wanted = Routes::from([elsewhere, route("10.244.0.0/24", None), route("10.244.1.0/24", Some("10.0.0.2"))]);
                 let mut kernel = Kernel::new(handle);
                 for _ in 0..2 {
-                    kernel.update(End::default()).await?;
+                    kernel.update(LocalEndpoint::default()).await?;
                     let done = kernel.set_routes(&wanted).await;
                     assert!(done.is_err(), "one peer is unreachable");
                     let found = ip("route show");
@@ -366,7 +366,7 @@ data, (address, _) = heard.recvfrom(99); print(data.decode(), address)"#;
             run(&["sh", "-ec", LINKS, "sh"]);
             let address = |text: String| text.parse::<IpAddr>().unwrap();
             for (own, other) in [(1, 2), (2, 1)] {
-                let end = End {
+                let end = LocalEndpoint {
                     own: vec![address(format!("10.{own}.0.5"))],
                     sources: vec![address(format!("10.244.{own}.0"))],
                     nodes: [1, 2].map(|link| address(format!("10.{link}.0.5"))).into(),

@@ -29,7 +29,7 @@ use self::{
     kernel::{Kernel, Routes},
     plan::{Announcement, Node, Peer},
 };
-use super::{addresses::PodRange, forwarding, namespace::mtu_of, tunnel::End, wireguard};
+use super::{addresses::PodRange, forwarding, namespace::mtu_of, tunnel::LocalEndpoint, wireguard};
 
 /// Maximum interval between syncs, and the timeout of an API request during a sync.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -229,7 +229,7 @@ impl Router {
 
         let sources = ranges.iter().map(|range| range.network().0).collect();
         let nodes = of_type("InternalIP").collect::<BTreeSet<_>>().into_iter().collect();
-        let updated = self.kernel.update(End { own: addresses.clone(), sources, nodes, mtu: mtu(Mode::Vxlan) }).await;
+        let updated = self.kernel.update(LocalEndpoint { own: addresses.clone(), sources, nodes, mtu: mtu(Mode::Vxlan) }).await;
         let opened = self.kernel.open(setting).await.map_err(|error| match setting {
             Mode::Wireguard => anyhow!("cannot encrypt pod traffic: {error:#}; repair that, or {}", mode::USE_VXLAN),
             _ => error,

@@ -117,7 +117,7 @@ impl Node {
     /// The node's pod CIDRs in the IP families of `addresses`.
     pub fn ranges(&self, addresses: &[IpAddr]) -> Vec<PodRange> {
         let ranges = self.spec.pod_cidrs.iter().filter_map(|range| PodRange::parse(range));
-        ranges.filter(|range| addresses.iter().any(|address| range.is_like(address))).collect()
+        ranges.filter(|range| addresses.iter().any(|address| range.has_same_family(address))).collect()
     }
 }
 
@@ -139,7 +139,7 @@ fn path_mode(setting: Mode, ends: [Mode; 2]) -> Mode {
 /// The peers of the node `own`, ordered by name. `addresses` are the addresses of `own` and select the IP families.
 pub fn peers<'a>(own: &Node, addresses: &[IpAddr], setting: Mode, nodes: impl Iterator<Item = &'a Node>) -> Vec<Peer<'a>> {
     let peer = |node: &'a Node| {
-        let route = |range: PodRange| Some((range, node.addresses("InternalIP").find(|address| range.is_like(address))?));
+        let route = |range: PodRange| Some((range, node.addresses("InternalIP").find(|address| range.has_same_family(address))?));
         let routes: Vec<_> = node.ranges(addresses).into_iter().filter_map(route).collect();
         (!routes.is_empty()).then(|| Peer { node, mode: path_mode(setting, [own.mode(), node.mode()]), routes })
     };

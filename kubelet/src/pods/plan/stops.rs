@@ -26,7 +26,7 @@ pub struct Stop {
     /// IDs of containers that are stopping concurrently and must exit before this one is stopped.
     pub after: Vec<String>,
     /// Whether the container is restarted afterwards, regardless of its exit code.
-    pub starts_anew: bool,
+    pub restarts: bool,
 }
 
 impl Stop {

@@ -218,7 +218,7 @@ fn a_failed_liveness_probe_stops_the_container() {
     let memory = WorkerState { verdicts: BTreeMap::from([("a0".into(), verdicts)]), ..WorkerState::default() };
     let plan = decide(&pod, &with(vec![container("a", 0, ContainerState::Running, 0)]), &memory);
     let message = "Container a failed liveness probe, will be restarted".to_owned();
-    assert_eq!(plan.actions, [Action::Stop(Stop { message, starts_anew: true, ..stop("a", 7) })]);
+    assert_eq!(plan.actions, [Action::Stop(Stop { message, restarts: true, ..stop("a", 7) })]);
     let sidecar = json!([{"name": "a", "restartPolicy": "Always"}]);
     let pod = self::pod(json!({"spec": {"initContainers": sidecar, "containers": [{"name": "b"}]}}));
     let actions = decide(&pod, &with(vec![container("a", 0, ContainerState::Running, 0)]), &memory).actions;
@@ -232,7 +232,7 @@ fn container_stopped_for_restart_is_restarted_regardless_of_exit_code() {
     for (policy, starts_anew) in [("OnFailure", true), ("Never", false)] {
         let pod = pod(json!({"spec": {"restartPolicy": policy}}));
         let found = decide(&pod, &with(vec![container("a", 0, ContainerState::Running, 0)]), &memory).actions;
-        assert!(matches!(&found[..], [Action::Stop(stop)] if stop.starts_anew == starts_anew), "{policy}: {found:?}");
+        assert!(matches!(&found[..], [Action::Stop(stop)] if stop.restarts == starts_anew), "{policy}: {found:?}");
     }
     let pod = pod(json!({"spec": {"restartPolicy": "OnFailure"}}));
     let ended = with(vec![container("a", 0, ContainerState::Exited, 0)]);
@@ -252,7 +252,7 @@ fn container_stopped_for_restart_is_restarted_regardless_of_exit_code() {
     });
     let pod = self::pod(json!({"spec": {"restartPolicy": "OnFailure"}, "status": {"containerStatuses": [told]}}));
     let mut memory = WorkerState::default();
-    memory.note_known(&pod);
+    memory.restore_pending_restarts(&pod);
     assert_eq!(decide(&pod, &ended, &memory).actions, [start("a", 1)]);
 }
 
@@ -266,7 +266,7 @@ fn image_change_restarts_the_container_without_backoff() {
     let mut memory = WorkerState { restarts: BTreeMap::from([("a".into(), 5)]), ..WorkerState::default() };
     let running = |image| with(vec![made_of(image, ContainerState::Running)]);
     let message = "Container a definition changed, will be restarted".to_owned();
-    let wanted = Stop { id: "a2".into(), message, starts_anew: true, ..stop("a", 30) };
+    let wanted = Stop { id: "a2".into(), message, restarts: true, ..stop("a", 30) };
     assert_eq!(decide(&pod, &running("b:1"), &memory).actions, [Action::Stop(wanted)]);
     assert_eq!(decide(&pod, &running("b:2"), &memory).actions, []);
     memory.replaced.insert("a2".into());
@@ -421,7 +421,7 @@ fn matching_exit_code_restarts_all_containers() {
     let mut memory = WorkerState::default();
     let mut decide = |second, containers: &[Container]| {
         let observed = with(containers.to_vec());
-        memory.note_ends(&pod, &observed, at(second));
+        memory.record_restart_all_exits(&pod, &observed, at(second));
         plan(&pod, false, &observed, &memory, at(second)).actions
     };
     // All running containers are killed immediately, including those started after the triggering exit.
@@ -439,7 +439,7 @@ fn matching_exit_code_restarts_all_containers() {
     // A container that repeatedly triggers `RestartAllContainers` backs off without delaying the other containers.
     let tired = WorkerState {
         restarts: BTreeMap::from([("a".into(), 3)]),
-        begun_anew: [("a0".into(), 3_000_000_000)].into(),
+        restart_all_at: [("a0".into(), 3_000_000_000)].into(),
         ..WorkerState::default()
     };
     assert_eq!(plan(&pod, false, &with(found.clone()), &tired, at(6)).actions, [start("b", 1)]);
@@ -447,7 +447,7 @@ fn matching_exit_code_restarts_all_containers() {
     assert_eq!(decide(8, &found), [], "once");
     // A restarted kubelet has no record of the exit, and must not trigger the restart again.
     memory = WorkerState::default();
-    memory.note_ends(&pod, &with(found.clone()), at(9));
+    memory.record_restart_all_exits(&pod, &with(found.clone()), at(9));
     assert_eq!(plan(&pod, false, &with(found), &memory, at(9)).actions, []);
 }
 
@@ -458,6 +458,6 @@ fn non_matching_exit_code_restarts_no_containers() {
         "containers": [{"name": "a", "restartPolicy": "Never", "restartPolicyRules": all}, {"name": "b"}]}}));
     let observed = with(vec![container("a", 0, ContainerState::Exited, 1), container("b", 0, ContainerState::Running, 0)]);
     let mut memory = WorkerState::default();
-    memory.note_ends(&pod, &observed, at(5));
+    memory.record_restart_all_exits(&pod, &observed, at(5));
     assert_eq!(decide(&pod, &observed, &memory).actions, []);
 }

@@ -23,11 +23,11 @@ const CONDITIONS: [&str; 8] = [
     "PodScheduled",
     "PodResizePending",
     "PodResizeInProgress",
-    BEGINNING_ANEW,
+    ALL_CONTAINERS_RESTARTING,
 ];
 
 /// Set on pods that have a `RestartAllContainers` rule.
-const BEGINNING_ANEW: &str = "AllContainersRestarting";
+const ALL_CONTAINERS_RESTARTING: &str = "AllContainersRestarting";
 
 /// Set on disrupted pods. The kubelet owns it only if the kubelet caused the disruption.
 const DISRUPTION: &str = "DisruptionTarget";
@@ -82,18 +82,21 @@ impl Input<'_> {
         } else if self.is_initialized() {
             Ok(())
         } else {
-            let left = model::init_containers(self.pod).iter().filter(|spec| !self.has_done_its_part(spec)).collect();
+            let left = model::init_containers(self.pod).iter().filter(|spec| !self.is_init_complete(spec)).collect();
             Err(("ContainersNotInitialized", format!("containers with incomplete status: {}", names(left))))
         };
         let mut conditions = vec![
-            self.condition("PodReadyToStartContainers", if self.has_place() { Ok(()) } else { Err(("", String::new())) }),
+            self.condition(
+                "PodReadyToStartContainers",
+                if self.is_ready_to_start_containers() { Ok(()) } else { Err(("", String::new())) },
+            ),
             self.condition("Initialized", initialized.clone()),
             self.condition("Ready", self.gates(ready.clone())),
             self.condition("ContainersReady", ready),
             self.condition("PodScheduled", Ok(())),
         ];
-        if restart::may_begin_anew(self.pod) {
-            conditions.push(self.beginning_anew(phase));
+        if restart::has_restart_all_rule(self.pod) {
+            conditions.push(self.all_containers_restarting(phase));
         }
         // A completed pod is always initialized.
         if phase == "Succeeded" {
@@ -116,21 +119,21 @@ impl Input<'_> {
     }
 
     /// Whether containers can start: a sandbox is ready and the volumes are mounted.
-    fn has_place(&self) -> bool {
+    fn is_ready_to_start_containers(&self) -> bool {
         let lacks_volumes = self.memory.failures.values().any(|failure| failure.reason == "ContainerCreating");
         let has_sandbox = self.observed.sandboxes.iter().any(|sandbox| sandbox.state == SandboxState::Ready);
         has_sandbox && !(lacks_volumes && self.observed.containers.is_empty())
     }
 
     /// The `AllContainersRestarting` condition.
-    fn beginning_anew(&self, phase: &str) -> Value {
+    fn all_containers_restarting(&self, phase: &str) -> Value {
         let is_beginning =
             restart::Round::of(self.pod, self.observed, self.memory, self.now).is_beginning(self.pod, self.observed);
         let mut condition = match phase {
-            "Succeeded" => self.condition(BEGINNING_ANEW, Err(("PodCompleted", String::new()))),
-            "Failed" => self.condition(BEGINNING_ANEW, Err(("PodFailed", String::new()))),
-            _ if !is_beginning => self.condition(BEGINNING_ANEW, Err(("", String::new()))),
-            _ => self.condition(BEGINNING_ANEW, Ok(())),
+            "Succeeded" => self.condition(ALL_CONTAINERS_RESTARTING, Err(("PodCompleted", String::new()))),
+            "Failed" => self.condition(ALL_CONTAINERS_RESTARTING, Err(("PodFailed", String::new()))),
+            _ if !is_beginning => self.condition(ALL_CONTAINERS_RESTARTING, Err(("", String::new()))),
+            _ => self.condition(ALL_CONTAINERS_RESTARTING, Ok(())),
         };
         if condition["status"] == "True" {
             condition["reason"] = json!("RestartAllContainersStarted");
@@ -187,7 +190,7 @@ impl Input<'_> {
             given.zip(has).is_some_and(|(given, has)| !resize::alike(&resize::effective(self.pod, given), has))
         };
         let mut running = self.observed.containers.iter().filter(|container| container.state == ContainerState::Running);
-        if running.any(|container| unfit(&container)) || !self.has_whole() {
+        if running.any(|container| unfit(&container)) || !self.pod_limits_applied() {
             let mut condition = self.condition("PodResizeInProgress", Ok(()));
             if let Some(error) = &self.memory.resize_error {
                 condition["reason"] = json!("Error");

@@ -107,11 +107,11 @@ fn waiting_container_reports_reason_and_last_state() {
 
 #[test]
 fn rejected_pod_has_no_container_statuses() {
-    let ended = model::Ended {
+    let ended = model::Termination {
         reason: "OutOfcpu".into(),
         message: "Pod was rejected: no".into(),
         refused: true,
-        ..model::Ended::default()
+        ..model::Termination::default()
     };
     let memory = WorkerState { ended: Some(ended), ..WorkerState::default() };
     let status = build(&pod("Always"), &Observed::default(), &memory, &BTreeMap::new());
@@ -120,7 +120,7 @@ fn rejected_pod_has_no_container_statuses() {
 }
 
 /// The status of a pod terminated by the kubelet: phase, reason, message, and the type and reason of its last condition.
-fn told(ended: &model::Ended, state: ContainerState, exit_code: i32) -> [String; 5] {
+fn status_summary(ended: &model::Termination, state: ContainerState, exit_code: i32) -> [String; 5] {
     let memory = WorkerState { ended: Some(ended.clone()), ..WorkerState::default() };
     let status = build(&pod("Always"), &observed(state, exit_code), &memory, &BTreeMap::new());
     let last = status["conditions"].as_array().unwrap().last().unwrap().clone();
@@ -128,29 +128,29 @@ fn told(ended: &model::Ended, state: ContainerState, exit_code: i32) -> [String;
     [&status["phase"], &status["reason"], &status["message"], &last["type"], &last["reason"]].map(text)
 }
 
-fn shut_down() -> model::Ended {
+fn shut_down() -> model::Termination {
     let grace = Some(std::time::Duration::from_secs(1));
-    model::Ended { reason: "Terminated".into(), message: "down".into(), grace, is_disruption: true, refused: false }
+    model::Termination { reason: "Terminated".into(), message: "down".into(), grace, is_disruption: true, refused: false }
 }
 
 #[test]
 fn pod_terminated_by_kubelet_fails_once_its_containers_exit() {
     assert_eq!(
-        told(&shut_down(), ContainerState::Running, 0),
+        status_summary(&shut_down(), ContainerState::Running, 0),
         ["Running", "", "", "PodScheduled", ""],
         "the pod stays Running until its containers exit"
     );
     let over = ["Failed", "Terminated", "down", "DisruptionTarget", "TerminationByKubelet"];
-    assert_eq!(told(&shut_down(), ContainerState::Exited, 143), over);
+    assert_eq!(status_summary(&shut_down(), ContainerState::Exited, 143), over);
 }
 
 #[test]
 fn pod_that_exits_cleanly_on_graceful_termination_succeeds() {
     let over = ["Succeeded", "", "", "DisruptionTarget", "TerminationByKubelet"];
-    assert_eq!(told(&shut_down(), ContainerState::Exited, 0), over);
-    let too_long = model::Ended { reason: "DeadlineExceeded".into(), ..model::Ended::default() };
+    assert_eq!(status_summary(&shut_down(), ContainerState::Exited, 0), over);
+    let too_long = model::Termination { reason: "DeadlineExceeded".into(), ..model::Termination::default() };
     assert_eq!(
-        told(&too_long, ContainerState::Exited, 0)[..2],
+        status_summary(&too_long, ContainerState::Exited, 0)[..2],
         ["Failed", "DeadlineExceeded"],
         "a pod past its deadline fails even with exit code 0"
     );

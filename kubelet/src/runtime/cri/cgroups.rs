@@ -135,7 +135,10 @@ impl CgroupManager for Cri {
             let mut ids = std::iter::once(&cached.sandbox.id).chain(pod.containers.iter().map(|container| &container.id));
             let pid = if cached.host_network { None } else { ids.find_map(|id| cgroups.process(uid, id)) };
             let counters = pid.and_then(|pid| fs::read_to_string(format!("/proc/{pid}/net/dev")).ok());
-            Ok(SandboxStats { usage, network: counters.and_then(|counters| traffic::carried(&counters).remove(INTERFACE)) })
+            Ok(SandboxStats {
+                usage,
+                network: counters.and_then(|counters| traffic::parse_counters(&counters).remove(INTERFACE)),
+            })
         })
         .await
     }

@@ -14,7 +14,7 @@ use tokio::{
 
 use super::{
     Embedded, blocking,
-    exec::{PIECES_MAX, control, drain, pipe_pair, reader, set_nonblocking, watched},
+    exec::{CHUNKS_MAX, control, drain, pipe_pair, reader, set_nonblocking, watched},
     failed,
     records::ContainerRecord,
 };
@@ -58,7 +58,7 @@ impl Embedded {
     fn input(&self, input: OwnedFd, record: &ContainerRecord) -> anyhow::Result<mpsc::Sender<Bytes>> {
         set_nonblocking(&input)?;
         let mut pipe = pipe::Sender::from_owned_fd(input)?;
-        let (sender, mut receiver) = mpsc::channel::<Bytes>(PIECES_MAX);
+        let (sender, mut receiver) = mpsc::channel::<Bytes>(CHUNKS_MAX);
         let (shim, once, id) = (self.shim(&record.sandbox_id), record.stdin_once, record.id.clone());
         tokio::spawn(async move {
             while let Some(piece) = receiver.recv().await {

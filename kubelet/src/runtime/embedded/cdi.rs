@@ -16,23 +16,23 @@ use serde_json::{Value, json};
 use crate::runtime::Device;
 
 /// CDI spec directories. A device definition in a later directory takes precedence.
-const FOLDERS: [&str; 2] = ["/etc/cdi", "/var/run/cdi"];
+const SPEC_DIRECTORIES: [&str; 2] = ["/etc/cdi", "/var/run/cdi"];
 
 /// A CDI spec file: one vendor's devices of one class.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Description {
+struct Spec {
     /// The device kind, such as `vendor.com/gpu`.
     kind: String,
     #[serde(default)]
     container_edits: Edits,
     #[serde(default)]
-    devices: Vec<Described>,
+    devices: Vec<SpecDevice>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Described {
+struct SpecDevice {
     name: String,
     #[serde(default)]
     container_edits: Edits,
@@ -80,7 +80,7 @@ struct Hook {
 
 /// Resolves CDI device names to their combined edits.
 pub fn edits(names: &[String]) -> Result<Edits> {
-    if names.is_empty() { Ok(Edits::default()) } else { find(&FOLDERS.map(Path::new), names) }
+    if names.is_empty() { Ok(Edits::default()) } else { find(&SPEC_DIRECTORIES.map(Path::new), names) }
 }
 
 fn find(folders: &[&Path], names: &[String]) -> Result<Edits> {
@@ -123,7 +123,7 @@ fn is_description(file: &Path) -> bool {
     file.extension().is_some_and(|extension| extension == "json" || extension == "yaml")
 }
 
-fn read(file: &Path) -> Result<Description> {
+fn read(file: &Path) -> Result<Spec> {
     // The YAML parser also accepts JSON.
     kontiki_yaml::from_slice(&fs::read(file)?).context("invalid CDI spec")
 }

@@ -17,7 +17,7 @@ use super::{
     sandbox::now,
     seccomp,
     spec::{self, PidNamespace},
-    users::Users,
+    users::UserNamespace,
     volumes,
 };
 use crate::{
@@ -101,9 +101,9 @@ impl Embedded {
         let version = options.hierarchies.version();
         let mut config = config.clone();
         config.resources.oom_score_adj = config.resources.oom_score_adj.map(|score| score.max(lowest_oom_score()));
-        let users = sandbox.first_user.map(|first| Users::of(&options.sandbox(&sandbox.id), first)).transpose()?;
+        let users = sandbox.first_user.map(|first| UserNamespace::of(&options.sandbox(&sandbox.id), first)).transpose()?;
         if let Some(users) = &users {
-            users.show_all(&mut config.mounts, &folder.join("mounts"))?;
+            users.idmap_mounts(&mut config.mounts, &folder.join("mounts"))?;
         }
         if !config.apparmor.is_empty() {
             apparmor::ensure_loaded(&config.apparmor)?;
@@ -148,7 +148,7 @@ impl Embedded {
         if let Some(gid) = config.run_as_group {
             user.gid = u32::try_from(gid).context("runAsGroup is not a valid group ID")?;
         }
-        let place = spec::Place {
+        let place = spec::HostContext {
             root: &root,
             shared_memory: &options.sandbox(&record.sandbox_id).join("shm"),
             cgroup: &options.hierarchies.absolute(&record.cgroup),
@@ -192,7 +192,7 @@ impl Embedded {
     }
 
     /// Sets a container's cpuset.
-    pub(super) async fn move_container(&self, id: &str, cpus: String) -> Result<(), RuntimeError> {
+    pub(super) async fn set_cpuset(&self, id: &str, cpus: String) -> Result<(), RuntimeError> {
         let record = self.shared.state.container(id).ok_or_else(|| RuntimeError::NotFound(format!("container {id}")))?;
         let runtime = self.clone();
         blocking("update cpuset", move || Ok(runtime.shared.options.hierarchies.apply(&record.cgroup, &[table::cpuset(cpus)])?))
@@ -211,7 +211,7 @@ impl Embedded {
 
     /// Removes the cgroups of a pod's exited containers. In cgroup v1, the pod's limits cannot be lowered below those of its
     /// children, even empty ones.
-    pub(super) async fn remove_ended_groups(&self, pod_uid: &str) -> Result<(), RuntimeError> {
+    pub(super) async fn remove_exited_cgroups(&self, pod_uid: &str) -> Result<(), RuntimeError> {
         let (_, containers) = self.shared.state.of_pod(pod_uid);
         let ended = containers.iter().filter(|container| container.state == ContainerState::Exited);
         let records: Vec<_> = ended.filter_map(|container| self.shared.state.container(&container.id)).collect();
@@ -242,14 +242,14 @@ impl Embedded {
             Ok(_) => {
                 let status = fs::read(folder.join("status.json")).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
                 let started = ContainerStatus { id: id.to_owned(), started_at: now(), ..ContainerStatus::default() };
-                self.shared.state.heard(status.unwrap_or(started));
+                self.shared.state.update_status(status.unwrap_or(started));
                 Ok(())
             }
             Err(error) => {
                 // If only the response was lost, the container may be running. Kill it so that it is not left untracked.
                 self.signal(&record, nix::libc::SIGKILL).await;
                 let message = format!("{error:#}");
-                self.shared.state.heard(ContainerStatus {
+                self.shared.state.update_status(ContainerStatus {
                     id: id.to_owned(),
                     started_at: 0,
                     finished_at: now(),
@@ -291,7 +291,7 @@ impl Embedded {
     }
 
     pub(super) async fn wait_for_end(&self, id: &str) {
-        let Some(mut status) = self.shared.state.follow(id) else { return };
+        let Some(mut status) = self.shared.state.subscribe(id) else { return };
         while !self.shared.state.is_over(id) {
             if status.changed().await.is_err() {
                 return;
@@ -321,8 +321,8 @@ impl Embedded {
             let folder = options.container(&record.sandbox_id, &record.id);
             options.hierarchies.remove(&record.cgroup)?;
             rootfs::unmount_below(&folder)?;
-            rootfs::remove_folder(&options.writable(&record.id))?;
-            Ok(rootfs::remove_folder(&folder)?)
+            rootfs::remove_directory(&options.writable(&record.id))?;
+            Ok(rootfs::remove_directory(&folder)?)
         })
         .await
     }

@@ -23,9 +23,9 @@ use crate::runtime::{ExecRequest, ExecResult, ExecSession, RuntimeError};
 /// Maximum bytes captured from each output stream of a synchronous command.
 const OUTPUT_BYTES_MAX: usize = 16 * 1024;
 /// Chunks buffered per stream for a slow reader.
-pub(super) const PIECES_MAX: usize = 16;
+pub(super) const CHUNKS_MAX: usize = 16;
 /// Size of one chunk.
-const PIECE_BYTES: usize = 32 * 1024;
+const CHUNK_BYTES: usize = 32 * 1024;
 
 pub(super) fn pipe_pair() -> io::Result<(OwnedFd, OwnedFd)> {
     Ok(pipe2(OFlag::O_CLOEXEC)?)
@@ -52,9 +52,9 @@ async fn exit_code(replies: &mut Replies) -> anyhow::Result<i32> {
 }
 
 /// Reads a stream to EOF and returns its first `OUTPUT_BYTES_MAX` bytes.
-async fn keep(mut from: pipe::Receiver) -> Vec<u8> {
+async fn capture(mut from: pipe::Receiver) -> Vec<u8> {
     let mut kept = Vec::new();
-    let mut piece = vec![0; PIECE_BYTES];
+    let mut piece = vec![0; CHUNK_BYTES];
     while let Ok(read @ 1..) = from.read(&mut piece).await {
         let room = OUTPUT_BYTES_MAX - kept.len();
         kept.extend_from_slice(&piece[..read.min(room)]);
@@ -83,7 +83,7 @@ impl Embedded {
             let answer = self.shim(&sandbox).call(request, vec![out_far, err_far]).await?;
             let mut replies = Replies::new(answer)?;
             // A background child may hold the streams open, so wait for the command's exit instead of EOF.
-            let (stdout, stderr) = (tokio::spawn(keep(out)), tokio::spawn(keep(err)));
+            let (stdout, stderr) = (tokio::spawn(capture(out)), tokio::spawn(capture(err)));
             let exit_code = exit_code(&mut replies).await?;
             let drained = async { (stdout.await.unwrap_or_default(), stderr.await.unwrap_or_default()) };
             let (stdout, stderr) = tokio::time::timeout(Duration::from_secs(1), drained).await.unwrap_or_default();
@@ -139,11 +139,11 @@ fn wait(mut replies: Replies) -> oneshot::Receiver<Result<i32, RuntimeError>> {
 }
 
 pub(super) fn drain(mut from: pipe::Receiver) -> mpsc::Receiver<Bytes> {
-    let (sender, receiver) = mpsc::channel(PIECES_MAX);
+    let (sender, receiver) = mpsc::channel(CHUNKS_MAX);
     tokio::spawn(async move {
         let mut buffer = BytesMut::new();
         loop {
-            buffer.reserve(PIECE_BYTES);
+            buffer.reserve(CHUNK_BYTES);
             match from.read_buf(&mut buffer).await {
                 Ok(1..) if sender.send(buffer.split().freeze()).await.is_ok() => {}
                 _ => return,
@@ -154,7 +154,7 @@ pub(super) fn drain(mut from: pipe::Receiver) -> mpsc::Receiver<Bytes> {
 }
 
 fn feed(mut to: pipe::Sender) -> mpsc::Sender<Bytes> {
-    let (sender, mut receiver) = mpsc::channel::<Bytes>(PIECES_MAX);
+    let (sender, mut receiver) = mpsc::channel::<Bytes>(CHUNKS_MAX);
     tokio::spawn(async move {
         while let Some(piece) = receiver.recv().await {
             if to.write_all(&piece).await.is_err() {
@@ -170,10 +170,10 @@ fn terminal_session(mut answer: super::shim::Response, stdin: bool) -> anyhow::R
     let descriptor = answer.descriptors.pop().context("the shim's response contains no terminal")?;
     set_nonblocking(&descriptor)?;
     let terminal = Arc::new(watched(descriptor)?);
-    let (output, stdout) = mpsc::channel(PIECES_MAX);
+    let (output, stdout) = mpsc::channel(CHUNKS_MAX);
     let screen = terminal.clone();
     tokio::spawn(async move {
-        let mut piece = vec![0; PIECE_BYTES];
+        let mut piece = vec![0; CHUNK_BYTES];
         while let Ok(read @ 1..) = read_terminal(&screen, &mut piece).await {
             if output.send(Bytes::copy_from_slice(&piece[..read])).await.is_err() {
                 return;
@@ -194,7 +194,7 @@ fn terminal_session(mut answer: super::shim::Response, stdin: bool) -> anyhow::R
 
 /// Returns channels for a terminal's input (if `stdin` is set) and for resizing it.
 pub(super) fn control(terminal: Arc<AsyncFd<OwnedFd>>, stdin: bool) -> (Option<mpsc::Sender<Bytes>>, mpsc::Sender<(u16, u16)>) {
-    let (resize, mut sizes) = mpsc::channel::<(u16, u16)>(PIECES_MAX);
+    let (resize, mut sizes) = mpsc::channel::<(u16, u16)>(CHUNKS_MAX);
     let screen = Arc::clone(&terminal);
     tokio::spawn(async move {
         while let Some((columns, rows)) = sizes.recv().await {
@@ -202,7 +202,7 @@ pub(super) fn control(terminal: Arc<AsyncFd<OwnedFd>>, stdin: bool) -> (Option<m
         }
     });
     let input = stdin.then(|| {
-        let (sender, mut receiver) = mpsc::channel::<Bytes>(PIECES_MAX);
+        let (sender, mut receiver) = mpsc::channel::<Bytes>(CHUNKS_MAX);
         tokio::spawn(async move {
             while let Some(piece) = receiver.recv().await {
                 if write_terminal(&terminal, &piece).await.is_err() {

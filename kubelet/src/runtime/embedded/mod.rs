@@ -61,10 +61,10 @@ use crate::{
 
 /// Called with the hostPort mappings after their rules are applied, to flush stale conntrack entries. Otherwise an ongoing UDP
 /// flow would keep reaching the pod that previously had the port. Blocks.
-pub type Forget = Arc<dyn Fn(&[(IpAddr, HostPort)]) + Send + Sync>;
+pub type FlushConntrack = Arc<dyn Fn(&[(IpAddr, HostPort)]) + Send + Sync>;
 
 /// Interval between resyncs of pod routes and of hostPort rules, which an external nftables flush removes.
-const LOOK_PERIOD: Duration = Duration::from_secs(30);
+const RESYNC_PERIOD: Duration = Duration::from_secs(30);
 
 pub struct Options {
     /// Directory for containers' writable layers.
@@ -97,7 +97,7 @@ pub struct Options {
     /// LoadBalancer addresses in 127.0.0.0/8, which are routed from pods to the node.
     pub load_balancers: Option<crate::network::load_balancers::LoopbackRange>,
     /// Flushes stale UDP conntrack entries.
-    pub forget: Forget,
+    pub forget: FlushConntrack,
 }
 
 /// The embedded runtime.
@@ -138,7 +138,7 @@ impl Embedded {
         let folders = [options.run.join("sandboxes"), options.data.join("containers")];
         let made = folders.iter().try_for_each(fs::create_dir_all);
         made.map_err(|error| failed("start the runtime", error))?;
-        let shown = shim_binary::show(&options.shim, &options.run.join("program"));
+        let shown = shim_binary::mount_read_only(&options.shim, &options.run.join("program"));
         options.shim = shown.map_err(|error| failed("protect the shim", format!("{error:#}")))?;
         let timeout = options.cni.as_ref().map_or(cni::DEFAULT_TIMEOUT, |cni| cni.timeout);
         let cni_network = match options.cni.clone() {
@@ -157,7 +157,7 @@ impl Embedded {
         let runtime = Self { shared: Arc::new(shared) };
         runtime.restore().await?;
         tokio::spawn(Arc::clone(&runtime.shared.cni).maintain());
-        tokio::spawn(runtime.clone().keep_ports());
+        tokio::spawn(runtime.clone().maintain_host_ports());
         tokio::spawn(runtime.clone().maintain_routes());
         Ok(runtime)
     }
@@ -260,7 +260,7 @@ impl RuntimeService for Embedded {
     }
 
     async fn pin_container(&self, id: &str, cpus: &str) -> Result<(), RuntimeError> {
-        self.move_container(id, cpus.to_owned()).await
+        self.set_cpuset(id, cpus.to_owned()).await
     }
 
     fn events(&self) -> broadcast::Receiver<String> {
@@ -310,7 +310,7 @@ impl CgroupManager for Embedded {
 
     async fn update_sandbox(&self, id: &str, resources: Resources) -> Result<(), RuntimeError> {
         let record = self.shared.state.sandbox(id).ok_or_else(|| RuntimeError::NotFound(format!("sandbox {id}")))?;
-        self.remove_ended_groups(&record.pod_uid).await?;
+        self.remove_exited_cgroups(&record.pod_uid).await?;
         self.limit(record.cgroup, resources).await
     }
 

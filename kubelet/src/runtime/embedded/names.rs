@@ -7,7 +7,7 @@ use rand::RngCore;
 use super::Options;
 
 /// Length of the ID prefix that names a sandbox's directory. Unix socket paths must be short.
-const FOLDER_DIGITS: usize = 24;
+const DIRECTORY_DIGITS: usize = 24;
 
 /// A random ID of 64 hexadecimal digits, as in other runtimes.
 pub fn identifier() -> String {
@@ -19,7 +19,7 @@ pub fn identifier() -> String {
 impl Options {
     /// A sandbox's directory. It does not survive a reboot.
     pub(super) fn sandbox(&self, id: &str) -> PathBuf {
-        self.run.join("sandboxes").join(&id[..id.len().min(FOLDER_DIGITS)])
+        self.run.join("sandboxes").join(&id[..id.len().min(DIRECTORY_DIGITS)])
     }
 
     /// A container's bundle directory, inside its sandbox's directory.

@@ -6,11 +6,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{Embedded, LOOK_PERIOD, blocking};
+use super::{Embedded, RESYNC_PERIOD, blocking};
 use crate::network::{pod, route_table};
 
-/// Interval between checks for missing routes. All routes are also reapplied every `LOOK_PERIOD`.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// Interval between checks for missing routes. All routes are also reapplied every `RESYNC_PERIOD`.
+const CHECK_PERIOD: Duration = Duration::from_secs(2);
 
 /// The route destinations of these sandboxes.
 fn ranges(pods: &[(String, Vec<IpAddr>)]) -> impl Iterator<Item = route_table::Range> {
@@ -22,7 +22,8 @@ impl Embedded {
     /// again and gets a different pod CIDR.
     fn retire_unreachable_sandboxes(&self) {
         let (state, ranges) = (&self.shared.state, self.shared.options.pod_ranges.borrow().clone());
-        let is_foreign = |address: &IpAddr| ranges.iter().any(|range| range.is_like(address) && !range.contains(*address));
+        let is_foreign =
+            |address: &IpAddr| ranges.iter().any(|range| range.has_same_family(address) && !range.contains(*address));
         for (id, addresses) in state.connected() {
             if addresses.iter().any(is_foreign) {
                 state.retire(&id);
@@ -36,7 +37,7 @@ impl Embedded {
         loop {
             self.retire_unreachable_sandboxes();
             let pods = self.shared.state.connected();
-            let is_due = set.is_none_or(|set| set.elapsed() >= LOOK_PERIOD);
+            let is_due = set.is_none_or(|set| set.elapsed() >= RESYNC_PERIOD);
             let node_addresses = self.shared.options.node_addresses.clone();
             let kept = blocking("restore pod routes", move || {
                 let is_needed = !pods.is_empty() && (is_due || route_table::lacks(ranges(&pods)));
@@ -54,7 +55,7 @@ impl Embedded {
                     told = error.to_string();
                 }
             }
-            tokio::time::sleep(PATIENCE).await;
+            tokio::time::sleep(CHECK_PERIOD).await;
         }
     }
 }

@@ -120,7 +120,7 @@ pub fn unmount_below(folder: &Path) -> Result<()> {
 }
 
 /// Removes a directory recursively. Succeeds if it does not exist.
-pub fn remove_folder(folder: &Path) -> io::Result<()> {
+pub fn remove_directory(folder: &Path) -> io::Result<()> {
     walk::remove(folder)
 }
 

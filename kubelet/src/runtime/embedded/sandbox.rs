@@ -14,7 +14,7 @@ use jiff::Timestamp;
 use kontiki_shim::protocol::{Request, SOCKET, Settings};
 
 use super::{
-    Embedded, LOOK_PERIOD, blocking, failed, names,
+    Embedded, RESYNC_PERIOD, blocking, failed, names,
     records::{self, ContainerRecord, SandboxRecord},
     rootfs,
     shim::Shim,
@@ -168,14 +168,14 @@ impl Embedded {
     fn has_host_port_rules(&self) -> anyhow::Result<bool> {
         let (_lock, ports) = (self.shared.host_ports.lock(), self.shared.state.host_ports());
         if ports.is_empty() {
-            Ok(!host_ports::is_there()?)
+            Ok(!host_ports::is_installed()?)
         } else {
             host_ports::is_current(host_ports::IPV4_TABLE, &self.host_port_rules(&ports))
         }
     }
 
     /// Restores the hostPort table if it is missing or outdated, at startup and after an external flush.
-    pub(super) async fn keep_ports(self) {
+    pub(super) async fn maintain_host_ports(self) {
         let (mut flushes, mut may_be_stale) = (self.shared.options.flushes.clone(), true);
         loop {
             let runtime = self.clone();
@@ -189,7 +189,7 @@ impl Embedded {
             }
             may_be_stale = tokio::select! {
                 Ok(()) = flushes.changed() => true,
-                () = tokio::time::sleep(LOOK_PERIOD) => false,
+                () = tokio::time::sleep(RESYNC_PERIOD) => false,
             };
         }
     }
@@ -198,7 +198,7 @@ impl Embedded {
     fn listen(&self, id: String) {
         let (shim, state, cni) = (self.shim(&id), self.shared.state.clone(), self.shared.cni.clone());
         tokio::spawn(async move {
-            if let Err(error) = shim.listen(|status| state.heard(status)).await {
+            if let Err(error) = shim.listen(|status| state.update_status(status)).await {
                 tracing::debug!(sandbox = id, error = format!("{error:#}"), "the shim closed the connection");
             }
             state.shim_ended(&id);
@@ -271,7 +271,7 @@ impl Embedded {
             for container in runtime.shared.state.containers_of(&record.id) {
                 runtime.shared.options.hierarchies.kill(&container.cgroup);
             }
-            runtime.shared.addresses.lock().give_back(record.addresses(), &record.id);
+            runtime.shared.addresses.lock().release(record.addresses(), &record.id);
             Ok(())
         })
         .await?;
@@ -303,7 +303,7 @@ impl Embedded {
             if !shared {
                 runtime.shared.options.hierarchies.remove(&record.cgroup)?;
             }
-            rootfs::remove_folder(&folder)?;
+            rootfs::remove_directory(&folder)?;
             runtime.free_users(record.first_user);
             Ok(())
         })
@@ -317,7 +317,7 @@ impl Embedded {
         for folder in folders.flatten().map(|entry| entry.path()) {
             let Ok(record) = records::read::<SandboxRecord>(&folder) else {
                 // Creation was interrupted before the record was written, so only the directory exists.
-                if let Err(error) = rootfs::remove_folder(&folder) {
+                if let Err(error) = rootfs::remove_directory(&folder) {
                     tracing::warn!(directory = %folder.display(), %error, "cannot clean up a sandbox yet");
                 }
                 continue;
@@ -364,7 +364,7 @@ impl Embedded {
         // Delete in the background, because it may be slow. This is safe because container IDs are never reused.
         tokio::task::spawn_blocking(move || {
             for folder in left {
-                if let Err(error) = rootfs::remove_folder(&folder) {
+                if let Err(error) = rootfs::remove_directory(&folder) {
                     tracing::warn!(directory = %folder.display(), %error, "cannot remove an orphaned writable layer");
                 }
             }

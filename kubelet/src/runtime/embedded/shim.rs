@@ -26,7 +26,7 @@ use crate::open_files;
 /// Timeout for a new shim to report that it is ready.
 const START_DEADLINE: Duration = Duration::from_secs(10);
 /// Timeout for a shim's response. Creating a container can take a while on a slow disk.
-const ANSWER_DEADLINE: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A client for the shim of one sandbox directory.
 #[derive(Clone, Debug)]
@@ -113,9 +113,9 @@ impl Shim {
 
 fn call(path: &Path, request: &Request, descriptors: &[OwnedFd]) -> Result<Response> {
     use std::os::fd::AsRawFd;
-    let stream = frame::uninterrupted(Some(ANSWER_DEADLINE), || UnixStream::connect(path)).context("connect to the shim")?;
-    stream.set_read_timeout(Some(ANSWER_DEADLINE))?;
-    stream.set_write_timeout(Some(ANSWER_DEADLINE))?;
+    let stream = frame::uninterrupted(Some(RESPONSE_TIMEOUT), || UnixStream::connect(path)).context("connect to the shim")?;
+    stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+    stream.set_write_timeout(Some(RESPONSE_TIMEOUT))?;
     let raw: Vec<RawFd> = descriptors.iter().map(AsRawFd::as_raw_fd).collect();
     frame::send(&stream, request, &raw).context("send a request to the shim")?;
     let (mut rest, mut received) = (Vec::new(), Vec::new());

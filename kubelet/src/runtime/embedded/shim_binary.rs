@@ -16,9 +16,9 @@ use nix::{
 };
 
 /// Bind-mounts `program` read-only in `folder` and returns its path there. Keeps a mount left by a previous kubelet process.
-pub fn show(program: &Path, folder: &Path) -> anyhow::Result<PathBuf> {
+pub fn mount_read_only(program: &Path, folder: &Path) -> anyhow::Result<PathBuf> {
     let at = folder.join(program.file_name().context("the shim's path has no file name")?);
-    if is_shown(&at) {
+    if is_read_only(&at) {
         return Ok(at);
     }
     fs::create_dir_all(folder)?;
@@ -35,7 +35,7 @@ pub fn show(program: &Path, folder: &Path) -> anyhow::Result<PathBuf> {
     Ok(at)
 }
 
-fn is_shown(at: &Path) -> bool {
+fn is_read_only(at: &Path) -> bool {
     statvfs(at).is_ok_and(|place| place.flags().contains(FsFlags::ST_RDONLY))
 }
 
@@ -52,8 +52,8 @@ mod tests {
         let place = tempfile::tempdir().unwrap();
         let program = place.path().join("shim");
         fs::copy("/bin/true", &program).unwrap();
-        let shown = show(&program, &place.path().join("shown")).unwrap();
-        assert_eq!(show(&program, &place.path().join("shown")).unwrap(), shown);
+        let shown = mount_read_only(&program, &place.path().join("shown")).unwrap();
+        assert_eq!(mount_read_only(&program, &place.path().join("shown")).unwrap(), shown);
         assert!(std::process::Command::new(&shown).status().unwrap().success());
         assert!(fs::set_permissions(&shown, fs::Permissions::from_mode(0o0)).is_err() && fs::write(&shown, "").is_err());
         umount2(&shown, MntFlags::MNT_DETACH).unwrap();
@@ -70,7 +70,7 @@ mod tests {
         fs::create_dir(&folder).unwrap();
         File::create(&at).unwrap();
         mount(Some(&program), &at, None::<&str>, MsFlags::MS_BIND, None::<&str>).unwrap();
-        assert_eq!(fs::read(show(&program, &folder).unwrap()).unwrap(), b"program");
+        assert_eq!(fs::read(mount_read_only(&program, &folder).unwrap()).unwrap(), b"program");
         for _ in 0..2 {
             umount2(&at, MntFlags::MNT_DETACH).unwrap();
         }

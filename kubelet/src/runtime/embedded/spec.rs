@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// The host paths, namespaces and devices that a container's configuration refers to.
-pub struct Place<'a> {
+pub struct HostContext<'a> {
     /// The mounted root file system.
     pub root: &'a Path,
     /// The source of the pod's /dev/shm.
@@ -101,7 +101,7 @@ fn environment(image: &ImageConfig, config: &ContainerConfig, hostname: &str, ho
     environment
 }
 
-fn mounts(config: &ContainerConfig, place: &Place<'_>) -> Vec<Value> {
+fn mounts(config: &ContainerConfig, place: &HostContext<'_>) -> Vec<Value> {
     let mount = |at: &str, kind: &str, source: &str, options: &[&str]| json!({"destination": at, "type": kind, "source": source, "options": options});
     let read = if config.privileged { "rw" } else { "ro" };
     let mut mounts = vec![
@@ -158,7 +158,7 @@ fn is_devices(mount: &Mount) -> bool {
 
 /// Builds the OCI hooks, which run after all other mounts. They bind-mount the host's /dev, restore private propagation on
 /// individual mounts when `rootfsPropagation` is not private, and create the working directory if it is missing.
-fn hooks(config: &ContainerConfig, working_dir: &str, place: &Place<'_>) -> Option<Value> {
+fn hooks(config: &ContainerConfig, working_dir: &str, place: &HostContext<'_>) -> Option<Value> {
     let hook = |args: &[&str]| {
         let args: Vec<&str> = std::iter::once("kontiki-shim").chain(args.iter().copied()).collect();
         json!({"path": place.shim, "args": args})
@@ -194,7 +194,7 @@ fn root_propagation(mounts: &[Mount]) -> &'static str {
 }
 
 /// Unlisted namespaces are inherited from the shim and shared by the pod's containers.
-fn namespaces(place: &Place<'_>) -> Vec<Value> {
+fn namespaces(place: &HostContext<'_>) -> Vec<Value> {
     let mut namespaces = vec![json!({"type": "mount"})];
     namespaces.extend(place.users.map(|path| json!({"type": "user", "path": path})));
     match &place.processes {
@@ -209,7 +209,7 @@ fn namespaces(place: &Place<'_>) -> Vec<Value> {
 }
 
 /// Builds the OCI runtime spec.
-pub fn spec(image: &ImageConfig, config: &ContainerConfig, user: &User, place: &Place<'_>) -> Value {
+pub fn spec(image: &ImageConfig, config: &ContainerConfig, user: &User, place: &HostContext<'_>) -> Value {
     let held = capabilities(config, place.capabilities);
     let root = user.uid == 0;
     // A non-root process gets only a bounding set. As in other runtimes, there are no ambient capabilities.
@@ -310,10 +310,10 @@ mod tests {
         assert_eq!(environment(&image, &ContainerConfig::default(), "web-0", "/root"), [PATH, "B=x=y", "HOME=/root"]);
     }
 
-    fn place(processes: PidNamespace) -> Place<'static> {
+    fn place(processes: PidNamespace) -> HostContext<'static> {
         let path = Path::new;
         let (root, shared_memory, cgroup) = (path("/r"), path("/shm"), path("/g"));
-        Place {
+        HostContext {
             root,
             shared_memory,
             cgroup,
@@ -382,7 +382,7 @@ mod tests {
         let thermal_paths = ["/sys/devices/system/cpu/cpu0/thermal_throttle".to_owned()];
         let masked = |privileged| {
             let config = ContainerConfig { privileged, ..ContainerConfig::default() };
-            let place = Place { thermal_paths: &thermal_paths, ..place(PidNamespace::New) };
+            let place = HostContext { thermal_paths: &thermal_paths, ..place(PidNamespace::New) };
             let spec = spec(&ImageConfig::default(), &config, &User::default(), &place);
             spec["linux"]["maskedPaths"].as_array().cloned().unwrap_or_default()
         };

@@ -111,12 +111,12 @@ impl State {
     }
 
     /// Subscribes to a container's status.
-    pub fn follow(&self, id: &str) -> Option<watch::Receiver<Option<ContainerStatus>>> {
+    pub fn subscribe(&self, id: &str) -> Option<watch::Receiver<Option<ContainerStatus>>> {
         self.tables.lock().containers.get(id).map(|entry| entry.status.subscribe())
     }
 
     /// Records a container's status. Updates after its exit are ignored.
-    pub fn heard(&self, status: ContainerStatus) {
+    pub fn update_status(&self, status: ContainerStatus) {
         let pod_uid = {
             let tables = self.tables.lock();
             let Some(entry) = tables.containers.get(&status.id) else { return };
@@ -254,8 +254,8 @@ mod tests {
     fn late_start_event_does_not_override_exit() {
         let state = state();
         assert_eq!(state.containers()[0].state, ContainerState::Created);
-        state.heard(status(5));
-        state.heard(status(0));
+        state.update_status(status(5));
+        state.update_status(status(0));
         assert_eq!(state.containers()[0].state, ContainerState::Exited);
         assert!(state.is_over("c"));
     }
@@ -275,7 +275,7 @@ mod tests {
     fn container_state_is_unknown_after_shim_dies() {
         let state = state();
         let mut events = state.events();
-        state.heard(status(0));
+        state.update_status(status(0));
         assert_eq!(events.try_recv().unwrap(), "u");
         assert!(!state.is_over("c"));
         state.shim_ended("s");
@@ -283,7 +283,7 @@ mod tests {
         assert_eq!(state.sandboxes()[0].state, SandboxState::NotReady);
         assert!(state.is_over("c"));
         assert_eq!(events.try_recv().unwrap(), "u");
-        state.heard(status(5));
+        state.update_status(status(5));
         assert_eq!(state.containers()[0].state, ContainerState::Exited, "a late exit event overrides the unknown state");
     }
 }

@@ -35,7 +35,7 @@ impl Embedded {
         blocking("read stats", move || {
             let usage = runtime.shared.options.hierarchies.usage(&record.cgroup);
             let file = format!("/proc/{}/net/dev", record.shim_pid);
-            let carried = record.address.and_then(|_| traffic::carried(&fs::read_to_string(file).ok()?).remove("eth0"));
+            let carried = record.address.and_then(|_| traffic::parse_counters(&fs::read_to_string(file).ok()?).remove("eth0"));
             Ok(SandboxStats { usage, network: carried })
         })
         .await

@@ -25,17 +25,17 @@ use super::rootfs;
 use crate::runtime::Mount;
 
 /// Number of allocatable ID ranges. The first range is the host's, and some programs treat IDs from 2^31 as negative.
-const PLACES: u32 = (1 << 31) / USERS_OF_A_POD - 1;
+const RANGES: u32 = (1 << 31) / USERS_OF_A_POD - 1;
 
 /// Returns the first host ID of a free range. The search starts at the random offset `anywhere`, so that a pod rarely gets the
 /// range of a terminated or remote pod, whose files on a shared volume it would then own.
 pub fn free(taken: &BTreeSet<u32>, anywhere: u32) -> Option<u32> {
-    let places = (0..PLACES).map(|step| (anywhere % PLACES + step) % PLACES + 1);
+    let places = (0..RANGES).map(|step| (anywhere % RANGES + step) % RANGES + 1);
     places.map(|place| place * USERS_OF_A_POD).find(|first| !taken.contains(first))
 }
 
 /// The user namespace of one pod.
-pub struct Users {
+pub struct UserNamespace {
     /// The host UID that the pod's root maps to.
     pub first: u32,
     /// Path of the namespace file.
@@ -43,7 +43,7 @@ pub struct Users {
     namespace: File,
 }
 
-impl Users {
+impl UserNamespace {
     /// Opens the user namespace in a sandbox's directory.
     pub fn of(sandbox: &Path, first: u32) -> Result<Self> {
         let path = sandbox.join(USERS);
@@ -55,24 +55,24 @@ impl Users {
     pub fn mount_overlay(&self, layers: &[PathBuf], writable: &Path, root: &Path) -> Result<()> {
         let folder = root.with_extension("layers");
         let shown: Vec<PathBuf> = (0..layers.len()).map(|number| folder.join(number.to_string())).collect();
-        layers.iter().zip(&shown).try_for_each(|(layer, at)| self.show(layer, at))?;
+        layers.iter().zip(&shown).try_for_each(|(layer, at)| self.mount_idmapped(layer, at))?;
         rootfs::mount_overlay(&shown, writable, root, self.first)?;
         // The overlay keeps its own references to the layers.
         rootfs::unmount_below(&folder)?;
-        Ok(rootfs::remove_folder(&folder)?)
+        Ok(rootfs::remove_directory(&folder)?)
     }
 
     /// Replaces the source of each mount with an idmapped mount of it under `folder`.
-    pub fn show_all(&self, mounts: &mut [Mount], folder: &Path) -> Result<()> {
+    pub fn idmap_mounts(&self, mounts: &mut [Mount], folder: &Path) -> Result<()> {
         for (number, mount) in mounts.iter_mut().enumerate() {
             let at = folder.join(number.to_string());
-            self.show(&mount.host_path, &at)?;
+            self.mount_idmapped(&mount.host_path, &at)?;
             mount.host_path = at;
         }
         Ok(())
     }
 
-    fn show(&self, source: &Path, at: &Path) -> Result<()> {
+    fn mount_idmapped(&self, source: &Path, at: &Path) -> Result<()> {
         if source.is_dir() {
             fs::create_dir_all(at)?;
         } else {

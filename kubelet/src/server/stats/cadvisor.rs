@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::Pod;
 
 use super::{
     PodStats, Stats,
-    container_details::inside,
+    container_details::detail_metrics,
     exposition::{Metric, number, seconds, write},
     gather,
 };
@@ -23,7 +23,7 @@ pub async fn cadvisor(options: &Options, pods: &Pods) -> String {
     let mut metrics = used(&figures);
     metrics.extend(limits(&figures));
     metrics.extend(traffic(&figures));
-    metrics.extend(inside(options, &figures).await);
+    metrics.extend(detail_metrics(options, &figures).await);
     let mut cores = Metric::new("machine_cpu_cores", "gauge", "Number of logical CPU cores.");
     cores.add(&[], number(options.capacity.cpu_millis) / 1000.0);
     let mut memory = Metric::new("machine_memory_bytes", "gauge", "Amount of memory installed on the machine.");

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use crate::{disk, runtime::FileSystem, volumes::ClaimFolder};
+use crate::{disk, runtime::FileSystem, volumes::ClaimMount};
 
 /// Timeout for reading a volume's stats. A network file system hangs if its server is down.
 const DEADLINE: Duration = Duration::from_secs(1);
@@ -21,23 +21,23 @@ pub struct ClaimStats {
     /// Name of the PVC.
     pub claim: String,
     /// Capacity and free space.
-    pub room: FileSystem,
+    pub file_system: FileSystem,
     /// Whether the volume is unhealthy, if its CSI driver reports that.
     pub is_abnormal: Option<bool>,
 }
 
 /// Measures PVC volumes, omitting unresponsive file systems and block volumes.
-pub async fn measure(folders: Vec<ClaimFolder>) -> Vec<ClaimStats> {
-    let asked = folders.into_iter().map(async |ClaimFolder { volume, claim, path, is_asked, driver }| {
+pub async fn measure(folders: Vec<ClaimMount>) -> Vec<ClaimStats> {
+    let asked = folders.into_iter().map(async |ClaimMount { volume, claim, path, is_query_in_flight: is_asked, driver }| {
         let told = tokio::time::timeout(DEADLINE, driver.measure(&path)).await.unwrap_or_default();
         // The usage of a block volume is unknown.
-        let room = tokio::time::timeout(DEADLINE, ask(path, is_asked)).await.ok().flatten()?;
-        Some(ClaimStats { volume, claim, room: told.room.unwrap_or(room), is_abnormal: told.is_abnormal })
+        let room = tokio::time::timeout(DEADLINE, stat_file_system(path, is_asked)).await.ok().flatten()?;
+        Some(ClaimStats { volume, claim, file_system: told.room.unwrap_or(room), is_abnormal: told.is_abnormal })
     });
     futures::future::join_all(asked).await.into_iter().flatten().collect()
 }
 
-async fn ask(path: PathBuf, is_asked: Arc<AtomicBool>) -> Option<FileSystem> {
+async fn stat_file_system(path: PathBuf, is_asked: Arc<AtomicBool>) -> Option<FileSystem> {
     if is_asked.swap(true, Ordering::AcqRel) {
         return None;
     }
@@ -53,22 +53,22 @@ async fn ask(path: PathBuf, is_asked: Arc<AtomicBool>) -> Option<FileSystem> {
 mod tests {
     use super::*;
     use crate::{
-        csi::{Csi, Gauge},
+        csi::{Csi, StatsCache},
         testing,
     };
 
     #[tokio::test]
     async fn hung_file_system_is_not_queried_again() {
         let csi = Arc::new(Csi::without_drivers(&testing::client(&[]), "/none".as_ref()));
-        let folder = |path: &str, is_asked| ClaimFolder {
+        let folder = |path: &str, is_asked| ClaimMount {
             volume: path.to_owned(),
             claim: "c".to_owned(),
             path: path.into(),
-            is_asked: Arc::new(AtomicBool::new(is_asked)),
-            driver: Arc::new(Gauge::new(&csi)),
+            is_query_in_flight: Arc::new(AtomicBool::new(is_asked)),
+            driver: Arc::new(StatsCache::new(&csi)),
         };
         let found = measure(vec![folder("/", false), folder("/tmp", true), folder("/dev/null", false)]).await;
         assert_eq!(found.iter().map(|one| one.volume.as_str()).collect::<Vec<_>>(), ["/"]);
-        assert!(found[0].room.capacity_bytes > 0);
+        assert!(found[0].file_system.capacity_bytes > 0);
     }
 }

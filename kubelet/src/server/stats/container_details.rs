@@ -8,7 +8,7 @@ use super::{
 use crate::Options;
 
 /// Collects the metrics for all running containers.
-pub(super) async fn inside(options: &Options, figures: &Stats) -> [Metric; 5] {
+pub(super) async fn detail_metrics(options: &Options, figures: &Stats) -> [Metric; 5] {
     let gauge = |name: &'static str, help| Metric::new(name, "gauge", help);
     let mut processes = gauge("container_processes", "Number of processes running inside the container.");
     let mut files = gauge("container_file_descriptors", "Number of files that the container has open.");

@@ -8,7 +8,7 @@ use futures::{
 };
 use k8s_openapi::api::core::v1::{Pod, Volume};
 
-use super::{AT_ONCE, PodStats};
+use super::{CONCURRENCY, PodStats};
 use crate::{Options, dir_size, disk, runtime::FileSystem, volumes};
 
 /// Log and volume usage of one pod.
@@ -25,9 +25,9 @@ pub struct VolumeUsage {
     /// Bytes and inodes.
     pub size: (u64, u64),
     /// Capacity and free space of the volume's file system.
-    pub room: FileSystem,
+    pub file_system: FileSystem,
     /// Whether the volume is stored on the node's disk and counts as ephemeral storage.
-    pub takes_room: bool,
+    pub is_on_disk: bool,
 }
 
 /// Measures each pod and stores the result in its `kept` field.
@@ -37,9 +37,9 @@ pub async fn measure(options: &Options, pods: &mut [PodStats]) {
         of_pod(options.root.clone(), Arc::clone(&one.pod), logs.collect())
     };
     let looks: Vec<_> = pods.iter().map(one).collect();
-    let found: Vec<_> = stream::iter(looks).buffered(AT_ONCE).collect().await;
+    let found: Vec<_> = stream::iter(looks).buffered(CONCURRENCY).collect().await;
     for (pod, kept) in pods.iter_mut().zip(found) {
-        pod.kept = kept;
+        pod.ephemeral_usage = kept;
     }
 }
 
@@ -59,7 +59,7 @@ async fn measured(volume: &Volume, folder: PathBuf) -> VolumeUsage {
     VolumeUsage {
         name: volume.name.clone(),
         size: dir_size::of(folder).await,
-        room,
-        takes_room: on_disk || volume.config_map.is_some(),
+        file_system: room,
+        is_on_disk: on_disk || volume.config_map.is_some(),
     }
 }

@@ -178,7 +178,8 @@ fn volumes(figures: &Stats) -> Vec<Metric> {
     let metric = |name, help, value: fn(&FileSystem) -> u64| {
         let mut metric = Metric::new(name, "gauge", help);
         for (namespace, figures) in all() {
-            metric.add(&[("namespace", namespace), ("persistentvolumeclaim", &figures.claim)], number(value(&figures.room)));
+            metric
+                .add(&[("namespace", namespace), ("persistentvolumeclaim", &figures.claim)], number(value(&figures.file_system)));
         }
         metric
     };
@@ -231,10 +232,10 @@ mod tests {
                 claims: vec![ClaimStats {
                     volume: "data".into(),
                     claim: "c".into(),
-                    room: FileSystem { capacity_bytes: 100, available_bytes: 30, ..FileSystem::default() },
+                    file_system: FileSystem { capacity_bytes: 100, available_bytes: 30, ..FileSystem::default() },
                     is_abnormal: Some(true),
                 }],
-                kept: EphemeralUsage::default(),
+                ephemeral_usage: EphemeralUsage::default(),
             }],
             memory_bytes: 0,
             node_name: "a".into(),

@@ -31,7 +31,7 @@ use self::{claims::ClaimStats, ephemeral_storage::EphemeralUsage};
 use super::Body;
 use crate::{
     Options,
-    configuration::told,
+    configuration::fixed_values,
     eviction::thresholds::{DEFAULTS, Thresholds},
     pods::{Pods, model},
     runtime::{Container, ContainerState, ContainerStats, NodeStats, SandboxState, SandboxStats},
@@ -48,7 +48,7 @@ pub struct PodStats {
     /// Usage of the pod's PVC volumes.
     pub claims: Vec<ClaimStats>,
     /// Log and volume usage; measured only for the Summary API.
-    pub kept: EphemeralUsage,
+    pub ephemeral_usage: EphemeralUsage,
 }
 
 /// A snapshot of the stats of the node and its pods.
@@ -63,7 +63,7 @@ pub struct Stats {
 }
 
 /// Number of pods measured concurrently, since some may be slow.
-const AT_ONCE: usize = 8;
+const CONCURRENCY: usize = 8;
 
 /// Collects the stats of all running pods, omitting those that exit during collection.
 async fn gather(options: &Options, pods: &Pods) -> Stats {
@@ -87,12 +87,12 @@ async fn gather(options: &Options, pods: &Pods) -> Stats {
             }
             containers.sort_by(|(left, _), (right, _)| left.name.cmp(&right.name));
             let (started_at, claims) = (sandbox.created_at, claims::measure(claims).await);
-            Some(PodStats { pod, sandbox: stats, containers, started_at, claims, kept: EphemeralUsage::default() })
+            Some(PodStats { pod, sandbox: stats, containers, started_at, claims, ephemeral_usage: EphemeralUsage::default() })
         })
     });
     // Collect the futures first: a stream holding the borrowing closure cannot be used in a spawned task.
     let looks: Vec<_> = looks.collect();
-    let mut figures: Vec<_> = stream::iter(looks).buffer_unordered(AT_ONCE).filter_map(future::ready).collect().await;
+    let mut figures: Vec<_> = stream::iter(looks).buffer_unordered(CONCURRENCY).filter_map(future::ready).collect().await;
     figures.sort_by_key(|one| (model::namespace(&one.pod).to_owned(), model::name(&one.pod).to_owned()));
     Stats {
         node: options.cgroups.node_stats().await.unwrap_or_default(),
@@ -176,7 +176,7 @@ pub fn configuration(options: &Options) -> Value {
         "maxParallelImagePulls": configuration.pulls_max,
         "imagePullCredentialsVerificationPolicy": configuration.verification.policy(),
     });
-    let mut told = told();
+    let mut told = fixed_values();
     told.extend(
         [own, images_and_eviction]
             .iter()

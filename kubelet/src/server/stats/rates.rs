@@ -7,14 +7,14 @@ use jiff::Timestamp;
 use crate::runtime::Usage;
 
 /// Minimum interval between samples. A request that arrives sooner gets the previous rate.
-const LEAST: Duration = Duration::from_secs(1);
+const INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// The last sample of each cgroup, by a stable key.
 #[derive(Default)]
-pub struct Rates(BTreeMap<String, Seen>);
+pub struct Rates(BTreeMap<String, Sample>);
 
 #[derive(Clone, Copy)]
-struct Seen {
+struct Sample {
     at: Timestamp,
     cpu_nanoseconds: u64,
     rate: Option<u64>,
@@ -25,14 +25,14 @@ impl Rates {
     pub fn update<'a>(&mut self, now: Timestamp, all: impl Iterator<Item = (String, &'a mut Usage)>) {
         let mut seen = BTreeMap::new();
         for (name, usage) in all {
-            let fresh = Seen { at: now, cpu_nanoseconds: usage.cpu_nanoseconds, rate: None };
+            let fresh = Sample { at: now, cpu_nanoseconds: usage.cpu_nanoseconds, rate: None };
             let next = self.0.get(&name).map_or(fresh, |before| {
                 let elapsed = now.duration_since(before.at).unsigned_abs();
-                if elapsed < LEAST {
+                if elapsed < INTERVAL_MIN {
                     return *before;
                 }
                 let used = u128::from(usage.cpu_nanoseconds.saturating_sub(before.cpu_nanoseconds));
-                Seen { rate: u64::try_from(used * 1_000_000_000 / elapsed.as_nanos()).ok(), ..fresh }
+                Sample { rate: u64::try_from(used * 1_000_000_000 / elapsed.as_nanos()).ok(), ..fresh }
             });
             usage.cpu_rate = next.rate;
             seen.insert(name, next);

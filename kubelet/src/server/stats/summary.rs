@@ -21,19 +21,19 @@ pub async fn summary(options: &Options, pods: &Pods, rates: &Mutex<Rates>) -> Va
     let now = figures.at;
     rates.lock().update(now, usages(&mut figures));
     let mut summary = render(&figures);
-    add_own(&mut summary["node"], &time(now));
+    add_host_stats(&mut summary["node"], &time(now));
     summary
 }
 
 /// Adds the node stats that do not come from cgroups: boot time, network interfaces and processes.
-fn add_own(node: &mut Value, at: &str) {
+fn add_host_stats(node: &mut Value, at: &str) {
     let read = |file: &str| fs::read_to_string(file).unwrap_or_default();
     let began = read("/proc/stat").lines().find_map(|line| line.strip_prefix("btime ")?.trim().parse().ok());
     node["startTime"] = json!(began.and_then(|began| Timestamp::from_second(began).ok()).map(time));
     let carried = read("/proc/net/dev");
     // Pod interfaces are reported with their pods.
     let is_own = |name: &str| name != "lo" && !name.starts_with("veth");
-    let own = traffic::carried(&carried).into_iter().filter(|(name, _)| is_own(name));
+    let own = traffic::parse_counters(&carried).into_iter().filter(|(name, _)| is_own(name));
     node["network"] = network(at, &own.collect::<Vec<_>>());
     if let Some(processes) = eviction::processes() {
         let running = processes.capacity.saturating_sub(processes.available);
@@ -150,9 +150,9 @@ fn container(at: &str, room: &FileSystem, (container, stats): &(Container, Conta
 
 fn pod(at: &str, room: &FileSystem, figures: &PodStats) -> Value {
     let usage = &figures.sandbox.usage;
-    let kept = &figures.kept;
+    let kept = &figures.ephemeral_usage;
     let written = figures.containers.iter().map(|(_, stats)| (stats.written_bytes, stats.written_inodes));
-    let volumes = kept.volumes.iter().filter(|volume| volume.takes_room).map(|volume| volume.size);
+    let volumes = kept.volumes.iter().filter(|volume| volume.is_on_disk).map(|volume| volume.size);
     let written = written.chain(kept.logs.iter().copied()).chain(volumes);
     let written: (u64, u64) = written.fold((0, 0), |sum, (bytes, inodes)| (sum.0 + bytes, sum.1 + inodes));
     let logs = kept.logs.iter().copied().chain(std::iter::repeat((0, 0)));
@@ -168,12 +168,12 @@ fn pod(at: &str, room: &FileSystem, figures: &PodStats) -> Value {
         "process_stats": { "process_count": usage.processes },
     });
     let own = |volume: &VolumeUsage| {
-        let mut summary = file_system(at, &volume.room, volume.size.0, volume.size.1);
+        let mut summary = file_system(at, &volume.file_system, volume.size.0, volume.size.1);
         summary["name"] = json!(volume.name);
         summary
     };
     let claimed = |claim: &ClaimStats| {
-        let room = &claim.room;
+        let room = &claim.file_system;
         let used = room.capacity_bytes.saturating_sub(room.available_bytes);
         let mut volume = file_system(at, room, used, room.inodes.saturating_sub(room.inodes_free));
         volume["name"] = json!(claim.volume);
@@ -240,8 +240,8 @@ mod tests {
         let volume = |name: &str, bytes, takes_room| VolumeUsage {
             name: name.to_owned(),
             size: (bytes, 1),
-            room: FileSystem::default(),
-            takes_room,
+            file_system: FileSystem::default(),
+            is_on_disk: takes_room,
         };
         let mut pod = Pod::default();
         pod.metadata.name = Some("web".into());
@@ -259,17 +259,20 @@ mod tests {
                 claims: vec![ClaimStats {
                     volume: "data".into(),
                     claim: "c".into(),
-                    room: FileSystem::default(),
+                    file_system: FileSystem::default(),
                     is_abnormal: None,
                 }],
-                kept: EphemeralUsage { logs: Vec::new(), volumes: vec![volume("own", 20, true), volume("fast", 5, false)] },
+                ephemeral_usage: EphemeralUsage {
+                    logs: Vec::new(),
+                    volumes: vec![volume("own", 20, true), volume("fast", 5, false)],
+                },
             }],
             memory_bytes: 100,
             node_name: "a".into(),
             at: Timestamp::UNIX_EPOCH,
         };
         let mut shown = render(&figures);
-        add_own(&mut shown["node"], "now");
+        add_host_stats(&mut shown["node"], "now");
         let groups = shown["node"]["systemContainers"].as_array().into_iter().flatten();
         let groups: Vec<_> = groups.map(|group| (group["name"].as_str(), group["memory"]["rssBytes"].as_u64())).collect();
         assert_eq!(groups, [(Some("kubelet"), Some(6)), (Some("runtime"), Some(6)), (Some("pods"), Some(0))]);

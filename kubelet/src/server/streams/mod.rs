@@ -26,7 +26,7 @@ use crate::runtime::{ExecSession, RuntimeError};
 /// Capacity of the message queues.
 const MESSAGES_MAX: usize = 16;
 /// Maximum size of a queued message.
-const PIECE_BYTES: usize = 32 * 1024;
+const CHUNK_BYTES: usize = 32 * 1024;
 /// How long client data is read and discarded after the final message. Closing a socket with unread data resets the connection,
 /// which can lose that message.
 const LINGER: Duration = Duration::from_secs(10);
@@ -122,7 +122,7 @@ type Connection = TokioIo<Upgraded>;
 /// Queues received data; returns false if the receiver was dropped. Copies it into small chunks, because queues are bounded by
 /// message count and a message or its backing buffer may be many megabytes.
 async fn queue<T>(contents: &[u8], to: &mpsc::Sender<T>, message: fn(Bytes) -> T) -> bool {
-    for piece in contents.chunks(PIECE_BYTES) {
+    for piece in contents.chunks(CHUNK_BYTES) {
         if to.send(message(Bytes::copy_from_slice(piece))).await.is_err() {
             return false;
         }

@@ -14,7 +14,7 @@ use tokio::{
     sync::{mpsc, oneshot},
 };
 
-use super::{PIECE_BYTES, STREAM_PROTOCOL, port_channels, spdy, switch, websocket};
+use super::{CHUNK_BYTES, STREAM_PROTOCOL, port_channels, spdy, switch, websocket};
 use crate::{
     runtime::{PortStream, RuntimeService},
     server::{Body, Query, text},
@@ -26,7 +26,7 @@ const TUNNELED: &str = "SPDY/3.1+portforward.k8s.io";
 const PENDING_MAX: usize = 256;
 /// How long a pod may keep sending after the client half-closes. A limit is needed because, after the half-close, kubectl cannot
 /// signal that it has stopped reading. containerd waits one second.
-const ANSWER_MAX: Duration = Duration::from_secs(60);
+const HALF_CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A pod whose ports are forwarded.
 #[derive(Clone)]
@@ -162,7 +162,7 @@ impl Target {
     }
 }
 
-/// Copies in both directions until EOF from the pod. A client that half-closes still receives data for up to `ANSWER_MAX`. A
+/// Copies in both directions until EOF from the pod. A client that half-closes still receives data for up to `HALF_CLOSE_TIMEOUT`. A
 /// client that keeps its side open, as kubectl does, waits for both streams to close.
 async fn copy(connection: impl PortStream, mut contents: mpsc::Receiver<Bytes>, output: Output) -> Result<(), String> {
     let (mut from, mut to) = tokio::io::split(connection);
@@ -174,12 +174,12 @@ async fn copy(connection: impl PortStream, mut contents: mpsc::Receiver<Bytes>, 
         }
         // The pod may have closed the connection already.
         let _ = to.shutdown().await;
-        tokio::time::sleep(ANSWER_MAX).await;
+        tokio::time::sleep(HALF_CLOSE_TIMEOUT).await;
     };
     let outward = async {
         let mut buffer = BytesMut::new();
         loop {
-            buffer.reserve(PIECE_BYTES);
+            buffer.reserve(CHUNK_BYTES);
             match from.read_buf(&mut buffer).await {
                 Ok(1..) if output.send(buffer.split().freeze()).await => {}
                 Err(error) if error.kind() == io::ErrorKind::Other => break Err(error.to_string()),
@@ -232,14 +232,14 @@ mod tests {
         let answer = async {
             assert!(pod.read_u8().await.is_err(), "the pod receives EOF");
             let mut seconds = 0;
-            while pod.write_all(b"more").await.is_ok() && seconds < 10 * ANSWER_MAX.as_secs() {
+            while pod.write_all(b"more").await.is_ok() && seconds < 10 * HALF_CLOSE_TIMEOUT.as_secs() {
                 tokio::time::sleep(Duration::from_secs(1)).await;
                 seconds += 1;
             }
             seconds
         };
         let (_, _, seconds) = tokio::join!(copied, client, answer);
-        assert!((ANSWER_MAX.as_secs()..2 * ANSWER_MAX.as_secs()).contains(&seconds), "{seconds}");
+        assert!((HALF_CLOSE_TIMEOUT.as_secs()..2 * HALF_CLOSE_TIMEOUT.as_secs()).contains(&seconds), "{seconds}");
     }
 
     #[test]

@@ -23,7 +23,7 @@ const SCHEMA_MAX: u64 = 100_000_000;
 /// The maximum request size.
 const REQUEST_BYTES: u64 = 3 << 20;
 /// Maximum number of the most expensive rules reported when the total exceeds the limit.
-const NAMED_MAX: usize = 4;
+const REPORTED_MAX: usize = 4;
 const SHARE: &str = "contributed to estimated rule cost total exceeding cost limit for entire OpenAPIv3 schema";
 const ADVICE: &str =
     "(try simplifying the rule, or adding maxItems, maxProperties, and maxLength where arrays, maps, and strings are declared)";
@@ -49,7 +49,7 @@ fn check_limits(mut found: Vec<Cost>, path: &str) -> Vec<FieldError> {
     let total = found.iter().fold(0_u64, |sum, (cost, ..)| sum.saturating_add(*cost));
     if total > SCHEMA_MAX {
         found.sort_by_key(|(cost, ..)| Reverse(*cost));
-        let named = found.iter().filter(|(cost, ..)| *cost >= SCHEMA_MAX / 100).take(NAMED_MAX);
+        let named = found.iter().filter(|(cost, ..)| *cost >= SCHEMA_MAX / 100).take(REPORTED_MAX);
         errors.extend(named.map(|(_, at, _)| FieldError::forbidden(at, SHARE)));
         let what = "x-kubernetes-validations estimated rule cost total for entire OpenAPIv3 schema";
         errors.push(FieldError::forbidden(path, exceeds(what, total, SCHEMA_MAX)));

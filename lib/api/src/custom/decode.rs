@@ -136,7 +136,7 @@ fn clean_metadata(metadata: &mut Value, path: &str) -> Result<Vec<String>, Strin
 }
 
 /// Checks that an embedded resource's `apiVersion` and `kind` are strings, and normalizes its metadata.
-fn inner_object(object: &mut Map<String, Value>, path: &Path<'_>, unknown: &mut Vec<String>) -> Result<(), String> {
+fn clean_embedded_resource(object: &mut Map<String, Value>, path: &Path<'_>, unknown: &mut Vec<String>) -> Result<(), String> {
     for name in ["apiVersion", "kind"] {
         if let Some(other) = object.get(name).filter(|said| !said.is_string()) {
             return Err(FieldError::invalid(format!("{path}.{name}"), other, "must be a string").to_string());
@@ -162,7 +162,7 @@ fn embedded(value: &mut Value, schema: &Schema, path: &Path<'_>, unknown: &mut V
     match value {
         Value::Object(map) => {
             if schema.embedded_resource {
-                inner_object(map, path, unknown)?;
+                clean_embedded_resource(map, path, unknown)?;
             }
             for (name, value) in map.iter_mut() {
                 let Some(field) = schema.member(name) else { continue };

@@ -15,7 +15,7 @@ use super::{
 use crate::field::FieldError;
 
 /// The implicit fields of every resource. Defaults under them may contain fields that the schema does not declare.
-const OBJECTS_OWN: [&str; 3] = ["apiVersion", "kind", "metadata"];
+const IMPLICIT_FIELDS: [&str; 3] = ["apiVersion", "kind", "metadata"];
 
 /// Applies defaults to absent fields and non-nullable nulls, including within defaulted values.
 pub fn apply(value: &mut Value, schema: &Schema) {
@@ -103,7 +103,7 @@ fn clean_in_metadata(default: Value, way: &[&str]) -> Option<Value> {
 /// Validates each default in a root schema against its own schema. All CEL rules share one per-object budget, and the remaining
 /// defaults are skipped once it is exhausted.
 pub fn check(path: &str, root: &Schema, errors: &mut Vec<FieldError>) {
-    let mut found = Found { errors, budget: Budget::new(Budget::PER_OBJECT) };
+    let mut found = DefaultsValidator { errors, budget: Budget::new(Budget::PER_OBJECT) };
     if root.default.is_some() {
         found.check_below(path, &Schema { embedded_resource: true, ..root.clone() }, true, false);
     } else {
@@ -111,18 +111,18 @@ pub fn check(path: &str, root: &Schema, errors: &mut Vec<FieldError>) {
     }
 }
 
-struct Found<'a> {
+struct DefaultsValidator<'a> {
     errors: &'a mut Vec<FieldError>,
     budget: Budget,
 }
 
-impl Found<'_> {
+impl DefaultsValidator<'_> {
     fn check_below(&mut self, path: &str, schema: &Schema, is_resource: bool, is_own: bool) {
         if let Some(default) = schema.default.as_ref().filter(|_| !self.budget.is_exhausted()) {
             self.check_one(&format!("{path}.default"), default, schema, is_own);
         }
         for (name, field) in &schema.properties {
-            let is_own = is_own || is_resource && OBJECTS_OWN.contains(&name.as_str());
+            let is_own = is_own || is_resource && IMPLICIT_FIELDS.contains(&name.as_str());
             self.check_below(&format!("{path}.properties[{name}]"), field, field.embedded_resource, is_own);
         }
         if let Some(items) = &schema.items {

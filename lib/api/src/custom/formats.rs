@@ -149,7 +149,7 @@ fn is_credit_card(text: &str) -> bool {
 }
 
 /// The digits of an ISBN. A final `X` is 10.
-fn book_number(text: &str) -> Option<Vec<u32>> {
+fn isbn_digits(text: &str) -> Option<Vec<u32>> {
     let digits: String = text.chars().filter(|letter| !letter.is_whitespace() && *letter != '-').collect();
     let last = digits.len().checked_sub(1)?;
     let digit = |(index, letter): (usize, char)| if letter == 'X' && index == last { Some(10) } else { letter.to_digit(10) };
@@ -157,12 +157,12 @@ fn book_number(text: &str) -> Option<Vec<u32>> {
 }
 
 fn is_isbn10(text: &str) -> bool {
-    let Some(digits) = book_number(text).filter(|digits| digits.len() == 10) else { return false };
+    let Some(digits) = isbn_digits(text).filter(|digits| digits.len() == 10) else { return false };
     digits.iter().zip(1..).map(|(digit, factor)| digit * factor).sum::<u32>() % 11 == 0
 }
 
 fn is_isbn13(text: &str) -> bool {
-    let Some(digits) = book_number(text).filter(|digits| digits.len() == 13 && !digits.contains(&10)) else { return false };
+    let Some(digits) = isbn_digits(text).filter(|digits| digits.len() == 13 && !digits.contains(&10)) else { return false };
     digits.iter().zip([1, 3].into_iter().cycle()).map(|(digit, factor)| digit * factor).sum::<u32>() % 10 == 0
 }
 

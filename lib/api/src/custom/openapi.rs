@@ -30,7 +30,7 @@ pub fn schema(served: &Served, reference: &Value, v2: bool) -> Value {
             if v2 {
                 reduce(&mut schema);
             } else {
-                spell_out(&mut schema);
+                expand_int_or_string(&mut schema);
             }
             embed(&mut schema, reference, v2);
             let name = |text: &str| json!({ "type": "string", "description": text });
@@ -65,7 +65,7 @@ fn add_property(schema: &mut Value, name: &str, property: Value) {
 }
 
 /// Invokes `call` on each direct child schema.
-fn below(schema: &mut Map<String, Value>, mut call: impl FnMut(&mut Value)) {
+fn for_each_child(schema: &mut Map<String, Value>, mut call: impl FnMut(&mut Value)) {
     if let Some(properties) = schema.get_mut("properties").and_then(Value::as_object_mut) {
         properties.values_mut().for_each(&mut call);
     }
@@ -114,13 +114,13 @@ fn reduce(schema: &mut Value) {
             map.remove("required");
         }
     }
-    below(map, reduce);
+    for_each_child(map, reduce);
 }
 
 /// Adds a standard `anyOf` for `x-kubernetes-int-or-string`, for tools that do not support the extension.
-fn spell_out(schema: &mut Value) {
+fn expand_int_or_string(schema: &mut Value) {
     let Some(map) = schema.as_object_mut() else { return };
-    below(map, spell_out);
+    for_each_child(map, expand_int_or_string);
     if map.get("x-kubernetes-int-or-string") != Some(&json!(true)) {
         return;
     }
@@ -139,7 +139,7 @@ fn spell_out(schema: &mut Value) {
 /// Adds `apiVersion`, `kind` and `metadata` to the schemas of embedded resources.
 fn embed(schema: &mut Value, reference: &Value, v2: bool) {
     let Some(map) = schema.as_object_mut() else { return };
-    below(map, |inner| embed(inner, reference, v2));
+    for_each_child(map, |inner| embed(inner, reference, v2));
     let is = |field: &str| map.get(field) == Some(&json!(true));
     if !is("x-kubernetes-embedded-resource") || v2 && is("x-kubernetes-preserve-unknown-fields") {
         return;

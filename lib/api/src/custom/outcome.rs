@@ -39,7 +39,7 @@ pub(super) struct Outcome {
     pub(super) errors: Vec<FieldError>,
     /// The match count, as in kube-openapi. If all alternatives fail, the one with the highest count was probably intended, and
     /// its errors are reported.
-    pub(super) fits: u32,
+    pub(super) match_count: u32,
 }
 
 impl Outcome {
@@ -62,13 +62,13 @@ impl Outcome {
 
     /// Adds the errors and match count of a nested result.
     pub(super) fn merge(&mut self, other: Self) {
-        self.fits += other.fits;
+        self.match_count += other.match_count;
         self.add_all(other.errors);
     }
 
     /// Merges the result of a validator that applies to the value, and counts it as a match.
     pub(super) fn checked(&mut self, other: Self) {
         self.merge(other);
-        self.fits += 1;
+        self.match_count += 1;
     }
 }

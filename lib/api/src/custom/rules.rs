@@ -41,7 +41,7 @@ impl Rules {
     pub fn validate_within(&self, object: &Value, old: Option<&Value>, budget: &mut Budget) -> Vec<FieldError> {
         let mut run = Run { types: &self.types, budget, errors: Vec::new() };
         // An exhausted budget is already recorded in `errors`.
-        let _ = run.node(&self.root, object, Before { value: old, around: None }, "");
+        let _ = run.node(&self.root, object, OldValue { value: old, around: None }, "");
         run.errors
     }
 }
@@ -57,26 +57,26 @@ struct Exhausted;
 
 /// The correlated old value, for transition rules and ratcheting.
 #[derive(Clone, Copy)]
-struct Before<'a> {
+struct OldValue<'a> {
     value: Option<&'a Value>,
     /// The new and old values of the nearest ancestor that has an old value.
     around: Option<(&'a Value, &'a Value)>,
 }
 
-impl<'a> Before<'a> {
+impl<'a> OldValue<'a> {
     /// Descends into a child of `outer`. `value` is the child's old value.
     fn inner(self, outer: &'a Value, value: Option<&'a Value>) -> Self {
         Self { value, around: self.value.map(|before| (outer, before)).or(self.around) }
     }
 
     /// Whether the value is unchanged, so that the failure of a non-transition rule is ratcheted.
-    fn is_kept(self, value: &Value) -> bool {
+    fn is_unchanged(self, value: &Value) -> bool {
         self.value.map(|before| (value, before)).or(self.around).is_some_and(|(now, before)| now == before)
     }
 }
 
 impl Run<'_> {
-    fn node<'v>(&mut self, node: &Node, value: &'v Value, before: Before<'v>, path: &str) -> Result<(), Exhausted> {
+    fn node<'v>(&mut self, node: &Node, value: &'v Value, before: OldValue<'v>, path: &str) -> Result<(), Exhausted> {
         let Some(type_) = &node.type_ else { return Ok(()) };
         if !node.own.is_empty() && !value.is_null() {
             let variables = self.variables(type_, value, before.value);
@@ -125,7 +125,7 @@ impl Run<'_> {
         node: &Node,
         compiled: &Compiled,
         variables: &BTreeMap<String, CelValue>,
-        (value, before): (&Value, Before<'_>),
+        (value, before): (&Value, OldValue<'_>),
         path: &str,
     ) -> Result<(), Exhausted> {
         let rule = &compiled.rule;
@@ -151,7 +151,7 @@ impl Run<'_> {
         let spent = self.budget.spend(budget.spent());
         match result {
             Ok(CelValue::Bool(true)) => {}
-            Ok(_) if !compiled.is_transition && before.is_kept(value) => {}
+            Ok(_) if !compiled.is_transition && before.is_unchanged(value) => {}
             Ok(_) => self.failed(node, compiled, &variables, value, path),
             Err(EvalError::CostExceeded) => {
                 let shown = shown(rule);

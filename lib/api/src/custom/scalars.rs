@@ -12,7 +12,7 @@ use crate::{
     path::Path,
 };
 
-pub(super) fn check_choice(value: &Value, checks: &Checks, path: &Path<'_>) -> Option<FieldError> {
+pub(super) fn check_enum(value: &Value, checks: &Checks, path: &Path<'_>) -> Option<FieldError> {
     if checks.enum_.is_empty() || checks.enum_.iter().any(|allowed| !value.is_null() && same(allowed, value)) {
         return None;
     }
@@ -52,7 +52,7 @@ pub(super) fn check_format(text: &str, checks: &Checks, path: &Path<'_>) -> Opti
 }
 
 pub(super) fn check_number(value: &Value, schema: &Schema, path: &Path<'_>) -> Outcome {
-    let (mut outcome, checks) = (Outcome { fits: 1, ..Outcome::default() }, &schema.checks);
+    let (mut outcome, checks) = (Outcome { match_count: 1, ..Outcome::default() }, &schema.checks);
     let Some(number) = value.as_f64() else { return outcome };
     let broken = |detail: String| error(ErrorType::Invalid, path, value.clone(), detail);
     let checked = value.as_i64().map_or_else(|| whole(number), |whole| Some(whole.into()));

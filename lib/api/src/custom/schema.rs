@@ -125,7 +125,7 @@ fn flag(map: &Map<String, Value>, name: &str) -> bool {
     map.get(name).and_then(Value::as_bool).unwrap_or(false)
 }
 
-fn words(map: &Map<String, Value>, name: &str) -> Vec<String> {
+fn strings(map: &Map<String, Value>, name: &str) -> Vec<String> {
     let items = map.get(name).and_then(Value::as_array).into_iter().flatten();
     items.filter_map(|item| item.as_str().map(str::to_owned)).collect()
 }
@@ -153,7 +153,7 @@ impl Schema {
             embedded_resource: flag(map, "x-kubernetes-embedded-resource"),
             int_or_string: flag(map, "x-kubernetes-int-or-string"),
             list_type: text(map, "x-kubernetes-list-type"),
-            list_map_keys: words(map, "x-kubernetes-list-map-keys"),
+            list_map_keys: strings(map, "x-kubernetes-list-map-keys"),
             map_type: text(map, "x-kubernetes-map-type"),
             checks: Checks::parse(map),
             rules: map.get("x-kubernetes-validations").and_then(Value::as_array).into_iter().flatten().map(Rule::parse).collect(),
@@ -231,7 +231,7 @@ impl Checks {
             min_items: count("minItems"),
             max_properties: count("maxProperties"),
             min_properties: count("minProperties"),
-            required: words(map, "required"),
+            required: strings(map, "required"),
             enum_: map.get("enum").and_then(Value::as_array).cloned().unwrap_or_default(),
             all_of: schemas("allOf"),
             any_of: schemas("anyOf"),

@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::{
     lists::{ItemsBefore, is_unchanged},
     outcome::{ERRORS_MAX, Outcome, error, general},
-    scalars::{check_choice, check_format, check_number, check_text},
+    scalars::{check_enum, check_format, check_number, check_text},
     schema::{Additional, Checks, Schema},
 };
 use crate::{
@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// The largest integer that an `f64` represents unambiguously, 2^53 - 1.
-const WHOLE_MAX: f64 = 9_007_199_254_740_991.0;
+const SAFE_INTEGER_MAX: f64 = 9_007_199_254_740_991.0;
 
 /// The JSON Schema type name of a value.
 #[must_use]
@@ -41,17 +41,17 @@ pub fn validate(value: &Value, old: Option<&Value>, schema: &Schema) -> Vec<Fiel
 }
 
 fn check(value: &Value, old: Option<&Value>, schema: &Schema, path: &Path<'_>) -> Outcome {
-    let outcome = restrictions(value, old, schema, path);
+    let outcome = check_constraints(value, old, schema, path);
     let is_old = !outcome.errors.is_empty() && old.is_some_and(|old| is_unchanged(value, old, schema));
     if is_old { Outcome::default() } else { outcome }
 }
 
-fn restrictions(value: &Value, old: Option<&Value>, schema: &Schema, path: &Path<'_>) -> Outcome {
+fn check_constraints(value: &Value, old: Option<&Value>, schema: &Schema, path: &Path<'_>) -> Outcome {
     let (mut outcome, checks) = (Outcome::default(), &schema.checks);
-    let choice = || Outcome::of(check_choice(value, checks, path));
+    let choice = || Outcome::of(check_enum(value, checks, path));
     let type_ = || {
         let mistake = check_type(value, schema, path);
-        Outcome { fits: u32::from(mistake.is_none()), ..Outcome::of(mistake) }
+        Outcome { match_count: u32::from(mistake.is_none()), ..Outcome::of(mistake) }
     };
     if value.is_null() {
         outcome.merge(type_());
@@ -78,7 +78,7 @@ fn restrictions(value: &Value, old: Option<&Value>, schema: &Schema, path: &Path
     if let Value::Object(map) = value {
         outcome.checked(check_object(map, old, schema, path));
     }
-    outcome.fits += 1;
+    outcome.match_count += 1;
     outcome
 }
 
@@ -103,13 +103,13 @@ fn check_type(value: &Value, schema: &Schema, path: &Path<'_>) -> Option<FieldEr
     (!fits).then(|| error(ErrorType::TypeInvalid, path, found.into(), detail()))
 }
 
-/// Whether a float counts as an integer. Floats with a magnitude above `WHOLE_MAX` do not, because they are imprecise.
+/// Whether a float counts as an integer. Floats with a magnitude above `SAFE_INTEGER_MAX` do not, because they are imprecise.
 fn is_whole(value: &Value) -> bool {
-    value.as_f64().is_some_and(|number| number.fract() == 0.0 && number.abs() <= WHOLE_MAX)
+    value.as_f64().is_some_and(|number| number.fract() == 0.0 && number.abs() <= SAFE_INTEGER_MAX)
 }
 
 fn check_array(items: &[Value], old: Option<&Value>, schema: &Schema, path: &Path<'_>) -> Outcome {
-    let (mut outcome, checks, count) = (Outcome { fits: 1, ..Outcome::default() }, &schema.checks, items.len() as u64);
+    let (mut outcome, checks, count) = (Outcome { match_count: 1, ..Outcome::default() }, &schema.checks, items.len() as u64);
     if let Some(inner) = &schema.items {
         let before = old.filter(|_| schema.list_type == "map").map(|old| ItemsBefore::new(old, &schema.list_map_keys));
         for (index, item) in items.iter().enumerate() {
@@ -162,12 +162,12 @@ fn check_object(map: &serde_json::Map<String, Value>, old: Option<&Value>, schem
 
 /// The failed alternative with the highest match count.
 fn best(failures: Vec<Outcome>) -> Outcome {
-    let first_of_best = |best: Outcome, next: Outcome| if next.fits > best.fits { next } else { best };
+    let first_of_best = |best: Outcome, next: Outcome| if next.match_count > best.match_count { next } else { best };
     failures.into_iter().reduce(first_of_best).unwrap_or_default()
 }
 
 fn check_combinations(value: &Value, old: Option<&Value>, checks: &Checks, path: &Path<'_>) -> Outcome {
-    let mut outcome = Outcome { fits: 1, ..Outcome::default() };
+    let mut outcome = Outcome { match_count: 1, ..Outcome::default() };
     let judge = |schemas: &[Schema]| -> (Vec<Outcome>, Vec<Outcome>) {
         schemas.iter().map(|schema| check(value, old, schema, path)).partition(|outcome| outcome.errors.is_empty())
     };

@@ -10,7 +10,7 @@ use crate::path::Path;
 /// Limit on reported duplicate fields.
 const FINDINGS_MAX: usize = 100;
 /// 2^53, up to which an `f64` represents every integer exactly.
-const WHOLE_MAX: f64 = 9_007_199_254_740_992.0;
+const EXACT_INTEGER_MAX: f64 = 9_007_199_254_740_992.0;
 
 /// Parses JSON. For a duplicate field the last value wins, and a warning in Kubernetes' format is returned.
 ///
@@ -62,7 +62,7 @@ impl<'de> Visitor<'de> for Walk<'_> {
 
     /// Converts integral floats such as `1.0` to integers.
     fn visit_f64<E>(self, value: f64) -> Result<Value, E> {
-        if value.fract() == 0.0 && value.abs() < WHOLE_MAX {
+        if value.fract() == 0.0 && value.abs() < EXACT_INTEGER_MAX {
             return Ok((value as i64).into());
         }
         Ok(Number::from_f64(value).map_or(Value::Null, Value::Number))

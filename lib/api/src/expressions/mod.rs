@@ -61,7 +61,7 @@ impl Returns {
         }
     }
 
-    fn words(self) -> &'static str {
+    fn type_name(self) -> &'static str {
         match self {
             Self::Any => "dyn",
             Self::Bool => "bool",
@@ -112,7 +112,7 @@ impl Scope {
         let mut table = self.types.clone();
         declare_request(&mut table);
         table.insert(VARIABLES, self.variables.clone());
-        let types = Known { table, constructs: self.constructs };
+        let types = ScopeTypes { table, constructs: self.constructs };
         let mut environment = Environment::new(Arc::new(types))
             .with("object", self.object.clone())
             .with("oldObject", self.object.clone())
@@ -137,7 +137,7 @@ impl Scope {
     pub fn check(&self, source: &str, returns: Returns) -> Result<Type, CompileError> {
         let judge = |type_: &Type| match returns.allows(type_) {
             true => Ok(()),
-            false => Err(format!("must evaluate to {} but got {type_}", returns.words())),
+            false => Err(format!("must evaluate to {} but got {type_}", returns.type_name())),
         };
         compile(source, &self.environment(), judge).map(|program| program.type_().clone())
     }
@@ -150,12 +150,12 @@ impl Default for Scope {
 }
 
 /// Type provider for the declared object types and, optionally, the mutation types.
-struct Known {
+struct ScopeTypes {
     table: TypeTable,
     constructs: bool,
 }
 
-impl Types for Known {
+impl Types for ScopeTypes {
     fn field(&self, object: &str, field: &str) -> Option<Type> {
         let constructed = || Constructed.field(object, field).filter(|_| self.constructs && Constructed.contains(object));
         self.table.field(object, field).or_else(constructed)

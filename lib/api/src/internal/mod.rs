@@ -143,7 +143,7 @@ fn members(shape: &str, fields: &[Field], value: &Value) -> Vec<(String, Interna
             continue;
         }
         let member = match field.written.as_ref() {
-            "" => one_of_several(field.shape, value),
+            "" => union_member(field.shape, value),
             written => Internal::of(field.shape, value.get(written).unwrap_or(&Value::Null)),
         };
         if !(field.omit && member.is_empty()) {
@@ -154,7 +154,7 @@ fn members(shape: &str, fields: &[Field], value: &Value) -> Vec<(String, Interna
 }
 
 /// Converts one member of a union type. The internal type has a separate field for each alternative.
-fn one_of_several(shape: &str, value: &Value) -> Internal {
+fn union_member(shape: &str, value: &Value) -> Internal {
     let fits = match shape.as_bytes() {
         [b'*', ..] => value.is_object(),
         [b'[', ..] => value.is_array(),

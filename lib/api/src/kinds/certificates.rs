@@ -71,7 +71,7 @@ pub static CERTIFICATE_SIGNING_REQUEST: Kind = Kind {
     },
     complete_status: |new, old, now| {
         keep_decision(new, old);
-        date_conditions(new, old, now);
+        set_condition_timestamps(new, old, now);
     },
     validate_status: |new, old, errors| {
         check_conditions(new, errors);
@@ -89,7 +89,7 @@ pub static CERTIFICATE_SIGNING_REQUEST: Kind = Kind {
     part: approve,
     complete_update: |part, new, old, now| {
         if part == "approval" {
-            date_conditions(new, old, now);
+            set_condition_timestamps(new, old, now);
         }
     },
     validate_part: |_part, new, old, errors| {
@@ -160,7 +160,7 @@ fn keep_decision(new: &mut Value, old: &Value) {
 }
 
 /// Fills in missing `lastUpdateTime` and `lastTransitionTime` fields of conditions.
-fn date_conditions(new: &mut Value, old: &Value, now: Timestamp) {
+fn set_condition_timestamps(new: &mut Value, old: &Value, now: Timestamp) {
     let now = json!(meta::time(now));
     for condition in items_mut(new, "/status/conditions").filter(|condition| condition.is_object()) {
         if condition["lastUpdateTime"].is_null() {

@@ -80,7 +80,7 @@ fn check_created(event: &At<'_>, errors: &mut Errors) {
 
 /// Validates an update. Apart from metadata, only `series` is mutable.
 fn check_changed(event: &At<'_>, old: &At<'_>, errors: &mut Errors) {
-    const LASTING: [(&str, &str); 13] = [
+    const IMMUTABLE_FIELDS: [(&str, &str); 13] = [
         ("involvedObject", "involvedObject"),
         ("reason", "reason"),
         ("message", "message"),
@@ -98,7 +98,7 @@ fn check_changed(event: &At<'_>, old: &At<'_>, errors: &mut Errors) {
     if event.get("series").value != old.get("series").value {
         check_series(event, errors);
     }
-    for (field, shown) in LASTING {
+    for (field, shown) in IMMUTABLE_FIELDS {
         let (new, old) = (event.get(field).shown_at(shown), old.get(field));
         match old.value {
             Value::String(_) if new.text() == old.text() => {}

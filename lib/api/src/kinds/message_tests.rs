@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use crate::registry;
 
 /// Returns the validation errors for creating `object`.
-fn said(version: &str, kind: &str, mut object: Value) -> Vec<String> {
+fn create_errors(version: &str, kind: &str, mut object: Value) -> Vec<String> {
     let strategy = registry::find_kind(version, kind).unwrap().strategy;
     object["metadata"]["name"] = json!("a");
     strategy.set_defaults(&mut object);
@@ -67,6 +67,6 @@ fn validation_messages_match_kube_apiserver() {
         ),
     ];
     for (version, kind, object, wanted) in cases {
-        assert_eq!(said(version, kind, object), wanted, "{kind}");
+        assert_eq!(create_errors(version, kind, object), wanted, "{kind}");
     }
 }

@@ -20,7 +20,7 @@ use crate::{
     strategy::{Column, Strategy},
 };
 
-const FEATURE_LETTERS_MAX: usize = 253;
+const FEATURE_NAME_LENGTH_MAX: usize = 253;
 const ROLE_PREFIX: &str = "node-role.kubernetes.io/";
 const COLUMNS: &[Column] = &[
     NAME,
@@ -40,7 +40,7 @@ pub struct NodeStrategy;
 impl Strategy for NodeStrategy {
     fn set_defaults(&self, object: &mut Value) {
         if let Some(spec) = object.get_mut("spec").and_then(Value::as_object_mut) {
-            agree_on_networks(spec);
+            sync_pod_cidrs(spec);
         }
         let Some(status) = object.get_mut("status").and_then(Value::as_object_mut) else { return };
         if let Some(capacity) = status.get("capacity").cloned() {
@@ -157,7 +157,7 @@ impl Strategy for NodeStrategy {
 }
 
 /// Keeps `podCIDR` equal to `podCIDRs[0]`. If both are set and differ, `podCIDR` replaces the list.
-fn agree_on_networks(spec: &mut Map<String, Value>) {
+fn sync_pod_cidrs(spec: &mut Map<String, Value>) {
     let single = spec.get("podCIDR").filter(|single| *single != "").cloned();
     let first = spec.get("podCIDRs").and_then(|all| all.get(0)).cloned();
     match (single, first) {
@@ -195,8 +195,8 @@ fn check_features(object: &Value, errors: &mut Errors) {
     let features: Vec<_> = At::root(object).items("status.declaredFeatures").collect();
     for (index, feature) in features.iter().enumerate() {
         let name = feature.text();
-        if name.len() > FEATURE_LETTERS_MAX {
-            let detail = format!("invalid feature name {name:?}: must be no more than {FEATURE_LETTERS_MAX} characters");
+        if name.len() > FEATURE_NAME_LENGTH_MAX {
+            let detail = format!("invalid feature name {name:?}: must be no more than {FEATURE_NAME_LENGTH_MAX} characters");
             feature.invalid(detail, errors);
         } else if !is_feature(name) {
             let detail = format!(

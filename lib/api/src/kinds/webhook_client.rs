@@ -105,7 +105,7 @@ fn check_path(path: &At<'_>, errors: &mut Errors) {
 mod tests {
     use super::*;
 
-    fn said(check: fn(&At<'_>, &mut Errors), value: &serde_json::Value) -> Vec<String> {
+    fn errors_of(check: fn(&At<'_>, &mut Errors), value: &serde_json::Value) -> Vec<String> {
         let mut errors = Vec::new();
         check(&At::new(value, "c"), &mut errors);
         errors.iter().map(ToString::to_string).collect()
@@ -116,21 +116,21 @@ mod tests {
         for (path, problems) in
             [("", 0), ("/", 0), ("/a/b", 0), ("/a/", 0), ("a", 2), ("ab", 1), ("//", 1), ("/a//b", 1), ("/a/B", 1)]
         {
-            let errors = said(check_path, &json!(path));
+            let errors = errors_of(check_path, &json!(path));
             assert_eq!(errors.len(), problems, "{path}: {errors:?}");
         }
     }
 
     #[test]
     fn url_must_be_https_without_user_query_or_fragment() {
-        assert_eq!(said(check_url, &json!("https://a.example:8443/x")), Vec::<String>::new());
+        assert_eq!(errors_of(check_url, &json!("https://a.example:8443/x")), Vec::<String>::new());
         let wanted = [
             "c: Invalid value: \"http\": 'https' is the only allowed URL scheme; desired format: https://host[/path]",
             "c: Invalid value: \"u\": user information is not permitted in the URL",
             "c: Invalid value: \"c\": fragments are not permitted in the URL",
             "c: Invalid value: \"b\": query parameters are not permitted in the URL",
         ];
-        assert_eq!(said(check_url, &json!("http://u@a?b#c")), wanted);
-        assert_eq!(said(check, &json!({"service": {"name": "s"}})), ["c.service.name: Required value"]);
+        assert_eq!(errors_of(check_url, &json!("http://u@a?b#c")), wanted);
+        assert_eq!(errors_of(check, &json!({"service": {"name": "s"}})), ["c.service.name: Required value"]);
     }
 }

@@ -51,7 +51,7 @@ pub fn apply(
     check_configuration(owned, application)?;
     let mut entries = live.map(entries::of_stored).unwrap_or_default();
     versions::reconcile(versions, &mut entries);
-    let base = live.map_or_else(|| json!({}), without_owners);
+    let base = live.map_or_else(|| json!({}), without_managed_fields);
     if entries.is_empty() && live.is_some() {
         let all = owned.compare(&json!({}), &base).without(application.ignored);
         let fields = all.into_changed().difference(unowned_fields());
@@ -75,14 +75,14 @@ pub fn apply(
     }
     let (mut object, entries) = result.map_err(|conflicts| refuse(&conflicts))?;
     if application.writer.manager == KUBECTL {
-        last_applied::follow(&mut object, application.config);
+        last_applied::update_annotation(&mut object, application.config);
     }
     entries::set(&mut object, entries);
     Ok(object)
 }
 
 /// Clones an object without `managedFields`, which can account for half of its size.
-fn without_owners(object: &Value) -> Value {
+fn without_managed_fields(object: &Value) -> Value {
     let all_but = |object: &Value, left_out: &str| -> Map<String, Value> {
         let kept = object.as_object().into_iter().flatten().filter(|(name, _)| *name != left_out);
         kept.map(|(name, value)| (name.clone(), value.clone())).collect()

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use serde_json::{Map, Value};
 
 use super::{
-    fields::{Below, FieldSet, Step},
+    fields::{FieldSet, Step, Subtree},
     shape::{Kind, ListShape, Node, item_step},
 };
 
@@ -56,9 +56,9 @@ pub fn compare(node: Node<'_>, old: &Value, new: &Value) -> Comparison {
 /// The difference for one value: its subtree in each of the three sets.
 #[derive(Default)]
 struct Difference {
-    removed: Option<Below>,
-    modified: Option<Below>,
-    added: Option<Below>,
+    removed: Option<Subtree>,
+    modified: Option<Subtree>,
+    added: Option<Subtree>,
 }
 
 impl Comparison {

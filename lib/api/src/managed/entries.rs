@@ -148,14 +148,14 @@ fn trusted(stored: Value) -> Vec<Entry> {
 pub fn take(live: &Value, new: &mut Value, may_name: bool) -> (Vec<Entry>, bool) {
     let sent = meta::remove(new, "managedFields").unwrap_or_default();
     if meta::get(live, "managedFields") == Some(&sent) {
-        return (one_each(trusted(sent)), false);
+        return (deduplicate(trusted(sent)), false);
     }
     let named: Option<Vec<Entry>> = match sent.as_array().map(Vec::as_slice).filter(|_| may_name) {
         Some([only]) if *only == json!({}) => Some(Vec::new()),
         Some(sent) => sent.iter().map(|entry| Entry::decode(entry).ok()).collect(),
         None => None,
     };
-    named.map_or_else(|| (of_stored(live), false), |named| (one_each(named), true))
+    named.map_or_else(|| (of_stored(live), false), |named| (deduplicate(named), true))
 }
 
 /// Restores `managedFields` from `before` if a mutation has made them invalid.
@@ -178,7 +178,7 @@ pub fn keep_readable(object: &mut Value, before: &Value) -> Result<(), String> {
 }
 
 /// Deduplicates entries, keeping the last one of each manager.
-fn one_each(mut entries: Vec<Entry>) -> Vec<Entry> {
+fn deduplicate(mut entries: Vec<Entry>) -> Vec<Entry> {
     entries.reverse();
     entries.sort_by(|one, other| one.identity().cmp(&other.identity()));
     entries.dedup_by(|one, other| one.is_of(other));

@@ -18,7 +18,7 @@ pub struct FieldSet(Map<String, Value>);
 
 /// The subtree of one path element, including whether the element itself is a member.
 #[derive(Debug)]
-pub(super) struct Below(Value);
+pub(super) struct Subtree(Value);
 
 /// One element of a field path.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -82,13 +82,13 @@ impl FieldSet {
     }
 
     /// Converts the set into the subtree of a parent element. Returns `None` if the set is empty and the parent is not a member.
-    pub(super) fn below(self, is_member: bool) -> Option<Below> {
-        tree::assemble(is_member, self.0).map(Below)
+    pub(super) fn below(self, is_member: bool) -> Option<Subtree> {
+        tree::assemble(is_member, self.0).map(Subtree)
     }
 
     /// Adds a top-level element with its subtree. The element must not be present yet.
-    pub(super) fn add(&mut self, step: &Step<'_>, below: Option<Below>) {
-        if let Some(Below(below)) = below {
+    pub(super) fn add(&mut self, step: &Step<'_>, below: Option<Subtree>) {
+        if let Some(Subtree(below)) = below {
             self.0.insert(step.element(), below);
         }
     }
@@ -151,7 +151,7 @@ impl FieldSet {
 
     #[must_use]
     pub fn intersects(&self, other: &Self) -> bool {
-        tree::meets(&self.0, &other.0)
+        tree::intersects(&self.0, &other.0)
     }
 
     /// Returns the set plus every struct field that has descendants in it. Given a schema node and an element, `step` returns
@@ -162,7 +162,7 @@ impl FieldSet {
 
     /// Replaces the descendants of each atomic element with the element itself. `step` returns whether an element is atomic, and
     /// the child schema node.
-    pub(super) fn close_wholes<P: Copy>(&mut self, root: P, step: &impl Fn(P, &str) -> (bool, P)) {
+    pub(super) fn collapse_atomic<P: Copy>(&mut self, root: P, step: &impl Fn(P, &str) -> (bool, P)) {
         tree::close(&mut self.0, root, step);
     }
 
@@ -207,7 +207,7 @@ fn decode(members: &Map<String, Value>, depth: usize) -> Result<Map<String, Valu
 }
 
 /// Serializes JSON for a path element, with the HTML escaping that Kubernetes applies.
-pub(super) fn spelled(value: &impl serde::Serialize) -> String {
+pub(super) fn to_go_json(value: &impl serde::Serialize) -> String {
     let text = serde_json::to_string(value).unwrap_or_default();
     if !text.contains(['<', '>', '&', '\u{2028}', '\u{2029}']) {
         return text;
@@ -226,8 +226,8 @@ fn canonical(key: &str) -> Result<Option<String>, String> {
     Ok(match kind {
         "f" => Some(key.to_owned()),
         "i" => Some(format!("i:{}", content.parse::<i64>().map_err(|error| format!("{key:?}: {error}"))?)),
-        "k" => Some(format!("k:{}", spelled(&Value::Object(serde_json::from_str(content).map_err(wrong)?)))),
-        "v" => Some(format!("v:{}", spelled(&serde_json::from_str::<Value>(content).map_err(wrong)?))),
+        "k" => Some(format!("k:{}", to_go_json(&Value::Object(serde_json::from_str(content).map_err(wrong)?)))),
+        "v" => Some(format!("v:{}", to_go_json(&serde_json::from_str::<Value>(content).map_err(wrong)?))),
         _ => None,
     })
 }

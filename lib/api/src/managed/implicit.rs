@@ -47,14 +47,14 @@ impl ImplicitFields {
         for field in type_.fields.iter().filter(|field| field.by_value || field.null || field.always) {
             path.push(field.name);
             let steps: Vec<Step<'_>> = path.iter().map(|name| Step::Field(name)).collect();
-            if is_whole(field) {
+            if is_atomic(field) {
                 let mut set = FieldSet::default();
                 set.insert(&steps);
                 self.values.push((format!("/{}", path.join("/")), set, field.null));
             } else {
                 self.containers.insert(&steps);
             }
-            if let (Shape::Object(name), true, false) = (&field.shape, field.by_value, is_whole(field))
+            if let (Shape::Object(name), true, false) = (&field.shape, field.by_value, is_atomic(field))
                 && let Some(inner) = schema::find(name)
             {
                 self.add(inner, path);
@@ -77,7 +77,7 @@ impl ImplicitFields {
 }
 
 /// Whether a field is atomic, as opposed to a granular container.
-fn is_whole(field: &Field) -> bool {
+fn is_atomic(field: &Field) -> bool {
     match &field.shape {
         Shape::Object(name) => field.map_type == "atomic" || schema::find(name).is_some_and(|inner| inner.map_type == "atomic"),
         Shape::List(_) => !matches!(field.list_type, "set" | "map"),

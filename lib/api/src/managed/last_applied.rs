@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::{
     Owned,
     compare::compare,
-    fields::{FieldSet, spelled},
+    fields::{FieldSet, to_go_json},
     walk::{check, collect},
 };
 use crate::object::{Pointer, annotations_fit, meta, text};
@@ -28,22 +28,22 @@ pub(super) fn unchanged(owned: &Owned<'_>, live: &Value, api_version: &str) -> O
 
 /// Updates an existing annotation to the applied configuration. Removes it if the annotations would exceed the size limit, so
 /// that objects too large for client-side apply can use server-side apply.
-pub(super) fn follow(object: &mut Value, config: &Value) {
+pub(super) fn update_annotation(object: &mut Value, config: &Value) {
     if meta::annotation(object, ANNOTATION).is_none_or(str::is_empty) {
         return;
     }
     let mut applied = config.clone();
-    forget(&mut applied);
+    remove_annotation(&mut applied);
     // `resourceVersion` is a precondition of this request. If it were recorded, the next client-side apply would fail trying to
     // remove it.
     meta::remove(&mut applied, "resourceVersion");
-    object["metadata"]["annotations"][ANNOTATION] = format!("{}\n", spelled(&applied)).into();
+    object["metadata"]["annotations"][ANNOTATION] = format!("{}\n", to_go_json(&applied)).into();
     if !annotations_fit(object) {
-        forget(object);
+        remove_annotation(object);
     }
 }
 
-fn forget(object: &mut Value) {
+fn remove_annotation(object: &mut Value) {
     if let Some(annotations) = object.at_mut("/metadata/annotations").and_then(Value::as_object_mut) {
         annotations.remove(ANNOTATION);
     }

@@ -9,7 +9,7 @@ const LENGTH_MAX: usize = 128;
 /// Maximum length of an entry's subresource, in bytes.
 const SUBRESOURCE_LENGTH_MAX: usize = 256;
 /// Maximum number of reported errors. Each invalid character produces an error that quotes the whole name.
-const TOLD_MAX: usize = 100;
+const ERRORS_MAX: usize = 100;
 
 /// Returns the request's `fieldManager`, or else the product name from its `User-Agent`.
 #[must_use]
@@ -54,7 +54,7 @@ pub(super) fn validate_names(object: &Value) -> Vec<FieldError> {
         }
         errors
     });
-    mistakes.take(TOLD_MAX).collect()
+    mistakes.take(ERRORS_MAX).collect()
 }
 
 /// Whether the character is a letter, mark, number, punctuation, symbol or the ASCII space.

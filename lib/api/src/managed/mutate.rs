@@ -12,7 +12,7 @@ use super::{Owned, compare::merge, shape::Node, walk::check};
 pub fn mutate(owned: &Owned<'_>, object: &Value, configuration: &Value) -> Result<Value, String> {
     check(owned.node, configuration).map_err(|error| format!("failed to convert patch object to typed object: {error}"))?;
     let mut wholes = Vec::new();
-    find_wholes(owned.node, configuration, "", &mut wholes);
+    find_atomic(owned.node, configuration, "", &mut wholes);
     if !wholes.is_empty() {
         let wholes = wholes.join(", ");
         return Err(format!("invalid ApplyConfiguration: may not mutate atomic arrays, maps or structs: {wholes}"));
@@ -21,7 +21,7 @@ pub fn mutate(owned: &Owned<'_>, object: &Value, configuration: &Value) -> Resul
 }
 
 /// Collects the paths of atomic lists, maps and structs.
-fn find_wholes(node: Node<'_>, value: &Value, path: &str, wholes: &mut Vec<String>) {
+fn find_atomic(node: Node<'_>, value: &Value, path: &str, wholes: &mut Vec<String>) {
     match value {
         Value::Object(members) => {
             if node.atomic {
@@ -29,7 +29,7 @@ fn find_wholes(node: Node<'_>, value: &Value, path: &str, wholes: &mut Vec<Strin
             }
             // As in Kubernetes, only declared fields are traversed.
             for (name, member) in members.iter().filter(|(name, _)| node.is_field(name)) {
-                find_wholes(node.member(name).unwrap_or(Node::ANY), member, &format!("{path}.{name}"), wholes);
+                find_atomic(node.member(name).unwrap_or(Node::ANY), member, &format!("{path}.{name}"), wholes);
             }
         }
         Value::Array(items) => {
@@ -38,7 +38,7 @@ fn find_wholes(node: Node<'_>, value: &Value, path: &str, wholes: &mut Vec<Strin
                 wholes.push(path.to_owned());
             }
             for (index, item) in items.iter().enumerate() {
-                find_wholes(list.map_or(Node::ANY, |list| list.item()), item, &format!("{path}[{index}]"), wholes);
+                find_atomic(list.map_or(Node::ANY, |list| list.item()), item, &format!("{path}[{index}]"), wholes);
             }
         }
         _ => {}

@@ -7,7 +7,7 @@ use std::{borrow::Cow, collections::BTreeMap};
 
 use serde_json::Value;
 
-use super::fields::{Step, spelled};
+use super::fields::{Step, to_go_json};
 use crate::schema::{self, Field, Shape, Type};
 
 /// The type of a scalar value.
@@ -118,7 +118,7 @@ pub(super) fn item_step(list: &dyn ListShape, item: &Value) -> Result<Step<'stat
             Value::Object(_) => Err("associative list without keys has an element that's a map type".to_owned()),
             Value::Array(_) => Err("not supported: associative list with lists as elements".to_owned()),
             Value::Null => Err("associative list without keys has an element that's an explicit null".to_owned()),
-            scalar => Ok(Step::Item(format!("v:{}", spelled(scalar)))),
+            scalar => Ok(Step::Item(format!("v:{}", to_go_json(scalar)))),
         };
     }
     let members = match item {
@@ -136,7 +136,7 @@ pub(super) fn item_step(list: &dyn ListShape, item: &Value) -> Result<Step<'stat
             names.join(" ")
         ));
     }
-    Ok(Step::Item(["k:", &spelled(&found)].concat()))
+    Ok(Step::Item(["k:", &to_go_json(&found)].concat()))
 }
 
 impl ObjectShape for Type {

@@ -101,7 +101,7 @@ pub fn close_wholes(node: Node<'_>, set: &mut FieldSet) {
         Kind::Object(_) => node.atomic,
         Kind::Scalar(_) | Kind::Any => false,
     };
-    set.close_wholes(Some(node), &|node, element| {
+    set.collapse_atomic(Some(node), &|node, element| {
         let below = node.and_then(|node| node_below(node, element));
         (below.is_some_and(is_whole), below)
     });
@@ -122,10 +122,10 @@ pub fn check(node: Node<'_>, value: &Value) -> Result<(), String> {
 }
 
 /// Maximum number of reported errors.
-const MISTAKES_MAX: usize = 100;
+const ERRORS_MAX: usize = 100;
 
 fn note(errors: &mut Vec<String>, path: &str, text: &str) {
-    if errors.len() < MISTAKES_MAX {
+    if errors.len() < ERRORS_MAX {
         errors.push(if path.is_empty() { text.to_owned() } else { format!("{path}: {text}") });
     }
 }

@@ -107,7 +107,7 @@ fn metadata_offset(stored: &[u8]) -> Option<usize> {
 
 /// Whether the leading string fields of the metadata at `at` include `resourceVersion`. The server never stores it, but an object
 /// repaired manually in the store may have been copied from an API response.
-fn names_version(stored: &[u8], mut at: usize) -> bool {
+fn has_resource_version(stored: &[u8], mut at: usize) -> bool {
     while !stored.get(at..).is_some_and(|rest| rest.starts_with(VERSION)) {
         let value = skip_text(stored, at, b"\"").and_then(|end| skip_text(stored, end, b":\""));
         match value.filter(|end| stored.get(*end) == Some(&b',')) {
@@ -151,7 +151,7 @@ impl Encoded {
         if u32::try_from(stored.len()).is_err() {
             return Err(ObjectError::TooLarge(stored.len()));
         }
-        let canonical = metadata_offset(stored).filter(|offset| !names_version(stored, offset + METADATA.len()));
+        let canonical = metadata_offset(stored).filter(|offset| !has_resource_version(stored, offset + METADATA.len()));
         if let Some(offset) = canonical {
             return Ok(Self::splice(stored, offset, resource_version));
         }

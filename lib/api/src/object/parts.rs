@@ -24,7 +24,7 @@ pub enum Parts<'a> {
 }
 
 /// How much of a field to decode.
-enum Wanted<'a> {
+enum Selection<'a> {
     Whole,
     /// Only the selected subfields, whose paths start with this prefix.
     Partly(&'a str),
@@ -44,21 +44,21 @@ impl<'a> Parts<'a> {
     }
 
     /// `within` is the path prefix of the enclosing object: empty at the root, otherwise a path with a trailing dot.
-    fn wanted(self, within: &str, name: &str) -> Wanted<'a> {
+    fn wanted(self, within: &str, name: &str) -> Selection<'a> {
         let end = within.len() + name.len();
         let named = |path: &'a str| {
             let wanted = match path.as_bytes().get(end) {
-                None if path.len() == end => Wanted::Whole,
-                Some(b'.') => Wanted::Partly(&path[..=end]),
+                None if path.len() == end => Selection::Whole,
+                Some(b'.') => Selection::Partly(&path[..=end]),
                 _ => return None,
             };
             path.strip_prefix(within)?.starts_with(name).then_some(wanted)
         };
         match self {
-            Self::Only(lists) => lists.iter().copied().flatten().find_map(|path| named(path)).unwrap_or(Wanted::Nothing),
+            Self::Only(lists) => lists.iter().copied().flatten().find_map(|path| named(path)).unwrap_or(Selection::Nothing),
             Self::AllBut(path) => match named(path) {
-                Some(Wanted::Whole) => Wanted::Nothing,
-                below => below.unwrap_or(Wanted::Whole),
+                Some(Selection::Whole) => Selection::Nothing,
+                below => below.unwrap_or(Selection::Whole),
             },
         }
     }
@@ -105,9 +105,9 @@ impl<'de> Visitor<'de> for Fields<'_> {
         let mut kept = Map::new();
         while let Some(Name(name)) = fields.next_key()? {
             let value = match self.parts.wanted(self.within, &name) {
-                Wanted::Whole => fields.next_value()?,
-                Wanted::Partly(within) => fields.next_value_seed(Fields { within, ..self })?,
-                Wanted::Nothing => {
+                Selection::Whole => fields.next_value()?,
+                Selection::Partly(within) => fields.next_value_seed(Fields { within, ..self })?,
+                Selection::Nothing => {
                     fields.next_value::<IgnoredAny>()?;
                     continue;
                 }

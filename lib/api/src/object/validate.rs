@@ -12,7 +12,7 @@ use crate::strategy::Strategy;
 /// Maximum total size of an object's annotation keys and values.
 const ANNOTATIONS_BYTES_MAX: usize = 256 * 1024;
 /// Maximum number of multiple-controller errors. Each quotes all owner references, so it can be as large as the object.
-const CONTROLLERS_TOLD_MAX: usize = 10;
+const CONTROLLER_ERRORS_MAX: usize = 10;
 /// API groups that do not require domain-qualified finalizers. For example, the CRD cleanup finalizer has no domain prefix.
 const WITHOUT_DOMAINS: [&str; 4] =
     ["admissionregistration.k8s.io", "apiextensions.k8s.io", "apiregistration.k8s.io", "coordination.k8s.io"];
@@ -149,7 +149,7 @@ fn validate_owners(object: &Value, errors: &mut Vec<FieldError>) {
             let shown = format!("{}/{}", part("kind"), part("name"));
             if let Some(first) = &controller {
                 told += 1;
-                if told > CONTROLLERS_TOLD_MAX {
+                if told > CONTROLLER_ERRORS_MAX {
                     continue;
                 }
                 let detail = format!(
@@ -221,6 +221,6 @@ mod tests {
         let owner = |number: usize| json!({"apiVersion": "v1", "kind": "K", "name": format!("n{number}"), "uid": "u", "controller": true});
         let (owners, mut errors): (Vec<Value>, _) = ((0..1000).map(owner).collect(), Vec::new());
         validate_maps(&json!({"metadata": {"ownerReferences": owners}}), &mut errors);
-        assert_eq!(errors.len(), CONTROLLERS_TOLD_MAX);
+        assert_eq!(errors.len(), CONTROLLER_ERRORS_MAX);
     }
 }

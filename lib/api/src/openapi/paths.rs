@@ -81,18 +81,18 @@ pub(super) fn of(resources: &[&Resource], style: Style) -> Map<String, Value> {
     let mut paths = Map::new();
     for resource in resources {
         let namespace = if resource.key.namespaced { "{namespace}" } else { "" };
-        let collection = Place { resource, part: None, style, all_namespaces: false, with_path: false };
+        let collection = Endpoint { resource, part: None, style, all_namespaces: false, with_path: false };
         add(&mut paths, resource.key.path(namespace, ""), &collection, AT_COLLECTION);
         if resource.key.namespaced && resource.is_stored() {
-            let everywhere = Place { all_namespaces: true, ..collection };
+            let everywhere = Endpoint { all_namespaces: true, ..collection };
             add(&mut paths, resource.key.path("", ""), &everywhere, &["list"]);
         }
         let object = resource.key.path(namespace, "{name}");
         for part in resource.subresources {
-            let place = Place { part: Some(part), ..collection };
+            let place = Endpoint { part: Some(part), ..collection };
             let path = format!("{object}/{}", part.name);
             if part.name == "proxy" {
-                add(&mut paths, format!("{path}/{{path}}"), &Place { with_path: true, ..place }, AT_PROXY);
+                add(&mut paths, format!("{path}/{{path}}"), &Endpoint { with_path: true, ..place }, AT_PROXY);
                 add(&mut paths, path, &place, AT_PROXY);
             } else {
                 add(&mut paths, path, &place, AT_PART);
@@ -104,7 +104,7 @@ pub(super) fn of(resources: &[&Resource], style: Style) -> Map<String, Value> {
 }
 
 #[derive(Clone, Copy)]
-struct Place<'a> {
+struct Endpoint<'a> {
     resource: &'a Resource,
     part: Option<&'a Subresource>,
     style: Style,
@@ -113,7 +113,7 @@ struct Place<'a> {
     with_path: bool,
 }
 
-fn add(paths: &mut Map<String, Value>, path: String, place: &Place<'_>, verbs: &[&str]) {
+fn add(paths: &mut Map<String, Value>, path: String, place: &Endpoint<'_>, verbs: &[&str]) {
     let served = place.part.map_or(place.resource.verbs, |part| part.verbs);
     let mut item = Map::new();
     for verb in verbs.iter().filter(|verb| served.contains(verb) || matches!(**verb, "head" | "options")) {
@@ -164,7 +164,7 @@ fn typed(style: Style, name: &str, type_: &str, description: &str, place: &str) 
     parameter
 }
 
-impl Place<'_> {
+impl Endpoint<'_> {
     /// Name of the request and response type.
     fn type_name(&self) -> Option<String> {
         match self.part {
@@ -207,7 +207,7 @@ impl Place<'_> {
     /// An ID such as `patchAppsV1NamespacedDeploymentStatus`, from which generated clients derive their method names.
     fn operation_id(&self, verb: &str) -> String {
         let key = self.resource.key;
-        let group = capital(&group_words(key.group));
+        let group = capital(&camel_case_group(key.group));
         let version = capital(key.version);
         let namespaced = if key.namespaced && !self.all_namespaces { "Namespaced" } else { "" };
         let everywhere = if self.all_namespaces { "ForAllNamespaces" } else { "" };
@@ -225,7 +225,7 @@ impl Place<'_> {
 }
 
 /// Converts a group name to camel case, such as `rbacAuthorization`.
-fn group_words(group: &str) -> String {
+fn camel_case_group(group: &str) -> String {
     let mut words = group.strip_suffix(".k8s.io").unwrap_or(group).split('.');
     let first = words.next().filter(|word| !word.is_empty()).unwrap_or("core");
     words.fold(first.to_owned(), |name, word| name + &capital(word))
@@ -236,7 +236,7 @@ fn capital(word: &str) -> String {
     letters.next().map(|first| first.to_ascii_uppercase().to_string() + letters.as_str()).unwrap_or_default()
 }
 
-fn operation(place: &Place<'_>, verb: &str) -> Value {
+fn operation(place: &Endpoint<'_>, verb: &str) -> Value {
     let key = place.resource.key;
     let action = match verb {
         _ if place.is_connection() => "connect",
@@ -248,7 +248,7 @@ fn operation(place: &Place<'_>, verb: &str) -> Value {
         Some(part) => (part.group_version.unwrap_or((key.group, key.version)), part.kind),
         None => ((key.group, key.version), key.kind),
     };
-    let tag = format!("{}_{}", group_words(key.group), key.version);
+    let tag = format!("{}_{}", camel_case_group(key.group), key.version);
     let mut operation = json!({
         "operationId": place.operation_id(verb),
         "tags": [tag],
@@ -285,7 +285,7 @@ fn operation(place: &Place<'_>, verb: &str) -> Value {
 }
 
 /// Schema of a request's body.
-fn body_of(place: &Place<'_>, verb: &str) -> Option<Value> {
+fn body_of(place: &Endpoint<'_>, verb: &str) -> Option<Value> {
     match verb {
         _ if place.is_connection() => None,
         "create" | "update" => place.type_name().map(|name| place.style.reference(&name)),
@@ -295,7 +295,7 @@ fn body_of(place: &Place<'_>, verb: &str) -> Option<Value> {
     }
 }
 
-fn response_media(place: &Place<'_>, verb: &str) -> &'static [&'static str] {
+fn response_media(place: &Endpoint<'_>, verb: &str) -> &'static [&'static str] {
     match verb {
         _ if place.is_connection() => &["*/*"],
         _ if place.is_log() => &["text/plain"],
@@ -311,7 +311,7 @@ fn response_media(place: &Place<'_>, verb: &str) -> &'static [&'static str] {
     }
 }
 
-fn responses(place: &Place<'_>, verb: &str) -> Value {
+fn responses(place: &Endpoint<'_>, verb: &str) -> Value {
     let schema = match verb {
         _ if place.is_connection() || place.is_log() => json!({ "type": "string" }),
         "list" => place.style.reference(&list_type_name(place.resource)),

@@ -30,7 +30,7 @@ enum Form {
     /// A message inside wrappers that have no JSON equivalent. The field numbers are listed outermost first.
     Within(&'static [u32], &'static Table),
     /// One or more strings in a wrapper message.
-    Words,
+    StringList,
     SchemaOrBoolean,
     /// Security requirements: the scopes for each authentication scheme.
     Requirements,
@@ -156,7 +156,7 @@ static SCHEMA: Table = Table {
         ("required", 19, Form::Texts),
         ("enum", 20, Form::Anys),
         ("additionalProperties", 21, Form::SchemaOrBoolean),
-        ("type", 22, Form::Words),
+        ("type", 22, Form::StringList),
         ("items", 23, Form::Within(&[1], &SCHEMA)),
         ("allOf", 24, Form::Messages(&SCHEMA)),
         ("properties", 25, Form::Pairs(1, &SCHEMA)),
@@ -232,7 +232,7 @@ fn field(number: u32, form: Form, value: &Value, out: &mut Vec<u8>) {
             }
             bytes(number, &inner, out);
         }
-        Form::Words => {
+        Form::StringList => {
             let mut words = Vec::new();
             let several = items().filter_map(Value::as_str);
             value.as_str().into_iter().chain(several).for_each(|word| bytes(1, word.as_bytes(), &mut words));
@@ -251,7 +251,7 @@ fn field(number: u32, form: Form, value: &Value, out: &mut Vec<u8>) {
             for (name, scopes) in requirement.as_object().into_iter().flatten() {
                 let mut pair = Vec::new();
                 bytes(1, name.as_bytes(), &mut pair);
-                field(2, Form::Words, scopes, &mut pair);
+                field(2, Form::StringList, scopes, &mut pair);
                 bytes(1, &pair, &mut pairs);
             }
             bytes(number, &pairs, out);

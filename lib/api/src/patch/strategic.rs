@@ -30,7 +30,7 @@ enum MergeError {
     /// The patch uses an unsupported construct: a generic 422.
     Unsupported,
     /// The patch repeats large items too often: 413.
-    TooMuch,
+    TooLarge,
     /// Any other error: 500, as in Kubernetes.
     Other(String),
 }
@@ -48,7 +48,7 @@ impl Work {
     /// the patch.
     fn merge_again(&mut self, item: &Value) -> Merged<()> {
         self.merged_again += size(item);
-        if self.merged_again > MERGED_AGAIN_MAX { Err(MergeError::TooMuch) } else { Ok(()) }
+        if self.merged_again > MERGED_AGAIN_MAX { Err(MergeError::TooLarge) } else { Ok(()) }
     }
 }
 
@@ -74,7 +74,7 @@ pub fn strategic_merge(object: Value, patch: Value, type_: &'static Type) -> Res
     let merged = merge_map(object, patch, Schema::Type(type_), &mut Work::default()).map_err(|refusal| match refusal {
         MergeError::Malformed(message) => Status::bad_request(message),
         MergeError::Unsupported => unprocessable(),
-        MergeError::TooMuch => {
+        MergeError::TooLarge => {
             let what = format!("size of the list items that a strategic merge patch repeats is {MERGED_AGAIN_MAX} values");
             Status::from(JsonPatchError::TooMuch(what))
         }

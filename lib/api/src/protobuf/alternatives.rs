@@ -3,7 +3,7 @@
 
 use serde_json::{Map, Value};
 
-use super::{Parts, ProtobufError, Wire, message, transcode, wire};
+use super::{FieldReader, ProtobufError, Wire, message, transcode, wire};
 use crate::schema::{self, Type};
 
 const SCHEMA: &str = "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSONSchemaProps";
@@ -34,7 +34,7 @@ impl Alternative {
     }
 
     pub(super) fn decode(self, bytes: &[u8], depth: usize) -> Result<Value, ProtobufError> {
-        let mut parts = Parts(bytes);
+        let mut parts = FieldReader(bytes);
         let (mut schema, mut flag, mut list) = (None, false, Vec::new());
         while let Some((number, wire)) = parts.next()? {
             match (self, number, wire) {

@@ -31,7 +31,7 @@ impl Enveloped {
     /// Wraps a message in an envelope.
     #[must_use]
     pub fn new(api_version: &str, kind: &str, message: &[u8]) -> Self {
-        let bytes = [&beginning(api_version, kind, message.len()), message, END].concat().into();
+        let bytes = [&envelope_prefix(api_version, kind, message.len()), message, END].concat().into();
         Self { bytes, message_length: message.len() }
     }
 
@@ -50,7 +50,7 @@ impl Enveloped {
 }
 
 /// The envelope's prefix for a message of `length` bytes.
-fn beginning(api_version: &str, kind: &str, length: usize) -> Vec<u8> {
+fn envelope_prefix(api_version: &str, kind: &str, length: usize) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(api_version.len() + kind.len() + 24);
     bytes.extend_from_slice(MAGIC);
     put_message(&mut bytes, 1, |bytes| {
@@ -114,7 +114,7 @@ pub fn list(api_version: &str, kind: &str, metadata: &Map<String, Value>, items:
     let own = list_metadata(metadata);
     let length = own.len() + heads.len() + items.iter().map(Bytes::len).sum::<usize>();
     let mut pieces = Vec::with_capacity(2 * items.len() + 2);
-    pieces.push([beginning(api_version, kind, length), own].concat().into());
+    pieces.push([envelope_prefix(api_version, kind, length), own].concat().into());
     let (heads, mut start) = (Bytes::from(heads), 0);
     for (item, end) in items.into_iter().zip(ends) {
         pieces.extend([heads.slice(start..end), item]);

@@ -15,9 +15,9 @@ pub(super) enum Wire<'a> {
 }
 
 /// Reads a message's fields as pairs of field number and value.
-pub(super) struct Parts<'a>(pub &'a [u8]);
+pub(super) struct FieldReader<'a>(pub &'a [u8]);
 
-impl<'a> Parts<'a> {
+impl<'a> FieldReader<'a> {
     fn varint(&mut self) -> Result<u64, ProtobufError> {
         let mut value = 0_u64;
         for shift in (0..64).step_by(7) {
@@ -58,7 +58,7 @@ impl<'a> Parts<'a> {
 
     /// Returns the last occurrence of a length-delimited field, or an empty slice if it is absent.
     pub(super) fn bytes_of(message: &'a [u8], wanted: u32) -> Result<&'a [u8], ProtobufError> {
-        let mut parts = Parts(message);
+        let mut parts = FieldReader(message);
         let mut found: &[u8] = &[];
         while let Some((number, wire)) = parts.next()? {
             if let (true, Wire::Bytes(bytes)) = (number == wanted, wire) {

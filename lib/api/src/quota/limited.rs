@@ -66,7 +66,7 @@ pub fn check_covered(limited: &[Limited], change: &Change<'_>, quotas: &[Value],
     let has = |scope: &Value| scope::has(evaluator, object, scope);
     let bounded: Vec<Value> = quotas.iter().flat_map(scope::requirements).filter(has).collect();
     let is_open = |scope: &&Value| has(scope) && !bounded.iter().any(|bounded| bounded["scopeName"] == scope["scopeName"]);
-    let open: Vec<String> = limited.iter().flat_map(|limited| &limited.match_scopes).filter(is_open).map(shown).collect();
+    let open: Vec<String> = limited.iter().flat_map(|limited| &limited.match_scopes).filter(is_open).map(format_scope).collect();
     if open.is_empty() {
         return Ok(());
     }
@@ -74,7 +74,7 @@ pub fn check_covered(limited: &[Limited], change: &Change<'_>, quotas: &[Value],
 }
 
 /// Formats a scope requirement like Go's `%v`.
-fn shown(scope: &Value) -> String {
+fn format_scope(scope: &Value) -> String {
     let text = |field: &str| scope[field].as_str().unwrap_or_default();
     let values: Vec<&str> = scope["values"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
     format!("{{{} {} [{}]}}", text("scopeName"), text("operator"), values.join(" "))

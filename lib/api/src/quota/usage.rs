@@ -17,7 +17,7 @@ use crate::{
 
 const STORAGE_CLASS: &str = ".storageclass.storage.k8s.io/";
 /// Resources that every container must specify if a quota limits them.
-const SPOKEN_OF: [&str; 6] = ["cpu", "limits.cpu", "limits.memory", "memory", "requests.cpu", "requests.memory"];
+const REQUIRED_PER_CONTAINER: [&str; 6] = ["cpu", "limits.cpu", "limits.memory", "memory", "requests.cpu", "requests.memory"];
 const POD_RESOURCES: [&str; 10] = [
     "cpu",
     "memory",
@@ -124,8 +124,11 @@ impl<'a> Evaluator<'a> {
         if !self.is("pods") || object.at("/spec/resources").is_some_and(has_amounts) {
             return None;
         }
-        let parts: Vec<String> =
-            SPOKEN_OF.iter().filter(|name| bounded.0.contains_key(**name)).filter_map(|name| missing(object, name)).collect();
+        let parts: Vec<String> = REQUIRED_PER_CONTAINER
+            .iter()
+            .filter(|name| bounded.0.contains_key(**name))
+            .filter_map(|name| missing(object, name))
+            .collect();
         (!parts.is_empty()).then(|| format!("must specify {}", parts.join("; ")))
     }
 }

@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// Older versions with the same field names and protobuf numbers as the storage version.
-const ALIKE: [(&str, &[&str]); 13] = [
+const COMPATIBLE_VERSIONS: [(&str, &[&str]); 13] = [
     ("admissionregistration.k8s.io", &["v1alpha1", "v1beta1"]),
     ("apps", &["v1beta1", "v1beta2"]),
     ("batch", &["v1beta1"]),
@@ -37,7 +37,7 @@ const ALIKE: [(&str, &[&str]); 13] = [
 
 /// A label key that no pod has. A PDB selector on it matches no pods (`Exists`) or all pods (`DoesNotExist`). It is needed
 /// because an empty selector has opposite meanings in v1beta1 and v1.
-const NO_POD_HAS: &str = "pdb.kubernetes.io/deprecated-v1beta1-empty-selector-match";
+const EMPTY_SELECTOR_LABEL: &str = "pdb.kubernetes.io/deprecated-v1beta1-empty-selector-match";
 
 impl Resource {
     /// Converts a stored value to the form that this server writes. An unreadable value is returned unchanged, so that decoding
@@ -62,7 +62,7 @@ impl Resource {
         if *own == SERVICES {
             service::complete_older(&mut object);
         } else if *own == PERSISTENT_VOLUME_CLAIMS {
-            name_source_twice(&mut object);
+            default_data_source_ref(&mut object);
         }
         stored_bytes(&object)
     }
@@ -83,17 +83,17 @@ fn in_own_version(own: &ResourceKey, mut object: Value) -> Option<Value> {
     is_alike(own, version).then(|| {
         object["apiVersion"] = own.api_version().into();
         if *own == POD_DISRUPTION_BUDGETS {
-            select_as_before(&mut object);
+            convert_v1beta1_selector(&mut object);
         }
         object
     })
 }
 
 /// Preserves the meaning of a v1beta1 PDB selector. An empty selector matches no pods in v1beta1 but all pods in v1. So empty
-/// becomes `NO_POD_HAS` with `Exists`, and `NO_POD_HAS` with `DoesNotExist` becomes empty.
-fn select_as_before(budget: &mut Value) {
+/// becomes `EMPTY_SELECTOR_LABEL` with `Exists`, and `EMPTY_SELECTOR_LABEL` with `DoesNotExist` becomes empty.
+fn convert_v1beta1_selector(budget: &mut Value) {
     let Some(selector) = budget.at_mut("/spec/selector").filter(|selector| selector.is_object()) else { return };
-    let of_label = |operator: &str| json!({"matchExpressions": [{"key": NO_POD_HAS, "operator": operator}]});
+    let of_label = |operator: &str| json!({"matchExpressions": [{"key": EMPTY_SELECTOR_LABEL, "operator": operator}]});
     if selector.as_object().is_some_and(serde_json::Map::is_empty) {
         *selector = of_label("Exists");
     } else if *selector == of_label("DoesNotExist") {
@@ -102,7 +102,7 @@ fn select_as_before(budget: &mut Value) {
 }
 
 /// Copies `dataSource` to `dataSourceRef` in a PVC that was stored before the `dataSourceRef` field existed.
-fn name_source_twice(claim: &mut Value) {
+fn default_data_source_ref(claim: &mut Value) {
     let Some(spec) = claim.get_mut("spec").and_then(Value::as_object_mut) else { return };
     if let Some(source) = spec.get("dataSource").filter(|_| !spec.contains_key("dataSourceRef")).cloned() {
         spec.insert("dataSourceRef".to_owned(), source);
@@ -113,7 +113,9 @@ fn is_alike(own: &ResourceKey, api_version: &str) -> bool {
     let Some((group, version)) = api_version.split_once('/') else { return false };
     // Workloads and NetworkPolicies originated in `extensions`. A beta Ingress has different backend fields.
     let is_of_group = group == "extensions" || group == own.group;
-    is_of_group && own.kind != "Ingress" && ALIKE.iter().any(|(known, old)| *known == own.group && old.contains(&version))
+    is_of_group
+        && own.kind != "Ingress"
+        && COMPATIBLE_VERSIONS.iter().any(|(known, old)| *known == own.group && old.contains(&version))
 }
 
 fn type_of_older(own: &ResourceKey, api_version: &str, kind: &str) -> Option<&'static Type> {
@@ -191,7 +193,7 @@ mod tests {
     #[test]
     fn converted_v1beta1_pdb_selects_the_same_pods() {
         let budgets = find("policy", "v1", "poddisruptionbudgets").unwrap();
-        let of_label = |operator: &str| json!({"matchExpressions": [{"key": NO_POD_HAS, "operator": operator}]});
+        let of_label = |operator: &str| json!({"matchExpressions": [{"key": EMPTY_SELECTOR_LABEL, "operator": operator}]});
         let of_app = json!({"matchLabels": {"app": "a"}});
         let cases = [(json!({}), of_label("Exists")), (of_label("DoesNotExist"), json!({})), (of_app.clone(), of_app)];
         for (selector, wanted) in cases {

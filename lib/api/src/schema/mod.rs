@@ -130,7 +130,7 @@ pub struct Type {
     /// Fields, sorted by name.
     pub fields: Vec<Field>,
     /// Indexes into `fields`, by field name.
-    places: HashMap<&'static str, usize>,
+    field_indexes: HashMap<&'static str, usize>,
     /// Indexes of the fields that Kubernetes always serializes.
     always: Vec<usize>,
     /// `x-kubernetes-map-type` of the type itself.
@@ -141,7 +141,7 @@ impl Type {
     /// Returns the index of a field in `fields`, which is always below 128.
     #[must_use]
     pub fn place(&self, name: &str) -> Option<usize> {
-        self.places.get(name).copied()
+        self.field_indexes.get(name).copied()
     }
 
     #[must_use]
@@ -202,7 +202,7 @@ fn parse(table: &'static str) -> impl Iterator<Item = (&'static str, Type)> {
                 name: second,
                 short_name: second.rsplit('.').next().unwrap_or(second),
                 fields: Vec::new(),
-                places: HashMap::default(),
+                field_indexes: HashMap::default(),
                 always: Vec::new(),
                 map_type,
             });
@@ -213,7 +213,7 @@ fn parse(table: &'static str) -> impl Iterator<Item = (&'static str, Type)> {
     for owner in &mut types {
         owner.fields.sort_by_key(|field| field.name);
         owner.fields.shrink_to_fit();
-        owner.places = owner.fields.iter().enumerate().map(|(place, field)| (field.name, place)).collect();
+        owner.field_indexes = owner.fields.iter().enumerate().map(|(place, field)| (field.name, place)).collect();
         owner.always = (0..owner.fields.len()).filter(|place| owner.fields[*place].always).collect();
     }
     types.into_iter().map(|owner| (owner.name, owner))

@@ -48,7 +48,7 @@ impl FieldSelector {
             };
             let equal = !rest.starts_with('!');
             let value = ["!=", "==", "="].iter().find_map(|operator| rest.strip_prefix(operator)).unwrap_or_default();
-            terms.push(FieldTerm { path: path.to_owned(), equal, value: literal(value)? });
+            terms.push(FieldTerm { path: path.to_owned(), equal, value: unescape(value)? });
         }
         Ok(Self { terms })
     }
@@ -77,7 +77,7 @@ fn split(text: &str) -> Vec<&str> {
 }
 
 /// Unescapes a value.
-fn literal(text: &str) -> Result<String, String> {
+fn unescape(text: &str) -> Result<String, String> {
     let mut value = String::with_capacity(text.len());
     let mut letters = text.chars();
     while let Some(letter) = letters.next() {

@@ -18,7 +18,7 @@ use crate::{
 
 /// Candidate lifetimes of a cached row in seconds, ascending. Ages are printed in seconds, minutes, hours or days, so rows of
 /// older objects change less often.
-const LIVES: [i64; 3] = [10, 120, 3600];
+const ROW_LIFETIMES: [i64; 3] = [10, 120, 3600];
 
 /// A pre-encoded, cacheable table row.
 #[derive(Debug)]
@@ -55,7 +55,7 @@ impl Row {
             let later = now.checked_add(SignedDuration::from_secs(*life));
             later.is_ok_and(|later| bare["cells"].as_array() == Some(&strategy.cells(&object, later)))
         };
-        let life = LIVES.into_iter().take_while(stays).last().unwrap_or(0);
+        let life = ROW_LIFETIMES.into_iter().take_while(stays).last().unwrap_or(0);
         let written = serde_json::to_vec(&bare).unwrap_or_default();
         Self {
             head: Bytes::copy_from_slice(written.strip_suffix(b"null}").unwrap_or_default()),

@@ -18,14 +18,16 @@ const NUMBERS: [Type; 3] = [Type::Int, Type::Uint, Type::Double];
 const COMPARISONS: [&str; 4] = ["_<_", "_<=_", "_>_", "_>=_"];
 
 /// Whether the two types are assignable to each other.
-pub fn fits(one: &Type, other: &Type) -> bool {
+pub fn is_assignable(one: &Type, other: &Type) -> bool {
     match (one, other) {
         (Type::Dyn | Type::Parameter(_), _) | (_, Type::Dyn | Type::Parameter(_)) => true,
         (Type::Null, other) | (other, Type::Null) => {
             matches!(other, Type::Null | Type::Object(_) | Type::Timestamp | Type::Duration | Type::Optional(_) | Type::Opaque(_))
         }
-        (Type::List(one, _), Type::List(other, _)) | (Type::Optional(one), Type::Optional(other)) => fits(one, other),
-        (Type::Map(key, value), Type::Map(other_key, other_value)) => fits(key, other_key) && fits(value, other_value),
+        (Type::List(one, _), Type::List(other, _)) | (Type::Optional(one), Type::Optional(other)) => is_assignable(one, other),
+        (Type::Map(key, value), Type::Map(other_key, other_value)) => {
+            is_assignable(key, other_key) && is_assignable(value, other_value)
+        }
         (one, other) => one == other,
     }
 }
@@ -73,7 +75,7 @@ impl Parameters {
         match (wanted, found) {
             (Type::Parameter(name), found) => match self.0.iter_mut().find(|(known, _)| known == name) {
                 Some((_, known)) => {
-                    let is_it = fits(found, known);
+                    let is_it = is_assignable(found, known);
                     if is_it {
                         *known = general(found, known);
                     }
@@ -90,7 +92,7 @@ impl Parameters {
             (Type::Map(key, value), Type::Map(found_key, found_value)) => {
                 self.accept(key, found_key) && self.accept(value, found_value)
             }
-            (wanted, found) => fits(wanted, found),
+            (wanted, found) => is_assignable(wanted, found),
         }
     }
 
@@ -126,7 +128,7 @@ pub fn is_known(function: &str) -> bool {
 
 /// Returns the result type of a call, or `None` if no overload matches. It is `dyn` if several overloads match and their result
 /// types differ.
-pub fn value_of(function: &str, receiver: Option<&Type>, found: &[Type]) -> Option<Type> {
+pub fn result_type(function: &str, receiver: Option<&Type>, found: &[Type]) -> Option<Type> {
     if let ([left, right], true) = (found, COMPARISONS.contains(&function)) {
         return is_ordered(left, right).then_some(Type::Bool);
     }
@@ -138,10 +140,11 @@ pub fn value_of(function: &str, receiver: Option<&Type>, found: &[Type]) -> Opti
 
 /// Whether values of a type can be sorted.
 pub fn is_sortable(type_: &Type) -> bool {
-    ORDERED.iter().any(|ordered| fits(ordered, type_))
+    ORDERED.iter().any(|ordered| is_assignable(ordered, type_))
 }
 
 fn is_ordered(left: &Type, right: &Type) -> bool {
-    let among = |types: &[Type], type_: &Type| types.iter().any(|known| fits(known, type_));
-    ORDERED.iter().any(|type_| fits(type_, left) && fits(type_, right)) || among(&NUMBERS, left) && among(&NUMBERS, right)
+    let among = |types: &[Type], type_: &Type| types.iter().any(|known| is_assignable(known, type_));
+    ORDERED.iter().any(|type_| is_assignable(type_, left) && is_assignable(type_, right))
+        || among(&NUMBERS, left) && among(&NUMBERS, right)
 }

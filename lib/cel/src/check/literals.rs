@@ -99,7 +99,7 @@ impl<'a> Literals<'a> {
 
     fn template(&self, at: usize, template: &str, values: &[(Expr, bool)]) -> Option<Issue> {
         let mut left = values.iter();
-        for place in text_format::places(template) {
+        for place in text_format::clauses(template) {
             let Some((value, _)) = left.next() else {
                 return Some(Issue { at, message: format!("index {} out of range", values.len()) });
             };
@@ -119,7 +119,7 @@ impl<'a> Literals<'a> {
 
     /// Returns the subexpression of `value` that the clause cannot format, if any.
     fn unfit<'e>(&self, clause: char, value: &'e Expr) -> Option<&'e Expr> {
-        if !text_format::shows(clause, self.type_of(value)) {
+        if !text_format::supports_type(clause, self.type_of(value)) {
             return Some(value);
         }
         match &value.kind {

@@ -18,7 +18,7 @@ use crate::{
     types::{self, Type, Types},
     value::Value,
 };
-use assignability::{OPEN, closed, fits, general, value_of};
+use assignability::{OPEN, closed, general, is_assignable, result_type};
 
 /// The typed zero that each `sum()` call returns for an empty list, by node address. An empty list has no item type at run time.
 pub type Zeros = HashMap<usize, Value>;
@@ -69,7 +69,7 @@ struct Checker<'a> {
 fn join(before: Option<Type>, type_: Type) -> Type {
     match before {
         None => type_,
-        Some(before) if fits(&before, &type_) => general(&before, &type_),
+        Some(before) if is_assignable(&before, &type_) => general(&before, &type_),
         Some(_) => Type::Dyn,
     }
 }
@@ -209,7 +209,7 @@ impl Checker<'_> {
                 None if is_known => {
                     self.issue(value.at, format!("undefined field '{field}'"));
                 }
-                Some(wanted) if !fits(&wanted, &found) => {
+                Some(wanted) if !is_assignable(&wanted, &found) => {
                     let found = closed(&found);
                     self.issue(
                         value.at,
@@ -245,7 +245,7 @@ impl Checker<'_> {
         let body = self.scoped(variables, &one.body);
         let made = match one.kind {
             LoopKind::All | LoopKind::Exists => {
-                if !fits(&Type::Bool, &body) {
+                if !is_assignable(&Type::Bool, &body) {
                     self.mismatch(one.body.at, &Type::Bool, &body);
                 }
                 return Type::Bool;
@@ -262,7 +262,7 @@ impl Checker<'_> {
             LoopKind::SortBy => return self.no_overload(at, "@sortByAssociatedKeys", Some(&range), &[Type::list(body)]),
             LoopKind::Map => Type::list(body),
             LoopKind::TransformMap => Type::Map(key.into(), body.into()),
-            LoopKind::TransformMapEntry if fits(&Type::Map(OPEN.into(), OPEN.into()), &body) => body,
+            LoopKind::TransformMapEntry if is_assignable(&Type::Map(OPEN.into(), OPEN.into()), &body) => body,
             LoopKind::TransformMapEntry => {
                 return self.no_overload(at, "cel.@mapInsert", None, &[Type::Map(OPEN.into(), OPEN.into()), body]);
             }
@@ -276,14 +276,14 @@ impl Checker<'_> {
     fn call(&mut self, at: usize, target: Option<&Expr>, function: &str, arguments: &[Expr]) -> Type {
         if let Some(target) = target
             && let Some(qualified) = qualified_name(target).map(|prefix| format!("{prefix}.{function}"))
-            && signatures::is_bare(&qualified)
+            && signatures::is_global(&qualified)
         {
             return self.call(at, None, &qualified, arguments);
         }
         let found: Vec<Type> = arguments.iter().map(|argument| self.type_of(argument)).collect();
         let receiver = target.map(|target| self.type_of(target));
         if matches!(function, "_&&_" | "_||_") {
-            for (argument, found) in arguments.iter().zip(&found).filter(|(_, found)| !fits(&Type::Bool, found)) {
+            for (argument, found) in arguments.iter().zip(&found).filter(|(_, found)| !is_assignable(&Type::Bool, found)) {
                 self.mismatch(argument.at, &Type::Bool, found);
             }
             return Type::Bool;
@@ -293,7 +293,7 @@ impl Checker<'_> {
 
     /// Returns the result type of a call. Records an issue if no function or overload matches.
     fn value_of(&mut self, at: usize, function: &str, receiver: Option<&Type>, found: &[Type]) -> Type {
-        match value_of(function, receiver, found) {
+        match result_type(function, receiver, found) {
             Some(type_) => type_,
             None if assignability::is_known(function) => self.no_overload(at, function, receiver, found),
             None => self.issue(at, format!("undeclared reference to '{function}' (in container '')")),

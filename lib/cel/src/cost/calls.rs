@@ -1,22 +1,22 @@
 //! Cost and result size estimates for function calls, from the sizes of their arguments. They match the estimates of cel-go and
 //! the Kubernetes libraries.
 
-use super::{Extent, Found, MAKING, Place, Size};
+use super::{CONSTRUCTION_COSTS, Extent, NodeEstimate, Place, Size};
 use crate::types::Type;
 
 /// Cost per character of traversing a string, in tenths of a cost unit. `PATTERN_HUNDREDTHS` is the cost per character of a
 /// regular expression, in hundredths.
-const LETTER_TENTHS: u64 = 1;
+const CHAR_COST_TENTHS: u64 = 1;
 const PATTERN_HUNDREDTHS: u64 = 25;
 /// Maximum size of an IP address, for the cost of CIDR comparisons.
 const ADDRESS_BYTES: u64 = 16;
 /// Assumed length of a named format's regular expression. `FORMAT_SIZE` is the assumed size of a format value in comparisons.
-const FORMAT_LETTERS: u64 = 128;
+const FORMAT_REGEX_LENGTH: u64 = 128;
 const FORMAT_SIZE: u64 = 64;
 
 /// Cost of traversing a string of this many characters.
 pub fn read(letters: u64) -> u64 {
-    tenths(letters, LETTER_TENTHS)
+    tenths(letters, CHAR_COST_TENTHS)
 }
 
 fn tenths(size: u64, factor: u64) -> u64 {
@@ -33,7 +33,7 @@ fn is_text(type_: &Type) -> bool {
 }
 
 /// Returns the cost, excluding arguments, and the result size of an operator or global function.
-pub(super) fn bare(function: &str, types: &[&Type], found: &[Found<'_>]) -> (u64, Option<Size>) {
+pub(super) fn bare(function: &str, types: &[&Type], found: &[NodeEstimate<'_>]) -> (u64, Option<Size>) {
     if let ("_==_", [Type::Opaque(one), Type::Opaque(other)]) = (function, types)
         && one == other
     {
@@ -44,7 +44,7 @@ pub(super) fn bare(function: &str, types: &[&Type], found: &[Found<'_>]) -> (u64
         };
         return (cost, None);
     }
-    let sizes: Vec<Size> = found.iter().map(Found::size).collect();
+    let sizes: Vec<Size> = found.iter().map(NodeEstimate::size).collect();
     match (function, sizes.as_slice()) {
         ("_&&_" | "_||_", _) => (0, None),
         ("_==_" | "_!=_", [left, right]) => (read(left.most.min(right.most)), None),
@@ -77,8 +77,13 @@ pub(super) fn bare(function: &str, types: &[&Type], found: &[Found<'_>]) -> (u64
 }
 
 /// Returns the cost, excluding receiver and arguments, and the result size of a member function.
-pub(super) fn member(function: &str, types: &[&Type], found: &[Found<'_>], numbers: &[Option<i64>]) -> (u64, Option<Size>) {
-    let sizes: Vec<Size> = found.iter().map(Found::size).collect();
+pub(super) fn member(
+    function: &str,
+    types: &[&Type],
+    found: &[NodeEstimate<'_>],
+    numbers: &[Option<i64>],
+) -> (u64, Option<Size>) {
+    let sizes: Vec<Size> = found.iter().map(NodeEstimate::size).collect();
     let (on, arguments) = (sizes[0], &sizes[1..]);
     match (function, arguments) {
         ("startsWith" | "endsWith", [size]) => (read(size.most), None),
@@ -114,12 +119,12 @@ pub(super) fn member(function: &str, types: &[&Type], found: &[Found<'_>], numbe
             let compared = read(2 * ADDRESS_BYTES) + if function == "containsIP" { 0 } else { read(ADDRESS_BYTES) + 1 };
             (compared.saturating_add(if *types[1] == Type::String { read(size.most) } else { 0 }), None)
         }
-        ("validate", [size]) => (read(size.most).saturating_mul(pattern(FORMAT_LETTERS)), None),
+        ("validate", [size]) => (read(size.most).saturating_mul(pattern(FORMAT_REGEX_LENGTH)), None),
         _ => (1, None),
     }
 }
 
-impl Found<'_> {
+impl NodeEstimate<'_> {
     /// Returns the declared size of a list's items, or `u64::MAX` for a computed list.
     fn size_of_items(&self) -> u64 {
         match self.place {
@@ -133,7 +138,7 @@ impl Found<'_> {
 pub(super) fn lists(
     function: &str,
     on: Option<&Type>,
-    found: &[Found<'_>],
+    found: &[NodeEstimate<'_>],
     numbers: &[Option<i64>],
 ) -> Option<(u64, Option<Size>)> {
     let size = found.first()?.size();
@@ -158,13 +163,13 @@ pub(super) fn lists(
         }
         _ => return None,
     };
-    Some((cost.saturating_add(MAKING[0] + 1), Some(size)))
+    Some((cost.saturating_add(CONSTRUCTION_COSTS[0] + 1), Some(size)))
 }
 
 /// Returns the cost and result size of sorting a list by keys of type `by`.
 pub(super) fn sorting(size: Size, by: &Type) -> (u64, Size) {
     let cost = tenths(size.squared().most, if is_text(by) { 21 } else { 20 });
-    (cost.saturating_add(MAKING[0] + 1), size.squared())
+    (cost.saturating_add(CONSTRUCTION_COSTS[0] + 1), size.squared())
 }
 
 /// Worst-case result size of `replace`. Assumes that the string is filled with matches of minimum length, and that each

@@ -21,7 +21,7 @@ use calls::{bare, lists, member, sorting};
 pub use calls::{pattern, read};
 
 /// Base cost of constructing a list, a map and an object.
-const MAKING: [u64; 3] = [10, 30, 40];
+const CONSTRUCTION_COSTS: [u64; 3] = [10, 30, 40];
 
 /// Size bounds of a value and its children.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -107,14 +107,14 @@ enum Place<'a> {
 
 /// The estimate for a subexpression.
 #[derive(Clone, Copy, Debug)]
-struct Found<'a> {
+struct NodeEstimate<'a> {
     cost: u64,
     size: Option<Size>,
     entries: Option<Entries>,
     place: Place<'a>,
 }
 
-impl Found<'_> {
+impl NodeEstimate<'_> {
     fn computed(cost: u64, size: Option<Size>) -> Self {
         Self { cost, size, entries: None, place: Place::Nowhere }
     }
@@ -132,7 +132,7 @@ pub fn estimate(expression: &Expr, types: &HashMap<usize, Type>, sizes: Sizes<'_
 struct Estimate<'a> {
     types: &'a HashMap<usize, Type>,
     sizes: Sizes<'a>,
-    scope: Vec<(String, Found<'a>)>,
+    scope: Vec<(String, NodeEstimate<'a>)>,
 }
 
 impl<'a> Estimate<'a> {
@@ -152,26 +152,26 @@ impl<'a> Estimate<'a> {
     }
 
     /// Estimates a free variable.
-    fn variable(&self, expression: &Expr, name: &str) -> Found<'a> {
+    fn variable(&self, expression: &Expr, name: &str) -> NodeEstimate<'a> {
         self.at(expression, 1, self.step(Place::Nowhere, |variables| variables.fields.get(name)))
     }
 
     /// Estimates the value at `place`, using its declared size or else the fixed size of its type.
-    fn at(&self, expression: &Expr, cost: u64, place: Place<'a>) -> Found<'a> {
-        let found = Found { cost, size: None, entries: None, place };
-        Found { size: size_of(self.type_of(expression), &found), ..found }
+    fn at(&self, expression: &Expr, cost: u64, place: Place<'a>) -> NodeEstimate<'a> {
+        let found = NodeEstimate { cost, size: None, entries: None, place };
+        NodeEstimate { size: size_of(self.type_of(expression), &found), ..found }
     }
 
     /// Estimates a computed value of which only the type is known.
-    fn made(&self, expression: &Expr, cost: u64) -> Found<'a> {
-        Found::computed(cost, scalar(self.type_of(expression)))
+    fn made(&self, expression: &Expr, cost: u64) -> NodeEstimate<'a> {
+        NodeEstimate::computed(cost, scalar(self.type_of(expression)))
     }
 
-    fn of(&mut self, expression: &Expr) -> Found<'a> {
+    fn of(&mut self, expression: &Expr) -> NodeEstimate<'a> {
         match &expression.kind {
-            Kind::Literal(value) => Found::computed(0, literal(value)),
+            Kind::Literal(value) => NodeEstimate::computed(0, literal(value)),
             Kind::Ident(name) => match self.scope.iter().rev().find(|(known, _)| known == name) {
-                Some((_, found)) => Found { cost: 1, size: size_of(self.type_of(expression), found), ..*found },
+                Some((_, found)) => NodeEstimate { cost: 1, size: size_of(self.type_of(expression), found), ..*found },
                 None => self.variable(expression, name),
             },
             Kind::Select { .. } if qualified_name(expression).is_some_and(|name| is_name(&name)) => self.variable(expression, ""),
@@ -198,43 +198,43 @@ impl<'a> Estimate<'a> {
                     return self.made(expression, cost);
                 }
                 let found = self.at(expression, cost, self.step(whole.place, |extent| extent.items.as_deref()));
-                Found { size: whole.entries.map(|entries| entries.value).or(found.size), ..found }
+                NodeEstimate { size: whole.entries.map(|entries| entries.value).or(found.size), ..found }
             }
             Kind::Call { target, function, arguments } => self.call(expression, target.as_deref(), function, arguments),
             Kind::List(items) => {
-                let found: Vec<Found<'a>> = items.iter().map(|(item, _)| self.of(item)).collect();
+                let found: Vec<NodeEstimate<'a>> = items.iter().map(|(item, _)| self.of(item)).collect();
                 let entries = Entries { is_list: true, key: ONE, value: all(&found) };
-                let cost = sum(MAKING[0], &found);
-                Found { entries: Some(entries), ..Found::computed(cost, Some(Size::exactly(items.len()))) }
+                let cost = sum(CONSTRUCTION_COSTS[0], &found);
+                NodeEstimate { entries: Some(entries), ..NodeEstimate::computed(cost, Some(Size::exactly(items.len()))) }
             }
             Kind::Map(entries) => {
-                let keys: Vec<Found<'a>> = entries.iter().map(|(key, ..)| self.of(key)).collect();
-                let values: Vec<Found<'a>> = entries.iter().map(|(_, value, _)| self.of(value)).collect();
-                let cost = sum(sum(MAKING[1], &keys), &values);
+                let keys: Vec<NodeEstimate<'a>> = entries.iter().map(|(key, ..)| self.of(key)).collect();
+                let values: Vec<NodeEstimate<'a>> = entries.iter().map(|(_, value, _)| self.of(value)).collect();
+                let cost = sum(sum(CONSTRUCTION_COSTS[1], &keys), &values);
                 let made = Entries { is_list: false, key: all(&keys), value: all(&values) };
-                Found { entries: Some(made), ..Found::computed(cost, Some(Size::exactly(entries.len()))) }
+                NodeEstimate { entries: Some(made), ..NodeEstimate::computed(cost, Some(Size::exactly(entries.len()))) }
             }
             Kind::Object { fields, .. } => {
-                let found: Vec<Found<'a>> = fields.iter().map(|(_, value, _)| self.of(value)).collect();
-                Found::computed(sum(MAKING[2], &found), None)
+                let found: Vec<NodeEstimate<'a>> = fields.iter().map(|(_, value, _)| self.of(value)).collect();
+                NodeEstimate::computed(sum(CONSTRUCTION_COSTS[2], &found), None)
             }
             Kind::Loop(one) => self.loop_(one),
             Kind::Bind { name, value, body } => {
                 let value = self.of(value);
                 let body = self.scoped(vec![(name.clone(), value)], body);
-                Found { cost: sum(MAKING[0], &[value, body]), place: Place::Nowhere, ..body }
+                NodeEstimate { cost: sum(CONSTRUCTION_COSTS[0], &[value, body]), place: Place::Nowhere, ..body }
             }
             Kind::OptionalMap { operand, name, body, flat } => {
                 // The macro expands to `hasValue()`, `value()` and, unless flat, `optional.of()`.
                 let operand = self.of(operand);
-                let body = self.scoped(vec![(name.clone(), Found::computed(1, None))], body);
-                let cost = sum(MAKING[0] + if *flat { 2 } else { 3 }, &[operand, operand, body]);
+                let body = self.scoped(vec![(name.clone(), NodeEstimate::computed(1, None))], body);
+                let cost = sum(CONSTRUCTION_COSTS[0] + if *flat { 2 } else { 3 }, &[operand, operand, body]);
                 self.made(expression, cost)
             }
         }
     }
 
-    fn scoped(&mut self, variables: Vec<(String, Found<'a>)>, body: &Expr) -> Found<'a> {
+    fn scoped(&mut self, variables: Vec<(String, NodeEstimate<'a>)>, body: &Expr) -> NodeEstimate<'a> {
         let length = self.scope.len();
         self.scope.extend(variables);
         let found = self.of(body);
@@ -242,7 +242,7 @@ impl<'a> Estimate<'a> {
         found
     }
 
-    fn loop_(&mut self, one: &Loop) -> Found<'a> {
+    fn loop_(&mut self, one: &Loop) -> NodeEstimate<'a> {
         let range = self.of(&one.range);
         let is_list = range.entries.map_or_else(|| matches!(self.type_of(&one.range), Type::List(..)), |entries| entries.is_list);
         let variable = |of_key: bool| {
@@ -253,7 +253,7 @@ impl<'a> Estimate<'a> {
                 _ => None,
             };
             let size = range.entries.map(|entries| if of_key { entries.key } else { entries.value });
-            Found { cost: 1, size, entries: None, place: self.step(range.place, part) }
+            NodeEstimate { cost: 1, size, entries: None, place: self.step(range.place, part) }
         };
         let variables = match &one.second {
             Some(second) => vec![(one.first.clone(), variable(true)), (second.clone(), variable(false))],
@@ -267,58 +267,64 @@ impl<'a> Estimate<'a> {
             LoopKind::All => (1, 3),
             LoopKind::Exists => (1, 4),
             LoopKind::ExistsOne => (2, 2),
-            LoopKind::Filter => (MAKING[0] + 1, MAKING[0] + 3),
-            LoopKind::Map | LoopKind::SortBy => (MAKING[0] + 1, MAKING[0] + 2),
-            LoopKind::TransformMap => (MAKING[1] + 1, 3),
-            LoopKind::TransformMapEntry => (MAKING[1] + 1, 2),
+            LoopKind::Filter => (CONSTRUCTION_COSTS[0] + 1, CONSTRUCTION_COSTS[0] + 3),
+            LoopKind::Map | LoopKind::SortBy => (CONSTRUCTION_COSTS[0] + 1, CONSTRUCTION_COSTS[0] + 2),
+            LoopKind::TransformMap => (CONSTRUCTION_COSTS[1] + 1, 3),
+            LoopKind::TransformMapEntry => (CONSTRUCTION_COSTS[1] + 1, 2),
         };
         let steps = range.size().most.saturating_mul(body.cost.saturating_add(filter).saturating_add(step));
         let cost = range.cost.saturating_add(around).saturating_add(steps);
         let made = |value: Size| Some(Entries { is_list: true, key: ONE, value: Size { least: 0, ..value } });
-        let all = Found::computed(cost, Some(range.size()));
+        let all = NodeEstimate::computed(cost, Some(range.size()));
         match one.kind {
-            LoopKind::All | LoopKind::Exists | LoopKind::ExistsOne => Found::computed(cost, Some(ONE)),
+            LoopKind::All | LoopKind::Exists | LoopKind::ExistsOne => NodeEstimate::computed(cost, Some(ONE)),
             LoopKind::Filter => {
                 let type_ = match self.type_of(&one.range) {
                     Type::List(item, _) => item,
                     Type::Map(key, _) => key,
                     other => other,
                 };
-                Found { entries: made(size_of(type_, &item).unwrap_or(UNKNOWN)), ..all }
+                NodeEstimate { entries: made(size_of(type_, &item).unwrap_or(UNKNOWN)), ..all }
             }
-            LoopKind::Map => Found { entries: made(body.size()), ..all },
+            LoopKind::Map => NodeEstimate { entries: made(body.size()), ..all },
             LoopKind::TransformMap | LoopKind::TransformMapEntry => all,
             // The macro binds the list to a variable and sorts it by the computed keys.
             LoopKind::SortBy => {
                 let (sorting, size) = sorting(range.size(), self.type_of(&one.body));
-                Found::computed(cost.saturating_add(sorting).saturating_add(MAKING[0] + 2), Some(size))
+                NodeEstimate::computed(cost.saturating_add(sorting).saturating_add(CONSTRUCTION_COSTS[0] + 2), Some(size))
             }
         }
     }
 
-    fn call(&mut self, expression: &Expr, target: Option<&Expr>, function: &str, arguments: &[Expr]) -> Found<'a> {
+    fn call(&mut self, expression: &Expr, target: Option<&Expr>, function: &str, arguments: &[Expr]) -> NodeEstimate<'a> {
         if let Some(target) = target
             && let Some(qualified) = qualified_name(target).map(|prefix| format!("{prefix}.{function}"))
-            && signatures::is_bare(&qualified)
+            && signatures::is_global(&qualified)
         {
             return self.call(expression, None, &qualified, arguments);
         }
         // The receiver counts as the first argument.
         let parts: Vec<&Expr> = target.into_iter().chain(arguments).collect();
-        let found: Vec<Found<'a>> = parts.iter().map(|part| self.of(part)).collect();
+        let found: Vec<NodeEstimate<'a>> = parts.iter().map(|part| self.of(part)).collect();
         let types: Vec<&Type> = parts.iter().map(|part| self.type_of(part)).collect();
         match (function, found.as_slice()) {
             ("_?_:_", [condition, yes, no]) => {
                 let cost = condition.cost.saturating_add(yes.cost.max(no.cost));
                 let size = yes.size().or(no.size());
-                return Found { entries: Entries::or(yes.entries, no.entries), ..Found::computed(cost, Some(size)) };
+                return NodeEstimate {
+                    entries: Entries::or(yes.entries, no.entries),
+                    ..NodeEstimate::computed(cost, Some(size))
+                };
             }
             ("_+_", [left, right]) if matches!(types[0], Type::List(..)) => {
                 let cost = sum(1, &found);
                 let size = left.size().and(right.size());
-                return Found { entries: Entries::or(left.entries, right.entries), ..Found::computed(cost, Some(size)) };
+                return NodeEstimate {
+                    entries: Entries::or(left.entries, right.entries),
+                    ..NodeEstimate::computed(cost, Some(size))
+                };
             }
-            ("dyn", [value]) => return Found { cost: sum(1, &found), place: Place::Nowhere, ..*value },
+            ("dyn", [value]) => return NodeEstimate { cost: sum(1, &found), place: Place::Nowhere, ..*value },
             _ => {}
         }
         let numbers: Vec<Option<i64>> = arguments.iter().map(number).collect();
@@ -329,11 +335,11 @@ impl<'a> Estimate<'a> {
             (None, None) => bare(function, &types, &found),
         };
         let size = size.or_else(|| scalar(self.type_of(expression)));
-        Found::computed(sum(own, &found), size)
+        NodeEstimate::computed(sum(own, &found), size)
     }
 }
 
-fn sum(own: u64, parts: &[Found<'_>]) -> u64 {
+fn sum(own: u64, parts: &[NodeEstimate<'_>]) -> u64 {
     parts.iter().fold(own, |sum, part| sum.saturating_add(part.cost))
 }
 
@@ -343,7 +349,7 @@ fn number(argument: &Expr) -> Option<i64> {
 }
 
 /// Returns the declared size, or else the fixed size of the type, or else the computed size.
-fn size_of(type_: &Type, found: &Found<'_>) -> Option<Size> {
+fn size_of(type_: &Type, found: &NodeEstimate<'_>) -> Option<Size> {
     match found.place {
         Place::At(extent) => Some(Size { least: 0, most: extent.size }),
         _ => scalar(type_).or(found.size),
@@ -351,8 +357,8 @@ fn size_of(type_: &Type, found: &Found<'_>) -> Option<Size> {
 }
 
 /// Returns the union of the size ranges.
-fn all(parts: &[Found<'_>]) -> Size {
-    parts.iter().map(Found::size).reduce(Size::or).unwrap_or(Size { least: 0, most: 0 })
+fn all(parts: &[NodeEstimate<'_>]) -> Size {
+    parts.iter().map(NodeEstimate::size).reduce(Size::or).unwrap_or(Size { least: 0, most: 0 })
 }
 
 fn literal(value: &Value) -> Option<Size> {

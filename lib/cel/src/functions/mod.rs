@@ -62,12 +62,12 @@ fn cost(function: &str, values: &[&Value]) -> u64 {
         ("matches" | "find" | "findAll", [_, _, ..]) => read(size(0) + 1).saturating_mul(pattern(size(1))),
         ("sets.contains" | "sets.intersects", _) => pairs(1),
         ("sets.equivalent", _) => pairs(2),
-        ("isSorted" | "sum" | "min" | "max" | "indexOf" | "lastIndexOf", [Value::List(items), ..]) => 1 + written(items),
+        ("isSorted" | "sum" | "min" | "max" | "indexOf" | "lastIndexOf", [Value::List(items), ..]) => 1 + total_size(items),
         ("reverse" | "slice" | "flatten", [Value::List(_), ..]) => size(0).saturating_add(11),
         ("distinct" | "sort", _) => size(0).saturating_mul(size(0)).saturating_mul(2).saturating_add(11),
         ("lists.range", [Value::Int(count)]) => u64::try_from(*count).unwrap_or(0).saturating_add(11),
-        ("join", [Value::List(items), ..]) => 1 + read(written(items).saturating_add(size(0).saturating_mul(size(1)))),
-        ("format", [_, Value::List(items)]) => 1 + read(size(0).saturating_add(written(items))),
+        ("join", [Value::List(items), ..]) => 1 + read(total_size(items).saturating_add(size(0).saturating_mul(size(1)))),
+        ("format", [_, Value::List(items)]) => 1 + read(size(0).saturating_add(total_size(items))),
         ("replace", [Value::String(text), Value::String(old), ..]) => {
             let times = text.matches(old.as_ref()).count() as u64;
             1 + read(size(0).saturating_add(size(2).saturating_mul(times)))
@@ -79,7 +79,7 @@ fn cost(function: &str, values: &[&Value]) -> u64 {
     }
 }
 
-fn written(items: &[Value]) -> u64 {
+fn total_size(items: &[Value]) -> u64 {
     items.iter().fold(0, |sum, item| sum.saturating_add(item.size()))
 }
 

@@ -49,9 +49,9 @@ pub fn call(function: &str, target: Option<&Value>, arguments: &[Value]) -> Opti
         ("trim", []) => Ok(Value::text(text.trim())),
         ("charAt", [Value::Int(at)]) => char_at(text, *at),
         ("indexOf", [Value::String(part)]) => Ok(index_of(text, part, 0)),
-        ("indexOf", [Value::String(part), Value::Int(from)]) => from_place(text, part, *from, index_of),
+        ("indexOf", [Value::String(part), Value::Int(from)]) => search_from(text, part, *from, index_of),
         ("lastIndexOf", [Value::String(part)]) => Ok(last_index_of(text, part, usize::MAX)),
-        ("lastIndexOf", [Value::String(part), Value::Int(to)]) => from_place(text, part, *to, last_index_of),
+        ("lastIndexOf", [Value::String(part), Value::Int(to)]) => search_from(text, part, *to, last_index_of),
         ("substring", [Value::Int(from)]) => substring(text, *from, text.chars().count() as i64),
         ("substring", [Value::Int(from), Value::Int(to)]) => substring(text, *from, *to),
         ("replace", [Value::String(old), Value::String(new)]) => Ok(Value::text(&text.replace(old.as_ref(), new))),
@@ -95,7 +95,7 @@ fn index_of(text: &str, part: &str, from: usize) -> Value {
 }
 
 /// Searches for `part` from character index `at`. An index past the end yields -1, unless `part` is empty.
-fn from_place(text: &str, part: &str, at: i64, look: fn(&str, &str, usize) -> Value) -> Result {
+fn search_from(text: &str, part: &str, at: i64, look: fn(&str, &str, usize) -> Value) -> Result {
     if part.is_empty() {
         return Ok(Value::Int(at));
     }
@@ -119,7 +119,7 @@ fn substring(text: &str, from: i64, to: i64) -> Result {
 fn split(text: &str, separator: &str, limit: i64) -> Value {
     let parts: Vec<Value> = match limit {
         0 => Vec::new(),
-        limit if separator.is_empty() => letters(text, usize::try_from(limit).unwrap_or(usize::MAX)),
+        limit if separator.is_empty() => split_chars(text, usize::try_from(limit).unwrap_or(usize::MAX)),
         limit if limit < 0 => text.split(separator).map(Value::text).collect(),
         limit => text.splitn(usize::try_from(limit).unwrap_or(usize::MAX), separator).map(Value::text).collect(),
     };
@@ -127,7 +127,7 @@ fn split(text: &str, separator: &str, limit: i64) -> Value {
 }
 
 /// Splits a string into characters, in at most `limit` parts. The last part holds the remainder.
-fn letters(text: &str, limit: usize) -> Vec<Value> {
+fn split_chars(text: &str, limit: usize) -> Vec<Value> {
     let end = byte_of(text, limit.saturating_sub(1));
     let each = text[..end].chars().map(|letter| Value::text(letter.encode_utf8(&mut [0; 4])));
     each.chain((end < text.len()).then(|| Value::text(&text[end..]))).collect()

@@ -45,7 +45,7 @@ fn pieces(template: &str) -> impl Iterator<Item = Piece<'_>> {
 }
 
 /// Returns the clauses of a format string, ending at the first parse error.
-pub fn places(template: &str) -> impl Iterator<Item = std::result::Result<Clause, String>> {
+pub fn clauses(template: &str) -> impl Iterator<Item = std::result::Result<Clause, String>> {
     pieces(template).filter_map(|piece| if let Piece::Place(place) = piece { Some(place) } else { None })
 }
 
@@ -74,7 +74,7 @@ fn clause(text: &str) -> (std::result::Result<Clause, String>, &str) {
 }
 
 /// Whether a clause can format values of a type.
-pub fn shows(clause: char, type_: &Type) -> bool {
+pub fn supports_type(clause: char, type_: &Type) -> bool {
     match type_ {
         Type::Dyn | Type::Parameter(_) => true,
         Type::Int | Type::Uint => !matches!(clause, 'f' | 'e'),

@@ -39,7 +39,7 @@ impl Class {
 
 /// A zero-width assertion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Place {
+enum Assertion {
     Start,
     End,
     LineStart,
@@ -48,7 +48,7 @@ enum Place {
     NoWordBoundary,
 }
 
-impl Place {
+impl Assertion {
     fn is_here(self, before: Option<char>, after: Option<char>) -> bool {
         let is_word = |letter: Option<char>| letter.is_some_and(|letter| letter.is_ascii_alphanumeric() || letter == '_');
         match self {
@@ -65,11 +65,11 @@ impl Place {
 #[derive(Clone, Copy, Debug)]
 enum Step {
     /// Consumes one character of the class with this index.
-    Letter(usize),
+    Char(usize),
     /// Continues at both targets, preferring the first.
     Fork(usize, usize),
     Jump(usize),
-    Look(Place),
+    Look(Assertion),
     Done,
 }
 
@@ -109,7 +109,7 @@ impl Nfa {
 
     fn add(&mut self, node: &Node) -> Result<(), String> {
         match node {
-            Node::Letter(class) => self.push(Step::Letter(*class)).map(drop),
+            Node::Letter(class) => self.push(Step::Char(*class)).map(drop),
             Node::Place(place) => self.push(Step::Look(*place)).map(drop),
             Node::Sequence(nodes) => nodes.iter().try_for_each(|node| self.add(node)),
             Node::Choice(nodes) => self.add_choice(nodes),
@@ -203,7 +203,7 @@ impl Nfa {
             let around = (letter, text[after..].chars().next());
             for &(place, begin) in &now.waiting {
                 match (self.steps[place], letter) {
-                    (Step::Letter(class), Some(letter)) => {
+                    (Step::Char(class), Some(letter)) => {
                         if known[class].0 != at {
                             known[class] = (at, self.classes[class].has(letter));
                         }
@@ -265,7 +265,7 @@ impl Threads {
                 Step::Jump(next) => self.stack.push(next),
                 Step::Look(look) if look.is_here(before, after) => self.stack.push(place + 1),
                 Step::Look(_) => {}
-                Step::Letter(_) | Step::Done => self.waiting.push((place, begin)),
+                Step::Char(_) | Step::Done => self.waiting.push((place, begin)),
             }
         }
     }

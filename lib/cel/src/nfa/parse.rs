@@ -2,7 +2,7 @@
 
 use regex::Regex;
 
-use super::{Class, Place};
+use super::{Assertion, Class};
 
 /// Maximum product of nested repetition counts.
 const COPIES_MAX: u32 = 1000;
@@ -12,7 +12,7 @@ const COPIES_MAX: u32 = 1000;
 pub(super) enum Node {
     /// One character of the class with this index.
     Letter(usize),
-    Place(Place),
+    Place(Assertion),
     Sequence(Vec<Node>),
     Choice(Vec<Node>),
     Repeat {
@@ -121,11 +121,11 @@ impl<'a> Parser<'a> {
             }
             '^' => {
                 self.take(1);
-                return place(if self.flags.has_lines { Place::LineStart } else { Place::Start });
+                return place(if self.flags.has_lines { Assertion::LineStart } else { Assertion::Start });
             }
             '$' => {
                 self.take(1);
-                return place(if self.flags.has_lines { Place::LineEnd } else { Place::End });
+                return place(if self.flags.has_lines { Assertion::LineEnd } else { Assertion::End });
             }
             '.' => {
                 self.take(1);
@@ -145,10 +145,10 @@ impl<'a> Parser<'a> {
         }
         self.take(1 + escaped.len_utf8());
         match escaped {
-            'A' => place(Place::Start),
-            'z' => place(Place::End),
-            'b' => place(Place::WordBoundary),
-            'B' => place(Place::NoWordBoundary),
+            'A' => place(Assertion::Start),
+            'z' => place(Assertion::End),
+            'b' => place(Assertion::WordBoundary),
+            'B' => place(Assertion::NoWordBoundary),
             letter => Ok(self.letter(letter)),
         }
     }

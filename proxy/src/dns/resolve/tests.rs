@@ -61,7 +61,7 @@ async fn ask(resolver: &Resolver, name: &str, kind: RecordType) -> Reply {
 }
 
 async fn ask_like(resolver: &Resolver, name: &str, kind: RecordType, mut query: Message) -> Reply {
-    let name = whole(name).unwrap();
+    let name = fqdn(name).unwrap();
     query.add_query(Query::query(name.clone(), kind));
     resolver.reply(&name, kind, &query.to_vec().unwrap()).await
 }
@@ -217,7 +217,7 @@ async fn a_cache_hit_does_not_extend_the_lifetime_of_the_response() {
     let resolver = resolver(Vec::new());
     let (routes, key) = (resolver.router.current(), ("example.org".to_owned(), u16::from(RecordType::A)));
     let mut response = Message::query();
-    response.add_answer(WireRecord::from_rdata(whole("example.org").unwrap(), 600, RData::A(A::new(192, 0, 2, 1))));
+    response.add_answer(WireRecord::from_rdata(fqdn("example.org").unwrap(), 600, RData::A(A::new(192, 0, 2, 1))));
     let stored_at = Instant::now();
     routes.cache.lock().put(key.clone(), &response, stored_at);
     assert_eq!(ask(&resolver, "example.org", RecordType::A).await.answers.len(), 1);

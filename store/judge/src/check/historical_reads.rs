@@ -16,14 +16,14 @@ pub struct HistoricalRead {
 /// The historical reads and compactions of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Past {
-    pub looks: Vec<HistoricalRead>,
+    pub reads: Vec<HistoricalRead>,
     /// The highest revision in any compaction request, acknowledged or not.
     pub compacted: i64,
 }
 
 /// Checks all reads against the known state at each revision.
 pub fn check(past: &Past, states: &States) -> Result<(), String> {
-    for look in &past.looks {
+    for look in &past.reads {
         let revision = look.revision;
         match &look.found {
             None if revision >= past.compacted => {

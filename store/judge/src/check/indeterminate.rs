@@ -8,12 +8,12 @@
 use std::collections::BTreeMap;
 
 use super::model::Model;
-use super::watch::{Event, Truth};
+use super::watch::{Event, EventHistory};
 use crate::history::{Key, Operation, Outcome, Step, Value};
 
 /// Returns the history with each indeterminate request either given a response or dropped. `truth` must have no gaps and cover
 /// the revision of every response.
-pub fn settle(history: &[Operation], truth: &Truth) -> Result<Vec<Operation>, String> {
+pub fn settle(history: &[Operation], truth: &EventHistory) -> Result<Vec<Operation>, String> {
     let (mut settled, mut open): (Vec<_>, Vec<_>) = history.iter().cloned().partition(|operation| operation.end.is_some());
     let writers: BTreeMap<i64, &Operation> =
         history.iter().filter_map(|operation| Some((written(operation)?, operation))).collect();
@@ -83,7 +83,7 @@ mod tests {
         model: Model,
         clock: u64,
         history: Vec<Operation>,
-        truth: Truth,
+        truth: EventHistory,
     }
 
     fn single(step: Step) -> Call {

@@ -10,11 +10,11 @@ pub mod model;
 pub mod watch;
 
 use self::historical_reads::Past;
-use self::watch::{Truth, Watched};
+use self::watch::{EventHistory, Watched};
 
 /// Checks the all-key and single-key watchers individually and against each other, then checks the historical reads against them.
 /// Returns the merged event history.
-pub fn heard(of_all: &[Watched], of_one_key: &[Watched], past: &Past) -> Result<Truth, String> {
+pub fn check_watches(of_all: &[Watched], of_one_key: &[Watched], past: &Past) -> Result<EventHistory, String> {
     let told = of_all.iter().map(watch::check).collect::<Result<Vec<_>, _>>()?;
     let truth = watch::merge(&told);
     for (watched, told) in of_all.iter().zip(&told) {

@@ -44,17 +44,17 @@ pub struct Watched {
 }
 
 /// All events of a history, revision by revision.
-pub type Truth = BTreeMap<i64, Vec<Event>>;
+pub type EventHistory = BTreeMap<i64, Vec<Event>>;
 
 /// The history as observed by one watcher.
 #[derive(Clone, Debug, Default)]
-pub struct Told {
-    pub events: Truth,
+pub struct Observed {
+    pub events: EventHistory,
     /// Revisions that the watcher missed because they were compacted.
     pub lost: Vec<RangeInclusive<i64>>,
 }
 
-impl Told {
+impl Observed {
     fn has_lost(&self, revision: i64) -> bool {
         self.lost.iter().any(|lost| lost.contains(&revision))
     }
@@ -64,9 +64,9 @@ impl Told {
 pub type States = BTreeMap<i64, Option<BTreeMap<Key, Entry>>>;
 
 /// Checks one watcher in isolation and returns the history that it observed.
-pub fn check(watched: &Watched) -> Result<Told, String> {
+pub fn check(watched: &Watched) -> Result<Observed, String> {
     let wrong = |what: &str, at: i64| Err(format!("watch: {} {what} at revision {at}", watched.name));
-    let mut result = Told::default();
+    let mut result = Observed::default();
     let mut last = watched.from - 1;
     let mut told = watched.from - 1;
     for message in &watched.messages {
@@ -100,9 +100,9 @@ pub fn check(watched: &Watched) -> Result<Told, String> {
 }
 
 /// Merges the histories of all watchers. For each revision, keeps the version with the most previous values.
-pub fn merge(told: &[Told]) -> Truth {
+pub fn merge(told: &[Observed]) -> EventHistory {
     let known = |events: &[Event]| events.iter().filter(|event| event.previous.is_some()).count();
-    let mut truth = Truth::new();
+    let mut truth = EventHistory::new();
     for (revision, events) in told.iter().flat_map(|told| &told.events) {
         let merged: &mut Vec<Event> = truth.entry(*revision).or_default();
         if merged.is_empty() || known(merged) < known(events) {
@@ -123,7 +123,7 @@ fn agree(one: &[Event], truth: &[Event], compacted: i64) -> bool {
 
 /// Checks that a watcher received exactly the events in `truth`, up to its last revision. `compacted` is the highest revision in
 /// any compaction request.
-pub fn check_against(watched: &Watched, told: &Told, truth: &Truth, compacted: i64) -> Result<(), String> {
+pub fn check_against(watched: &Watched, told: &Observed, truth: &EventHistory, compacted: i64) -> Result<(), String> {
     let upto = watched.messages.iter().map(|message| message.revision).max().unwrap_or(0);
     for (revision, events) in truth.range(watched.from..=upto.max(watched.from)).filter(|(revision, _)| **revision <= upto) {
         match told.events.get(revision) {
@@ -142,7 +142,7 @@ pub fn check_against(watched: &Watched, told: &Told, truth: &Truth, compacted: i
 }
 
 /// Checks that a watcher of [`ONE_KEY`] received exactly that key's events, up to its last revision.
-pub fn check_one_key(watched: &Watched, truth: &Truth) -> Result<(), String> {
+pub fn check_one_key(watched: &Watched, truth: &EventHistory) -> Result<(), String> {
     let told = check(watched)?;
     let upto = watched.messages.iter().map(|message| message.revision).max().unwrap_or(0);
     for (revision, events) in truth.range(..=upto).filter(|(revision, _)| !told.has_lost(**revision)) {
@@ -157,7 +157,7 @@ pub fn check_one_key(watched: &Watched, truth: &Truth) -> Result<(), String> {
 
 /// Replays the history and checks that each previous value is correct and no revision is missing, unless every watcher lost it to
 /// compaction. Returns the state at each revision.
-pub fn check_history(truth: &Truth, told: &[Told], compacted: i64) -> Result<States, String> {
+pub fn check_history(truth: &EventHistory, told: &[Observed], compacted: i64) -> Result<States, String> {
     let mut entries: BTreeMap<Key, Entry> = BTreeMap::new();
     let mut states = States::from([(1, Some(entries.clone()))]);
     // After a gap, only the state of these keys is known.

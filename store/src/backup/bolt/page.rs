@@ -16,7 +16,7 @@ const MAGIC: u32 = 0xED0C_DAED;
 /// The only format version that bbolt has used.
 const VERSION: u32 = 2;
 /// Size of the meta fields in bytes, excluding the checksum.
-const DESCRIPTION: usize = 56;
+const META_BYTES: usize = 56;
 
 /// The page type flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,10 +65,10 @@ impl Meta {
     /// Decodes a meta page; `None` if its magic number, version or checksum is wrong.
     #[must_use]
     pub fn decode(page: &[u8]) -> Option<Self> {
-        let description = page.get(HEAD..HEAD + DESCRIPTION)?;
+        let description = page.get(HEAD..HEAD + META_BYTES)?;
         let is_sound = u32_at(description, 0)? == MAGIC
             && u32_at(description, 4)? == VERSION
-            && u64_at(page, HEAD + DESCRIPTION)? == checksum(description);
+            && u64_at(page, HEAD + META_BYTES)? == checksum(description);
         let number = |at| u64_at(description, at);
         let meta = Self {
             page_bytes: u32_at(description, 8)?,
@@ -182,7 +182,7 @@ pub struct Draft {
 #[derive(Clone, Copy, Debug)]
 struct Element {
     /// In a branch, the child page ID. In a leaf, 1 for a bucket.
-    says: u64,
+    child_or_flags: u64,
     key_bytes: usize,
     value_bytes: usize,
 }
@@ -206,7 +206,7 @@ impl Draft {
             Kind::Branch => (self.elements.len() > 2).then(|| self.cut()),
             _ => (self.elements.len() > 1).then(|| std::mem::replace(self, Self::new(self.kind))),
         };
-        self.elements.push(Element { says, key_bytes: key.len(), value_bytes: value.len() });
+        self.elements.push(Element { child_or_flags: says, key_bytes: key.len(), value_bytes: value.len() });
         self.data.extend_from_slice(key);
         self.data.extend_from_slice(value);
         full
@@ -241,9 +241,9 @@ impl Draft {
             let (position, key) = (narrow(place).to_le_bytes(), narrow(element.key_bytes).to_le_bytes());
             if self.kind == Kind::Branch {
                 page.extend_from_slice(&[position, key].concat());
-                page.extend_from_slice(&element.says.to_le_bytes());
+                page.extend_from_slice(&element.child_or_flags.to_le_bytes());
             } else {
-                let is_bucket = u32::from(element.says == 1).to_le_bytes();
+                let is_bucket = u32::from(element.child_or_flags == 1).to_le_bytes();
                 page.extend_from_slice(&[is_bucket, position, key, narrow(element.value_bytes).to_le_bytes()].concat());
             }
             // Offsets are relative to their element header.

@@ -8,7 +8,7 @@ use futures::Sink;
 use futures::stream::{Fuse, Stream, StreamExt};
 use kontiki_proto::kontiki::store::v1 as pb;
 
-use super::{Line, Purpose, call, ended, is_there};
+use super::{Line, Purpose, dial, ended, is_open};
 use crate::raft::network::Network;
 
 // Alias for backward compatibility.
@@ -22,11 +22,11 @@ pub struct AppendChannel(Option<Line<pb::AppendResponse>>);
 impl AppendChannel {
     async fn open(&mut self, network: &Network, member: u64, url: &str) -> Result<Line<pb::AppendResponse>, IoError> {
         if let Some(mut open) = self.0.take()
-            && is_there(&mut open)
+            && is_open(&mut open)
         {
             return Ok(open);
         }
-        call(network, member, url, Purpose::Appends).await
+        dial(network, member, url, Purpose::Appends).await
     }
 
     /// Sends `requests` as fast as the peer accepts them and yields the responses. Ends after the last expected response.

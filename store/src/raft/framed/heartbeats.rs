@@ -45,7 +45,7 @@ impl Heartbeats {
     ) -> Result<pb::AppendResponse, IoError> {
         let call = || -> Calling {
             let (network, url) = (network.clone(), url.to_owned());
-            Box::pin(async move { super::call(&network, member, &url, Purpose::Appends).await })
+            Box::pin(async move { super::dial(&network, member, &url, Purpose::Appends).await })
         };
         self.send_by(call, request, &network.counters_of(member).round_trip).await
     }

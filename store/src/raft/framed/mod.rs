@@ -1,6 +1,6 @@
 //! The peer protocol for the messages that every write and every read needs: a stream of length-prefixed frames.
 //!
-//! The dialing side sends [`BEGIN`], its identity and the purpose of the connection; the accepting side responds in request
+//! The dialing side sends [`PREFACE`], its identity and the purpose of the connection; the accepting side responds in request
 //! order. Over HTTP/2 the same traffic took a fifth of a member's CPU time and three more task switches per write. Infrequent
 //! requests use gRPC on the same port: see `server`.
 //! Invariant: a response is never matched with the wrong request. A connection that was abandoned mid-request is not reused,
@@ -33,7 +33,7 @@ pub use self::reverse as offers;
 pub use self::unary as questions;
 
 /// The connection preface, which cannot be mistaken for the start of an HTTP or TLS connection.
-const BEGIN: [u8; 8] = *b"kontiki\x01";
+const PREFACE: [u8; 8] = *b"kontiki\x01";
 /// Size of the dialer's member ID and purpose byte, which follow the preface.
 const CALLER_BYTES: usize = 9;
 /// Size of a message's length prefix.
@@ -147,7 +147,7 @@ fn framed<I: Message + Default>(connection: Connection, other: Other) -> Line<I>
 }
 
 /// Whether an idle connection still appears open. No response is outstanding, so readability can only mean that it was closed.
-fn is_there<I: Message + Default>(line: &mut Line<I>) -> bool {
+fn is_open<I: Message + Default>(line: &mut Line<I>) -> bool {
     line.next().now_or_never().is_none()
 }
 
@@ -156,10 +156,10 @@ fn ended() -> IoError {
 }
 
 /// Dials a peer and sends the preface.
-async fn call<I: Message + Default>(network: &Network, member: u64, url: &str, purpose: Purpose) -> Result<Line<I>, IoError> {
+async fn dial<I: Message + Default>(network: &Network, member: u64, url: &str, purpose: Purpose) -> Result<Line<I>, IoError> {
     let mut connection = network.connect(url).await?;
-    let mut begin = BytesMut::with_capacity(BEGIN.len() + CALLER_BYTES);
-    begin.put_slice(&BEGIN);
+    let mut begin = BytesMut::with_capacity(PREFACE.len() + CALLER_BYTES);
+    begin.put_slice(&PREFACE);
     begin.put_u64(network.own());
     begin.put_u8(purpose as u8);
     connection.write_all(&begin).await?;

@@ -11,7 +11,7 @@ use kontiki_proto::kontiki::store::v1 as pb;
 use parking_lot::Mutex;
 
 use super::unary::{Answer, Question, Unanswered};
-use super::{Line, Purpose, call, is_there, serve, unary};
+use super::{Line, Purpose, dial, is_open, serve, unary};
 use crate::service::core::Core;
 
 /// The reverse connections that peers have opened to this member.
@@ -44,7 +44,7 @@ impl Offers {
     fn take(&self, member: u64) -> Option<Line<pb::Answer>> {
         let mut known = self.0.lock();
         let mut line = known.wanted.contains(&member).then(|| known.lines.remove(&member))??;
-        is_there(&mut line).then_some(line)
+        is_open(&mut line).then_some(line)
     }
 
     /// Sends a request over a reverse connection. `None` if the member can be dialed or no connection is available.
@@ -60,6 +60,6 @@ impl Offers {
 
 /// Opens a reverse connection to a follower and serves its requests until either side closes it.
 pub async fn offer(core: &Core, member: u64, url: &str) -> Result<(), IoError> {
-    let line = call(&core.network, member, url, Purpose::Answers).await?;
+    let line = dial(&core.network, member, url, Purpose::Answers).await?;
     serve::questions(core, line, None).await
 }

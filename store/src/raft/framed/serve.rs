@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use tokio_util::codec::{FramedRead, FramedWrite};
 
 use super::unary::{Answer, Question};
-use super::{BEGIN, CALLER_BYTES, Line, Messages, Other, Purpose, framed};
+use super::{CALLER_BYTES, Line, Messages, Other, PREFACE, Purpose, framed};
 use crate::error::Error;
 use crate::fail_points::{self, FailPoint};
 use crate::fault::{self, InjectedBug};
@@ -61,9 +61,9 @@ async fn answer(
     mut connection: Connection,
     others: mpsc::Sender<Result<Connection, IoError>>,
 ) -> Result<(), IoError> {
-    let mut begin = [0; BEGIN.len()];
+    let mut begin = [0; PREFACE.len()];
     tokio::time::timeout(BEGIN_TIMEOUT, connection.read_exact(&mut begin)).await??;
-    if begin != BEGIN {
+    if begin != PREFACE {
         drop(others.send(Ok(connection.after(&begin))).await);
         return Ok(());
     }
@@ -93,7 +93,7 @@ type Answers = Pin<Box<dyn Stream<Item = pb::AppendResponse> + Send>>;
 
 /// The flags of an append that openraft's request type does not carry.
 #[derive(Clone, Copy, Default)]
-struct Beside {
+struct AppendFlags {
     is_unanswered: bool,
     is_cut_off: bool,
 }
@@ -107,7 +107,7 @@ async fn appends(core: Arc<Core>, raft: Raft, connection: Connection, caller: Ot
     let (saying, network) = (said.clone(), core.network.clone());
     let read = move |message: Result<pb::AppendRequest, IoError>| {
         let message = message.ok().filter(|message| !network.is_foreign(message.cluster))?;
-        saying.lock().push_back(Beside { is_unanswered: message.unanswered, is_cut_off: message.cut_off });
+        saying.lock().push_back(AppendFlags { is_unanswered: message.unanswered, is_cut_off: message.cut_off });
         to_append(message).ok()
     };
     // Close the connection if a message is malformed or belongs to another cluster; the leader redials.
@@ -122,7 +122,7 @@ async fn appends(core: Arc<Core>, raft: Raft, connection: Connection, caller: Ot
 }
 
 /// Yields responses in request order, until an append is rejected or the peer disconnects.
-fn in_order(core: Arc<Core>, raft: &Raft, requests: Requests, said: Arc<Mutex<VecDeque<Beside>>>) -> Answers {
+fn in_order(core: Arc<Core>, raft: &Raft, requests: Requests, said: Arc<Mutex<VecDeque<AppendFlags>>>) -> Answers {
     let answers = raft.stream_append(requests).filter_map(move |answer| {
         fail_points::reach(FailPoint::BeforeFollowerSend);
         let said = said.lock().pop_front().unwrap_or_default();

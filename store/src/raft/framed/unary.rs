@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 pub use pb::answer::Answer;
 pub use pb::question::Question;
 
-use super::{Line, Purpose, call, is_there};
+use super::{Line, Purpose, dial, is_open};
 use crate::raft::network::Network;
 
 /// Maximum number of idle connections per peer, enough for the usual number of concurrent requests.
@@ -42,7 +42,7 @@ impl Idle {
     fn take(&self, member: u64, url: &str) -> Option<Line<pb::Answer>> {
         loop {
             let (leads_to, mut line) = self.0.lock().get_mut(&member)?.pop()?;
-            if leads_to == url && is_there(&mut line) {
+            if leads_to == url && is_open(&mut line) {
                 return Some(line);
             }
         }
@@ -61,7 +61,7 @@ impl Idle {
 pub async fn ask(network: &Network, idle: &Idle, member: u64, url: &str, question: Question) -> Result<Answer, Unanswered> {
     let mut line = match idle.take(member, url) {
         Some(line) => line,
-        None => call(network, member, url, Purpose::Questions).await.map_err(Unanswered::Unasked)?,
+        None => dial(network, member, url, Purpose::Questions).await.map_err(Unanswered::Unasked)?,
     };
     let answer = on(&mut line, question).await;
     if !matches!(answer, Err(Unanswered::Lost(_))) {

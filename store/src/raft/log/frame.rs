@@ -187,11 +187,11 @@ pub fn look(segment: &[u8], offset: usize, sequence: u64) -> Found {
     if followed {
         return Found::Damaged("its checksum does not match, and more was written after it");
     }
-    if lacks_something(segment, offset, sequence) { Found::Incomplete } else { Found::Damaged("its checksum does not match") }
+    if is_torn(segment, offset, sequence) { Found::Incomplete } else { Found::Damaged("its checksum does not match") }
 }
 
 /// Whether an invalid last frame is torn, meaning that part of it never reached the disk.
-fn lacks_something(segment: &[u8], offset: usize, sequence: u64) -> bool {
+fn is_torn(segment: &[u8], offset: usize, sequence: u64) -> bool {
     let rest = &segment[offset..];
     match head(segment, offset, sequence) {
         Some((length, _)) => {

@@ -166,7 +166,7 @@ proptest! {
                     was_over = is_over;
                 }
                 Step::Spare => {
-                    deadlines.spare(now, now);
+                    deadlines.extend(now, now);
                     latest = latest.map(|latest: Instant| latest.max(now + seconds(LEASE_TTL_SECONDS_MIN)));
                 }
                 Step::Note => {

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use super::{Known, State};
+use super::{RequestMetadata, State};
 use crate::directory::DirectoryGuard;
 use crate::fail_points::{self, FailPoint};
 use crate::log_version::Versions;
@@ -72,7 +72,7 @@ impl State {
     pub fn replace_membership(&self, membership: Membership) -> Result<(), StateError> {
         let mut memory = self.memory.write();
         memory.membership = StoredMembership::new(memory.applied, membership);
-        *self.known.write() = Known::of(&memory, self.identity.member_id);
+        *self.known.write() = RequestMetadata::of(&memory, self.identity.member_id);
         crate::state::apply::write_membership(&self.database(), &memory.membership)
     }
 
@@ -134,7 +134,7 @@ impl State {
                 // Invalidate all tokens: the skipped entries may have changed any password or recreated any user.
                 self.tokens.forget(None);
             }
-            *known = Known::of(&memory, self.identity.member_id);
+            *known = RequestMetadata::of(&memory, self.identity.member_id);
             let replaced = std::mem::replace(&mut *self.database.write(), Arc::new(database));
             *current = memory;
             self.recent.write().clear();

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use anyhow::{Context, Result, ensure};
 
-use super::steps::patient;
+use super::steps::slow_elections;
 use crate::cluster::Cluster;
 
 /// Long enough for all unblocked work to finish.
@@ -16,7 +16,7 @@ const HELD_MS: u64 = 1000;
 /// The leader has synced only the first entry when a follower syncs the second; then a third voter receives both entries. A
 /// leader that does not keep its voters sorted by progress wrongly counts itself towards the second entry's quorum.
 pub fn two_of_five_voters_cannot_commit_in_any_ack_order(root: &Path) -> Result<()> {
-    let (mut cluster, voters @ [leader, _, third, fourth, fifth]) = Cluster::led(root, patient)?;
+    let (mut cluster, voters @ [leader, _, third, fourth, fifth]) = Cluster::led(root, slow_elections)?;
     let before = cluster.synced(leader);
     let ahead = |cluster: &Cluster| voters.map(|voter| cluster.synced(voter) - before);
     for voter in [third, fourth, fifth] {
@@ -40,17 +40,17 @@ pub fn two_of_five_voters_cannot_commit_in_any_ack_order(root: &Path) -> Result<
     cluster.pass(SETTLE_MS);
     second.take().context("what three followers have is not answered")??;
     *cluster.members[leader].disk.stall_ms.lock() = 0;
-    cluster.network.mend();
+    cluster.network.heal();
     cluster.agree()
 }
 
 /// A follower whose disk ignores syncs acknowledges an entry, then loses it in a power cut. The acknowledgement arrives after the
 /// follower has restarted and reported its shorter log in a heartbeat response. The third member is down.
 pub fn ack_from_before_follower_log_reversion_is_ignored(root: &Path) -> Result<()> {
-    let (mut cluster, [leader, follower, third]) = Cluster::led(root, patient)?;
+    let (mut cluster, [leader, follower, third]) = Cluster::led(root, slow_elections)?;
     let (disk, terms) = (cluster.members[follower].disk.clone(), cluster.terms());
     cluster.stop(third)?;
-    disk.lies.store(true, Ordering::SeqCst);
+    disk.ignores_sync.store(true, Ordering::SeqCst);
     cluster.write(leader, "counted", 20)?;
     let counted = cluster.synced(leader);
     cluster.pass(SETTLE_MS);
@@ -61,10 +61,10 @@ pub fn ack_from_before_follower_log_reversion_is_ignored(root: &Path) -> Result<
     cluster.stop(follower)?;
     ensure!(cluster.synced(follower) < counted, "the follower did not lose any acknowledged entries");
     cluster.network.delay(follower, leader, HELD_MS);
-    cluster.network.mend();
-    disk.lies.store(false, Ordering::SeqCst);
+    cluster.network.heal();
+    disk.ignores_sync.store(false, Ordering::SeqCst);
     let back = cluster.trace.now_ms();
-    cluster.restart(follower, patient)?;
+    cluster.restart(follower, slow_elections)?;
     // Stall the disk, so that retransmitted entries cannot complete the write.
     *disk.stall_ms.lock() = 2 * HELD_MS;
     cluster.pass(back + HELD_MS - SETTLE_MS - cluster.trace.now_ms());
@@ -77,7 +77,7 @@ pub fn ack_from_before_follower_log_reversion_is_ignored(root: &Path) -> Result<
     *disk.stall_ms.lock() = 0;
     cluster.wait("answer", |_| write.take())?.context("the follower is not given again what it has lost")?;
     ensure!(cluster.synced(follower) > counted, "the write was acknowledged before the follower synced it");
-    cluster.restart(third, patient)?;
+    cluster.restart(third, slow_elections)?;
     cluster.agree()?;
     ensure!(cluster.terms() == terms, "an election occurred during recovery");
     Ok(())

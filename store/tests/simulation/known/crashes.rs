@@ -46,7 +46,7 @@ pub fn crash_during_defragmentation_applies_entries_exactly_once(root: &Path) ->
         let (mut cluster, [lone]) = Cluster::led(&root.join(part.to_string()), |_| {})?;
         let defragment = |cluster: &mut Cluster| -> Result<u64> {
             cluster.call(lone, |handle| async move { handle.defragment().await })??;
-            Ok(std::fs::metadata(list_of_tables(&cluster.members[lone].data_dir())?)?.len())
+            Ok(std::fs::metadata(manifest_path(&cluster.members[lone].data_dir())?)?.len())
         };
         cluster.write(lone, "key", 3)?;
         let begin = defragment(&mut cluster)?;
@@ -58,7 +58,7 @@ pub fn crash_during_defragmentation_applies_entries_exactly_once(root: &Path) ->
 
         cluster.stop(lone)?;
         let data_dir = cluster.members[lone].data_dir();
-        std::fs::File::options().write(true).open(list_of_tables(&data_dir)?)?.set_len(begin + (end - begin) * part / PARTS)?;
+        std::fs::File::options().write(true).open(manifest_path(&data_dir)?)?.set_len(begin + (end - begin) * part / PARTS)?;
         found.insert(open_state(&data_dir)?.current_revision());
         cluster.restart(lone, |_| {})?;
         let after = cluster.contents(lone)?;
@@ -68,7 +68,7 @@ pub fn crash_during_defragmentation_applies_entries_exactly_once(root: &Path) ->
     Ok(())
 }
 
-fn list_of_tables(data_dir: &Path) -> Result<PathBuf> {
+fn manifest_path(data_dir: &Path) -> Result<PathBuf> {
     let named = |folder: PathBuf| -> Result<PathBuf> {
         let name = std::fs::read_to_string(folder.join("CURRENT")).context("nothing is named")?;
         Ok(folder.join(name.trim()))

@@ -17,7 +17,7 @@ use kontiki_store::state::store::State;
 use kontiki_store::tls::Connector;
 use prost::Message;
 
-use super::steps::{open_state, patient, put};
+use super::steps::{open_state, put, slow_elections};
 use crate::cluster::Cluster;
 use crate::network::{Dialer, host};
 use crate::trial::PANICS;
@@ -41,7 +41,7 @@ fn forge(data_dir: &Path, log_id: LogId) -> Result<State> {
 
 /// The snapshot has a later term and ends exactly at the follower's commit index.
 pub fn conflicting_snapshot_stops_the_member_and_is_not_installed(root: &Path) -> Result<()> {
-    let (mut cluster, [leader, follower, _]) = Cluster::led(root, patient)?;
+    let (mut cluster, [leader, follower, _]) = Cluster::led(root, slow_elections)?;
     cluster.write(leader, "key", 3)?;
     let (revision, _) = cluster.contents(follower)?;
     let log_id = contradiction(&cluster, follower);
@@ -69,19 +69,19 @@ pub fn conflicting_snapshot_stops_the_member_and_is_not_installed(root: &Path) -
 
     cluster.write(leader, "key", 1)?;
     cluster.stop(follower)?;
-    cluster.restart(follower, patient)?;
+    cluster.restart(follower, slow_elections)?;
     cluster.agree()
 }
 
 /// Simulates a crash just after a conflicting snapshot was installed.
 pub fn member_does_not_start_if_state_conflicts_with_last_entry(root: &Path) -> Result<()> {
-    let (mut cluster, [leader, follower, _]) = Cluster::led(root, patient)?;
+    let (mut cluster, [leader, follower, _]) = Cluster::led(root, slow_elections)?;
     cluster.write(leader, "key", 3)?;
     cluster.agree()?;
     let log_id = contradiction(&cluster, follower);
     cluster.stop(follower)?;
     forge(&cluster.members[follower].data_dir(), log_id)?;
-    let started = cluster.restart(follower, patient);
+    let started = cluster.restart(follower, slow_elections);
     ensure!(
         started.as_ref().is_err_and(|why| why.to_string().contains("not at a greater index")),
         "unexpected startup result: {started:?}"
@@ -93,7 +93,7 @@ pub fn member_does_not_start_if_state_conflicts_with_last_entry(root: &Path) -> 
 /// member that kept the old role would diverge.
 pub fn member_authorizes_with_users_and_roles_from_snapshot(root: &Path) -> Result<()> {
     let forgetful = |options: &mut Options| {
-        patient(options);
+        slow_elections(options);
         (options.flush_entries, options.keep_entries) = (10, 0);
     };
     let (mut cluster, [leader, follower, _]) = Cluster::led(root, forgetful)?;
@@ -114,7 +114,7 @@ pub fn member_authorizes_with_users_and_roles_from_snapshot(root: &Path) -> Resu
     let handle = cluster.at(leader)?;
     cluster.wait("purge of the changes", |_| handle.log_begin().ok().filter(|begin| *begin > changed))?;
     ensure!(cluster.synced(follower) == last, "the follower received the changes during the partition");
-    cluster.network.mend();
+    cluster.network.heal();
     cluster.wait("snapshot", |cluster| cluster.at(follower).ok().filter(|behind| behind.revision() == handle.revision()))?;
 
     for number in [follower, leader] {

@@ -17,9 +17,9 @@ use parking_lot::Mutex;
 use crate::cluster::{Cluster, options};
 
 /// The response slot of a request in progress.
-pub struct Asked<T>(Arc<Mutex<Option<T>>>);
+pub struct PendingResponse<T>(Arc<Mutex<Option<T>>>);
 
-impl<T> Asked<T> {
+impl<T> PendingResponse<T> {
     /// Takes the response, if it has arrived.
     pub fn take(&self) -> Option<T> {
         self.0.lock().take()
@@ -27,7 +27,7 @@ impl<T> Asked<T> {
 }
 
 /// Sets a long election timeout, so that no election starts while a trial blocks links or disks.
-pub fn patient(options: &mut Options) {
+pub fn slow_elections(options: &mut Options) {
     options.election = (Duration::from_secs(3), Duration::from_secs(4));
 }
 
@@ -59,11 +59,11 @@ impl Cluster {
         &self,
         number: usize,
         question: impl FnOnce(Handle) -> Answer,
-    ) -> Result<Asked<T>> {
+    ) -> Result<PendingResponse<T>> {
         let told = Arc::new(Mutex::new(None));
         let slot = told.clone();
         self.members[number].spawn(question(self.at(number)?).map(move |answer| *slot.lock() = Some(answer)));
-        Ok(Asked(told))
+        Ok(PendingResponse(told))
     }
 
     /// Runs a request on a member and advances the simulation until it completes.
@@ -77,7 +77,7 @@ impl Cluster {
     }
 
     /// Starts a put without waiting for it.
-    pub fn begin_put(&self, number: usize, key: &'static str) -> Result<Asked<Result<pb::PutResponse, Error>>> {
+    pub fn begin_put(&self, number: usize, key: &'static str) -> Result<PendingResponse<Result<pb::PutResponse, Error>>> {
         self.begin(number, |handle| async move { handle.put(put(key)).await })
     }
 

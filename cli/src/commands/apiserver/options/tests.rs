@@ -20,17 +20,17 @@ const KUBEADM: &str = "--advertise-address=10.0.0.1 --allow-privileged=true --au
     --service-account-signing-key-file=/pki/sa.key --service-cluster-ip-range=10.96.0.0/12 \
     --tls-cert-file=/pki/apiserver.crt --tls-private-key-file=/pki/apiserver.key";
 
-fn given(more: &[&str]) -> Result<Choice, Vec<String>> {
+fn read_with_kubeadm_flags(more: &[&str]) -> Result<ValidatedOptions, Vec<String>> {
     let arguments: Vec<String> = KUBEADM.split_whitespace().chain(more.iter().copied()).map(str::to_owned).collect();
     read(&Settings::new(&crate::commands::apiserver::flags::TABLE, &arguments, &Default::default())?)
 }
 
 #[test]
 fn kubeadm_flags_are_converted_to_options() {
-    let Choice { server: plan, members, store_files, .. } = given(&[]).unwrap();
+    let ValidatedOptions { server: plan, members, store_files, .. } = read_with_kubeadm_flags(&[]).unwrap();
     assert_eq!(members, ["https://127.0.0.1:2379"]);
     assert_eq!(store_files.identity.unwrap().0, Path::new("/pki/apiserver-etcd-client.crt"));
-    assert_eq!((plan.entrances.address, plan.advertise), ("0.0.0.0:6443".parse().unwrap(), "10.0.0.1:6443".parse().unwrap()));
+    assert_eq!((plan.listen.address, plan.advertise), ("0.0.0.0:6443".parse().unwrap(), "10.0.0.1:6443".parse().unwrap()));
     assert_eq!(plan.service_networks.first.address(1).to_string(), "10.96.0.1");
     let Signing::Local { key, others } = plan.signing else { panic!("this server has the key") };
     assert_eq!((key.as_path(), others.as_slice()), (Path::new("/pki/sa.key"), &[PathBuf::from("/pki/sa.pub")][..]));
@@ -51,7 +51,7 @@ fn rbac_only_mode_disables_the_node_authorizer() {
 
 #[test]
 fn non_default_flag_values_are_applied() {
-    let plan = given(&[
+    let plan = read_with_kubeadm_flags(&[
         "--disable-admission-plugins=PodSecurity",
         "--anonymous-auth=false",
         "--event-ttl=2h",
@@ -81,24 +81,24 @@ fn non_default_flag_values_are_applied() {
     let expected = [("/a.crt", "/a.key", ""), ("/b.crt", "/b.key", "b.example *.c.example")];
     assert_eq!(named, expected.map(|(file, key, names)| (Path::new(file), Path::new(key), names.to_owned())));
     assert_eq!(plan.settings.admission.failing_nodes, Tolerated { not_ready: 300, unreachable: 20 });
-    let place = plan.audit.unwrap().place.unwrap();
+    let place = plan.audit.unwrap().log_file.unwrap();
     assert_eq!((place.path.as_path(), place.bytes_max), (Path::new("/dev/stdout"), 0));
 }
 
 #[test]
 fn external_hostname_sets_external_address_and_default_jwks_uri() {
     for (name, address) in [("a.example", "a.example:6443"), ("a.example:443", "a.example:443"), ("fd00::1", "[fd00::1]:6443")] {
-        let settings = given(&[&format!("--external-hostname={name}")]).unwrap().server.settings;
+        let settings = read_with_kubeadm_flags(&[&format!("--external-hostname={name}")]).unwrap().server.settings;
         assert_eq!(settings.external_address, address);
         assert_eq!(settings.keys_uri, format!("https://{address}/openid/v1/jwks"));
     }
-    let both = given(&["--external-hostname=a.example", "--service-account-jwks-uri=https://b/keys"]);
+    let both = read_with_kubeadm_flags(&["--external-hostname=a.example", "--service-account-jwks-uri=https://b/keys"]);
     assert_eq!(both.unwrap().server.settings.keys_uri, "https://b/keys");
 }
 
 #[test]
 fn flags_without_effect_are_accepted() {
-    let plan = given(&["--runtime-config=api/v1,apps/v1=true", "--audit-log-path=a"]).unwrap().server;
+    let plan = read_with_kubeadm_flags(&["--runtime-config=api/v1,apps/v1=true", "--audit-log-path=a"]).unwrap().server;
     assert!(plan.audit.is_none(), "auditing is disabled without a policy");
 }
 
@@ -134,7 +134,7 @@ fn unsupported_and_invalid_flags_are_rejected_with_a_reason() {
         ("--audit-log-mode=blocking-strict", "invalid value \"blocking-strict\""),
         ("--nothing", "unknown flag: --nothing"),
     ] {
-        let mistakes = given(&[argument]).err().unwrap();
+        let mistakes = read_with_kubeadm_flags(&[argument]).err().unwrap();
         assert!(mistakes.iter().any(|mistake| mistake.contains(part)), "{argument}: {mistakes:?}");
     }
 }
@@ -142,7 +142,8 @@ fn unsupported_and_invalid_flags_are_rejected_with_a_reason() {
 #[test]
 fn generated_certificate_is_reused_and_includes_its_ca() {
     let folder = std::env::temp_dir().join(format!("kontiki-apiserver-{}", std::process::id()));
-    let made = |_| own_certificate(&folder, &["10.0.0.1".parse().unwrap()]).map(|(file, _)| std::fs::read(file).unwrap());
+    let made =
+        |_| ensure_self_signed_certificate(&folder, &["10.0.0.1".parse().unwrap()]).map(|(file, _)| std::fs::read(file).unwrap());
     let (first, second) = (made(()).unwrap(), made(()).unwrap());
     std::fs::remove_dir_all(&folder).unwrap();
     assert_eq!(first, second);
@@ -151,7 +152,8 @@ fn generated_certificate_is_reused_and_includes_its_ca() {
 
 #[test]
 fn empty_tls_file_flags_trigger_certificate_generation() {
-    let mistakes = given(&["--tls-cert-file=", "--tls-private-key-file=", "--cert-dir=/dev/null/none"]).err().unwrap();
+    let mistakes =
+        read_with_kubeadm_flags(&["--tls-cert-file=", "--tls-private-key-file=", "--cert-dir=/dev/null/none"]).err().unwrap();
     assert!(mistakes.iter().any(|mistake| mistake.starts_with("--cert-dir: ")), "{mistakes:?}");
 }
 
@@ -159,6 +161,6 @@ fn empty_tls_file_flags_trigger_certificate_generation() {
 fn oidc_required_claim_is_not_split_at_commas() {
     let issuer = ["--oidc-issuer-url=https://a.example", "--oidc-client-id=c"];
     let claims = ["--oidc-required-claim=teams=a,b", "--oidc-required-claim=c,d"];
-    let mistakes = given(&[issuer, claims].concat()).err().unwrap();
+    let mistakes = read_with_kubeadm_flags(&[issuer, claims].concat()).err().unwrap();
     assert_eq!(mistakes, ["--oidc-required-claim \"c,d\": expected KEY=VALUE"]);
 }

@@ -13,7 +13,7 @@ use self::features::features;
 use self::tls::identities;
 pub(super) use self::tls::versions;
 use self::tuning::{auto_compaction, elections, numbers};
-use self::urls::{advertised, initial_cluster, no_file_twice, place, urls};
+use self::urls::{advertised, initial_cluster, parse_url, reject_duplicate_sockets, urls};
 use crate::flags::Settings;
 
 /// Returns the store's options, or all validation errors.
@@ -30,7 +30,7 @@ fn collect(settings: &Settings, mistakes: &mut Vec<String>) -> Options {
         path => PathBuf::from(path),
     };
     let listen = |flag: &str, mistakes: &mut Vec<String>| -> Vec<EndpointUrl> {
-        urls(settings, flag).iter().filter_map(|url| or_mistake(place(flag, url), mistakes)).collect()
+        urls(settings, flag).iter().filter_map(|url| collect_error(parse_url(flag, url), mistakes)).collect()
     };
     let nowhere = EndpointUrl { address: Address::Port(String::new()), tls: false };
     let mut options = Options::new(&name, data_dir, nowhere.clone(), nowhere);
@@ -39,7 +39,7 @@ fn collect(settings: &Settings, mistakes: &mut Vec<String>) -> Options {
     options.listen_metrics = listen("listen-metrics-urls", mistakes);
     options.extensive_metrics = settings.text("metrics") == "extensive";
     options.listen_peer = listen("listen-peer-urls", mistakes);
-    no_file_twice(settings, mistakes);
+    reject_duplicate_sockets(settings, mistakes);
     options.log_dir = Some(settings.text("wal-dir")).filter(|path| !path.is_empty()).map(PathBuf::from);
     options.advertise_client_urls = advertised(settings, "advertise-client-urls", mistakes);
     options.advertise_peer_urls = advertised(settings, "initial-advertise-peer-urls", mistakes);
@@ -54,7 +54,7 @@ fn collect(settings: &Settings, mistakes: &mut Vec<String>) -> Options {
         }
     };
     options.force_new_cluster = settings.is_on("force-new-cluster");
-    options.auto_compaction = or_mistake(auto_compaction(settings), mistakes).flatten();
+    options.auto_compaction = collect_error(auto_compaction(settings), mistakes).flatten();
     numbers(settings, &mut options, mistakes);
     elections(settings, &mut options, mistakes);
     identities(settings, &mut options, mistakes);
@@ -62,7 +62,7 @@ fn collect(settings: &Settings, mistakes: &mut Vec<String>) -> Options {
     options
 }
 
-fn or_mistake<T>(result: Result<T, String>, mistakes: &mut Vec<String>) -> Option<T> {
+fn collect_error<T>(result: Result<T, String>, mistakes: &mut Vec<String>) -> Option<T> {
     result.map_err(|mistake| mistakes.push(mistake)).ok()
 }
 

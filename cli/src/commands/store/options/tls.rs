@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use kontiki_store::tls::self_signed;
 use kontiki_store::{EndpointUrl, Options, TlsFiles};
 
-use super::or_mistake;
+use super::collect_error;
 use crate::flags::Settings;
 
 /// Flag name prefixes of the client and peer TLS settings.
@@ -25,7 +25,7 @@ pub(super) fn identities(settings: &Settings, options: &mut Options, mistakes: &
     let peers_secure = options.listen_peer.iter().any(|listen| listen.tls);
     let client = identity(settings, CLIENT, &folder("client"), &hosts(&options.listen_client), years);
     let peer = identity(settings, PEER, &folder("peer"), &hosts(&options.listen_peer), years);
-    let (client, peer) = (or_mistake(client, mistakes).flatten(), or_mistake(peer, mistakes).flatten());
+    let (client, peer) = (collect_error(client, mistakes).flatten(), collect_error(peer, mistakes).flatten());
     if clients_secure && client.is_none() {
         mistakes.push("TLS key/cert (--cert-file, --key-file) must be provided for client url with HTTPS scheme".to_owned());
     } else if metrics_secure && client.is_none() {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use kontiki_store::{Address, EndpointUrl};
 
-use super::or_mistake;
+use super::collect_error;
 use crate::flags::Settings;
 
 /// The flags that configure listeners.
@@ -18,19 +18,19 @@ pub(super) fn urls(settings: &Settings, flag: &str) -> Vec<String> {
     urls
 }
 
-pub(super) fn place(flag: &str, url: &str) -> Result<EndpointUrl, String> {
+pub(super) fn parse_url(flag: &str, url: &str) -> Result<EndpointUrl, String> {
     url.parse().map_err(|mistake| format!("--{flag} {url:?}: {mistake}"))
 }
 
 /// Validates the advertised URLs of `flag` and returns them unchanged.
 pub(super) fn advertised(settings: &Settings, flag: &str, mistakes: &mut Vec<String>) -> Vec<String> {
     let urls = settings.list(flag);
-    mistakes.extend(urls.iter().filter_map(|url| place(flag, url).err()));
+    mistakes.extend(urls.iter().filter_map(|url| parse_url(flag, url).err()));
     urls
 }
 
 /// Rejects a Unix socket path that is used twice. Duplicate TCP ports are detected when they are bound.
-pub(super) fn no_file_twice(settings: &Settings, mistakes: &mut Vec<String>) {
+pub(super) fn reject_duplicate_sockets(settings: &Settings, mistakes: &mut Vec<String>) {
     let mut seen: Vec<(Address, &str)> = Vec::new();
     for flag in LISTENING {
         for url in urls(settings, flag) {
@@ -52,7 +52,7 @@ pub(super) fn initial_cluster(settings: &Settings, name: &str, mistakes: &mut Ve
         let Some((name, url)) = member.split_once('=') else {
             return Err(format!("--initial-cluster {member:?}: expected NAME=URL"));
         };
-        place("initial-cluster", url).map(|_| (name.to_owned(), url.to_owned()))
+        parse_url("initial-cluster", url).map(|_| (name.to_owned(), url.to_owned()))
     };
-    given.iter().filter_map(|given| or_mistake(member(given), mistakes)).collect()
+    given.iter().filter_map(|given| collect_error(member(given), mistakes)).collect()
 }

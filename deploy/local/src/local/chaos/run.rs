@@ -39,11 +39,11 @@ const POLL: Duration = Duration::from_millis(250);
 /// How long the cluster must stay recovered, because nodes report terminated containers with a delay.
 const STEADY: Duration = Duration::from_secs(3);
 /// Timeout for recovery from a fault.
-const RECOVERED: Duration = Duration::from_secs(180);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(180);
 /// A longer gap between acknowledged writes is reported in the timeline.
-const SILENCE: Duration = Duration::from_secs(1);
+const WRITE_GAP_THRESHOLD: Duration = Duration::from_secs(1);
 /// Timeout for deleting the namespace.
-const EMPTIED: Duration = Duration::from_secs(120);
+const NAMESPACE_DELETION_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The parameters of a run.
 pub struct Options {
@@ -120,13 +120,15 @@ async fn create_namespace(client: &Client) -> Result<()> {
 }
 
 async fn remove_namespace(client: &Client) -> Result<()> {
-    let end = Instant::now() + EMPTIED;
+    let end = Instant::now() + NAMESPACE_DELETION_TIMEOUT;
     loop {
         let deleted = client.delete(NAMESPACES, "", NAMESPACE, &DeleteOptions::default()).await;
         match deleted {
             Err(error) if error.status().is_some_and(|status| status.code == 404) => return Ok(()),
             _ if Instant::now() < end => tokio::time::sleep(POLL).await,
-            Ok(()) => bail!("namespace {NAMESPACE} still exists after {EMPTIED:?}: see `kubectl describe namespace {NAMESPACE}`"),
+            Ok(()) => bail!(
+                "namespace {NAMESPACE} still exists after {NAMESPACE_DELETION_TIMEOUT:?}: see `kubectl describe namespace {NAMESPACE}`"
+            ),
             Err(error) => return Err(error).with_context(|| format!("delete namespace {NAMESPACE}")),
         }
     }
@@ -177,7 +179,7 @@ impl Run<'_> {
         }
         let over = self.load.now();
         let Some(well) = self.wait_for_recovery()? else {
-            self.fail(&format!("the cluster did not recover within {} s of the fault", RECOVERED.as_secs()));
+            self.fail(&format!("the cluster did not recover within {} s of the fault", RECOVERY_TIMEOUT.as_secs()));
             return Ok(());
         };
         let silence = timeline::longest_write_gap(&self.load.record().writes, began, self.load.now());
@@ -201,7 +203,7 @@ impl Run<'_> {
         for line in timeline::changes(&self.last, &now) {
             self.note(&format!("  {line}"));
         }
-        let is_silent = self.load.now().saturating_sub(self.load.last_write()) > SILENCE;
+        let is_silent = self.load.now().saturating_sub(self.load.last_write()) > WRITE_GAP_THRESHOLD;
         if is_silent != self.is_silent {
             self.note(if is_silent { "  writes are not acknowledged" } else { "  writes are acknowledged again" });
             self.is_silent = is_silent;
@@ -219,7 +221,7 @@ impl Run<'_> {
 
     /// Waits until the cluster has stayed recovered for `STEADY`. Returns the time at which it recovered, or `None` on timeout.
     fn wait_for_recovery(&mut self) -> Result<Option<Duration>> {
-        let end = self.load.now() + RECOVERED;
+        let end = self.load.now() + RECOVERY_TIMEOUT;
         let mut since = None;
         while self.load.now() < end {
             if self.cancel.is_cancelled() {

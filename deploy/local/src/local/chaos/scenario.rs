@@ -10,7 +10,7 @@ use crate::{
 };
 
 /// Range of the random delay before a fault, in milliseconds.
-const CALM_MS: std::ops::Range<u64> = 1_000..4_000;
+const DELAY_MS: std::ops::Range<u64> = 1_000..4_000;
 /// How long a node is paused.
 const PAUSE: Duration = Duration::from_secs(10);
 /// How long a network partition lasts.
@@ -183,7 +183,7 @@ pub fn schedule(scenario: &Scenario, spec: &ClusterSpec, seed: u64) -> Vec<Step>
         faults.extend(targets(*at, spec, &mut rng).into_iter().map(|nodes| (*fault, nodes)));
     }
     faults.shuffle(&mut rng);
-    let calm = |rng: &mut StdRng| Duration::from_millis(rng.random_range(CALM_MS));
+    let calm = |rng: &mut StdRng| Duration::from_millis(rng.random_range(DELAY_MS));
     faults.into_iter().map(|(fault, nodes)| Step { calm: calm(&mut rng), fault, nodes }).collect()
 }
 

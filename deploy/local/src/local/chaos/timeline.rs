@@ -121,7 +121,7 @@ mod tests {
     use super::*;
     use crate::{local::processes::ObservedNode, spec::Node};
 
-    fn well() -> Observed {
+    fn healthy() -> Observed {
         let seen = |name: &str, role| ObservedNode {
             node: Node { name: name.into(), role, address: Ipv4Addr::LOCALHOST },
             process: Process::Running,
@@ -135,7 +135,7 @@ mod tests {
     }
 
     fn check(spoil: impl Fn(&mut Observed), lines: &[&str]) {
-        let (before, mut now) = (well(), well());
+        let (before, mut now) = (healthy(), healthy());
         spoil(&mut now);
         assert!(!has_recovered(&before, &now), "{now:?}");
         assert_eq!(changes(&before, &now), lines);
@@ -143,7 +143,7 @@ mod tests {
 
     #[test]
     fn degraded_state_is_reported_and_does_not_count_as_recovered() {
-        assert!(has_recovered(&well(), &well()) && changes(&well(), &well()).is_empty());
+        assert!(has_recovered(&healthy(), &healthy()) && changes(&healthy(), &healthy()).is_empty());
         check(|now| now.host.nodes[1].process = Process::Paused, &["agent-1 is paused"]);
         check(|now| now.host.nodes[0].api_ready = false, &["server-1: the API server is not ready"]);
         check(|now| now.api = None, &["the API is unavailable"]);

@@ -83,7 +83,7 @@ pub(super) async fn serve(
 
 /// Handle of a client's session.
 struct Client {
-    said: mpsc::Sender<Vec<u8>>,
+    datagrams: mpsc::Sender<Vec<u8>>,
     /// Time of the client's last datagram.
     at: Instant,
 }
@@ -91,7 +91,7 @@ struct Client {
 /// Removes ended sessions, and the least recently active one if the table is still full. An evicted client gets a new session
 /// with its next datagram.
 fn evict_clients(clients: &mut HashMap<SocketAddr, Client>, most: usize) {
-    clients.retain(|_, known| !known.said.is_closed());
+    clients.retain(|_, known| !known.datagrams.is_closed());
     let silent = clients.iter().min_by_key(|(_, known)| known.at).map(|(client, _)| *client);
     if let Some(silent) = silent.filter(|_| clients.len() >= most) {
         clients.remove(&silent);
@@ -107,34 +107,34 @@ async fn forward(door: UdpListener, places: CurrentBackends, entrances: watch::R
     };
     let mut clients: HashMap<SocketAddr, Client> = HashMap::new();
     let mut buffer = vec![0; DATAGRAM_MAX];
-    let silent = Silent::default();
+    let silent = UnresponsiveNodes::default();
     loop {
         let heard = tokio::select! { heard = near.recv_from(&mut buffer) => heard, () = stop.cancelled() => return };
         let Ok((length, client)) = heard else {
             tokio::time::sleep(PAUSE).await;
             continue;
         };
-        if clients.get(&client).is_none_or(|known| known.said.is_closed()) {
+        if clients.get(&client).is_none_or(|known| known.datagrams.is_closed()) {
             evict_clients(&mut clients, CLIENTS_MAX);
             let turn = if entrances.borrow().spread.contains(&node_port) { usize::from(client.port()) } else { 0 };
             let (sender, said) = mpsc::channel(PENDING_MAX);
             let nodes = node.map_or_else(|| responsive_first(places.borrow().at(node_port, turn), &silent), |node| vec![node]);
             tokio::spawn(session(Arc::clone(&near), client, said, (nodes, Arc::clone(&silent)), FAILOVER_TIMEOUT));
-            clients.insert(client, Client { said: sender, at: Instant::now() });
+            clients.insert(client, Client { datagrams: sender, at: Instant::now() });
         }
         if let (Some(known), Some(datagram)) = (clients.get_mut(&client), buffer.get(..length)) {
             known.at = Instant::now();
             // Drop the datagram if the queue is full.
-            let _ = known.said.try_send(datagram.to_vec());
+            let _ = known.datagrams.try_send(datagram.to_vec());
         }
     }
 }
 
 /// Unresponsive nodes, with the time of their last timeout.
-type Silent = Arc<Mutex<BTreeMap<SocketAddr, Instant>>>;
+type UnresponsiveNodes = Arc<Mutex<BTreeMap<SocketAddr, Instant>>>;
 
 /// Moves recently unresponsive nodes to the end. The demotion expires, because a node may have gained an endpoint.
-fn responsive_first(mut nodes: Vec<SocketAddr>, silent: &Silent) -> Vec<SocketAddr> {
+fn responsive_first(mut nodes: Vec<SocketAddr>, silent: &UnresponsiveNodes) -> Vec<SocketAddr> {
     let silent = silent.lock();
     nodes.sort_by_key(|node| silent.get(node).is_some_and(|since| since.elapsed() < IDLE_TIMEOUT));
     nodes
@@ -145,7 +145,7 @@ async fn session(
     near: Arc<UdpSocket>,
     client: SocketAddr,
     mut said: mpsc::Receiver<Vec<u8>>,
-    (nodes, silent): (Vec<SocketAddr>, Silent),
+    (nodes, silent): (Vec<SocketAddr>, UnresponsiveNodes),
     failover_timeout: Duration,
 ) {
     // With a single node there is nothing to fail over to, and a new socket would change the source port, which breaks one-way
@@ -153,7 +153,7 @@ async fn session(
     let has_fallback = nodes.len() > 1;
     let mut nodes = nodes.into_iter().cycle();
     let Some(mut node) = nodes.next() else { return };
-    let Ok(mut far) = reach(node).await else { return };
+    let Ok(mut far) = connect_udp(node).await else { return };
     let mut unanswered: Option<Instant> = None;
     let mut buffer = vec![0; DATAGRAM_MAX];
     loop {
@@ -163,7 +163,7 @@ async fn session(
                 if has_fallback && unanswered.is_some_and(|since| since.elapsed() >= failover_timeout) {
                     silent.lock().insert(node, Instant::now());
                     node = nodes.next().unwrap_or(node);
-                    let Ok(next) = reach(node).await else { return };
+                    let Ok(next) = connect_udp(node).await else { return };
                     (far, unanswered) = (next, None);
                 }
                 unanswered.get_or_insert_with(Instant::now);
@@ -181,7 +181,7 @@ async fn session(
     }
 }
 
-async fn reach(node: SocketAddr) -> io::Result<UdpSocket> {
+async fn connect_udp(node: SocketAddr) -> io::Result<UdpSocket> {
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await?;
     socket.connect(node).await?;
     Ok(socket)
@@ -234,7 +234,8 @@ mod tests {
             let (said, other) = mpsc::channel(1);
             // The last client's session has ended.
             others.extend(Some(other).filter(|_| port != 4));
-            clients.insert((Ipv4Addr::LOCALHOST, port).into(), Client { said, at: began + Duration::from_secs(seconds) });
+            clients
+                .insert((Ipv4Addr::LOCALHOST, port).into(), Client { datagrams: said, at: began + Duration::from_secs(seconds) });
         }
         let mut left = |most| {
             evict_clients(&mut clients, most);
@@ -249,7 +250,7 @@ mod tests {
     #[tokio::test]
     async fn session_fails_over_and_demotes_unresponsive_node() {
         let (near, client, mute, node) = (bound().await, bound().await, bound().await, bound().await);
-        let (nodes, silent) = ([&mute, &node].map(|socket| socket.local_addr().unwrap()), Silent::default());
+        let (nodes, silent) = ([&mute, &node].map(|socket| socket.local_addr().unwrap()), UnresponsiveNodes::default());
         let (client_address, (say, said)) = (client.local_addr().unwrap(), mpsc::channel(PENDING_MAX));
         let talking =
             tokio::spawn(session(Arc::new(near), client_address, said, (nodes.to_vec(), Arc::clone(&silent)), Duration::ZERO));

@@ -26,7 +26,7 @@ use crate::{local::paths::Paths, pki::Pair, spec::ClusterSpec};
 
 pub(super) const USER_AGENT: &str = "kontiki-up";
 /// Retry delay after a failed status update.
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The fields of a Service that the forwarder uses.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -144,7 +144,7 @@ pub async fn watch_services(client: Client, range: Range, entrances: watch::Send
     loop {
         tokio::select! {
             () = changed.notified() => {}
-            () = tokio::time::sleep(AGAIN), if !is_done => {}
+            () = tokio::time::sleep(RETRY_DELAY), if !is_done => {}
             () = cancel.cancelled() => return,
         }
         let services = services.entries();

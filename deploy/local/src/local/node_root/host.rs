@@ -42,16 +42,16 @@ fn missing(place: &Path) -> Vec<PathBuf> {
 fn create_mount_point(paths: &Paths, place: &Path, is_directory: bool) -> Result<()> {
     let missing = missing(place);
     let Some((last, parents)) = missing.split_last() else { return Ok(()) };
-    let mut list = open_log(&paths.made_places())?;
+    let mut list = open_log(&paths.created_mount_points())?;
     let recorded = missing.iter().try_for_each(|path| writeln!(list, "{}", path.display())).and_then(|()| list.sync_data());
-    recorded.with_context(|| format!("write {}", paths.made_places().display()))?;
+    recorded.with_context(|| format!("write {}", paths.created_mount_points().display()))?;
     parents.last().map_or(Ok(()), |parent| create_directory(parent))?;
     if is_directory { create_directory(last) } else { fs::write(last, b"").with_context(|| format!("create {}", last.display())) }
 }
 
 /// Removes the mount points that were created, if they are empty.
 pub(super) fn remove_mount_points(paths: &Paths) {
-    let list = fs::read_to_string(paths.made_places()).unwrap_or_default();
+    let list = fs::read_to_string(paths.created_mount_points()).unwrap_or_default();
     let mut places: Vec<&Path> = list.lines().map(Path::new).collect();
     places.sort_by_key(|place| std::cmp::Reverse(place.components().count()));
     for place in places {

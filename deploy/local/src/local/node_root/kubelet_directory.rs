@@ -12,27 +12,27 @@ use sha2::{Digest, Sha256};
 use crate::local::paths::Paths;
 
 /// The upstream kubelet's default `--root-dir`.
-pub(super) const PLACE: &str = "/var/lib/kubelet";
+pub(super) const MOUNT_POINT: &str = "/var/lib/kubelet";
 /// Name prefix of the per-cluster marker files.
 const MARK: &str = ".kontiki-";
 
 /// Bind-mounts a node's kubelet directory at the standard path. Must be called in the node's mount namespace.
 pub fn bind(paths: &Paths, node: &str) -> Result<()> {
-    let place = Path::new(PLACE);
-    if let Err(error) = keep(place, &mark(paths), node) {
+    let place = Path::new(MOUNT_POINT);
+    if let Err(error) = acquire(place, &mark(paths), node) {
         // Not fatal: the mount is needed only by CSI drivers that hard-code this path.
-        tracing::warn!(%error, "cannot create {PLACE}: CSI drivers must be configured with the kubelet's directory");
+        tracing::warn!(%error, "cannot create {MOUNT_POINT}: CSI drivers must be configured with the kubelet's directory");
         return Ok(());
     }
     let from = paths.kubelet(node);
     fs::create_dir_all(&from).with_context(|| format!("create {}", from.display()))?;
     mount(Some(&from), place, None::<&str>, MsFlags::MS_BIND | MsFlags::MS_REC, None::<&str>)
-        .with_context(|| format!("mount {} at {PLACE}", from.display()))
+        .with_context(|| format!("mount {} at {MOUNT_POINT}", from.display()))
 }
 
 /// Removes the directory that [`bind`] created on the host, unless another cluster still uses it.
 pub fn leave(paths: &Paths) {
-    give_up(Path::new(PLACE), &mark(paths));
+    release(Path::new(MOUNT_POINT), &mark(paths));
 }
 
 fn mark(paths: &Paths) -> String {
@@ -41,7 +41,7 @@ fn mark(paths: &Paths) -> String {
 
 /// Creates the directory, or adds this cluster's marker to it. A directory that Kontiki did not create is left unchanged. A
 /// cluster's nodes may call this concurrently.
-fn keep(place: &Path, mark: &str, node: &str) -> io::Result<()> {
+fn acquire(place: &Path, mark: &str, node: &str) -> io::Result<()> {
     // Create the directory under a temporary name with the marker inside, then rename it, so that another cluster never finds it
     // empty and removes it.
     let fresh = place.with_file_name(format!("{mark}-{node}"));
@@ -55,7 +55,7 @@ fn keep(place: &Path, mark: &str, node: &str) -> io::Result<()> {
     if is_ours { fs::write(place.join(mark), "") } else { Ok(()) }
 }
 
-fn give_up(place: &Path, mark: &str) {
+fn release(place: &Path, mark: &str) {
     if fs::remove_file(place.join(mark)).is_ok() {
         // This fails harmlessly while the directory contains another cluster's marker.
         let _ = fs::remove_dir(place);
@@ -73,11 +73,11 @@ mod tests {
         let place = folder.path().join("kubelet");
         let [a, b] = ["a", "b"].map(|name| format!("{MARK}{name}"));
         for (mark, node) in [(&a, "x"), (&b, "x"), (&a, "y")] {
-            keep(&place, mark, node).unwrap();
+            acquire(&place, mark, node).unwrap();
         }
-        give_up(&place, &a);
+        release(&place, &a);
         assert!(place.exists());
-        give_up(&place, &b);
+        release(&place, &b);
         assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 0);
     }
 
@@ -85,9 +85,9 @@ mod tests {
     fn preexisting_directory_is_left_unchanged() {
         let folder = tempfile::tempdir().unwrap();
         let mark = format!("{MARK}a");
-        keep(folder.path(), &mark, "x").unwrap();
+        acquire(folder.path(), &mark, "x").unwrap();
         assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 0);
-        give_up(folder.path(), &mark);
+        release(folder.path(), &mark);
         assert!(folder.path().exists());
     }
 }

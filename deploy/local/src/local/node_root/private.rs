@@ -104,7 +104,7 @@ fn bind_mounts(paths: &Paths, node: &str, mounts: &[Mount], setting_mounts: &[Mo
     let is_system =
         |path: &Path| path.parent().is_none() || SYSTEM_DIRECTORIES.iter().any(|directory| path.starts_with(directory));
     let settings = setting_mounts.iter().filter(|mount| !is_system(&mount.from) && mount.from.exists()).cloned();
-    let kubelet = Mount { to: kubelet_directory::PLACE.into(), ..same_path(&paths.kubelet(node)) };
+    let kubelet = Mount { to: kubelet_directory::MOUNT_POINT.into(), ..same_path(&paths.kubelet(node)) };
     let own = [kubelet, same_path(&paths.node(node)), same_path(&paths.layers())];
     let mut all: Vec<Mount> = settings.chain(own).chain(mounts.iter().cloned()).collect();
     all.sort_by_key(|mount| mount.to.components().count());

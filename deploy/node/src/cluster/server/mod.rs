@@ -218,7 +218,7 @@ impl Enrolled {
         cancel: CancellationToken,
     ) -> Result<()> {
         // Listen on all addresses, so that the API is also reachable at the VIP and 127.0.0.1.
-        options.api_server.entrances.address.set_ip(Ipv4Addr::UNSPECIFIED.into());
+        options.api_server.listen.address.set_ip(Ipv4Addr::UNSPECIFIED.into());
         let manages_encryption = encryption::is_managed(&self, options.api_server.encryption.as_ref());
         let prepared = server::prepare(options)?;
         agent.as_ref().map_or(Ok(()), |agent| agent::check(&agent.options))?;

@@ -93,7 +93,7 @@ pub(super) async fn observe(target: &Target<'_>) -> Result<Observed> {
         Err(error) => observed.unknown.push(("servers", format!("{error:#}"))),
     }
     if members::leader(&observed.members).is_none() && observed.unknown.is_empty() {
-        client = ask_each_server(target, &mut observed.members).await.unwrap_or(client);
+        client = query_each_server(target, &mut observed.members).await.unwrap_or(client);
     }
     let may_have_quorum =
         if observed.members.is_empty() { observed.url_error.is_none() } else { members::leader(&observed.members).is_some() };
@@ -105,7 +105,7 @@ pub(super) async fn observe(target: &Target<'_>) -> Result<Observed> {
 
 /// Merges the member lists of all servers, which may be partitioned. Returns a client of the server with the highest epoch,
 /// preferring one that reports a leader.
-async fn ask_each_server(target: &Target<'_>, members: &mut Vec<Member>) -> Option<Client> {
+async fn query_each_server(target: &Target<'_>, members: &mut Vec<Member>) -> Option<Client> {
     let mut urls: Vec<String> = target.servers.iter().cloned().chain(members.iter().map(|member| member.url.clone())).collect();
     urls.sort();
     urls.dedup();

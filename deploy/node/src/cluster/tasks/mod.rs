@@ -42,7 +42,7 @@ pub(super) async fn run(
         tasks.spawn(firewall::run(settings.cluster_cidr));
     }
     tasks.spawn(upkeep::renew_certificates(Arc::clone(&running)));
-    tasks.spawn(upkeep::remember_servers(Arc::clone(&running), agent.clone()));
+    tasks.spawn(upkeep::sync_server_list(Arc::clone(&running), agent.clone()));
     tasks.spawn(encryption::run(Arc::clone(&running)));
     tasks.spawn(learners::run(Arc::clone(&running)));
     let with_api = async {

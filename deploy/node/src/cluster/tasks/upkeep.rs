@@ -52,7 +52,7 @@ pub async fn renew_certificates(running: Arc<Running>) {
 }
 
 /// Keeps the voters' addresses in the state file, and gives them to the server's agent.
-pub async fn remember_servers(running: Arc<Running>, agent: Option<Arc<HttpsTransport>>) {
+pub async fn sync_server_list(running: Arc<Running>, agent: Option<Arc<HttpsTransport>>) {
     loop {
         let voters = routes::of_store(&running).into_iter().filter(|member| !member.is_learner);
         let servers: Vec<_> = voters.map(|member| member.peer.ip()).collect();

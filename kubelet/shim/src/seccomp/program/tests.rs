@@ -47,7 +47,7 @@ fn is_true(condition: &Condition, arguments: [u64; 6]) -> bool {
     }
 }
 
-fn judge_by_rules(profile: &Profile, number: u32, arguments: [u64; 6]) -> u32 {
+fn evaluate_rules(profile: &Profile, number: u32, arguments: [u64; 6]) -> u32 {
     let Some(rules) = profile.rules.get(&number) else {
         let last = profile.rules.keys().max();
         return if last.is_some_and(|last| number > *last) { profile.beyond } else { profile.otherwise };
@@ -64,7 +64,7 @@ fn check(profile: &Profile, numbers: impl IntoIterator<Item = u32>) {
             for second in VALUES {
                 let arguments = [first, second, first, 0, 0, second];
                 let found = run(&program, &told(ARCHITECTURE, number, arguments));
-                assert_eq!(found, judge_by_rules(profile, number, arguments), "{number} {arguments:x?}");
+                assert_eq!(found, evaluate_rules(profile, number, arguments), "{number} {arguments:x?}");
             }
         }
     }

@@ -15,7 +15,7 @@ use super::{
 };
 
 /// Chunks buffered per stream for a slow reader.
-const PIECES_MAX: usize = 16;
+const CHUNKS_MAX: usize = 16;
 /// Limit on open streams per connection.
 const STREAMS_MAX: usize = 1024;
 /// The `RST_STREAM` status sent when `STREAMS_MAX` is exceeded.
@@ -76,8 +76,8 @@ where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let (mut reader, writer) = tokio::io::split(io);
-    let (frames, outgoing) = mpsc::channel(PIECES_MAX);
-    let (opened, streams) = mpsc::channel(PIECES_MAX);
+    let (frames, outgoing) = mpsc::channel(CHUNKS_MAX);
+    let (opened, streams) = mpsc::channel(CHUNKS_MAX);
     let writing = tokio::spawn(write(writer, outgoing));
     tokio::spawn(async move {
         let closed = opened.clone();
@@ -138,7 +138,7 @@ async fn read(mut reader: impl AsyncRead + Unpin, frames: mpsc::Sender<Frame>, o
                     frames.send(Frame::Reset { id, status: REFUSED_STREAM }).await.map_err(|_| gone())?;
                     continue;
                 }
-                let (sender, contents) = mpsc::channel(PIECES_MAX);
+                let (sender, contents) = mpsc::channel(CHUNKS_MAX);
                 if !fin {
                     streams.insert(id, sender);
                 }

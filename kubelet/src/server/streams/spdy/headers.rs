@@ -42,7 +42,7 @@ static DICTIONARY: LazyLock<Vec<u8>> = LazyLock::new(|| {
 /// Ordered name-value pairs.
 pub type Headers = Vec<(String, String)>;
 
-fn damaged(what: impl std::fmt::Display) -> io::Error {
+fn malformed(what: impl std::fmt::Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("malformed headers: {what}"))
 }
 
@@ -59,17 +59,17 @@ impl Reader {
         let mut plain = Vec::with_capacity(BLOCK_BYTES_MAX);
         let begin = self.0.total_in();
         loop {
-            let used = usize::try_from(self.0.total_in() - begin).map_err(damaged)?;
+            let used = usize::try_from(self.0.total_in() - begin).map_err(malformed)?;
             let rest = block.get(used..).unwrap_or_default();
             match self.0.decompress_vec(rest, &mut plain, FlushDecompress::Sync) {
                 Err(error) if error.needs_dictionary().is_some() => {
-                    self.0.set_dictionary(&DICTIONARY).map_err(damaged)?;
+                    self.0.set_dictionary(&DICTIONARY).map_err(malformed)?;
                 }
-                Err(error) => return Err(damaged(error)),
-                Ok(_) if usize::try_from(self.0.total_in() - begin).map_err(damaged)? == block.len() => break,
-                Ok(_) if plain.len() == plain.capacity() => return Err(damaged("too many")),
+                Err(error) => return Err(malformed(error)),
+                Ok(_) if usize::try_from(self.0.total_in() - begin).map_err(malformed)? == block.len() => break,
+                Ok(_) if plain.len() == plain.capacity() => return Err(malformed("too many")),
                 Ok(flate2::Status::Ok) => {}
-                Ok(_) => return Err(damaged("incomplete")),
+                Ok(_) => return Err(malformed("incomplete")),
             }
         }
         parse(Bytes::from(plain))
@@ -77,13 +77,13 @@ impl Reader {
 }
 
 fn parse(mut plain: Bytes) -> io::Result<Headers> {
-    let count = plain.try_get_u32().map_err(damaged)?;
+    let count = plain.try_get_u32().map_err(malformed)?;
     let text = |plain: &mut Bytes| {
-        let length = plain.try_get_u32().map_err(damaged)? as usize;
+        let length = plain.try_get_u32().map_err(malformed)? as usize;
         if length > plain.len() {
-            return Err(damaged("too short"));
+            return Err(malformed("too short"));
         }
-        String::from_utf8(plain.split_to(length).to_vec()).map_err(damaged)
+        String::from_utf8(plain.split_to(length).to_vec()).map_err(malformed)
     };
     let mut headers = Headers::new();
     for _ in 0..count {

@@ -50,7 +50,7 @@ pub fn compile(schema: &Schema, path: &str) -> (Option<Rules>, Vec<FieldError>) 
     let mut types = TypeTable::default();
     declare(schema, "self", true, &mut types);
     let types = Arc::new(types);
-    let root = node(schema, "self", true, Place { path, within: None }, &types, &mut errors);
+    let root = node(schema, "self", true, Location { path, within: None }, &types, &mut errors);
     (Some(Rules { types, root }), errors)
 }
 
@@ -60,7 +60,7 @@ fn has_rules(schema: &Schema) -> bool {
 
 /// The location of a schema node in its CRD.
 #[derive(Clone, Copy)]
-struct Place<'a> {
+struct Location<'a> {
     path: &'a str,
     /// Path of the outermost enclosing list whose items cannot be correlated with their old values.
     within: Option<&'a str>,
@@ -70,7 +70,7 @@ fn node(
     schema: &Schema,
     name: &str,
     is_resource: bool,
-    Place { path, within }: Place<'_>,
+    Location { path, within }: Location<'_>,
     types: &Arc<TypeTable>,
     errors: &mut Vec<FieldError>,
 ) -> Node {
@@ -106,7 +106,7 @@ fn node(
         }
     }
     let below = |field: &Schema, step: &str, inner: String, is_found: bool, errors: &mut Vec<FieldError>| {
-        let place = Place { path: &inner, within: within.or((!is_found).then_some(path)) };
+        let place = Location { path: &inner, within: within.or((!is_found).then_some(path)) };
         node(field, &format!("{name}.{step}"), field.embedded_resource, place, types, errors)
     };
     let mut properties = BTreeMap::new();

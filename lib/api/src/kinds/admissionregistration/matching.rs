@@ -21,7 +21,7 @@ const OPERATIONS: &[&str] = &["*", "CONNECT", "CREATE", "DELETE", "UPDATE"];
 const MUTATED: &[&str] = &["*", "CONNECT", "CREATE", "UPDATE"];
 const CONDITIONS_MAX: usize = 64;
 /// Name suffix reserved for configurations loaded from static manifests.
-const OF_FILES: &str = ".static.k8s.io";
+const STATIC_MANIFEST_SUFFIX: &str = ".static.k8s.io";
 pub(super) const FAILURE_POLICIES: &[&str] = &["Fail", "Ignore"];
 /// `Equivalent` makes a rule also match other versions of the resource.
 pub(super) const MATCH_POLICIES: &[&str] = &["Equivalent", "Exact"];
@@ -29,10 +29,10 @@ pub(super) const MATCH_POLICIES: &[&str] = &["Equivalent", "Exact"];
 /// Warns about names with the suffix reserved for static manifests.
 pub(super) fn warnings(object: &Value, _old: Option<&Value>) -> Vec<String> {
     let text = format!(
-        "metadata.name: names ending with {OF_FILES:?} are reserved for static manifest-based configurations and cannot be managed \
+        "metadata.name: names ending with {STATIC_MANIFEST_SUFFIX:?} are reserved for static manifest-based configurations and cannot be managed \
          via the API"
     );
-    meta::name(object).ends_with(OF_FILES).then_some(text).into_iter().collect()
+    meta::name(object).ends_with(STATIC_MANIFEST_SUFFIX).then_some(text).into_iter().collect()
 }
 
 /// Applies the defaults of a `MatchResources`.
@@ -76,10 +76,10 @@ pub(super) fn check_resources(resources: &At<'_>, errors: &mut Errors) {
 /// Validates a `RuleWithOperations`.
 pub(super) fn check_rule(rule: &At<'_>, errors: &mut Errors) {
     let operations = rule.get("operations");
-    check_words(&operations, "operations", errors);
+    check_wildcard_list(&operations, "operations", errors);
     operations.each().for_each(|operation| operation.one_of(OPERATIONS, errors));
-    check_words(&rule.get("apiGroups"), "API groups", errors);
-    check_words(&rule.get("apiVersions"), "API versions", errors);
+    check_wildcard_list(&rule.get("apiGroups"), "API groups", errors);
+    check_wildcard_list(&rule.get("apiVersions"), "API versions", errors);
     for version in rule.items("apiVersions").filter(|version| version.is_empty()) {
         version.required("", errors);
     }
@@ -124,7 +124,7 @@ fn check_names(resources: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn check_words(words: &At<'_>, what: &str, errors: &mut Errors) {
+fn check_wildcard_list(words: &At<'_>, what: &str, errors: &mut Errors) {
     if words.is_empty() {
         words.required("", errors);
     } else if words.len() > 1 && words.each().any(|word| word.text() == "*") {

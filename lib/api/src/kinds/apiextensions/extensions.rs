@@ -74,7 +74,7 @@ fn list_type(here: &Level<'_>, errors: &mut Errors) {
         items.get("nullable").forbidden(detail, errors);
     }
     if kind == "map" {
-        keys_are_there(&items, &keys, errors);
+        check_keys_required(&items, &keys, errors);
     }
 }
 
@@ -116,7 +116,7 @@ fn list_map(items: &At<'_>, keys: &At<'_>, errors: &mut Errors) {
 }
 
 /// Requires each list map key to be non-nullable and either required or defaulted.
-fn keys_are_there(items: &At<'_>, keys: &At<'_>, errors: &mut Errors) {
+fn check_keys_required(items: &At<'_>, keys: &At<'_>, errors: &mut Errors) {
     let detail = "this property is in x-kubernetes-list-map-keys, so it";
     let required: BTreeSet<_> = items.items("required").map(|name| name.text()).collect();
     for key in keys.each().map(|key| key.text()) {

@@ -13,7 +13,7 @@ use crate::field::FieldError;
 const UNSUPPORTED: [&str; 6] = ["id", "additionalItems", "patternProperties", "definitions", "dependencies", "$ref"];
 const TYPES: [&str; 6] = ["array", "boolean", "integer", "number", "object", "string"];
 /// The TypeMeta and ObjectMeta properties of a root or embedded resource.
-const OBJECTS_OWN: [&str; 3] = ["metadata", "kind", "apiVersion"];
+const META_FIELDS: [&str; 3] = ["metadata", "kind", "apiVersion"];
 
 /// One level of a schema and its field path.
 pub(super) struct Level<'a> {
@@ -45,7 +45,7 @@ impl Level<'_> {
 
 /// Context inherited from the enclosing schema levels.
 #[derive(Clone, Default)]
-struct Above {
+struct ParentContext {
     is_root: bool,
     is_inside_metadata: bool,
     /// If set, defaults are forbidden, and this is the reason given in the error.
@@ -54,15 +54,15 @@ struct Above {
 
 /// Validates a schema recursively.
 pub(super) fn check(schema: &Value, path: &str, errors: &mut Errors) {
-    level(schema, path, &Above { is_root: true, ..Above::default() }, errors);
+    level(schema, path, &ParentContext { is_root: true, ..ParentContext::default() }, errors);
 }
 
 /// Whether the schema or a nested schema sets `$schema`, which CRDs do not support.
-pub(super) fn names_its_schema(schema: &Value) -> bool {
+pub(super) fn has_schema_keyword(schema: &Value) -> bool {
     let Some(map) = schema.as_object() else { return false };
     let members = map.get("properties").and_then(Value::as_object).into_iter().flatten().map(|(_, inner)| inner);
     map.get("$schema").is_some_and(|value| !is_empty(value))
-        || members.chain(map.get("items")).chain(map.get("additionalProperties")).any(names_its_schema)
+        || members.chain(map.get("items")).chain(map.get("additionalProperties")).any(has_schema_keyword)
 }
 
 /// Whether Kubernetes can convert the schema to its structural representation. If not, the structural checks are skipped.
@@ -86,7 +86,7 @@ fn is_empty(value: &Value) -> bool {
     }
 }
 
-fn level(schema: &Value, path: &str, above: &Above, errors: &mut Errors) {
+fn level(schema: &Value, path: &str, above: &ParentContext, errors: &mut Errors) {
     let Some(map) = schema.as_object() else { return };
     let here = Level { map, path };
     plain(&here, above, errors);
@@ -98,16 +98,16 @@ fn level(schema: &Value, path: &str, above: &Above, errors: &mut Errors) {
         }
         let reason = "inside additionalProperties applying to object metadata";
         let no_defaults = if above.is_inside_metadata { Some(reason.to_owned()) } else { above.no_defaults.clone() };
-        let above = Above { is_root: false, no_defaults, ..above.clone() };
+        let above = ParentContext { is_root: false, no_defaults, ..above.clone() };
         level(additional, &here.at("additionalProperties"), &above, errors);
     }
-    let inner = Above { is_root: false, ..above.clone() };
+    let inner = ParentContext { is_root: false, ..above.clone() };
     for (name, property) in properties.into_iter().flatten() {
         let path = format!("{path}.properties[{name}]");
-        let is_own = (above.is_root || here.is("x-kubernetes-embedded-resource")) && OBJECTS_OWN.contains(&name.as_str());
+        let is_own = (above.is_root || here.is("x-kubernetes-embedded-resource")) && META_FIELDS.contains(&name.as_str());
         if is_own {
             let no_defaults = if above.is_root { Some(format!("in top-level {name}")) } else { above.no_defaults.clone() };
-            level(property, &path, &Above { is_root: false, is_inside_metadata: true, no_defaults }, errors);
+            level(property, &path, &ParentContext { is_root: false, is_inside_metadata: true, no_defaults }, errors);
         } else {
             level(property, &path, &inner, errors);
         }
@@ -123,7 +123,7 @@ fn level(schema: &Value, path: &str, above: &Above, errors: &mut Errors) {
 }
 
 /// Validates the standard keywords at one level.
-fn plain(here: &Level<'_>, above: &Above, errors: &mut Errors) {
+fn plain(here: &Level<'_>, above: &ParentContext, errors: &mut Errors) {
     let type_ = here.text("type");
     if !type_.is_empty() && !TYPES.contains(&type_) {
         errors.push(FieldError::not_supported(here.at("type"), &type_.into(), &TYPES));

@@ -50,7 +50,7 @@ pub(super) fn check(schema: &At<'_>, version: &Value, errors: &mut Errors) {
         root.get("nullable").forbidden("nullable cannot be true at the root", errors);
     }
     let (parsed, mut is_sound) = (Schema::parse(root.value), false);
-    let names_its_schema = keywords::names_its_schema(root.value);
+    let names_its_schema = keywords::has_schema_keyword(root.value);
     if keywords::is_readable(root.value) && !names_its_schema {
         let before = errors.len();
         errors.extend(structural::validate(&root.path, &parsed));

@@ -52,7 +52,7 @@ pub static HORIZONTAL_POD_AUTOSCALER: Kind = Kind {
         vec![
             name(object),
             json!(format!("{}/{}", text(target, "/kind"), text(target, "/name"))),
-            json!(metrics::shown(object)),
+            json!(metrics::format_metrics(object)),
             json!(least),
             json!(spec["maxReplicas"].as_i64().unwrap_or(0)),
             json!(object["status"]["currentReplicas"].as_i64().unwrap_or(0)),

@@ -120,13 +120,16 @@ fn check_target(target: &At<'_>, errors: &mut Errors) {
 }
 
 /// Formats the Targets column: current and target values, such as `cpu: 10%/80%`.
-pub(super) fn shown(object: &Value) -> String {
+pub(super) fn format_metrics(object: &Value) -> String {
     let list: Vec<String> = items(object, "/spec/metrics")
         .enumerate()
         .map(|(index, metric)| {
             let source = SOURCES.iter().find(|(known, _)| *known == text(metric, "/type")).map(|(_, field)| *field);
             let seen = &object["status"]["currentMetrics"][index];
-            source.map_or_else(|| "<unknown type>".to_owned(), |field| one(field, &metric[field], &seen[field]["current"]))
+            source.map_or_else(
+                || "<unknown type>".to_owned(),
+                |field| format_metric(field, &metric[field], &seen[field]["current"]),
+            )
         })
         .collect();
     match list.len() {
@@ -136,7 +139,7 @@ pub(super) fn shown(object: &Value) -> String {
     }
 }
 
-fn one(field: &str, source: &Value, seen: &Value) -> String {
+fn format_metric(field: &str, source: &Value, seen: &Value) -> String {
     let (target, of_resource) = (&source["target"], field.ends_with("esource"));
     let written = |value: &Value, otherwise: &str| match value {
         Value::Null => otherwise.to_owned(),
@@ -166,7 +169,7 @@ mod tests {
         let pods = json!({"type": "Pods", "pods": {"target": {"averageValue": "10"}}});
         let seen = json!([{"resource": {"current": {"averageUtilization": 9}}}]);
         let object = json!({"spec": {"metrics": [cpu, pods]}, "status": {"currentMetrics": seen}});
-        assert_eq!(shown(&object), "cpu: 9%/80%, <unknown>/10");
+        assert_eq!(format_metrics(&object), "cpu: 9%/80%, <unknown>/10");
     }
 
     #[test]

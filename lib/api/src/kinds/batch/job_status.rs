@@ -133,7 +133,7 @@ impl Update<'_> {
         if completed.is_set() && !before["completionTime"].is_null() && *completed.value != before["completionTime"] {
             completed.invalid("field is immutable", errors);
         }
-        let is_resumed = self.was("Suspended") && is_denied(self.new, "Suspended");
+        let is_resumed = self.was("Suspended") && is_condition_false(self.new, "Suspended");
         let is_moved = !before["startTime"].is_null() && *started.value != before["startTime"];
         if is_moved && spec["suspend"] != true && !is_resumed {
             started.invalid("field is immutable for unsuspended job once set", errors);
@@ -190,7 +190,7 @@ impl Update<'_> {
 }
 
 /// Whether the condition is present with status `False`.
-fn is_denied(object: &Value, type_: &str) -> bool {
+fn is_condition_false(object: &Value, type_: &str) -> bool {
     items(object, "/status/conditions").any(|condition| condition["type"] == type_ && condition["status"] == "False")
 }
 

@@ -80,7 +80,7 @@ pub static PERSISTENT_VOLUME: Kind = Kind {
     create: |object, now| {
         object["status"] = json!({"phase": "Pending", "lastPhaseTransitionTime": meta::time(now)});
     },
-    complete_status: date_phase,
+    complete_status: set_phase_transition_time,
     validate: check,
     validate_update: check_update,
     columns: &[
@@ -120,7 +120,7 @@ pub static PERSISTENT_VOLUME: Kind = Kind {
 };
 
 /// Sets `lastPhaseTransitionTime` on a phase change, unless the client supplied a new value.
-fn date_phase(new: &mut Value, old: &Value, now: Timestamp) {
+fn set_phase_transition_time(new: &mut Value, old: &Value, now: Timestamp) {
     const DATED: &str = "lastPhaseTransitionTime";
     let is_same = text(new, "/status/phase") == text(old, "/status/phase");
     let (given, before) = (&new["status"][DATED], &old["status"][DATED]);

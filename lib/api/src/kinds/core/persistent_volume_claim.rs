@@ -120,7 +120,7 @@ fn check_update(new: &Value, old: &Value, errors: &mut Errors) {
     if text(old, "/spec/volumeName").is_empty() {
         copy(&mut compared, new, "volumeName");
     }
-    if takes_class(new, old, errors) {
+    if may_set_storage_class(new, old, errors) {
         copy(&mut compared, new, "storageClassName");
     }
     let mut changed = new.clone();
@@ -153,7 +153,7 @@ fn check_update(new: &Value, old: &Value, errors: &mut Errors) {
 
 /// Returns whether the update may set `storageClassName`: to assign a default class retroactively, or to migrate the legacy
 /// annotation to the field. Reports any other change to the annotation.
-fn takes_class(new: &Value, old: &Value, errors: &mut Errors) -> bool {
+fn may_set_storage_class(new: &Value, old: &Value, errors: &mut Errors) -> bool {
     let [said, before] = [new, old].map(|claim| meta::annotation(claim, CLASS_ANNOTATION));
     let class = new["spec"].get("storageClassName").and_then(Value::as_str);
     let is_first = class.is_some() && old["spec"].get("storageClassName").is_none();

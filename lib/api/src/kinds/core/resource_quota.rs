@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// Standard resources whose quantities must be integers.
-const WHOLE: [&str; 9] = [
+const INTEGER_RESOURCES: [&str; 9] = [
     "pods",
     "resourcequotas",
     "services",
@@ -67,7 +67,7 @@ fn check_amounts(part: &At<'_>, field: &str, errors: &mut Errors) {
             amount.quote(&json!(resource), "must be a standard resource for quota", errors);
         }
         let parsed = validate::quantity(amount.value, &amount.path, errors);
-        let is_whole = WHOLE.contains(&resource) || requirements::is_extended(resource);
+        let is_whole = INTEGER_RESOURCES.contains(&resource) || requirements::is_extended(resource);
         if is_whole && parsed.is_some_and(|quantity| quantity.milli() % 1000 != 0) {
             amount.invalid("must be an integer", errors);
         }

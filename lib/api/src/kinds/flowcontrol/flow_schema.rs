@@ -92,12 +92,12 @@ fn check_rule(rule: &At<'_>, errors: &mut Errors) {
     }
     for rule in rule.items("resourceRules") {
         check_verbs(&rule, errors);
-        check_words(&rule.get("apiGroups"), "resource rules must supply at least one api group", "api groups", errors);
-        check_words(&rule.get("resources"), "resource rules must supply at least one resource", "resources", errors);
+        check_wildcard_list(&rule.get("apiGroups"), "resource rules must supply at least one api group", "api groups", errors);
+        check_wildcard_list(&rule.get("resources"), "resource rules must supply at least one resource", "resources", errors);
         if *rule.get("clusterScope").value != json!(true) || !rule.get("namespaces").is_empty() {
             let detail = "resource rules that are not cluster scoped must supply at least one namespace";
             let namespaces = rule.get("namespaces");
-            check_words(&namespaces, detail, "namespaces", errors);
+            check_wildcard_list(&namespaces, detail, "namespaces", errors);
             for namespace in namespaces.each().filter(|namespace| !has_all(&namespaces) && !namespace.is_absent()) {
                 for reason in names::dns_label(namespace.text()) {
                     let detail = format!("each member of this list must be '*' or a DNS-1123 label; {reason}");
@@ -109,7 +109,7 @@ fn check_rule(rule: &At<'_>, errors: &mut Errors) {
     for rule in rule.items("nonResourceRules") {
         check_verbs(&rule, errors);
         let urls = rule.get("nonResourceURLs");
-        check_words(&urls, "nonResourceURLs must contain at least one value", "non-resource URLs", errors);
+        check_wildcard_list(&urls, "nonResourceURLs must contain at least one value", "non-resource URLs", errors);
         urls.each().filter(|_| !has_all(&urls)).for_each(|url| check_url(&url, errors));
     }
 }
@@ -147,7 +147,7 @@ fn check_service_account(account: &At<'_>, errors: &mut Errors) {
 
 fn check_verbs(rule: &At<'_>, errors: &mut Errors) {
     let verbs = rule.get("verbs");
-    check_words(&verbs, "verbs must contain at least one value", "verbs", errors);
+    check_wildcard_list(&verbs, "verbs must contain at least one value", "verbs", errors);
     let known = |verb: &At<'_>| verb.text() == "*" || VERBS.contains(&verb.text());
     if !has_all(&verbs) && !verbs.each().all(|verb| known(&verb)) {
         errors.push(FieldError::not_supported(&verbs.path, verbs.value, VERBS));
@@ -174,7 +174,7 @@ fn check_url(url: &At<'_>, errors: &mut Errors) {
 }
 
 /// Requires a non-empty list in which `*`, if present, is the only entry.
-fn check_words(words: &At<'_>, missing: &str, what: &str, errors: &mut Errors) {
+fn check_wildcard_list(words: &At<'_>, missing: &str, what: &str, errors: &mut Errors) {
     if words.is_empty() {
         words.required(missing, errors);
     } else if words.len() > 1 && words.each().any(|word| word.text() == "*") {

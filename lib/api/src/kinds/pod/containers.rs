@@ -136,7 +136,7 @@ fn check_common(container: &At<'_>, pod: &Pod<'_>, errors: &mut Errors) {
     check_pull_policy(&container.get("imagePullPolicy"), errors);
     requirements::check(&container.get("resources"), &pod.claims, requirements::of_container, errors);
     check_resize(container, pod, errors);
-    security::check_container(&container.get("securityContext"), security::has_own_users(pod.spec), errors);
+    security::check_container(&container.get("securityContext"), security::has_user_namespace(pod.spec), errors);
 }
 
 pub(super) fn check_pull_policy(policy: &At<'_>, errors: &mut Errors) {
@@ -178,12 +178,12 @@ fn check_host_ports<'a>(containers: impl Iterator<Item = At<'a>>, errors: &mut E
 }
 
 /// Returns the `(volume name, path)` pairs of `volumeMounts` or `volumeDevices`.
-fn places<'a>(container: &At<'a>, list: &str, path: &str) -> Vec<(&'a str, &'a str)> {
+fn volume_paths<'a>(container: &At<'a>, list: &str, path: &str) -> Vec<(&'a str, &'a str)> {
     container.items(list).map(|item| (item.get("name").text(), item.get(path).text())).collect()
 }
 
 fn check_mounts(container: &At<'_>, pod: &Pod<'_>, errors: &mut Errors) {
-    let (all, devices) = (container.get("volumeMounts"), places(container, "volumeDevices", "devicePath"));
+    let (all, devices) = (container.get("volumeMounts"), volume_paths(container, "volumeDevices", "devicePath"));
     let mut taken = BTreeSet::new();
     for mount in all.each() {
         let [name, path, part, expression] = ["name", "mountPath", "subPath", "subPathExpr"].map(|field| mount.get(field));
@@ -230,7 +230,7 @@ fn check_propagation(mount: &At<'_>, all: &At<'_>, container: &At<'_>, errors: &
 }
 
 fn check_devices(container: &At<'_>, pod: &Pod<'_>, errors: &mut Errors) {
-    let mounts = places(container, "volumeMounts", "mountPath");
+    let mounts = volume_paths(container, "volumeMounts", "mountPath");
     let (mut names, mut taken) = (BTreeSet::new(), BTreeSet::new());
     for device in container.items("volumeDevices") {
         let (name, path) = (device.get("name"), device.get("devicePath"));

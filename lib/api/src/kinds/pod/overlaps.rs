@@ -14,7 +14,7 @@ impl File<'_> {
     }
 
     /// Whether the paths are equal or one is an ancestor directory of the other.
-    fn meets(&self, other: &Self) -> bool {
+    fn overlaps(&self, other: &Self) -> bool {
         let holds =
             |folder: &str, file: &str| file.strip_prefix(folder).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
         !self.path.is_empty() && !other.path.is_empty() && (holds(self.path, other.path) || holds(other.path, self.path))
@@ -37,7 +37,7 @@ pub(super) fn check(volume: &At<'_>, found: &mut Vec<String>) {
 
 fn warn_overlaps(volume: &At<'_>, what: &str, files: Vec<File<'_>>, found: &mut Vec<String>) {
     for (index, file) in files.iter().enumerate() {
-        for other in files[..index].iter().filter(|other| file.meets(other)) {
+        for other in files[..index].iter().filter(|other| file.overlaps(other)) {
             let (name, both) = (volume.get("name").text(), format!("{} with {}", file.shown(), other.shown()));
             found.push(format!("volume {name:?} ({what}): overlapping paths: {both}"));
         }
@@ -88,7 +88,7 @@ mod tests {
     use super::*;
     use serde_json::{Value, json};
 
-    fn told(volume: &Value) -> Vec<String> {
+    fn warnings(volume: &Value) -> Vec<String> {
         let mut found = Vec::new();
         check(&At::root(volume), &mut found);
         found
@@ -97,19 +97,19 @@ mod tests {
     #[test]
     fn overlapping_paths_produce_warnings() {
         let items = |paths: &[&str]| paths.iter().map(|path| json!({"key": "k", "path": path})).collect::<Vec<_>>();
-        assert_eq!(told(&json!({"name": "v", "configMap": {"name": "m", "items": items(&["a/b", "a/bc"])}})), [""; 0]);
+        assert_eq!(warnings(&json!({"name": "v", "configMap": {"name": "m", "items": items(&["a/b", "a/bc"])}})), [""; 0]);
         assert_eq!(
-            told(&json!({"name": "v", "secret": {"secretName": "s", "items": items(&["a", "a/b/"])}})),
+            warnings(&json!({"name": "v", "secret": {"secretName": "s", "items": items(&["a", "a/b/"])}})),
             ["volume \"v\" (Secret \"s\"): overlapping paths: \"a/b\" with \"a\""]
         );
         let sources =
             json!([{"configMap": {"name": "m", "items": items(&["token"])}}, {"serviceAccountToken": {"path": "token"}}]);
         assert_eq!(
-            told(&json!({"name": "v", "projected": {"sources": sources}})),
+            warnings(&json!({"name": "v", "projected": {"sources": sources}})),
             ["volume \"v\" (Projected): overlapping paths: \"token\" (ServiceAccountToken) with \"token\" (ConfigMap \"m\")"]
         );
         assert_eq!(
-            told(&json!({"name": "v", "projected": {"sources": [{}]}})),
+            warnings(&json!({"name": "v", "projected": {"sources": [{}]}})),
             ["volume \"v\" (Projected) has no sources provided"]
         );
     }

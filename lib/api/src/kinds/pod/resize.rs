@@ -32,7 +32,7 @@ pub(super) fn validate(new: &Value, old: &Value) -> Errors {
     if !is_supported(old) {
         spec.forbidden("Pod running on node without support for resize", &mut errors);
     }
-    check_whole(&spec, &old["spec"], &mut errors);
+    check_pod_level(&spec, &old["spec"], &mut errors);
     if !check_order(&spec, &old["spec"], &mut errors) {
         return errors;
     }
@@ -66,7 +66,7 @@ fn is_supported(pod: &Value) -> bool {
 }
 
 /// Validates a resize of pod-level resources, under the same restrictions as for containers.
-fn check_whole(spec: &At<'_>, old: &Value, errors: &mut Errors) {
+fn check_pod_level(spec: &At<'_>, old: &Value, errors: &mut Errors) {
     let own = spec.get("resources");
     let is_named = |spec: &Value| ["requests", "limits"].iter().any(|field| !amounts(spec, field).is_empty());
     if !is_named(spec.value) && !is_named(old) {

@@ -89,7 +89,7 @@ pub fn pod_takes(pod: &Value, field: &str) -> Amounts {
         most
     };
     let spec = &pod["spec"];
-    with_whole(spec, field, of_containers_by(spec, takes))
+    with_pod_level_and_overhead(spec, field, of_containers_by(spec, takes))
 }
 
 /// Whether the resource can be set at pod level, where the containers share it.
@@ -99,11 +99,11 @@ pub fn is_pod_level(name: &str) -> bool {
 }
 
 fn total(spec: &Value, field: &str, default: &Amounts) -> Amounts {
-    with_whole(spec, field, of_containers_or(spec, field, default))
+    with_pod_level_and_overhead(spec, field, of_containers_or(spec, field, default))
 }
 
 /// Overrides the containers' aggregate with pod-level resources, then adds pod overhead.
-fn with_whole(spec: &Value, field: &str, mut all: Amounts) -> Amounts {
+fn with_pod_level_and_overhead(spec: &Value, field: &str, mut all: Amounts) -> Amounts {
     all.extend(amounts(spec, field).into_iter().filter(|(name, _)| is_pod_level(name)));
     let overhead = spec.get("overhead").and_then(Value::as_object).into_iter().flatten();
     let overhead = overhead.filter_map(|(name, value)| Some((name.clone(), value.as_str()?.parse().ok()?)));

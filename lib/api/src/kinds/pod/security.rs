@@ -74,13 +74,13 @@ pub(super) fn check_pod(spec: &At<'_>, errors: &mut Errors) {
 }
 
 /// Whether the pod runs in its own user namespace.
-pub(super) fn has_own_users(spec: &At<'_>) -> bool {
+pub(super) fn has_user_namespace(spec: &At<'_>) -> bool {
     is(spec, "hostUsers", false)
 }
 
 /// Forbids host namespaces and block devices in a pod with its own user namespace.
-pub(super) fn check_own_users(spec: &At<'_>, errors: &mut Errors) {
-    if !has_own_users(spec) {
+pub(super) fn check_user_namespace(spec: &At<'_>, errors: &mut Errors) {
+    if !has_user_namespace(spec) {
         return;
     }
     // The capitalized `HostPID` and `HostIPC` match Kubernetes' error paths.
@@ -277,10 +277,10 @@ mod tests {
     fn check_all(spec: &Value, wanted: &[&str]) {
         let (spec, mut errors) = (At::new(spec, "spec"), Vec::new());
         for container in spec.items("containers") {
-            check_container(&container.get("securityContext"), has_own_users(&spec), &mut errors);
+            check_container(&container.get("securityContext"), has_user_namespace(&spec), &mut errors);
         }
         check_pod(&spec, &mut errors);
-        check_own_users(&spec, &mut errors);
+        check_user_namespace(&spec, &mut errors);
         check_system(&spec, &mut errors);
         let found: Vec<String> = errors.iter().map(ToString::to_string).collect();
         assert_eq!(found, wanted, "{}", spec.value);

@@ -50,7 +50,7 @@ pub(super) fn validate(new: &Value, old: &Value) -> Vec<FieldError> {
     }
     if !before.get("schedulingGates").is_empty() {
         check_placement(&spec, &before, &mut errors);
-        take_back_placement(&mut rest, before.value);
+        restore_placement(&mut rest, before.value);
     }
     if rest != *before.value && rest != as_sent(old)["spec"] {
         let difference = internal::difference("core.PodSpec", before.value, &rest);
@@ -150,7 +150,7 @@ fn check_placement(spec: &At<'_>, before: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn take_back_placement(rest: &mut Value, before: &Value) {
+fn restore_placement(rest: &mut Value, before: &Value) {
     keep(rest, before, "nodeSelector");
     let Some(spec) = rest.as_object_mut() else { return };
     let affinity = spec.entry("affinity").or_insert_with(|| json!({}));

@@ -89,7 +89,7 @@ fn check_spec(spec: &At<'_>, holder: Holder<'_>, errors: &mut Errors) {
     check_gates(spec, errors);
     placement::check_spread(spec, errors);
     security::check_host_processes(spec, errors);
-    security::check_own_users(spec, errors);
+    security::check_user_namespace(spec, errors);
     check_hostname(spec, errors);
     spec.get("serviceAccountName").named(names::dns_subdomain, errors);
     spec.get("nodeName").named(names::dns_subdomain, errors);

@@ -39,7 +39,7 @@ fn quoted(device: &At<'_>) -> String {
 
 /// Drops the `status.devices` entries of deallocated devices, so that the deallocating client need not clear driver-reported
 /// status.
-pub(super) fn forget_devices(new: &mut Value, old: &Value) {
+pub(super) fn drop_deallocated_devices(new: &mut Value, old: &Value) {
     let allocated = |claim: &Value| -> BTreeSet<[String; 4]> {
         let results = At::root(claim).get("status.allocation.devices").items("results");
         results.map(|result| identity(&result).map(str::to_owned)).collect()
@@ -157,7 +157,7 @@ fn check_network(network: &At<'_>, errors: &mut Errors) {
 mod tests {
     use super::*;
 
-    fn told(change: impl FnOnce(&mut Value)) -> Vec<String> {
+    fn status_errors(change: impl FnOnce(&mut Value)) -> Vec<String> {
         let device = json!({"driver": "gpu.example.com", "pool": "p", "device": "d"});
         let mut result = device.clone();
         result["request"] = json!("r");
@@ -177,7 +177,7 @@ mod tests {
         let old = claim(json!([device("a"), device("b")]), json!([device("a"), device("b")]));
         for (results, left) in [(json!([]), Value::Null), (json!([device("b")]), json!([device("b")]))] {
             let mut new = claim(results, old["status"]["devices"].clone());
-            forget_devices(&mut new, &old);
+            drop_deallocated_devices(&mut new, &old);
             assert_eq!(new["status"].get("devices").cloned().unwrap_or_default(), left);
         }
     }
@@ -195,19 +195,20 @@ mod tests {
 
     #[test]
     fn device_status_must_be_unique_and_refer_to_allocated_devices() {
-        assert_eq!(told(|_| {}), Vec::<String>::new());
+        assert_eq!(status_errors(|_| {}), Vec::<String>::new());
         let other = r#"{"Driver":"gpu.example.com","Pool":"p","Device":"e","ShareID":""}"#;
         assert_eq!(
-            told(|status| status["devices"][0]["device"] = json!("e")),
+            status_errors(|status| status["devices"][0]["device"] = json!("e")),
             [format!("status.devices[0]: Invalid value: {other}: must be an allocated device in the claim")]
         );
-        let twice = told(|status| {
+        let twice = status_errors(|status| {
             let device = status["devices"][0].clone();
             status["devices"] = json!([device, device]);
         });
         assert!(twice.len() == 1 && twice[0].starts_with("status.devices[1]: Duplicate value: "), "{twice:?}");
-        let addresses =
-            told(|status| status["devices"][0]["networkData"] = json!({"ips": ["10.0.0.1/24", "10.0.0.1", "2001:DB8::1/64"]}));
+        let addresses = status_errors(|status| {
+            status["devices"][0]["networkData"] = json!({"ips": ["10.0.0.1/24", "10.0.0.1", "2001:DB8::1/64"]})
+        });
         assert_eq!(addresses.len(), 2, "{addresses:?}");
     }
 }

@@ -39,7 +39,7 @@ pub static RESOURCE_CLAIM: Kind = Kind {
     },
     validate: |object, errors| claim::check(&At::root(object).get("spec"), errors),
     validated_once: true,
-    complete_status: |new, old, _now| claim_status::forget_devices(new, old),
+    complete_status: |new, old, _now| claim_status::drop_deallocated_devices(new, old),
     validate_status: claim_status::check,
     validate_update: |new, old, errors| {
         At::root(new).get("spec").immutable_as("resource.ResourceClaimSpec", &At::root(old).get("spec"), errors);
@@ -77,8 +77,8 @@ pub static RESOURCE_CLAIM_TEMPLATE: Kind = Kind {
 };
 
 pub static RESOURCE_SLICE: Kind = Kind {
-    create: slice::date_taints,
-    complete_update: |_part, new, _old, now| slice::date_taints(new, now),
+    create: slice::set_taint_timestamps,
+    complete_update: |_part, new, _old, now| slice::set_taint_timestamps(new, now),
     validate: slice::check,
     validate_update: slice::check_update,
     warnings: |object, _| {

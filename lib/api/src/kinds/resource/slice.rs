@@ -39,7 +39,7 @@ pub(super) fn check(object: &Value, errors: &mut Errors) {
     if pool.get("generation").number().is_some_and(|number| number < 0) {
         pool.get("generation").invalid("must be greater than or equal to zero", errors);
     }
-    check_place(&spec, errors);
+    check_node_selection(&spec, errors);
     let (devices, counters) = (spec.get("devices"), spec.get("sharedCounters"));
     if devices.is_set() && counters.is_set() {
         spec.quote(&json!(""), "only one of `sharedCounters` or `devices` is allowed", errors);
@@ -51,7 +51,7 @@ pub(super) fn check(object: &Value, errors: &mut Errors) {
 }
 
 /// Sets `timeAdded` on device taints that lack it.
-pub(super) fn date_taints(slice: &mut Value, now: Timestamp) {
+pub(super) fn set_taint_timestamps(slice: &mut Value, now: Timestamp) {
     for device in items_mut(slice, "/spec/devices") {
         for taint in items_mut(device, "/taints").filter_map(Value::as_object_mut) {
             taint.entry("timeAdded").or_insert_with(|| time(now).into());
@@ -65,7 +65,7 @@ fn is_rich(device: &At<'_>) -> bool {
 }
 
 /// Validates the node selection fields and returns the names of those that are set. `empty` is the error for an empty `nodeName`.
-fn places(holder: &At<'_>, empty: &str, errors: &mut Errors) -> Vec<&'static str> {
+fn node_selection_fields(holder: &At<'_>, empty: &str, errors: &mut Errors) -> Vec<&'static str> {
     let mut places = Vec::new();
     let [node, selector] = ["nodeName", "nodeSelector"].map(|field| holder.get(field));
     if node.is_set() && node.is_empty() {
@@ -88,9 +88,9 @@ fn places(holder: &At<'_>, empty: &str, errors: &mut Errors) -> Vec<&'static str
     places
 }
 
-fn check_place(spec: &At<'_>, errors: &mut Errors) {
+fn check_node_selection(spec: &At<'_>, errors: &mut Errors) {
     const ONE: &str = "exactly one of `nodeName`, `nodeSelector`, `allNodes`, `perDeviceNodeSelection` is required";
-    let places = places(spec, "must be either unset or set to a non-empty string", errors);
+    let places = node_selection_fields(spec, "must be either unset or set to a non-empty string", errors);
     let terms = spec.get("nodeSelector.nodeSelectorTerms");
     if spec.get("nodeSelector").is_set() && terms.len() != 1 {
         terms.invalid("must have exactly one node selector term", errors);
@@ -139,7 +139,7 @@ fn check_place_of_device(device: &At<'_>, per_device: bool, errors: &mut Errors)
         }
         return;
     }
-    let places = places(device, "must not be empty", errors);
+    let places = node_selection_fields(device, "must not be empty", errors);
     match places.len() {
         0 => device.required(ONE, errors),
         1 => {}

@@ -14,7 +14,7 @@ use crate::{
 
 const FAMILIES: &[&str] = &["IPv4", "IPv6"];
 const POLICIES: &[&str] = &["PreferDualStack", "RequireDualStack", "SingleStack"];
-const STAYS: &str = "may not change once set";
+const MAY_NOT_CHANGE: &str = "may not change once set";
 
 /// `IPv4` or `IPv6`.
 pub(super) fn family(address: &str) -> &'static str {
@@ -99,12 +99,12 @@ fn check_addresses(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
     let at = |index: usize| At::new(list.value, format!("{}[{index}]", list.path));
     let differs = |index: &usize| list.value[*index] != before.value[*index];
     if list.len() == before.len() {
-        (0..list.len()).filter(differs).for_each(|index| at(index).invalid(STAYS, errors));
+        (0..list.len()).filter(differs).for_each(|index| at(index).invalid(MAY_NOT_CHANGE, errors));
     } else if list.is_empty() {
         at(0).invalid("primary clusterIP can not be unset", errors);
     } else {
         if !before.is_empty() && differs(&0) {
-            at(0).invalid(STAYS, errors);
+            at(0).invalid(MAY_NOT_CHANGE, errors);
         }
         check_release("clusterIP", list.len() < before.len(), new, errors);
     }
@@ -115,13 +115,13 @@ fn check_families(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
     let first = format!("{}[0]", list.path);
     if list.len() == before.len() {
         if list.value != before.value {
-            At::new(list.value, first).invalid(STAYS, errors);
+            At::new(list.value, first).invalid(MAY_NOT_CHANGE, errors);
         }
         return;
     }
     if !list.is_empty() && !before.is_empty() && list.value[0] != before.value[0] {
         // Kubernetes quotes the cluster IPs here instead of the families.
-        At::new(new.get("clusterIPs").value, first).invalid(STAYS, errors);
+        At::new(new.get("clusterIPs").value, first).invalid(MAY_NOT_CHANGE, errors);
     }
     check_release("ipFamily", !list.is_empty() && list.len() < before.len(), new, errors);
 }

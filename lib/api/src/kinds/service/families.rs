@@ -64,7 +64,7 @@ impl Fields {
         }
     }
 
-    fn wants_two(&self) -> bool {
+    fn allows_dual_stack(&self) -> bool {
         self.policy != "SingleStack"
     }
 
@@ -151,7 +151,7 @@ fn infer(own: &mut Fields, before: Option<&Fields>, configured: &[&str], errors:
     let mut refuse = |detail: &str| errors.push(FieldError::invalid(POLICY, &policy, detail));
     if let Some(before) = before {
         let reduced = |new: &[String], old: &[String]| !new.is_empty() && new.len() < old.len();
-        if own.wants_two() {
+        if own.allows_dual_stack() {
             if reduced(&own.addresses, &before.addresses) {
                 refuse("must be 'SingleStack' to release the secondary cluster IP");
             }
@@ -168,7 +168,7 @@ fn infer(own: &mut Fields, before: Option<&Fields>, configured: &[&str], errors:
             }
         }
     }
-    if !own.wants_two() {
+    if !own.allows_dual_stack() {
         if own.addresses.len() == 2 {
             refuse("must be 'RequireDualStack' or 'PreferDualStack' when multiple cluster IPs are specified");
         }
@@ -198,7 +198,7 @@ fn choose(own: &mut Fields, selectorless: bool, configured: &[&str], errors: &mu
         if own.families.is_empty() {
             own.families = default();
         }
-        if own.wants_two() {
+        if own.allows_dual_stack() {
             own.add_other_family();
         }
         return;
@@ -214,7 +214,7 @@ fn choose(own: &mut Fields, selectorless: bool, configured: &[&str], errors: &mu
     if own.families.is_empty() {
         own.families = default();
     }
-    if own.wants_two() && configured.len() == 2 {
+    if own.allows_dual_stack() && configured.len() == 2 {
         own.add_other_family();
     }
 }

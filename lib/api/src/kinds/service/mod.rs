@@ -109,7 +109,7 @@ impl Strategy for ServiceStrategy {
 
     fn prepare_for_update(&self, new: &mut Value, old: &Value) {
         keep(new, old, "status");
-        drop_what_the_type_lacks(new, old);
+        drop_type_dependent_fields(new, old);
         // Preserve allocated node ports that the client omitted.
         let health = new["spec"].get("healthCheckNodePort").is_none_or(|port| *port == 0);
         if health && needs_health_check(new) && needs_health_check(old) {
@@ -214,7 +214,7 @@ fn needs_health_check(service: &Value) -> bool {
 }
 
 /// Clears the fields that apply only to the old Service type, unless the client explicitly changed them.
-fn drop_what_the_type_lacks(new: &mut Value, old: &Value) {
+fn drop_type_dependent_fields(new: &mut Value, old: &Value) {
     let (before, after) = (text(old, "/spec/type").to_owned(), text(new, "/spec/type").to_owned());
     let needs_address = |kind: &str| matches!(kind, "ClusterIP" | "NodePort" | "LoadBalancer");
     let mut gone: Vec<&str> = Vec::new();
@@ -234,7 +234,7 @@ fn drop_what_the_type_lacks(new: &mut Value, old: &Value) {
     for field in gone.into_iter().filter(|field| new["spec"][*field] == old["spec"][*field]).collect::<Vec<_>>() {
         new["spec"].as_object_mut().into_iter().for_each(|spec| drop(spec.remove(field)));
     }
-    ports::give_back(new, old);
+    ports::release_node_ports(new, old);
 }
 
 /// Validates session affinity, traffic policies and type-specific fields.

@@ -21,7 +21,7 @@ fn node_port(port: &Value) -> u64 {
 }
 
 /// Whether the Service's type uses node ports.
-fn is_on_nodes(service: &Value) -> bool {
+fn uses_node_ports(service: &Value) -> bool {
     matches!(text(service, "/spec/type"), "NodePort" | "LoadBalancer")
 }
 
@@ -29,7 +29,7 @@ fn is_on_nodes(service: &Value) -> bool {
 pub(super) fn keep(new: &mut Value, old: &Value) {
     let has_ports = |service: &Value| {
         let balancer = text(service, "/spec/type") == "LoadBalancer";
-        is_on_nodes(service) && !(balancer && service["spec"]["allocateLoadBalancerNodePorts"] == false)
+        uses_node_ports(service) && !(balancer && service["spec"]["allocateLoadBalancerNodePorts"] == false)
     };
     if !has_ports(new) || !has_ports(old) {
         return;
@@ -45,10 +45,10 @@ pub(super) fn keep(new: &mut Value, old: &Value) {
 
 /// Clears the node ports when a Service changes to a type that does not use them, unless the client explicitly requested new node
 /// ports.
-pub(super) fn give_back(new: &mut Value, old: &Value) {
+pub(super) fn release_node_ports(new: &mut Value, old: &Value) {
     let numbers = |service: &Value| items(service, "/spec/ports").map(node_port).filter(|port| *port != 0).collect();
     let (asked, had): (BTreeSet<u64>, BTreeSet<u64>) = (numbers(new), numbers(old));
-    if is_on_nodes(old) && !is_on_nodes(new) && asked.is_subset(&had) {
+    if uses_node_ports(old) && !uses_node_ports(new) && asked.is_subset(&had) {
         items_mut(new, "/spec/ports").filter_map(Value::as_object_mut).for_each(|port| drop(port.remove("nodePort")));
     }
 }
@@ -112,7 +112,7 @@ mod tests {
         let old = service("NodePort", &[("", 80, 30_001)]);
         for (port, is_left) in [(30_001, false), (30_005, true)] {
             let mut new = service("ClusterIP", &[("", 80, port)]);
-            give_back(&mut new, &old);
+            release_node_ports(&mut new, &old);
             assert_eq!(new["spec"]["ports"][0].get("nodePort").is_some(), is_left, "{port}");
         }
     }

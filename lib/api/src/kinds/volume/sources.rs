@@ -93,7 +93,7 @@ pub fn check(kind: &str, source: &At<'_>, lasting: bool, errors: &mut Errors) {
             }
         }
         "azureDisk" => check_azure_disk(source, errors),
-        "csi" if lasting => check_lasting_csi(source, errors),
+        "csi" if lasting => check_persistent_csi(source, errors),
         "csi" => {
             check_driver(&source.get("driver"), errors);
             let secret = source.get("nodePublishSecretRef");
@@ -247,7 +247,7 @@ pub fn check_driver(driver: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn check_lasting_csi(source: &At<'_>, errors: &mut Errors) {
+fn check_persistent_csi(source: &At<'_>, errors: &mut Errors) {
     check_driver(&source.get("driver"), errors);
     source.must_have(&["volumeHandle"], errors);
     let secrets = ["controllerPublishSecretRef", "controllerExpandSecretRef", "nodePublishSecretRef", "nodeExpandSecretRef"];

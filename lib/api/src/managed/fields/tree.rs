@@ -104,9 +104,9 @@ pub(super) fn intersect(set: &Map<String, Value>, other: &Map<String, Value>) ->
     common
 }
 
-pub(super) fn meets(set: &Map<String, Value>, other: &Map<String, Value>) -> bool {
+pub(super) fn intersects(set: &Map<String, Value>, other: &Map<String, Value>) -> bool {
     below(set).any(|(element, ours)| {
-        other.get(element).and_then(node).is_some_and(|theirs| is_member(ours) && is_member(theirs) || meets(ours, theirs))
+        other.get(element).and_then(node).is_some_and(|theirs| is_member(ours) && is_member(theirs) || intersects(ours, theirs))
     })
 }
 

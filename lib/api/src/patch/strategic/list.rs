@@ -108,7 +108,7 @@ fn apply_directives(mut server: Vec<Value>, patch: Vec<Value>, key: &str) -> Mer
 /// Merges each item into the server's item with the same key, or appends it.
 fn merge_items(mut server: Vec<Value>, patch: Vec<Value>, key: &str, schema: Schema, work: &mut Work) -> Merged<Vec<Value>> {
     let mut places: HashMap<Option<Value>, usize> =
-        places(&server, key).into_iter().map(|(value, place)| (value.cloned(), place)).collect();
+        index_by_key(&server, key).into_iter().map(|(value, place)| (value.cloned(), place)).collect();
     let mut named = HashSet::new();
     for item in patch {
         let value = key_of(members(&item)?, key)?;
@@ -136,7 +136,7 @@ fn arrange(merged: Vec<Value>, order: &[Value], server: &[Value], key: &str) -> 
             key_of(members(item)?, key)?;
         }
     }
-    let (order, server) = (places(order, key), places(server, key));
+    let (order, server) = (index_by_key(order, key), index_by_key(server, key));
     let place = |places: &HashMap<Option<&Value>, usize>, item: &Value| places.get(&identity(item, key)).copied();
     let (mut named, mut others): (Vec<Value>, Vec<Value>) = merged.into_iter().partition(|item| place(&order, item).is_some());
     named.sort_by_cached_key(|item| place(&order, item));
@@ -163,7 +163,7 @@ fn identity<'a>(item: &'a Value, key: &str) -> Option<&'a Value> {
 }
 
 /// Maps each item's identity to the index of its first occurrence.
-fn places<'a>(list: &'a [Value], key: &str) -> HashMap<Option<&'a Value>, usize> {
+fn index_by_key<'a>(list: &'a [Value], key: &str) -> HashMap<Option<&'a Value>, usize> {
     list.iter().enumerate().rev().map(|(place, item)| (identity(item, key), place)).collect()
 }
 

@@ -23,7 +23,7 @@ const GZIP: &[u8] = &[0x1f, 0x8b];
 /// Prefixes of uncompressed bodies: JSON, protobuf, and the first byte of a protobuf watch event's length or of a gRPC message.
 const BEGINNINGS: [&[u8]; 3] = [b"{", b"k8s\0", b"\0"];
 /// Prefixes of a Status object in JSON and in protobuf.
-const REFUSALS: [&[u8]; 2] = [br#"{"kind":"Status""#, b"k8s\0\x0a\x0c\x0a\x02v1\x12\x06Status"];
+const STATUS_PREFIXES: [&[u8]; 2] = [br#"{"kind":"Status""#, b"k8s\0\x0a\x0c\x0a\x02v1\x12\x06Status"];
 
 pub struct Request {
     /// The HTTP method, such as `GET`.
@@ -44,7 +44,7 @@ impl Request {
     /// Infers success from the first bytes of the body, because response headers are not decoded.
     fn is_answered_by(&self, first: &[u8]) -> bool {
         let begins = |beginnings: &[&[u8]]| beginnings.iter().any(|beginning| first.starts_with(beginning));
-        if self.is_compressed { begins(&[GZIP]) } else { begins(&BEGINNINGS) && !begins(&REFUSALS) }
+        if self.is_compressed { begins(&[GZIP]) } else { begins(&BEGINNINGS) && !begins(&STATUS_PREFIXES) }
     }
 }
 

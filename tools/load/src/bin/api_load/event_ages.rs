@@ -31,7 +31,7 @@ impl EventAges {
     }
 
     /// Processes the next response chunk; returns whether more events are expected.
-    pub fn look(&mut self, piece: &[u8]) -> bool {
+    pub fn feed(&mut self, piece: &[u8]) -> bool {
         let now = now_micros();
         // The previous tail and `beginning` are each shorter than a full marker, so `rest` only matches timestamps that span the
         // chunk boundary.
@@ -72,7 +72,7 @@ mod tests {
         let events = format!("{{a {SENT}{:016} b}}\n", now_micros()).repeat(5);
         for length in 1..=events.len() {
             let mut seen = EventAges::of(5);
-            let wants_more = events.as_bytes().chunks(length).fold(true, |_, piece| seen.look(piece));
+            let wants_more = events.as_bytes().chunks(length).fold(true, |_, piece| seen.feed(piece));
             assert_eq!((wants_more, seen.times().len()), (false, 5), "chunks of {length} bytes");
         }
     }

@@ -189,7 +189,7 @@ impl Run {
                 let mut seen = EventAges::of(OBJECTS);
                 let look = |part: &[u8]| {
                     begun.add_permits(usize::from(part.is_empty()));
-                    seen.look(part)
+                    seen.feed(part)
                 };
                 connection.read(&request, look).await.map(|()| seen.times())
             }));

@@ -24,7 +24,7 @@ const PUTS: usize = 200;
 pub const WRITERS: usize = 64;
 const PUTS_AT_ONCE: usize = 1000;
 /// Number of warm-up puts that every watcher receives before the measurement.
-const BEFORE: usize = 20;
+const WARM_UP_PUTS: usize = 20;
 /// Timeout for creating the watches, and for events to reach every watcher.
 const DEADLINE: Duration = Duration::from_secs(60);
 /// Length of the send timestamp at the start of each value.
@@ -49,7 +49,7 @@ impl Clock {
 
 /// The needed subset of `WatchResponse`. Decoding is minimal because the watchers share the CPUs with the members.
 #[derive(Clone, PartialEq, Message)]
-struct Heard {
+struct SlimWatchResponse {
     #[prost(bool, tag = "3")]
     created: bool,
     #[prost(bool, tag = "4")]
@@ -88,8 +88,8 @@ async fn begin(target: &Target, number: usize, prefixes: &[String]) -> anyhow::R
     Ok(wire)
 }
 
-async fn next(wire: &mut Wire) -> anyhow::Result<Heard> {
-    Ok(Heard::decode(wire.message().await?.context("a stream ended")?)?)
+async fn next(wire: &mut Wire) -> anyhow::Result<SlimWatchResponse> {
+    Ok(SlimWatchResponse::decode(wire.message().await?.context("a stream ended")?)?)
 }
 
 /// Opens streams with watches on prefixes that are never written. They stay open until dropped.
@@ -123,7 +123,7 @@ impl Stream {
     /// Reads until every watcher has received every put; returns each event's arrival time and latency.
     async fn follow(mut self, puts: usize) -> anyhow::Result<Vec<(Instant, Duration)>> {
         let mut seen = Vec::with_capacity(puts * self.watchers);
-        let mut before = self.watchers * BEFORE;
+        let mut before = self.watchers * WARM_UP_PUTS;
         while seen.len() < puts * self.watchers {
             let answer = next(&mut self.wire).await?;
             anyhow::ensure!(!answer.canceled, "a watch ended: {}", answer.cancel_reason);
@@ -161,11 +161,11 @@ pub async fn run(target: &Arc<Target>, watchers: usize, writers: usize) -> anyho
     }
     let following: Vec<_> = streams.into_iter().map(|stream| tokio::spawn(stream.follow(puts))).collect();
     let mut link = Link::new(target, 0);
-    for number in 0..BEFORE {
+    for number in 0..WARM_UP_PUTS {
         put(&mut link, clock, number).await?;
     }
     let begin = Instant::now();
-    while warm.load(Ordering::Relaxed) < BEFORE * watchers {
+    while warm.load(Ordering::Relaxed) < WARM_UP_PUTS * watchers {
         anyhow::ensure!(begin.elapsed() < DEADLINE, "timed out waiting for watch events");
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
@@ -173,7 +173,7 @@ pub async fn run(target: &Arc<Target>, watchers: usize, writers: usize) -> anyho
     let writing = (0..writers).map(|writer| {
         let mut link = Link::new(target, writer);
         tokio::spawn(async move {
-            for number in (BEFORE + writer..BEFORE + puts).step_by(writers) {
+            for number in (WARM_UP_PUTS + writer..WARM_UP_PUTS + puts).step_by(writers) {
                 put(&mut link, clock, number).await?;
             }
             anyhow::Ok(())

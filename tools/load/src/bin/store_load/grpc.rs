@@ -10,7 +10,7 @@ use tonic::Status;
 
 /// Timeout of one call, also sent to the server as `grpc-timeout`.
 pub const TIMEOUT: Duration = Duration::from_secs(5);
-const TIMEOUT_TOLD: &str = "5S";
+const TIMEOUT_HEADER: &str = "5S";
 /// Length of the gRPC message prefix: the compression flag and the message length.
 pub const HEAD_BYTES: usize = 5;
 
@@ -44,7 +44,7 @@ impl Wire {
             request.encode_raw(&mut body);
         }
         let all =
-            [(CONTENT_TYPE, "application/grpc"), (Name::Text("te"), "trailers"), (Name::Text("grpc-timeout"), TIMEOUT_TOLD)];
+            [(CONTENT_TYPE, "application/grpc"), (Name::Text("te"), "trailers"), (Name::Text("grpc-timeout"), TIMEOUT_HEADER)];
         let headers = if is_open { &all[..2] } else { &all };
         self.http2.call(&Call { method: "POST", path, headers, body: &body, is_open }).await.map_err(gone)
     }

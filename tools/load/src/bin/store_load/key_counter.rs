@@ -23,7 +23,7 @@ impl KeyCounter {
     }
 
     /// Processes the next chunk.
-    pub fn look(&mut self, mut piece: &[u8]) {
+    pub fn feed(&mut self, mut piece: &[u8]) {
         while let Some((first, rest)) = piece.split_first() {
             if self.skipped > 0 {
                 let skipped = self.skipped.min(piece.len());
@@ -62,7 +62,7 @@ mod tests {
         let message = [vec![0; HEAD_BYTES], answer.encode_to_vec()].concat();
         for size in [1, 5, 64, 4096] {
             let mut passing = KeyCounter::new();
-            message.chunks(size).for_each(|piece| passing.look(piece));
+            message.chunks(size).for_each(|piece| passing.feed(piece));
             assert_eq!(passing.keys, 7, "in chunks of {size} bytes");
         }
     }
