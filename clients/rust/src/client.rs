@@ -14,6 +14,7 @@ use crate::{
     error::Error,
     metrics,
     params::{DeleteOptions, List, ListParams, Patch},
+    retry,
     transport::{ResponseBody, Transport},
     watch::{WatchParams, WatchStream},
 };
@@ -21,9 +22,15 @@ use crate::{
 /// Deadline of a non-watch request, including retries.
 const REQUEST_DEADLINE: Duration = Duration::from_secs(30);
 /// Maximum number of retries after 429 responses.
-const RETRIES_MAX: usize = 10;
+const RETRIES_MAX: u32 = 10;
 
 /// A client of one cluster with one identity. Cheap to clone.
+///
+/// ```no_run
+/// # async fn example(client: kontiki_client::Client) -> Result<(), kontiki_client::Error> {
+/// let pod: serde_json::Value = client.get(kontiki_api::resources::PODS, "default", "web").await?;
+/// # Ok(()) }
+/// ```
 #[derive(Clone)]
 pub struct Client {
     transport: Arc<dyn Transport>,
@@ -177,14 +184,9 @@ impl Client {
     /// Sends an arbitrary request and returns the body of a successful response. A 429 with `Retry-After` is retried after that
     /// delay, within the request's deadline.
     pub async fn request(&self, method: Method, path: String, content_type: &str, body: Bytes) -> Result<Bytes, Error> {
-        let (deadline, mut retries) = (Instant::now() + REQUEST_DEADLINE, 0);
-        loop {
-            let result = self.attempt(&method, &path, content_type, body.clone(), deadline).await;
-            let again = result.as_ref().err().and_then(Error::retry_after).map(|pause| Instant::now() + pause);
-            let Some(again) = again.filter(|again| *again < deadline && retries < RETRIES_MAX) else { return result };
-            retries += 1;
-            tokio::time::sleep_until(again).await;
-        }
+        let deadline = Instant::now() + REQUEST_DEADLINE;
+        let delay = |error: &Error, retries| retry::retry_after(error.status()?).filter(|_| retries < RETRIES_MAX);
+        retry::until(deadline, || self.attempt(&method, &path, content_type, body.clone(), deadline), delay).await
     }
 
     async fn attempt(&self, method: &Method, path: &str, content_type: &str, body: Bytes, end: Instant) -> Result<Bytes, Error> {
@@ -350,14 +352,14 @@ mod tests {
     struct Busy {
         refusals: usize,
         pause: Option<u32>,
-        asked: AtomicUsize,
+        calls: AtomicUsize,
     }
 
     #[async_trait]
     impl Transport for Busy {
         async fn send(&self, request: Request<Bytes>) -> Result<http::Response<ResponseBody>, Error> {
             let mut response = Echo.send(request).await?;
-            if self.asked.fetch_add(1, Ordering::Relaxed) < self.refusals {
+            if self.calls.fetch_add(1, Ordering::Relaxed) < self.refusals {
                 *response.status_mut() = http::StatusCode::TOO_MANY_REQUESTS;
                 if let Some(pause) = self.pause {
                     response.headers_mut().insert(header::RETRY_AFTER, http::HeaderValue::from(pause));
@@ -375,10 +377,10 @@ mod tests {
             (99, Some(1), (Some(429), 11, 10)),
             (99, Some(20), (Some(429), 2, 20)),
         ] {
-            let (server, began) = (Arc::new(Busy { refusals, pause, asked: AtomicUsize::new(0) }), tokio::time::Instant::now());
+            let (server, began) = (Arc::new(Busy { refusals, pause, calls: AtomicUsize::new(0) }), tokio::time::Instant::now());
             let answer = Client::new(server.clone(), "test").get::<String>(PODS, "n", "p").await;
             let code = answer.err().map(|error| error.status().unwrap().code);
-            assert_eq!((code, server.asked.load(Ordering::Relaxed), began.elapsed().as_secs()), wanted);
+            assert_eq!((code, server.calls.load(Ordering::Relaxed), began.elapsed().as_secs()), wanted);
         }
     }
 }

@@ -97,12 +97,6 @@ impl Error {
         self.status().is_some_and(|status| status.code == 410)
     }
 
-    /// The retry delay of a 429 response, if it has one. Such a request was not processed.
-    pub(crate) fn retry_after(&self) -> Option<Duration> {
-        let seconds = self.status().filter(|status| status.code == 429)?.details.as_ref()?.retry_after_seconds;
-        (seconds > 0).then(|| Duration::from_secs(u64::from(seconds)))
-    }
-
     /// 403 because the namespace is terminating; retrying cannot succeed.
     #[must_use]
     pub fn is_namespace_terminating(&self) -> bool {

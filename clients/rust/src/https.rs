@@ -14,6 +14,7 @@ use hyper_util::{
 };
 use parking_lot::Mutex;
 use rustls::{
+    ClientConfig, RootCertStore,
     client::{ResolvesClientCert, Resumption},
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
     sign::{CertifiedKey, SingleCertAndKey},
@@ -111,13 +112,14 @@ impl HttpsTransport {
     /// Validates the configuration. The first request connects.
     pub fn new(config: HttpsConfig) -> Result<Self, Error> {
         let servers = Servers::parse(&config.servers)?;
+        let tls = root_store(&config.authority_pem).and_then(|roots| tls_config(roots, config.identity.as_ref()));
         let mut connector = HttpConnector::new();
         connector.enforce_http(false);
         connector.set_nodelay(true);
         connector.set_connect_timeout(Some(CONNECT_DEADLINE));
         connector.set_keepalive(Some(KEEP_ALIVE));
         let connector = HttpsConnectorBuilder::new()
-            .with_tls_config(tls_config(&config)?)
+            .with_tls_config(tls.map_err(Error::Configuration)?)
             .https_only()
             .enable_all_versions()
             .wrap_connector(connector);
@@ -162,10 +164,10 @@ impl HttpsTransport {
         let send = |attempt: Request<Bytes>| {
             // An earlier attempt may have failed because the pool was closed.
             let current = pool.executor.0.is_cancelled().then(|| Arc::clone(&self.pool.lock()));
-            let asked = current.as_deref().unwrap_or(pool).client.request(attempt.map(Full::new));
+            let response = current.as_deref().unwrap_or(pool).client.request(attempt.map(Full::new));
             async move {
                 // After a connect error, the server cannot have received the request.
-                asked.await.map_err(|error| Unanswered { was_sent: !error.is_connect(), message: describe(&error) })
+                response.await.map_err(|error| Unanswered { was_sent: !error.is_connect(), message: describe(&error) })
             }
         };
         self.servers.ask(head, body, send).await
@@ -191,18 +193,21 @@ pub fn identity(certificate: &str, key: &str) -> Result<Arc<dyn ResolvesClientCe
     Ok(Arc::new(SingleCertAndKey::from(key.map_err(|error| wrong("client certificate", &error))?)))
 }
 
-fn tls_config(config: &HttpsConfig) -> Result<rustls::ClientConfig, Error> {
-    let wrong = |what: &str, error: &dyn std::fmt::Display| Error::Configuration(format!("{what}: {error}"));
-    let mut roots = rustls::RootCertStore::empty();
-    for certificate in CertificateDer::pem_slice_iter(config.authority_pem.as_bytes()) {
-        let certificate = certificate.map_err(|error| wrong("certificate authority", &error))?;
-        roots.add(certificate).map_err(|error| wrong("certificate authority", &error))?;
+pub(crate) fn root_store(ca_pem: &str) -> Result<RootCertStore, String> {
+    let invalid = |error: &dyn std::fmt::Display| format!("certificate authority: {error}");
+    let mut roots = RootCertStore::empty();
+    for certificate in CertificateDer::pem_slice_iter(ca_pem.as_bytes()) {
+        roots.add(certificate.map_err(|error| invalid(&error))?).map_err(|error| invalid(&error))?;
     }
-    let builder = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+    Ok(roots)
+}
+
+pub(crate) fn tls_config(roots: RootCertStore, identity: Option<&Arc<dyn ResolvesClientCert>>) -> Result<ClientConfig, String> {
+    let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
         .with_safe_default_protocol_versions()
-        .map_err(|error| wrong("TLS versions", &error))?
+        .map_err(|error| format!("TLS versions: {error}"))?
         .with_root_certificates(roots);
-    let Some(identity) = &config.identity else { return Ok(builder.with_no_client_auth()) };
+    let Some(identity) = identity else { return Ok(builder.with_no_client_auth()) };
     let mut tls = builder.with_client_cert_resolver(Arc::clone(identity));
     // A resumed session would keep its original client certificate after a renewal.
     tls.resumption = Resumption::disabled();
@@ -230,14 +235,7 @@ impl Transport for HttpsTransport {
 
 /// Formats the whole error chain: the outermost error reports only that the connection failed.
 fn describe(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(inner) = cause {
-        text.push_str(": ");
-        text.push_str(&inner.to_string());
-        cause = inner.source();
-    }
-    text
+    std::iter::successors(Some(error), |error| (*error).source()).map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }
 
 #[cfg(test)]
@@ -304,7 +302,7 @@ mod tests {
         let (first, second, server) = (signed(&issuer), signed(&issuer), signed(&issuer));
 
         let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let mut roots = rustls::RootCertStore::empty();
+        let mut roots = RootCertStore::empty();
         roots.add(authority_certificate.der().clone()).unwrap();
         let clients = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider)).build().unwrap();
         let tls = rustls::ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
@@ -322,8 +320,8 @@ mod tests {
         });
         let transport = transport.unwrap();
         let ask = async || {
-            let asked = transport.send(Request::post("/").body(Bytes::new()).unwrap());
-            tokio::time::timeout(Duration::from_secs(60), asked).await.unwrap().unwrap().status()
+            let response = transport.send(Request::post("/").body(Bytes::new()).unwrap());
+            tokio::time::timeout(Duration::from_secs(60), response).await.unwrap().unwrap().status()
         };
         assert_eq!(ask().await, StatusCode::OK);
         *good.lock() = Arc::clone(&second);

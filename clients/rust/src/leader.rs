@@ -48,6 +48,17 @@ const SUSPENDED_MAX: Duration = Duration::from_secs(15);
 
 /// Runs for election until `cancel` is cancelled. For each term, calls `lead` with a client that works only during that term and
 /// a token that is cancelled when it ends.
+///
+/// ```no_run
+/// # use kontiki_client::{Client, leader::{self, LeaderOptions}};
+/// # async fn example(client: Client, cancel: tokio_util::sync::CancellationToken, run_controller: impl AsyncFn(Client)) {
+/// let options = LeaderOptions::new("my-controller", "replica-1");
+/// leader::run(client, options, cancel, |client, term| {
+///     let controller = run_controller(client);
+///     async move { term.run_until_cancelled(controller).await; }
+/// }).await;
+/// # }
+/// ```
 pub async fn run<F, Fut>(client: Client, options: LeaderOptions, cancel: CancellationToken, lead: F)
 where
     F: Fn(Client, CancellationToken) -> Fut,
@@ -300,16 +311,16 @@ mod tests {
         let options = LeaderOptions::new("test", "a");
         let longer = options.renew_deadline + Duration::from_secs(1);
         let leads = Arc::new(Mutex::new(None));
-        let (told, end) = (Arc::clone(&leads), cancel.clone());
+        let (shared, end) = (Arc::clone(&leads), cancel.clone());
         let lead = move |client: Client, leading: CancellationToken| {
-            let (told, end) = (Arc::clone(&told), end.clone());
+            let (shared, end) = (Arc::clone(&shared), end.clone());
             async move {
                 // Wake the runtime's other thread so that it drives the timers, as in a busy server.
                 (0..2).for_each(|_| drop(tokio::spawn(async {})));
                 // Simulate CPU-bound work.
                 std::thread::sleep(longer);
                 let answer = client.get::<Value>(PODS, "n", "p").await;
-                *told.lock() = Some((leading.is_cancelled(), answer.is_ok()));
+                *shared.lock() = Some((leading.is_cancelled(), answer.is_ok()));
                 end.cancel();
             }
         };

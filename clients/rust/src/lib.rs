@@ -8,6 +8,15 @@
 //!
 //! Start at [`client`], then read [`reflector`] and [`queue`], which every controller uses. [`grpc`] is a separate client of the
 //! gRPC API, for external programs.
+//!
+//! ```no_run
+//! use kontiki_client::{Client, https::HttpsConfig};
+//!
+//! let (servers, authority_pem) = (vec!["https://api.example:6443".to_owned()], std::fs::read_to_string("ca.crt")?);
+//! let config = HttpsConfig { servers, authority_pem, token_file: Some("token".into()), identity: None };
+//! let client = Client::https(config, "my-controller")?;
+//! # anyhow::Ok(())
+//! ```
 #![warn(missing_docs)]
 
 pub mod client;
@@ -22,6 +31,7 @@ pub mod metrics;
 pub mod params;
 pub mod queue;
 pub mod reflector;
+mod retry;
 mod servers;
 pub mod transport;
 pub mod watch;

@@ -4,7 +4,7 @@
 //! [`crate::reflector::Reflector`] is a sink that maintains a cache. Invariant: changes that a sink missed while disconnected
 //! are reflected in the next list.
 
-use std::time::Duration;
+use std::{convert::Infallible, ops::Range, time::Duration};
 
 use kontiki_api::resources::ResourceKey;
 use serde::Deserialize;
@@ -18,13 +18,13 @@ use crate::{
     metadata,
     params::{List, ListParams},
     reflector::{ObjectKey, ReflectorOptions},
+    retry::back_off,
     watch::{WatchEvent, WatchParams},
 };
 
 /// Page size of list requests.
 const PAGE: u32 = 500;
-/// Initial and maximum backoff.
-const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(5));
+const JITTER: Range<f64> = 0.5..1.0;
 /// Minimum watch duration that resets the backoff. A successful list does not reset it, because a client without watch permission
 /// would then relist in a tight loop.
 const HEALTHY_AFTER: Duration = Duration::from_secs(1);
@@ -103,30 +103,26 @@ struct Meta {
 
 impl<S: Sink> ListWatcher<S> {
     async fn run(mut self) {
-        let mut delay = RETRY.0;
+        let mut retries = 0;
         loop {
-            match self.list_and_watch(&mut delay).await {
-                Ok(()) => {}
-                Err(error) if error.is_gone() => {
-                    tracing::debug!(resource = self.key.plural, "resource version expired, relisting");
-                }
-                Err(error) => {
-                    tracing::debug!(resource = self.key.plural, %error, "list or watch failed, retrying");
-                }
+            let Err(error) = self.list_and_watch(&mut retries).await;
+            if error.is_gone() {
+                tracing::debug!(resource = self.key.plural, "resource version expired, relisting");
+            } else {
+                tracing::debug!(resource = self.key.plural, %error, "list or watch failed, retrying");
             }
-            tokio::time::sleep(delay.mul_f64(rand::random_range(0.5..1.0))).await;
-            delay = (delay * 2).min(RETRY.1);
+            back_off(&mut retries, JITTER).await;
         }
     }
 
     /// Returns only when a relist is needed: after an error or an expired resource version.
-    async fn list_and_watch(&mut self, delay: &mut Duration) -> Result<(), Error> {
+    async fn list_and_watch(&mut self, retries: &mut u32) -> Result<Infallible, Error> {
         let mut version = self.list().await?;
         loop {
             let began = Instant::now();
             let ended = self.watch(&mut version).await;
             if ended.is_ok() || began.elapsed() >= HEALTHY_AFTER {
-                *delay = RETRY.0;
+                *retries = 0;
             }
             match ended {
                 // The watch ended or the connection broke: resume from the last resource version.
@@ -135,8 +131,7 @@ impl<S: Sink> ListWatcher<S> {
                 // Relist after any other error, including an undecodable event, which a resumed watch would deliver again.
                 Err(error) => return Err(error),
             }
-            tokio::time::sleep(delay.mul_f64(rand::random_range(0.5..1.0))).await;
-            *delay = (*delay * 2).min(RETRY.1);
+            back_off(retries, JITTER).await;
         }
     }
 
@@ -252,8 +247,8 @@ mod tests {
         let (sender, mut changes) = tokio::sync::mpsc::channel(8);
         let on_change = move |change: &crate::reflector::Change<Number>| drop(sender.try_send(change.key.name.clone()));
         let numbers = Reflector::start(client, PODS, ReflectorOptions::default(), on_change, cancel.clone());
-        let heard = async { while changes.recv().await.is_some_and(|name| name != "c") {} };
-        tokio::time::timeout(Duration::from_secs(60), heard).await.unwrap();
+        let wait = async { while changes.recv().await.is_some_and(|name| name != "c") {} };
+        tokio::time::timeout(Duration::from_secs(60), wait).await.unwrap();
         let known: Vec<_> = numbers.entries().into_iter().map(|(key, number)| (key.name, number.is)).collect();
         assert_eq!(known, [("a".to_owned(), 1), ("b".to_owned(), 2), ("c".to_owned(), 3)], "b keeps its last decodable state");
         cancel.cancel();
@@ -285,10 +280,10 @@ mod tests {
     async fn lists_in_a_minute(code: http::StatusCode, body: &'static str) -> u64 {
         let client = Client::new(Arc::new(Stuck { lists: AtomicU32::new(0), watch: (code, body) }), "test");
         let cancel = CancellationToken::new();
-        let picture = Reflector::<Value>::start(client, PODS, ReflectorOptions::default(), |_| {}, cancel.clone());
+        let cache = Reflector::<Value>::start(client, PODS, ReflectorOptions::default(), |_| {}, cancel.clone());
         tokio::time::sleep(Duration::from_secs(60)).await;
         cancel.cancel();
-        picture.get("", "a").unwrap()["is"].as_u64().unwrap()
+        cache.get("", "a").unwrap()["is"].as_u64().unwrap()
     }
 
     #[tokio::test(start_paused = true)]

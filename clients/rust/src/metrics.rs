@@ -145,7 +145,7 @@ impl Collector for Queues {
             }
         }
         type Figure = fn(&QueueGauges) -> f64;
-        let figures: [(&str, &str, Figure); 3] = [
+        let metrics: [(&str, &str, Figure); 3] = [
             ("workqueue_depth", "Current depth of the work queue", |now| now.depth as f64),
             ("workqueue_unfinished_work_seconds", "Seconds of work in progress, summed over all workers", |now| {
                 now.began.iter().map(|began| began.elapsed().as_secs_f64()).sum()
@@ -154,7 +154,7 @@ impl Collector for Queues {
                 now.began.iter().map(|began| began.elapsed().as_secs_f64()).fold(0.0, f64::max)
             }),
         ];
-        for (name, help, figure) in figures {
+        for (name, help, figure) in metrics {
             let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
             for (queue, tally) in &queues {
                 ConstGauge::new(figure(&tally.now.lock())).encode(family.encode_family(&[("name", *queue)])?)?;

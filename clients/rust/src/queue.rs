@@ -24,6 +24,16 @@ const RETRY_MAX: Duration = Duration::from_secs(60);
 const DELAY_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// A deduplicating queue of keys, with delayed and rate-limited adds.
+///
+/// ```no_run
+/// # async fn example(reconcile: fn(&str) -> Result<(), kontiki_client::Error>) {
+/// let queue = kontiki_client::queue::WorkQueue::new("pods");
+/// queue.add("default/web");
+/// let key = queue.next().await;
+/// if reconcile(key).is_ok() { queue.forget(&key) } else { queue.add_rate_limited(key) }
+/// queue.done(&key);
+/// # }
+/// ```
 pub struct WorkQueue<K> {
     state: Mutex<State<K>>,
     changed: Notify,

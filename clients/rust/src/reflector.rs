@@ -72,6 +72,15 @@ pub struct ReflectorOptions {
 }
 
 /// A read handle to a collection's local cache. Cheap to clone.
+///
+/// ```no_run
+/// # use {kontiki_api::resources::PODS, kontiki_client::reflector::{Reflector, ReflectorOptions}, serde_json::Value};
+/// # async fn example(client: kontiki_client::Client, cancel: tokio_util::sync::CancellationToken) {
+/// let pods = Reflector::<Value>::start(client, PODS, ReflectorOptions::default(), |change| println!("{}", change.key), cancel);
+/// pods.synced().await;
+/// let cached = pods.get("default", "web");
+/// # }
+/// ```
 pub struct Reflector<T> {
     cache: Arc<RwLock<Cache<T>>>,
     synced: watch::Receiver<bool>,
@@ -136,15 +145,15 @@ pub struct Prepared<T> {
     client: Client,
     key: ResourceKey,
     options: ReflectorOptions,
-    picture: Arc<RwLock<Cache<T>>>,
+    cache: Arc<RwLock<Cache<T>>>,
     synced: watch::Sender<bool>,
 }
 
 impl<T: DeserializeOwned + Send + Sync + 'static> Prepared<T> {
     /// Starts the list-and-watch task, which runs until `cancel` is cancelled.
     pub fn start(self, on_change: impl Fn(&Change<T>) + Send + Sync + 'static, cancel: CancellationToken) {
-        let Self { client, key, options, picture, synced } = self;
-        let writer = CacheWriter { picture, on_change: Box::new(on_change), synced, listed: None };
+        let Self { client, key, options, cache, synced } = self;
+        let writer = CacheWriter { cache, on_change: Box::new(on_change), synced, listed: None };
         list_watch::start(client, key, options, writer, cancel);
     }
 }
@@ -166,20 +175,20 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Reflector<T> {
     /// Returns an empty cache with the secondary index `index`, and the handle that starts filling it.
     #[must_use]
     pub fn prepare(client: Client, key: ResourceKey, options: ReflectorOptions, index: Index<T>) -> (Self, Prepared<T>) {
-        let picture = Arc::new(RwLock::new(Cache::new(index)));
+        let state = Arc::new(RwLock::new(Cache::new(index)));
         let (sender, synced) = watch::channel(false);
-        let prepared = Prepared { client, key, options, picture: Arc::clone(&picture), synced: sender };
-        (Self { cache: picture, listed: synced.clone(), synced }, prepared)
+        let prepared = Prepared { client, key, options, cache: Arc::clone(&state), synced: sender };
+        (Self { cache: state, listed: synced.clone(), synced }, prepared)
     }
 
     /// A cache with fixed contents, for tests.
     #[must_use]
     pub fn fixed(objects: impl IntoIterator<Item = (ObjectKey, T)>) -> Self {
-        let mut picture = Cache::new(|_| Vec::new());
+        let mut state = Cache::new(|_| Vec::new());
         for (key, object) in objects {
-            picture.replace(&key, Some(Entry { object: Arc::new(object), resource_version: String::new() }));
+            state.replace(&key, Some(Entry { object: Arc::new(object), resource_version: String::new() }));
         }
-        Self { cache: Arc::new(RwLock::new(picture)), synced: watch::channel(true).1, listed: watch::channel(true).1 }
+        Self { cache: Arc::new(RwLock::new(state)), synced: watch::channel(true).1, listed: watch::channel(true).1 }
     }
 
     /// Looks up an object in the cache.
@@ -192,8 +201,8 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Reflector<T> {
     /// All objects of a namespace, in order of their names.
     #[must_use]
     pub fn in_namespace(&self, namespace: &str) -> Vec<Arc<T>> {
-        let picture = self.cache.read();
-        let from = picture.objects.range(ObjectKey::new(namespace, "")..);
+        let state = self.cache.read();
+        let from = state.objects.range(ObjectKey::new(namespace, "")..);
         let near = from.take_while(|(key, _)| *key.namespace == *namespace);
         near.map(|(_, entry)| Arc::clone(&entry.object)).collect()
     }
@@ -201,9 +210,9 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Reflector<T> {
     /// All objects with the index key `word`.
     #[must_use]
     pub fn indexed(&self, word: &str) -> Vec<Arc<T>> {
-        let picture = self.cache.read();
-        let keys = picture.by_index_key.get(word).into_iter().flatten();
-        keys.filter_map(|key| picture.objects.get(key)).map(|entry| Arc::clone(&entry.object)).collect()
+        let state = self.cache.read();
+        let keys = state.by_index_key.get(word).into_iter().flatten();
+        keys.filter_map(|key| state.objects.get(key)).map(|entry| Arc::clone(&entry.object)).collect()
     }
 
     /// The number of objects.
@@ -242,7 +251,7 @@ type OnChange<T> = Box<dyn Fn(&Change<T>) + Send + Sync>;
 
 /// Applies list results and watch events to the cache.
 struct CacheWriter<T> {
-    picture: Arc<RwLock<Cache<T>>>,
+    cache: Arc<RwLock<Cache<T>>>,
     on_change: OnChange<T>,
     synced: watch::Sender<bool>,
     /// The objects received so far, while a list is in progress.
@@ -252,7 +261,7 @@ struct CacheWriter<T> {
 impl<T> CacheWriter<T> {
     fn apply(&self, key: ObjectKey, entry: Option<Entry<T>>) {
         let new = entry.as_ref().map(|entry| Arc::clone(&entry.object));
-        let old = self.picture.write().replace(&key, entry);
+        let old = self.cache.write().replace(&key, entry);
         if old.is_some() || new.is_some() {
             (self.on_change)(&Change { key, old, new });
         }
@@ -268,7 +277,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Sink for CacheWriter<T> {
         let Head { key, resource_version } = Head::of(object)?;
         let decoded = metadata::text(object).and_then(serde_json::from_str);
         if let (Err(_), Some(listed)) = (&decoded, &mut self.listed)
-            && let Some(Entry { object, resource_version }) = self.picture.read().objects.get(&key)
+            && let Some(Entry { object, resource_version }) = self.cache.read().objects.get(&key)
         {
             // The object is undecodable but still exists, so keep its cached state.
             listed.insert(key.clone(), Entry { object: Arc::clone(object), resource_version: resource_version.clone() });
@@ -291,7 +300,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Sink for CacheWriter<T> {
     /// different resource version.
     fn end_list(&mut self) {
         let listed = self.listed.take().unwrap_or_default();
-        let known: Vec<_> = self.picture.read().objects.keys().cloned().collect();
+        let known: Vec<_> = self.cache.read().objects.keys().cloned().collect();
         for key in known {
             if !listed.contains_key(&key) {
                 self.apply(key, None);
@@ -299,7 +308,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Sink for CacheWriter<T> {
         }
         for (key, entry) in listed {
             let unchanged =
-                self.picture.read().objects.get(&key).is_some_and(|old| old.resource_version == entry.resource_version);
+                self.cache.read().objects.get(&key).is_some_and(|old| old.resource_version == entry.resource_version);
             if !unchanged {
                 self.apply(key, Some(entry));
             }
@@ -314,15 +323,15 @@ mod tests {
 
     #[test]
     fn objects_are_found_by_namespace_and_index_key() {
-        let mut picture = Cache::new(|value: &u32| vec![if value.is_multiple_of(2) { "even" } else { "odd" }.to_owned()]);
+        let mut state = Cache::new(|value: &u32| vec![if value.is_multiple_of(2) { "even" } else { "odd" }.to_owned()]);
         let entry = |value: u32| Some(Entry { object: Arc::new(value), resource_version: String::new() });
         for (namespace, name, value) in [("a", "x", 1), ("b", "x", 2), ("b", "y", 3), ("c", "x", 4)] {
-            picture.replace(&ObjectKey::new(namespace, name), entry(value));
+            state.replace(&ObjectKey::new(namespace, name), entry(value));
         }
-        picture.replace(&ObjectKey::new("c", "x"), entry(5));
-        picture.replace(&ObjectKey::new("a", "x"), None);
+        state.replace(&ObjectKey::new("c", "x"), entry(5));
+        state.replace(&ObjectKey::new("a", "x"), None);
         let reflector =
-            Reflector { cache: Arc::new(RwLock::new(picture)), synced: watch::channel(true).1, listed: watch::channel(true).1 };
+            Reflector { cache: Arc::new(RwLock::new(state)), synced: watch::channel(true).1, listed: watch::channel(true).1 };
         let values = |found: Vec<Arc<u32>>| found.into_iter().map(|value| *value).collect::<Vec<_>>();
         assert_eq!(values(reflector.in_namespace("b")), [2, 3]);
         assert_eq!(values(reflector.indexed("odd")), [3, 5]);
@@ -330,16 +339,16 @@ mod tests {
     }
     #[test]
     fn relist_reports_deletions_but_not_unchanged_objects() {
-        let picture = Arc::new(RwLock::new(Cache::new(|_: &serde_json::Value| Vec::new())));
-        let told = Arc::new(parking_lot::Mutex::new(Vec::new()));
+        let cache = Arc::new(RwLock::new(Cache::new(|_: &serde_json::Value| Vec::new())));
+        let received = Arc::new(parking_lot::Mutex::new(Vec::new()));
         let (synced, ready) = watch::channel(false);
-        let hear = Arc::clone(&told);
+        let hear = Arc::clone(&received);
         let on_change: OnChange<serde_json::Value> = Box::new(move |change| {
             let state =
                 |object: &Option<Arc<serde_json::Value>>| object.as_ref().map_or(String::new(), |it| it["is"].to_string());
             hear.lock().push(format!("{}:{}>{}", change.key, state(&change.old), state(&change.new)));
         });
-        let mut writer = CacheWriter { picture, on_change, synced, listed: None };
+        let mut writer = CacheWriter { cache, on_change, synced, listed: None };
         let object = |name: &str, version: &str, is: u8| {
             serde_json::json!({"metadata": {"name": name, "resourceVersion": version}, "is": is}).to_string().into_bytes()
         };
@@ -349,7 +358,7 @@ mod tests {
         writer.begin_list();
         assert_eq!(writer.put(&object("a", "1", 1)).unwrap(), "1");
         assert!(
-            told.lock().is_empty() && !*ready.borrow(),
+            received.lock().is_empty() && !*ready.borrow(),
             "an incomplete list triggers no callbacks and does not sync the cache"
         );
         writer.end_list();
@@ -361,6 +370,6 @@ mod tests {
         writer.begin_list();
         writer.put(&object("c", "3", 3)).unwrap();
         writer.end_list();
-        assert_eq!(*told.lock(), ["a:>1", "b:>2", "c:>3", "b:2>", "a:1>"]);
+        assert_eq!(*received.lock(), ["a:>1", "b:>2", "c:>3", "b:2>", "a:1>"]);
     }
 }

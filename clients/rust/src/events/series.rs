@@ -62,7 +62,7 @@ impl SeriesRecorder {
             let mut look = tokio::time::interval(ENDS_AFTER);
             look.set_missed_tick_behavior(MissedTickBehavior::Delay);
             loop {
-                let told = tokio::select! {
+                let pending = tokio::select! {
                     next = receiver.recv() => match next {
                         Some((happening, at)) => known.observe(happening, at).into_iter().collect(),
                         None => return,
@@ -70,7 +70,7 @@ impl SeriesRecorder {
                     _ = look.tick() => known.sweep(Timestamp::now()),
                     () = cancel.cancelled() => return,
                 };
-                for event in told {
+                for event in pending {
                     if let Err(error) = sink.send(&event).await {
                         tracing::debug!(%error, reason = event.happening.reason, "event not recorded");
                     }
@@ -116,12 +116,12 @@ impl SeriesCache {
     fn observe(&mut self, happening: Arc<SeriesEvent>, at: Timestamp) -> Option<PendingEvent> {
         let key = self.key(&happening);
         let Some(known) = self.events.get_mut(&key) else {
-            let told = PendingEvent { happening, first: at, series: None };
+            let pending = PendingEvent { happening, first: at, series: None };
             // Normal events are not expected to repeat, so only warnings are tracked.
-            if told.happening.type_ == EventType::Warning && self.events.len() < CACHE_CAPACITY {
-                self.events.insert(key, told.clone());
+            if pending.happening.type_ == EventType::Warning && self.events.len() < CACHE_CAPACITY {
+                self.events.insert(key, pending.clone());
             }
-            return Some(told);
+            return Some(pending);
         };
         let is_first_repeat = known.series.is_none();
         let count = known.series.map_or(1, |(count, _)| count);
@@ -139,16 +139,16 @@ impl SeriesCache {
     /// Evicts events that have not repeated for `ENDS_AFTER`, and returns the series that ended. Every `RENEWED_AFTER` sweeps, it
     /// also returns the ongoing series to refresh them.
     fn sweep(&mut self, now: Timestamp) -> Vec<PendingEvent> {
-        let last = |told: &PendingEvent| told.series.map_or(told.first, |(_, last)| last);
-        let is_over = |told: &PendingEvent| now.duration_since(last(told)).unsigned_abs() >= ENDS_AFTER;
-        let ended = self.events.extract_if(|_, told| is_over(told));
-        let mut told: Vec<PendingEvent> = ended.map(|(_, told)| told).collect();
+        let last = |pending: &PendingEvent| pending.series.map_or(pending.first, |(_, last)| last);
+        let is_over = |pending: &PendingEvent| now.duration_since(last(pending)).unsigned_abs() >= ENDS_AFTER;
+        let ended = self.events.extract_if(|_, pending| is_over(pending));
+        let mut pending: Vec<PendingEvent> = ended.map(|(_, pending)| pending).collect();
         self.sweeps = self.sweeps.wrapping_add(1);
         if self.sweeps.is_multiple_of(RENEWED_AFTER) {
-            told.extend(self.events.values().cloned());
+            pending.extend(self.events.values().cloned());
         }
-        told.retain(|told| told.series.is_some());
-        told
+        pending.retain(|pending| pending.series.is_some());
+        pending
     }
 }
 
@@ -158,27 +158,27 @@ struct Sink {
 }
 
 impl Sink {
-    async fn send(&self, told: &PendingEvent) -> Result<(), Error> {
-        let regarding = &told.happening.regarding;
+    async fn send(&self, pending: &PendingEvent) -> Result<(), Error> {
+        let regarding = &pending.happening.regarding;
         let namespace = if regarding.namespace.is_empty() { "default" } else { &regarding.namespace };
-        if let Some(series) = series(told) {
-            let (name, patch) = (name(&regarding.name, told.first), json!({ "series": series }));
+        if let Some(series) = series(pending) {
+            let (name, patch) = (name(&regarding.name, pending.first), json!({ "series": series }));
             match self.client.patch::<Value>(EVENTS_V1, namespace, &name, None, Patch::Strategic(patch)).await {
                 // The Event has expired or was never sent, so create it.
                 Err(error) if error.is_not_found() => {}
                 result => return result.map(drop),
             }
         }
-        self.client.create::<serde::de::IgnoredAny>(EVENTS_V1, namespace, &self.event(told)).await.map(drop)
+        self.client.create::<serde::de::IgnoredAny>(EVENTS_V1, namespace, &self.event(pending)).await.map(drop)
     }
 
-    fn event(&self, told: &PendingEvent) -> Value {
-        let SeriesEvent { by, regarding, related, type_, reason, action, note } = &*told.happening;
+    fn event(&self, pending: &PendingEvent) -> Value {
+        let SeriesEvent { by, regarding, related, type_, reason, action, note } = &*pending.happening;
         let mut event = json!({
             "apiVersion": "events.k8s.io/v1",
             "kind": "Event",
-            "metadata": { "name": name(&regarding.name, told.first) },
-            "eventTime": time(told.first),
+            "metadata": { "name": name(&regarding.name, pending.first) },
+            "eventTime": time(pending.first),
             "reportingController": by,
             "reportingInstance": format!("{by}-{}", self.host),
             "action": action,
@@ -190,15 +190,15 @@ impl Sink {
         if let Some(related) = related {
             event["related"] = json!(related);
         }
-        if let Some(series) = series(told) {
+        if let Some(series) = series(pending) {
             event["series"] = series;
         }
         event
     }
 }
 
-fn series(told: &PendingEvent) -> Option<Value> {
-    told.series.map(|(count, last)| json!({ "count": count, "lastObservedTime": time(last) }))
+fn series(pending: &PendingEvent) -> Option<Value> {
+    pending.series.map(|(count, last)| json!({ "count": count, "lastObservedTime": time(last) }))
 }
 
 fn time(at: Timestamp) -> String {
@@ -224,30 +224,30 @@ mod tests {
     fn repeat_starts_a_series_whose_final_count_is_sent() {
         let mut known = SeriesCache::default();
         let mut observe = |second| {
-            let told = known.observe(occurrence("a", &format!("{second} of 5 nodes are full")), at(second));
-            told.map(|told| (told.first, told.series))
+            let pending = known.observe(occurrence("a", &format!("{second} of 5 nodes are full")), at(second));
+            pending.map(|pending| (pending.first, pending.series))
         };
         assert_eq!(observe(0), Some((at(0), None)));
         assert_eq!(observe(1), Some((at(0), Some((2, at(1))))));
         assert_eq!((observe(2), observe(3)), (None, None), "further repeats are counted but not sent");
         assert!(known.observe(occurrence("a", "something else"), at(3)).is_some());
-        let series = |told: Vec<PendingEvent>| told.into_iter().map(|told| told.series).collect::<Vec<_>>();
+        let series = |pending: Vec<PendingEvent>| pending.into_iter().map(|pending| pending.series).collect::<Vec<_>>();
         assert_eq!(known.sweep(at(300)), []);
         assert_eq!(series(known.sweep(at(363))), [Some((4, at(3)))], "an event that never repeated is not sent again");
         assert_eq!(known.events.len(), 0);
-        assert_eq!(known.observe(occurrence("a", "0 of 5 nodes are full"), at(400)).map(|told| told.series), Some(None));
+        assert_eq!(known.observe(occurrence("a", "0 of 5 nodes are full"), at(400)).map(|pending| pending.series), Some(None));
     }
 
     #[test]
     fn ongoing_series_is_refreshed_before_its_event_expires() {
         let mut known = SeriesCache::default();
-        let told: usize = (0..10)
+        let count: usize = (0..10)
             .map(|look| {
                 known.observe(occurrence("a", "full"), at(look * 300));
                 known.sweep(at(look * 300)).len()
             })
             .sum();
-        assert_eq!(told, 2);
+        assert_eq!(count, 2);
     }
 
     #[test]

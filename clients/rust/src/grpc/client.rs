@@ -36,7 +36,7 @@ const DISCOVERY_INTERVAL: Duration = Duration::from_secs(60);
 /// The responses of a streaming call. An error is the last item. Dropping the stream cancels the call.
 pub type ResponseStream<T> = BoxStream<'static, Result<T, Error>>;
 
-/// A client of the gRPC API. Clones share one connection.
+/// A client of the gRPC API. Clones share one connection. The [module documentation](crate::grpc) has an example.
 #[derive(Clone)]
 pub struct Client {
     shared: Arc<Shared>,
@@ -190,26 +190,15 @@ impl Client {
         if config.discover_servers {
             discovery.call_once(|| drop(tokio::spawn(keep_discovering(Arc::downgrade(&self.shared)))));
         }
-        let (deadline, mut retries) = (Instant::now() + self.timeout, 0);
-        loop {
-            let error = match tokio::time::timeout_at(deadline, failover.connection()).await {
-                Ok(Ok(connection)) => {
-                    let metadata = MetadataMap::from_headers(headers.get().await?);
-                    let response = attempt(connection.clone(), metadata, deadline - Instant::now());
-                    match self.finish(&connection, deadline, response).await {
-                        Ok(response) => return Ok(response),
-                        Err(error) => error,
-                    }
-                }
-                Ok(Err(error)) => error,
-                Err(_) => Error::Timeout(self.timeout),
-            };
-            match retry::delay(&error, access, retries, failover.has_connected()).map(retry::jitter) {
-                Some(delay) if Instant::now() + delay < deadline => tokio::time::sleep(delay).await,
-                _ => return Err(error),
-            }
-            retries += 1;
-        }
+        let deadline = Instant::now() + self.timeout;
+        let connect_and_send = || async {
+            let connected = tokio::time::timeout_at(deadline, failover.connection()).await;
+            let connection = connected.map_err(|_| Error::Timeout(self.timeout))??;
+            let metadata = MetadataMap::from_headers(headers.get().await?);
+            self.finish(&connection, deadline, attempt(connection.clone(), metadata, deadline - Instant::now())).await
+        };
+        let delay = |error: &Error, retries| retry::delay(error, access, retries, failover.has_connected()).map(retry::jitter);
+        crate::retry::until(deadline, connect_and_send, delay).await
     }
 
     async fn finish<T>(

@@ -12,15 +12,13 @@ use http::{Request, Response, Uri, header};
 use http_body_util::{BodyExt, Limited};
 use hyper::{body::Incoming, client::conn::http2};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use rustls::{
-    client::Resumption,
-    pki_types::{CertificateDer, ServerName, pem::PemObject},
-};
+use rustls::{client::Resumption, pki_types::ServerName};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tonic::body::Body;
 
 use super::{Config, Error, Status, error::root_cause};
+use crate::https;
 
 /// Deadline of the TCP and TLS handshakes together.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -70,26 +68,14 @@ impl Endpoint {
 }
 
 pub(super) fn tls_connector(config: &Config) -> Result<TlsConnector, Error> {
-    let invalid = |error: &dyn std::fmt::Display| Error::Configuration(format!("certificate authority: {error}"));
-    let mut roots = rustls::RootCertStore::empty();
+    let mut roots = https::root_store(&config.ca_pem).map_err(Error::Configuration)?;
     if config.ca_pem.is_empty() {
         roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     }
-    for certificate in CertificateDer::pem_slice_iter(config.ca_pem.as_bytes()) {
-        roots.add(certificate.map_err(|error| invalid(&error))?).map_err(|error| invalid(&error))?;
-    }
     if roots.is_empty() {
-        return Err(invalid(&"no PEM certificate found"));
+        return Err(Error::Configuration("certificate authority: no PEM certificate found".to_owned()));
     }
-    let builder = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-        .with_safe_default_protocol_versions()
-        .map_err(|error| Error::Configuration(error.to_string()))?
-        .with_root_certificates(roots);
-    let mut tls = match &config.identity {
-        Some(identity) => builder.with_client_cert_resolver(Arc::clone(identity)),
-        None => builder.with_no_client_auth(),
-    };
-    // A resumed session would keep a client certificate that has been renewed since.
+    let mut tls = https::tls_config(roots, config.identity.as_ref()).map_err(Error::Configuration)?;
     tls.resumption = Resumption::disabled();
     // Also advertise HTTP/1.1 in ALPN, so that a server without HTTP/2 completes the handshake and can be reported as
     // unsupported.

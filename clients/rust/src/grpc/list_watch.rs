@@ -5,8 +5,9 @@ use futures::{StreamExt, stream};
 use super::{
     Client, Error, ResponseStream,
     proto::{ListRequest, Object, WatchEvent, WatchRequest},
-    retry,
+    retry::JITTER,
 };
+use crate::retry::back_off;
 
 /// An item of [`Client::list_and_watch`].
 #[derive(Clone, Debug, PartialEq)]
@@ -57,8 +58,7 @@ impl ListWatch {
                 }
                 Err(error) => return Err(error),
             }
-            tokio::time::sleep(retry::jitter(retry::backoff(self.retries))).await;
-            self.retries = self.retries.saturating_add(1);
+            back_off(&mut self.retries, JITTER).await;
         }
     }
 

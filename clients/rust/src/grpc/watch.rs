@@ -14,8 +14,9 @@ use tokio::time::Instant;
 use super::{
     Client, Error, ResponseStream, from_object,
     proto::{Object, TableEvent, WatchEvent, WatchRequest},
-    retry,
+    retry::JITTER,
 };
+use crate::retry::back_off;
 
 /// A stream that lasts this long resets the backoff.
 const HEALTHY_AFTER: Duration = Duration::from_secs(10);
@@ -131,8 +132,7 @@ impl<E: Event> Watch<E> {
             self.retries = 0;
         }
         loop {
-            tokio::time::sleep(retry::jitter(retry::backoff(self.retries))).await;
-            self.retries = self.retries.saturating_add(1);
+            back_off(&mut self.retries, JITTER).await;
             match self.client.server_streaming(E::PATH, self.request.clone()).await {
                 Ok(stream) => {
                     (self.stream, self.opened) = (stream, Instant::now());

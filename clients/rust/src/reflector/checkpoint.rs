@@ -40,7 +40,7 @@ impl<T: PartialEq + Serialize + DeserializeOwned + Send + Sync + 'static> Reflec
         on_change: impl Fn(&Change<T>) + Send + Sync + 'static,
         cancel: CancellationToken,
     ) -> Self {
-        let (mut reflector, Prepared { client, options, picture, synced, .. }) =
+        let (mut reflector, Prepared { client, options, cache, synced, .. }) =
             Self::prepare(client, key, options, |_| Vec::new());
         let (listed, is_dirty) = (watch::Sender::new(false), watch::Sender::new(true));
         reflector.listed = listed.subscribe();
@@ -49,7 +49,7 @@ impl<T: PartialEq + Serialize + DeserializeOwned + Send + Sync + 'static> Reflec
             is_dirty.send_if_modified(|is_dirty| change.old != change.new && !std::mem::replace(is_dirty, true));
             on_change(change);
         });
-        let writer = Arc::new(Mutex::new(CacheWriter { picture, on_change, synced, listed: None }));
+        let writer = Arc::new(Mutex::new(CacheWriter { cache, on_change, synced, listed: None }));
         list_watch::start(client, key, options, SharedWriter { writer: Arc::clone(&writer), listed }, cancel.clone());
         tokio::spawn(cancel.run_until_cancelled_owned(saver.run(writer)));
         reflector
