@@ -7,7 +7,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 /// Capacity of a pooled buffer.
-pub const PIECE_BYTES: usize = 64 * 1024;
+pub const BUFFER_BYTES: usize = 64 * 1024;
 /// Data up to this size uses an ordinary allocation instead of a pooled buffer.
 const SHORT_BYTES: usize = 1024;
 /// Maximum number of free buffers in the pool.
@@ -15,21 +15,21 @@ const KEPT_MAX: usize = 64;
 
 #[derive(Default)]
 struct Kept {
-    pieces: Vec<Vec<u8>>,
+    chunks: Vec<Vec<u8>>,
     /// Number of buffers that have been unused since the last `tidy`.
     idle: usize,
 }
 
-static KEPT: Mutex<Kept> = Mutex::new(Kept { pieces: Vec::new(), idle: 0 });
+static KEPT: Mutex<Kept> = Mutex::new(Kept { chunks: Vec::new(), idle: 0 });
 
 /// Takes an empty buffer from the pool, or allocates one.
 #[must_use]
 pub fn take() -> Vec<u8> {
     let mut kept = KEPT.lock();
-    let piece = kept.pieces.pop();
-    kept.idle = kept.idle.min(kept.pieces.len());
+    let chunk = kept.chunks.pop();
+    kept.idle = kept.idle.min(kept.chunks.len());
     drop(kept);
-    piece.unwrap_or_else(|| Vec::with_capacity(PIECE_BYTES))
+    chunk.unwrap_or_else(|| Vec::with_capacity(BUFFER_BYTES))
 }
 
 /// Reserves capacity for `more` bytes. Small data stays in an ordinary allocation; once it grows, it moves to a pooled buffer to
@@ -39,31 +39,31 @@ pub fn reserve(written: &mut Vec<u8>, more: usize) {
     if needed <= written.capacity() {
         return;
     }
-    if needed <= SHORT_BYTES || needed > PIECE_BYTES {
+    if needed <= SHORT_BYTES || needed > BUFFER_BYTES {
         written.reserve(more);
         return;
     }
-    let mut piece = take();
-    piece.extend_from_slice(written);
-    *written = piece;
+    let mut chunk = take();
+    chunk.extend_from_slice(written);
+    *written = chunk;
 }
 
 /// Converts a buffer to `Bytes`. Only buffers of the pooled capacity return to the pool. A mostly empty buffer is copied and
 /// released immediately, so that a slow client does not hold on to it.
 #[must_use]
 pub fn written(bytes: Vec<u8>) -> Bytes {
-    if bytes.capacity() != PIECE_BYTES {
+    if bytes.capacity() != BUFFER_BYTES {
         return bytes.into();
     }
-    let piece = Lent(bytes);
-    if piece.0.len() <= PIECE_BYTES / 4 { Bytes::copy_from_slice(&piece.0) } else { Bytes::from_owner(piece) }
+    let chunk = Lent(bytes);
+    if chunk.0.len() <= BUFFER_BYTES / 4 { Bytes::copy_from_slice(&chunk.0) } else { Bytes::from_owner(chunk) }
 }
 
 /// Frees the buffers that have been unused since the last call.
 pub fn tidy() {
     let mut kept = KEPT.lock();
-    let needed = kept.pieces.len() - kept.idle;
-    let idle = kept.pieces.split_off(needed);
+    let needed = kept.chunks.len() - kept.idle;
+    let idle = kept.chunks.split_off(needed);
     kept.idle = needed;
     drop(kept);
     drop(idle);
@@ -79,11 +79,11 @@ impl AsRef<[u8]> for Lent {
 
 impl Drop for Lent {
     fn drop(&mut self) {
-        let mut piece = std::mem::take(&mut self.0);
-        piece.clear();
+        let mut chunk = std::mem::take(&mut self.0);
+        chunk.clear();
         let mut kept = KEPT.lock();
-        if kept.pieces.len() < KEPT_MAX {
-            kept.pieces.push(piece);
+        if kept.chunks.len() < KEPT_MAX {
+            kept.chunks.push(chunk);
         }
     }
 }
@@ -94,28 +94,28 @@ mod tests {
 
     /// Writes `length` bytes to a pooled buffer and checks whether the buffer returns to the pool.
     fn comes_back(length: usize) -> bool {
-        let mut piece = take();
-        piece.resize(length, b'a');
-        let place = piece.as_ptr();
-        let bytes = written(piece);
+        let mut chunk = take();
+        chunk.resize(length, b'a');
+        let place = chunk.as_ptr();
+        let bytes = written(chunk);
         assert_eq!(bytes, vec![b'a'; length]);
         let rest = bytes.slice(2..);
         drop(bytes);
         assert_eq!(rest, vec![b'a'; length - 2], "the buffer stays valid while a slice references it");
         assert_eq!(
             rest.as_ptr().addr() == place.addr() + 2,
-            length > PIECE_BYTES / 4,
+            length > BUFFER_BYTES / 4,
             "only short data is copied out of the pooled buffer"
         );
         drop(rest);
-        KEPT.lock().pieces.iter().any(|kept| kept.is_empty() && kept.as_ptr() == place)
+        KEPT.lock().chunks.iter().any(|kept| kept.is_empty() && kept.as_ptr() == place)
     }
 
     #[test]
     fn only_medium_sized_data_uses_a_pooled_buffer() {
         let mut written = Vec::new();
         for (more, expected) in
-            [(10, 0..SHORT_BYTES), (SHORT_BYTES, PIECE_BYTES..PIECE_BYTES + 1), (PIECE_BYTES, PIECE_BYTES + 1..usize::MAX)]
+            [(10, 0..SHORT_BYTES), (SHORT_BYTES, BUFFER_BYTES..BUFFER_BYTES + 1), (BUFFER_BYTES, BUFFER_BYTES + 1..usize::MAX)]
         {
             reserve(&mut written, more);
             assert!(expected.contains(&written.capacity()), "{} bytes for {more} more", written.capacity());
@@ -128,9 +128,9 @@ mod tests {
     fn buffers_are_reused_and_freed_when_idle() {
         // Retry, because concurrent tests share the pool and may take the returned buffer.
         assert!((0..100).any(|_| comes_back(100)));
-        assert!((0..100).any(|_| comes_back(PIECE_BYTES / 2)));
+        assert!((0..100).any(|_| comes_back(BUFFER_BYTES / 2)));
         tidy();
         tidy();
-        assert!(KEPT.lock().pieces.is_empty());
+        assert!(KEPT.lock().chunks.is_empty());
     }
 }

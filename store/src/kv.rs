@@ -10,6 +10,17 @@ use tokio::sync::{mpsc, watch};
 use crate::error::Error;
 
 /// A replicated key-value store with etcd's semantics.
+///
+/// ```no_run
+/// # async fn example(store: &dyn kontiki_store::kv::Kv) -> anyhow::Result<()> {
+/// use kontiki_proto::etcdserverpb::WatchCreateRequest;
+///
+/// let mut watch = store.watch(WatchCreateRequest { key: "greeting".into(), ..Default::default() }).await?;
+/// while let Some(response) = watch.recv().await {
+///     println!("{:?}", response.events);
+/// }
+/// # Ok(()) }
+/// ```
 #[async_trait]
 pub trait Kv: Send + Sync + 'static {
     /// Reads keys; linearizable unless `serializable` is set.

@@ -3,6 +3,23 @@
 //! Serves etcd's requests and watches, in process through [`kv::Kv`] or over gRPC. It does not depend on Kubernetes. Start
 //! reading at `kv`, then `mvcc`, then `service`.
 //! Invariant: every acknowledged write is on the disks of a quorum, and every member applies the same log to the same state.
+//!
+//! This example embeds a single-member cluster. To connect to a running cluster, use [`Remote`].
+//!
+//! ```no_run
+//! # async fn example() -> anyhow::Result<()> {
+//! use kontiki_proto::etcdserverpb::PutRequest;
+//! use kontiki_store::{EndpointUrl, Options, Service, kv::Kv};
+//!
+//! let (client, peer): (EndpointUrl, EndpointUrl) = ("http://127.0.0.1:2379".parse()?, "http://127.0.0.1:2380".parse()?);
+//! let mut options = Options::new("a", "a.data".into(), client, peer);
+//! options.initial_cluster = vec![("a".into(), "http://127.0.0.1:2380".into())];
+//! let store = Service::start(options).await?;
+//! store.ready().await?;
+//! store.put(PutRequest { key: "greeting".into(), value: "hello".into(), ..Default::default() }).await?;
+//! store.shutdown().await;
+//! # Ok(()) }
+//! ```
 #![warn(missing_docs)]
 
 pub mod address;
@@ -28,6 +45,7 @@ pub mod remote;
 pub mod scheduling;
 pub mod service;
 pub mod socket;
+pub mod standalone;
 pub mod state;
 pub mod tls;
 pub mod watch;

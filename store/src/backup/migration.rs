@@ -30,7 +30,7 @@ pub fn take_over(options: &Options) -> Result<bool, BackupError> {
         locked => locked.map_err(std::io::Error::from)?,
     }
     let begin = fill(database, &options.data_dir, Some(0), |described| {
-        let log = wal::behind(&log, described.index)?.ok_or(BackupError::Foreign("its database has no WAL"))?;
+        let log = wal::read_after(&log, described.index)?.ok_or(BackupError::Foreign("its database has no WAL"))?;
         begin(described, &log)
     })?;
     tracing::info!(
@@ -109,13 +109,13 @@ mod tests {
 
     /// Writes an etcd data directory with one key, applied up to entry 8. The WAL has two more entries: a put to that key, and a
     /// request of type `field`.
-    fn left(folder: &Path, field: usize) {
+    fn left(directory: &Path, field: usize) {
         for name in ["snap", "wal"] {
-            std::fs::create_dir_all(folder.join(ETCD_MEMBER_DIR).join(name)).unwrap();
+            std::fs::create_dir_all(directory.join(ETCD_MEMBER_DIR).join(name)).unwrap();
         }
         let kv = KeyValue { key: "k".into(), create_revision: 2, mod_revision: 2, version: 1, value: "v".into(), lease: 0 };
         let member = br#"{"id":17,"peerURLs":["http://a:2380"],"name":"a","clientURLs":["http://a:2379"]}"#;
-        let mut writer = bolt::Writer::new(File::create(folder.join(ETCD_MEMBER_DIR).join("snap/db")).unwrap()).unwrap();
+        let mut writer = bolt::Writer::new(File::create(directory.join(ETCD_MEMBER_DIR).join("snap/db")).unwrap()).unwrap();
         for (bucket, key, value) in [
             ("key", version::key(2, 0, false), version::value(kv)),
             ("members", b"11".to_vec(), member.to_vec()),
@@ -127,27 +127,27 @@ mod tests {
         let put = pb::PutRequest { key: "k".into(), value: "w".into(), ..Default::default() }.encode_to_vec();
         let entries = [unapplied::tests::request(9, 4, &put), unapplied::tests::request(10, field, b"")];
         let segment = wal::tests::of_member(17, 18, &entries, 8);
-        std::fs::write(folder.join(ETCD_MEMBER_DIR).join("wal/0000000000000000-0000000000000000.wal"), segment).unwrap();
+        std::fs::write(directory.join(ETCD_MEMBER_DIR).join("wal/0000000000000000-0000000000000000.wal"), segment).unwrap();
     }
 
     #[test]
     fn migration_preserves_keys_and_member_identity() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let nowhere = std::net::SocketAddr::from(([127, 0, 0, 1], 0));
-        let options = Options::new("a", folder.path().to_owned(), nowhere, nowhere);
+        let options = Options::new("a", directory.path().to_owned(), nowhere, nowhere);
         assert!(!take_over(&options).unwrap(), "there is no etcd data to migrate");
-        left(folder.path(), USER_ADDED);
+        left(directory.path(), USER_ADDED);
         assert!(matches!(take_over(&options), Err(BackupError::Behind { applied: 8, last: 10 })));
         assert_eq!(
-            identity::read(folder.path()).unwrap(),
+            identity::read(directory.path()).unwrap(),
             None,
             "no identity is written, so the next start retries the migration"
         );
-        left(folder.path(), LEASE_ENDED);
+        left(directory.path(), LEASE_ENDED);
         assert!(take_over(&options).unwrap());
-        let begin = identity::read(folder.path()).unwrap().unwrap();
+        let begin = identity::read(directory.path()).unwrap().unwrap();
         assert_eq!((begin.member_id, begin.cluster_id), (17, 18));
-        let database = Database::open(&folder.path().join("state/state-0"), &Budget::new(ROCKSDB_BYTES)).unwrap();
+        let database = Database::open(&directory.path().join("state/state-0"), &Budget::new(ROCKSDB_BYTES)).unwrap();
         let memory = database.load().unwrap();
         assert_eq!(
             (memory.revision, database.keys(), memory.applied.unwrap().index),
@@ -172,20 +172,20 @@ mod tests {
 
     #[test]
     fn inaccessible_etcd_data_is_an_error() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         // A symlink loop fails even for root.
-        std::os::unix::fs::symlink(ETCD_MEMBER_DIR, folder.path().join(ETCD_MEMBER_DIR)).unwrap();
+        std::os::unix::fs::symlink(ETCD_MEMBER_DIR, directory.path().join(ETCD_MEMBER_DIR)).unwrap();
         let nowhere = std::net::SocketAddr::from(([127, 0, 0, 1], 0));
-        let options = Options::new("a", folder.path().to_owned(), nowhere, nowhere);
+        let options = Options::new("a", directory.path().to_owned(), nowhere, nowhere);
         assert!(matches!(take_over(&options), Err(BackupError::Io(_))));
     }
 
     #[test]
     fn interrupted_import_leaves_no_usable_state() {
-        let folder = tempfile::tempdir().unwrap();
-        left(folder.path(), LEASE_ENDED);
+        let directory = tempfile::tempdir().unwrap();
+        left(directory.path(), LEASE_ENDED);
         let (file, state) =
-            (File::open(folder.path().join(ETCD_MEMBER_DIR).join("snap/db")).unwrap(), folder.path().join("state"));
+            (File::open(directory.path().join(ETCD_MEMBER_DIR).join("snap/db")).unwrap(), directory.path().join("state"));
         std::fs::create_dir(&state).unwrap();
         // Skips the cleanup in `fill`, as a crash would.
         assert!(matches!(fill_state(file, &state, None, |_| Err(BackupError::Unwanted)), Err(BackupError::Unwanted)));
@@ -194,16 +194,16 @@ mod tests {
 
     #[test]
     fn wal_without_database_is_an_error() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let nowhere = std::net::SocketAddr::from(([127, 0, 0, 1], 0));
-        let mut options = Options::new("a", folder.path().to_owned(), nowhere, nowhere);
-        WalMirror::open(folder.path(), Identity { cluster_id: 18, member_id: 17 }, true, 1).unwrap().unwrap();
+        let mut options = Options::new("a", directory.path().to_owned(), nowhere, nowhere);
+        WalMirror::open(directory.path(), Identity { cluster_id: 18, member_id: 17 }, true, 1).unwrap().unwrap();
         assert!(!take_over(&options).unwrap(), "a previous member's WAL mirror has the same path, but is not etcd data");
-        left(folder.path(), LEASE_ENDED);
-        std::fs::remove_dir_all(folder.path().join("member/snap")).unwrap();
+        left(directory.path(), LEASE_ENDED);
+        std::fs::remove_dir_all(directory.path().join("member/snap")).unwrap();
         assert!(take_over(&options).unwrap_err().to_string().contains("(member/snap/db) is missing"));
-        let elsewhere = folder.path().join("elsewhere");
-        std::fs::rename(folder.path().join("member/wal"), &elsewhere).unwrap();
+        let elsewhere = directory.path().join("elsewhere");
+        std::fs::rename(directory.path().join("member/wal"), &elsewhere).unwrap();
         options.log_dir = Some(elsewhere);
         assert!(take_over(&options).unwrap_err().to_string().contains("(member/snap/db) is missing"));
     }

@@ -85,14 +85,14 @@ pub struct Log {
 }
 
 /// Lists the segments in a directory by sequence number and file name.
-pub(super) fn segments(folder: &Path) -> io::Result<Vec<(u64, String)>> {
-    let names = std::fs::read_dir(folder)?.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
+pub(super) fn segments(directory: &Path) -> io::Result<Vec<(u64, String)>> {
+    let names = std::fs::read_dir(directory)?.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
     Ok(names.filter_map(|name| Some((parts(&name)?.0, name))).collect())
 }
 
 /// The segment with the highest sequence number.
-pub(super) fn newest(folder: &Path) -> io::Result<Option<(u64, String)>> {
-    Ok(segments(folder)?.into_iter().max())
+pub(super) fn newest(directory: &Path) -> io::Result<Option<(u64, String)>> {
+    Ok(segments(directory)?.into_iter().max())
 }
 
 /// Parses a segment's file name into its sequence number and first entry index.
@@ -102,7 +102,7 @@ fn parts(name: &str) -> Option<(u64, u64)> {
 }
 
 /// Reads a WAL, keeping the entries after `index`; `None` if there are no segments.
-pub fn behind(folder: &Path, index: u64) -> io::Result<Option<Log>> {
+pub fn read_after(folder: &Path, index: u64) -> io::Result<Option<Log>> {
     let mut segments = segments(folder)?;
     segments.sort_unstable();
     let begins_in_time = |(_, name): &(u64, String)| parts(name).is_some_and(|(_, first)| first <= index + 1);
@@ -115,13 +115,13 @@ pub fn behind(folder: &Path, index: u64) -> io::Result<Option<Log>> {
 }
 
 /// Whether a directory holds a WAL written by etcd. etcd writes `HardState` records, which the WAL mirror never does.
-pub(super) fn is_of_etcd(folder: &Path) -> io::Result<bool> {
-    let segments = match segments(folder) {
+pub(super) fn is_of_etcd(directory: &Path) -> io::Result<bool> {
+    let segments = match segments(directory) {
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => return Ok(false),
         segments => segments?,
     };
     for (_, name) in segments {
-        let mut segment = BufReader::new(File::open(folder.join(name))?);
+        let mut segment = BufReader::new(File::open(directory.join(name))?);
         // Either kind of WAL may have a torn tail.
         while let Ok(Some(found)) = record(&mut segment) {
             if found.kind == STATE {
@@ -241,18 +241,18 @@ pub(super) mod tests {
 
     #[test]
     fn wal_yields_member_identity_and_entries_after_index() {
-        let folder = tempfile::tempdir().unwrap();
-        assert_eq!(behind(folder.path(), 5).unwrap(), None);
-        let write = |name: &str, segment: &[u8]| std::fs::write(folder.path().join(name), segment).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        assert_eq!(read_after(directory.path(), 5).unwrap(), None);
+        let write = |name: &str, segment: &[u8]| std::fs::write(directory.path().join(name), segment).unwrap();
         write("0000000000000000-0000000000000000.wal", b"nobody looks into what is older");
         write("0000000000000001-0000000000000003.wal", &of_member(7, 8, &[3, 4, 5, 6, 7].map(entry), 5));
         write("0000000000000002-0000000000000008.wal", &of_member(7, 8, &[8, 9, 7].map(entry), 6));
-        let log = behind(folder.path(), 5).unwrap().unwrap();
+        let log = read_after(directory.path(), 5).unwrap().unwrap();
         assert_eq!((log.member_id, log.cluster_id, log.committed), (7, 8, 6));
         assert_eq!(log.entries, [entry(6), entry(7)], "rewritten entries take precedence");
         let mut damaged = of_member(7, 8, &[entry(8)], 5);
         damaged[12] ^= 1;
         write("0000000000000002-0000000000000008.wal", &damaged);
-        assert!(behind(folder.path(), 5).is_err());
+        assert!(read_after(directory.path(), 5).is_err());
     }
 }

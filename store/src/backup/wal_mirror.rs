@@ -93,7 +93,7 @@ struct Position {
 
 /// Appends applied requests to segments in etcd's WAL format.
 pub struct WalMirror {
-    folder: PathBuf,
+    directory: PathBuf,
     /// The metadata record at the start of each segment.
     metadata: Bytes,
     /// Number of segments to retain; zero means unlimited.
@@ -119,17 +119,17 @@ impl WalMirror {
         if member.join("snap").exists() {
             return Ok(None);
         }
-        let folder = member.join("wal");
-        crate::directory::make(&folder)?;
+        let dir = member.join("wal");
+        crate::directory::make(&dir)?;
         if is_new {
             // Remove segments left over from an earlier member whose data was deleted.
-            for (_, name) in wal::segments(&folder)? {
-                std::fs::remove_file(folder.join(name))?;
+            for (_, name) in wal::segments(&dir)? {
+                std::fs::remove_file(dir.join(name))?;
             }
         }
         let metadata = wal::Metadata { member_id: identity.member_id, cluster_id: identity.cluster_id }.encode_to_vec().into();
-        while let Some((segment, name)) = wal::newest(&folder)? {
-            let path = folder.join(name);
+        while let Some((segment, name)) = wal::newest(&dir)? {
+            let path = dir.join(name);
             let file = OpenOptions::new().read(true).append(true).open(&path)?;
             let at = Position { segment, ..end(&file)? };
             // A segment without entries does not record the write position, so fall back to the previous segment.
@@ -140,11 +140,11 @@ impl WalMirror {
             // Truncate a tail torn by a crash.
             file.set_len(at.bytes)?;
             let records = Vec::new();
-            return Ok(Some(Self { folder, metadata, segments_max, file, at, records, is_synced: false, is_first: false }));
+            return Ok(Some(Self { directory: dir, metadata, segments_max, file, at, records, is_synced: false, is_first: false }));
         }
-        let file = File::create(folder.join(name(0, 0)))?;
+        let file = File::create(dir.join(name(0, 0)))?;
         let (at, records) = <(Position, Vec<u8>)>::default();
-        let mut new = Self { folder, metadata, segments_max, file, at, records, is_synced: false, is_first: true };
+        let mut new = Self { directory: dir, metadata, segments_max, file, at, records, is_synced: false, is_first: true };
         new.begin_segment();
         // A WAL starts with an empty snapshot record.
         new.record(SNAPSHOT, Bytes::new());
@@ -194,8 +194,8 @@ impl WalMirror {
     /// Deletes a mirror that cannot be appended to. The member keeps running without mirroring, so if the files were kept, the
     /// next start would append after a gap that readers cannot detect.
     pub fn remove(self) {
-        for (_, name) in wal::segments(&self.folder).into_iter().flatten() {
-            if let Err(error) = std::fs::remove_file(self.folder.join(&name)) {
+        for (_, name) in wal::segments(&self.directory).into_iter().flatten() {
+            if let Err(error) = std::fs::remove_file(self.directory.join(&name)) {
                 tracing::warn!(%error, name, "cannot remove an incomplete etcd-format WAL mirror");
             }
         }
@@ -245,12 +245,12 @@ impl WalMirror {
     fn next_segment(&mut self) -> io::Result<()> {
         self.file.sync_all()?;
         (self.at.segment, self.at.bytes) = (self.at.segment + 1, 0);
-        self.file = File::create(self.folder.join(name(self.at.segment, self.at.index + 1)))?;
+        self.file = File::create(self.directory.join(name(self.at.segment, self.at.index + 1)))?;
         self.begin_segment();
         self.write()?;
-        for (segment, name) in wal::segments(&self.folder)? {
+        for (segment, name) in wal::segments(&self.directory)? {
             if self.segments_max > 0 && segment + self.segments_max <= self.at.segment {
-                std::fs::remove_file(self.folder.join(name))?;
+                std::fs::remove_file(self.directory.join(name))?;
             }
         }
         Ok(())
@@ -310,11 +310,11 @@ mod tests {
 
     /// The keys that etcd's reader would find. It stops at the first index gap.
     fn found(data_dir: &Path) -> Vec<String> {
-        let folder = data_dir.join("member/wal");
-        let (mut keys, mut segments) = (Vec::new(), wal::segments(&folder).unwrap());
+        let directory = data_dir.join("member/wal");
+        let (mut keys, mut segments) = (Vec::new(), wal::segments(&directory).unwrap());
         segments.sort();
         for (_, name) in segments {
-            let mut segment = BufReader::new(File::open(folder.join(name)).unwrap());
+            let mut segment = BufReader::new(File::open(directory.join(name)).unwrap());
             while let Some(record) = wal::record(&mut segment).unwrap() {
                 let Some(entry) = (record.kind == ENTRY).then(|| wal::Entry::decode(record.data.clone()).unwrap()) else {
                     continue;
@@ -331,18 +331,18 @@ mod tests {
 
     #[test]
     fn each_request_is_mirrored_once_across_crashes() {
-        let folder = tempfile::tempdir().unwrap();
-        let open = || open(folder.path(), false).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let open = || open(directory.path(), false).unwrap();
         let mut transcript = open();
         transcript.add(&[entry(3, &["a", "b"]), entry(4, &["c"])]).unwrap();
         // The last write is torn, and some entries are reapplied.
-        let path = folder.path().join("member/wal").join(name(0, 0));
+        let path = directory.path().join("member/wal").join(name(0, 0));
         let length = std::fs::metadata(&path).unwrap().len();
         File::options().write(true).open(&path).unwrap().set_len(length - 3).unwrap();
         let mut transcript = open();
         transcript.add(&[entry(3, &["a", "b"]), entry(4, &["c"]), entry(6, &["d"])]).unwrap();
-        assert_eq!(found(folder.path()), ["a", "b", "c", "d"]);
-        let log = wal::behind(&folder.path().join("member/wal"), 3).unwrap().unwrap();
+        assert_eq!(found(directory.path()), ["a", "b", "c", "d"]);
+        let log = wal::read_after(&directory.path().join("member/wal"), 3).unwrap().unwrap();
         assert_eq!((log.member_id, log.cluster_id, log.entries.len()), (8, 7, 1), "the mirror is readable as an etcd WAL");
         // The mirror continues across segment rotations, and old segments are removed.
         open().next_segment().unwrap();
@@ -350,63 +350,63 @@ mod tests {
         transcript.add(&[entry(6, &["d"])]).unwrap();
         transcript.next_segment().unwrap();
         transcript.add(&[entry(6, &["d"]), entry(7, &["e"])]).unwrap();
-        assert_eq!(found(folder.path()), ["a", "b", "c", "d", "e"]);
+        assert_eq!(found(directory.path()), ["a", "b", "c", "d", "e"]);
         drop(transcript);
         let mut transcript = open();
         transcript.skip().unwrap();
         transcript.add(&[entry(9, &["f"])]).unwrap();
-        assert_eq!(found(folder.path()), ["a", "b", "c", "d", "e"], "there is a gap before f");
+        assert_eq!(found(directory.path()), ["a", "b", "c", "d", "e"], "there is a gap before f");
         for _ in 0..3 {
             transcript.next_segment().unwrap();
         }
-        assert_eq!(wal::segments(&folder.path().join("member/wal")).unwrap().len(), 3);
+        assert_eq!(wal::segments(&directory.path().join("member/wal")).unwrap().len(), 3);
     }
 
     #[test]
     fn entries_lost_in_power_failure_are_backfilled_from_raft_log() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let log = [entry(3, &["a", "b"]), entry(4, &["c"]), entry(90, &["d"]), entry(91, &["e"])];
         let read = |from, upto| Ok(log.iter().filter(|entry| (from..upto).contains(&entry.log_id.index)).cloned().collect());
-        let mut transcript = open(folder.path(), false).unwrap();
+        let mut transcript = open(directory.path(), false).unwrap();
         transcript.add(&log[..1]).unwrap();
         let synced = transcript.unsynced().unwrap().unwrap().metadata().unwrap().len();
         assert!(transcript.unsynced().unwrap().is_none(), "nothing was written since the last sync");
         transcript.add(&log[1..]).unwrap();
         transcript.unsynced().unwrap().unwrap().set_len(synced).unwrap();
         // Entry 91 has not been applied yet, so it is not backfilled.
-        open(folder.path(), false).unwrap().complete(0, 91, read).unwrap();
-        assert_eq!(found(folder.path()), ["a", "b", "c", "d"]);
+        open(directory.path(), false).unwrap().complete(0, 91, read).unwrap();
+        assert_eq!(found(directory.path()), ["a", "b", "c", "d"]);
     }
 
     #[test]
     fn unmirrored_entries_leave_a_detectable_gap() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let log = [entry(3, &["a"]), entry(4, &["b"]), entry(5, &["c"])];
         let read = |from, upto| Ok(log.iter().filter(|entry| (from..upto).contains(&entry.log_id.index)).cloned().collect());
-        let mut transcript = open(folder.path(), false).unwrap();
+        let mut transcript = open(directory.path(), false).unwrap();
         transcript.add(&log[..1]).unwrap();
         // The disk was full for a while, and the Raft log has since been purged up to the last entry.
         transcript.remove();
-        let mut transcript = open(folder.path(), false).unwrap();
+        let mut transcript = open(directory.path(), false).unwrap();
         transcript.complete(5, 6, read).unwrap();
-        assert_eq!(found(folder.path()), Vec::<String>::new());
+        assert_eq!(found(directory.path()), Vec::<String>::new());
         transcript.remove();
-        open(folder.path(), false).unwrap().complete(0, 6, read).unwrap();
-        assert_eq!(found(folder.path()), ["a", "b", "c"]);
+        open(directory.path(), false).unwrap().complete(0, 6, read).unwrap();
+        assert_eq!(found(directory.path()), ["a", "b", "c"]);
     }
 
     #[test]
     fn new_member_discards_existing_mirror() {
-        let folder = tempfile::tempdir().unwrap();
-        open(folder.path(), true).unwrap().add(&[entry(3, &["a"])]).unwrap();
-        open(folder.path(), true).unwrap().add(&[entry(3, &["b"])]).unwrap();
-        assert_eq!(found(folder.path()), ["b"]);
+        let directory = tempfile::tempdir().unwrap();
+        open(directory.path(), true).unwrap().add(&[entry(3, &["a"])]).unwrap();
+        open(directory.path(), true).unwrap().add(&[entry(3, &["b"])]).unwrap();
+        assert_eq!(found(directory.path()), ["b"]);
     }
 
     #[test]
     fn mirror_is_disabled_if_etcd_files_exist() {
-        let folder = tempfile::tempdir().unwrap();
-        std::fs::create_dir_all(folder.path().join("member/snap")).unwrap();
-        assert!(open(folder.path(), true).is_none());
+        let directory = tempfile::tempdir().unwrap();
+        std::fs::create_dir_all(directory.path().join("member/snap")).unwrap();
+        assert!(open(directory.path(), true).is_none());
     }
 }

@@ -55,6 +55,15 @@ pub enum RemoteError {
 }
 
 /// A client for a remote cluster. Cheap to clone.
+///
+/// ```no_run
+/// # async fn example() -> anyhow::Result<()> {
+/// use kontiki_store::{ClientFiles, Remote, kv::Kv};
+///
+/// let store = Remote::new(&["http://127.0.0.1:2379".to_owned()], &ClientFiles::default())?;
+/// println!("{} members", store.member_list().await?.members.len());
+/// # Ok(()) }
+/// ```
 #[derive(Clone)]
 pub struct Remote {
     endpoints: Arc<Endpoints>,

@@ -23,6 +23,16 @@ use crate::state::store::State;
 use crate::watch::{History, Watch};
 
 /// A handle to a running member. Clones refer to the same member.
+///
+/// ```no_run
+/// # async fn example(store: kontiki_store::Handle) -> anyhow::Result<()> {
+/// use kontiki_proto::etcdserverpb::RangeRequest;
+/// use kontiki_store::kv::Kv;
+///
+/// let response = store.range(RangeRequest { key: "greeting".into(), ..Default::default() }).await?;
+/// println!("{:?}", response.kvs);
+/// # Ok(()) }
+/// ```
 #[derive(Clone)]
 pub struct Handle {
     pub(crate) core: Arc<Core>,
@@ -253,24 +263,14 @@ impl Handle {
         Ok(Watch::new(self.core.state.clone(), &request))
     }
 
-    /// Checks that the caller may read a lease and, if `with_keys` is set, its attached keys.
-    pub(super) fn may_see_lease(&self, id: i64, with_keys: bool) -> Result<(), Error> {
+    /// Checks that the caller is authenticated and may read all of a lease's keys. `keys` is not called for administrators.
+    pub(super) fn may_see_lease<K: IntoIterator<Item = bytes::Bytes>>(&self, keys: impl FnOnce() -> K) -> Result<(), Error> {
         let auth = self.core.state.auth();
         auth.is_known(&self.caller)?;
-        if !with_keys || auth.admin(&self.caller.by_name()).is_ok() {
-            return Ok(());
-        }
-        let keys = self.core.state.lease(id).map(|lease| lease.keys).unwrap_or_default();
-        keys.iter().try_for_each(|key| auth.read(&self.caller, key, &bytes::Bytes::new()))
-    }
-
-    /// Listing the keys of a lease requires read access to all of them.
-    pub(super) fn may_see_keys(&self, keys: &[bytes::Bytes]) -> Result<(), Error> {
-        let auth = self.core.state.auth();
         if auth.admin(&self.caller.by_name()).is_ok() {
             return Ok(());
         }
-        keys.iter().try_for_each(|key| auth.read(&self.caller, key, &bytes::Bytes::new()))
+        keys().into_iter().try_for_each(|key| auth.read(&self.caller, &key, &bytes::Bytes::new()))
     }
 
     /// Renewing a lease keeps its keys alive, so it requires write access to all of them.

@@ -171,7 +171,7 @@ impl Kv for Handle {
 
     async fn lease_time_to_live(&self, request: pb::LeaseTimeToLiveRequest) -> Result<pb::LeaseTimeToLiveResponse, Error> {
         let time = self.lease_time(request.id, false).await?;
-        self.may_see_lease(request.id, false)?;
+        self.is_known()?;
         let header = Some(self.core.state.header(self.revision()));
         let id = request.id;
         if !time.found {
@@ -184,14 +184,15 @@ impl Kv for Handle {
             vec![]
         };
         // Authorize the keys that are returned: a lagging member may have lacked some before the wait.
-        self.may_see_keys(&keys)?;
+        self.may_see_lease(|| keys.iter().cloned())?;
         Ok(pb::LeaseTimeToLiveResponse { header, id, ttl: time.remaining_seconds, granted_ttl: time.granted_seconds, keys })
     }
 
     async fn lease_leases(&self) -> Result<pb::LeaseLeasesResponse, Error> {
         read_index::wait(&self.core).await?;
         let mut leases = self.core.state.leases();
-        leases.iter().try_for_each(|((id, _), ..)| self.may_see_lease(*id, true))?;
+        let keys = |id| self.core.state.lease(id).map(|lease| lease.keys).unwrap_or_default();
+        leases.iter().try_for_each(|((id, _), ..)| self.may_see_lease(|| keys(*id)))?;
         // Sort by grant index, oldest lease first.
         leases.sort_by_key(|((_, granted), ..)| *granted);
         let leases = leases.into_iter().map(|((id, _), ..)| pb::LeaseStatus { id }).collect();

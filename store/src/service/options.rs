@@ -29,6 +29,14 @@ pub enum AutoCompaction {
 }
 
 /// A member's configuration. [`Options::new`] provides working defaults.
+///
+/// ```no_run
+/// # async fn example(client: std::net::SocketAddr, peer: std::net::SocketAddr) -> anyhow::Result<()> {
+/// // Member `a` of a new three-member cluster.
+/// let mut options = kontiki_store::Options::new("a", "a.data".into(), client, peer);
+/// options.initial_cluster = ["a", "b", "c"].map(|name| (name.to_owned(), format!("http://{name}.example:2380"))).into();
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug)]
 pub struct Options {
     /// Name of this member, as listed in `initial_cluster`.

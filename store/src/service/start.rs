@@ -131,6 +131,13 @@ fn io(what: impl Into<String>) -> impl FnOnce(std::io::Error) -> StartError {
 }
 
 /// Entry point for starting a store member.
+///
+/// ```no_run
+/// # async fn example(options: kontiki_store::Options) -> anyhow::Result<()> {
+/// let store = kontiki_store::Service::start(options).await?;
+/// store.ready().await?; // Waits for a quorum.
+/// # Ok(()) }
+/// ```
 pub struct Service;
 
 /// Resources that are created with `Core` but owned by the background tasks.

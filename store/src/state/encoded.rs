@@ -42,7 +42,7 @@ impl Answer {
         let length = length(kv);
         let needed = length + 2 * encoded_len_varint(u64::MAX);
         if self.last.capacity() - self.last.len() < needed {
-            let next = if needed > buffer_pool::PIECE_BYTES { Vec::with_capacity(needed) } else { buffer_pool::take() };
+            let next = if needed > buffer_pool::BUFFER_BYTES { Vec::with_capacity(needed) } else { buffer_pool::take() };
             let full = std::mem::replace(&mut self.last, next);
             // Some clients treat empty frames as an attack and close the connection after 100 of them.
             self.pieces.extend((!full.is_empty()).then_some(full));
@@ -126,7 +126,7 @@ mod tests {
         let mut answer = Answer::new(head(5, &header));
         let mut large = Answer::new(Vec::with_capacity(1));
         large.add(&Version { key: b"key", create_revision: 1, mod_revision: 1, version: 1, value: &long, lease: 0 });
-        assert!(large.finish(false, 1).iter().all(|piece| !piece.is_empty()), "no chunk is empty");
+        assert!(large.finish(false, 1).iter().all(|chunk| !chunk.is_empty()), "no chunk is empty");
         let mut expected = pb::RangeResponse { header: Some(header), more: true, count: 300, ..Default::default() };
         for version in versions {
             answer.add(&version);
@@ -139,8 +139,8 @@ mod tests {
                 lease: version.lease,
             });
         }
-        let pieces = answer.finish(true, 300);
-        assert!(pieces.len() > 3, "{} pieces", pieces.len());
-        assert_eq!(pieces.concat()[5..], expected.encode_to_vec());
+        let chunks = answer.finish(true, 300);
+        assert!(chunks.len() > 3, "{} pieces", chunks.len());
+        assert_eq!(chunks.concat()[5..], expected.encode_to_vec());
     }
 }

@@ -2,19 +2,10 @@
 
 use std::path::PathBuf;
 
-use anyhow::{Context, Result};
-use kontiki_store::service::identity;
-use kontiki_store::{ClientFiles, Options, Remote};
+use kontiki_store::ClientFiles;
+use kontiki_store::standalone::Discovery;
 
 use crate::flags::Settings;
-
-/// The discovery service and the new cluster's token.
-#[derive(Debug)]
-pub struct Discovery {
-    token: String,
-    urls: Vec<String>,
-    files: ClientFiles,
-}
 
 /// Returns `None` if the flags do not configure discovery.
 pub fn from_settings(settings: &Settings) -> Result<Option<Discovery>, String> {
@@ -40,24 +31,6 @@ pub fn from_settings(settings: &Settings) -> Result<Option<Discovery>, String> {
     let scheme = if is_secure { "https" } else { "http" };
     let url = |endpoint: String| if endpoint.contains("://") { endpoint } else { format!("{scheme}://{endpoint}") };
     Ok(Some(Discovery { token, urls: endpoints.into_iter().map(url).collect(), files }))
-}
-
-impl Discovery {
-    /// Waits for all members to register and sets `options.initial_cluster`. Does nothing if this member is already initialized.
-    pub async fn join(&self, options: &mut Options) -> Result<()> {
-        if identity::read(&options.data_dir)?.is_some() {
-            tracing::warn!("discovery token ignored since a cluster has already been initialized");
-            return Ok(());
-        }
-        let own = identity::of_new(options)?.member_id;
-        let members: Vec<String> = options.initial_cluster.iter().map(|(name, url)| format!("{name}={url}")).collect();
-        let remote = Remote::new(&self.urls, &self.files).context("--discovery-endpoints")?;
-        let cluster = remote.discover(&self.token, own, &members.join(",")).await?;
-        tracing::info!(cluster, "discovery joined cluster successfully");
-        let member = |member: &str| member.split_once('=').map(|(name, url)| (name.to_owned(), url.to_owned()));
-        options.initial_cluster = cluster.split(',').filter_map(member).collect();
-        Ok(())
-    }
 }
 
 #[cfg(test)]

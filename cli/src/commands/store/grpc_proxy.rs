@@ -1,18 +1,17 @@
 //! `etcd grpc-proxy start`: a proxy that forwards each gRPC call from one address to a member of a cluster.
 
-use std::collections::BTreeMap;
-use std::path::PathBuf;
-use std::process::ExitCode;
-use std::time::Duration;
+use std::{path::PathBuf, process::ExitCode};
 
-use anyhow::{Context, Result};
-use kontiki_deploy::output;
-use kontiki_store::tls::self_signed;
-use kontiki_store::{Address, ClientFiles, Relay, Remote, TlsFiles};
+use anyhow::Result;
+use kontiki_store::{ClientFiles, TlsFiles, standalone::GrpcProxy, tls::self_signed};
 
-use crate::flags::Kind::{Bool, Duration as Time, List, Number, Text};
-use crate::flags::Support::{Honoured, Refused, Satisfied};
-use crate::flags::{Flag, Settings, Table, flag};
+use crate::flags::{
+    Flag,
+    Kind::{Bool, Duration as Time, List, Number, Text},
+    Settings,
+    Support::{Honoured, Refused, Satisfied},
+    Table, flag,
+};
 
 const DISCOVERY: &str = "DNS discovery is not supported; list the members in --endpoints";
 const KEEP_ALIVE: &str = "members are probed twice a second";
@@ -101,32 +100,10 @@ const FLAGS: &[Flag] = &[
 
 /// Runs the proxy until SIGTERM or SIGINT.
 pub fn run(arguments: &[String]) -> Result<ExitCode> {
-    let (verbs, flags): (Vec<String>, Vec<String>) = arguments.iter().cloned().partition(|argument| argument == "start");
-    if verbs.is_empty() || flags.iter().any(|argument| matches!(argument.as_str(), "-h" | "--help")) {
-        output::write(format!("Usage:\n\n  etcd grpc-proxy start [flags]\n\n{}", TABLE.help()))?;
-        return Ok(ExitCode::SUCCESS);
-    }
-    let config = Settings::new(&TABLE, &flags, &BTreeMap::new());
-    let config = config.and_then(|settings| configure(&settings).map_err(|mistake| vec![mistake]));
-    let config = match config {
-        Ok(config) => config,
-        Err(mistakes) => return Ok(super::refuse(&mistakes)),
-    };
-    super::logging::start_default().map_err(anyhow::Error::msg)?;
-    crate::commands::runtime()?.block_on(serve(config))
+    super::run_proxy("grpc-proxy", &TABLE, arguments, configure, GrpcProxy::serve)
 }
 
-/// The proxy's validated settings.
-#[derive(Debug)]
-struct Config {
-    listen: String,
-    members: Vec<String>,
-    files: ClientFiles,
-    identity: Option<TlsFiles>,
-    sync_interval: Duration,
-}
-
-fn configure(settings: &Settings) -> Result<Config, String> {
+fn configure(settings: &Settings) -> Result<GrpcProxy, String> {
     let path = |flag: &str| Some(settings.text(flag)).filter(|text| !text.is_empty()).map(PathBuf::from);
     let trusts_anyone = settings.is_on("insecure-skip-tls-verify");
     let files = ClientFiles { ca: path("cacert"), identity: path("cert").zip(path("key")), trusts_anyone };
@@ -144,9 +121,9 @@ fn configure(settings: &Settings) -> Result<Config, String> {
         (Some(cert), Some(key)) => Some(TlsFiles { cert, key, ca: path("trusted-ca-file"), ..TlsFiles::default() }),
         (None, None) if settings.is_on("auto-tls") => {
             let host = listen.rsplit_once(':').map_or("", |(host, _)| host).to_owned();
-            let folder = PathBuf::from(settings.text("data-dir")).join("fixtures").join("proxy");
+            let directory = PathBuf::from(settings.text("data-dir")).join("fixtures").join("proxy");
             let years = u32::try_from(settings.number("self-signed-cert-validity")).unwrap_or(1);
-            Some(self_signed::keep(&folder, &[host], years).map_err(|error| format!("--auto-tls: {error}"))?)
+            Some(self_signed::keep(&directory, &[host], years).map_err(|error| format!("--auto-tls: {error}"))?)
         }
         (None, None) => None,
         _ => return Err("--cert-file and --key-file must both be present".to_owned()),
@@ -156,29 +133,7 @@ fn configure(settings: &Settings) -> Result<Config, String> {
         super::options::versions(settings, &settings.list("listen-cipher-suites"), identity)?;
     }
     let members = settings.list("endpoints").into_iter().map(url).collect();
-    Ok(Config { listen, members, files, identity, sync_interval: settings.duration("endpoints-auto-sync-interval") })
-}
-
-async fn serve(config: Config) -> Result<ExitCode> {
-    let cancel = crate::commands::until_signal()?;
-    let remote = Remote::new(&config.members, &config.files).context("--endpoints")?;
-    let address = Address::Port(config.listen);
-    let relay = Relay::bind(remote.clone(), &address, config.identity.as_ref()).await;
-    let relay = relay.with_context(|| format!("cannot serve on {address}"))?;
-    tracing::info!(%address, endpoints = config.members.join(","), "started gRPC proxy");
-    kontiki_node::systemd::ready();
-    let following = async {
-        if config.sync_interval.is_zero() {
-            std::future::pending::<()>().await;
-        } else {
-            remote.follow_members(config.sync_interval, &config.files).await;
-        }
-    };
-    tokio::select! {
-        () = relay.serve(cancel) => {}
-        () = following => {}
-    }
-    Ok(ExitCode::SUCCESS)
+    Ok(GrpcProxy { listen, members, files, identity, sync_interval: settings.duration("endpoints-auto-sync-interval") })
 }
 
 #[cfg(test)]
@@ -186,9 +141,9 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn given(arguments: &[&str]) -> Result<Config, Vec<String>> {
+    fn given(arguments: &[&str]) -> Result<GrpcProxy, Vec<String>> {
         let arguments: Vec<String> = arguments.iter().map(|argument| (*argument).to_owned()).collect();
-        configure(&Settings::new(&TABLE, &arguments, &BTreeMap::new())?).map_err(|mistake| vec![mistake])
+        configure(&Settings::new(&TABLE, &arguments, &Default::default())?).map_err(|error| vec![error])
     }
 
     #[test]
@@ -203,10 +158,10 @@ mod tests {
 
     #[test]
     fn client_certificate_with_common_name_is_rejected() {
-        let folder = tempfile::tempdir().unwrap();
-        let named = self_signed::keep(folder.path(), &["localhost".to_owned()], 1).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let named = self_signed::keep(directory.path(), &["localhost".to_owned()], 1).unwrap();
         let cert = format!("--cert={}", named.cert.display());
-        let mistakes = given(&[&cert, "--key=k"]).unwrap_err();
-        assert!(mistakes[0].starts_with("cert has non empty Common Name"), "{mistakes:?}");
+        let errors = given(&[&cert, "--key=k"]).unwrap_err();
+        assert!(errors[0].starts_with("cert has non empty Common Name"), "{errors:?}");
     }
 }

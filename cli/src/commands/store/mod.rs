@@ -1,7 +1,6 @@
 //! `kontiki store`, or the binary invoked as `etcd`: runs one store member, with etcd's flags.
 
 mod discovery;
-mod fail_points;
 mod file;
 pub(crate) mod flags;
 pub(crate) mod gateway;
@@ -10,18 +9,18 @@ mod logging;
 mod options;
 mod startup_log;
 
+use std::{collections::BTreeMap, process::ExitCode};
+
+use anyhow::{Context, Result};
+use kontiki_host::output;
+use kontiki_store::{
+    Options, Service, fail_points,
+    standalone::{self, Discovery},
+};
+use tokio_util::sync::CancellationToken;
+
 pub(super) use self::options::tuning::{QUOTA_BYTES, Timing};
-
-use std::collections::BTreeMap;
-use std::process::ExitCode;
-
-use anyhow::Result;
-use kontiki_deploy::output;
-use kontiki_store::kv::Kv;
-use kontiki_store::{Handle, Options, Service};
-
-use self::discovery::Discovery;
-use crate::flags::{Settings, variables};
+use crate::flags::{Settings, Table, variables};
 
 /// The `GODEBUG` setting that enables HTTP/2 frame logging in Go. It is mostly used to inspect `:authority`, so here it logs only
 /// that header.
@@ -58,7 +57,7 @@ pub fn start(arguments: &[String], is_etcd: bool) -> Result<ExitCode> {
     }
     let settings = match settings(arguments, &variables()) {
         Ok(settings) => settings,
-        Err(mistakes) => return Ok(refuse(&mistakes)),
+        Err(errors) => return Ok(refuse(&errors)),
     };
     if settings.is_on("version") {
         let (system, machine) =
@@ -69,21 +68,21 @@ pub fn start(arguments: &[String], is_etcd: bool) -> Result<ExitCode> {
         output::line(format_args!("Go OS/Arch: {system}/{machine}"))?;
         return Ok(ExitCode::SUCCESS);
     }
-    if let Err(mistake) = logging::start(&settings) {
-        return Ok(refuse(&[mistake]));
+    if let Err(problem) = logging::start(&settings) {
+        return Ok(refuse(&[problem]));
     }
-    let discovery = discovery::from_settings(&settings).map_err(|mistake| vec![mistake]);
+    let discovery = discovery::from_settings(&settings).map_err(|problem| vec![problem]);
     match discovery.and_then(|discovery| Ok((options::options(&settings)?, discovery))) {
         Ok((mut options, discovery)) => {
             options.transcript = is_etcd.then(|| settings.number("max-wals").max(0) as u64);
             options.tells_authorities =
                 std::env::var("GODEBUG").is_ok_and(|wanted| wanted.split(',').any(|one| one == HTTP2_DEBUG));
             startup_log::log(&settings, &options);
-            let worth = settings.number("bootstrap-defrag-threshold-megabytes");
-            super::server_runtime()?.block_on(serve(options, discovery, worth))
+            let threshold = settings.number("bootstrap-defrag-threshold-megabytes");
+            super::server_runtime()?.block_on(serve(options, discovery, threshold))
         }
-        Err(mistakes) => {
-            for error in &mistakes {
+        Err(errors) => {
+            for error in &errors {
                 tracing::error!(error, "failed to verify flags");
             }
             Ok(ExitCode::FAILURE)
@@ -111,19 +110,47 @@ fn settings(arguments: &[String], variables: &BTreeMap<String, String>) -> Resul
         return Ok(given);
     }
     let text = std::fs::read_to_string(path).map_err(|error| vec![format!("open {path}: {error}")])?;
-    Settings::from_file(&flags::TABLE, file::read(&text).map_err(|mistake| vec![mistake])?)
+    Settings::from_file(&flags::TABLE, file::read(&text).map_err(|problem| vec![problem])?)
 }
 
-fn refuse(mistakes: &[String]) -> ExitCode {
-    for mistake in mistakes {
-        eprintln!("{mistake}");
+/// Parses `etcd <command> start [flags]` and runs that proxy until SIGTERM or SIGINT.
+fn run_proxy<P>(
+    command: &str,
+    table: &'static Table,
+    arguments: &[String],
+    configure: fn(&Settings) -> Result<P, String>,
+    serve: impl AsyncFnOnce(P, fn(), CancellationToken) -> Result<()>,
+) -> Result<ExitCode> {
+    let (verbs, flags): (Vec<String>, Vec<String>) = arguments.iter().cloned().partition(|argument| argument == "start");
+    if verbs.is_empty() || flags.iter().any(|argument| matches!(argument.as_str(), "-h" | "--help")) {
+        output::write(format!("Usage:\n\n  etcd {command} start [flags]\n\n{}", table.help()))?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    let settings = Settings::new(table, &flags, &BTreeMap::new());
+    let proxy = match settings.and_then(|settings| configure(&settings).map_err(|error| vec![error])) {
+        Ok(proxy) => proxy,
+        Err(errors) => return Ok(refuse(&errors)),
+    };
+    logging::start_default().map_err(anyhow::Error::msg)?;
+    super::runtime()?.block_on(async { serve(proxy, kontiki_node::systemd::ready, super::until_signal()?).await })?;
+    Ok(ExitCode::SUCCESS)
+}
+
+fn refuse(errors: &[String]) -> ExitCode {
+    for error in errors {
+        eprintln!("{error}");
     }
     ExitCode::from(2)
 }
 
-async fn serve(mut options: Options, discovery: Option<Discovery>, worth_megabytes: i64) -> Result<ExitCode> {
+async fn serve(mut options: Options, discovery: Option<Discovery>, threshold_megabytes: i64) -> Result<ExitCode> {
     let cancel = super::until_signal()?;
-    fail_points::serve_if_enabled().await?;
+    if let Ok(terms) = std::env::var("GOFAIL_FAILPOINTS") {
+        fail_points::set_all(&terms).map_err(anyhow::Error::msg).context("GOFAIL_FAILPOINTS")?;
+    }
+    if let Ok(address) = std::env::var("GOFAIL_HTTP") {
+        standalone::serve_fail_points(&address).await.with_context(|| format!("GOFAIL_HTTP={address}"))?;
+    }
     if let Some(discovery) = discovery {
         let met = tokio::select! {
             met = discovery.join(&mut options) => met,
@@ -134,7 +161,7 @@ async fn serve(mut options: Options, discovery: Option<Discovery>, worth_megabyt
             return Ok(ExitCode::FAILURE);
         }
     }
-    let folder = options.data_dir.clone();
+    let directory = options.data_dir.clone();
     let store = tokio::select! {
         started = Service::start(options) => match started {
             Ok(store) => store,
@@ -146,8 +173,8 @@ async fn serve(mut options: Options, discovery: Option<Discovery>, worth_megabyt
         },
         () = cancel.cancelled() => return Ok(ExitCode::SUCCESS),
     };
-    kontiki_node::files::restrict(&folder);
-    defragment(&store, worth_megabytes).await;
+    kontiki_node::files::restrict(&directory);
+    standalone::defragment_at_startup(&store, threshold_megabytes).await;
     let ready = async {
         if store.ready().await.is_ok() {
             tracing::info!("ready to serve client requests");
@@ -167,26 +194,12 @@ async fn serve(mut options: Options, discovery: Option<Discovery>, worth_megabyt
     Ok(code)
 }
 
-/// Defragments at startup if that frees at least `worth_megabytes`. Zero disables it.
-async fn defragment(store: &Handle, worth_megabytes: i64) {
-    let (Ok(status), 1..) = (store.status().await, worth_megabytes) else { return };
-    let free = status.db_size - status.db_size_in_use;
-    if free < worth_megabytes.saturating_mul(1 << 20) {
-        let (size, used) = (status.db_size, status.db_size_in_use);
-        tracing::info!(current_db_size_bytes = size, current_db_size_in_use_bytes = used, "Skipping defragmentation");
-        return;
-    }
-    match store.defragment().await {
-        Ok(()) => tracing::info!(free_bytes = free, "finished defragmenting at startup"),
-        Err(error) => tracing::warn!(%error, "cannot defragment at startup"),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use super::*;
     use std::ffi::OsStr;
+
+    use super::*;
 
     #[test]
     fn listen_client_urls_requires_advertise_client_urls() {
@@ -200,8 +213,8 @@ mod tests {
 
     #[test]
     fn config_file_replaces_environment_variables() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("etcd.yml");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("etcd.yml");
         std::fs::write(&path, "name: from-file").unwrap();
         let variable = |name: &str, value: &str| (name.to_owned(), value.to_owned());
         let useless = variable("ETCD_MAX_TXN_OPS", "many");

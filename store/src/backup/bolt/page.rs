@@ -172,7 +172,7 @@ pub fn decode(page: &[u8]) -> Result<Node<'_>, &'static str> {
 
 /// A branch or leaf page under construction.
 #[derive(Debug)]
-pub struct Draft {
+pub struct PageBuilder {
     kind: Kind,
     elements: Vec<Element>,
     /// Concatenated keys and values.
@@ -187,7 +187,7 @@ struct Element {
     value_bytes: usize,
 }
 
-impl Draft {
+impl PageBuilder {
     /// Creates an empty page of the given type.
     #[must_use]
     pub fn new(kind: Kind) -> Self {

@@ -77,10 +77,10 @@ fn leaf_pages_are_filled_to_capacity() {
 
 #[test]
 fn inline_bucket_is_read() {
-    let mut within = page::Draft::new(Kind::Leaf);
+    let mut within = page::PageBuilder::new(Kind::Leaf);
     assert!(within.add(0, b"key", b"value").is_none());
     let place = [&[0; 16], within.encode(0).as_slice()].concat();
-    let mut buckets = page::Draft::new(Kind::Leaf);
+    let mut buckets = page::PageBuilder::new(Kind::Leaf);
     assert!(buckets.add(1, b"bucket", &place).is_none());
     let root = buckets.encode(2);
     let pages = 2 + (root.len() / PAGE_BYTES) as u64;
@@ -114,7 +114,7 @@ fn truncated_file_is_rejected() {
 
 #[test]
 fn page_cycle_is_rejected() {
-    let mut branch = page::Draft::new(Kind::Branch);
+    let mut branch = page::PageBuilder::new(Kind::Branch);
     assert!(branch.add(2, b"a", b"").is_none() && branch.add(2, b"b", b"").is_none());
     let mut file = Meta { page_bytes: PAGE_BYTES as u32, root: 2, free: 2, pages: 1000, transaction: 0 }.encode();
     file.resize(2 * PAGE_BYTES, 0);

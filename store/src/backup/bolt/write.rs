@@ -2,7 +2,7 @@
 
 use std::io::{self, Seek, SeekFrom, Write};
 
-use super::page::{self, Draft, Kind, Meta, PAGE_BYTES};
+use super::page::{self, Kind, Meta, PAGE_BYTES, PageBuilder};
 
 /// ID of the freelist page, which follows the two meta pages.
 const FREE: u64 = 2;
@@ -72,12 +72,12 @@ impl<W: Write> Pages<W> {
 
 /// A tree under construction. Only the rightmost page of each level is in memory, ordered from leaf to root.
 struct Tree {
-    levels: Vec<Draft>,
+    levels: Vec<PageBuilder>,
 }
 
 impl Default for Tree {
     fn default() -> Self {
-        Self { levels: vec![Draft::new(Kind::Leaf)] }
+        Self { levels: vec![PageBuilder::new(Kind::Leaf)] }
     }
 }
 
@@ -89,7 +89,7 @@ impl Tree {
         };
         let id = pages.put(full.encode(pages.next))?;
         if level + 1 == self.levels.len() {
-            self.levels.push(Draft::new(Kind::Branch));
+            self.levels.push(PageBuilder::new(Kind::Branch));
         }
         self.add(pages, level + 1, id, full.first_key(), &[])
     }
@@ -98,7 +98,7 @@ impl Tree {
     fn finish<W: Write>(mut self, pages: &mut Pages<W>) -> io::Result<u64> {
         let mut level = 0;
         loop {
-            let last = std::mem::replace(&mut self.levels[level], Draft::new(Kind::Branch));
+            let last = std::mem::replace(&mut self.levels[level], PageBuilder::new(Kind::Branch));
             let id = pages.put(last.encode(pages.next))?;
             level += 1;
             if level == self.levels.len() {

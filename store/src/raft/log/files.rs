@@ -71,7 +71,7 @@ struct Seen {
 
 /// A log device backed by segment files.
 pub struct Files {
-    folder: PathBuf,
+    directory: PathBuf,
     newest: Mutex<Newest>,
     spare: Mutex<Spare>,
     seen: Mutex<Seen>,
@@ -118,7 +118,7 @@ impl Files {
     }
 
     fn of(
-        folder: &Path,
+        directory: &Path,
         newest: Newest,
         (index, mut files): (Index, BTreeMap<u64, Arc<File>>),
         metrics: Arc<Metrics>,
@@ -126,8 +126,8 @@ impl Files {
     ) -> Self {
         files.insert(newest.sequence, newest.file.clone());
         let seen = Mutex::new(Seen { index, files });
-        let spare = Mutex::new(Spare::new(folder));
-        Self { folder: folder.to_owned(), newest: Mutex::new(newest), spare, seen, metrics, _lock: lock }
+        let spare = Mutex::new(Spare::new(directory));
+        Self { directory: directory.to_owned(), newest: Mutex::new(newest), spare, seen, metrics, _lock: lock }
     }
 
     /// Writes and syncs one frame. Called only by the log writer; readers do not wait for the write.
@@ -167,7 +167,7 @@ impl Files {
     /// Switches to a new segment with capacity for at least `bytes`.
     fn rotate(&self, newest: &mut Newest, bytes: usize) -> Result<(), IoError> {
         let blank = self.spare.lock().take(frame::bytes_of(bytes) * 2)?;
-        let next = create(&self.folder, blank, newest.sequence + 1, offset32(newest.end), &self.seen.lock().index)?;
+        let next = create(&self.directory, blank, newest.sequence + 1, offset32(newest.end), &self.seen.lock().index)?;
         let seen = &mut *self.seen.lock();
         seen.index.next_segment();
         seen.files.insert(next.sequence, next.file.clone());
@@ -184,8 +184,8 @@ impl Files {
             dropped
         };
         for sequence in dropped {
-            fs::remove_file(path(&self.folder, sequence))?;
-            sync_folder(&self.folder)?;
+            fs::remove_file(path(&self.directory, sequence))?;
+            sync_folder(&self.directory)?;
         }
         Ok(())
     }
@@ -235,25 +235,25 @@ fn offset32(offset: usize) -> u32 {
     u32::try_from(offset).unwrap_or(u32::MAX)
 }
 
-fn path(folder: &Path, sequence: u64) -> PathBuf {
-    folder.join(format!("{sequence:020}.log"))
+fn path(directory: &Path, sequence: u64) -> PathBuf {
+    directory.join(format!("{sequence:020}.log"))
 }
 
-fn sync_folder(folder: &Path) -> Result<(), IoError> {
-    File::open(folder)?.sync_all()
+fn sync_folder(directory: &Path) -> Result<(), IoError> {
+    File::open(directory)?.sync_all()
 }
 
 /// The segments' sequence numbers in ascending order. Fails if there is a gap.
-pub(super) fn sequences(folder: &Path) -> Result<Vec<u64>, OpenError> {
+pub(super) fn sequences(directory: &Path) -> Result<Vec<u64>, OpenError> {
     let mut found = Vec::new();
-    for entry in fs::read_dir(folder)? {
+    for entry in fs::read_dir(directory)? {
         let name = entry?.file_name();
         found.extend(name.to_str().and_then(|name| name.strip_suffix(".log")).and_then(|name| name.parse::<u64>().ok()));
     }
     found.sort_unstable();
     for pair in found.windows(2) {
         if pair[1] != pair[0] + 1 {
-            let file = path(folder, pair[0] + 1);
+            let file = path(directory, pair[0] + 1);
             return Err(OpenError::Segment { file, offset: 0, reason: "the file is missing" });
         }
     }
@@ -261,7 +261,7 @@ pub(super) fn sequences(folder: &Path) -> Result<Vec<u64>, OpenError> {
 }
 
 /// Turns a preallocated file into a segment. The file is renamed only after its first frame is durable.
-fn create(folder: &Path, blank: Blank, sequence: u64, previous_end: u32, index: &Index) -> Result<Newest, IoError> {
+fn create(directory: &Path, blank: Blank, sequence: u64, previous_end: u32, index: &Index) -> Result<Newest, IoError> {
     let Blank { file, capacity } = blank;
     let mut frame = Frame::new(0, 0);
     frame.begin(previous_end);
@@ -269,25 +269,25 @@ fn create(folder: &Path, blank: Blank, sequence: u64, previous_end: u32, index: 
     let (written, _) = frame.seal(sequence);
     file.write_all_at(&written, 0)?;
     file.sync_all()?;
-    fs::rename(folder.join(UNFINISHED), path(folder, sequence))?;
-    sync_folder(folder)?;
+    fs::rename(directory.join(UNFINISHED), path(directory, sequence))?;
+    sync_folder(directory)?;
     Ok(Newest { file: Arc::new(file), sequence, end: written.len(), capacity })
 }
 
 /// Reads a segment into the index. `before` is the previous segment's sequence number and end offset.
 fn read_segment(
-    folder: &Path,
+    directory: &Path,
     sequence: u64,
     before: Option<(u64, usize)>,
     is_last: bool,
     index: &mut Index,
 ) -> Result<Newest, OpenError> {
-    let file_path = path(folder, sequence);
+    let file_path = path(directory, sequence);
     let bytes = fs::read(&file_path)?;
     let damaged = |offset, reason| OpenError::Segment { file: file_path.clone(), offset, reason };
     let mut offset = 0;
     let cut = loop {
-        match frame::look(&bytes, offset, sequence) {
+        match frame::parse_at(&bytes, offset, sequence) {
             Found::Frame(parts, next) => {
                 if offset == 0 {
                     check_begin(&parts, before).map_err(|reason| damaged(0, reason))?;

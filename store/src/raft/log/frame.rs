@@ -174,7 +174,7 @@ fn body(segment: &[u8], offset: usize, sequence: u64) -> Option<&[u8]> {
 
 /// Parses the frame at `offset`, distinguishing unwritten space, a torn write and corruption.
 #[must_use]
-pub fn look(segment: &[u8], offset: usize, sequence: u64) -> Found {
+pub fn parse_at(segment: &[u8], offset: usize, sequence: u64) -> Found {
     if let Some(body) = body(segment, offset, sequence) {
         let next = (offset + HEAD + body.len() + 1).next_multiple_of(ALIGNMENT);
         return parts(body, offset + HEAD).map_or(Found::Damaged("a part of it is malformed"), |parts| Found::Frame(parts, next));
@@ -306,14 +306,14 @@ mod tests {
         records.iter().for_each(|record| whole.add(record));
         whole.add(&Record::Entry(8, b"entry".to_vec()));
         let (bytes, places) = whole.seal(SEQUENCE);
-        let Found::Frame(parts, next) = look(&bytes, 0, SEQUENCE) else { panic!("no frame") };
+        let Found::Frame(parts, next) = parse_at(&bytes, 0, SEQUENCE) else { panic!("no frame") };
         let expected = [Part::Begin(4711)].into_iter().chain(records.map(Part::Record)).chain([Part::Entry(places[0])]);
         assert_eq!(parts, expected.collect::<Vec<_>>());
         assert_eq!(next, bytes.len());
         let (from, length) = (places[0].offset as usize, places[0].length as usize);
         assert_eq!(&bytes[from..from + length], b"entry");
         assert_eq!(
-            look(&bytes, 0, SEQUENCE + 1),
+            parse_at(&bytes, 0, SEQUENCE + 1),
             Found::Damaged("its checksum does not match"),
             "a frame from another segment is rejected"
         );
@@ -326,11 +326,11 @@ mod tests {
         for cut in last + 1..=end {
             let mut bytes = whole.clone();
             bytes[cut..].fill(0);
-            assert_eq!(look(&bytes, last, SEQUENCE), Found::Incomplete, "cut at {cut} of {end}");
+            assert_eq!(parse_at(&bytes, last, SEQUENCE), Found::Incomplete, "cut at {cut} of {end}");
         }
         let mut bytes = whole;
         bytes[last..].fill(0);
-        assert_eq!(look(&bytes, last, SEQUENCE), Found::Nothing);
+        assert_eq!(parse_at(&bytes, last, SEQUENCE), Found::Nothing);
     }
 
     #[test]
@@ -339,7 +339,7 @@ mod tests {
         for sector in (0..4).map(|number| number * SECTOR) {
             let mut bytes = whole.clone();
             bytes[sector.max(last)..sector + SECTOR].fill(0);
-            assert_eq!(look(&bytes, last, SEQUENCE), Found::Incomplete, "missing sector at offset {sector}");
+            assert_eq!(parse_at(&bytes, last, SEQUENCE), Found::Incomplete, "missing sector at offset {sector}");
         }
     }
 
@@ -348,12 +348,12 @@ mod tests {
         let (whole, begins) = segment();
         for (number, begin) in begins.into_iter().enumerate() {
             let end = begins.get(number + 1).copied().unwrap_or(whole.len());
-            let Found::Frame(..) = look(&whole, begin, SEQUENCE) else { panic!("no frame at {begin}") };
+            let Found::Frame(..) = parse_at(&whole, begin, SEQUENCE) else { panic!("no frame at {begin}") };
             let used = whole[begin..end].iter().rposition(|byte| *byte != 0).unwrap_or(0);
             for bit in 0..(used + 1) * 8 {
                 let mut bytes = whole.clone();
                 bytes[begin + bit / 8] ^= 1 << (bit % 8);
-                assert!(matches!(look(&bytes, begin, SEQUENCE), Found::Damaged(_)), "bit {bit} of write {number}");
+                assert!(matches!(parse_at(&bytes, begin, SEQUENCE), Found::Damaged(_)), "bit {bit} of write {number}");
             }
         }
     }

@@ -2,31 +2,24 @@
 //! <https://github.com/etcd-io/gofail>
 
 use std::convert::Infallible;
+use std::io;
 
-use anyhow::{Context, Result};
 use bytes::Bytes;
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use kontiki_store::fail_points::{all, set, set_all};
 use tokio::net::TcpListener;
 
-/// Environment variable with the failpoints to set at startup: `name=term`, separated by semicolons.
-const SET: &str = "GOFAIL_FAILPOINTS";
-/// Environment variable with the listen address of the failpoint endpoint.
-const ADDRESS: &str = "GOFAIL_HTTP";
+use crate::fail_points::{all, set, set_all};
+
 /// Request body limit, well above any valid request.
 const BODY_BYTES_MAX: usize = 4096;
 
-/// Sets the initial failpoints and starts the endpoint, each only if its environment variable is set.
-pub(super) async fn serve_if_enabled() -> Result<()> {
-    if let Ok(text) = std::env::var(SET) {
-        set_all(&text).map_err(anyhow::Error::msg).context(SET)?;
-    }
-    let Ok(address) = std::env::var(ADDRESS) else { return Ok(()) };
-    let listener = TcpListener::bind(&address).await.with_context(|| format!("{ADDRESS}={address}"))?;
+/// Starts gofail's HTTP endpoint in the background. It is unauthenticated: any client can crash or stall the process.
+pub async fn serve_fail_points(address: &str) -> io::Result<()> {
+    let listener = TcpListener::bind(address).await?;
     tracing::warn!(address, "failpoints are enabled: any client of this address can crash or stall this member");
     tokio::spawn(async move {
         while let Ok((connection, _)) = listener.accept().await {
@@ -74,10 +67,10 @@ mod tests {
 
     #[test]
     fn endpoint_sets_lists_and_clears_failpoints_like_gofail() {
-        // No test in this process reaches this failpoint.
-        let name = "defragBeforeCopy";
+        // No other test in this process sets this failpoint, and a sleep has no effect on it.
+        let name = "defragOpenFileError";
         assert_eq!(route(&Method::PUT, name, r#"sleep("2s")"#), (StatusCode::NO_CONTENT, String::new()));
-        assert!(route(&Method::GET, "", "").1.contains("defragBeforeCopy=sleep(\"2000ms\")\n"));
+        assert!(route(&Method::GET, "", "").1.contains("defragOpenFileError=sleep(\"2000ms\")\n"));
         assert_eq!(route(&Method::DELETE, name, "").0, StatusCode::NO_CONTENT);
         assert_eq!(route(&Method::GET, name, ""), (StatusCode::OK, "\n".to_owned()));
         assert_eq!(route(&Method::PUT, "nowhere", "panic").0, StatusCode::BAD_REQUEST);
