@@ -5,7 +5,7 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
-use crate::kinds::{check::At, kind::Errors};
+use crate::check::{At, Errors};
 
 /// The error messages specific to strict validation. Values that an object already has are exempt, because they may predate these
 /// rules.
@@ -150,7 +150,7 @@ pub fn address_error(text: &str) -> Option<&'static str> {
 
 /// Validates an IP address field.
 pub(crate) fn check_address(at: &At<'_>, errors: &mut Errors) {
-    address_error(at.text()).into_iter().for_each(|mistake| at.quote_text(mistake, errors));
+    address_error(at.text()).into_iter().for_each(|error| at.quote_text(error, errors));
 }
 
 /// Drops the strict validation errors for CIDRs that the old object already had.
@@ -169,8 +169,8 @@ pub fn canonical_address_error(text: &str) -> Option<String> {
 
 /// Validates a CIDR field. A parsable CIDR is returned even if strict validation fails, so that it can be compared with others.
 pub(crate) fn check(at: &At<'_>, errors: &mut Errors) -> Option<Cidr> {
-    if let Some(mistake) = cidr_error(at.text()) {
-        at.invalid(mistake, errors);
+    if let Some(error) = cidr_error(at.text()) {
+        at.invalid(error, errors);
     }
     Cidr::parse(at.text())
 }

@@ -10,7 +10,7 @@ use std::{
 use kontiki_cel::{Budget, Environment, EvalError, Extent, Host, Key, Program, Sizes, Type, TypeTable, Value};
 use serde::Deserialize;
 
-use crate::expressions::{CompileError, compile};
+use crate::cel::{CompileError, compile};
 
 /// CEL cost limit for evaluating a selector against one device.
 const COST_MAX: u64 = 1_000_000;
@@ -100,7 +100,7 @@ impl Selector {
     /// # Errors
     /// The expression did not compile or fails at run time, for example on a missing attribute.
     pub fn matches(&self, device: &Device<'_>, spent: &mut u64) -> Result<bool, String> {
-        let program = self.0.as_ref().map_err(|mistake| format!("CEL compile error: {mistake}"))?;
+        let program = self.0.as_ref().map_err(|problem| format!("CEL compile error: {problem}"))?;
         let variables = BTreeMap::from([(DEVICE.to_owned(), device.value())]);
         let mut budget = Budget::new(COST_MAX);
         let answer = program.evaluate(&variables, &mut budget);
@@ -202,7 +202,7 @@ mod tests {
         assert!(
             Selector::new("device.nothing == 1")
                 .compile_error()
-                .is_some_and(|mistake| mistake.to_string().contains("undefined field"))
+                .is_some_and(|error| error.to_string().contains("undefined field"))
         );
     }
 

@@ -239,10 +239,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::{
-        custom::{definition::Definition, resource::Entries},
-        reference,
-    };
+    use crate::{custom::definition::Definition, reference, registry::custom::Entries};
 
     fn is_stable(version: &Value) -> bool {
         version["version"].as_str().is_some_and(|version| !version.contains("alpha") && !version.contains("beta"))
@@ -340,15 +337,15 @@ mod tests {
         let hash = |version: &str| of(version)["resources"][0]["storageVersionHash"].clone();
         assert_eq!(hash("v1beta1"), hash("v1"), "both are stored as v1");
 
-        let told = || {
+        let discovered = || {
             aggregated(&served, false, "v2")["items"].as_array().unwrap().last().unwrap()["versions"][1]["resources"][0].clone()
         };
         let own = json!({"group": "g", "version": "v1beta1", "kind": "Foo"});
-        assert_eq!((&told()["responseKind"], &told()["subresources"][0]["responseKind"]), (&own, &own));
-        assert_eq!(told()["subresources"][1]["responseKind"], json!({"group": "autoscaling", "version": "v1", "kind": "Scale"}));
-        assert_eq!(told()["verbs"], json!(["delete", "deletecollection", "get", "list", "patch", "create", "update", "watch"]));
+        assert_eq!((&discovered()["responseKind"], &discovered()["subresources"][0]["responseKind"]), (&own, &own));
+        assert_eq!(discovered()["subresources"][1]["responseKind"], json!({"group": "autoscaling", "version": "v1", "kind": "Scale"}));
+        assert_eq!(discovered()["verbs"], json!(["delete", "deletecollection", "get", "list", "patch", "create", "update", "watch"]));
         entries.of(&Arc::new(Definition::parse(&definition("True"))));
-        assert_eq!(told()["verbs"], json!(["delete", "deletecollection", "get", "list", "watch"]));
+        assert_eq!(discovered()["verbs"], json!(["delete", "deletecollection", "get", "list", "watch"]));
     }
 
     #[test]

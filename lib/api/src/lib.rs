@@ -5,10 +5,26 @@
 //! depend on the network or the store.
 //!
 //! Start at [`resources`] (resource names), [`strategy`] (kind-specific behavior) and the registry, which joins the two.
+//!
+//! # Layers
+//!
+//! A module uses only the modules listed before it. A test reads this list and checks the imports.
+//!
+//! 1. Values and schemas: `version`, `path`, `pointer`, `names`, `quantity`, `duration`, `time_zone`, `go`, `internal`, `field`,
+//!    `status`, `resources`, `schema`, `attachment`, `taint`, `cron`, `jsonpath`, `kubeconfig`.
+//! 2. Objects of any kind, and validation helpers: `strategy`, `object`, `selector`, `check`, `cidr`, `cel`, `device_selector`,
+//!    `node_selector`, `node_volume`, `zpages`.
+//! 3. Encodings and updates: `decode`, `protobuf`, `managed`, `patch`.
+//! 4. Kinds: `custom`, `kinds`, `conversion`, `quota`.
+//! 5. The served resources: `registry`.
+//! 6. Derived from the registry: `table`, `discovery`, `openapi`, `expressions`.
 
 pub mod attachment;
+mod cel;
+pub mod check;
 pub mod cidr;
 pub mod conversion;
+pub mod cron;
 pub mod custom;
 pub mod decode;
 pub mod device_selector;
@@ -16,7 +32,9 @@ pub mod discovery;
 pub mod duration;
 pub mod expressions;
 pub mod field;
+mod go;
 pub mod internal;
+pub mod jsonpath;
 pub mod kinds;
 pub mod kubeconfig;
 pub mod managed;
@@ -27,6 +45,7 @@ pub mod object;
 pub mod openapi;
 pub mod patch;
 mod path;
+mod pointer;
 pub mod protobuf;
 pub mod quantity;
 pub mod quota;
@@ -44,5 +63,7 @@ pub mod zpages;
 
 #[cfg(test)]
 mod bad_input;
+#[cfg(test)]
+mod layer_tests;
 #[cfg(test)]
 mod reference;

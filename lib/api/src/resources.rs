@@ -118,6 +118,11 @@ resources! {
     PRIORITY_LEVEL_CONFIGURATIONS = "flowcontrol.apiserver.k8s.io" "v1" "prioritylevelconfigurations" "PriorityLevelConfiguration" false;
 }
 
+/// Kind of a metadata-only object.
+pub const PARTIAL: &str = "PartialObjectMetadata";
+/// Kind of a list of metadata-only objects.
+pub const PARTIAL_LIST: &str = "PartialObjectMetadataList";
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -4,6 +4,8 @@
 //! reject it. Every method is a pure function of its arguments, which include the time. Schema-driven work (unknown fields, list
 //! types, patches) uses the schema table instead; a strategy contains only what the table cannot express.
 
+use std::any::Any;
+
 use jiff::Timestamp;
 use serde_json::Value;
 
@@ -31,10 +33,10 @@ const SYSTEM_METADATA: [&str; 6] =
 pub const USERS_METADATA: &[&str] = &["labels", "annotations", "finalizers", "ownerReferences"];
 
 /// Behaviour of one kind.
-pub trait Strategy: Send + Sync + 'static {
-    /// The kind's current CRD configuration; `None` for built-in kinds.
-    fn custom(&self) -> Option<std::sync::Arc<crate::custom::strategy::Served>> {
-        None
+pub trait Strategy: Any + Send + Sync + 'static {
+    /// Whether a CRD defines the kind.
+    fn is_custom(&self) -> bool {
+        false
     }
 
     /// Fills in the fields that a user may leave out, as v1.36 does on decoding.
@@ -56,7 +58,7 @@ pub trait Strategy: Send + Sync + 'static {
     /// predates a rule must stay updatable, if only to remove its finalizers.
     fn validate_change(&self, new: &Value, old: &Value) -> Vec<FieldError> {
         let mut errors = self.validate_update(new, old);
-        if !errors.is_empty() && self.custom().is_none() {
+        if !errors.is_empty() && !self.is_custom() {
             let known = self.validate(old);
             errors.retain(|error| !known.contains(error));
         }
@@ -180,7 +182,7 @@ pub trait Strategy: Send + Sync + 'static {
 /// Returns the value at a path such as `spec.type` as the string that field selectors compare. An absent field yields the empty
 /// string.
 pub(crate) fn selected_text(object: &Value, path: &str) -> String {
-    match crate::object::field(object, path) {
+    match crate::pointer::field(object, path) {
         Value::String(text) => text.clone(),
         Value::Null => String::new(),
         other => other.to_string(),

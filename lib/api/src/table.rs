@@ -8,16 +8,12 @@
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
+pub use crate::resources::{PARTIAL, PARTIAL_LIST};
 use crate::{registry::Resource, strategy::Column};
 
 mod stored;
 
 pub use stored::{Row, partial_chunks, partial_json, table_chunks};
-
-/// Kind of a metadata-only object.
-pub const PARTIAL: &str = "PartialObjectMetadata";
-/// Kind of a list of metadata-only objects.
-pub const PARTIAL_LIST: &str = "PartialObjectMetadataList";
 
 /// How much of an object a row carries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -1,7 +1,7 @@
 //! Custom resources: kinds that a CustomResourceDefinition (CRD) adds at run time.
 //!
 //! Takes CRDs and objects as JSON and provides what registry entries provide for built-in kinds: decoding, pruning, defaulting,
-//! field errors, table rows and OpenAPI. The module is pure; the API server decides which resources are served. Start at
+//! field errors and table rows. The module is pure; the API server decides which resources are served. Start at
 //! [`definition`] (the parsed CRD) and [`schema`] (the schema of its objects).
 
 pub mod approval;
@@ -15,13 +15,10 @@ pub mod definition;
 pub mod embedded;
 pub mod field_versions;
 pub mod formats;
-pub mod json_path;
 pub mod lists;
 pub mod names;
-pub mod openapi;
 mod outcome;
 pub mod prune;
-pub mod resource;
 pub mod rules;
 mod scalars;
 mod scale;
@@ -31,3 +28,5 @@ pub mod strategy;
 pub mod structural;
 pub mod validate;
 pub mod versions;
+
+pub use crate::registry::custom as resource;

@@ -13,7 +13,7 @@ use kontiki_cel::{Budget, EvalError, Type, TypeTable, Value as CelValue, from_js
 use serde_json::Value;
 
 use super::{lists::ItemsBefore, schema::Rule};
-use crate::{expressions::sanitize_message, field::FieldError};
+use crate::{cel::sanitize_message, field::FieldError};
 use compile::{Compiled, Node};
 pub use compile::{compile, environment};
 
@@ -319,14 +319,14 @@ mod tests {
 
     #[test]
     fn rules_are_type_checked_against_schema() {
-        let mistake = |schema: Value, rule: &str| {
+        let error = |schema: Value, rule: &str| {
             let (_, errors) =
                 rules(json!({"type": "object", "properties": {"x": schema}, "x-kubernetes-validations": [{"rule": rule}]}));
             errors.first().cloned().unwrap_or_default()
         };
         let (any, unknown) = (json!({"x-kubernetes-int-or-string": true}), json!({"x-kubernetes-preserve-unknown-fields": true}));
         let open = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
-        assert_eq!(mistake(any.clone(), "self.x == 1"), "");
+        assert_eq!(error(any.clone(), "self.x == 1"), "");
         for (schema, rule, expected) in [
             (any, "self.x", "cel expression must evaluate to a bool"),
             (unknown, "has(self.x)", "undefined field 'x'"),
@@ -342,7 +342,7 @@ mod tests {
                 "decimal clause can only be used on integers, was given string",
             ),
         ] {
-            let found = mistake(schema, rule);
+            let found = error(schema, rule);
             assert!(found.contains(expected), "{rule}: {found}");
         }
         let unseen = json!({"x-kubernetes-preserve-unknown-fields": true, "x-kubernetes-validations": [{"rule": "true"}]});

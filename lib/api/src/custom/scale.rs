@@ -6,7 +6,7 @@ use serde_json::Value;
 use super::definition::Scale;
 use crate::{
     field::FieldError,
-    patch::{go_type, print_go},
+    go::{self, go_type},
 };
 
 /// Validates the desired replica count.
@@ -22,9 +22,9 @@ pub fn validate_status(object: &Value, scale: &Scale) -> Vec<FieldError> {
         _ if scale.label_selector.is_empty() => None,
         Ok(None | Some(Value::String(_))) => None,
         Ok(Some(other)) => Some(mismatch(&dotted(&scale.label_selector), other, "string")),
-        Err(mistake) => Some(mistake),
+        Err(error) => Some(error),
     };
-    let selector = selector.map(|mistake| FieldError::invalid(dotted(&scale.label_selector), &"".into(), mistake));
+    let selector = selector.map(|error| FieldError::invalid(dotted(&scale.label_selector), &"".into(), error));
     replicas(object, &scale.status_replicas).into_iter().chain(selector).collect()
 }
 
@@ -38,7 +38,7 @@ fn replicas(object: &Value, pointer: &str) -> Option<FieldError> {
         }
         Ok(Some((_, Some(_)))) => None,
         Ok(Some((other, None))) => refuse(0, mismatch(&dotted(pointer), other, "int64")),
-        Err(mistake) => refuse(0, mistake),
+        Err(error) => refuse(0, error),
     }
 }
 
@@ -48,7 +48,7 @@ fn dotted(pointer: &str) -> String {
 }
 
 fn mismatch(path: &str, found: &Value, wanted: &str) -> String {
-    format!("{path} accessor error: {} is of the type {}, expected {wanted}", print_go(found), go_type(found))
+    format!("{path} accessor error: {} is of the type {}, expected {wanted}", go::print(found), go_type(found))
 }
 
 /// The value at a JSON pointer.

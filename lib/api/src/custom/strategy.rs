@@ -22,10 +22,9 @@ use super::{
 use crate::{
     decode::{Decoded, FieldValidation, strict_error, unhandled},
     field::{ErrorType, FieldError},
-    kinds,
     managed::{FieldSet, Owned},
     names,
-    object::{STANDARD_FINALIZERS, meta},
+    object::{STANDARD_FINALIZERS, keep, meta},
     patch::{self, PatchType, Patched},
     status::Status,
     strategy::{Column, Strategy},
@@ -233,13 +232,13 @@ fn validate_status(object: &Value, old: Option<&Value>, schema: &Schema) -> Vec<
 
 /// Warnings for a finalizer name that is invalid or not domain-qualified.
 fn finalizer_warnings(name: &str) -> Vec<String> {
-    let told = |why: &str| format!("metadata.finalizers: {name:?}: {why}");
-    let mut warnings: Vec<String> = names::qualified_name(name).iter().map(|why| told(why)).collect();
+    let describe = |why: &str| format!("metadata.finalizers: {name:?}: {why}");
+    let mut warnings: Vec<String> = names::qualified_name(name).iter().map(|why| describe(why)).collect();
     if !name.contains('/') && !STANDARD_FINALIZERS.contains(&name) {
         let path = if name.contains('.') { " including a path (/)" } else { "" };
         let why =
             format!("prefer a domain-qualified finalizer name{path} to avoid accidental conflicts with other finalizer writers");
-        warnings.push(told(&why));
+        warnings.push(describe(&why));
     }
     warnings
 }
@@ -268,9 +267,16 @@ impl CustomStrategy {
     }
 }
 
+impl dyn Strategy {
+    /// The kind's current CRD configuration; `None` for built-in kinds.
+    pub fn custom(&self) -> Option<Arc<Served>> {
+        (self as &dyn std::any::Any).downcast_ref().map(CustomStrategy::current)
+    }
+}
+
 impl Strategy for CustomStrategy {
-    fn custom(&self) -> Option<Arc<Served>> {
-        Some(self.current())
+    fn is_custom(&self) -> bool {
+        true
     }
 
     fn set_defaults(&self, object: &mut Value) {
@@ -296,7 +302,7 @@ impl Strategy for CustomStrategy {
     fn prepare_for_update(&self, new: &mut Value, old: &Value) {
         let current = self.current();
         if current.version().has_status {
-            kinds::keep(new, old, "status");
+            keep(new, old, "status");
             current.set_defaults(new);
         }
     }

@@ -14,7 +14,6 @@ mod walk;
 use serde_json::{Map, Value};
 
 use crate::object::text;
-use crate::registry::{Resource, Subresource};
 use crate::schema::{self, Type};
 use crate::status::Status;
 
@@ -65,22 +64,8 @@ pub struct Expected<'a> {
     pub kind: &'a str,
     /// Type in the schema table.
     pub type_: &'static Type,
-}
-
-impl Expected<'static> {
-    /// The type accepted by a resource's main endpoints.
-    #[must_use]
-    pub fn of(resource: &Resource) -> Option<Self> {
-        let key = resource.key;
-        Some(Self { group: key.group, version: key.version, kind: key.kind, type_: resource.type_()? })
-    }
-
-    /// The type accepted by a subresource's endpoint.
-    #[must_use]
-    pub fn of_subresource(resource: &Resource, part: &Subresource) -> Option<Self> {
-        let (group, version) = part.group_version.unwrap_or((resource.key.group, resource.key.version));
-        Some(Self { group, version, kind: part.kind, type_: part.type_(&resource.key)? })
-    }
+    /// Whether an API version and kind are built in. Selects the error for a body of another kind.
+    pub(crate) is_registered: fn(&str, &str) -> bool,
 }
 
 impl Expected<'_> {
@@ -221,7 +206,7 @@ fn check_kind(object: &mut Value, expected: Expected<'_>) -> Result<(), Status> 
     if kind == expected.kind && version == wanted {
         return Ok(());
     }
-    if crate::registry::find_kind(version, kind).is_none() {
+    if !(expected.is_registered)(version, kind) {
         let error =
             format!("no kind {kind:?} is registered for version {version:?} in scheme \"pkg/api/legacyscheme/scheme.go:30\"");
         return Err(cannot_be_handled(object, expected, &error));

@@ -16,7 +16,7 @@ use super::{
     syntax::go_syntax_error,
 };
 use crate::{
-    kinds::common::items_mut,
+    object::items_mut,
     path::Path,
     schema::{self, Field, Scalar, Shape, Type},
 };

@@ -7,9 +7,10 @@ use std::collections::BTreeSet;
 use kontiki_cel::{Type, TypeTable};
 use serde_json::{Value, json};
 
-use super::{Returns, Scope, declare};
+use super::declare;
 use crate::{
-    object::{Pointer, text},
+    cel::{Returns, Scope},
+    object::{items, text},
     registry::Resource,
 };
 
@@ -25,10 +26,6 @@ pub fn status(policy: &Value, served: &[&'static Resource]) -> Value {
         checked["expressionWarnings"] = json!(warnings);
     }
     json!({ "observedGeneration": policy["metadata"]["generation"], "typeChecking": checked })
-}
-
-fn items<'a>(value: &'a Value, pointer: &str) -> impl Iterator<Item = &'a Value> {
-    value.at(pointer).and_then(Value::as_array).into_iter().flatten()
 }
 
 /// The kinds that a policy matches without wildcards, sorted.
@@ -85,15 +82,15 @@ fn warnings(policy: &Value, served: &[&'static Resource]) -> Vec<Value> {
             if source.is_empty() {
                 continue;
             }
-            let told = scopes.iter().filter_map(|(resource, scope)| {
+            let found = scopes.iter().filter_map(|(resource, scope)| {
                 let error = scope.check(source, Returns::Any).err()?;
                 let (version, kind) = (resource.key.api_version(), resource.key.kind);
                 Some(format!("{version}, Kind={kind}: {error}\n"))
             });
-            let told: Vec<String> = told.collect();
-            if !told.is_empty() {
+            let found: Vec<String> = found.collect();
+            if !found.is_empty() {
                 let field = format!("spec.validations[{index}].{field}");
-                warnings.push(json!({ "fieldRef": field, "warning": told.join("\n") }));
+                warnings.push(json!({ "fieldRef": field, "warning": found.join("\n") }));
             }
         }
     }

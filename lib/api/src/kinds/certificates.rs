@@ -7,12 +7,12 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::{
-    check::At,
     common::{AGE, NAME, age, column, items, items_mut, keep, name},
-    kind::{Errors, Kind},
+    kind::Kind,
     status::check_condition_types,
 };
 use crate::{
+    check::{At, Errors},
     duration,
     field::FieldError,
     names,
@@ -324,14 +324,14 @@ mod tests {
 
     #[test]
     fn signer_name_must_be_a_qualified_domain_and_path() {
-        let told = |signer: &str| {
+        let error_of = |signer: &str| {
             let mut errors = Vec::new();
             check_signer(&At::new(&json!(signer), "s"), &mut errors);
             errors.iter().map(ToString::to_string).collect::<Vec<_>>()
         };
-        assert_eq!(told("issuers.cert-manager.io/ns.name"), Vec::<String>::new());
-        assert_eq!(told("a/b"), ["s: Invalid value: \"a\": should be a domain with at least two segments separated by dots"]);
-        assert!(told("A.b/c")[0].starts_with("s: Invalid value: \"A.b\": validating label \"A\": "));
-        assert_eq!(told("a.b/c/d").len(), 1);
+        assert_eq!(error_of("issuers.cert-manager.io/ns.name"), Vec::<String>::new());
+        assert_eq!(error_of("a/b"), ["s: Invalid value: \"a\": should be a domain with at least two segments separated by dots"]);
+        assert!(error_of("A.b/c")[0].starts_with("s: Invalid value: \"A.b\": validating label \"A\": "));
+        assert_eq!(error_of("a.b/c/d").len(), 1);
     }
 }

@@ -3,11 +3,8 @@
 use jiff::Timestamp;
 use serde_json::{Map, Value};
 
-use crate::{
-    duration,
-    object::{Pointer, text},
-    strategy::Column,
-};
+pub use crate::object::{items, items_mut, keep};
+use crate::{duration, object::text, strategy::Column};
 
 pub const NAME: Column = Column {
     name: "Name",
@@ -51,26 +48,6 @@ pub fn default_text(object: &mut Map<String, Value>, field: &str, value: &str) {
 pub fn map_of<'a>(object: &'a mut Value, field: &str) -> Option<&'a mut Map<String, Value>> {
     let object = object.as_object_mut()?;
     object.entry(field).or_insert_with(|| Value::Object(Map::new())).as_object_mut()
-}
-
-/// Iterates over the list at a JSON pointer. Empty if there is no list.
-pub fn items<'a>(object: &'a Value, pointer: &str) -> impl Iterator<Item = &'a Value> {
-    object.at(pointer).and_then(Value::as_array).into_iter().flatten()
-}
-
-/// Mutable version of `items`.
-pub fn items_mut<'a>(object: &'a mut Value, pointer: &str) -> impl Iterator<Item = &'a mut Value> {
-    object.at_mut(pointer).and_then(Value::as_array_mut).into_iter().flatten()
-}
-
-/// Resets a field of `new` to its value in `old`, discarding any change.
-pub fn keep(new: &mut Value, old: &Value, field: &str) {
-    let Some(object) = new.as_object_mut() else { return };
-    match old.get(field) {
-        Some(value) if object.get(field) == Some(value) => None,
-        Some(value) => object.insert(field.to_owned(), value.clone()),
-        None => object.remove(field),
-    };
 }
 
 /// Joins `parts` with commas, or returns `<none>` if the result is empty.

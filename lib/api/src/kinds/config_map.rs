@@ -3,11 +3,9 @@
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::{
-    common::{AGE, NAME, age, column, name},
-    validate::IMMUTABLE,
-};
+use super::common::{AGE, NAME, age, column, name};
 use crate::{
+    check::validate::IMMUTABLE,
     field::FieldError,
     names,
     strategy::{Column, Strategy},

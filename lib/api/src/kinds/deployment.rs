@@ -4,12 +4,12 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::{
-    check::At,
     common::{AGE, NAME, age, column, default, items, joined, keep, map_of, name},
     pod::{set_template_defaults, validate_lasting_template, warnings},
-    status, validate,
+    status,
 };
 use crate::{
+    check::{At, validate},
     field::FieldError,
     object::{Pointer, text},
     strategy::{Column, Strategy},

@@ -6,13 +6,12 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::{
-    check::At,
     common::{AGE, NAME, age, column, items, name},
     core::check_endpoint_address,
-    kind::Errors,
-    validate, warnings,
+    warnings,
 };
 use crate::{
+    check::{At, Errors, validate},
     cidr,
     field::FieldError,
     names,
@@ -64,7 +63,7 @@ fn check_endpoint(endpoint: &At<'_>, kind: &str, errors: &mut Errors) {
     addresses.too_many(ADDRESSES_MAX, errors);
     for address in addresses.each() {
         // IPv4 addresses use the legacy IP validation. IPv6 addresses must be in canonical form.
-        let mistake = match kind {
+        let error = match kind {
             "IPv4" => cidr::address_error(address.text()).map(str::to_owned),
             "IPv6" => cidr::canonical_address_error(address.text()),
             "FQDN" => {
@@ -73,8 +72,8 @@ fn check_endpoint(endpoint: &At<'_>, kind: &str, errors: &mut Errors) {
             }
             _ => continue,
         };
-        if let Some(mistake) = mistake {
-            address.quote_text(mistake, errors);
+        if let Some(error) = error {
+            address.quote_text(error, errors);
             continue;
         }
         if address.text().contains(':') != (kind == "IPv6") {

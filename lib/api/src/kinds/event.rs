@@ -4,12 +4,11 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::{
-    check::At,
     common::{NAME, column, name},
-    kind::{Errors, Kind},
-    validate::IMMUTABLE,
+    kind::Kind,
 };
 use crate::{
+    check::{At, Errors, validate::IMMUTABLE},
     duration,
     field::FieldError,
     names,

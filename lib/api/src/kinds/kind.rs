@@ -8,13 +8,11 @@ use serde_json::{Value, json};
 
 use super::common::{self, AGE, NAME, keep};
 use crate::{
+    check::Errors,
     field::FieldError,
     names,
     strategy::{Column, Strategy, selected_text},
 };
-
-/// Accumulated validation errors.
-pub type Errors = Vec<FieldError>;
 
 /// The flags and hooks that define a kind's strategy. Hooks that take two objects receive the new one first, then the old one.
 pub struct Kind {

@@ -9,14 +9,12 @@ mod apps;
 mod autoscaling;
 mod batch;
 mod certificates;
-pub mod check;
 pub mod common;
 mod config_map;
 mod core;
 mod deployment;
 mod endpoint_slice;
 mod event;
-mod field_path;
 mod flowcontrol;
 pub mod kind;
 mod lease;
@@ -38,13 +36,11 @@ pub mod service;
 mod service_account;
 mod status;
 mod storage;
-pub mod validate;
 mod volume;
 mod warnings;
 mod webhook_client;
 
-pub(crate) use common::keep;
-
+pub use crate::check;
 use crate::{resources::ResourceKey, strategy::Strategy};
 
 /// Strategy of a resource's kind.

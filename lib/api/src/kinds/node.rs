@@ -6,13 +6,12 @@ use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
 use super::{
-    check::At,
     common::{AGE, NAME, age, column, default, items, joined, keep, name},
-    kind::Errors,
     pod::is_extended,
-    validate, warnings,
+    warnings,
 };
 use crate::{
+    check::{At, Errors, validate},
     cidr,
     field::FieldError,
     internal,
@@ -169,7 +168,7 @@ fn sync_pod_cidrs(spec: &mut Map<String, Value>) {
 
 fn check_networks(networks: &At<'_>, errors: &mut Errors) {
     for network in networks.each() {
-        cidr::cidr_error(network.text()).into_iter().for_each(|mistake| network.invalid(mistake, errors));
+        cidr::cidr_error(network.text()).into_iter().for_each(|error| network.invalid(error, errors));
     }
     let newer = networks.each().filter(|network| network.text().contains(':')).count();
     if networks.len() > 2 || networks.len() == 2 && newer != 1 {

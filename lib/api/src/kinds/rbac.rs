@@ -3,11 +3,9 @@
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::{
-    check::At,
-    common::{AGE, NAME, age, column, default_text, items, items_mut, map_of, name},
-};
+use super::common::{AGE, NAME, age, column, default_text, items, items_mut, map_of, name};
 use crate::{
+    check::At,
     field::FieldError,
     names,
     object::text,

@@ -4,14 +4,13 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::{
-    check::At,
     common::{AGE, NAME, age, column, default, keep, map_of, name},
     deployment::template_cells,
-    kind::Errors,
     pod::{set_template_defaults, validate_lasting_template, warnings},
-    status, validate,
+    status,
 };
 use crate::{
+    check::{At, Errors, validate},
     field::FieldError,
     object::Pointer,
     strategy::{Column, Strategy},

@@ -5,13 +5,16 @@ use std::collections::BTreeSet;
 use serde_json::json;
 
 use super::{
-    check::At,
     common::{AGE, NAME, age, column, name},
     kind::Kind,
     pod::{check_tolerations, requirements},
-    validate, warnings,
+    warnings,
 };
-use crate::{names, object::text};
+use crate::{
+    check::{At, validate},
+    names,
+    object::text,
+};
 
 pub static RUNTIME_CLASS: Kind = Kind {
     validate: |object, errors| {

@@ -3,10 +3,10 @@
 use serde_json::json;
 
 use super::{
-    check::At,
     common::{AGE, NAME, age, column, default, name},
     kind::Kind,
 };
+use crate::check::At;
 use crate::object::{meta, text};
 
 /// Maximum value of a user-defined PriorityClass.

@@ -7,9 +7,9 @@ use serde_json::{Map, Value, json};
 use super::{
     common::{AGE, NAME, age, column, default, name},
     config_map::{BYTES_MAX, bytes_of, count_keys, validate_keys},
-    validate::{IMMUTABLE, immutable},
 };
 use crate::{
+    check::validate::{IMMUTABLE, immutable},
     decode::go_syntax_error,
     field::FieldError,
     object::{meta, text},

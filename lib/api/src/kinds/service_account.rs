@@ -4,12 +4,11 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use super::{
-    check::At,
     common::{AGE, NAME, age, items_mut, name},
-    kind::Errors,
     warnings,
 };
 use crate::{
+    check::{At, Errors},
     field::FieldError,
     strategy::{Column, Strategy},
 };

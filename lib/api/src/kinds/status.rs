@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
-use super::{check::At, kind::Errors};
+use crate::check::{At, Errors};
 use crate::names;
 
 const REASON_BYTES_MAX: usize = 1024;

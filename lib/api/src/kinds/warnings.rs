@@ -8,8 +8,8 @@ use std::net::IpAddr;
 
 use serde_json::Value;
 
-use super::check::At;
 use crate::{
+    check::At,
     cidr::Cidr,
     names,
     object::{Pointer, meta, text},
@@ -117,8 +117,8 @@ pub(super) fn of_persistent_volume(volume: &Value, _old: Option<&Value>) -> Vec<
         check_node_term(&term, false, &mut found);
     }
     // Kubernetes warns about `flocker` and `quobyte` only in pods.
-    let told = OLD_VOLUMES.iter().filter(|(source, ..)| !matches!(*source, "flocker" | "quobyte"));
-    for (_, shown, since) in told.filter(|(source, ..)| spec.get(source).is_set()) {
+    let warnings = OLD_VOLUMES.iter().filter(|(source, ..)| !matches!(*source, "flocker" | "quobyte"));
+    for (_, shown, since) in warnings.filter(|(source, ..)| spec.get(source).is_set()) {
         found.push(format!("{}: {since}", spec.get(shown).path));
     }
     found
@@ -241,15 +241,15 @@ mod tests {
 
     #[test]
     fn non_canonical_ipv6_addresses_produce_warnings() {
-        let told = |written: &str| {
+        let warnings_of = |written: &str| {
             let mut found = Vec::new();
             check_form(&At::new(&json!(written), "a"), &mut found);
             found
         };
-        assert!(["10.0.0.1", "::1", "2001:db8::1", "10.0.0.0/8", "::/0"].iter().all(|text| told(text).is_empty()));
+        assert!(["10.0.0.1", "::1", "2001:db8::1", "10.0.0.0/8", "::/0"].iter().all(|text| warnings_of(text).is_empty()));
         let canonical = "should be in RFC 5952 canonical format";
-        assert_eq!(told("2001:DB8::1"), [format!("a: IPv6 address \"2001:DB8::1\" {canonical} (\"2001:db8::1\")")]);
-        assert_eq!(told("fd00:0::/8"), [format!("a: IPv6 CIDR value \"fd00:0::/8\" {canonical} (\"fd00::/8\")")]);
+        assert_eq!(warnings_of("2001:DB8::1"), [format!("a: IPv6 address \"2001:DB8::1\" {canonical} (\"2001:db8::1\")")]);
+        assert_eq!(warnings_of("fd00:0::/8"), [format!("a: IPv6 CIDR value \"fd00:0::/8\" {canonical} (\"fd00::/8\")")]);
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use serde_json::json;
 
-use super::{check::At, kind::Errors};
+use crate::check::{At, Errors};
 use crate::names;
 
 /// Supported AdmissionReview and ConversionReview versions.

@@ -8,7 +8,7 @@ use super::{
     fields::{FieldSet, Step, print},
     shape::{Kind, ListShape, Node, Scalar, item_step},
 };
-use crate::patch::{go_type, print_go};
+use crate::go::{self, go_type};
 
 /// Fields that an applied configuration sets.
 #[must_use]
@@ -146,9 +146,9 @@ fn check_into(node: Node<'_>, value: &Value, path: &mut String, errors: &mut Vec
                 path.truncate(length);
             }
         }
-        (Kind::Object(_), other) => note(errors, path, &format!("expected map, got &{{{}}}", print_go(other))),
+        (Kind::Object(_), other) => note(errors, path, &format!("expected map, got &{{{}}}", go::print(other))),
         (Kind::List(list), Value::Array(items)) => check_list(node, list, items, path, errors),
-        (Kind::List(_), other) => note(errors, path, &format!("expected list, got &{{{}}}", print_go(other))),
+        (Kind::List(_), other) => note(errors, path, &format!("expected list, got &{{{}}}", go::print(other))),
         (Kind::Scalar(scalar), other) => {
             if let Some(text) = wrong_scalar(scalar, other) {
                 note(errors, path, &text);
@@ -186,8 +186,8 @@ fn wrong_scalar(scalar: Scalar, value: &Value) -> Option<String> {
         (Scalar::String, Value::String(_)) | (Scalar::Number, Value::Number(_)) | (Scalar::Boolean, Value::Bool(_)) => None,
         (Scalar::Any, Value::String(_) | Value::Number(_) | Value::Bool(_)) => None,
         (Scalar::Number, other) => Some(format!("expected numeric (int or float), got {}", go_type(other))),
-        (Scalar::String, other) => Some(format!("expected string, got &value.valueUnstructured{{Value:{}}}", print_go(other))),
-        (Scalar::Boolean, other) => Some(format!("expected boolean, got &{{{}}}", print_go(other))),
-        (Scalar::Any, other) => Some(format!("expected any scalar, got &{{{}}}", print_go(other))),
+        (Scalar::String, other) => Some(format!("expected string, got &value.valueUnstructured{{Value:{}}}", go::print(other))),
+        (Scalar::Boolean, other) => Some(format!("expected boolean, got &{{{}}}", go::print(other))),
+        (Scalar::Any, other) => Some(format!("expected any scalar, got &{{{}}}", go::print(other))),
     }
 }

@@ -14,17 +14,16 @@ mod generate;
 mod header;
 pub mod meta;
 mod parts;
-mod pointer;
 mod prepare;
 mod validate;
 
+pub use crate::pointer::{Pointer, field, items, items_mut, keep, text};
 pub use conditions::{condition, set_condition};
 pub use encoded::{Encoded, ObjectError, is_of_version, list_chunks, readable_bytes, stored_bytes};
 pub use generate::generate_name;
 pub use header::{Header, Labels};
 pub(crate) use parts::Name;
 pub use parts::Parts;
-pub use pointer::{Pointer, field, text};
 pub use prepare::{before_create, before_update, count_generation, dedup_owners, forget_system_fields};
 pub(crate) use validate::{STANDARD_FINALIZERS, annotations_fit};
 pub use validate::{validate_generate_name, validate_maps, validate_object_meta, validate_object_meta_update};

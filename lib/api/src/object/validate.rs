@@ -127,7 +127,7 @@ pub fn validate_maps(object: &Value, errors: &mut Vec<FieldError>) {
 
 fn validate_owners(object: &Value, errors: &mut Vec<FieldError>) {
     let Some(owners) = meta::get(object, "ownerReferences").and_then(Value::as_array) else { return };
-    let (mut controller, mut told): (Option<String>, usize) = (None, 0);
+    let (mut controller, mut reported_count): (Option<String>, usize) = (None, 0);
     for owner in owners {
         let part = |name: &str| owner.get(name).and_then(Value::as_str).unwrap_or_default();
         let version = part("apiVersion");
@@ -148,8 +148,8 @@ fn validate_owners(object: &Value, errors: &mut Vec<FieldError>) {
         if owner.get("controller").and_then(Value::as_bool) == Some(true) {
             let shown = format!("{}/{}", part("kind"), part("name"));
             if let Some(first) = &controller {
-                told += 1;
-                if told > CONTROLLER_ERRORS_MAX {
+                reported_count += 1;
+                if reported_count > CONTROLLER_ERRORS_MAX {
                     continue;
                 }
                 let detail = format!(
@@ -175,7 +175,7 @@ fn validate_finalizers(object: &Value, strategy: &dyn Strategy, errors: &mut Vec
     let version = object["apiVersion"].as_str().unwrap_or_default();
     let group = version.split_once('/').map_or("", |(group, _)| group);
     // Custom resources may have unqualified finalizers for backward compatibility.
-    let is_free = strategy.custom().is_some() || WITHOUT_DOMAINS.contains(&group);
+    let is_free = strategy.is_custom() || WITHOUT_DOMAINS.contains(&group);
     let mut names: Vec<&str> = Vec::new();
     for name in meta::finalizers(object) {
         names.push(name);
@@ -208,12 +208,12 @@ mod tests {
 
     #[test]
     fn finalizers_require_a_domain_except_in_exempt_groups() {
-        let mistakes = |version: &str| {
+        let problems = |version: &str| {
             let (object, mut errors) = (json!({"apiVersion": version, "metadata": {"finalizers": ["plain"]}}), Vec::new());
             validate_finalizers(&object, &Kind::NEW, &mut errors);
             errors.len()
         };
-        assert_eq!([mistakes("v1"), mistakes("apps/v1"), mistakes("apiextensions.k8s.io/v1")], [1, 1, 0]);
+        assert_eq!([problems("v1"), problems("apps/v1"), problems("apiextensions.k8s.io/v1")], [1, 1, 0]);
     }
 
     #[test]

@@ -5,7 +5,8 @@
 //!
 //! <https://kubernetes.io/docs/concepts/overview/kubernetes-api/#openapi-interface-definition>
 
-pub(crate) mod describe;
+mod custom;
+mod describe;
 mod paths;
 pub mod protobuf;
 mod schemas;

@@ -5,8 +5,8 @@ use std::sync::LazyLock;
 
 use serde_json::{Map, Value, json};
 
+use super::custom;
 use super::describe;
-use crate::custom::openapi;
 use crate::registry::{self, Resource};
 use crate::schema::{self, Field, Scalar, Shape, Type};
 
@@ -42,7 +42,7 @@ impl Style {
 /// The schema name of a resource's list type.
 pub(super) fn list_type_name(resource: &Resource) -> String {
     if resource.strategy.custom().is_some() {
-        return openapi::type_name(resource.key.group, resource.key.version, &resource.list_kind());
+        return custom::type_name(resource.key.group, resource.key.version, &resource.list_kind());
     }
     schema::type_name(resource.key.group, resource.key.version, &resource.list_kind())
 }
@@ -50,7 +50,7 @@ pub(super) fn list_type_name(resource: &Resource) -> String {
 /// The schema name of a resource's object type.
 pub(super) fn type_name(resource: &Resource) -> Option<String> {
     if resource.strategy.custom().is_some() {
-        return Some(openapi::type_name(resource.key.group, resource.key.version, resource.key.kind));
+        return Some(custom::type_name(resource.key.group, resource.key.version, resource.key.kind));
     }
     resource.type_().map(|type_| type_.name.to_owned())
 }
@@ -70,7 +70,7 @@ pub(super) fn of(resources: &[&Resource], style: Style) -> Map<String, Value> {
         kinds.extend(resource.type_().map(|type_| (type_, group_version_kind(own, key.kind))));
         if let (Some(served), Some(name)) = (resource.strategy.custom(), type_name(resource)) {
             let metadata = style.extensible_reference(&meta_type_name("ObjectMeta"));
-            schemas.insert(name, openapi::schema(&served, &metadata, style == Style::V2));
+            schemas.insert(name, custom::schema(&served, &metadata, style == Style::V2));
         }
         for part in resource.subresources {
             let kind = group_version_kind(part.group_version.unwrap_or(own), part.kind);
@@ -275,7 +275,7 @@ fn list_schema(resource: &Resource, style: Style) -> Value {
         "x-kubernetes-group-version-kind": [group_version_kind((key.group, key.version), &resource.list_kind())],
     });
     if let Some(served) = resource.strategy.custom() {
-        openapi::add_selectable_fields(&served, &mut list);
+        custom::add_selectable_fields(&served, &mut list);
     }
     list
 }

@@ -5,8 +5,7 @@ use serde_json::Value;
 use super::refuse;
 use crate::{
     field::FieldError,
-    kinds::common::keep,
-    object::meta,
+    object::{keep, meta},
     resources::{self, ResourceKey},
     status::Status,
 };

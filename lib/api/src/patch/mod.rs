@@ -8,7 +8,6 @@
 //!
 //! <https://kubernetes.io/docs/tasks/manage-kubernetes-objects/update-api-object-kubectl-patch/>
 
-mod go;
 mod identity;
 mod json;
 mod merge;
@@ -20,12 +19,11 @@ use serde_json::Value;
 
 use crate::decode::{Dialect, FieldValidation, go_syntax_error, strict_error, walk_changes};
 use crate::field::FieldError;
-use crate::managed;
 use crate::schema::Type;
 use crate::status::Status;
+use crate::{go, managed};
 
-pub use go::go_type;
-pub(crate) use go::print as print_go;
+pub use crate::go::go_type;
 pub(crate) use identity::check_custom;
 pub use identity::nameless;
 pub use json::{JsonPatchError, json_patch, json_patch_if_tests_hold};

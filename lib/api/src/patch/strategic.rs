@@ -9,7 +9,8 @@ use std::collections::HashSet;
 
 use serde_json::{Map, Value};
 
-use super::{JsonPatchError, go, json::unprocessable};
+use super::{JsonPatchError, json::unprocessable};
+use crate::go;
 use crate::schema::{self, Field, Shape, Type};
 use crate::status::Status;
 

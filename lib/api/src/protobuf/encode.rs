@@ -12,8 +12,8 @@ use super::{
     wire::{put_bytes, put_head, put_message, put_number},
 };
 use crate::{
+    resources::{PARTIAL, PARTIAL_LIST},
     schema::{self, Type},
-    table::{PARTIAL, PARTIAL_LIST},
 };
 
 const OBJECT_META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
@@ -113,15 +113,15 @@ pub fn list(api_version: &str, kind: &str, metadata: &Map<String, Value>, items:
     }
     let own = list_metadata(metadata);
     let length = own.len() + heads.len() + items.iter().map(Bytes::len).sum::<usize>();
-    let mut pieces = Vec::with_capacity(2 * items.len() + 2);
-    pieces.push([envelope_prefix(api_version, kind, length), own].concat().into());
+    let mut chunks = Vec::with_capacity(2 * items.len() + 2);
+    chunks.push([envelope_prefix(api_version, kind, length), own].concat().into());
     let (heads, mut start) = (Bytes::from(heads), 0);
     for (item, end) in items.into_iter().zip(ends) {
-        pieces.extend([heads.slice(start..end), item]);
+        chunks.extend([heads.slice(start..end), item]);
         start = end;
     }
-    pieces.push(Bytes::from_static(END));
-    pieces
+    chunks.push(Bytes::from_static(END));
+    chunks
 }
 
 fn list_metadata(metadata: &Map<String, Value>) -> Vec<u8> {
@@ -213,24 +213,6 @@ mod tests {
         members.prop_map(|members| json!(members.into_iter().collect::<BTreeMap<_, _>>())).boxed()
     }
 
-    /// Walks the nested objects of a decoded value without changing them.
-    fn without_defaults(type_: &'static Type, value: &mut Value) {
-        let Some(members) = value.as_object_mut() else { return };
-        for (name, member) in members.iter_mut() {
-            let Some(field) = type_.field(name) else { continue };
-            let each = |shape: &'static Shape, member: &mut Value| {
-                if let Shape::Object(name) = shape {
-                    without_defaults(schema::find(name).unwrap(), member);
-                }
-            };
-            match (&field.shape, member) {
-                (Shape::List(item), Value::Array(items)) => items.iter_mut().for_each(|member| each(item, member)),
-                (Shape::Map(item), Value::Object(items)) => items.values_mut().for_each(|member| each(item, member)),
-                (shape, member) => each(shape, member),
-            }
-        }
-    }
-
     fn resources() -> Vec<&'static crate::registry::Resource> {
         crate::registry::all().iter().filter(|resource| resource.is_stored()).collect()
     }
@@ -242,12 +224,10 @@ mod tests {
             (index, object) in (0..resources().len()).prop_flat_map(|index| (Just(index), any_object(resources()[index].type_().unwrap(), 6)))
         ) {
             let resource = resources()[index];
-            let type_ = resource.type_().unwrap();
             let mut object = object;
             object["kind"] = json!(resource.key.kind);
             object["apiVersion"] = json!(resource.key.api_version());
-            let mut read = decode(&encode_any(&object).unwrap()).unwrap();
-            without_defaults(type_, &mut read);
+            let read = decode(&encode_any(&object).unwrap()).unwrap();
             prop_assert_eq!(read, object);
         }
     }
@@ -255,9 +235,9 @@ mod tests {
     #[test]
     fn list_chunks_concatenate_to_an_enveloped_list() {
         let metadata = json!({"resourceVersion": "9", "continue": "t", "remainingItemCount": 3});
-        let pieces = list("v1", "KList", metadata.as_object().unwrap(), [&b"one"[..], b"other"].map(Bytes::from_static).into());
+        let chunks = list("v1", "KList", metadata.as_object().unwrap(), [&b"one"[..], b"other"].map(Bytes::from_static).into());
         let message = b"\x0a\x08\x12\x019\x1a\x01t\x20\x03\x12\x03one\x12\x05other";
-        assert_eq!(pieces.concat(), [&b"k8s\0\x0a\x0b\x0a\x02v1\x12\x05KList\x12\x16"[..], message, b"\x1a\0\x22\0"].concat());
+        assert_eq!(chunks.concat(), [&b"k8s\0\x0a\x0b\x0a\x02v1\x12\x05KList\x12\x16"[..], message, b"\x1a\0\x22\0"].concat());
     }
 
     #[test]

@@ -23,6 +23,7 @@ use crate::schema::{self, Type};
 use crate::status::Status;
 use crate::strategy::Strategy;
 
+pub mod custom;
 mod entries;
 mod migration;
 pub mod priority;
@@ -186,8 +187,8 @@ impl Resource {
         if let Some(served) = self.strategy.custom() {
             return served.version().deprecation_warning.clone();
         }
-        let told = DEPRECATED.iter().find(|(plural, _)| self.key.group.is_empty() && *plural == self.key.plural);
-        told.map(|(_, told)| (*told).to_owned())
+        let warning = DEPRECATED.iter().find(|(plural, _)| self.key.group.is_empty() && *plural == self.key.plural);
+        warning.map(|(_, warning)| (*warning).to_owned())
     }
 
     /// Builds the error for unknown or duplicate fields under strict field validation.
@@ -334,6 +335,26 @@ impl Subresource {
         let (group, version) = self.group_version.unwrap_or((resource.group, resource.version));
         schema::find(&schema::type_name(group, version, self.kind))
     }
+}
+
+impl Expected<'static> {
+    /// The type accepted by a resource's main endpoints.
+    #[must_use]
+    pub fn of(resource: &Resource) -> Option<Self> {
+        let key = resource.key;
+        Some(Self { group: key.group, version: key.version, kind: key.kind, type_: resource.type_()?, is_registered })
+    }
+
+    /// The type accepted by a subresource's endpoint.
+    #[must_use]
+    pub fn of_subresource(resource: &Resource, part: &Subresource) -> Option<Self> {
+        let (group, version) = part.group_version.unwrap_or((resource.key.group, resource.key.version));
+        Some(Self { group, version, kind: part.kind, type_: part.type_(&resource.key)?, is_registered })
+    }
+}
+
+fn is_registered(api_version: &str, kind: &str) -> bool {
+    find_kind(api_version, kind).is_some()
 }
 
 #[cfg(test)]

@@ -10,10 +10,11 @@ use bytes::Bytes;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Map, Value};
 
-use super::{IncludeObject, PARTIAL_LIST, column_definitions, row};
+use super::{IncludeObject, column_definitions, row};
 use crate::{
     object::{Encoded, Parts},
     registry::Resource,
+    resources::PARTIAL_LIST,
 };
 
 /// Candidate lifetimes of a cached row in seconds, ascending. Ages are printed in seconds, minutes, hours or days, so rows of
@@ -87,15 +88,15 @@ pub fn table_chunks<'a>(
     let head = format!(
         r#"{{"kind":"Table","apiVersion":"{group_version}","metadata":{metadata},"columnDefinitions":{columns},"rows":["#
     );
-    joined(head, rows, |pieces, (item, row)| {
-        pieces.push(row.head.clone());
+    joined(head, rows, |chunks, (item, row)| {
+        chunks.push(row.head.clone());
         match include {
-            IncludeObject::None => pieces.push(Bytes::from_static(b"null")),
+            IncludeObject::None => chunks.push(Bytes::from_static(b"null")),
             IncludeObject::Metadata => {
-                pieces.extend(partial.iter().cloned().chain([row.metadata.clone(), Bytes::from_static(b"}")]));
+                chunks.extend(partial.iter().cloned().chain([row.metadata.clone(), Bytes::from_static(b"}")]));
             }
-            IncludeObject::Object if resource.conversion.is_none() => pieces.push(item.bytes()),
-            IncludeObject::Object => pieces.push(resource.to_served(item.value()).to_string().into()),
+            IncludeObject::Object if resource.conversion.is_none() => chunks.push(item.bytes()),
+            IncludeObject::Object => chunks.push(resource.to_served(item.value()).to_string().into()),
         }
     })
 }
@@ -108,7 +109,7 @@ pub fn partial_chunks<'a>(
 ) -> Vec<Bytes> {
     let (metadata, partial) = (Value::from(metadata), partial_head(group_version));
     let head = format!(r#"{{"kind":"{PARTIAL_LIST}","apiVersion":"{group_version}","metadata":{metadata},"items":["#);
-    joined(head, items, |pieces, item| pieces.extend(partial.iter().cloned().chain([item.metadata()])))
+    joined(head, items, |chunks, item| chunks.extend(partial.iter().cloned().chain([item.metadata()])))
 }
 
 /// Encodes a `PartialObjectMetadata` as JSON.
@@ -128,16 +129,16 @@ fn partial_head(group_version: &str) -> [Bytes; 2] {
 /// Builds a JSON object whose last member is an array of objects. `head` is everything before the first item. `write` omits each
 /// item's closing brace.
 fn joined<T>(head: String, items: impl IntoIterator<Item = T>, write: impl Fn(&mut Vec<Bytes>, T)) -> Vec<Bytes> {
-    let mut pieces = vec![Bytes::from(head)];
+    let mut chunks = vec![Bytes::from(head)];
     for item in items {
-        write(&mut pieces, item);
-        pieces.push(Bytes::from_static(b"},"));
+        write(&mut chunks, item);
+        chunks.push(Bytes::from_static(b"},"));
     }
-    if let [_, .., last] = &mut pieces[..] {
+    if let [_, .., last] = &mut chunks[..] {
         *last = Bytes::from_static(b"}");
     }
-    pieces.push(Bytes::from_static(b"]}\n"));
-    pieces
+    chunks.push(Bytes::from_static(b"]}\n"));
+    chunks
 }
 
 #[cfg(test)]
@@ -161,7 +162,7 @@ mod tests {
                 .unwrap()
         };
         let (objects, now) = ([named("a", 9000), named("b", 1)], Timestamp::UNIX_EPOCH);
-        let read = |pieces: &[Bytes]| serde_json::from_slice::<Value>(&pieces.concat()).unwrap();
+        let read = |chunks: &[Bytes]| serde_json::from_slice::<Value>(&chunks.concat()).unwrap();
         for some in [&objects[..0], &objects] {
             let values: Vec<_> = some.iter().map(Encoded::value).collect();
             for include in [IncludeObject::None, IncludeObject::Metadata, IncludeObject::Object] {

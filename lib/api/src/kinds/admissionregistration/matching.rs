@@ -6,12 +6,9 @@ use kontiki_cel::Type;
 use serde_json::{Value, json};
 
 use crate::{
-    expressions::{Returns, Scope},
-    kinds::{
-        check::At,
-        common::{default, items_mut},
-        kind::Errors,
-    },
+    cel::{Returns, Scope},
+    check::{At, Errors},
+    kinds::common::{default, items_mut},
     names,
     object::meta,
 };
@@ -141,7 +138,7 @@ pub(super) fn check_mutated(resources: &At<'_>, errors: &mut Errors) {
 
 /// Compiles and type-checks an expression. Returns its type, or records the error and returns `None`.
 pub(super) fn compiles(expression: &At<'_>, scope: &Scope, returns: Returns, errors: &mut Errors) -> Option<Type> {
-    scope.check(expression.text(), returns).map_err(|mistake| mistake.report(expression, errors)).ok()
+    scope.check(expression.text(), returns).map_err(|error| error.report(expression, errors)).ok()
 }
 
 /// Validates `matchConditions`.
@@ -170,22 +167,22 @@ mod tests {
 
     #[test]
     fn static_manifest_name_suffix_produces_warning() {
-        let told = |name: &str| warnings(&json!({"metadata": {"name": name}}), None).len();
-        assert_eq!((told("a.static.k8s.io"), told("a.example.com")), (1, 0));
+        let warnings_of = |name: &str| warnings(&json!({"metadata": {"name": name}}), None).len();
+        assert_eq!((warnings_of("a.static.k8s.io"), warnings_of("a.example.com")), (1, 0));
     }
 
     #[test]
     fn resources_covered_by_a_wildcard_are_rejected() {
-        let told = |resources: Value| {
+        let error_of = |resources: Value| {
             let mut errors = Vec::new();
             check_names(&At::new(&resources, "r"), &mut errors);
             errors.iter().map(|error| error.detail.clone()).collect::<Vec<_>>()
         };
         for good in [json!(["pods", "pods/status"]), json!(["*", "pods/status"]), json!(["pods/*", "nodes"]), json!(["*/*"])] {
-            assert_eq!(told(good), Vec::<String>::new());
+            assert_eq!(error_of(good), Vec::<String>::new());
         }
-        assert_eq!(told(json!(["pods/*", "pods/status"])), ["if 'pods/*' is present, must not specify pods/status"]);
-        assert_eq!(told(json!(["*/scale", "pods/scale"])), ["if '*/scale' is present, must not specify pods/scale"]);
-        assert_eq!(told(json!(["*", "pods"])), ["if '*' is present, must not specify other resources without subresources"]);
+        assert_eq!(error_of(json!(["pods/*", "pods/status"])), ["if 'pods/*' is present, must not specify pods/status"]);
+        assert_eq!(error_of(json!(["*/scale", "pods/scale"])), ["if '*/scale' is present, must not specify pods/scale"]);
+        assert_eq!(error_of(json!(["*", "pods"])), ["if '*' is present, must not specify other resources without subresources"]);
     }
 }

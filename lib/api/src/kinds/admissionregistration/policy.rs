@@ -9,11 +9,11 @@ use serde_json::{Value, json};
 
 use super::matching::{self, FAILURE_POLICIES, compiles};
 use crate::{
-    expressions::{Returns, Scope},
+    cel::{Returns, Scope},
+    check::{At, Errors},
     kinds::{
-        check::At,
         common::{AGE, NAME, age, column, default, items, map_of, name},
-        kind::{Errors, Kind},
+        kind::Kind,
         status::check_conditions,
     },
     names,

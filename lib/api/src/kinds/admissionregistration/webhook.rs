@@ -6,11 +6,11 @@ use serde_json::{Value, json};
 
 use super::matching::{self, FAILURE_POLICIES, MATCH_POLICIES};
 use crate::{
-    expressions::Scope,
+    cel::Scope,
+    check::{At, Errors},
     kinds::{
-        check::At,
         common::{AGE, NAME, age, column, default, items, items_mut, name},
-        kind::{Errors, Kind},
+        kind::Kind,
         webhook_client,
     },
     names,

@@ -2,7 +2,8 @@
 
 use serde_json::Value;
 
-use super::super::{check::At, kind::Errors, webhook_client};
+use super::super::webhook_client;
+use crate::check::{At, Errors};
 use crate::custom::ca_bundle;
 
 /// Validates `spec.conversion`. As in Kubernetes, errors use the field paths of the internal type instead of the v1 paths.

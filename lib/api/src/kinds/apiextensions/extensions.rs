@@ -7,11 +7,8 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
-use super::{
-    super::{check::At, kind::Errors},
-    field_path,
-    keywords::Level,
-};
+use super::{field_path, keywords::Level};
+use crate::check::{At, Errors};
 use crate::field::FieldError;
 
 const REASONS: [&str; 4] = ["FieldValueDuplicate", "FieldValueForbidden", "FieldValueInvalid", "FieldValueRequired"];

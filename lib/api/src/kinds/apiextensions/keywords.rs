@@ -6,7 +6,8 @@
 
 use serde_json::{Map, Value};
 
-use super::{super::kind::Errors, extensions};
+use super::extensions;
+use crate::check::Errors;
 use crate::field::FieldError;
 
 /// JSON Schema keywords that CRD schemas do not support.
@@ -68,10 +69,10 @@ pub(super) fn has_schema_keyword(schema: &Value) -> bool {
 /// Whether Kubernetes can convert the schema to its structural representation. If not, the structural checks are skipped.
 pub(super) fn is_readable(schema: &Value) -> bool {
     let Some(map) = schema.as_object() else { return true };
-    let is_said = |word: &&str| map.get(*word).is_some_and(|value| !is_empty(value));
+    let is_set = |word: &&str| map.get(*word).is_some_and(|value| !is_empty(value));
     let items = map.get("items").unwrap_or(&Value::Null);
     let members = map.get("properties").and_then(Value::as_object).into_iter().flatten().map(|(_, inner)| inner);
-    !UNSUPPORTED.iter().any(is_said)
+    !UNSUPPORTED.iter().any(is_set)
         && !items.is_array()
         && members.chain([items]).chain(map.get("additionalProperties")).all(is_readable)
 }

@@ -14,11 +14,11 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use super::{
-    check::At,
     common::{NAME, column, default, items, items_mut, map_of, name},
-    kind::{Errors, Kind},
+    kind::Kind,
 };
 use crate::{
+    check::{At, Errors},
     custom::{
         approval::{APPROVAL, Approval},
         ca_bundle, formats,
@@ -214,8 +214,8 @@ fn validate_update(new: &Value, old: &Value, errors: &mut Errors) {
 }
 
 fn is_same_in_schema(new: &FieldError, old: &FieldError) -> bool {
-    let said = |error: &FieldError| (error.type_, error.value.clone(), error.detail.clone());
-    in_schema(&new.field).is_some_and(|path| in_schema(&old.field) == Some(path)) && said(new) == said(old)
+    let describe = |error: &FieldError| (error.type_, error.value.clone(), error.detail.clone());
+    in_schema(&new.field).is_some_and(|path| in_schema(&old.field) == Some(path)) && describe(new) == describe(old)
 }
 
 /// Returns an error's field path relative to the schema. The stripped prefix depends on whether all versions share one schema.

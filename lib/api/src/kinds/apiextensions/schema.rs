@@ -2,11 +2,9 @@
 
 use serde_json::Value;
 
-use super::{
-    super::{check::At, kind::Errors},
-    keywords,
-};
+use super::keywords;
 use crate::{
+    check::{At, Errors},
     custom::{costs, defaults, rules, schema::Schema, structural},
     field::FieldError,
     object::Pointer,
@@ -65,8 +63,8 @@ pub(super) fn check(schema: &At<'_>, version: &Value, errors: &mut Errors) {
         errors.push(FieldError::invalid(&root.path, &"".into(), "OpenAPIV3Schema 'schema' is not supported"));
     }
     if is_sound && errors.len() == before {
-        let mistakes = rules::compile(&parsed, &root.path).1;
-        errors.extend(if mistakes.is_empty() { costs::check(&parsed, &root.path) } else { mistakes });
+        let problems = rules::compile(&parsed, &root.path).1;
+        errors.extend(if problems.is_empty() { costs::check(&parsed, &root.path) } else { problems });
     }
 }
 
@@ -80,8 +78,8 @@ fn check_root(root: &At<'_>, errors: &mut Errors) {
         let name = name.strip_prefix("x-kubernetes-").map_or(name.clone(), |own| format!("x{}", own.replace('-', "")));
         WITH_STATUS.iter().any(|known| known.eq_ignore_ascii_case(&name))
     };
-    let said = root.value.as_object().into_iter().flatten().filter(|(_, value)| !value.is_null() && **value != false);
-    if !said.map(|(name, _)| name).all(is_kept) {
+    let fields = root.value.as_object().into_iter().flatten().filter(|(_, value)| !value.is_null() && **value != false);
+    if !fields.map(|(name, _)| name).all(is_kept) {
         let detail = format!(
             "only [{}] fields are allowed at the root of the schema if the status subresource is enabled",
             WITH_STATUS.join(" ")

@@ -7,11 +7,13 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
-use super::{
-    super::{check::At, kind::Errors},
-    field_path, schema,
+use super::{field_path, schema};
+use crate::{
+    check::{At, Errors},
+    field::FieldError,
+    names,
+    object::Pointer,
 };
-use crate::{field::FieldError, names, object::Pointer};
 
 const COLUMN_TYPES: [&str; 5] = ["boolean", "date", "integer", "number", "string"];
 const COLUMN_FORMATS: [&str; 8] = ["byte", "date", "date-time", "double", "float", "int32", "int64", "password"];

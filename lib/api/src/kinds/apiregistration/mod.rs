@@ -3,11 +3,11 @@
 use serde_json::{Value, json};
 
 use super::{
-    check::At,
     common::{AGE, NAME, age, column, default, items, name},
     kind::Kind,
 };
 use crate::{
+    check::At,
     names,
     object::{Pointer, meta, set_condition, text},
 };

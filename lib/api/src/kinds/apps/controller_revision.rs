@@ -2,8 +2,8 @@
 
 use serde_json::{Value, json};
 
+use crate::check::At;
 use crate::kinds::{
-    check::At,
     common::{AGE, NAME, age, column, items, name},
     kind::Kind,
 };

@@ -3,13 +3,13 @@
 use serde_json::{Value, json};
 
 use crate::{
+    check::{At, Errors, validate},
     kinds::{
-        check::At,
         common::{AGE, NAME, age, column, default, map_of, map_text, name},
         deployment::template_cells,
-        kind::{Errors, Kind},
+        kind::Kind,
         pod::{set_template_defaults, validate_lasting_template, warnings},
-        status, validate,
+        status,
     },
     object::{Pointer, meta},
 };

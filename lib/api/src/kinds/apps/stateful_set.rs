@@ -5,16 +5,15 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use crate::{
+    check::{At, Errors, same_spec_but, validate},
     field::FieldError,
     kinds::{
-        check::{At, same_spec_but},
         common::{AGE, NAME, age, column, default, items_mut, map_of, name},
         core::persistent_volume_claim,
         deployment::template_cells,
-        kind::{Errors, Kind},
+        kind::Kind,
         pod::{set_template_defaults, validate_lasting_template, warnings},
         status::check_collisions,
-        validate,
         volume::claim,
         warnings::of_claim_spec,
     },

@@ -4,10 +4,10 @@ use serde_json::{Value, json};
 
 use super::{metrics, reference};
 use crate::{
+    check::{At, Errors},
     kinds::{
-        check::At,
         common::{AGE, NAME, age, column, default, map_of, name},
-        kind::{Errors, Kind},
+        kind::Kind,
     },
     object::text,
 };

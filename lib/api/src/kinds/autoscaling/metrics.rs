@@ -4,7 +4,8 @@ use serde_json::Value;
 
 use super::reference;
 use crate::{
-    kinds::{check::At, common::items, kind::Errors, pod::requirements},
+    check::{At, Errors},
+    kinds::{common::items, pod::requirements},
     names,
     object::text,
     quantity::Quantity,

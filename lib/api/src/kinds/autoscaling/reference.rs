@@ -1,7 +1,7 @@
 //! Validation of references to scale targets and to the objects that metrics describe.
 
 use crate::{
-    kinds::{check::At, kind::Errors},
+    check::{At, Errors},
     names,
 };
 

@@ -2,14 +2,14 @@
 
 use serde_json::{Value, json};
 
-use super::{job, schedule};
+use super::job;
 use crate::{
-    duration,
+    check::{At, Errors},
+    cron, duration,
     kinds::{
-        check::At,
         common::{AGE, NAME, age, column, default, map_of, name},
         deployment::template_cells,
-        kind::{Errors, Kind},
+        kind::Kind,
         pod::warnings,
     },
     names,
@@ -114,7 +114,7 @@ fn check_schedule(object: &Value, zone_allowed: bool, errors: &mut Errors) {
     if !at.must_be_set(errors) {
         return;
     }
-    if let Some(problem) = schedule::problem(at.text()) {
+    if let Some(problem) = cron::syntax_error(at.text()) {
         at.invalid(problem, errors);
     }
     match at.text().contains("TZ") {

@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 
 use crate::{
+    check::{At, Errors},
     field::FieldError,
-    kinds::{check::At, common::items, kind::Errors},
+    kinds::common::items,
     names,
     object::text,
 };

@@ -4,14 +4,13 @@ use serde_json::{Map, Value, json};
 
 use super::{failure_policy, job_status};
 use crate::{
+    check::{At, Errors, has_condition, selects, validate},
     duration,
     kinds::{
-        check::{At, has_condition, selects},
         common::{AGE, NAME, age, column, default, default_text, items, items_mut, map_of, name},
         deployment::template_cells,
-        kind::{Errors, Kind},
+        kind::Kind,
         pod::{set_template_defaults, validate_template, warnings},
-        validate,
     },
     names,
     object::{Pointer, meta, text},

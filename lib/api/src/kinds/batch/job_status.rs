@@ -5,11 +5,8 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use super::failure_policy::{common_index, count_indexes};
-use crate::kinds::{
-    check::{At, has_condition},
-    common::items,
-    kind::Errors,
-};
+use crate::check::{At, Errors, has_condition};
+use crate::kinds::common::items;
 
 pub(super) fn check(new: &Value, old: &Value, errors: &mut Errors) {
     let update = Update { new, old, status: At::root(new).get("status") };

@@ -5,11 +5,11 @@ use std::net::IpAddr;
 use serde_json::{Value, json};
 
 use crate::{
+    check::{At, Errors},
     cidr,
     kinds::{
-        check::At,
         common::{AGE, NAME, age, column, default, items, items_mut, name},
-        kind::{Errors, Kind},
+        kind::Kind,
         warnings,
     },
     names,

@@ -5,12 +5,8 @@ use std::collections::BTreeSet;
 use serde_json::{Map, Value};
 
 use crate::{
-    kinds::{
-        check::At,
-        common::items_mut,
-        kind::{Errors, Kind},
-        pod::requirements,
-    },
+    check::{At, Errors},
+    kinds::{common::items_mut, kind::Kind, pod::requirements},
     names,
     object::meta,
     quantity::Quantity,

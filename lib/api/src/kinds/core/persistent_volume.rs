@@ -5,12 +5,12 @@ use serde_json::{Value, json};
 
 use super::persistent_volume_claim::{access_modes, class, or_unset, phase};
 use crate::{
+    check::{At, Errors},
     field::FieldError,
     internal,
     kinds::{
-        check::At,
         common::{AGE, NAME, age, column, default, items, items_mut, keep, map_of, name},
-        kind::{Errors, Kind},
+        kind::Kind,
         pod::check_node_selector,
         volume::{claim, sources},
         warnings,

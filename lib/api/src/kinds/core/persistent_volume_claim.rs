@@ -3,13 +3,12 @@
 use serde_json::{Value, json};
 
 use crate::{
+    check::{At, Errors, same_spec_but, validate},
     field::FieldError,
     internal,
     kinds::{
-        check::{At, same_spec_but},
         common::{AGE, NAME, age, column, default, items, map_of, name},
-        kind::{Errors, Kind},
-        validate,
+        kind::Kind,
         volume::claim,
         warnings,
     },
@@ -154,13 +153,13 @@ fn check_update(new: &Value, old: &Value, errors: &mut Errors) {
 /// Returns whether the update may set `storageClassName`: to assign a default class retroactively, or to migrate the legacy
 /// annotation to the field. Reports any other change to the annotation.
 fn may_set_storage_class(new: &Value, old: &Value, errors: &mut Errors) -> bool {
-    let [said, before] = [new, old].map(|claim| meta::annotation(claim, CLASS_ANNOTATION));
+    let [annotated, before] = [new, old].map(|claim| meta::annotation(claim, CLASS_ANNOTATION));
     let class = new["spec"].get("storageClassName").and_then(Value::as_str);
     let is_first = class.is_some() && old["spec"].get("storageClassName").is_none();
-    let is_moved = is_first && class == before && said.is_none();
-    if !is_moved && said.unwrap_or_default() != before.unwrap_or_default() {
+    let is_moved = is_first && class == before && annotated.is_none();
+    if !is_moved && annotated.unwrap_or_default() != before.unwrap_or_default() {
         let field = format!("metadata.annotations.{CLASS_ANNOTATION}");
-        errors.push(FieldError::invalid(field, &json!(said.unwrap_or_default()), validate::IMMUTABLE));
+        errors.push(FieldError::invalid(field, &json!(annotated.unwrap_or_default()), validate::IMMUTABLE));
     }
     is_first && (before.is_none() || class == before)
 }

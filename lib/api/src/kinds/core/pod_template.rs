@@ -2,8 +2,8 @@
 
 use serde_json::json;
 
+use crate::check::At;
 use crate::kinds::{
-    check::At,
     common::{NAME, column, items, joined, map_text, name},
     kind::Kind,
     pod::{set_template_defaults, validate_template, warnings},

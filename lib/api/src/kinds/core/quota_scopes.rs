@@ -1,6 +1,7 @@
 //! Validation of ResourceQuota scopes, which select the pods that a quota counts, and of their allowed combinations.
 
-use crate::kinds::{check::At, kind::Errors, pod::requirements};
+use crate::check::{At, Errors};
+use crate::kinds::pod::requirements;
 
 const STANDARD: [&str; 7] = [
     "Terminating",

@@ -3,11 +3,11 @@
 use serde_json::{Value, json};
 
 use crate::{
+    check::{At, Errors, selects},
     kinds::{
-        check::{At, selects},
         common::{AGE, NAME, age, column, default, map_of, map_text, name},
         deployment::template_cells,
-        kind::{Errors, Kind},
+        kind::Kind,
         pod::{set_template_defaults, validate_lasting_template, warnings},
         replica_set,
     },

@@ -6,12 +6,12 @@ use serde_json::{Value, json};
 
 use super::quota_scopes;
 use crate::{
+    check::{At, Errors, validate},
     kinds::{
-        check::At,
         common::{AGE, NAME, age, column, items, name},
-        kind::{Errors, Kind},
+        kind::Kind,
         pod::requirements,
-        validate, warnings,
+        warnings,
     },
     object::Pointer,
 };

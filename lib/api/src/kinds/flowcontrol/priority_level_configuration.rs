@@ -3,11 +3,11 @@
 use serde_json::{Value, json};
 
 use crate::{
+    check::{At, Errors},
     field::FieldError,
     kinds::{
-        check::At,
         common::{AGE, NAME, age, column, default, name},
-        kind::{Errors, Kind},
+        kind::Kind,
         status::check_condition_types,
     },
     object::{Pointer, meta, text},

@@ -7,11 +7,11 @@ use serde_json::{Value, json};
 
 use super::ingress_class::check_reference;
 use crate::{
+    check::{At, Errors},
     cidr,
     kinds::{
-        check::At,
         common::{AGE, NAME, age, column, items, name},
-        kind::{Errors, Kind},
+        kind::Kind,
     },
     names,
     object::{meta, text},

@@ -3,11 +3,10 @@
 use serde_json::{Value, json};
 
 use crate::{
+    check::{At, Errors, validate},
     kinds::{
-        check::At,
         common::{AGE, NAME, age, column, default},
-        kind::{Errors, Kind},
-        validate,
+        kind::Kind,
     },
     names,
     object::{Pointer, meta, text},

@@ -3,9 +3,9 @@
 use serde_json::{Value, json};
 
 use crate::{
+    check::At,
     cidr,
     kinds::{
-        check::At,
         common::{NAME, column, name},
         kind::Kind,
     },

@@ -3,12 +3,12 @@
 use serde_json::{Value, json};
 
 use crate::{
+    check::{At, Errors},
     cidr,
     kinds::{
-        check::At,
         common::{AGE, NAME, age, column, default, items, items_mut, map_of, name},
         deployment::selector_text,
-        kind::{Errors, Kind},
+        kind::Kind,
         warnings,
     },
     names,

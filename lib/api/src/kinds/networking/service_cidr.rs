@@ -3,11 +3,11 @@
 use serde_json::{Value, json};
 
 use crate::{
+    check::{At, Errors},
     cidr,
     kinds::{
-        check::At,
         common::{AGE, NAME, age, column, items, joined, name},
-        kind::{Errors, Kind},
+        kind::Kind,
     },
 };
 

@@ -7,7 +7,8 @@ use serde_json::Value;
 
 use super::profiles::{APPARMOR, SECCOMP, SECCOMP_OF_POD};
 use crate::{
-    kinds::{check::At, kind::Errors, volume::paths},
+    check::{At, Errors},
+    kinds::volume::paths,
     object::meta,
 };
 
@@ -97,16 +98,16 @@ fn compare(profile: &At<'_>, annotation: &At<'_>, what: &str, errors: &mut Error
     if profile.is_absent() || annotation.is_absent() {
         return;
     }
-    let ([type_, name], said) = (["type", "localhostProfile"].map(|field| profile.get(field)), annotation.text());
+    let ([type_, name], annotated) = (["type", "localhostProfile"].map(|field| profile.get(field)), annotation.text());
     let is_same = match type_.text() {
-        "Unconfined" => said == "unconfined",
-        "RuntimeDefault" => said == "runtime/default" || what == "seccomp" && said == "docker/default",
-        "Localhost" => said.starts_with(LOCALHOST),
+        "Unconfined" => annotated == "unconfined",
+        "RuntimeDefault" => annotated == "runtime/default" || what == "seccomp" && annotated == "docker/default",
+        "Localhost" => annotated.starts_with(LOCALHOST),
         _ => true,
     };
     if !is_same {
         type_.forbidden(format!("{what} type in annotation and field must match"), errors);
-    } else if type_.text() == "Localhost" && said.strip_prefix(LOCALHOST) != name.value.as_str() {
+    } else if type_.text() == "Localhost" && annotated.strip_prefix(LOCALHOST) != name.value.as_str() {
         name.forbidden(format!("{what} profile in annotation and field must match"), errors);
     }
 }

@@ -8,7 +8,8 @@ use serde_json::json;
 
 use super::{environment, handlers, requirements, security, volumes::Usable};
 use crate::{
-    kinds::{check::At, kind::Errors, volume::paths},
+    check::{At, Errors},
+    kinds::volume::paths,
     names,
 };
 

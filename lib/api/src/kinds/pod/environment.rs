@@ -5,8 +5,9 @@
 use serde_json::json;
 
 use crate::{
+    check::{At, Errors},
     field::FieldError,
-    kinds::{check::At, kind::Errors, volume::paths},
+    kinds::volume::paths,
     names,
 };
 

@@ -5,8 +5,8 @@
 use serde_json::json;
 
 use crate::{
+    check::{At, Errors},
     field::FieldError,
-    kinds::{check::At, kind::Errors},
     names,
 };
 

@@ -1,6 +1,6 @@
 //! Warnings for overlapping file paths within one volume, where the last file wins.
 
-use crate::kinds::check::At;
+use crate::check::At;
 
 /// A file's path within its volume, and its source. The source is empty unless the volume is projected.
 struct File<'a> {
@@ -16,7 +16,7 @@ impl File<'_> {
     /// Whether the paths are equal or one is an ancestor directory of the other.
     fn overlaps(&self, other: &Self) -> bool {
         let holds =
-            |folder: &str, file: &str| file.strip_prefix(folder).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
+            |directory: &str, file: &str| file.strip_prefix(directory).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
         !self.path.is_empty() && !other.path.is_empty() && (holds(self.path, other.path) || holds(other.path, self.path))
     }
 }

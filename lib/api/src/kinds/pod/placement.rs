@@ -6,15 +6,11 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use crate::{
+    check::{At, Errors},
     field::FieldError,
-    kinds::{
-        check::At,
-        common::{items, items_mut},
-        kind::Errors,
-    },
+    kinds::common::{items, items_mut},
     names,
-    object::Pointer,
-    object::meta::time,
+    object::{Pointer, meta::time},
 };
 
 const EFFECTS: &[&str] = &["NoSchedule", "PreferNoSchedule", "NoExecute"];

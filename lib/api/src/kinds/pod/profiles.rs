@@ -8,10 +8,8 @@
 use serde_json::{Value, json};
 
 use crate::{
-    kinds::{
-        check::At,
-        common::{items, items_mut},
-    },
+    check::At,
+    kinds::common::{items, items_mut},
     object::{Pointer, meta, text},
 };
 
@@ -72,13 +70,13 @@ pub(super) fn check(holder: &At<'_>, found: &mut Vec<String>) {
         // For a pod, `set_from_annotations` has already copied the annotation to the field.
         let own = context.get("appArmorProfile");
         let stands_for = annotation(&old_apparmor).map(field_of);
-        let is_told = match &stands_for {
+        let is_reported = match &stands_for {
             None => false,
             Some(None) => own.is_absent(),
             Some(Some(profile)) if own.is_absent() => !is_pod && profile != of_pod.value,
             Some(Some(profile)) => is_pod && profile == own.value,
         };
-        if is_told {
+        if is_reported {
             tell(&old_apparmor, "deprecated since v1.30; use the \"appArmorProfile\" field instead");
         }
     }
@@ -102,9 +100,9 @@ mod tests {
         );
         let mut found = Vec::new();
         check(&At::root(&pod), &mut found);
-        let told = |name: &str| {
+        let expected = |name: &str| {
             format!("metadata.annotations[{APPARMOR}{name}]: deprecated since v1.30; use the \"appArmorProfile\" field instead")
         };
-        assert_eq!(found, [told("a"), told("c")]);
+        assert_eq!(found, [expected("a"), expected("c")]);
     }
 }

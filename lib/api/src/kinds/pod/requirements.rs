@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use serde_json::json;
 
 use crate::{
+    check::{At, Errors, validate},
     field::FieldError,
-    kinds::{check::At, kind::Errors, validate},
     names,
     quantity::Quantity,
 };
@@ -132,10 +132,10 @@ pub(super) fn check(resources: &At<'_>, claims: &BTreeSet<&str>, allowed: fn(&st
         check_amount(name, &at, errors);
         let limit = At::new(limits.value.get(name).unwrap_or(&serde_json::Value::Null), "");
         match amount(&at).zip(amount(&limit)) {
-            Some((asked, most)) if asked != most && !may_be_overcommitted(name) => {
+            Some((requested, most)) if requested != most && !may_be_overcommitted(name) => {
                 at.shown_at(&requests.path).invalid(format!("must be equal to {name} limit of {}", limit.text()), errors);
             }
-            Some((asked, most)) if asked > most => {
+            Some((requested, most)) if requested > most => {
                 at.shown_at(&requests.path)
                     .invalid(format!("must be less than or equal to {name} limit of {}", limit.text()), errors);
             }

@@ -10,8 +10,9 @@ use super::{
     validation,
 };
 use crate::{
+    check::{At, Errors},
     field::FieldError,
-    kinds::{check::At, common::items, kind::Errors},
+    kinds::common::items,
     object::{Pointer, text},
 };
 

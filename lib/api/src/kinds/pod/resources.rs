@@ -8,7 +8,8 @@ use serde_json::{Value, json};
 
 use super::requirements::{self, HUGE_PAGES};
 use crate::{
-    kinds::{check::At, common::items, kind::Errors},
+    check::{At, Errors},
+    kinds::common::items,
     object::Pointer,
     quantity::Quantity,
 };
@@ -73,15 +74,15 @@ pub fn pod_limits(spec: &Value) -> Amounts {
 /// maximum of its desired, allocated and actual resources. Desired resources are ignored if the resize is infeasible.
 #[must_use]
 pub fn pod_takes(pod: &Value, field: &str) -> Amounts {
-    let told = ["/status/containerStatuses", "/status/initContainerStatuses"].into_iter().flat_map(|list| items(pod, list));
-    let told: BTreeMap<&str, &Value> = told.filter_map(|status| Some((status["name"].as_str()?, status))).collect();
+    let reported = ["/status/containerStatuses", "/status/initContainerStatuses"].into_iter().flat_map(|list| items(pod, list));
+    let reported: BTreeMap<&str, &Value> = reported.filter_map(|status| Some((status["name"].as_str()?, status))).collect();
     let pending = items(pod, "/status/conditions").find(|condition| condition["type"] == "PodResizePending");
     let is_infeasible = pending.is_some_and(|pending| pending["reason"] == "Infeasible");
     let takes = |container: &Value, lasts: bool| {
-        let asked = amounts(container, field);
-        let status = container["name"].as_str().and_then(|name| told.get(name));
-        let Some(status) = status.filter(|status| lasts && !status["resources"].is_null()) else { return asked };
-        let mut most = if is_infeasible { Amounts::new() } else { asked };
+        let requested = amounts(container, field);
+        let status = container["name"].as_str().and_then(|name| reported.get(name));
+        let Some(status) = status.filter(|status| lasts && !status["resources"].is_null()) else { return requested };
+        let mut most = if is_infeasible { Amounts::new() } else { requested };
         raise(&mut most, &amounts(status, field));
         if field == "requests" {
             raise(&mut most, &listed(status.get("allocatedResources")));
@@ -252,9 +253,9 @@ mod tests {
 
     #[test]
     fn infeasible_resize_is_excluded_from_effective_resources() {
-        let counted = |asked: &str, reason: &str| {
+        let counted = |requested: &str, reason: &str| {
             let pod = json!({
-                "spec": {"containers": [{"name": "c", "resources": {"requests": {"cpu": asked}, "limits": {"cpu": asked}}}]},
+                "spec": {"containers": [{"name": "c", "resources": {"requests": {"cpu": requested}, "limits": {"cpu": requested}}}]},
                 "status": {
                     "conditions": [{"type": "PodResizePending", "reason": reason}],
                     "containerStatuses": [{

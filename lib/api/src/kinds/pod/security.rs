@@ -8,8 +8,9 @@ use regex::Regex;
 use serde_json::json;
 
 use crate::{
+    check::{At, Errors},
     field::FieldError,
-    kinds::{check::At, kind::Errors, volume::paths},
+    kinds::volume::paths,
     names,
 };
 

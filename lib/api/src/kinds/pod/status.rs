@@ -6,14 +6,10 @@ use serde_json::{Value, json};
 
 use super::annotations;
 use crate::{
+    check::{At, Errors, validate::IMMUTABLE},
     cidr::address_error,
     field::FieldError,
-    kinds::{
-        check::At,
-        common::{items_mut, keep},
-        kind::Errors,
-        validate::IMMUTABLE,
-    },
+    kinds::common::{items_mut, keep},
     names,
     object::text,
 };
@@ -92,7 +88,7 @@ fn check_claims(status: &At<'_>, spec: &At<'_>, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for claim in status.items("resourceClaimStatuses") {
         let (name, made) = (claim.get("name"), claim.get("resourceClaimName"));
-        if !spec.items("resourceClaims").any(|asked| asked.get("name").text() == name.text()) {
+        if !spec.items("resourceClaims").any(|requested| requested.get("name").text() == name.text()) {
             name.quote_text("must match the name of an entry in `spec.resourceClaims`", errors);
         }
         if !seen.insert(name.text()) {
@@ -109,7 +105,7 @@ fn check_addresses(list: &At<'_>, before: &At<'_>, shape: &str, errors: &mut Err
     let ip = |address: &At<'_>| address.get("ip").text().parse::<IpAddr>();
     for address in list.each().filter(|address| !before.each().any(|before| before.value == address.value)) {
         let text = address.get("ip").text();
-        address_error(text).into_iter().for_each(|mistake| address.quote(&json!(text), mistake, errors));
+        address_error(text).into_iter().for_each(|error| address.quote(&json!(text), error, errors));
     }
     let of_six = list.each().filter(|address| ip(address).is_ok_and(|address| address.is_ipv6())).count();
     if list.len() > 2 || list.len() == 2 && of_six != 1 {

@@ -3,12 +3,7 @@
 use serde_json::Value;
 
 use super::{annotations, resize, validation};
-use crate::{
-    field::FieldError,
-    internal,
-    kinds::{check::At, common::items},
-    object::text,
-};
+use crate::{check::At, field::FieldError, internal, kinds::common::items, object::text};
 
 const EPHEMERAL: &str = "ephemeralcontainers";
 const RESIZE: &str = "resize";

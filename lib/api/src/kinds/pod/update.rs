@@ -12,10 +12,11 @@ use super::{
     validation::{DEADLINE_MAX, validate_pod},
 };
 use crate::{
+    check::{At, Errors},
     decode::{Dialect, walk_value},
     field::FieldError,
     internal,
-    kinds::{check::At, common::keep, kind::Errors},
+    kinds::common::keep,
     schema,
 };
 

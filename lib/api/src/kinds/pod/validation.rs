@@ -9,9 +9,9 @@ use super::{
     volumes::{self, Holder},
 };
 use crate::{
+    check::{At, Errors, validate},
     cidr::check_address,
     field::FieldError,
-    kinds::{check::At, kind::Errors, validate},
     names,
     object::{Pointer, meta},
 };

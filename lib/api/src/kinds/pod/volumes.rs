@@ -8,9 +8,8 @@ use serde_json::json;
 
 use super::{containers::check_pull_policy, environment};
 use crate::{
+    check::{At, Errors},
     kinds::{
-        check::At,
-        kind::Errors,
         service_account,
         volume::{claim, paths, sources},
     },

@@ -8,10 +8,8 @@ use serde_json::Value;
 
 use super::{overlaps, profiles};
 use crate::{
-    kinds::{
-        check::At,
-        warnings::{OLD_VOLUMES, check_form, check_node_term, check_whole_bytes, of_claim_spec, old_annotations, old_label},
-    },
+    check::At,
+    kinds::warnings::{OLD_VOLUMES, check_form, check_node_term, check_whole_bytes, of_claim_spec, old_annotations, old_label},
     names,
     object::meta,
 };

@@ -3,9 +3,9 @@
 use serde_json::{Value, json};
 
 use crate::{
+    check::At,
     field::FieldError,
     kinds::{
-        check::At,
         common::{AGE, NAME, age, column, name},
         kind::Kind,
         status,

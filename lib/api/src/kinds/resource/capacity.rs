@@ -6,8 +6,8 @@ use serde_json::json;
 
 use super::device::each;
 use crate::{
+    check::{At, Errors},
     field::FieldError,
-    kinds::{check::At, kind::Errors},
     quantity::Quantity,
 };
 
@@ -111,14 +111,14 @@ mod tests {
 
     #[test]
     fn request_policy_must_be_consistent_and_within_capacity() {
-        let told = |policy: Value| {
+        let error_of = |policy: Value| {
             let (capacity, mut errors) = (json!({"value": "10Gi", "requestPolicy": policy}), Vec::new());
             check(&At::new(&capacity, "c"), true, &mut errors);
             errors.iter().map(ToString::to_string).collect::<Vec<_>>()
         };
         let range = |least: &str, step: &str| json!({"default": "2Gi", "validRange": {"min": least, "max": "8Gi", "step": step}});
-        assert_eq!(told(range("1Gi", "1Gi")), Vec::<String>::new());
-        assert_eq!(told(json!({"default": "1Gi", "validValues": ["1Gi", "2Gi"]})), Vec::<String>::new());
+        assert_eq!(error_of(range("1Gi", "1Gi")), Vec::<String>::new());
+        assert_eq!(error_of(json!({"default": "1Gi", "validValues": ["1Gi", "2Gi"]})), Vec::<String>::new());
         for (policy, wanted) in [
             (json!({"validValues": ["1Gi"]}), "c.requestPolicy.default: Required value: required when validValues is defined"),
             (range("3Gi", "1Gi"), "c.requestPolicy.validRange.min: Invalid value: \"2Gi\": default is less than min: 3Gi"),
@@ -135,8 +135,8 @@ mod tests {
                 "c.requestPolicy.validValues[1]: Invalid value: \"1Gi\": values must be sorted in ascending order",
             ),
         ] {
-            assert_eq!(told(policy)[0], wanted);
+            assert_eq!(error_of(policy)[0], wanted);
         }
-        assert!(!told(range("1Gi", "0")).is_empty());
+        assert!(!error_of(range("1Gi", "0")).is_empty());
     }
 }

@@ -6,12 +6,9 @@ use serde_json::Value;
 
 use super::device::{check_configuration, check_full_name, check_toleration, each, each_once};
 use crate::{
+    check::{At, Errors},
     device_selector::Selector,
-    kinds::{
-        check::At,
-        common::{default, default_text, items_mut},
-        kind::Errors,
-    },
+    kinds::common::{default, default_text, items_mut},
     names,
 };
 
@@ -136,8 +133,8 @@ pub(super) fn check_selectors(selectors: &At<'_>, errors: &mut Errors) {
             expression.at_most_bytes(EXPRESSION_BYTES_MAX, errors);
         } else {
             let compiled = Selector::new(expression.text());
-            if let Some(mistake) = compiled.compile_error() {
-                mistake.report(&expression, errors);
+            if let Some(error) = compiled.compile_error() {
+                error.report(&expression, errors);
             } else if compiled.is_too_complex() {
                 expression.forbidden("too complex, exceeds cost limit", errors);
             }

@@ -9,9 +9,10 @@ use super::{
     device::{check_conditions as check_binding, check_configuration, check_device_name, check_parameters, each, each_once},
 };
 use crate::{
+    check::{At, Errors},
     cidr::Cidr,
     field::FieldError,
-    kinds::{check::At, common::items, kind::Errors, pod::check_node_selector, status::check_conditions},
+    kinds::{common::items, pod::check_node_selector, status::check_conditions},
     object::meta,
 };
 

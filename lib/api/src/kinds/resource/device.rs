@@ -7,8 +7,9 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use crate::{
+    check::{At, Errors},
     field::FieldError,
-    kinds::{check::At, kind::Errors, volume},
+    kinds::volume,
     names,
 };
 

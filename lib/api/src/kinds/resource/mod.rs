@@ -9,12 +9,12 @@ mod slice;
 use serde_json::json;
 
 use super::{
-    check::At,
     common::{AGE, NAME, age, column, name},
     kind::Kind,
     pod::requirements,
     volume,
 };
+use crate::check::At;
 use crate::object::{Pointer, meta, text};
 
 pub static DEVICE_CLASS: Kind = Kind {

@@ -8,8 +8,9 @@ use super::{
     device::{check_attribute_name, check_conditions, check_pool, check_taint, each, each_once},
 };
 use crate::{
+    check::{At, Errors},
     field::FieldError,
-    kinds::{check::At, common::items_mut, kind::Errors, pod::check_node_selector, volume},
+    kinds::{common::items_mut, pod::check_node_selector, volume},
     names,
     object::meta::time,
 };

@@ -7,8 +7,9 @@
 use serde_json::Value;
 
 use crate::{
+    check::{At, Errors},
     cidr::check_address,
-    kinds::{check::At, common::items, kind::Errors},
+    kinds::common::items,
     object::text,
 };
 

@@ -9,8 +9,9 @@ use serde_json::{Map, Value, json};
 
 use super::cluster_ips::{check, family};
 use crate::{
+    check::Errors,
     field::FieldError,
-    kinds::{common::items, kind::Errors},
+    kinds::common::items,
     object::{Pointer, text},
 };
 

@@ -6,12 +6,9 @@ use serde_json::{Value, json};
 
 use super::ONLY_BALANCERS;
 use crate::{
+    check::{At, Errors},
     cidr,
-    kinds::{
-        check::At,
-        common::{default, items_mut},
-        kind::Errors,
-    },
+    kinds::common::{default, items_mut},
     names,
     object::{meta, text},
 };
@@ -43,8 +40,8 @@ pub(super) fn check_ranges(service: &Value, errors: &mut Errors) {
     let newer = ranges.each().map(|range| (range.text(), range.path));
     let older = older.filter(|text| !text.trim().is_empty()).into_iter().flat_map(|text| text.split(','));
     for (range, path) in newer.chain(older.map(|range| (range, annotation.path.clone()))) {
-        if let Some(mistake) = cidr::cidr_error(range.trim()) {
-            At { value: &json!(range.trim()), path }.invalid(mistake, errors);
+        if let Some(error) = cidr::cidr_error(range.trim()) {
+            At { value: &json!(range.trim()), path }.invalid(error, errors);
         }
     }
 }

@@ -14,13 +14,11 @@ use serde_json::{Value, json};
 use self::cluster_ips::is_headless;
 pub use self::families::{complete, complete_older};
 use super::{
-    check::At,
     common::{AGE, NAME, age, column, default, items, items_mut, joined, keep, map_of, map_text, name},
     core::check_endpoint_address,
-    kind::Errors,
-    validate,
 };
 use crate::{
+    check::{At, Errors, validate},
     cidr,
     field::FieldError,
     names,
@@ -254,7 +252,7 @@ fn check_policies(spec: &At<'_>, errors: &mut Errors) {
     }
     for address in spec.items("externalIPs") {
         match cidr::address_error(address.text()) {
-            Some(mistake) => address.quote_text(mistake, errors),
+            Some(error) => address.quote_text(error, errors),
             None => check_endpoint_address(&address, errors),
         }
     }

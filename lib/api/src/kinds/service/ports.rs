@@ -5,13 +5,9 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use crate::{
+    check::{At, Errors, validate},
     field::FieldError,
-    kinds::{
-        check::At,
-        common::{items, items_mut},
-        kind::Errors,
-        validate,
-    },
+    kinds::common::{items, items_mut},
     names,
     object::text,
 };
@@ -47,8 +43,8 @@ pub(super) fn keep(new: &mut Value, old: &Value) {
 /// ports.
 pub(super) fn release_node_ports(new: &mut Value, old: &Value) {
     let numbers = |service: &Value| items(service, "/spec/ports").map(node_port).filter(|port| *port != 0).collect();
-    let (asked, had): (BTreeSet<u64>, BTreeSet<u64>) = (numbers(new), numbers(old));
-    if uses_node_ports(old) && !uses_node_ports(new) && asked.is_subset(&had) {
+    let (requested, had): (BTreeSet<u64>, BTreeSet<u64>) = (numbers(new), numbers(old));
+    if uses_node_ports(old) && !uses_node_ports(new) && requested.is_subset(&had) {
         items_mut(new, "/spec/ports").filter_map(Value::as_object_mut).for_each(|port| drop(port.remove("nodePort")));
     }
 }

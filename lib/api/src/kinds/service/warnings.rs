@@ -4,7 +4,8 @@ use serde_json::Value;
 
 use super::cluster_ips::is_headless;
 use crate::{
-    kinds::{check::At, warnings::check_form},
+    check::At,
+    kinds::warnings::check_form,
     object::{meta, text},
 };
 
@@ -16,7 +17,7 @@ pub(super) fn of(service: &Value) -> Vec<String> {
     let spec = At::root(service).get("spec");
     let (by_name, none) = (text(service, "/spec/type") == "ExternalName", is_headless(service));
     let has = |field: &str| !spec.get(field).is_empty();
-    let said = [
+    let cases = [
         (
             meta::annotation(service, HINTS).is_some(),
             "annotation service.kubernetes.io/topology-aware-hints is deprecated, please use service.kubernetes.io/topology-mode instead",
@@ -35,7 +36,7 @@ pub(super) fn of(service: &Value) -> Vec<String> {
             "spec.trafficDistribution: \"PreferClose\" is deprecated; use \"PreferSameZone\"",
         ),
     ];
-    let mut found = said.into_iter().filter(|(is, _)| *is).map(|(_, warning)| warning.to_owned()).collect();
+    let mut found = cases.into_iter().filter(|(is, _)| *is).map(|(_, warning)| warning.to_owned()).collect();
     let written = ["clusterIPs", "externalIPs", "loadBalancerSourceRanges"].into_iter().flat_map(|field| spec.items(field));
     written.for_each(|address| check_form(&address, &mut found));
     found

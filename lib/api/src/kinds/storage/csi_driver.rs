@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use crate::{
+    check::{At, Errors},
     kinds::{
-        check::At,
         common::{AGE, NAME, age, column, default, items, joined, map_of, name},
-        kind::{Errors, Kind},
+        kind::Kind,
         service_account, warnings,
     },
     object::meta,

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use crate::{
+    check::At,
     field::FieldError,
     kinds::{
-        check::At,
         common::{AGE, NAME, age, column, items, name},
         kind::Kind,
     },

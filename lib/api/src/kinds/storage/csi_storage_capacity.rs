@@ -3,8 +3,8 @@
 use serde_json::json;
 
 use crate::{
+    check::At,
     kinds::{
-        check::At,
         common::{NAME, column, name},
         kind::Kind,
         warnings,

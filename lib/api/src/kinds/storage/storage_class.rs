@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::json;
 
 use crate::{
+    check::{At, Errors},
     field::FieldError,
     kinds::{
-        check::At,
         common::{AGE, NAME, age, column, default},
-        kind::{Errors, Kind},
+        kind::Kind,
         warnings,
     },
     names,

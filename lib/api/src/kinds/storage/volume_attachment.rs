@@ -3,11 +3,11 @@
 use serde_json::json;
 
 use crate::{
+    check::{At, Errors},
     field::FieldError,
     kinds::{
-        check::At,
         common::{AGE, NAME, age, column, name},
-        kind::{Errors, Kind},
+        kind::Kind,
         volume::{claim, sources},
     },
     names,

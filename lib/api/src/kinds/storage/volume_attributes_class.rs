@@ -3,10 +3,10 @@
 use serde_json::{Value, json};
 
 use super::storage_class::{check_driver, check_parameters};
+use crate::check::{At, Errors};
 use crate::kinds::{
-    check::At,
     common::{AGE, NAME, age, column, name},
-    kind::{Errors, Kind},
+    kind::Kind,
 };
 use crate::object::text;
 

@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use crate::{
-    kinds::{check::At, kind::Errors, validate},
+    check::{At, Errors, validate},
     names,
     quantity::Quantity,
 };

@@ -1,6 +1,6 @@
 //! Validation of paths that must not escape their base directory, and of file modes.
 
-use crate::kinds::{check::At, kind::Errors};
+use crate::check::{At, Errors};
 
 /// Only permission bits are allowed.
 const MODE_MAX: i64 = 0o777;

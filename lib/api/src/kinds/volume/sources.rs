@@ -7,8 +7,9 @@ use serde_json::{Map, Value, json};
 
 use super::paths;
 use crate::{
+    check::{At, Errors},
     field::FieldError,
-    kinds::{check::At, common::default, kind::Errors},
+    kinds::common::default,
     names,
 };
 

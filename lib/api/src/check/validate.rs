@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::check::{At, selects};
+use super::{At, selects};
 use crate::{
     field::FieldError,
     internal, names,

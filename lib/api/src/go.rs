@@ -1,4 +1,4 @@
-//! Formats values as Go prints them, for error messages that quote a strategic merge patch.
+//! Formats values as Go prints them, for error messages that quote a patch or an applied configuration.
 
 use serde_json::Value;
 

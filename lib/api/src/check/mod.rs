@@ -3,15 +3,20 @@
 //! Strategies descend into an object with [`At`] and push errors with Kubernetes' messages, so that a rule takes one line and
 //! each path is written once.
 
+mod field_path;
+pub mod validate;
+
 use serde_json::{Value, json};
 
-pub use super::field_path::FieldPath;
-use super::{kind::Errors, validate};
+pub use self::field_path::FieldPath;
 use crate::{
     field::{ErrorType, FieldError},
     internal, names, object,
     selector::LabelSelector,
 };
+
+/// Accumulated validation errors.
+pub type Errors = Vec<FieldError>;
 
 /// A value and its field path.
 #[derive(Clone, Debug)]
@@ -387,7 +392,7 @@ pub fn same_spec_but(new: &Value, old: &Value, fields: &[&str]) -> bool {
 /// Whether the object has a condition of type `type_` with status `True`.
 #[must_use]
 pub fn has_condition(object: &Value, type_: &str) -> bool {
-    super::common::items(object, "/status/conditions")
+    object::items(object, "/status/conditions")
         .any(|condition| condition["type"] == type_ && condition["status"] == json!("True"))
 }
 

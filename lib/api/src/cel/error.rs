@@ -3,8 +3,8 @@
 use kontiki_cel::{Environment, Program, Type};
 
 use crate::{
+    check::{At, Errors},
     field::{ErrorType, FieldError},
-    kinds::{check::At, kind::Errors},
 };
 
 /// An error from compiling an expression.

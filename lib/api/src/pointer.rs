@@ -63,6 +63,26 @@ pub fn field<'a>(object: &'a Value, path: &str) -> &'a Value {
     &Value::Null
 }
 
+/// Iterates over the list at a JSON pointer. Empty if there is no list.
+pub fn items<'a>(object: &'a Value, pointer: &str) -> impl Iterator<Item = &'a Value> {
+    object.at(pointer).and_then(Value::as_array).into_iter().flatten()
+}
+
+/// Mutable version of `items`.
+pub fn items_mut<'a>(object: &'a mut Value, pointer: &str) -> impl Iterator<Item = &'a mut Value> {
+    object.at_mut(pointer).and_then(Value::as_array_mut).into_iter().flatten()
+}
+
+/// Resets a field of `new` to its value in `old`, discarding any change.
+pub fn keep(new: &mut Value, old: &Value, field: &str) {
+    let Some(object) = new.as_object_mut() else { return };
+    match old.get(field) {
+        Some(value) if object.get(field) == Some(value) => None,
+        Some(value) => object.insert(field.to_owned(), value.clone()),
+        None => object.remove(field),
+    };
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

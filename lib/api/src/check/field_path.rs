@@ -42,13 +42,13 @@ impl FieldPath {
         self.key(itoa::Buffer::new().format(index))
     }
 
-    fn followed_by(&self, pieces: &[&str]) -> Self {
+    fn followed_by(&self, parts: &[&str]) -> Self {
         if let Text::Short(mut text) = self.0
-            && pieces.iter().all(|piece| text.try_push_str(piece).is_ok())
+            && parts.iter().all(|part| text.try_push_str(part).is_ok())
         {
             return Self(Text::Short(text));
         }
-        Self(Text::Long(pieces.iter().fold(self.to_string(), |text, piece| text + piece)))
+        Self(Text::Long(parts.iter().fold(self.to_string(), |text, part| text + part)))
     }
 }
 

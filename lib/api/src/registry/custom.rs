@@ -13,13 +13,13 @@ use std::{
 use jiff::Timestamp;
 use serde_json::Value;
 
-use super::{
-    definition::{Definition, Version},
-    strategy::{CustomStrategy, Served},
-};
+use super::{Resource, Subresource};
 use crate::{
+    custom::{
+        definition::{Definition, Version},
+        strategy::{CustomStrategy, Served},
+    },
     field::FieldError,
-    registry::{Resource, Subresource},
     resources::ResourceKey,
     strategy::{Column, Strategy},
 };

@@ -5,8 +5,8 @@
 
 use serde_json::{Map, Value, json};
 
-use super::strategy::Served;
-use crate::openapi::describe;
+use super::describe;
+use crate::custom::strategy::Served;
 
 /// The OpenAPI definition name, such as `com.example.v1.Foo` for the group `example.com`.
 #[must_use]

@@ -1,0 +1,277 @@
+//! CEL expressions over a request: the variables that they can use, and their validation when they are stored.
+//!
+//! Takes the source of a match condition or of part of an admission policy, and the declarations in scope. Reports syntax errors,
+//! undeclared references and a wrong result type.
+//!
+//! <https://kubernetes.io/docs/reference/using-api/cel/>
+
+mod error;
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use kontiki_cel::{Environment, Type, TypeTable, Types};
+
+pub use error::{CompileError, compile};
+
+/// Object type of `request`.
+const REQUEST: &str = "kubernetes.AdmissionRequest";
+/// Object type of `namespaceObject`.
+const NAMESPACE: &str = "kubernetes.Namespace";
+/// Object type of `variables`.
+const VARIABLES: &str = "kubernetes.variables";
+/// Maximum length of the result of a `messageExpression`.
+const MESSAGE_BYTES_MAX: usize = 5 << 10;
+
+/// Trims the result of a `messageExpression`. Returns `None` if it is empty, too long or multi-line.
+#[must_use]
+pub fn sanitize_message(made: &str) -> Option<String> {
+    let text = made.trim();
+    (!text.is_empty() && text.len() <= MESSAGE_BYTES_MAX && !text.contains('\n')).then(|| text.to_owned())
+}
+
+/// The required result type of an expression.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Returns {
+    Any,
+    Bool,
+    /// A message string.
+    Text,
+    /// An audit annotation value, or null.
+    TextOrNull,
+    /// An apply configuration.
+    Configuration,
+    /// A list of JSON Patch operations.
+    Patch,
+}
+
+impl Returns {
+    fn allows(self, type_: &Type) -> bool {
+        match self {
+            Self::Any => true,
+            Self::Bool => *type_ == Type::Bool,
+            Self::Text => *type_ == Type::String,
+            Self::TextOrNull => matches!(type_, Type::String | Type::Null),
+            Self::Configuration => *type_ == Type::object("Object"),
+            // An empty list has items of any type.
+            Self::Patch => {
+                matches!(type_, Type::List(item, _) if matches!(**item, Type::Dyn | Type::Parameter(_)) || **item == Type::object("JSONPatch"))
+            }
+        }
+    }
+
+    fn type_name(self) -> &'static str {
+        match self {
+            Self::Any => "dyn",
+            Self::Bool => "bool",
+            Self::Text => "string",
+            Self::TextOrNull => "one of [string null_type]",
+            Self::Configuration => "Object",
+            Self::Patch => "list(JSONPatch)",
+        }
+    }
+}
+
+/// The variables and types available to an expression.
+#[derive(Clone, Debug)]
+pub struct Scope {
+    /// Type of `object` and `oldObject`.
+    pub object: Type,
+    /// Type of `params`; `None` leaves the variable undeclared.
+    pub params: Option<Type>,
+    /// Whether `authorizer` is declared.
+    pub authorizer: bool,
+    /// Whether the mutation types `Object` and `JSONPatch` can be constructed.
+    pub constructs: bool,
+    /// Object types reachable from `object` and `params`.
+    pub types: TypeTable,
+    variables: BTreeMap<String, Type>,
+}
+
+impl Scope {
+    /// Creates a scope with a dynamically typed `object` and no `params`.
+    #[must_use]
+    pub fn new() -> Self {
+        Self {
+            object: Type::Dyn,
+            params: None,
+            authorizer: true,
+            constructs: false,
+            types: TypeTable::default(),
+            variables: BTreeMap::new(),
+        }
+    }
+
+    /// Declares `variables.<name>` for subsequent expressions.
+    pub fn declare(&mut self, name: &str, type_: Type) {
+        self.variables.insert(name.to_owned(), type_);
+    }
+
+    fn environment(&self) -> Environment {
+        let mut table = self.types.clone();
+        declare_request(&mut table);
+        table.insert(VARIABLES, self.variables.clone());
+        let types = ScopeTypes { table, constructs: self.constructs };
+        let mut environment = Environment::new(Arc::new(types))
+            .with("object", self.object.clone())
+            .with("oldObject", self.object.clone())
+            .with("request", Type::object(REQUEST))
+            .with("namespaceObject", Type::object(NAMESPACE))
+            .with("variables", Type::object(VARIABLES));
+        if let Some(params) = &self.params {
+            environment = environment.with("params", params.clone());
+        }
+        if self.authorizer {
+            let opaque = |name: &str| Type::Opaque(format!("kubernetes.authorization.{name}").into());
+            environment =
+                environment.with("authorizer", opaque("Authorizer")).with("authorizer.requestResource", opaque("ResourceCheck"));
+        }
+        environment
+    }
+
+    /// Compiles an expression and returns its result type.
+    ///
+    /// # Errors
+    /// Compilation fails or `returns` does not allow the type. The message matches kube-apiserver's.
+    pub fn check(&self, source: &str, returns: Returns) -> Result<Type, CompileError> {
+        let judge = |type_: &Type| match returns.allows(type_) {
+            true => Ok(()),
+            false => Err(format!("must evaluate to {} but got {type_}", returns.type_name())),
+        };
+        compile(source, &self.environment(), judge).map(|program| program.type_().clone())
+    }
+}
+
+impl Default for Scope {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+/// Type provider for the declared object types and, optionally, the mutation types.
+struct ScopeTypes {
+    table: TypeTable,
+    constructs: bool,
+}
+
+impl Types for ScopeTypes {
+    fn field(&self, object: &str, field: &str) -> Option<Type> {
+        let constructed = || Constructed.field(object, field).filter(|_| self.constructs && Constructed.contains(object));
+        self.table.field(object, field).or_else(constructed)
+    }
+
+    fn contains(&self, object: &str) -> bool {
+        self.table.contains(object) || (self.constructs && Constructed.contains(object))
+    }
+}
+
+/// The types that policy mutations can construct: `Object`, its field types, and `JSONPatch`.
+pub struct Constructed;
+
+impl Types for Constructed {
+    fn field(&self, object: &str, field: &str) -> Option<Type> {
+        let of_patch = matches!(field, "op" | "path" | "from" | "value");
+        (object != "JSONPatch" || of_patch).then_some(Type::Dyn)
+    }
+
+    fn contains(&self, object: &str) -> bool {
+        object == "JSONPatch" || object == "Object" || object.starts_with("Object.")
+    }
+}
+
+fn declare_request(table: &mut TypeTable) {
+    let mut add = |name: &str, fields: &[(&str, Type)]| {
+        table.insert(name, fields.iter().map(|(field, type_)| ((*field).to_owned(), type_.clone())).collect());
+    };
+    let texts = |names: &[&'static str]| names.iter().map(|name| (*name, Type::String)).collect::<Vec<_>>();
+    add("kubernetes.GroupVersionKind", &texts(&["group", "version", "kind"]));
+    add("kubernetes.GroupVersionResource", &texts(&["group", "version", "resource"]));
+    let (kind, resource) = (Type::object("kubernetes.GroupVersionKind"), Type::object("kubernetes.GroupVersionResource"));
+    let mut user = texts(&["username", "uid"]);
+    user.push(("groups", Type::list(Type::String)));
+    user.push(("extra", Type::map(Type::list(Type::String))));
+    add("kubernetes.UserInfo", &user);
+    let mut request = texts(&["subResource", "requestSubResource", "name", "namespace", "operation"]);
+    request.extend([
+        ("kind", kind.clone()),
+        ("resource", resource.clone()),
+        ("requestKind", kind),
+        ("requestResource", resource),
+        ("userInfo", Type::object("kubernetes.UserInfo")),
+        ("dryRun", Type::Bool),
+        ("options", Type::Dyn),
+    ]);
+    add(REQUEST, &request);
+    let mut metadata = texts(&["name", "generateName", "namespace", "UID", "resourceVersion"]);
+    metadata.extend([
+        ("labels", Type::map(Type::String)),
+        ("annotations", Type::map(Type::String)),
+        ("creationTimestamp", Type::Timestamp),
+        ("deletionTimestamp", Type::Timestamp),
+        ("deletionGracePeriodSeconds", Type::Int),
+        ("generation", Type::Int),
+        ("finalizers", Type::list(Type::String)),
+    ]);
+    add("kubernetes.NamespaceMetadata", &metadata);
+    add("kubernetes.NamespaceSpec", &[("finalizers", Type::list(Type::String))]);
+    let mut condition = texts(&["status", "type", "message", "reason"]);
+    condition.push(("lastTransitionTime", Type::Timestamp));
+    add("kubernetes.NamespaceCondition", &condition);
+    let conditions = Type::list(Type::object("kubernetes.NamespaceCondition"));
+    add("kubernetes.NamespaceStatus", &[("conditions", conditions), ("phase", Type::String)]);
+    let parts = [("metadata", "Metadata"), ("spec", "Spec"), ("status", "Status")];
+    let parts = parts.map(|(field, name)| (field, Type::object(&format!("kubernetes.Namespace{name}"))));
+    add(NAMESPACE, &parts);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[track_caller]
+    fn refused(scope: &Scope, source: &str, returns: Returns, words: &str) {
+        let found = scope.check(source, returns);
+        assert!(found.as_ref().is_err_and(|error| error.to_string().contains(words)), "{source}: {found:?}");
+    }
+
+    #[test]
+    fn undeclared_references_and_wrong_result_types_are_rejected() {
+        let mut scope = Scope::new();
+        for source in [
+            "object.metadata.name != 'skip-me'",
+            "request.userInfo.groups.exists(group, group == 'a') && !has(request.subResource)",
+            "namespaceObject.metadata.labels['a'] == 'b'",
+            "authorizer.group('').resource('pods').namespace('default').check('get').allowed()",
+            "authorizer.requestResource.check('create').allowed()",
+            "oldObject == null || object.spec == oldObject.spec",
+        ] {
+            assert_eq!(scope.check(source, Returns::Bool), Ok(Type::Bool), "{source}");
+        }
+        refused(&scope, "... [] bad expression", Returns::Bool, "compilation failed: ERROR: <input>:1:2: Syntax error");
+        refused(&scope, "request.nothing == ''", Returns::Bool, "undefined field 'nothing'");
+        let no_pattern = "program instantiation failed: error parsing regexp: missing closing ): `(`";
+        refused(&scope, "request.name.find('(') == ''", Returns::Bool, no_pattern);
+        refused(&scope, "params.max > 1", Returns::Bool, "undeclared reference to 'params'");
+        refused(&scope, "variables.a", Returns::Any, "undefined field 'a'");
+        refused(&scope, "1", Returns::Bool, "must evaluate to bool but got int");
+        refused(&scope, "object.spec", Returns::Bool, "must evaluate to bool but got dyn");
+        refused(&scope, "1", Returns::TextOrNull, "must evaluate to one of [string null_type] but got int");
+        scope.declare("a", Type::Int);
+        scope.params = Some(Type::Dyn);
+        assert_eq!(scope.check("variables.a > params.max", Returns::Bool), Ok(Type::Bool));
+        scope.authorizer = false;
+        refused(&scope, "authorizer.path('/').check('get').allowed()", Returns::Bool, "undeclared reference to 'authorizer'");
+    }
+
+    #[test]
+    fn mutations_construct_configurations_and_patches() {
+        let mut scope = Scope::new();
+        let (configuration, patch) = ("Object{spec: Object.spec{replicas: 1}}", "[JSONPatch{op: 'add', path: '/a', value: 'b'}]");
+        refused(&scope, configuration, Returns::Any, "compilation failed");
+        scope.constructs = true;
+        for (source, returns) in [(configuration, Returns::Configuration), (patch, Returns::Patch), ("[]", Returns::Patch)] {
+            assert!(scope.check(source, returns).is_ok(), "{source}: {:?}", scope.check(source, returns));
+        }
+        refused(&scope, patch, Returns::Configuration, "must evaluate to Object but got list(JSONPatch)");
+        refused(&scope, "'x'", Returns::Patch, "must evaluate to list(JSONPatch) but got string");
+    }
+}
