@@ -46,32 +46,14 @@ pub fn watch_batch_delay(company: usize) -> Duration {
 }
 
 /// Parses a request's `timeout` parameter, capped at `longest`. Empty or zero means `longest`.
-pub fn deadline(asked: &str, longest: Duration) -> Result<Duration, Status> {
-    if asked.is_empty() {
+pub fn deadline(requested: &str, longest: Duration) -> Result<Duration, Status> {
+    if requested.is_empty() {
         return Ok(longest);
     }
     let wrong =
-        || Status::bad_request(format!("invalid timeout specified in the request URL - time: invalid duration {asked:?}"));
-    let asked = parse_duration(asked).ok_or_else(wrong)?;
-    Ok(if asked.is_zero() { longest } else { asked.min(longest) })
-}
-
-/// Parses a non-negative Go duration such as `1m30s`.
-fn parse_duration(text: &str) -> Option<Duration> {
-    const UNITS: [(&str, f64); 7] =
-        [("ns", 1e-9), ("us", 1e-6), ("µs", 1e-6), ("ms", 1e-3), ("s", 1.0), ("m", 60.0), ("h", 3600.0)];
-    let (mut rest, mut seconds) = (text, 0.0);
-    if rest == "0" {
-        return Some(Duration::ZERO);
-    }
-    while !rest.is_empty() {
-        let (number, after) = rest.split_at(rest.find(|c: char| !c.is_ascii_digit() && c != '.')?);
-        let (unit, after) = after.split_at(after.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(after.len()));
-        let (_, factor) = UNITS.iter().find(|(name, _)| *name == unit)?;
-        seconds += number.parse::<f64>().ok()? * factor;
-        rest = after;
-    }
-    if text.is_empty() { None } else { Duration::try_from_secs_f64(seconds).ok() }
+        || Status::bad_request(format!("invalid timeout specified in the request URL - time: invalid duration {requested:?}"));
+    let requested = kontiki_duration::parse(requested).ok().ok_or_else(wrong)?;
+    Ok(if requested.is_zero() { longest } else { requested.min(longest) })
 }
 
 #[cfg(test)]
@@ -88,8 +70,8 @@ mod tests {
 
     #[test]
     fn timeout_parameter_can_only_shorten_the_deadline() {
-        for (asked, seconds) in [("", 60.0), ("5s", 5.0), ("1m30s", 60.0), ("500ms", 0.5), ("0", 60.0), ("0s", 60.0)] {
-            assert_eq!(deadline(asked, REQUEST_DEADLINE).unwrap(), Duration::from_secs_f64(seconds), "{asked}");
+        for (requested, seconds) in [("", 60.0), ("5s", 5.0), ("1m30s", 60.0), ("500ms", 0.5), ("0", 60.0), ("0s", 60.0)] {
+            assert_eq!(deadline(requested, REQUEST_DEADLINE).unwrap(), Duration::from_secs_f64(seconds), "{requested}");
         }
         for wrong in ["5", "x", "5y", "-5s", "1e9s"] {
             assert_eq!(deadline(wrong, REQUEST_DEADLINE).unwrap_err().code, 400, "{wrong}");

@@ -1,11 +1,10 @@
 //! The CronJob controller: creates a Job at each scheduled time.
 //!
-//! Reads the CronJob and its Jobs; creates and deletes Jobs and writes the status. [`schedule`] computes the times and [`plan`]
-//! the actions.
+//! Reads the CronJob and its Jobs; creates and deletes Jobs and writes the status. [`kontiki_api::cron`] computes the times
+//! and [`plan`] the actions.
 //! <https://kubernetes.io/docs/concepts/workloads/controllers/cron-jobs/>
 
 pub mod plan;
-pub mod schedule;
 #[cfg(test)]
 mod tests;
 

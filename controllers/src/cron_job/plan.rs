@@ -3,9 +3,10 @@
 use std::{sync::Arc, time::Duration};
 
 use jiff::{SignedDuration, Timestamp};
+use kontiki_api::cron::Schedule;
 use kontiki_client::events::EventType;
 
-use super::{CronJob, CronJobStatus, schedule::Schedule};
+use super::{CronJob, CronJobStatus};
 use crate::job::Job;
 
 /// Requeue slightly after the scheduled time, to tolerate clock skew.

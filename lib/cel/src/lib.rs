@@ -39,7 +39,7 @@ pub use cost::{Extent, Sizes};
 
 pub use error::{EvalError, Issue, Issues};
 pub use eval::Budget;
-pub use functions::time::{parse_duration, parse_duration_in_words};
+pub use functions::time::parse_duration_in_words;
 pub use instant::Instant;
 pub use json::{from_json, to_json};
 pub use list::{List, ListType};

@@ -19,12 +19,14 @@ use serde_json::{Value, json};
 
 use super::{
     defaults,
-    json_path::JsonPath,
     rules::{self, Rules},
     schema::Schema,
     versions::rank,
 };
-use crate::object::{Pointer, meta, text};
+use crate::{
+    jsonpath::JsonPath,
+    object::{Pointer, meta, text},
+};
 
 /// The finalizer that keeps a CRD until its custom resources are deleted.
 pub const CLEANUP_FINALIZER: &str = "customresourcecleanup.apiextensions.k8s.io";
@@ -283,7 +285,7 @@ impl Version {
     fn parse(version: &Value, spec: &Value, best: &str) -> Self {
         let (name, group, kind) = (text(version, "/name"), text(spec, "/group"), text(spec, "/names/kind"));
         let schema = version.at("/schema/openAPIV3Schema").filter(|schema| schema.is_object());
-        let told = version["deprecationWarning"].as_str().map(str::to_owned);
+        let warning = version["deprecationWarning"].as_str().map(str::to_owned);
         let usual = || {
             let better = if rank(best) < rank(name) { format!("; use {group}/{best} {kind}") } else { String::new() };
             format!("{group}/{name} {kind} is deprecated{better}")
@@ -310,7 +312,7 @@ impl Version {
             name: name.to_owned(),
             served: version["served"] == true,
             storage: version["storage"] == true,
-            deprecation_warning: (version["deprecated"] == true).then(|| told.unwrap_or_else(usual)),
+            deprecation_warning: (version["deprecated"] == true).then(|| warning.unwrap_or_else(usual)),
             written_schema: schema.map(compress).unwrap_or_default(),
             is_open: spec["preserveUnknownFields"] == true,
             schema: OnceLock::new(),
@@ -326,13 +328,13 @@ impl Version {
 impl Column {
     /// `None` if the JSONPath is invalid.
     fn parse(column: &Value) -> Option<Self> {
-        let (path, told) = (text(column, "/jsonPath"), text(column, "/description"));
+        let (path, warning) = (text(column, "/jsonPath"), text(column, "/description"));
         let usual = || format!("Custom resource definition column (in JSONPath format): {path}");
         Some(Self {
             name: text(column, "/name").to_owned(),
             type_: text(column, "/type").to_owned(),
             format: text(column, "/format").to_owned(),
-            description: if told.is_empty() { usual() } else { told.to_owned() },
+            description: if warning.is_empty() { usual() } else { warning.to_owned() },
             priority: column["priority"].as_i64().unwrap_or(0),
             path: JsonPath::parse(path).ok()?,
         })

@@ -1,8 +1,11 @@
-//! The syntax of JSONPath templates.
+//! The syntax of JSONPath, in templates and in CRDs.
 
-use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 
+use super::{Result, ensure};
+
+/// Maximum number of steps in a CRD's path.
+const STEPS_MAX: usize = 64;
 /// Maximum nesting depth of ranges, unions and filters; parsing and evaluation are recursive.
 const DEPTH_MAX: usize = 32;
 
@@ -52,12 +55,22 @@ const OPERATORS: [(&str, Operator); 6] = [
     (">", Operator::Greater),
 ];
 
-pub fn parse(source: &str) -> Result<Vec<Node>> {
-    Parser { rest: source }.nodes(0)
+pub fn template(source: &str) -> Result<Vec<Node>> {
+    Parser { rest: source, is_crd: false }.nodes(0)
+}
+
+pub fn crd_path(source: &str) -> Result<Path> {
+    let source = source.trim();
+    let source = source.strip_prefix('{').and_then(|rest| rest.strip_suffix('}')).unwrap_or(source);
+    let mut parser = Parser { rest: source.strip_prefix(['$', '@']).unwrap_or(source), is_crd: true };
+    let path = parser.path(0)?;
+    parser.next().map_or(Ok(path), |character| Err(format!("unexpected character {character:?}")))
 }
 
 struct Parser<'a> {
     rest: &'a str,
+    /// Selects the dialect of [`super::JsonPath`].
+    is_crd: bool,
 }
 
 impl<'a> Parser<'a> {
@@ -94,11 +107,11 @@ impl<'a> Parser<'a> {
             let path = self.path(depth)?;
             match self.next() {
                 Some('}') => {}
-                Some(other) => bail!("unrecognized character in action: {other:?}"),
-                None => bail!("unclosed action"),
+                Some(other) => return Err(format!("unrecognized character in action: {other:?}")),
+                None => return Err("unclosed action".to_owned()),
             }
             if is_end {
-                ensure!(depth > 0, "not in range, nothing to end");
+                ensure(depth > 0, "not in range, nothing to end")?;
                 break;
             }
             nodes.push(if is_range { Node::Range(path, self.nodes(depth + 1)?) } else { Node::Expression(path) });
@@ -108,39 +121,42 @@ impl<'a> Parser<'a> {
 
     /// Parses steps up to the first character that cannot start one.
     fn path(&mut self, depth: usize) -> Result<Path> {
-        ensure!(depth < DEPTH_MAX, "the template is nested too deeply");
+        ensure(depth < DEPTH_MAX, "the template is nested too deeply")?;
         let mut path = Vec::new();
         loop {
-            self.skip_spaces();
-            // As in kubectl, both `$` and `@` are the current value.
-            if self.eat("$") || self.eat("@") {
-                continue;
+            if self.is_crd {
+                ensure(path.len() <= STEPS_MAX, "path is too long")?;
+            } else {
+                // As in kubectl, both `$` and `@` are the current value.
+                self.take_while(|character| character.is_whitespace() || "$@".contains(character));
             }
             if self.eat("..") {
+                let field = self.field(depth);
+                ensure(!self.is_crd || field.is_some() || self.rest.starts_with('['), "empty field name")?;
                 path.push(Step::Descendants);
-                path.extend(self.field());
+                path.extend(field);
             } else if self.eat(".") {
-                path.extend(self.field());
-            } else if self.eat("[?(") {
-                path.push(self.filter(depth + 1)?);
+                path.extend(self.field(depth));
+            } else if !self.is_crd && self.eat("[?(") {
+                path.push(self.filter(depth + 1, ")]")?);
             } else if self.eat("[") {
                 path.push(self.subscripts(depth + 1)?);
-            } else if let Some(literal) = self.literal()? {
-                path.push(Step::Literal(literal));
+            } else if let Some(step) = if self.is_crd { self.field(depth) } else { self.literal()?.map(Step::Literal) } {
+                path.push(step);
             } else {
                 return Ok(path);
             }
         }
     }
 
-    /// Parses the name after a dot, in which a backslash escapes the next character.
-    fn field(&mut self) -> Option<Step> {
+    /// Parses a field name, in which a backslash escapes the next character.
+    fn field(&mut self, depth: usize) -> Option<Step> {
+        let delimiters = if self.is_crd { ".[]{}()" } else { ".[]{}(),$@<>=!'\"" };
         let mut name = String::new();
-        loop {
-            name += self.take_while(|character| !character.is_whitespace() && !"\\.,[]$@{}()<>=!'\"".contains(character));
-            if !self.eat("\\") {
-                break;
-            }
+        while self.rest.starts_with(|character: char| !character.is_whitespace() && !delimiters.contains(character))
+            && (depth == 0 || !OPERATORS.iter().any(|(token, _)| self.rest.starts_with(token)))
+        {
+            self.eat("\\");
             name.extend(self.next());
         }
         match name.as_str() {
@@ -156,23 +172,25 @@ impl<'a> Parser<'a> {
             Some('0'..='9' | '-' | '+') => {
                 let number = self.take_while(|character| character.is_ascii_digit() || "+-.".contains(character));
                 let parsed = number.parse::<i64>().map(Value::from).or_else(|_| number.parse::<f64>().map(Value::from));
-                parsed.ok().with_context(|| format!("cannot parse number {number}")).map(Some)
+                parsed.map_err(|_| format!("cannot parse number {number}")).map(Some)
             }
             Some(first) if first.is_alphabetic() => match self.take_while(char::is_alphanumeric) {
                 "true" => Ok(Some(true.into())),
                 "false" => Ok(Some(false.into())),
-                other => bail!("unrecognized identifier {other}"),
+                other => Err(format!("unrecognized identifier {other}")),
             },
             _ => Ok(None),
         }
     }
 
     fn string(&mut self, quote: char) -> Result<String> {
+        // In a CRD, only a quote before a delimiter ends the string, so a column with the unsupported `&&` is empty, not dropped.
+        let is_delimited = |rest: &str| rest.trim_start().starts_with([')', ']', ',', '<', '>', '=', '!']);
         self.next();
         let mut text = String::new();
         loop {
-            text.push(match self.next().context("unterminated quoted string")? {
-                character if character == quote => return Ok(text),
+            text.push(match self.next().ok_or("unterminated quoted string")? {
+                character if character == quote && (!self.is_crd || is_delimited(self.rest)) => return Ok(text),
                 '\\' => self.escape()?,
                 character => character,
             });
@@ -182,29 +200,44 @@ impl<'a> Parser<'a> {
     /// Parses a Go escape sequence, after its backslash.
     fn escape(&mut self) -> Result<char> {
         let start = self.rest;
-        let name = self.next().context("unterminated quoted string")?;
+        let name = self.next().ok_or("unterminated quoted string")?;
         let (digits, length, radix) = match name {
+            _ if self.is_crd => return Ok(name),
             'x' => (self.rest, 2, 16),
             'u' => (self.rest, 4, 16),
             'U' => (self.rest, 8, 16),
             '0'..='3' => (start, 3, 8),
             _ => {
                 let named = "abfnrtv\\'\"".chars().zip("\x07\x08\x0c\n\r\t\x0b\\'\"".chars()).find(|pair| pair.0 == name);
-                return named.map(|pair| pair.1).with_context(|| format!("invalid escape sequence \\{name}"));
+                return named.map(|pair| pair.1).ok_or_else(|| format!("invalid escape sequence \\{name}"));
             }
         };
         let character = digits.split_at_checked(length).and_then(|(digits, rest)| {
             self.rest = rest;
             char::from_u32(u32::from_str_radix(digits, radix).ok()?)
         });
-        character.with_context(|| format!("invalid escape sequence \\{name}"))
+        character.ok_or_else(|| format!("invalid escape sequence \\{name}"))
     }
 
-    fn filter(&mut self, depth: usize) -> Result<Step> {
-        let left = self.path(depth)?;
+    fn operand(&mut self, depth: usize) -> Result<Path> {
+        self.skip_spaces();
+        let path = if !self.is_crd || self.eat("@") {
+            self.path(depth)?
+        } else if let Some(quote @ ('"' | '\'')) = self.rest.chars().next() {
+            vec![Step::Literal(self.string(quote)?.into())]
+        } else {
+            let text = self.take_while(|character| !"<>=!)".contains(character));
+            vec![Step::Literal(serde_json::from_str(text).map_err(|_| format!("unrecognized operand {text}"))?)]
+        };
+        self.skip_spaces();
+        Ok(path)
+    }
+
+    fn filter(&mut self, depth: usize, terminator: &str) -> Result<Step> {
+        let left = self.operand(depth)?;
         let operator = OPERATORS.into_iter().find(|(token, _)| self.eat(token));
-        let comparison = operator.map(|(_, operator)| self.path(depth).map(|right| (operator, right))).transpose()?;
-        ensure!(self.eat(")]"), "unterminated filter");
+        let comparison = operator.map(|(_, operator)| self.operand(depth).map(|right| (operator, right))).transpose()?;
+        ensure(self.eat(terminator), "unterminated filter")?;
         Ok(Step::Filter(left, comparison))
     }
 
@@ -217,30 +250,39 @@ impl<'a> Parser<'a> {
             if self.eat("]") {
                 return Ok(Step::Union(alternatives));
             }
-            ensure!(self.eat(","), "unterminated array");
+            ensure(self.eat(","), "unterminated array")?;
         }
     }
 
     fn subscript(&mut self, depth: usize) -> Result<Path> {
-        if let Some(quote) = ["'", "\""].into_iter().find(|quote| self.eat(quote)) {
+        if self.is_crd {
+            if let Some(quote @ ('"' | '\'')) = self.rest.chars().next() {
+                return Ok(vec![Step::Field(self.string(quote)?)]);
+            } else if self.eat("*") {
+                return Ok(vec![Step::Wildcard]);
+            } else if self.eat("?(") {
+                ensure(depth == 1, "nested filters are not supported")?;
+                return Ok(vec![self.filter(depth, ")")?]);
+            }
+        } else if let Some(quote) = ["'", "\""].into_iter().find(|quote| self.eat(quote)) {
             // As in kubectl, a quoted key is itself a path: its dots separate fields unless they are escaped.
             let key = self.take_while(|character| !quote.starts_with(character));
-            let mut parser = Parser { rest: &format!(".{key}") };
+            let mut parser = Parser { rest: &format!(".{key}"), is_crd: false };
             let path = parser.path(depth)?;
-            ensure!(self.eat(quote) && parser.rest.is_empty(), "invalid key {key}");
+            ensure(self.eat(quote) && parser.rest.is_empty(), format_args!("invalid key {key}"))?;
             return Ok(path);
         }
         let text = self.take_while(|character| !matches!(character, ',' | ']')).trim();
         let invalid = || format!("invalid array index {text}");
-        let bounds = if text == "*" { ":" } else { text }.split(':');
+        let bounds = if text == "*" { ":" } else { text }.split(':').map(|bound| if self.is_crd { bound.trim() } else { bound });
         let bounds = bounds.map(|bound| (!bound.is_empty()).then(|| bound.parse::<i64>()).transpose());
-        let step = match bounds.collect::<Result<Vec<_>, _>>().ok().with_context(invalid)?[..] {
+        let step = match bounds.collect::<Result<Vec<_>, _>>().map_err(|_| invalid())?[..] {
             [index] => Step::Index(index.unwrap_or(0)),
             [start, end] | [start, end, None] => Step::Slice { start, end, step: 1 },
             [start, end, Some(step)] => {
-                Step::Slice { start, end, step: usize::try_from(step).ok().filter(|step| *step > 0).context("step must be > 0")? }
+                Step::Slice { start, end, step: usize::try_from(step).ok().filter(|step| *step > 0).ok_or("step must be > 0")? }
             }
-            _ => bail!(invalid()),
+            _ => return Err(invalid()),
         };
         Ok(vec![step])
     }

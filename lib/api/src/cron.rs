@@ -1,12 +1,13 @@
 //! Cron schedules in the syntax that Kubernetes accepts: five fields, names, ranges, steps, descriptors such as `@daily` and
-//! `@every`, and a time zone. No I/O.
+//! `@every`, and a time zone. Errors have the messages of the cron library that Kubernetes uses.
 //!
 //! A time that daylight saving skips does not fire; a time that it repeats fires twice.
 
-use std::time::Duration;
+use std::{num::IntErrorKind, time::Duration};
 
 use jiff::{SignedDuration, Timestamp, ToSpan, tz::TimeZone};
-use kontiki_api::time_zone;
+
+use crate::time_zone;
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum Schedule {
@@ -31,116 +32,109 @@ pub struct Fields {
 /// Search horizon. A schedule with no match within it is treated as never firing.
 const YEARS: i32 = 5;
 
-const MONTHS: [&str; 12] = ["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"];
-const WEEKDAYS: [&str; 7] = ["sun", "mon", "tue", "wed", "thu", "fri", "sat"];
-
-/// Parses a number, or a month or weekday name.
-fn number(text: &str, names: &[&str], first: u32) -> Result<u32, String> {
-    let lower = text.to_lowercase();
-    if let Some(position) = names.iter().position(|name| *name == lower) {
-        return Ok(first + u32::try_from(position).unwrap_or(0));
-    }
-    text.parse().map_err(|_| format!("failed to parse int from {text}"))
+/// The inclusive bounds of a cron field, and the names that it accepts in place of numbers.
+struct Range {
+    min: i64,
+    max: i64,
+    names: &'static [&'static str],
 }
 
-/// Parses one field. Returns its bit set and whether it is a wildcard.
-fn field(text: &str, (low, high): (u32, u32), names: &[&str]) -> Result<(u64, bool), String> {
-    let (mut bits, mut star) = (0_u64, false);
-    for part in text.split(',').filter(|part| !part.is_empty()) {
-        let (range, step) = part.split_once('/').map_or((part, None), |(range, step)| (range, Some(step)));
-        let (mut any, mut single) = (false, false);
-        let (from, mut to) = match range.split_once('-') {
-            // A range end after a wildcard is ignored.
-            _ if matches!(range.split('-').next(), Some("*" | "?")) => {
-                any = true;
-                (low, high)
+const MONTHS: &[&str] = &["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"];
+const DAYS: &[&str] = &["sun", "mon", "tue", "wed", "thu", "fri", "sat"];
+const RANGES: [Range; 5] = [
+    Range { min: 0, max: 59, names: &[] },
+    Range { min: 0, max: 23, names: &[] },
+    Range { min: 1, max: 31, names: &[] },
+    Range { min: 1, max: 12, names: MONTHS },
+    Range { min: 0, max: 6, names: DAYS },
+];
+
+/// Parses one of the parts between commas: `*`, `3`, `mon-fri`, `*/15`. Returns its bit set and whether it is a wildcard.
+fn parse_part(part: &str, range: &Range) -> Result<(u64, bool), String> {
+    let mut slashed = part.split('/');
+    let limits: Vec<&str> = slashed.next().unwrap_or_default().split('-').collect();
+    let (first, mut last) = match limits.as_slice() {
+        // A range end after a wildcard is ignored.
+        ["*" | "?", ..] | [] => (range.min, range.max),
+        [only] => (number(only, range)?, number(only, range)?),
+        [first, last] => (number(first, range)?, number(last, range)?),
+        [first, ..] => return number(first, range).and(Err(format!("too many hyphens: {part}"))),
+    };
+    let step = match slashed.collect::<Vec<_>>().as_slice() {
+        [] => 1,
+        [step] => {
+            if limits.len() == 1 {
+                last = range.max;
             }
-            Some((from, to)) => (number(from, names, low)?, number(to, names, low)?),
-            None => {
-                single = true;
-                let value = number(range, names, low)?;
-                (value, value)
-            }
-        };
-        let step = match step {
-            None => 1,
-            Some(step) => {
-                let step: u64 = step.parse().map_err(|_| format!("failed to parse int from {step}"))?;
-                if single {
-                    to = high;
-                }
-                any &= step <= 1;
-                step
-            }
-        };
-        if from < low {
-            return Err(format!("beginning of range ({from}) below minimum ({low}): {part}"));
+            integer(step)?
         }
-        if to > high {
-            return Err(format!("end of range ({to}) above maximum ({high}): {part}"));
-        }
-        if from > to {
-            return Err(format!("beginning of range ({from}) beyond end of range ({to}): {part}"));
-        }
-        if step == 0 {
-            return Err(format!("step of range should be a positive number: {part}"));
-        }
-        for value in (from..=to).step_by(usize::try_from(step).unwrap_or(usize::MAX)) {
-            bits |= 1 << value;
-        }
-        star |= any;
+        _ => return Err(format!("too many slashes: {part}")),
+    };
+    if first < range.min {
+        Err(format!("beginning of range ({first}) below minimum ({}): {part}", range.min))
+    } else if last > range.max {
+        Err(format!("end of range ({last}) above maximum ({}): {part}", range.max))
+    } else if first > last {
+        Err(format!("beginning of range ({first}) beyond end of range ({last}): {part}"))
+    } else if step == 0 {
+        Err(format!("step of range should be a positive number: {part}"))
+    } else {
+        let values = (first..=last).step_by(usize::try_from(step).unwrap_or(usize::MAX));
+        Ok((values.fold(0, |bits, value| bits | (1 << value)), step == 1 && matches!(limits[..], ["*" | "?", ..])))
     }
-    Ok((bits, star))
 }
 
-/// Parses a duration such as `1h30m`. Zero and negative values become one second.
-fn duration(text: &str) -> Result<Duration, String> {
-    let bad = || format!("failed to parse duration @every {text}");
-    let bare = text.strip_prefix(['+', '-']).unwrap_or(text);
-    if bare.is_empty() {
-        return Err(bad());
+fn number(text: &str, range: &Range) -> Result<i64, String> {
+    let name = range.names.iter().position(|name| *name == text.to_lowercase());
+    match name.and_then(|index| i64::try_from(index).ok()) {
+        Some(index) => Ok(index + range.min),
+        None => integer(text),
     }
-    let (mut total, mut rest) = (0.0, if bare == "0" { "0s" } else { bare });
-    while !rest.is_empty() {
-        let digits = rest.find(|letter: char| !letter.is_ascii_digit() && letter != '.').ok_or_else(bad)?;
-        let value: f64 = rest[..digits].parse().map_err(|_| bad())?;
-        let tail = &rest[digits..];
-        let unit = tail.find(|letter: char| letter.is_ascii_digit() || letter == '.').unwrap_or(tail.len());
-        total += value
-            * match &tail[..unit] {
-                "h" => 3600.0,
-                "m" => 60.0,
-                "s" => 1.0,
-                "ms" => 1e-3,
-                "us" | "\u{b5}s" | "\u{3bc}s" => 1e-6,
-                "ns" => 1e-9,
-                _ => return Err(bad()),
-            };
-        rest = &tail[unit..];
+}
+
+fn integer(text: &str) -> Result<i64, String> {
+    let invalid = |why: &str| format!("failed to parse int from {text}: strconv.Atoi: parsing {text:?}: {why}");
+    match text.parse::<i64>() {
+        Ok(number) if number < 0 => Err(format!("negative number ({number}) not allowed: {text}")),
+        Ok(number) => Ok(number),
+        Err(error) if matches!(error.kind(), IntErrorKind::PosOverflow | IntErrorKind::NegOverflow) => {
+            Err(invalid("value out of range"))
+        }
+        Err(_) => Err(invalid("invalid syntax")),
     }
-    if text.starts_with('-') {
-        total = 0.0;
-    }
-    // The minimum interval is one second.
-    Duration::try_from_secs_f64(total.max(1.0).trunc()).map_err(|_| bad())
+}
+
+/// Parses the duration after `@every` and truncates it to seconds. The minimum is one second.
+fn interval(text: &str) -> Result<Duration, String> {
+    let nanos = kontiki_duration::parse_nanos(text)
+        .map_err(|error| format!("failed to parse duration @every {text}: time: {error} {text:?}"))?;
+    Ok(Duration::from_secs((nanos / 1_000_000_000).max(1).unsigned_abs()))
+}
+
+/// Splits off the time zone of a `TZ=` or `CRON_TZ=` prefix.
+fn split_zone(text: &str) -> (Option<&str>, &str) {
+    let Some(rest) = text.strip_prefix("TZ=").or_else(|| text.strip_prefix("CRON_TZ=")) else { return (None, text) };
+    rest.split_once(' ').map_or((None, ""), |(zone, rest)| (Some(zone), rest.trim()))
+}
+
+/// Returns the syntax error of a schedule, if any. Its time zone is not looked up.
+pub(crate) fn syntax_error(text: &str) -> Option<String> {
+    Schedule::parse_in(split_zone(text).1, TimeZone::UTC).err()
 }
 
 impl Schedule {
     /// Parses a schedule; `zone` is the CronJob's `spec.timeZone`.
     pub fn parse(text: &str, zone: Option<&str>) -> Result<Self, String> {
-        let mut text = text.trim();
-        let mut zone = zone.map(str::to_owned);
-        for prefix in ["TZ=", "CRON_TZ="] {
-            if let Some((named, rest)) = text.strip_prefix(prefix).and_then(|rest| rest.split_once(' ')) {
-                zone = Some(named.to_owned());
-                text = rest.trim();
-            }
-        }
+        let (prefix, text) = split_zone(text.trim());
         let unknown = |name: &str| format!("provided bad location {name}: unknown time zone {name}");
-        let zone = match zone.as_deref() {
+        let zone = match prefix.or(zone) {
             None | Some("" | "UTC") => TimeZone::UTC,
             Some(name) => time_zone::find(name).ok_or_else(|| unknown(name))?,
         };
+        Self::parse_in(text, zone)
+    }
+
+    fn parse_in(text: &str, zone: TimeZone) -> Result<Self, String> {
         let fields = match text {
             "@yearly" | "@annually" => "0 0 1 1 *",
             "@monthly" => "0 0 1 * *",
@@ -148,26 +142,25 @@ impl Schedule {
             "@daily" | "@midnight" => "0 0 * * *",
             "@hourly" => "0 * * * *",
             _ => match text.strip_prefix("@every ") {
-                Some(every) => return Ok(Self::Every(duration(every)?)),
+                Some(every) => return Ok(Self::Every(interval(every)?)),
                 None if text.starts_with('@') => return Err(format!("unrecognized descriptor: {text}")),
                 None => text,
             },
         };
-        let parts: Vec<_> = fields.split_whitespace().collect();
-        let [minute, hour, day, month, weekday] = parts[..] else {
-            return Err(format!("expected exactly 5 fields, found {}: {parts:?}", parts.len()));
-        };
-        let (days, any_day) = field(day, (1, 31), &[])?;
-        let (weekdays, any_weekday) = field(weekday, (0, 6), &WEEKDAYS)?;
-        let fields = Fields {
-            minutes: field(minute, (0, 59), &[])?.0,
-            hours: field(hour, (0, 23), &[])?.0,
-            days,
-            months: field(month, (1, 12), &MONTHS)?.0,
-            weekdays,
-            any_day: (any_day, any_weekday),
-        };
-        Ok(Self::Clock(Box::new(fields), zone))
+        let fields: Vec<_> = fields.split_whitespace().collect();
+        if fields.len() != RANGES.len() {
+            return Err(format!("expected exactly 5 fields, found {}: [{}]", fields.len(), fields.join(" ")));
+        }
+        let mut parsed = [(0, false); 5];
+        for ((field, range), (bits, any)) in fields.iter().zip(&RANGES).zip(&mut parsed) {
+            for part in field.split(',').filter(|part| !part.is_empty()) {
+                let (values, is_wildcard) = parse_part(part, range)?;
+                *bits |= values;
+                *any |= is_wildcard;
+            }
+        }
+        let [(minutes, _), (hours, _), (days, any_day), (months, _), (weekdays, any_weekday)] = parsed;
+        Ok(Self::Clock(Box::new(Fields { minutes, hours, days, months, weekdays, any_day: (any_day, any_weekday) }), zone))
     }
 
     /// The next scheduled time after `after`, if any.
@@ -282,21 +275,44 @@ mod tests {
 
     #[test]
     fn invalid_schedules_are_rejected() {
-        for text in [
-            "",
-            "* * * *",
-            "60 * * * *",
-            "* * 0 * *",
-            "* * * * 7",
-            "5-1 * * * *",
-            "*/0 * * * *",
-            "x * * * *",
-            "@sometimes",
-            "@every x",
-            "* * * * * *",
-        ] {
+        for text in ["", "* * * * 7", "@every x", "* * * * * *"] {
             assert!(Schedule::parse(text, None).is_err(), "{text}");
         }
         assert!(Schedule::parse("* * * * *", Some("Nowhere/Town")).is_err());
+    }
+
+    #[test]
+    fn schedules_are_validated_with_kubernetes_cron_errors() {
+        for good in [
+            "* * * * *",
+            "*/15 0-6 1,15 jan-MAR sun",
+            "@daily",
+            "0 0 * * ?",
+            "5/10 * * * *",
+            "*-5 * * * *",
+            "*/+5000000000 * * * *",
+        ] {
+            assert_eq!(syntax_error(good), None, "{good}");
+        }
+        for good in ["1h30m", "+1h", "-5m", "0", "10µs", ".5h"] {
+            assert_eq!(syntax_error(&format!("@every {good}")), None, "{good}");
+        }
+        for (bad, wanted) in [
+            ("* * * *", "expected exactly 5 fields, found 4: [* * * *]"),
+            ("60 * * * *", "end of range (60) above maximum (59): 60"),
+            ("* * 0 * *", "beginning of range (0) below minimum (1): 0"),
+            ("x * * * *", "failed to parse int from x: strconv.Atoi: parsing \"x\": invalid syntax"),
+            ("@often", "unrecognized descriptor: @often"),
+            ("@every .h", "failed to parse duration @every .h: time: invalid duration \".h\""),
+            ("@every 5", "failed to parse duration @every 5: time: missing unit in duration \"5\""),
+            ("@every 1h 5m", "failed to parse duration @every 1h 5m: time: unknown unit \"h \" in duration \"1h 5m\""),
+            ("*/-5 * * * *", "negative number (-5) not allowed: -5"),
+            ("5000000000 * * * *", "end of range (5000000000) above maximum (59): 5000000000"),
+            ("1-2-3 * * * *", "too many hyphens: 1-2-3"),
+            ("5-3 * * * *", "beginning of range (5) beyond end of range (3): 5-3"),
+            ("*/0 * * * *", "step of range should be a positive number: */0"),
+        ] {
+            assert_eq!(syntax_error(bad).as_deref(), Some(wanted));
+        }
     }
 }
