@@ -1,4 +1,4 @@
-//! Locks by key: serializes driver calls for the same volume or claim without blocking calls for others.
+//! Locks by key: serializes operations on one pod, volume, claim or image without blocking those on others.
 
 use std::{collections::HashMap, sync::Arc};
 

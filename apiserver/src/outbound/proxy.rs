@@ -18,6 +18,7 @@ use hyper_util::{
     },
     rt::TokioIo,
 };
+use kontiki_host::no_proxy::NoProxy;
 use rustls::{ClientConfig, pki_types::ServerName};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -33,11 +34,14 @@ use super::{Target, dial, http1_handshake, tls, transport_error};
 pub(super) type Route = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
 /// `HTTPS_PROXY` and `NO_PROXY`, read on first use.
-static ENVIRONMENT: LazyLock<Matcher> = LazyLock::new(|| {
+static ENVIRONMENT: LazyLock<(Matcher, NoProxy)> = LazyLock::new(|| {
     let value = |names: [&str; 2]| names.into_iter().find_map(|name| std::env::var(name).ok().filter(|value| !value.is_empty()));
-    let proxy = value(["HTTPS_PROXY", "https_proxy"]).unwrap_or_default();
-    Matcher::builder().https(proxy).no(value(["NO_PROXY", "no_proxy"]).unwrap_or_default()).build()
+    parse(&value(["HTTPS_PROXY", "https_proxy"]).unwrap_or_default(), &value(["NO_PROXY", "no_proxy"]).unwrap_or_default())
 });
+
+fn parse(https_proxy: &str, no_proxy: &str) -> (Matcher, NoProxy) {
+    (Matcher::builder().https(https_proxy).build(), NoProxy::parse(no_proxy).including_parent_domains())
+}
 
 /// The proxy to use for a target, if any.
 pub(super) fn of(target: &Target) -> Option<Intercept> {
@@ -48,9 +52,10 @@ pub(super) fn of(target: &Target) -> Option<Intercept> {
 }
 
 /// Loopback addresses and Services bypass the environment's proxy.
-fn of_environment(environment: &Matcher, target: &Target) -> Option<Intercept> {
+fn of_environment((proxy, no_proxy): &(Matcher, NoProxy), target: &Target) -> Option<Intercept> {
     let is_here = target.host == "localhost" || target.host.parse().is_ok_and(|address: IpAddr| address.is_loopback());
-    if is_here || target.service.is_some() { None } else { environment.intercept(&uri(target)?) }
+    let is_direct = is_here || target.service.is_some() || no_proxy.matches(&target.host, target.port);
+    if is_direct { None } else { proxy.intercept(&uri(target)?) }
 }
 
 fn uri(target: &Target) -> Option<Uri> {
@@ -133,32 +138,32 @@ mod tests {
         testing::extension::{Extension, acceptor, json as answer_json},
     };
 
-    /// Serves one `CONNECT` tunnel and sends the request head to `asked`.
-    async fn lead(near: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, asked: mpsc::Sender<String>) {
+    /// Serves one `CONNECT` tunnel and sends the request head to `sender`.
+    async fn lead(near: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, sender: mpsc::Sender<String>) {
         let (mut near, mut head) = (BufReader::new(near), String::new());
         while !head.ends_with("\r\n\r\n") {
             assert_ne!(near.read_line(&mut head).await.unwrap(), 0);
         }
         let mut far = TcpStream::connect(head.split(' ').nth(1).unwrap()).await.unwrap();
-        asked.send(head).await.unwrap();
+        sender.send(head).await.unwrap();
         near.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.unwrap();
         let _ = copy_bidirectional(&mut near, &mut far).await;
     }
 
-    /// Serves one SOCKS5 tunnel for the user `me` and sends the target address to `asked`.
-    async fn lead_by_socks(mut near: TcpStream, asked: mpsc::Sender<String>) {
-        let mut heard = [0; 32];
-        near.read_exact(&mut heard[..3]).await.unwrap();
-        assert_eq!(heard[..3], [5, 1, 2], "the client offers only username/password authentication");
+    /// Serves one SOCKS5 tunnel for the user `me` and sends the target address to `sender`.
+    async fn lead_by_socks(mut near: TcpStream, sender: mpsc::Sender<String>) {
+        let mut received = [0; 32];
+        near.read_exact(&mut received[..3]).await.unwrap();
+        assert_eq!(received[..3], [5, 1, 2], "the client offers only username/password authentication");
         near.write_all(&[5, 2]).await.unwrap();
-        near.read_exact(&mut heard[..11]).await.unwrap();
-        assert_eq!(&heard[..11], b"\x01\x02me\x06secret");
+        near.read_exact(&mut received[..11]).await.unwrap();
+        assert_eq!(&received[..11], b"\x01\x02me\x06secret");
         near.write_all(&[1, 0]).await.unwrap();
-        near.read_exact(&mut heard[..16]).await.unwrap();
-        assert_eq!(&heard[..14], b"\x05\x01\x00\x03\x09localhost");
-        let address = format!("localhost:{}", u16::from_be_bytes([heard[14], heard[15]]));
+        near.read_exact(&mut received[..16]).await.unwrap();
+        assert_eq!(&received[..14], b"\x05\x01\x00\x03\x09localhost");
+        let address = format!("localhost:{}", u16::from_be_bytes([received[14], received[15]]));
         let mut far = TcpStream::connect(&address).await.unwrap();
-        asked.send(address).await.unwrap();
+        sender.send(address).await.unwrap();
         near.write_all(&[5, 0, 0, 1, 0, 0, 0, 0, 0, 0]).await.unwrap();
         let _ = copy_bidirectional(&mut near, &mut far).await;
     }
@@ -169,13 +174,13 @@ mod tests {
         let acceptor = acceptor(&webhook.authority.sign("proxy", &["localhost"]), None);
         let listener = TcpListener::bind("localhost:0").await.unwrap();
         let proxy = format!("{scheme}://me:secret@localhost:{}", listener.local_addr().unwrap().port());
-        let ((asked, mut heard), scheme) = (mpsc::channel(8), scheme.to_owned());
+        let ((sender, mut receiver), scheme) = (mpsc::channel(8), scheme.to_owned());
         tokio::spawn(async move {
             let (near, _) = listener.accept().await.unwrap();
             match scheme.as_str() {
-                "http" => lead(near, asked).await,
-                "https" => lead(acceptor.accept(near).await.unwrap(), asked).await,
-                _ => lead_by_socks(near, asked).await,
+                "http" => lead(near, sender).await,
+                "https" => lead(acceptor.accept(near).await.unwrap(), sender).await,
+                _ => lead_by_socks(near, sender).await,
             }
         });
         let config = webhook.client_config("/");
@@ -183,7 +188,7 @@ mod tests {
         let kubeconfig = json!({ "clusters": [{ "cluster": cluster }] }).to_string();
         let server = Server::parse(kubeconfig.as_bytes(), |_| Ok(Vec::new())).unwrap();
         assert_eq!(server.post(&json!({}), Duration::from_secs(60)).await, Ok(json!({"known": true})), "{proxy}");
-        (webhook.port, heard.recv().await.unwrap())
+        (webhook.port, receiver.recv().await.unwrap())
     }
 
     #[tokio::test]
@@ -199,7 +204,7 @@ mod tests {
 
     #[test]
     fn environment_proxy_applies_only_to_external_hosts() {
-        let environment = Matcher::builder().https("proxy.example:3128").no("10.0.0.0/8,.inner.example").build();
+        let environment = parse("proxy.example:3128", "10.0.0.0/8,.inner.example");
         let is_led = |config: serde_json::Value| {
             let target = Target::of_client_config(&config).unwrap();
             of_environment(&environment, &target).is_some_and(|proxy| *proxy.uri() == "http://proxy.example:3128/")
@@ -208,6 +213,7 @@ mod tests {
             ("https://issuer.example/x", true),
             ("https://[2001:db8::1]:8443/", true),
             ("https://a.inner.example", false),
+            ("https://inner.example", false),
             ("https://10.1.2.3", false),
             ("https://localhost:1", false),
             ("https://127.0.0.2", false),

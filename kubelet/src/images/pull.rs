@@ -2,7 +2,6 @@
 //!
 //! Pulls of the same reference run one after another, and concurrent pulls from one registry download a shared layer once.
 
-mod locks;
 mod sources;
 #[cfg(test)]
 mod tests;
@@ -13,10 +12,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use oci_client::Reference;
 use tokio::sync::Semaphore;
 
-use self::{
-    locks::KeyLocks,
-    sources::{Resolved, Sources},
-};
+use self::sources::{Resolved, Sources};
 use super::{
     ImageConfig, ImageRecord, ImageStore, config,
     ingest::Ingest,
@@ -24,7 +20,10 @@ use super::{
     registries::Registries,
     registry::{Descriptor, Manifest, Proxies},
 };
-use crate::runtime::{RegistryAuth, RuntimeError};
+use crate::{
+    key_locks::KeyLocks,
+    runtime::{RegistryAuth, RuntimeError},
+};
 
 /// Default number of concurrent image pulls, matching the kubelet's default `registryPullQPS`.
 pub const PULLS_AT_ONCE: usize = 5;

@@ -1,9 +1,8 @@
 //! Selects the HTTP proxy of a request, from `--image-proxy` or from the environment as Go does. Pure.
 //! <https://pkg.go.dev/golang.org/x/net/http/httpproxy>
 
-use std::net::IpAddr;
-
-use url::{Host, Url};
+use kontiki_host::no_proxy::NoProxy;
+use url::Url;
 
 use crate::images::registries::is_loopback;
 
@@ -17,7 +16,7 @@ pub struct Proxies {
     /// Whether loopback requests are proxied too. Set by `--image-proxy`, so that the nodes of a local cluster can reach
     /// registries on the host's loopback address.
     includes_loopback: bool,
-    no_proxy: Vec<String>,
+    no_proxy: NoProxy,
 }
 
 impl Proxies {
@@ -34,18 +33,18 @@ impl Proxies {
             // meant for other programs.
             None => from_variable(name).or_else(|| from_variable("ALL_PROXY").filter(Result::is_ok)),
         };
-        let no_proxy = variable("NO_PROXY").unwrap_or_default().to_ascii_lowercase();
         Self {
             http: setting("HTTP_PROXY"),
             https: setting("HTTPS_PROXY"),
             includes_loopback: image_proxy.is_some(),
-            no_proxy: no_proxy.split(',').map(str::trim).filter(|entry| !entry.is_empty()).map(str::to_owned).collect(),
+            no_proxy: NoProxy::parse(&variable("NO_PROXY").unwrap_or_default()),
         }
     }
 
     /// The proxy for a URL; `None` for a direct connection.
     pub fn select(&self, url: &Url) -> Result<Option<&Url>, String> {
-        if (is_loopback(url) && !self.includes_loopback) || self.no_proxy.iter().any(|entry| matches(entry, url)) {
+        let (host, port) = (url.host_str().unwrap_or_default(), url.port_or_known_default().unwrap_or_default());
+        if (is_loopback(url) && !self.includes_loopback) || self.no_proxy.matches(host, port) {
             return Ok(None);
         }
         let setting = if url.scheme() == "https" { &self.https } else { &self.http };
@@ -60,43 +59,6 @@ fn parse(source: &str, text: &str) -> Result<Url, String> {
         Ok(url) => Err(format!("{source}: {} proxies are not supported, only http and https", url.scheme())),
         Err(error) => Err(format!("{source} is not a valid URL: {error}")),
     }
-}
-
-/// Whether an entry of `NO_PROXY` covers a URL: `*`, a CIDR, or an address or domain with an optional port.
-fn matches(entry: &str, url: &Url) -> bool {
-    let address = match url.host() {
-        Some(Host::Ipv4(address)) => Some(IpAddr::V4(address)),
-        Some(Host::Ipv6(address)) => Some(IpAddr::V6(address)),
-        _ => None,
-    };
-    if entry == "*" {
-        return true;
-    }
-    if let Some((network, length)) = entry.split_once('/') {
-        return address.is_some_and(|address| is_in_network(address, network, length));
-    }
-    let is_bare_ipv6 = entry.ends_with(']') || entry.parse::<IpAddr>().is_ok();
-    let (host, port) = entry.rsplit_once(':').filter(|_| !is_bare_ipv6).map_or((entry, None), |(host, port)| (host, Some(port)));
-    if port.is_some_and(|port| port.parse().ok() != url.port_or_known_default()) {
-        return false;
-    }
-    if address.is_some() {
-        return host.trim_matches(['[', ']']).parse().ok() == address;
-    }
-    let name = url.host_str().unwrap_or_default();
-    match host.strip_prefix("*.").or_else(|| host.strip_prefix('.')) {
-        Some(parent) => name.ends_with(&format!(".{parent}")),
-        None => name == host || name.ends_with(&format!(".{host}")),
-    }
-}
-
-fn is_in_network(address: IpAddr, network: &str, length: &str) -> bool {
-    let common_bits = match (address, network.parse()) {
-        (IpAddr::V4(address), Ok(IpAddr::V4(network))) => (address.to_bits() ^ network.to_bits()).leading_zeros(),
-        (IpAddr::V6(address), Ok(IpAddr::V6(network))) => (address.to_bits() ^ network.to_bits()).leading_zeros(),
-        _ => return false,
-    };
-    length.parse::<u32>().is_ok_and(|length| common_bits >= length)
 }
 
 #[cfg(test)]
