@@ -51,7 +51,7 @@ dist-arm64: setup-dist build-arm64
 
 # Tests. tools/test/stages.py defines these targets. FILTER= selects tests by a regular expression.
 
-CHECKS := check lint lint-python lint-dashboard static-checks unit simulation
+CHECKS := check lint lint-python lint-dashboard static-checks unit simulation test-api
 CLUSTER_TESTS := test end-to-end
 RELEASE_TESTS := test-tuned test-containerd test-upgrade
 .PHONY: $(CHECKS) $(CLUSTER_TESTS) $(RELEASE_TESTS) test-release

@@ -1,13 +1,14 @@
 #!/usr/bin/env bash
 # Builds a release from git history into the cache directory, once, and prints the path of its binary.
 # It is a debug build, because the upgrade tests need its behaviour and not its speed.
-# usage: tools/released-build.sh [VERSION]
+# usage: tools/released-build.sh [VERSION [--commit]]   (--commit only prints the commit of the release)
 set -euo pipefail
 case ${1:-0.1.0} in
   0.1.0) commit=c8a62c390f7cdb49b48e4b132dc15de1670697b6 ;;
   0.2.0) commit=f6f1eee5fd04c766065e732175aeded795fe3ed5 ;;
   *) echo "unknown release $1" >&2 && exit 2 ;;
 esac
+[ "${2:-}" != --commit ] || { echo "$commit" && exit; }
 here=$(cd "$(dirname "$0")/.." && pwd)
 cache=${KONTIKI_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/kontiki}
 directory=$cache/released-${commit:0:8}

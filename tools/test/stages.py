@@ -10,6 +10,8 @@ from functools import partial
 from pathlib import Path
 
 import nextest
+import public_api
+import rustdoc
 from report import Results
 
 Stages = dict[str, Callable[[], Results]]
@@ -19,6 +21,7 @@ IS_X86_64 = platform.machine() == "x86_64"
 #: The exit status of a script that cannot run on this machine, as in Automake.
 SKIPPED = 77
 
+RELEASES = ("0.1.0", "0.2.0")
 SIMULATION = "cargo test --locked --workspace --features kontiki-store/simulation --test simulation"
 WITHOUT_UPGRADES = "not test(/^upgrade::/)"
 ON_CONTAINERD = (
@@ -88,7 +91,8 @@ def unit_tests() -> Results:
     met = [reason for reason, is_met in requirements.items() if is_met]
     variables = {"KONTIKI_KUBERNETES_REFERENCE": str(reference)}
     results = nextest.run("not binary(=clusters)", "default", [f"--test-threads={CPUS + 2}"], variables, met)
-    return results if os.environ.get("FILTER") else results + commands("python3 -B -m unittest discover --quiet tools/test")
+    others = ["cargo test --locked --workspace --doc --quiet", "python3 -B -m unittest discover --quiet tools/test"]
+    return results if os.environ.get("FILTER") else results + commands(*others)
 
 
 def simulation() -> Results:
@@ -129,10 +133,21 @@ def on_containerd(binary: Path) -> Results:
 
 def upgrades(binary: Path) -> Results:
     released = {
-        "KONTIKI_RELEASED_" + version.replace(".", "_"): output("tools/released-build.sh", version)
-        for version in ("0.1.0", "0.2.0")
+        "KONTIKI_RELEASED_" + version.replace(".", "_"): output("tools/released-build.sh", version) for version in RELEASES
     }
     return cluster_tests("test(/^upgrade::/)", cluster_variables(binary) | released)
+
+
+def api_compatibility() -> Results:
+    artifacts, results = rustdoc.check_workspace(), Results()
+    current = rustdoc.of_tree(Path.cwd(), artifacts)
+    for version in RELEASES:
+        released = rustdoc.of_commit(output("tools/released-build.sh", version, "--commit"), artifacts)
+        breaks = public_api.breaks(released, current)
+        for path, change in breaks.items():
+            print(f"since {version}: {path} {change}")
+        results += Results(failed=[f"the public API of {version}"]) if breaks else Results(passed=1)
+    return results
 
 
 def chaos(binary: Path) -> Results:
@@ -157,6 +172,7 @@ def targets(tuned: Path) -> dict[str, Stages]:
     tuned_clusters: Stages = {"clusters, tuned": partial(at_full_size, tuned)}
     containerd: Stages = {"containerd": partial(on_containerd, tuned)}
     upgrade: Stages = {"upgrades": partial(upgrades, tuned)}
+    api: Stages = {"public API": api_compatibility}
     machines: Stages = {
         f"VM: {name}": partial(commands, shlex.join(["tools/test-vm.sh", *flags, str(tuned)]))
         for name, flags in [
@@ -173,7 +189,7 @@ def targets(tuned: Path) -> dict[str, Stages]:
     return {
         "check": lint | unit,
         "test": lint | unit | simulated | clusters,
-        "test-release": build_clients | tuned_clusters | containerd | machines | upgrade | install,
+        "test-release": build_clients | tuned_clusters | containerd | machines | upgrade | api | install,
         "lint": lint,
         "lint-python": python,
         "lint-dashboard": dashboard,
@@ -184,5 +200,6 @@ def targets(tuned: Path) -> dict[str, Stages]:
         "test-tuned": build_clients | tuned_clusters,
         "test-containerd": build_clients | containerd,
         "test-upgrade": upgrade,
+        "test-api": api,
         "chaos": {"chaos": partial(chaos, tuned)},
     }
