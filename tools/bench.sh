@@ -116,15 +116,15 @@ shim_mb=$(for pid in $(pgrep kontiki-shim); do awk '/VmRSS/ {print $2 / 1024}' "
 say "load on the API"
 "$api_load" "$KUBECONFIG" 64 5 | tee "$work/api" >&2
 after_mb=$(resident server)
-api_rows=$(sed -n 's/^\([a-z-]*\): \(.*\)$/| API: \1, 64 clients, TLS, three servers | \2 | | | |/p' "$work/api")
+api_rows=$(sed -n 's/^\([a-z-]*\): \(.*\)$/| API: \1, 64 clients, TLS, three servers | \2 | | |/p' "$work/api")
 table="# Benchmarks
 
 Written by \`make bench\` on $(nproc) cores with $(awk '/MemTotal/ {printf "%.0f", $2 / 1048576}' /proc/meminfo) GiB, Linux $(uname -r). One run; everything shares the cores.
 Figures of the store are medians of $rounds rounds of $store_seconds s after a second that does not count, the two stores by turns.
 A failover is the longest time without an answer to eight writers when the leader is killed with -9, over $kills kills of each store.
 
-| what | Kontiki | peer in the same run | ratio | aim |
-|--|--|--|--|--|
+| what | Kontiki | peer in the same run | ratio |
+|--|--|--|--|
 $(store_rows)
 $(keys_rows)
 $(objects_rows)
@@ -133,16 +133,16 @@ $(bind_rows)
 $(cat "$work/node-rows")
 $(grpc_rows)
 $(autoscaler_rows)
-| \`up\`: 3 servers and 2 agents, all nodes Ready | $up ms | | | 5 s |
-| one server: API ready after \`kontiki up\` was called, keys and namespaces made meanwhile | $alone s | | | 0.5 s after exec |
-| pod: create to Running and ready, image on the node, one after the other | p50 $(milliseconds "$alone_p50") ms, p99 $(milliseconds "$alone_p99") ms | | | p50 150 ms |
-| 50 pods at once on two nodes | p50 $(milliseconds "$together_p50") ms, p99 $(milliseconds "$together_p99") ms, $together_rate containers/s | | | |
-| a node is cut off: its pod runs elsewhere, of that $grace s until it counts as lost and $tolerated s that the pod tolerates | $(awk -v ms=$elsewhere 'BEGIN {printf "%.1f", ms / 1000}') s | | | |
+| \`up\`: 3 servers and 2 agents, all nodes Ready | $up ms | | |
+| one server: API ready after \`kontiki up\` was called, keys and namespaces made meanwhile | $alone s | | |
+| pod: create to Running and ready, image on the node, one after the other | p50 $(milliseconds "$alone_p50") ms, p99 $(milliseconds "$alone_p99") ms | | |
+| 50 pods at once on two nodes | p50 $(milliseconds "$together_p50") ms, p99 $(milliseconds "$together_p99") ms, $together_rate containers/s | | |
+| a node is cut off: its pod runs elsewhere, of that $grace s until it counts as lost and $tolerated s that the pod tolerates | $(awk -v ms=$elsewhere 'BEGIN {printf "%.1f", ms / 1000}') s | | |
 $api_rows
-| largest resident \`server\`, 60 s after the last pod | $server_mb MB | | | 80 MB |
-| largest resident \`server\` after the load on the API | $after_mb MB | | | |
-| largest resident \`agent\`, with its pods | $agent_mb MB | | | 40 MB and 2 MB a pod |
-| largest resident shim | $shim_mb MB | | | |
+| largest resident \`server\`, 60 s after the last pod | $server_mb MB | | |
+| largest resident \`server\` after the load on the API | $after_mb MB | | |
+| largest resident \`agent\`, with its pods | $agent_mb MB | | |
+| largest resident shim | $shim_mb MB | | |
 
 The clients share the cores with the servers, which bounds what either side can show.
 "

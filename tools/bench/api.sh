@@ -88,7 +88,7 @@ api_rows_of() {
       peer="kube-apiserver $kube_version over etcd $etcd_version: $(api_figure kube "$1-$name")"
       ratio=$(ratios kube "$1-$name" 4)
     fi
-    echo "| API: $name, 64 clients, TLS, one server, $1; $api_client | $(api_figure own "$1-$name") | $peer | $ratio | 10 |"
+    echo "| API: $name, 64 clients, TLS, one server, $1; $api_client | $(api_figure own "$1-$name") | $peer | $ratio |"
   done
 }
 
@@ -96,6 +96,6 @@ api_rows() {
   local together=${kube_apiserver:+kube-apiserver and etcd together: }
   api_rows_of empty $api_works
   api_rows_of crowded $crowded_works
-  echo "| resident before the load, one server with store, scheduler and controllers | $own_server_mb MB | ${together:+$together$kube_mb MB} | | 80 MB |"
-  echo "| resident after it | $own_crowded_mb MB | ${together:+$together$kube_crowded_mb MB} | | |"
+  echo "| resident before the load, one server with store, scheduler and controllers | $own_server_mb MB | ${together:+$together$kube_mb MB} | |"
+  echo "| resident after it | $own_crowded_mb MB | ${together:+$together$kube_crowded_mb MB} | |"
 }

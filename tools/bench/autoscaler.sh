@@ -20,5 +20,5 @@ autoscaler_bench() {
 }
 
 autoscaler_rows() {
-  echo "| cluster autoscaler: create an unschedulable pod to Running and ready on a new local node, through kubectl, $scale_ups times | median $(median <"$work/scale-ups") ms, longest $(sort -n "$work/scale-ups" | tail -1) ms | | | 5 s |"
+  echo "| cluster autoscaler: create an unschedulable pod to Running and ready on a new local node, through kubectl, $scale_ups times | median $(median <"$work/scale-ups") ms, longest $(sort -n "$work/scale-ups" | tail -1) ms | | |"
 }

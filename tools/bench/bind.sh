@@ -34,5 +34,5 @@ bind_bench() {
 
 bind_rows() {
   echo "| create to bound, $bind_pods pods on $bind_nodes nodes, hyper | $(api_figure own bind) |" \
-    "kube-scheduler $scheduler_version, kube-apiserver $kube_version, etcd $etcd_version: $(api_figure kube bind) | $(ratios kube bind 4) | 20 |"
+    "kube-scheduler $scheduler_version, kube-apiserver $kube_version, etcd $etcd_version: $(api_figure kube bind) | $(ratios kube bind 4) |"
 }

@@ -62,21 +62,21 @@ grpc_bench() {
   "$kontiki" down --name bench >/dev/null
 }
 
-# command_row WHAT OURS THEIRS PEER AIM
+# command_row WHAT OURS THEIRS PEER
 command_row() {
   local ours theirs
   ours=$(of kontiki "$2" 1) theirs=$(of kubectl "$3" 1)
-  echo "| $1 | $ours ms | $4: $theirs ms | $(ratio "$theirs" "$ours") | $5 |"
+  echo "| $1 | $ours ms | $4: $theirs ms | $(ratio "$theirs" "$ours") |"
 }
 
 grpc_rows() {
   local name peer
   for name in $grpc_works; do
     echo "| gRPC: $name, 64 clients, TLS, one server, minimal client | $(figure own "protocol-grpc-$name") | Kontiki's REST: $(figure own "protocol-$name") |" \
-      "$(ratio "$(of own "protocol-grpc-$name" 1)" "$(of own "protocol-$name" 1)") | 1 |"
+      "$(ratio "$(of own "protocol-grpc-$name" 1)" "$(of own "protocol-$name" 1)") |"
   done
   peer="kubectl $("$kubectl_program" version --client -o yaml | awk '/gitVersion/ {print $2}')"
-  command_row "\`kontiki get pods\`, $listed_pods pods" get get "$peer" 5
-  command_row "\`kontiki apply\`, $applied_objects new ConfigMaps" apply apply "$peer" 10
-  command_row "\`kontiki apply\`, $applied_objects new ConfigMaps" apply server-side "$peer with --server-side --validate=false" ""
+  command_row "\`kontiki get pods\`, $listed_pods pods" get get "$peer"
+  command_row "\`kontiki apply\`, $applied_objects new ConfigMaps" apply apply "$peer"
+  command_row "\`kontiki apply\`, $applied_objects new ConfigMaps" apply server-side "$peer with --server-side --validate=false"
 }

@@ -121,7 +121,7 @@ EOF
   done
   cell() { echo "$(of "$1" 1)/s, mean $(of "$1" 2) ms, $(of "$1" 3) µs of CPU each, $(of "$1" 4) lost, $(of "$1" 5) MB resident"; }
   echo "| DNS: A records of $services Services, dnsperf | $(cell own) | $("$COREDNS" -version | sed -n 1p), cache on: $(cell peer) |" \
-    "$(ratio own peer 1), by CPU $(ratio peer own 3) | |"
+    "$(ratio own peer 1), by CPU $(ratio peer own 3) |"
 }
 
 # measure_services SYSTEM: appends "first sync in ms, p50 and p99 of a change in ms, CPU ms per change, resident MB".
@@ -152,9 +152,9 @@ services_bench() {
   done
   cell() { echo "p50 $(of "$1" 2) ms, p99 $(of "$1" 3) ms, $(of "$1" 4) ms of CPU each"; }
   cat <<ROWS
-| $services Services: an endpoint's change until a connection reaches it | $(cell own) | $peer: $(cell peer) | $(ratio peer own 2), by CPU $(ratio peer own 4) | |
-| $services Services: start until a Service works | $(of own 1) ms | $peer: $(of peer 1) ms | $(ratio peer own 1) | |
-| $services Services: resident memory | the whole agent: $(of own 5) MB | $peer: $(of peer 5) MB | $(ratio peer own 5) | |
+| $services Services: an endpoint's change until a connection reaches it | $(cell own) | $peer: $(cell peer) | $(ratio peer own 2), by CPU $(ratio peer own 4) |
+| $services Services: start until a Service works | $(of own 1) ms | $peer: $(of peer 1) ms | $(ratio peer own 1) |
+| $services Services: resident memory | the whole agent: $(of own 5) MB | $peer: $(of peer 5) MB | $(ratio peer own 5) |
 ROWS
 }
 

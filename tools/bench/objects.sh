@@ -23,5 +23,5 @@ objects_bench() {
 
 objects_rows() {
   each() { echo "$1 MB, $(ratio $((($1 - objects_before_mb) * 1048576)) "$objects_bytes") bytes more for a byte"; }
-  echo "| resident with $objects ConfigMaps, $((objects_bytes / 1048576)) MB of JSON; $objects_before_mb MB before | $(each "$objects_mb"); a minute later $(each "$objects_later_mb") | | | 1.3 |"
+  echo "| resident with $objects ConfigMaps, $((objects_bytes / 1048576)) MB of JSON; $objects_before_mb MB before | $(each "$objects_mb"); a minute later $(each "$objects_later_mb") | | |"
 }

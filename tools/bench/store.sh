@@ -60,10 +60,10 @@ of() { cut -d' ' -f"$3" <"$work/$1-$2" | median; }
 figure() { echo "$(of "$1" "$2" 1)/s, p50 $(of "$1" "$2" 2) ms, p99 $(of "$1" "$2" 3) ms"; }
 # ratios PEER FILE COLUMN: Kontiki's rate over the peer's, and the peer's CPU time per operation (in COLUMN) over Kontiki's
 ratios() { echo "$(ratio "$(of own "$2" 1)" "$(of "$1" "$2" 1)"), by CPU $(ratio "$(of "$1" "$2" "$3")" "$(of own "$2" "$3")")"; }
-row() { # FILE AIM WHAT
+row() { # FILE WHAT
   local client=$store_client
   [[ ! $1 =~ fanout|burst ]] || client="watchers with the minimal client"
-  echo "| $3; $client | $(figure own "$1"), $(of own "$1" 6) µs of CPU each | etcd $etcd_version: $(figure etcd "$1"), $(of etcd "$1" 6) µs of CPU each | $(ratios etcd "$1" 6) | $2 |"
+  echo "| $2; $client | $(figure own "$1"), $(of own "$1" 6) µs of CPU each | etcd $etcd_version: $(figure etcd "$1"), $(of etcd "$1" 6) µs of CPU each | $(ratios etcd "$1" 6) |"
 }
 resident_of() { awk '/VmRSS/ {print int($2 / 1024)}' "/proc/$1/status"; }
 anonymous_of() { awk '/RssAnon/ {print int($2 / 1024)}' "/proc/$1/status"; }
@@ -196,38 +196,38 @@ keys_bench() {
 store_rows() {
   local name
   if [ -n "${STORE_WORKS:-}" ]; then
-    for name in $STORE_WORKS; do row "3-$name" "" "${name%-*}, 3 members, ${name##*-} clients"; done
+    for name in $STORE_WORKS; do row "3-$name" "${name%-*}, 3 members, ${name##*-} clients"; done
     return
   fi
-  row 3-put-256 3 "puts, 3 members, 256 writers, 256 bytes, no TLS"
-  row 3-put-64 3 "puts, 3 members, 64 writers"
-  row 3-put-1 2 "puts, 3 members, 1 writer"
-  row 3-watched-64 3 "puts, 3 members, 64 writers, beside 1000 watches of other keys on 100 connections"
-  row 3-watched-1 2 "the same, 1 writer"
-  row 1-put-256 "" "puts, 1 member, 256 writers"
-  row 1-put-1 1.3 "puts, 1 member, 1 writer"
-  row 3-read-256 2 "linearizable reads of one key, 3 members, 256 clients"
-  row 3-range-8 5 "linearizable ranges of 10,000 keys of 256 bytes, 3 members, 8 clients"
-  row 3-txn-256 3 "transactions, 3 members, 256 clients: compare the revision of a key, put it"
-  row 3-fanout-$watchers 10 "events, 3 members, $watchers watchers on 10 connections, 200 puts one after the other; times from put to event"
-  row 3-burst-$watchers 10 "the same with 1000 puts of 64 writers"
+  row 3-put-256 "puts, 3 members, 256 writers, 256 bytes, no TLS"
+  row 3-put-64 "puts, 3 members, 64 writers"
+  row 3-put-1 "puts, 3 members, 1 writer"
+  row 3-watched-64 "puts, 3 members, 64 writers, beside 1000 watches of other keys on 100 connections"
+  row 3-watched-1 "the same, 1 writer"
+  row 1-put-256 "puts, 1 member, 256 writers"
+  row 1-put-1 "puts, 1 member, 1 writer"
+  row 3-read-256 "linearizable reads of one key, 3 members, 256 clients"
+  row 3-range-8 "linearizable ranges of 10,000 keys of 256 bytes, 3 members, 8 clients"
+  row 3-txn-256 "transactions, 3 members, 256 clients: compare the revision of a key, put it"
+  row 3-fanout-$watchers "events, 3 members, $watchers watchers on 10 connections, 200 puts one after the other; times from put to event"
+  row 3-burst-$watchers "the same with 1000 puts of 64 writers"
   cat <<ROWS
-| bare echo of tonic on loopback, what it costs to ask, 256 clients | $(figure echo 256) | | | |
-| the same, 1 client | $(figure echo 1) | | | |
-| failover of the store | $(gaps own) | etcd $etcd_version: $(gaps etcd) | | 1 s |
-| resident store member that has been idle for 5 s | $idle_own MB | etcd $etcd_version: $idle_etcd MB | | 40 MB |
-| resident store member after these puts | $full_own MB | etcd $etcd_version: $full_etcd MB | | |
+| bare echo of tonic on loopback, what it costs to ask, 256 clients | $(figure echo 256) | | |
+| the same, 1 client | $(figure echo 1) | | |
+| failover of the store | $(gaps own) | etcd $etcd_version: $(gaps etcd) | |
+| resident store member that has been idle for 5 s | $idle_own MB | etcd $etcd_version: $idle_etcd MB | |
+| resident store member after these puts | $full_own MB | etcd $etcd_version: $full_etcd MB | |
 ROWS
 }
 keys_rows() {
   cat <<ROWS
-| $keys keys of 1 KB, 1 member: put by 256 writers | $(figure own fill) | etcd $etcd_version: $(figure etcd fill) | $(ratio "$(of own fill 1)" "$(of etcd fill 1)") | |
-| resident with $keys keys | $(memory_of own) | etcd $etcd_version: $(memory_of etcd) | | 40 bytes a key beyond caches |
-| first answer with $keys keys, after kill -9 | $(cat "$work/own-start") ms | etcd $etcd_version: $(cat "$work/etcd-start") ms | | |
-| pages of 500 of $keys keys, 1 client | $(figure own page) | etcd $etcd_version: $(figure etcd page) | $(ratio "$(of own page 1)" "$(of etcd page 1)") | |
-| longest gap between answers to 8 slow writers while $keys keys are compacted and saved | $(of own slow 4) ms | etcd $etcd_version: $(of etcd slow 4) ms | | |
-| a member of three that has missed $keys keys answers | after $(cat "$work/own-return") ms | etcd $etcd_version: after $(cat "$work/etcd-return") ms | | |
-| longest gap between answers to 8 slow writers at the others meanwhile | $(of own beside 4) ms | etcd $etcd_version: $(of etcd beside 4) ms | | |
-| most that any of the three had resident | $(cat "$work/own-peak") MB | etcd $etcd_version: $(cat "$work/etcd-peak") MB | | |
+| $keys keys of 1 KB, 1 member: put by 256 writers | $(figure own fill) | etcd $etcd_version: $(figure etcd fill) | $(ratio "$(of own fill 1)" "$(of etcd fill 1)") |
+| resident with $keys keys | $(memory_of own) | etcd $etcd_version: $(memory_of etcd) | |
+| first answer with $keys keys, after kill -9 | $(cat "$work/own-start") ms | etcd $etcd_version: $(cat "$work/etcd-start") ms | |
+| pages of 500 of $keys keys, 1 client | $(figure own page) | etcd $etcd_version: $(figure etcd page) | $(ratio "$(of own page 1)" "$(of etcd page 1)") |
+| longest gap between answers to 8 slow writers while $keys keys are compacted and saved | $(of own slow 4) ms | etcd $etcd_version: $(of etcd slow 4) ms | |
+| a member of three that has missed $keys keys answers | after $(cat "$work/own-return") ms | etcd $etcd_version: after $(cat "$work/etcd-return") ms | |
+| longest gap between answers to 8 slow writers at the others meanwhile | $(of own beside 4) ms | etcd $etcd_version: $(of etcd beside 4) ms | |
+| most that any of the three had resident | $(cat "$work/own-peak") MB | etcd $etcd_version: $(cat "$work/etcd-peak") MB | |
 ROWS
 }
