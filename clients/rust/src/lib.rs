@@ -35,6 +35,7 @@ mod retry;
 mod servers;
 pub mod transport;
 pub mod watch;
+mod watcher;
 
 pub use client::Client;
 pub use error::Error;

@@ -4,12 +4,11 @@
 //! [`crate::reflector::Reflector`] is a sink that maintains a cache. Invariant: changes that a sink missed while disconnected
 //! are reflected in the next list.
 
-use std::{convert::Infallible, ops::Range, time::Duration};
+use std::{ops::Range, time::Duration};
 
 use kontiki_api::resources::ResourceKey;
 use serde::Deserialize;
 use serde_json::value::RawValue;
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -18,16 +17,12 @@ use crate::{
     metadata,
     params::{List, ListParams},
     reflector::{ObjectKey, ReflectorOptions},
-    retry::back_off,
-    watch::{WatchEvent, WatchParams},
+    watch::{WatchEvent, WatchParams, WatchStream},
+    watcher::{Recovery, Source, Watcher},
 };
 
 /// Page size of list requests.
 const PAGE: u32 = 500;
-const JITTER: Range<f64> = 0.5..1.0;
-/// Minimum watch duration that resets the backoff. A successful list does not reset it, because a client without watch permission
-/// would then relist in a tight loop.
-const HEALTHY_AFTER: Duration = Duration::from_secs(1);
 /// Timeout after which a watch is restarted; jittered up to twice this.
 const WATCH_SECONDS: u32 = 300;
 
@@ -74,13 +69,9 @@ pub trait Sink: Send + 'static {
 
 /// Spawns the list-and-watch loop, which runs until `cancel` is cancelled.
 pub fn start(client: Client, key: ResourceKey, options: ReflectorOptions, sink: impl Sink, cancel: CancellationToken) {
-    let follower = ListWatcher { client, key, options, sink };
-    tokio::spawn(async move {
-        tokio::select! {
-            () = cancel.cancelled() => {}
-            () = follower.run() => {}
-        }
-    });
+    let mut watcher = Watcher::new(ListWatcher { client, key, options, sink, version: String::new() }, None);
+    // The source passes everything to the sink and never fails, so `next` does not return.
+    tokio::spawn(cancel.run_until_cancelled_owned(async move { watcher.next().await }));
 }
 
 struct ListWatcher<S> {
@@ -88,6 +79,7 @@ struct ListWatcher<S> {
     key: ResourceKey,
     options: ReflectorOptions,
     sink: S,
+    version: String,
 }
 
 #[derive(Deserialize)]
@@ -101,41 +93,13 @@ struct Meta {
     resource_version: String,
 }
 
-impl<S: Sink> ListWatcher<S> {
-    async fn run(mut self) {
-        let mut retries = 0;
-        loop {
-            let Err(error) = self.list_and_watch(&mut retries).await;
-            if error.is_gone() {
-                tracing::debug!(resource = self.key.plural, "resource version expired, relisting");
-            } else {
-                tracing::debug!(resource = self.key.plural, %error, "list or watch failed, retrying");
-            }
-            back_off(&mut retries, JITTER).await;
-        }
-    }
+impl<S: Sink> Source for ListWatcher<S> {
+    type Item = ();
+    type Stream = WatchStream;
+    type Error = Error;
+    const JITTER: Range<f64> = 0.5..1.0;
 
-    /// Returns only when a relist is needed: after an error or an expired resource version.
-    async fn list_and_watch(&mut self, retries: &mut u32) -> Result<Infallible, Error> {
-        let mut version = self.list().await?;
-        loop {
-            let began = Instant::now();
-            let ended = self.watch(&mut version).await;
-            if ended.is_ok() || began.elapsed() >= HEALTHY_AFTER {
-                *retries = 0;
-            }
-            match ended {
-                // The watch ended or the connection broke: resume from the last resource version.
-                Ok(()) | Err(Error::Transport { .. } | Error::Timeout { .. }) => {}
-                Err(Error::Status(status)) if matches!(status.code, 429 | 500 | 503 | 504) => {}
-                // Relist after any other error, including an undecodable event, which a resumed watch would deliver again.
-                Err(error) => return Err(error),
-            }
-            back_off(retries, JITTER).await;
-        }
-    }
-
-    async fn list(&mut self) -> Result<String, Error> {
+    async fn list(&mut self) -> Result<Option<()>, Error> {
         let mut params = ListParams {
             label_selector: self.options.label_selector.clone(),
             field_selector: self.options.field_selector.clone(),
@@ -150,39 +114,59 @@ impl<S: Sink> ListWatcher<S> {
             }
             if page.metadata.continue_token.is_empty() {
                 self.sink.end_list();
-                return Ok(page.metadata.resource_version);
+                self.version = page.metadata.resource_version;
+                return Ok(None);
             }
             params.continue_token = page.metadata.continue_token;
         }
     }
 
-    async fn watch(&mut self, version: &mut String) -> Result<(), Error> {
+    async fn open(&mut self) -> Result<WatchStream, Error> {
         let params = WatchParams {
             label_selector: self.options.label_selector.clone(),
             field_selector: self.options.field_selector.clone(),
-            resource_version: version.clone(),
+            resource_version: self.version.clone(),
             timeout_seconds: rand::random_range(WATCH_SECONDS..2 * WATCH_SECONDS),
         };
-        let mut events = self.client.watch(self.key, &self.options.namespace, &params).await?;
+        self.client.watch(self.key, &self.options.namespace, &params).await
+    }
+
+    async fn next(&mut self, events: &mut WatchStream) -> Result<Option<()>, Error> {
         while let Some(event) = events.next().await? {
-            *version = match event {
+            self.version = match event {
                 WatchEvent::Added(object) | WatchEvent::Modified(object) => self.take(&object, S::put)?,
                 WatchEvent::Deleted(object) => self.take(&object, S::delete)?,
                 WatchEvent::Bookmark(object) => self.take(&object, |_, object| Ok(Head::of(object)?.resource_version))?,
             };
         }
-        Ok(())
+        Ok(None)
     }
 
+    fn recovery(&self, error: &Error) -> Recovery {
+        tracing::debug!(resource = self.key.plural, %error, "list or watch failed, retrying");
+        match error {
+            Error::Transport { .. } | Error::Timeout { .. } => Recovery::Resume,
+            Error::Status(status) if matches!(status.code, 429 | 500 | 503 | 504) => Recovery::Resume,
+            // This includes an undecodable event, which a resumed watch would deliver again.
+            _ => Recovery::Relist,
+        }
+    }
+
+    fn was_healthy(age: Duration, has_failed: bool) -> bool {
+        !has_failed || age >= Duration::from_secs(1)
+    }
+}
+
+impl<S: Sink> ListWatcher<S> {
     /// Passes an object to the sink and returns its resource version. An undecodable object is skipped, because a retry would
     /// fail again and block the objects after it.
     fn take(
         &mut self,
         bytes: &[u8],
-        tell: impl FnOnce(&mut S, &[u8]) -> Result<String, serde_json::Error>,
+        deliver: impl FnOnce(&mut S, &[u8]) -> Result<String, serde_json::Error>,
     ) -> Result<String, Error> {
         let resource = self.key.plural;
-        tell(&mut self.sink, bytes).or_else(|error| match Head::of(bytes) {
+        deliver(&mut self.sink, bytes).or_else(|error| match Head::of(bytes) {
             Ok(head) => {
                 tracing::warn!(resource, object = %head.key, %error, "skipping an undecodable object; write it again");
                 Ok(head.resource_version)

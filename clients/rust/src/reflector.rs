@@ -307,8 +307,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Sink for CacheWriter<T> {
             }
         }
         for (key, entry) in listed {
-            let unchanged =
-                self.cache.read().objects.get(&key).is_some_and(|old| old.resource_version == entry.resource_version);
+            let unchanged = self.cache.read().objects.get(&key).is_some_and(|old| old.resource_version == entry.resource_version);
             if !unchanged {
                 self.apply(key, Some(entry));
             }

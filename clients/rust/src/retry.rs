@@ -1,6 +1,6 @@
 //! The request retry loop and the backoff that the REST and gRPC clients share. Each client classifies its own errors.
 
-use std::{ops::Range, time::Duration};
+use std::time::Duration;
 
 use kontiki_api::status::Status;
 use tokio::time::Instant;
@@ -35,10 +35,4 @@ pub(crate) fn retry_after(status: &Status) -> Option<Duration> {
 /// Exponential backoff before retry number `retries`, counted from 0.
 pub(crate) fn backoff(retries: u32) -> Duration {
     BACKOFF_MIN.saturating_mul(1 << retries.min(16)).min(BACKOFF_MAX)
-}
-
-/// Sleeps before a relist or a watch resumption, and counts the retry. The backoff is scaled by a random factor from `jitter`.
-pub(crate) async fn back_off(retries: &mut u32, jitter: Range<f64>) {
-    tokio::time::sleep(backoff(*retries).mul_f64(rand::random_range(jitter))).await;
-    *retries = retries.saturating_add(1);
 }

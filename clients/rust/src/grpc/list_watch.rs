@@ -1,5 +1,7 @@
 //! List, then watch, and list again when the resource version expires: the input of a controller.
 
+use std::ops::Range;
+
 use futures::{StreamExt, stream};
 
 use super::{
@@ -7,7 +9,7 @@ use super::{
     proto::{ListRequest, Object, WatchEvent, WatchRequest},
     retry::JITTER,
 };
-use crate::retry::back_off;
+use crate::watcher::{Recovery, Source, Watcher};
 
 /// An item of [`Client::list_and_watch`].
 #[derive(Clone, Debug, PartialEq)]
@@ -27,7 +29,7 @@ impl Client {
     /// other errors end the stream.
     #[must_use]
     pub fn list_and_watch(&self, request: ListRequest) -> ResponseStream<Change> {
-        let state = ListWatch { client: self.clone(), request, phase: Phase::FirstList, retries: 0 };
+        let state = Watcher::new(ListWatch { client: self.clone(), request, listed: None }, None);
         stream::try_unfold(state, |mut state| async move { Ok(Some((state.next().await?, state))) }).fuse().boxed()
     }
 }
@@ -35,65 +37,57 @@ impl Client {
 struct ListWatch {
     client: Client,
     request: ListRequest,
-    phase: Phase,
-    retries: u32,
+    /// The resource version of the latest list.
+    listed: Option<String>,
 }
 
-enum Phase {
-    FirstList,
-    Relist,
-    Listed { resource_version: String },
-    Watching(ResponseStream<WatchEvent>),
-}
+impl Source for ListWatch {
+    type Item = Change;
+    type Stream = ResponseStream<WatchEvent>;
+    type Error = Error;
+    const JITTER: Range<f64> = JITTER;
 
-impl ListWatch {
-    async fn next(&mut self) -> Result<Change, Error> {
-        loop {
-            match self.step().await {
-                Ok(Some(change)) => return Ok(change),
-                Ok(None) => continue,
-                Err(error) if error.is_gone() => self.phase = Phase::Relist,
-                Err(error) if error.is_transient() && !matches!(self.phase, Phase::FirstList) => {
-                    tracing::warn!(%error, "cannot list and watch; retrying");
-                }
-                Err(error) => return Err(error),
-            }
-            back_off(&mut self.retries, JITTER).await;
-        }
+    async fn list(&mut self) -> Result<Option<Change>, Error> {
+        let request = self.request.clone();
+        // A relist must read the latest state, because a stale list could revert changes that were already reported.
+        self.request.resource_version.clear();
+        self.request.resource_version_match.clear();
+        self.request.r#continue.clear();
+        let list = Box::pin(self.client.list_all(request)).await?;
+        self.listed = Some(list.resource_version);
+        Ok(Some(Change::Listed(list.items)))
     }
 
-    async fn step(&mut self) -> Result<Option<Change>, Error> {
-        match &mut self.phase {
-            Phase::FirstList | Phase::Relist => {
-                let request = self.request.clone();
-                // A relist must read the latest state, because a stale list could revert changes that were already reported.
-                self.request.resource_version.clear();
-                self.request.resource_version_match.clear();
-                self.request.r#continue.clear();
-                let list = Box::pin(self.client.list_all(request)).await?;
-                self.phase = Phase::Listed { resource_version: list.resource_version };
-                Ok(Some(Change::Listed(list.items)))
+    async fn open(&mut self) -> Result<Self::Stream, Error> {
+        let request = WatchRequest {
+            resource: self.request.resource.clone(),
+            label_selector: self.request.label_selector.clone(),
+            field_selector: self.request.field_selector.clone(),
+            resource_version: self.listed.clone().unwrap_or_default(),
+            encoding: self.request.encoding,
+            ..Default::default()
+        };
+        // This stream resumes by itself, and ends only with an error that is not transient.
+        Box::pin(self.client.watch(request)).await
+    }
+
+    async fn next(&mut self, events: &mut Self::Stream) -> Result<Option<Change>, Error> {
+        while let Some(event) = events.next().await.transpose()? {
+            if let Some(object) = event.object {
+                return Ok(Some(if event.r#type == "DELETED" { Change::Deleted(object) } else { Change::Applied(object) }));
             }
-            Phase::Listed { resource_version } => {
-                let request = WatchRequest {
-                    resource: self.request.resource.clone(),
-                    label_selector: self.request.label_selector.clone(),
-                    field_selector: self.request.field_selector.clone(),
-                    resource_version: resource_version.clone(),
-                    encoding: self.request.encoding,
-                    ..Default::default()
-                };
-                self.phase = Phase::Watching(Box::pin(self.client.watch(request)).await?);
-                Ok(None)
-            }
-            Phase::Watching(events) => {
-                let Some(event) = events.next().await.transpose()? else {
-                    self.phase = Phase::Relist;
-                    return Ok(None);
-                };
-                self.retries = 0;
-                Ok(event.object.map(if event.r#type == "DELETED" { Change::Deleted } else { Change::Applied }))
-            }
+        }
+        Ok(None)
+    }
+
+    fn recovery(&self, error: &Error) -> Recovery {
+        if error.is_gone() {
+            Recovery::Relist
+        } else if self.listed.is_some() && error.is_transient() {
+            tracing::warn!(%error, "cannot list and watch; retrying");
+            Recovery::Resume
+        } else {
+            Recovery::Fail
         }
     }
 }

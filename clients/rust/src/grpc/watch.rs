@@ -4,22 +4,18 @@
 //! cannot resume partway through them. They are buffered until the bookmark that ends them, and discarded if the stream breaks
 //! first.
 
-use std::{collections::VecDeque, time::Duration};
+use std::{collections::VecDeque, ops::Range};
 
 use futures::{StreamExt, stream};
 use prost::Message;
 use serde_json::Value;
-use tokio::time::Instant;
 
 use super::{
     Client, Error, ResponseStream, from_object,
     proto::{Object, TableEvent, WatchEvent, WatchRequest},
     retry::JITTER,
 };
-use crate::retry::back_off;
-
-/// A stream that lasts this long resets the backoff.
-const HEALTHY_AFTER: Duration = Duration::from_secs(10);
+use crate::watcher::{Recovery, Source, Watcher};
 
 impl Client {
     /// Streams changes after the request's resource version. If the request has none, starts with an ADDED event for each object.
@@ -80,9 +76,6 @@ struct Watch<E> {
     client: Client,
     /// The request that resumes the watch. `send_initial_events` is set until the initial events are complete.
     request: WatchRequest,
-    stream: ResponseStream<E>,
-    opened: Instant,
-    retries: u32,
     pending: VecDeque<E>,
     wants_bookmarks: bool,
 }
@@ -93,25 +86,9 @@ impl<E: Event> Watch<E> {
         request.allow_bookmarks = true;
         request.send_initial_events |= matches!(request.resource_version.as_str(), "" | "0");
         let stream = client.server_streaming(E::PATH, request.clone()).await?;
-        let watch =
-            Self { client, request, stream, opened: Instant::now(), retries: 0, pending: VecDeque::new(), wants_bookmarks };
+        let watch = Watcher::new(Self { client, request, pending: VecDeque::new(), wants_bookmarks }, Some(stream));
         let events = stream::try_unfold(watch, |mut watch| async move { Ok(Some((watch.next().await?, watch))) });
         Ok(events.fuse().boxed())
-    }
-
-    async fn next(&mut self) -> Result<E, Error> {
-        loop {
-            if !self.request.send_initial_events
-                && let Some(event) = self.pending.pop_front()
-            {
-                return Ok(event);
-            }
-            match self.stream.next().await {
-                Some(Ok(event)) => self.record(event),
-                Some(Err(error)) if !error.is_transient() => return Err(error),
-                Some(Err(_)) | None => Box::pin(self.resume()).await?,
-            }
-        }
     }
 
     fn record(&mut self, event: E) {
@@ -125,22 +102,34 @@ impl<E: Event> Watch<E> {
             self.pending.push_back(event);
         }
     }
+}
 
-    async fn resume(&mut self) -> Result<(), Error> {
+impl<E: Event> Source for Watch<E> {
+    type Item = E;
+    type Stream = ResponseStream<E>;
+    type Error = Error;
+    const JITTER: Range<f64> = JITTER;
+
+    async fn open(&mut self) -> Result<Self::Stream, Error> {
         self.pending.clear();
-        if self.opened.elapsed() > HEALTHY_AFTER {
-            self.retries = 0;
+        let opened = self.client.server_streaming(E::PATH, self.request.clone()).await;
+        if let Err(error) = &opened
+            && error.is_transient()
+        {
+            tracing::warn!(%error, "cannot resume the watch; retrying");
         }
-        loop {
-            back_off(&mut self.retries, JITTER).await;
-            match self.client.server_streaming(E::PATH, self.request.clone()).await {
-                Ok(stream) => {
-                    (self.stream, self.opened) = (stream, Instant::now());
-                    return Ok(());
-                }
-                Err(error) if error.is_transient() => tracing::warn!(%error, "cannot resume the watch; retrying"),
-                Err(error) => return Err(error),
-            }
+        opened
+    }
+
+    async fn next(&mut self, stream: &mut Self::Stream) -> Result<Option<E>, Error> {
+        while self.request.send_initial_events || self.pending.is_empty() {
+            let Some(event) = stream.next().await else { return Ok(None) };
+            self.record(event?);
         }
+        Ok(self.pending.pop_front())
+    }
+
+    fn recovery(&self, error: &Error) -> Recovery {
+        if error.is_transient() { Recovery::Resume } else { Recovery::Fail }
     }
 }
