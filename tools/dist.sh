@@ -31,7 +31,7 @@ fill_prefix() {
   mkdir -p "$1"/{bin,lib/systemd/system,share/doc/kontiki}
   ln "$work/kontiki" "$1/bin/kontiki"
   for role in server agent; do
-    sed "s|@ROLE@|$role|g; s|@PROGRAM@|$2/bin/kontiki|g" "$root/deploy/node/src/install/kontiki.service" \
+    sed "s|@ROLE@|$role|g; s|@PROGRAM@|$2/bin/kontiki|g" "$root/deploy/cluster/src/install/kontiki.service" \
       >"$1/lib/systemd/system/kontiki-$role.service"
   done
   install -m 644 "$root/README.md" "$1/share/doc/kontiki/"

@@ -17,8 +17,8 @@ fn root() -> PathBuf {
 /// Suffixes of the backup and reject files that `patch` leaves behind.
 const PATCH_ARTIFACT_SUFFIXES: [&str; 2] = [".orig", ".rej"];
 
-fn walk(folder: &Path, found: &mut Vec<PathBuf>) {
-    for entry in fs::read_dir(folder).unwrap().flatten() {
+fn walk(directory: &Path, found: &mut Vec<PathBuf>) {
+    for entry in fs::read_dir(directory).unwrap().flatten() {
         let (path, name) = (entry.path(), entry.file_name());
         let is_left = PATCH_ARTIFACT_SUFFIXES.iter().any(|end| name.to_string_lossy().ends_with(end));
         assert!(!is_left, "{} was left behind", path.display());
@@ -38,46 +38,34 @@ fn sources() -> Vec<(String, String)> {
 }
 
 /// The workspace crates that each crate may depend on.
-const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 23] = [
-    ("proto", &[]),
-    ("lib/metrics", &[]),
-    ("lib/cel", &[]),
-    ("lib/yaml", &[]),
-    ("lib/api", &["cel", "yaml"]),
-    ("lib/vpa", &["api"]),
-    ("store", &["proto", "metrics", "judge"]),
-    ("store/judge", &["proto"]),
-    ("apiserver", &["proto", "metrics", "cel", "yaml", "api", "vpa", "store"]),
-    ("clients/rust", &["proto", "yaml", "api"]),
-    ("controllers", &["metrics", "api", "vpa", "client"]),
-    ("scheduler", &["metrics", "api", "client"]),
-    ("controllers/autoscaler", &["metrics", "yaml", "api", "client", "scheduler"]),
-    ("proxy", &["metrics", "api", "client"]),
-    ("kubelet", &["proto", "metrics", "yaml", "api", "client", "shim"]),
-    ("kubelet/shim", &[]),
-    ("deploy/local", &["yaml", "api", "client", "kubelet"]),
-    (
-        "deploy/node",
-        &[
-            "proto",
-            "metrics",
-            "api",
-            "store",
-            "apiserver",
-            "client",
-            "controllers",
-            "scheduler",
-            "autoscaler",
-            "proxy",
-            "kubelet",
-            "deploy",
-        ],
-    ),
-    ("cli/ctl", &["proto", "yaml", "api", "client"]),
-    ("cli/dashboard", &["yaml", "api", "client", "deploy", "node"]),
-    ("cli", &["metrics", "api", "store", "apiserver", "client", "controllers", "kubelet", "deploy", "node", "ctl", "dashboard"]),
-    ("tools/load", &["proto", "api", "client"]),
-    ("chaos-tests", &["proto", "judge"]),
+const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
+    ("proto", ""),
+    ("lib/host", ""),
+    ("lib/pki", "host"),
+    ("lib/metrics", ""),
+    ("lib/duration", ""),
+    ("lib/cel", "duration"),
+    ("lib/yaml", ""),
+    ("lib/api", "duration cel yaml"),
+    ("lib/vpa", "api"),
+    ("store", "duration proto metrics judge"),
+    ("store/judge", "proto"),
+    ("apiserver", "duration host proto metrics cel yaml api vpa store"),
+    ("clients/rust", "proto api yaml"),
+    ("controllers", "api vpa client metrics"),
+    ("scheduler", "api client metrics"),
+    ("controllers/autoscaler", "api client metrics scheduler yaml"),
+    ("proxy", "metrics api client"),
+    ("kubelet", "host api yaml client proto metrics shim"),
+    ("kubelet/shim", ""),
+    ("deploy/node", "metrics api store apiserver client controllers scheduler autoscaler proxy kubelet pki"),
+    ("deploy/cluster", "proto api store apiserver client controllers autoscaler proxy kubelet host pki node"),
+    ("deploy/local", "api client kubelet yaml host pki node cluster"),
+    ("cli/ctl", "duration proto yaml api client"),
+    ("cli/dashboard", "yaml api client cluster local"),
+    ("cli", "metrics store controllers kubelet api apiserver host pki cluster local node ctl dashboard"),
+    ("tools/load", "proto api client"),
+    ("chaos-tests", "proto judge"),
 ];
 
 #[test]
@@ -86,7 +74,7 @@ fn crates_depend_only_on_allowed_crates() {
         let manifest = fs::read_to_string(root().join(name).join("Cargo.toml")).unwrap();
         for line in manifest.lines() {
             let Some(other) = line.strip_prefix("kontiki-").and_then(|rest| rest.split('.').next()) else { continue };
-            assert!(allowed.contains(&other), "{name} may not depend on {other}");
+            assert!(allowed.split(' ').any(|allowed| allowed == other), "{name} may not depend on {other}");
         }
     }
 }

@@ -121,17 +121,17 @@ mod tests {
         const BYTES: usize = 32 << 10;
         purge_immediately();
         purge_after_delay();
-        let mut pieces: Vec<_> = (0..PIECES).map(|_| Some(vec![1_u8; BYTES])).collect();
+        let mut chunks: Vec<_> = (0..PIECES).map(|_| Some(vec![1_u8; BYTES])).collect();
         let before = resident_bytes();
         // A mimalloc page, 512 KiB for this size class, stays resident while any of its blocks is in use.
-        for (index, piece) in pieces.iter_mut().enumerate() {
+        for (index, chunk) in chunks.iter_mut().enumerate() {
             if index % 64 != 0 {
-                *piece = None;
+                *chunk = None;
             }
         }
         release_free_memory();
         let given = before.saturating_sub(resident_bytes());
         assert!(given > PIECES * BYTES / 2, "{given} bytes of {}", PIECES * BYTES);
-        assert!(pieces.iter().flatten().all(|piece| piece[BYTES - 1] == 1));
+        assert!(chunks.iter().flatten().all(|chunk| chunk[BYTES - 1] == 1));
     }
 }

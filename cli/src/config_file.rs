@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::{Context, Result, bail};
 use clap::parser::ValueSource;
-use kontiki_deploy::spec::Mount;
+use kontiki_local::spec::Mount;
 use serde_json::Value;
 
 /// The subcommands whose `--config` is a file of flags. `kontiki up --config` takes a kind cluster configuration instead.

@@ -1,5 +1,5 @@
 //! The `kontiki` binary: process setup and dispatch to the subcommands.
-#![deny(clippy::print_stdout, reason = "it panics when the reader has exited; use kontiki_deploy::output")]
+#![deny(clippy::print_stdout, reason = "it panics when the reader has exited; use kontiki_host::output")]
 
 mod allocator;
 mod api_flags;
@@ -15,7 +15,7 @@ mod reference;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-use kontiki_deploy::output;
+use kontiki_host::output;
 use kontiki_kubelet::open_files;
 use nix::sys::signal::SigSet;
 
@@ -203,9 +203,7 @@ fn main() -> ExitCode {
         Command::Node(arguments) => commands::node::run(&arguments).map(|()| ExitCode::SUCCESS),
         Command::Chaos(command) => commands::chaos::run(command),
         Command::Supervise(arguments) => commands::supervise::run(&arguments).map(|()| ExitCode::SUCCESS),
-        Command::NodeLaunch(Launch { node, open_files }) => {
-            kontiki_deploy::local::launch::run(&node.cluster, &node.node, open_files)
-        }
+        Command::NodeLaunch(Launch { node, open_files }) => kontiki_local::launch::run(&node.cluster, &node.node, open_files),
         Command::NodeContainerd(arguments) => commands::node::containerd(&arguments),
         Command::NodeInit(arguments) => commands::node::init(arguments, &Cli::command()),
     };

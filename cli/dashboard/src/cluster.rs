@@ -14,7 +14,7 @@ use kontiki_client::{
     https::{HttpsConfig, HttpsTransport},
     transport::{ResponseBody, Transport},
 };
-use kontiki_node::cluster::{
+use kontiki_cluster::{
     operator,
     protocol::{self, Member},
 };

@@ -1,7 +1,7 @@
 //! The state of the Raft group, and the problems that `kontiki status` reports, as JSON for the page.
 
 use anyhow::Result;
-use kontiki_node::cluster::{
+use kontiki_cluster::{
     operator::members,
     status::{self, Problem},
 };
@@ -22,7 +22,7 @@ pub async fn members(cluster: &Cluster) -> Result<Value> {
 /// The problems, each with its remedy, and for a local cluster the state of each node's processes.
 pub async fn status(cluster: &Cluster) -> Result<Value> {
     let report = match cluster.local.clone() {
-        Some(local) => spawn_blocking(move || status::local::report(&local.name)).await??,
+        Some(local) => spawn_blocking(move || kontiki_local::status::report(&local.name)).await??,
         None => {
             // The client fails over to the other servers by itself.
             let connect = |_: &str| Ok(cluster.client.clone());

@@ -1,10 +1,10 @@
 //! Fault injection for a local cluster, which requires root. Every method blocks.
 
 use anyhow::Result;
-use kontiki_deploy::local::{
+use kontiki_local::{
     faults::{self, Action},
     paths::Paths,
-    preflight, provision,
+    provision,
 };
 use serde::Deserialize;
 
@@ -27,7 +27,7 @@ pub struct LocalCluster {
 impl LocalCluster {
     /// The cluster for which `kontiki up` wrote this context, if this process runs as root.
     pub fn of_context(context: &str, server: &str) -> Option<Self> {
-        preflight::require_root().ok()?;
+        kontiki_local::require_root().ok()?;
         let name = context.strip_prefix("kontiki-")?;
         let spec = provision::read_spec(&Paths::new(name).ok()?).ok()?;
         (server == format!("https://{}", spec.api_endpoint())).then(|| Self { name: name.to_owned() })

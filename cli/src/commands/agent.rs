@@ -3,17 +3,15 @@
 use std::{net::Ipv4Addr, path::PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use kontiki_kubelet::network::load_balancers::LoopbackRange;
-use kontiki_node::{
-    agent,
-    cluster::{
-        self,
-        agent::{Exit, Identity},
-        join_client::Join,
-        settings::Requested,
-    },
+use kontiki_cluster as cluster;
+use kontiki_cluster::{
+    agent::{Exit, Identity},
     install,
+    join_client::Join,
+    settings::Requested,
 };
+use kontiki_kubelet::network::load_balancers::LoopbackRange;
+use kontiki_node::agent;
 
 use super::{
     join_flags::JoinFlags,

@@ -4,19 +4,14 @@ use std::{path::PathBuf, process::ExitCode};
 
 use anyhow::Result;
 use http::Uri;
-use kontiki_deploy::{
-    local::{
-        chaos::{
-            custom,
-            load::check_address,
-            run::{self, Options},
-            scenario::SCENARIOS,
-        },
-        preflight,
-    },
-    output,
+use kontiki_host::output;
+use kontiki_local::chaos::{
+    custom,
+    load::check_address,
+    run::{self, Options},
+    scenario::SCENARIOS,
 };
-use kontiki_node::cluster::status;
+use kontiki_node::preflight;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Subcommands of `kontiki chaos`.
@@ -52,7 +47,7 @@ pub struct Arguments {
 }
 
 fn is_healthy(cluster: &str) -> Result<bool> {
-    Ok(status::local::report(cluster)?.problems.is_empty())
+    Ok(kontiki_local::status::report(cluster)?.problems.is_empty())
 }
 
 pub fn run(command: Command) -> Result<ExitCode> {
@@ -69,13 +64,18 @@ pub fn run(command: Command) -> Result<ExitCode> {
     preflight::check()?;
     let runtime = super::runtime()?;
     let cancel = runtime.block_on(async { super::until_signal() })?;
-    let (cluster, observe) = (arguments.name, status::local::sample);
+    let (cluster, observe) = (arguments.name, kontiki_local::status::sample);
     let passed = if let Some(scenario) = file {
         // A dropped SSH session must not leave the fault in place.
         let (mut hangup, stop) = (runtime.block_on(async { signal(SignalKind::hangup()) })?, cancel.clone());
         runtime.spawn(async move { hangup.recv().await.inspect(|()| stop.cancel()) });
-        let options =
-            custom::Options { cluster, report_dir: arguments.report_dir, observe, is_healthy, leader: status::local::leader };
+        let options = custom::Options {
+            cluster,
+            report_dir: arguments.report_dir,
+            observe,
+            is_healthy,
+            leader: kontiki_local::status::leader,
+        };
         custom::run(&scenario, &options, &cancel)?
     } else {
         let seed = arguments.seed.unwrap_or_else(|| u64::from(uuid::Uuid::new_v4().as_fields().0));

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 use kontiki_dashboard::{Dashboard, Options, browser};
-use kontiki_deploy::output;
+use kontiki_host::output;
 
 /// Flags of `kontiki dashboard`.
 #[derive(clap::Args)]

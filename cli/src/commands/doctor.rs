@@ -3,11 +3,11 @@
 use std::{path::PathBuf, process::ExitCode};
 
 use anyhow::Result;
-use kontiki_deploy::output;
-use kontiki_node::{
+use kontiki_cluster::{
     doctor::{self, Finding, Options, Severity},
     install::DATA_DIR,
 };
+use kontiki_host::output;
 
 /// Flags of `kontiki doctor`.
 #[derive(clap::Args)]

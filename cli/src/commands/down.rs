@@ -1,14 +1,12 @@
 //! `kontiki down`: stops and removes a local cluster.
 
 use anyhow::Result;
-use kontiki_deploy::{
-    local::{
-        down::{self, Outcome},
-        paths::Paths,
-        preflight,
-    },
-    output,
+use kontiki_host::output;
+use kontiki_local::{
+    down::{self, Outcome},
+    paths::Paths,
 };
+use kontiki_node::preflight;
 
 /// Flags of `kontiki down`.
 #[derive(clap::Args)]
@@ -37,9 +35,9 @@ fn summary(name: &str, left: &Outcome) -> String {
     match left {
         Outcome::NotFound => format!("there is no cluster {name}; `kontiki list` shows the clusters"),
         Outcome::Removed => format!("cluster {name} was deleted"),
-        Outcome::DataKept(folder) => format!("cluster {name} is stopped; its data is kept in {}", folder.display()),
-        Outcome::DirectoryKept(folder, error) => {
-            format!("removed cluster {name}, but cannot remove {}: {error}", folder.display())
+        Outcome::DataKept(directory) => format!("cluster {name} is stopped; its data is kept in {}", directory.display()),
+        Outcome::DirectoryKept(directory, error) => {
+            format!("removed cluster {name}, but cannot remove {}: {error}", directory.display())
         }
     }
 }
@@ -52,7 +50,7 @@ mod tests {
     fn summary_reports_deletion_only_if_no_data_remains() {
         assert_eq!(summary("c", &Outcome::Removed), "cluster c was deleted");
         assert_eq!(summary("c", &Outcome::DataKept("/c".into())), "cluster c is stopped; its data is kept in /c");
-        let folder = Outcome::DirectoryKept("/c".into(), std::io::Error::other("not empty"));
-        assert_eq!(summary("c", &folder), "removed cluster c, but cannot remove /c: not empty");
+        let directory = Outcome::DirectoryKept("/c".into(), std::io::Error::other("not empty"));
+        assert_eq!(summary("c", &directory), "removed cluster c, but cannot remove /c: not empty");
     }
 }

@@ -9,18 +9,14 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use kontiki_deploy::{
-    local::{containerd, images, paths::Paths, provision},
-    output,
-    spec::Runtime,
-};
-use kontiki_kubelet::images::{ImageRecord, ImageStore, Import, Progress, Source};
-
-use kontiki_node::{
-    agent::{endpoint_file, image_directory},
-    images::{Images, short_id},
+use kontiki_cluster::{
+    images::{AgentImages, Images, short_id},
     install::RUN_DIR,
 };
+use kontiki_host::output;
+use kontiki_kubelet::images::{ImageRecord, ImageStore, Import, Progress, Source};
+use kontiki_local::{containerd, images, paths::Paths, provision, spec::Runtime};
+use kontiki_node::agent::{endpoint_file, image_directory};
 
 use super::cluster::{backup::size, print_table};
 
@@ -75,13 +71,21 @@ pub fn run(arguments: Arguments) -> Result<()> {
         Command::List(target) => {
             let pinned = |image: &ImageRecord| if image.is_pinned() { "yes" } else { "no" }.to_owned();
             let row = |image: &ImageRecord| [names(image), short_id(image), size(image.size), pinned(image)];
-            print_table(["NAME", "ID", "SIZE", "PINNED"], Images::open(&target.name, target.data_dir)?.list()?.iter().map(row))
+            print_table(["NAME", "ID", "SIZE", "PINNED"], open(&target.name, target.data_dir)?.list()?.iter().map(row))
         }
         Command::Remove { images, target, force } => {
-            let removed = Images::open(&target.name, target.data_dir)?.remove(&images, force)?;
+            let removed = open(&target.name, target.data_dir)?.remove(&images, force)?;
             removed.iter().try_for_each(|image| output::line(format_args!("{} ({}) was removed", names(image), short_id(image))))
         }
     }
+}
+
+/// Selects the agent in `data_dir` if it is given, and otherwise the local cluster.
+fn open(cluster: &str, data_dir: Option<PathBuf>) -> Result<Box<dyn Images>> {
+    Ok(match data_dir {
+        Some(directory) => Box::new(AgentImages::open(directory)?),
+        None => Box::new(images::ClusterImages::open(cluster)?),
+    })
 }
 
 fn import(file: &Path, Target { name, data_dir }: Target, tag: Option<&str>) -> Result<()> {

@@ -4,11 +4,11 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 use clap::{ArgMatches, builder::ValueParser, parser::ValueSource};
-use kontiki_deploy::output;
-use kontiki_node::{
-    cluster::protocol::Role,
+use kontiki_cluster::{
     install::{self, Installed, Settings, Uninstalled},
+    protocol::Role,
 };
+use kontiki_host::output;
 
 use super::{agent, cluster::printable, server};
 use crate::config_file::FlagValues;

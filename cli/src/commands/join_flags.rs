@@ -3,7 +3,7 @@
 use std::{io::ErrorKind, path::PathBuf};
 
 use anyhow::{Context, Result};
-use kontiki_node::cluster::{
+use kontiki_cluster::{
     join_client::{Join, ServerUrl},
     token::Token,
 };

@@ -1,9 +1,9 @@
 //! `kontiki list`: the clusters on this machine.
 
 use anyhow::Result;
-use kontiki_deploy::{
-    local::list::{self, Entry},
-    output,
+use kontiki_host::output;
+use kontiki_local::{
+    list::{self, Entry},
     spec::Role,
 };
 

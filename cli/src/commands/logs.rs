@@ -10,8 +10,10 @@ use std::{
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use kontiki_ctl::{Connection, output, pods};
-use kontiki_deploy::{
-    local::{containerd, paths::Paths, provision},
+use kontiki_local::{
+    containerd,
+    paths::Paths,
+    provision,
     spec::{Node, Runtime},
 };
 

@@ -5,18 +5,16 @@ use std::{path::PathBuf, process::ExitCode};
 
 use anyhow::Result;
 use kontiki_ctl::{Connection, out_of_service};
-use kontiki_deploy::{
-    local::{
-        containerd,
-        faults::{self, Action, Direction, Percent},
-        membership, node_init,
-        paths::Paths,
-        preflight, provision,
-    },
-    output,
+use kontiki_host::output;
+use kontiki_local::{
+    containerd,
+    faults::{self, Action, Direction, Percent},
+    membership, node_init,
+    paths::Paths,
+    provision,
     spec::Role,
 };
-use kontiki_node::cluster::operator::local::LocalOperator;
+use kontiki_node::preflight;
 
 use crate::config_file;
 
@@ -168,10 +166,10 @@ pub fn run(NodeArguments { name: given_name, command }: &NodeArguments) -> Resul
     let (Target { node }, action, done) = match command {
         Command::Add { role } => {
             let role = if matches!(role, NewRole::Server) { Role::Server } else { Role::Agent };
-            return output::line(format_args!("{} is Ready", membership::add(name, role, &LocalOperator)?.name));
+            return output::line(format_args!("{} is Ready", membership::add(name, role)?.name));
         }
         Command::Remove(Target { node }) => {
-            let report = membership::remove(name, node, &LocalOperator)?;
+            let report = membership::remove(name, node)?;
             output::line(format_args!("{node} was removed"))?;
             return report.iter().try_for_each(|line| output::line(super::cluster::printable(line)));
         }
@@ -200,7 +198,7 @@ pub fn run(NodeArguments { name: given_name, command }: &NodeArguments) -> Resul
     };
     faults::act(name, node, action)?;
     if action == Action::Start {
-        membership::readmit(name, node, &LocalOperator)?;
+        membership::readmit(name, node)?;
     }
     output::line(format_args!("{node} {done}"))
 }

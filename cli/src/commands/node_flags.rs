@@ -3,8 +3,9 @@
 use std::{collections::BTreeMap, net::IpAddr, path::PathBuf};
 
 use anyhow::{Context, Result, bail};
+use kontiki_cluster::{agent::Identity, install};
 use kontiki_kubelet::{network::routes::PodRoutes, runtime::cri::Endpoint};
-use kontiki_node::{agent, cluster::agent::Identity, install};
+use kontiki_node::agent;
 use tokio_util::sync::CancellationToken;
 
 use super::network_flags::NetworkFlags;

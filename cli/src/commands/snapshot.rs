@@ -1,10 +1,9 @@
 //! `kontiki snapshot`: saves a store to a snapshot file in etcd's format, inspects such a file, and restores a member from it.
 
-use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::{net::SocketAddr, path::PathBuf};
 
 use anyhow::{Context, Result, bail};
-use kontiki_deploy::output;
+use kontiki_host::output;
 use kontiki_store::{Options, backup};
 
 /// Arguments of `kontiki snapshot`.

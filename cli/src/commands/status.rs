@@ -3,15 +3,14 @@
 use std::{path::PathBuf, process::ExitCode};
 
 use anyhow::Result;
-use kontiki_deploy::{
-    local::{paths::Paths, preflight},
-    output,
-};
-use kontiki_node::cluster::{
+use kontiki_cluster::{
     join_client::ServerUrl,
     operator::{Cluster, find_kubeconfig},
     status::{self, Report, Target, Verdict},
 };
+use kontiki_host::output;
+use kontiki_local::paths::Paths;
+use kontiki_node::preflight;
 
 use super::cluster::{member::print_members, printable};
 use crate::config_file::FlagValues;
@@ -53,7 +52,7 @@ fn diagnose(arguments: &Arguments, flags: &FlagValues) -> Result<Report> {
     };
     let Some(cluster) = cluster else {
         preflight::require_root()?;
-        return status::local::report(&arguments.name);
+        return kontiki_local::status::report(&arguments.name);
     };
     let (url, servers) = match &arguments.server {
         Some(server) => (server.to_string(), Vec::new()),

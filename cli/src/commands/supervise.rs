@@ -1,8 +1,7 @@
 //! `kontiki supervise`: runs the supervisor of a local cluster.
 
 use anyhow::Result;
-use kontiki_deploy::local::supervisor;
-use kontiki_node::cluster::operator::local::LocalOperator;
+use kontiki_local::supervisor;
 
 /// Flags of `kontiki supervise`.
 #[derive(clap::Args)]
@@ -15,5 +14,5 @@ pub struct Arguments {
 /// Runs the supervisor until SIGTERM or SIGINT.
 pub fn run(arguments: &Arguments) -> Result<()> {
     super::start_logging();
-    super::runtime()?.block_on(async { supervisor::run(&arguments.cluster, &LocalOperator, super::until_signal()?).await })
+    super::runtime()?.block_on(async { supervisor::run(&arguments.cluster, super::until_signal()?).await })
 }

@@ -10,18 +10,15 @@ use std::{
 
 use anyhow::{Context, Result};
 use clap::builder::BoolishValueParser;
-use kontiki_deploy::{
+use kontiki_host::output;
+use kontiki_local::{
     kind_config::{self, KindCluster, yaml},
-    local::{
-        paths::Paths,
-        preflight,
-        provision::{RegistrySources, inputs},
-        up,
-    },
-    output,
+    paths::Paths,
+    provision::{RegistrySources, inputs},
     spec::{ClusterSpec, IpFamily, Request, Runtime},
+    up,
 };
-use kontiki_node::cluster::operator::local::LocalOperator;
+use kontiki_node::preflight;
 
 /// Flags of `kontiki up`. For an existing cluster, an omitted flag has the value that the cluster was created with.
 #[derive(clap::Args)]
@@ -107,7 +104,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     for note in inputs::create_host_paths(&spec)? {
         eprintln!("note: {note}");
     }
-    up::run(&spec, Some(&registries), &LocalOperator)?;
+    up::run(&spec, Some(&registries))?;
     print_allocated_ports(&spec)
 }
 

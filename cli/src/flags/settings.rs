@@ -20,18 +20,18 @@ pub struct Settings {
 impl Settings {
     /// Parses arguments and environment variables; arguments take precedence.
     pub fn new(table: &'static Table, arguments: &[String], variables: &BTreeMap<String, String>) -> Result<Self, Vec<String>> {
-        let mut mistakes = Vec::new();
+        let mut errors = Vec::new();
         let mut settings = Self { table, given: BTreeMap::new() };
         let mut arguments = arguments.iter();
         let mut seen: BTreeMap<&str, &str> = BTreeMap::new();
         while let Some(argument) = arguments.next() {
             let Some(bare) = argument.strip_prefix("--").or_else(|| argument.strip_prefix('-')) else {
-                mistakes.push(format!("{argument:?} is not a valid flag"));
+                errors.push(format!("{argument:?} is not a valid flag"));
                 continue;
             };
             let (name, value) = bare.split_once('=').map_or((bare, None), |(name, value)| (name, Some(value.to_owned())));
             let Some(flag) = table.find(name) else {
-                mistakes.push(format!("{}{name}", table.unknown));
+                errors.push(format!("{}{name}", table.unknown));
                 continue;
             };
             let value = match value {
@@ -40,20 +40,20 @@ impl Settings {
                 None => match arguments.next() {
                     Some(value) => value.clone(),
                     None => {
-                        mistakes.push(format!("flag needs an argument: -{name}"));
+                        errors.push(format!("flag needs an argument: -{name}"));
                         continue;
                     }
                 },
             };
             let before = seen.insert(flag.name, name);
             if let Some(before) = before.filter(|before| *before != name) {
-                mistakes.push(format!("-{before} and -{name} are the same flag: use only one of the names"));
+                errors.push(format!("-{before} and -{name} are the same flag: use only one of the names"));
             }
             let value = match separator(flag.kind).filter(|_| before.is_some()) {
                 Some(separator) => format!("{}{separator}{value}", settings.text(flag.name)),
                 None => value,
             };
-            settings.set(flag, name, &value, &mut mistakes);
+            settings.set(flag, name, &value, &mut errors);
         }
         for (variable, value) in variables {
             let Some(rest) = variable.strip_prefix(table.variables) else { continue };
@@ -61,41 +61,41 @@ impl Settings {
             // Unknown variables are not errors, as in etcd. Many images set `ETCD_VERSION` to record their etcd version.
             let meant = |flag: &&Flag| !value.is_empty() && flag.name != VERSION && !seen.contains_key(flag.name);
             if let Some(flag) = table.find(&flag).filter(meant) {
-                settings.set(flag, &table.variable(flag.name), value, &mut mistakes);
+                settings.set(flag, &table.variable(flag.name), value, &mut errors);
             }
         }
-        if mistakes.is_empty() { Ok(settings) } else { Err(mistakes) }
+        if errors.is_empty() { Ok(settings) } else { Err(errors) }
     }
 
     /// Builds the settings from a configuration file, which replaces all flags and environment variables.
     pub fn from_file(table: &'static Table, pairs: Vec<(String, String)>) -> Result<Self, Vec<String>> {
-        let mut mistakes = Vec::new();
+        let mut errors = Vec::new();
         let mut settings = Self { table, given: BTreeMap::new() };
         for (name, value) in pairs {
             match table.find(&name) {
                 // Only the file accepts a bare number as a duration, in nanoseconds.
                 Some(flag) if flag.kind == Kind::Duration && value.parse::<u64>().is_ok() => {
-                    settings.set(flag, &name, &format!("{value}ns"), &mut mistakes);
+                    settings.set(flag, &name, &format!("{value}ns"), &mut errors);
                 }
-                Some(flag) => settings.set(flag, &name, &value, &mut mistakes),
+                Some(flag) => settings.set(flag, &name, &value, &mut errors),
                 // Not an error, as in etcd, whose sample file contains obsolete keys.
                 None => eprintln!("ignored: unknown key {name:?} in the configuration file"),
             }
         }
-        if mistakes.is_empty() { Ok(settings) } else { Err(mistakes) }
+        if errors.is_empty() { Ok(settings) } else { Err(errors) }
     }
 
-    fn set(&mut self, flag: &'static Flag, name: &str, value: &str, mistakes: &mut Vec<String>) {
+    fn set(&mut self, flag: &'static Flag, name: &str, value: &str, errors: &mut Vec<String>) {
         if !is_valid(flag.kind, value) {
             let again = if matches!(flag.kind, Kind::OneOf(_)) { format!(": invalid value {value:?}") } else { String::new() };
-            mistakes.push(format!("invalid value {value:?} for flag -{name}{again}"));
+            errors.push(format!("invalid value {value:?} for flag -{name}{again}"));
             return;
         }
         if let Support::Refused(why) = flag.support
             && !value.is_empty()
             && !is_same(flag.kind, value, flag.default)
         {
-            mistakes.push(format!("--{name} cannot be honoured: {why}"));
+            errors.push(format!("--{name} cannot be honoured: {why}"));
             return;
         }
         self.given.insert(flag.name, value.to_owned());
@@ -238,23 +238,23 @@ mod tests {
     #[test]
     fn flag_conflicts_with_its_deprecated_name() {
         assert_eq!(settings(&["--old-name=a"], &[]).unwrap().text("name"), "a");
-        let mistakes = settings(&["--name=a", "--old-name=b"], &[]).unwrap_err();
-        assert_eq!(mistakes, ["-name and -old-name are the same flag: use only one of the names"]);
+        let errors = settings(&["--name=a", "--old-name=b"], &[]).unwrap_err();
+        assert_eq!(errors, ["-name and -old-name are the same flag: use only one of the names"]);
     }
 
     #[test]
     fn refused_flag_accepts_any_spelling_of_its_default() {
         assert!(settings(&["--cache", "--cache=1", "--timeout=60s"], &[]).is_ok());
-        let mistakes = settings(&["--cache=false", "--timeout=5s"], &[]).unwrap_err();
-        assert_eq!(mistakes[0], "--cache cannot be honoured: there is always one");
-        assert_eq!(mistakes.len(), 2);
+        let errors = settings(&["--cache=false", "--timeout=5s"], &[]).unwrap_err();
+        assert_eq!(errors[0], "--cache cannot be honoured: there is always one");
+        assert_eq!(errors.len(), 2);
     }
 
     #[test]
     fn one_of_flag_rejects_unlisted_values() {
         assert_eq!(settings(&["--phase=last"], &[]).unwrap().text("phase"), "last");
-        let mistakes = settings(&["--phase=next"], &[]).unwrap_err();
-        assert_eq!(mistakes, [r#"invalid value "next" for flag -phase: invalid value "next""#]);
+        let errors = settings(&["--phase=next"], &[]).unwrap_err();
+        assert_eq!(errors, [r#"invalid value "next" for flag -phase: invalid value "next""#]);
     }
 
     #[test]

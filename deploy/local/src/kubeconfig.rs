@@ -13,12 +13,9 @@ use std::{
 
 use anyhow::{Context, Result, anyhow, bail};
 use kontiki_api::kubeconfig::{Cluster, Document, User};
+use kontiki_host::files::{Owner, SECRET, write_for};
+use kontiki_pki::Pair;
 use nix::unistd::{getegid, geteuid};
-
-use crate::{
-    files::{Owner, SECRET, write_for},
-    pki::Pair,
-};
 
 /// How long to wait for the file's lock. kubectl holds it for a few milliseconds.
 const LOCK_DEADLINE: Duration = Duration::from_secs(10);

@@ -1,18 +1,56 @@
-//! Cluster provisioning and local clusters.
+//! A highly available cluster on one machine, without a container engine.
 //!
-//! From a cluster's name and spec, this crate generates keys, certificates and each node's configuration. For a local cluster
-//! it also runs the nodes: each has its own namespaces, address, data directory, cgroup and init, under one supervisor.
+//! A cluster ([`crate::spec`]) runs as one supervisor process and, for each node, an init that runs the node's processes
+//! in its own namespaces. The nodes are connected in one more network namespace, the link. The host only gets listeners on
+//! 127.0.0.1.
 //!
-//! Invariant: everything that a local cluster creates on the host (processes, cgroups, the link namespace, files) is named
-//! after the cluster, so that [`local::down`] finds it without any recorded state.
+//! [`up`] writes keys and settings ([`provision`]) and starts the [`supervisor`]. The supervisor creates the [`link`] and starts
+//! each node through [`launch`] (joins the node's [`cgroup`], creates its namespaces) and [`node_init`] (PID 1: mounts, address,
+//! processes). The [`forwarder`] proxies 127.0.0.1 to a ready server, and [`egress`] carries outbound traffic.
 //!
-//! Start reading at [`spec`] (what a cluster consists of), then [`pki`], then [`local`].
-#![deny(clippy::print_stdout, reason = "it panics when the reader has exited; use the output module")]
+//! Nodes [`join`] with tokens, as real machines do, and [`membership`] adds and removes them later, also for
+//! the cluster autoscaler ([`autoscaling`]).
+//!
+//! [`faults`] stops, kills and isolates single nodes, and [`chaos`] runs scenarios of such faults. [`upgrade`] replaces the
+//! processes of another build. [`processes`] observes the nodes from the host, and [`restore`] installs a backup. [`down`] finds and
+//! removes everything by the cluster's name, without any recorded state: everything that a cluster creates on the host
+//! (processes, cgroups, the link namespace, files) is named after it.
+#![deny(clippy::print_stdout, reason = "it panics when the reader has exited; use kontiki_host::output")]
 
-pub mod files;
+mod addons;
+pub mod autoscaling;
+pub mod cgroup;
+pub mod chaos;
+pub mod containerd;
+mod crash_loop;
+pub mod down;
+pub mod egress;
+pub mod faults;
+pub mod forwarder;
+mod grace_period;
+pub mod images;
+pub mod join;
 pub mod kind_config;
 pub mod kubeconfig;
-pub mod local;
-pub mod output;
-pub mod pki;
+pub mod launch;
+pub mod link;
+pub mod list;
+pub mod lock;
+pub mod membership;
+mod name_conflict;
+pub mod node_init;
+mod node_root;
+pub mod paths;
+pub mod processes;
+pub mod provision;
+mod readiness;
+pub mod restore;
+mod salvage;
 pub mod spec;
+pub mod status;
+pub mod supervisor;
+mod systemd;
+pub mod up;
+mod upgrade;
+
+pub use kontiki_node::preflight::require_root;

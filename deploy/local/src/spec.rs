@@ -396,25 +396,25 @@ impl ClusterSpec {
 
     /// Validates the spec and reports all errors together.
     pub fn validate(&self) -> Result<()> {
-        let mut mistakes: Vec<String> = check_name(&self.name).err().into_iter().collect();
+        let mut errors: Vec<String> = check_name(&self.name).err().into_iter().collect();
         if !(1..=SERVERS_MAX).contains(&self.servers) {
-            mistakes.push(format!("--servers {}: must be 1 to {SERVERS_MAX}", self.servers));
+            errors.push(format!("--servers {}: must be 1 to {SERVERS_MAX}", self.servers));
         }
         if self.agents > AGENTS_MAX {
-            mistakes.push(format!("--agents {}: must be at most {AGENTS_MAX}", self.agents));
+            errors.push(format!("--agents {}: must be at most {AGENTS_MAX}", self.agents));
         }
         if let Some(max) = self.max_agents {
             if !(self.agents..=AGENTS_MAX).contains(&max) {
-                mistakes.push(format!("--max-agents {max}: must be {} (the number of --agents) to {AGENTS_MAX}", self.agents));
+                errors.push(format!("--max-agents {max}: must be {} (the number of --agents) to {AGENTS_MAX}", self.agents));
             }
             if self.formation != Formation::Join {
-                mistakes.push("--max-agents: the nodes of this cluster are fixed".to_owned());
+                errors.push("--max-agents: the nodes of this cluster are fixed".to_owned());
             }
         }
         if self.port == 0 {
-            mistakes.push("--port 0: must be 1 to 65535".to_owned());
+            errors.push("--port 0: must be 1 to 65535".to_owned());
         }
-        if mistakes.is_empty() { Ok(()) } else { bail!(mistakes.join("; ")) }
+        if errors.is_empty() { Ok(()) } else { bail!(errors.join("; ")) }
     }
 
     /// Name of the context, cluster and user in a kubeconfig.

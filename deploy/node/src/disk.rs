@@ -6,7 +6,7 @@ use std::path::Path;
 const AMPLE_BYTES: u64 = 10 << 30;
 
 /// Describes the file system of `directory` if it is nearly full.
-pub(crate) fn shortage(directory: &Path) -> Option<String> {
+pub fn shortage(directory: &Path) -> Option<String> {
     let stats = nix::sys::statvfs::statvfs(directory).ok()?;
     let bytes = [stats.blocks_available(), stats.blocks()].map(|blocks| blocks.saturating_mul(stats.fragment_size()));
     let free = describe(bytes, [stats.files_available(), stats.files()])?;

@@ -14,16 +14,16 @@ use rustls::crypto::ring;
 /// Paths of a PEM certificate and its private key.
 pub type Pair = (PathBuf, PathBuf);
 
-pub(crate) fn read(path: &Path) -> Result<Vec<u8>> {
+pub fn read(path: &Path) -> Result<Vec<u8>> {
     fs::read(path).with_context(|| format!("read {}", path.display()))
 }
 
-pub(crate) fn read_text(path: &Path) -> Result<String> {
+pub fn read_text(path: &Path) -> Result<String> {
     fs::read_to_string(path).with_context(|| format!("read {}", path.display()))
 }
 
 /// Loads a certificate that is reloaded when its files change, so that a renewal needs no restart.
-pub(crate) fn reloading_certificate((certificate, key): &Pair) -> Result<Arc<ReloadingCert>> {
+pub fn reloading_certificate((certificate, key): &Pair) -> Result<Arc<ReloadingCert>> {
     let provider = Arc::new(ring::default_provider());
     let fresh = ReloadingCert::new(certificate.clone(), key.clone(), provider);
     fresh.with_context(|| format!("use {} with {}", certificate.display(), key.display()))

@@ -2,19 +2,25 @@
 //!
 //! [`server`], [`agent`] and [`api_server`] each have plain `Options` and a `run` that serves until its token is cancelled.
 //! [`standalone`] runs the scheduler or the controllers without a server.
-//! [`cluster`] derives those options from `--cluster-init` or a join token, and operates such a cluster.
-//! [`install`] runs a server or an agent as a systemd service, and [`doctor`] checks a machine for that use.
 //! The caller owns the process: arguments, signals, logging, the Tokio runtime and the rustls crypto provider.
 
 pub mod agent;
 pub mod api_server;
-mod client;
-pub mod cluster;
-mod disk;
-pub mod doctor;
+pub mod client;
+pub mod disk;
 pub mod files;
-pub mod images;
-pub mod install;
+pub mod kubeconfig;
+pub mod preflight;
 pub mod server;
 pub mod standalone;
 pub mod systemd;
+
+use std::time::Duration;
+
+/// Default of a server's `--data-dir`.
+pub const DATA_DIR: &str = "/var/lib/kontiki";
+
+/// Sleeps for `interval` with ±25% jitter, so that machines that started together do not poll together.
+pub async fn sleep_with_jitter(interval: Duration) {
+    tokio::time::sleep(interval.mul_f64(rand::random_range(0.75..1.25))).await;
+}

@@ -8,7 +8,7 @@ mod options;
 use std::{process::ExitCode, time::Duration};
 
 use anyhow::Result;
-use kontiki_deploy::output;
+use kontiki_host::output;
 use tokio_util::sync::CancellationToken;
 
 use self::options::ValidatedOptions;
@@ -40,8 +40,8 @@ pub fn run(arguments: &Arguments) -> Result<ExitCode> {
             super::start_logging();
             super::server_runtime()?.block_on(serve(choice)).map(|()| ExitCode::SUCCESS)
         }
-        Err(mistakes) => {
-            mistakes.iter().for_each(|mistake| eprintln!("kontiki: {mistake}"));
+        Err(errors) => {
+            errors.iter().for_each(|error| eprintln!("kontiki: {error}"));
             Ok(ExitCode::FAILURE)
         }
     }

@@ -10,7 +10,7 @@ use std::{
 
 use kontiki_api::registry;
 use kontiki_apiserver::{
-    Settings as Choices,
+    Settings as ServerSettings,
     addresses::{NodePorts, ServiceNetworks},
     audit,
     auth::{front_proxy::UserHeaders, openid::AuthenticationConfig, user::Anonymous},
@@ -18,11 +18,11 @@ use kontiki_apiserver::{
     server::ListenOptions,
     storage::root::Root,
 };
-use kontiki_deploy::pki::{Authority, Leaf};
 use kontiki_node::{
     api_server::{Audit, Options, Signing},
     files::Pair,
 };
+use kontiki_pki::{Authority, Leaf};
 use kontiki_store::ClientFiles;
 
 use crate::{
@@ -55,11 +55,11 @@ pub struct ValidatedOptions {
 
 /// Converts the flags to options, or returns the validation errors.
 pub fn read(settings: &Settings) -> Result<ValidatedOptions, Vec<String>> {
-    let mut mistakes = Vec::new();
-    let choice = Reader { settings, errors: &mut mistakes }.build();
+    let mut problems = Vec::new();
+    let choice = Reader { settings, errors: &mut problems }.build();
     match choice {
-        Some(choice) if mistakes.is_empty() => Ok(choice),
-        _ => Err(mistakes),
+        Some(choice) if problems.is_empty() => Ok(choice),
+        _ => Err(problems),
     }
 }
 
@@ -69,8 +69,8 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    fn add_error(&mut self, mistake: impl Into<String>) {
-        self.errors.push(mistake.into());
+    fn add_error(&mut self, error: impl Into<String>) {
+        self.errors.push(error.into());
     }
 
     fn value<T>(&mut self, result: Result<T, impl std::fmt::Display>, flag: &str) -> Option<T> {
@@ -154,8 +154,8 @@ impl Reader<'_> {
         {
             self.add_error("--authorization-config can not be specified when --authorization-mode or --authorization-webhook-* flags are defined");
         }
-        arguments.authorizers(&self.settings.list("authorization-mode")).unwrap_or_else(|mistake| {
-            self.add_error(mistake);
+        arguments.authorizers(&self.settings.list("authorization-mode")).unwrap_or_else(|error| {
+            self.add_error(error);
             AuthorizationConfig::default()
         })
     }
@@ -234,8 +234,9 @@ impl Reader<'_> {
         if self.file("tls-cert-file").is_some() || self.file("tls-private-key-file").is_some() {
             return self.pair("tls-cert-file", "tls-private-key-file");
         }
-        let folder = PathBuf::from(self.settings.text("cert-dir"));
-        let made = ensure_self_signed_certificate(&folder, &[advertise, networks.first.address(1), IpAddr::from([127, 0, 0, 1])]);
+        let directory = PathBuf::from(self.settings.text("cert-dir"));
+        let made =
+            ensure_self_signed_certificate(&directory, &[advertise, networks.first.address(1), IpAddr::from([127, 0, 0, 1])]);
         self.value(made.map_err(|error| format!("{error:#}")), "cert-dir")
     }
 
@@ -246,8 +247,8 @@ impl Reader<'_> {
     }
 
     fn audit(&mut self) -> Option<Audit> {
-        let webhook = self.webhooks().audit().unwrap_or_else(|mistake| {
-            self.add_error(mistake);
+        let webhook = self.webhooks().audit().unwrap_or_else(|error| {
+            self.add_error(error);
             None
         });
         let place = self.file("audit-log-path").map(|log| self.audit_file(log));
@@ -307,7 +308,7 @@ impl Reader<'_> {
         file.map(|file| (file, reload))
     }
 
-    fn server_settings(&mut self) -> Choices {
+    fn server_settings(&mut self) -> ServerSettings {
         let requests = self.settings.number("max-requests-inflight") + self.settings.number("max-mutating-requests-inflight");
         let requests_max = u32::try_from(requests).unwrap_or(0);
         if requests_max == 0 {
@@ -318,7 +319,7 @@ impl Reader<'_> {
             self.add_error("--anonymous-auth cannot be set when --authentication-config configures anonymous access");
         }
         let of_flag = if self.settings.is_on("anonymous-auth") { Anonymous::Everywhere } else { Anonymous::Nowhere };
-        let mut choices = Choices {
+        let mut choices = ServerSettings {
             transport_security: self.transport_security(),
             origins: self.origins(),
             external_address: self.external_address(),
@@ -337,15 +338,15 @@ impl Reader<'_> {
             issuers: users.issuers,
             issuers_file: users.file,
             flags: self.settings.all(),
-            ..Choices::default()
+            ..ServerSettings::default()
         };
         let admission = admission::Arguments {
             enable_admission_plugins: self.settings.list("enable-admission-plugins"),
             disable_admission_plugins: self.settings.list("disable-admission-plugins"),
             admission_control_config_file: self.file("admission-control-config-file"),
         };
-        if let Err(mistake) = self.webhooks().apply_tokens(&mut choices) {
-            self.add_error(mistake);
+        if let Err(error) = self.webhooks().apply_tokens(&mut choices) {
+            self.add_error(error);
         }
         let settled = [admission.apply(&mut choices), self.limits().map_or(Ok(()), |limits| limits.apply(&mut choices))];
         self.errors.extend(settled.into_iter().filter_map(Result::err).flatten());
@@ -390,8 +391,8 @@ impl Reader<'_> {
             oidc_signing_algs: self.settings.list("oidc-signing-algs"),
         };
         let own = self.settings.list("service-account-issuer").into_iter().next().unwrap_or_default();
-        arguments.authentication_config(&own).unwrap_or_else(|mistakes| {
-            self.errors.extend(mistakes);
+        arguments.authentication_config(&own).unwrap_or_else(|problems| {
+            self.errors.extend(problems);
             AuthenticationConfig::default()
         })
     }
@@ -415,17 +416,17 @@ fn named_certificate(given: &str) -> Result<(Pair, Vec<String>), &'static str> {
     }
 }
 
-/// Returns the certificate and key in `folder`, generating them if either is missing. The certificate file includes its CA.
-fn ensure_self_signed_certificate(folder: &Path, addresses: &[IpAddr]) -> anyhow::Result<Pair> {
-    let file = |extension: &str| folder.join(format!("{CERTIFICATE}.{extension}"));
+/// Returns the certificate and key in `directory`, generating them if either is missing. The certificate file includes its CA.
+fn ensure_self_signed_certificate(directory: &Path, addresses: &[IpAddr]) -> anyhow::Result<Pair> {
+    let file = |extension: &str| directory.join(format!("{CERTIFICATE}.{extension}"));
     if !(file("crt").exists() && file("key").exists()) {
-        std::fs::create_dir_all(folder)?;
+        std::fs::create_dir_all(directory)?;
         let names = ["kubernetes.default.svc", "kubernetes.default", "kubernetes", "localhost"].map(str::to_owned);
         let authority = Authority::generate("kontiki-apiserver-ca")?;
         let leaf = Leaf { common_name: CERTIFICATE, organizations: &[], dns_names: &names, addresses };
         let mut pair = authority.sign(&leaf)?;
         pair.certificate.push_str(authority.certificate());
-        pair.write(folder, CERTIFICATE)?;
+        pair.write(directory, CERTIFICATE)?;
     }
     Ok((file("crt"), file("key")))
 }

@@ -3,11 +3,11 @@
 use std::{collections::BTreeSet, net::IpAddr, path::PathBuf, time::Duration};
 
 use anyhow::{Context, Result, ensure};
-use kontiki_deploy::output;
-use kontiki_node::cluster::{
+use kontiki_cluster::{
     backup::{self, Location, RestoreOptions, Stored},
     operator::Cluster,
 };
+use kontiki_host::output;
 
 use super::{Arguments, printable};
 use crate::commands::{runtime, server::DEFAULT_DATA_DIR};
@@ -112,9 +112,9 @@ pub fn size(bytes: u64) -> String {
 
 async fn restore(flags: Restore) -> Result<()> {
     if let Some(name) = &flags.local {
-        kontiki_deploy::local::preflight::require_root()?;
+        kontiki_node::preflight::require_root()?;
         let (restored, previous) =
-            backup::restore_local(name, flags.backup, flags.secret_file, |step| eprintln!("{step}")).await?;
+            kontiki_local::restore::run(name, flags.backup, flags.secret_file, |step| eprintln!("{step}")).await?;
         output::line(format_args!("Restored cluster {name} as of {}.", restored.time))?;
         if let Some(previous) = previous {
             output::line(format_args!("The servers' previous data is kept in {}.", previous.display()))?;

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use kontiki_deploy::output;
-use kontiki_node::cluster::operator::Cluster;
+use kontiki_cluster::operator::Cluster;
+use kontiki_host::output;
 
 #[derive(clap::Subcommand)]
 pub enum Command {

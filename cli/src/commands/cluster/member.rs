@@ -1,11 +1,11 @@
 //! `kontiki member`: lists and removes the servers of a cluster.
 
 use anyhow::Result;
-use kontiki_deploy::output;
-use kontiki_node::cluster::operator::{
+use kontiki_cluster::operator::{
     Cluster,
     members::{self, Summary},
 };
+use kontiki_host::output;
 
 #[derive(clap::Subcommand)]
 pub enum Command {

@@ -10,8 +10,8 @@ pub mod token;
 use std::{path::PathBuf, time::Duration};
 
 use anyhow::Result;
-use kontiki_deploy::output;
-use kontiki_node::cluster::operator::Cluster;
+use kontiki_cluster::operator::Cluster;
+use kontiki_host::output;
 
 /// A subcommand with the flag that selects the cluster.
 #[derive(clap::Args)]

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use anyhow::{Result, anyhow};
-use kontiki_deploy::output;
-use kontiki_node::cluster::{
+use kontiki_cluster::{
     operator::Cluster,
     protocol::{KeyRotation, RotationStep},
 };
+use kontiki_host::output;
 
 use super::printable;
 

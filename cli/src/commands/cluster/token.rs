@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use anyhow::Result;
 use jiff::Timestamp;
-use kontiki_deploy::output;
-use kontiki_node::cluster::{operator::Cluster, protocol::Role};
+use kontiki_cluster::{operator::Cluster, protocol::Role};
+use kontiki_host::output;
 
 #[derive(clap::Subcommand)]
 pub enum Command {

@@ -3,7 +3,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use anyhow::{Context, Result, ensure};
-use kontiki_node::cluster::autoscaler::{CommandConfig, GroupSettings, GrpcConfig, Options, ProviderConfig, Settings};
+use kontiki_cluster::autoscaler::{CommandConfig, GroupSettings, GrpcConfig, Options, ProviderConfig, Settings};
 
 use crate::{commands::cluster::duration, config_file::FlagValues};
 

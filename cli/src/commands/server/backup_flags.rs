@@ -7,7 +7,7 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
-use kontiki_node::cluster::backup::{self, Location};
+use kontiki_cluster::backup::{self, Location};
 
 use crate::{commands::cluster::duration, config_file::FlagValues};
 

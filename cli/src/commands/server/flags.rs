@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use kontiki_node::cluster::{operator::ADMIN_KUBECONFIG, server::CERTIFICATE_LIFETIME_MAX};
+use kontiki_cluster::{operator::ADMIN_KUBECONFIG, server::CERTIFICATE_LIFETIME_MAX};
 
 use super::{autoscaler_flags::AutoscalerFlags, backup_flags::BackupFlags, store_flags::StoreFlags};
 use crate::{

@@ -8,17 +8,16 @@ mod options;
 mod store_flags;
 
 use anyhow::{Context, Result, ensure};
-use kontiki_deploy::local::node_init::OUTPUT_IS_LOG;
-use kontiki_deploy::output;
-use kontiki_node::{
-    cluster::{
-        self,
-        join_client::Join,
-        server::{Created, EmbeddedAgent},
-        settings::Requested,
-    },
-    install, server,
+use kontiki_cluster as cluster;
+use kontiki_cluster::{
+    install,
+    join_client::Join,
+    server::{Created, EmbeddedAgent},
+    settings::Requested,
 };
+use kontiki_host::output;
+use kontiki_local::node_init::OUTPUT_IS_LOG;
+use kontiki_node::server;
 
 pub use self::flags::Arguments;
 use self::{autoscaler_flags::AutoscalerFlags, backup_flags::BackupFlags, flags::ClusterFlags, options::Identity};

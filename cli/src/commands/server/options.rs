@@ -14,9 +14,9 @@ use kontiki_apiserver::{
     auth::{front_proxy::UserHeaders, user::Anonymous},
     server::ListenOptions,
 };
+use kontiki_cluster as cluster;
 use kontiki_node::{
     api_server::{self, Audit, Signing},
-    cluster,
     server::{self, Credentials},
 };
 use kontiki_store::{ClusterState, Options as StoreOptions, TlsFiles};

@@ -16,7 +16,7 @@ const APPLIED: &str = "log entries are applied in batches";
 
 /// etcd's flags.
 pub static TABLE: Table =
-    Table { groups: &[("", FLAGS)], resolve_deprecated, variables: "ETCD_", unknown: "flag provided but not defined: -" };
+    Table { groups: &[("", FLAGS)], former: resolve_deprecated, variables: "ETCD_", unknown: "flag provided but not defined: -" };
 
 /// In the order of etcd's help.
 const FLAGS: &[Flag] = &[
@@ -347,9 +347,9 @@ mod tests {
 
     #[test]
     fn all_errors_are_reported_and_unsupported_flags_are_rejected() {
-        let mistakes = settings(&["--nothing", "--max-txn-ops=x", "--memory-mlock", "rest", "--name"], &[]).unwrap_err();
-        assert_eq!(mistakes.len(), 5, "{mistakes:?}");
-        assert!(mistakes[2].contains("memory is bounded, not locked"), "{mistakes:?}");
+        let errors = settings(&["--nothing", "--max-txn-ops=x", "--memory-mlock", "rest", "--name"], &[]).unwrap_err();
+        assert_eq!(errors.len(), 5, "{errors:?}");
+        assert!(errors[2].contains("memory is bounded, not locked"), "{errors:?}");
         assert!(settings(&["--memory-mlock=false", "--cors=*", "--enable-pprof", "--unsafe-no-fsync"], &[]).is_ok());
     }
 
@@ -371,9 +371,9 @@ mod tests {
             ("--enable-distributed-tracing", "spans are not exported"),
             ("--experimental-enable-distributed-tracing", "spans are not exported"),
         ] {
-            let mistakes = settings(&[argument], &[]).unwrap_err();
-            let [mistake] = mistakes.as_slice() else { panic!("{argument}: {mistakes:?}") };
-            assert!(mistake.contains("cannot be honoured") && mistake.contains(why), "{mistake}");
+            let errors = settings(&[argument], &[]).unwrap_err();
+            let [error] = errors.as_slice() else { panic!("{argument}: {errors:?}") };
+            assert!(error.contains("cannot be honoured") && error.contains(why), "{error}");
         }
         assert!(settings(&[], &[("ETCD_DISCOVERY", "https://discovery.example/1")]).is_err());
         assert!(settings(&["--enable-distributed-tracing=false", "--discovery="], &[]).is_ok());

@@ -19,7 +19,7 @@ use crate::flags::Settings;
 
 /// Starts logging with a member's default settings.
 pub fn start_default() -> Result<(), String> {
-    let settings = Settings::new(&super::flags::TABLE, &[], &BTreeMap::new()).map_err(|mistakes| mistakes.join("; "))?;
+    let settings = Settings::new(&super::flags::TABLE, &[], &BTreeMap::new()).map_err(|errors| errors.join("; "))?;
     start(&settings)
 }
 

@@ -67,8 +67,8 @@ mod tests {
             deprecation_warnings(&Settings::new(&super::super::flags::TABLE, &arguments, &Default::default()).unwrap())
         };
         assert!(leaving(&["--max-wals=3"]).is_empty());
-        let told = leaving(&["--max-snapshots=10"]);
-        assert_eq!(told.len(), 1);
-        assert!(told[0].starts_with("--max-snapshots is deprecated"), "{told:?}");
+        let warnings = leaving(&["--max-snapshots=10"]);
+        assert_eq!(warnings.len(), 1);
+        assert!(warnings[0].starts_with("--max-snapshots is deprecated"), "{warnings:?}");
     }
 }

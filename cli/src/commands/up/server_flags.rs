@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::{Context, Result, anyhow};
 use clap::{Args, FromArgMatches};
 use kontiki_apiserver::{Settings, audit};
-use kontiki_deploy::{
+use kontiki_local::{
     kind_config::{KindCluster, is_file_flag},
     spec::{Role, host_path, node_name},
 };
@@ -68,7 +68,7 @@ mod tests {
     #[test]
     fn every_flag_generated_from_kind_config_is_a_server_flag() {
         let command = server::Arguments::augment_args(clap::Command::new("server"));
-        for flag in kontiki_deploy::kind_config::server_flags() {
+        for flag in kontiki_local::kind_config::server_flags() {
             assert!(command.get_arguments().any(|known| known.get_long() == Some(flag)), "{flag}");
         }
     }

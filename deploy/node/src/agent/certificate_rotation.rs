@@ -8,7 +8,7 @@ use kontiki_apiserver::handlers::yaml;
 use super::Options;
 
 /// `renews` is whether the agent joined its cluster and therefore renews its certificate.
-pub(crate) fn warn_if_rotation_is_ignored(options: &Options, renews: bool) {
+pub fn warn_if_rotation_is_ignored(options: &Options, renews: bool) {
     // An invalid file is reported when the kubelet reads it.
     let Some(path) = &options.kubelet_config else { return };
     if let Some(warning) = std::fs::read(path).ok().and_then(|text| warning(&text, renews)) {

@@ -17,19 +17,16 @@ use kontiki_proxy::{
 use serde_json::{Value, json};
 use tokio::{sync::watch, time::Instant};
 
-use crate::{
-    cluster::{machine, sleep_with_jitter},
-    disk,
-};
+use crate::{disk, sleep_with_jitter};
 
-pub(crate) const SERVICES: &str = "ServiceProxyFailing";
-pub(crate) const POLICIES: &str = "NetworkPolicyFailing";
-pub(crate) const DNS: &str = "ClusterDNSFailing";
-pub(crate) const DNS_CONFIGURATION: &str = "ClusterDNSMisconfigured";
-pub(crate) const RENEWAL: &str = "CertificateRenewalFailing";
-pub(crate) const DISK: &str = "DiskNearlyFull";
-pub(crate) const POD_NETWORK: &str = "PodNetworkFailing";
-pub(crate) const DETECTOR: &str = "FailureDetectorFailing";
+pub const SERVICES: &str = "ServiceProxyFailing";
+pub const POLICIES: &str = "NetworkPolicyFailing";
+pub const DNS: &str = "ClusterDNSFailing";
+pub const DNS_CONFIGURATION: &str = "ClusterDNSMisconfigured";
+pub const RENEWAL: &str = "CertificateRenewalFailing";
+pub const DISK: &str = "DiskNearlyFull";
+pub const POD_NETWORK: &str = "PodNetworkFailing";
+pub const DETECTOR: &str = "FailureDetectorFailing";
 const ALL: [&str; 8] = [DETECTOR, POD_NETWORK, SERVICES, POLICIES, DNS, DNS_CONFIGURATION, RENEWAL, DISK];
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -63,7 +60,7 @@ impl Reporter {
         // An address that was never on a local interface does not count as lost: the node may be behind NAT.
         let mut last_seen = None;
         loop {
-            if machine::has_address(self.address) {
+            if crate::preflight::has_address(self.address) {
                 last_seen = Some(Instant::now());
             }
             let is_lost = last_seen.is_some_and(|at| at.elapsed() > ADDRESS_GRACE);

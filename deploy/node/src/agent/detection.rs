@@ -10,7 +10,6 @@ use anyhow::{Context, Result};
 use kontiki_api::resources::NODES;
 use kontiki_client::{Client, Patch, https::HttpsTransport};
 use kontiki_controllers::failover::{REPORT, Report};
-use kontiki_deploy::local::faults::AVOIDED_FILE;
 use kontiki_kubelet::network::routes::{
     self,
     probe::{Outcome, Targets},
@@ -25,10 +24,12 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::Options;
-use crate::cluster::sleep_with_jitter;
+use crate::sleep_with_jitter;
 
+/// The file in an agent's run directory that lists, under `names`, the nodes to which it sends no new connections.
+pub const AVOIDED_FILE: &str = "unreachable.json";
 /// Names of the failure detector's state files in the run directory.
-pub(crate) const FILES: [&str; 2] = [STATE_FILE, AVOIDED_FILE];
+pub const FILES: [&str; 2] = [STATE_FILE, AVOIDED_FILE];
 const STATE_FILE: &str = "detector.json";
 /// How long an unreachable node stays avoided after its Node was deleted. Its pods are garbage-collected within 80 s.
 const DELETED_TTL: Duration = Duration::from_mins(3);

@@ -1,11 +1,11 @@
 //! A worker node: the kubelet, the service proxy, DNS and pod routes in one process.
 
 mod certificate_rotation;
-pub(crate) mod conditions;
-pub(crate) mod detection;
+pub mod conditions;
+pub mod detection;
 mod hooks;
 mod options;
-pub(crate) mod ports;
+pub mod ports;
 mod processes;
 mod runtime;
 mod shim;
@@ -35,18 +35,21 @@ use kontiki_proxy::{dns::SocketHolder, failures::Failures, policies::Policies};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-pub(crate) use self::certificate_rotation::warn_if_rotation_is_ignored;
-pub use self::options::{Disabled, Options};
-pub use self::runtime::endpoint_file;
+pub use self::{
+    certificate_rotation::warn_if_rotation_is_ignored,
+    detection::AVOIDED_FILE,
+    options::{Disabled, Options},
+    runtime::endpoint_file,
+};
 use crate::{
     client,
     files::{self, read_text},
 };
 
 /// Annotation on a Node whose agent joined with a token. Such an agent needs its `NodeRecord` to renew its certificate.
-pub(crate) const JOINED_ANNOTATION: &str = "kontiki.io/joined";
+pub const JOINED_ANNOTATION: &str = "kontiki.io/joined";
 /// The kubelet's local health check port.
-pub(crate) const HEALTH_PORT: u16 = 10248;
+pub const HEALTH_PORT: u16 = 10248;
 /// Lists the upstream nameservers of systemd-resolved.
 const SYSTEMD_RESOLV_CONF: &str = "/run/systemd/resolve/resolv.conf";
 
@@ -60,7 +63,7 @@ pub async fn run(options: Options, cancel: CancellationToken, machine_stops: Can
 }
 
 /// Creates the agent's transport to the API servers. The caller can update its server list later.
-pub(crate) fn connect(options: &Options) -> Result<Arc<HttpsTransport>> {
+pub fn connect(options: &Options) -> Result<Arc<HttpsTransport>> {
     let config = HttpsConfig {
         servers: options.servers.clone(),
         authority_pem: read_text(&options.ca)?,
@@ -71,7 +74,7 @@ pub(crate) fn connect(options: &Options) -> Result<Arc<HttpsTransport>> {
 }
 
 /// Like [`run`], with an existing transport. If the agent renews its own certificate, `renewal` provides the last renewal error.
-pub(crate) async fn run_with(
+pub async fn run_with(
     options: Options,
     transport: Arc<HttpsTransport>,
     renewal: Option<watch::Receiver<Option<String>>>,
@@ -220,12 +223,12 @@ pub fn image_directory(data_dir: &Path) -> PathBuf {
 }
 
 /// Holds the last known Services, policies and Nodes, from which an agent starts if no server responds.
-pub(crate) fn checkpoint_directory(data_dir: &Path) -> PathBuf {
+pub fn checkpoint_directory(data_dir: &Path) -> PathBuf {
     data_dir.join("checkpoints")
 }
 
 /// Validates the options as far as possible without starting anything.
-pub(crate) fn check(options: &Options) -> Result<()> {
+pub fn check(options: &Options) -> Result<()> {
     kubelet_configuration(options)?.client_ca.as_deref().map(read_text).transpose()?;
     Hierarchies::detect(&options.cgroup_root).context("detect the cgroup hierarchies").map(drop)
 }

@@ -12,7 +12,7 @@ const OF_AGENTS: [u16; 3] = [10250, 10249, 10256];
 const OF_STORE: [u16; 2] = [2379, 2380];
 
 /// Returns Kontiki's fixed TCP and UDP ports plus the given TCP ports.
-pub(crate) fn with(tcp: impl IntoIterator<Item = u16>) -> Vec<Port> {
+pub fn with(tcp: impl IntoIterator<Item = u16>) -> Vec<Port> {
     let tcp = tcp.into_iter().chain(OF_AGENTS).chain(OF_STORE).chain([HEALTH_PORT, CONTROLLERS_PORT, SCHEDULER_PORT]);
     let udp = Mode::TUNNELS.into_iter().filter_map(Mode::port).chain([kontiki_proxy::detector::PORT]);
     tcp.map(|port| ("TCP", port)).chain(udp.map(|port| ("UDP", port))).collect()

@@ -5,12 +5,11 @@ use std::path::PathBuf;
 use kontiki_kubelet::root_dir;
 
 use super::Options;
-use crate::install;
 
 /// Paths that are hidden regardless of the agent's flags, because a server or another container runtime on the machine may use
 /// them.
 const ALWAYS_HIDDEN: [&str; 6] =
-    [install::DATA_DIR, "/etc/kontiki", root_dir::DEFAULT_PATH, "/var/lib/containerd", "/var/lib/containers", "/var/lib/docker"];
+    [crate::DATA_DIR, "/etc/kontiki", root_dir::DEFAULT_PATH, "/var/lib/containerd", "/var/lib/containers", "/var/lib/docker"];
 
 /// The paths to hide from process pods; `None` if the process runtime is disabled.
 pub(super) fn hidden_paths(options: &Options) -> Option<Vec<PathBuf>> {

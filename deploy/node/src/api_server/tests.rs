@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use kontiki_apiserver::addresses::ServiceNetworks;
-use kontiki_deploy::pki::{Authority, Leaf, service_account_key};
+use kontiki_pki::{Authority, Leaf, service_account_key};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConnection, crypto::ring, pki_types::pem::PemObject};
 
 use super::*;
@@ -13,9 +13,9 @@ fn served_certificate(server: &Arc<rustls::ServerConfig>, client: &Arc<ClientCon
     let mut server = ServerConnection::new(server.clone()).unwrap();
     let mut client = ClientConnection::new(client.clone(), "localhost".try_into().unwrap()).unwrap();
     while client.is_handshaking() {
-        let mut said = Vec::new();
-        client.write_tls(&mut said).unwrap();
-        server.read_tls(&mut said.as_slice()).unwrap();
+        let mut received = Vec::new();
+        client.write_tls(&mut received).unwrap();
+        server.read_tls(&mut received.as_slice()).unwrap();
         server.process_new_packets().unwrap();
         let mut answered = Vec::new();
         while server.wants_write() {

@@ -30,7 +30,7 @@ pub struct Options {
     pub has_scheduler: bool,
 }
 
-/// Certificate and key files for the API server and the controllers, set by flags or managed by [`crate::cluster::server`].
+/// Certificate and key files for the API server and the controllers, set by flags or managed by `kontiki-cluster`.
 pub struct Credentials {
     /// CA that pods use to verify the API server.
     pub root_ca: PathBuf,
@@ -68,13 +68,13 @@ pub async fn run(options: Options, cancel: CancellationToken) -> Result<()> {
 }
 
 /// A server whose files have been read.
-pub(crate) struct Prepared {
+pub struct Prepared {
     store: kontiki_store::Options,
     api_server: api_server::Prepared,
     components: Components,
 }
 
-pub(crate) fn prepare(options: Options) -> Result<Prepared> {
+pub fn prepare(options: Options) -> Result<Prepared> {
     let Options { store, mut api_server, controllers, root_ca, has_scheduler } = options;
     let components = Components::prepare(&api_server.name, controllers, &root_ca, has_scheduler)?;
     api_server.listen.components.extend(components.metrics_endpoints(api_server.advertise.ip()));
@@ -82,7 +82,7 @@ pub(crate) fn prepare(options: Options) -> Result<Prepared> {
 }
 
 impl Prepared {
-    pub(crate) async fn start_store(self) -> Result<Member> {
+    pub async fn start_store(self) -> Result<Member> {
         let data_dir = self.store.data_dir.clone();
         Service::refuse_wiped_member(&self.store).await.context("start the store")?;
         let store = Service::start(self.store).await.context("start the store")?;
@@ -92,15 +92,15 @@ impl Prepared {
 }
 
 /// A server whose store member runs.
-pub(crate) struct Member {
-    pub(crate) store: kontiki_store::Handle,
+pub struct Member {
+    pub store: kontiki_store::Handle,
     api_server: api_server::Prepared,
     components: Components,
 }
 
 impl Member {
     /// Starts the API server, the controllers and the scheduler. The API server accesses the store through `kv`.
-    pub(crate) async fn start_api(self, kv: Arc<dyn Kv>, cancel: &CancellationToken) -> Result<Started> {
+    pub async fn start_api(self, kv: Arc<dyn Kv>, cancel: &CancellationToken) -> Result<Started> {
         let store = self.store;
         if store.is_restored() {
             tokio::select! {
@@ -121,24 +121,24 @@ impl Member {
 }
 
 /// A server whose components all run. The API's port is not open yet.
-pub(crate) struct Started {
+pub struct Started {
     store: kontiki_store::Handle,
     api_server: api_server::Running,
 }
 
 /// Why a server stopped without an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Exit {
+pub enum Exit {
     Cancelled,
     Removed,
 }
 
 impl Started {
-    pub(crate) fn handle(&self) -> &kontiki_apiserver::service::Handle {
+    pub fn handle(&self) -> &kontiki_apiserver::service::Handle {
         &self.api_server.handle
     }
 
-    pub(crate) async fn serve(self, cancel: &CancellationToken) -> Result<Exit> {
+    pub async fn serve(self, cancel: &CancellationToken) -> Result<Exit> {
         let served = tokio::select! {
             served = self.api_server.serve(cancel) => served.map(|()| Exit::Cancelled),
             // Exit with an error, so that the supervisor restarts the process.

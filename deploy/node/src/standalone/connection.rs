@@ -25,7 +25,7 @@ use kontiki_client::{
 };
 use parking_lot::Mutex;
 
-use crate::cluster::operator::Cluster;
+use crate::kubeconfig::CurrentContext;
 
 /// Shortest time between two reads of the kubeconfig. It is short enough for a leader to keep its Lease.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
@@ -60,11 +60,11 @@ impl Throttle {
 
 impl Connection {
     pub(super) fn open(kubeconfig: &Path) -> Result<Self> {
-        let cluster = Cluster::open(Some(kubeconfig))?;
+        let cluster = CurrentContext::read(kubeconfig)?;
         Ok(Self {
             kubeconfig: kubeconfig.to_owned(),
-            ca: cluster.ca().to_owned(),
-            transport: Mutex::new(cluster.transport()?),
+            ca: cluster.config.authority_pem.clone(),
+            transport: Mutex::new(cluster.transport(vec![cluster.url.clone()])?),
             is_connected: AtomicBool::new(false),
             reloads: Throttle::default(),
             warnings: Throttle::default(),
@@ -92,7 +92,7 @@ impl Connection {
     /// causes a 401.
     fn reload(&self) {
         if self.reloads.allows(RELOAD_INTERVAL) {
-            match Cluster::open(Some(&self.kubeconfig)).and_then(|cluster| cluster.transport()) {
+            match CurrentContext::read(&self.kubeconfig).and_then(|cluster| cluster.transport(vec![cluster.url.clone()])) {
                 Ok(transport) => *self.transport.lock() = transport,
                 Err(error) => tracing::warn!(error = format!("{error:#}"), "cannot read the kubeconfig again"),
             }

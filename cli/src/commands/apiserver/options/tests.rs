@@ -134,33 +134,34 @@ fn unsupported_and_invalid_flags_are_rejected_with_a_reason() {
         ("--audit-log-mode=blocking-strict", "invalid value \"blocking-strict\""),
         ("--nothing", "unknown flag: --nothing"),
     ] {
-        let mistakes = read_with_kubeadm_flags(&[argument]).err().unwrap();
-        assert!(mistakes.iter().any(|mistake| mistake.contains(part)), "{argument}: {mistakes:?}");
+        let errors = read_with_kubeadm_flags(&[argument]).err().unwrap();
+        assert!(errors.iter().any(|error| error.contains(part)), "{argument}: {errors:?}");
     }
 }
 
 #[test]
 fn generated_certificate_is_reused_and_includes_its_ca() {
-    let folder = std::env::temp_dir().join(format!("kontiki-apiserver-{}", std::process::id()));
-    let made =
-        |_| ensure_self_signed_certificate(&folder, &["10.0.0.1".parse().unwrap()]).map(|(file, _)| std::fs::read(file).unwrap());
+    let directory = std::env::temp_dir().join(format!("kontiki-apiserver-{}", std::process::id()));
+    let made = |_| {
+        ensure_self_signed_certificate(&directory, &["10.0.0.1".parse().unwrap()]).map(|(file, _)| std::fs::read(file).unwrap())
+    };
     let (first, second) = (made(()).unwrap(), made(()).unwrap());
-    std::fs::remove_dir_all(&folder).unwrap();
+    std::fs::remove_dir_all(&directory).unwrap();
     assert_eq!(first, second);
     assert_eq!(String::from_utf8(first).unwrap().matches("BEGIN CERTIFICATE").count(), 2, "the certificate file includes its CA");
 }
 
 #[test]
 fn empty_tls_file_flags_trigger_certificate_generation() {
-    let mistakes =
+    let errors =
         read_with_kubeadm_flags(&["--tls-cert-file=", "--tls-private-key-file=", "--cert-dir=/dev/null/none"]).err().unwrap();
-    assert!(mistakes.iter().any(|mistake| mistake.starts_with("--cert-dir: ")), "{mistakes:?}");
+    assert!(errors.iter().any(|error| error.starts_with("--cert-dir: ")), "{errors:?}");
 }
 
 #[test]
 fn oidc_required_claim_is_not_split_at_commas() {
     let issuer = ["--oidc-issuer-url=https://a.example", "--oidc-client-id=c"];
     let claims = ["--oidc-required-claim=teams=a,b", "--oidc-required-claim=c,d"];
-    let mistakes = read_with_kubeadm_flags(&[issuer, claims].concat()).err().unwrap();
-    assert_eq!(mistakes, ["--oidc-required-claim \"c,d\": expected KEY=VALUE"]);
+    let errors = read_with_kubeadm_flags(&[issuer, claims].concat()).err().unwrap();
+    assert_eq!(errors, ["--oidc-required-claim \"c,d\": expected KEY=VALUE"]);
 }

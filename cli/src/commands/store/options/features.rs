@@ -19,7 +19,7 @@ const GATES: [&str; 9] = [
     "SetMemberLocalAddr",
 ];
 
-pub(super) fn features(settings: &Settings, options: &mut Options, mistakes: &mut Vec<String>) {
+pub(super) fn features(settings: &Settings, options: &mut Options, errors: &mut Vec<String>) {
     options.initial_corrupt_check = settings.is_on("initial-corrupt-check");
     options.leaves_to_defragment = settings.is_on("stop-grpc-service-on-defrag");
     let compared = settings.duration("compact-hash-check-time");
@@ -30,7 +30,7 @@ pub(super) fn features(settings: &Settings, options: &mut Options, mistakes: &mu
             "true" => true,
             "false" => false,
             _ => {
-                mistakes.push(format!("missing bool value for feature gate {name:?}"));
+                errors.push(format!("missing bool value for feature gate {name:?}"));
                 continue;
             }
         };
@@ -40,7 +40,7 @@ pub(super) fn features(settings: &Settings, options: &mut Options, mistakes: &mu
             "CompactHashCheck" => options.compaction_check_interval = on.then_some(compared),
             "SetMemberLocalAddr" => options.peer_address = own_address(&options.advertise_peer_urls).filter(|_| on),
             known if GATES.contains(&known) => {}
-            _ => mistakes.push(format!("unrecognized feature gate: {name}")),
+            _ => errors.push(format!("unrecognized feature gate: {name}")),
         }
     }
 }

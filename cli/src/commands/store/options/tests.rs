@@ -104,8 +104,8 @@ fn unix_sockets_are_accepted_in_all_url_flags() {
 #[test]
 fn validation_errors_use_etcd_messages() {
     let check = |arguments: &[&str], part: &str| {
-        let mistakes = given(arguments).unwrap_err();
-        assert!(mistakes.iter().any(|mistake| mistake.contains(part)), "{arguments:?}: {mistakes:?}");
+        let errors = given(arguments).unwrap_err();
+        assert!(errors.iter().any(|error| error.contains(part)), "{arguments:?}: {errors:?}");
     };
     check(&["--election-timeout=100"], "should be at least as 5 times as");
     check(&["--listen-metrics-urls=https://localhost:1"], "must be provided for metrics secure url");

@@ -12,27 +12,27 @@ use crate::flags::Settings;
 const CLIENT: &str = "";
 const PEER: &str = "peer-";
 
-pub(super) fn identities(settings: &Settings, options: &mut Options, mistakes: &mut Vec<String>) {
+pub(super) fn identities(settings: &Settings, options: &mut Options, errors: &mut Vec<String>) {
     let hosts = |places: &[EndpointUrl]| -> Vec<String> {
         // A certificate's SANs must be ASCII.
         let names = places.iter().map(EndpointUrl::host).filter(|host| !host.is_empty() && host.is_ascii());
         names.map(str::to_owned).collect()
     };
     let years = u32::try_from(settings.number("self-signed-cert-validity")).unwrap_or(1);
-    let folder = |name: &str| options.data_dir.join("fixtures").join(name);
+    let directory = |name: &str| options.data_dir.join("fixtures").join(name);
     let clients_secure = options.listen_client.iter().chain(&options.listen_client_http).any(|listen| listen.tls);
     let metrics_secure = options.listen_metrics.iter().any(|listen| listen.tls);
     let peers_secure = options.listen_peer.iter().any(|listen| listen.tls);
-    let client = identity(settings, CLIENT, &folder("client"), &hosts(&options.listen_client), years);
-    let peer = identity(settings, PEER, &folder("peer"), &hosts(&options.listen_peer), years);
-    let (client, peer) = (collect_error(client, mistakes).flatten(), collect_error(peer, mistakes).flatten());
+    let client = identity(settings, CLIENT, &directory("client"), &hosts(&options.listen_client), years);
+    let peer = identity(settings, PEER, &directory("peer"), &hosts(&options.listen_peer), years);
+    let (client, peer) = (collect_error(client, errors).flatten(), collect_error(peer, errors).flatten());
     if clients_secure && client.is_none() {
-        mistakes.push("TLS key/cert (--cert-file, --key-file) must be provided for client url with HTTPS scheme".to_owned());
+        errors.push("TLS key/cert (--cert-file, --key-file) must be provided for client url with HTTPS scheme".to_owned());
     } else if metrics_secure && client.is_none() {
-        mistakes.push("client TLS key/cert (--cert-file, --key-file) must be provided for metrics secure url".to_owned());
+        errors.push("client TLS key/cert (--cert-file, --key-file) must be provided for metrics secure url".to_owned());
     }
     if peers_secure && peer.is_none() {
-        mistakes
+        errors
             .push("TLS key/cert (--peer-cert-file, --peer-key-file) must be provided for peer url with HTTPS scheme".to_owned());
     }
     options.client_tls = client;
@@ -40,12 +40,18 @@ pub(super) fn identities(settings: &Settings, options: &mut Options, mistakes: &
     options.peer_tls = peer;
 }
 
-fn identity(settings: &Settings, prefix: &str, folder: &Path, hosts: &[String], years: u32) -> Result<Option<TlsFiles>, String> {
+fn identity(
+    settings: &Settings,
+    prefix: &str,
+    directory: &Path,
+    hosts: &[String],
+    years: u32,
+) -> Result<Option<TlsFiles>, String> {
     let path = |flag: &str| Some(settings.text(&format!("{prefix}{flag}"))).filter(|text| !text.is_empty()).map(PathBuf::from);
     let mut files = match (path("cert-file"), path("key-file")) {
         (Some(cert), Some(key)) => TlsFiles { cert, key, ..TlsFiles::default() },
         (None, None) if settings.is_on(&format!("{prefix}auto-tls")) => {
-            self_signed::keep(folder, hosts, years).map_err(|error| format!("--{prefix}auto-tls: {error}"))?
+            self_signed::keep(directory, hosts, years).map_err(|error| format!("--{prefix}auto-tls: {error}"))?
         }
         (None, None) => return Ok(None),
         _ => return Err(format!("--{prefix}cert-file and --{prefix}key-file must both be present")),

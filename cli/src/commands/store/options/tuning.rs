@@ -32,17 +32,17 @@ pub(super) fn auto_compaction(settings: &Settings) -> Result<Option<AutoCompacti
     Ok(Some(mode).filter(|_| !none))
 }
 
-pub(super) fn numbers(settings: &Settings, options: &mut Options, mistakes: &mut Vec<String>) {
-    let positive = |flag: &str, mistakes: &mut Vec<String>| -> u64 {
+pub(super) fn numbers(settings: &Settings, options: &mut Options, errors: &mut Vec<String>) {
+    let positive = |flag: &str, errors: &mut Vec<String>| -> u64 {
         let number = settings.number(flag);
         u64::try_from(number).unwrap_or_else(|_| {
-            mistakes.push(format!("invalid value {number} for --{flag}: it must not be negative"));
+            errors.push(format!("invalid value {number} for --{flag}: it must not be negative"));
             0
         })
     };
     // For some flags, etcd treats 0 as the default value.
-    let or_usual = |flag: &str, mistakes: &mut Vec<String>| -> u64 {
-        match positive(flag, mistakes) {
+    let or_usual = |flag: &str, errors: &mut Vec<String>| -> u64 {
+        match positive(flag, errors) {
             0 => settings.default_of(flag).parse().unwrap_or(0),
             number => number,
         }
@@ -51,29 +51,29 @@ pub(super) fn numbers(settings: &Settings, options: &mut Options, mistakes: &mut
     // The flags count requests, but one log entry can batch several. Halve small counts, so that a member that lags by the
     // configured number of requests still needs a snapshot.
     let entries = |requests: u64| if requests < FEW_REQUESTS { requests.div_ceil(2) } else { requests };
-    options.flush_entries = entries(or_usual("snapshot-count", mistakes));
-    options.keep_entries = entries(or_usual("snapshot-catchup-entries", mistakes));
-    options.txn_operations_max = size(positive("max-txn-ops", mistakes));
-    options.request_bytes_max = size(positive("max-request-bytes", mistakes));
-    options.concurrent_streams_max = u32::try_from(or_usual("max-concurrent-streams", mistakes)).unwrap_or(u32::MAX);
-    options.learners_max = size(positive("max-learners", mistakes));
+    options.flush_entries = entries(or_usual("snapshot-count", errors));
+    options.keep_entries = entries(or_usual("snapshot-catchup-entries", errors));
+    options.txn_operations_max = size(positive("max-txn-ops", errors));
+    options.request_bytes_max = size(positive("max-request-bytes", errors));
+    options.concurrent_streams_max = u32::try_from(or_usual("max-concurrent-streams", errors)).unwrap_or(u32::MAX);
+    options.learners_max = size(positive("max-learners", errors));
     options.bcrypt_cost =
-        u32::try_from(positive("bcrypt-cost", mistakes)).ok().filter(|cost| (4..=31).contains(cost)).unwrap_or(10);
+        u32::try_from(positive("bcrypt-cost", errors)).ok().filter(|cost| (4..=31).contains(cost)).unwrap_or(10);
     options.auth_token = settings.text("auth-token").to_owned();
-    options.auth_token_ttl = Duration::from_secs(or_usual("auth-token-ttl", mistakes));
+    options.auth_token_ttl = Duration::from_secs(or_usual("auth-token-ttl", errors));
     options.quota_bytes = match settings.number("quota-backend-bytes") {
         0 => QUOTA_BYTES,
         // As in etcd, a negative value disables the quota.
         bytes => u64::try_from(bytes).unwrap_or(0),
     };
-    let (silence, patience) = (settings.duration("grpc-keepalive-interval"), settings.duration("grpc-keepalive-timeout"));
+    let (silence, timeout) = (settings.duration("grpc-keepalive-interval"), settings.duration("grpc-keepalive-timeout"));
     // A zero timeout disables pings.
-    options.client_keep_alive = (if patience.is_zero() { Duration::ZERO } else { silence }, patience);
+    options.client_keep_alive = (if timeout.is_zero() { Duration::ZERO } else { silence }, timeout);
     options.watch_progress_interval = settings.duration("watch-progress-notify-interval");
     options.corrupt_check_interval = settings.duration("corrupt-check-time");
     let rests = settings.is_given("compaction-sleep-interval");
     if rests || settings.is_given("compaction-batch-limit") {
-        options.compaction_steps.0 = size(or_usual("compaction-batch-limit", mistakes));
+        options.compaction_steps.0 = size(or_usual("compaction-batch-limit", errors));
     }
     // Compaction does not block writes, so it sleeps only if the flag is set explicitly.
     if rests {

@@ -19,31 +19,31 @@ pub(super) fn urls(settings: &Settings, flag: &str) -> Vec<String> {
 }
 
 pub(super) fn parse_url(flag: &str, url: &str) -> Result<EndpointUrl, String> {
-    url.parse().map_err(|mistake| format!("--{flag} {url:?}: {mistake}"))
+    url.parse().map_err(|error| format!("--{flag} {url:?}: {error}"))
 }
 
 /// Validates the advertised URLs of `flag` and returns them unchanged.
-pub(super) fn advertised(settings: &Settings, flag: &str, mistakes: &mut Vec<String>) -> Vec<String> {
+pub(super) fn advertised(settings: &Settings, flag: &str, errors: &mut Vec<String>) -> Vec<String> {
     let urls = settings.list(flag);
-    mistakes.extend(urls.iter().filter_map(|url| parse_url(flag, url).err()));
+    errors.extend(urls.iter().filter_map(|url| parse_url(flag, url).err()));
     urls
 }
 
 /// Rejects a Unix socket path that is used twice. Duplicate TCP ports are detected when they are bound.
-pub(super) fn reject_duplicate_sockets(settings: &Settings, mistakes: &mut Vec<String>) {
+pub(super) fn reject_duplicate_sockets(settings: &Settings, errors: &mut Vec<String>) {
     let mut seen: Vec<(Address, &str)> = Vec::new();
     for flag in LISTENING {
         for url in urls(settings, flag) {
             let Ok(EndpointUrl { address: address @ Address::File(_), .. }) = url.parse() else { continue };
             match seen.iter().find(|(other, _)| *other == address) {
-                Some((_, other)) => mistakes.push(format!("cannot bind both --{other} and --{flag} on the same url {url}")),
+                Some((_, other)) => errors.push(format!("cannot bind both --{other} and --{flag} on the same url {url}")),
                 None => seen.push((address, flag)),
             }
         }
     }
 }
 
-pub(super) fn initial_cluster(settings: &Settings, name: &str, mistakes: &mut Vec<String>) -> Vec<(String, String)> {
+pub(super) fn initial_cluster(settings: &Settings, name: &str, errors: &mut Vec<String>) -> Vec<(String, String)> {
     let given = settings.list("initial-cluster");
     if given.is_empty() {
         return settings.list("initial-advertise-peer-urls").into_iter().map(|url| (name.to_owned(), url)).collect();
@@ -54,5 +54,5 @@ pub(super) fn initial_cluster(settings: &Settings, name: &str, mistakes: &mut Ve
         };
         parse_url("initial-cluster", url).map(|_| (name.to_owned(), url.to_owned()))
     };
-    given.iter().filter_map(|given| collect_error(member(given), mistakes)).collect()
+    given.iter().filter_map(|given| collect_error(member(given), errors)).collect()
 }

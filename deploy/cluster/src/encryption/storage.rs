@@ -1,0 +1,108 @@
+//! The store entries that hold a rotation's state. They are not Secrets, so a server can read them regardless of which encryption
+//! keys it has.
+//!
+//! Every write is conditional on the record's version, so a delayed request from an earlier step has no effect.
+
+use anyhow::{Context, Result};
+use bytes::Bytes;
+use kontiki_apiserver::storage::keys::range_end;
+use kontiki_proto::etcdserverpb::{self as pb, request_op::Request};
+use kontiki_store::kv::Kv;
+
+use super::{fence, record::Record};
+
+const PREFIX: &str = "/kontiki/encryption/rotation/";
+const RECORD: &str = "/kontiki/encryption/rotation/record";
+/// Prefix of the store keys that belong to the current step: [`PROGRESS`], and one acknowledgement per member.
+const STEP_PREFIX: &str = "/kontiki/encryption/rotation/step/";
+const PROGRESS: &str = "/kontiki/encryption/rotation/step/progress";
+
+/// The result of one linearizable read.
+#[derive(Default)]
+pub struct Stored {
+    /// The store's revision.
+    pub revision: i64,
+    pub record: Option<Record>,
+    /// The record's modification revision; 0 without a record.
+    pub version: i64,
+    /// IDs of the members that have installed the step's keys.
+    pub acknowledged: Vec<u64>,
+    /// See [`crate::protocol::KeyRotation::progress`].
+    pub progress: Option<(u64, u64)>,
+}
+
+pub async fn read(store: &dyn Kv) -> Result<Stored> {
+    let response =
+        store.range(pb::RangeRequest { key: PREFIX.into(), range_end: range_end(PREFIX), ..Default::default() }).await?;
+    let mut stored = Stored { revision: response.header.map_or(0, |header| header.revision), ..Stored::default() };
+    for pair in response.kvs {
+        match &*String::from_utf8_lossy(&pair.key) {
+            RECORD => {
+                stored.record = Some(serde_json::from_slice(&pair.value).with_context(|| format!("{RECORD} is damaged"))?);
+                stored.version = pair.mod_revision;
+            }
+            PROGRESS => stored.progress = serde_json::from_slice(&pair.value).ok(),
+            key => stored.acknowledged.extend(key.strip_prefix(STEP_PREFIX).and_then(|id| id.parse::<u64>().ok())),
+        }
+    }
+    Ok(stored)
+}
+
+/// Waits until any rotation entry changes after `revision`. Never completes if the watch fails.
+pub async fn changed(store: &dyn Kv, revision: i64) {
+    let request = pb::WatchCreateRequest {
+        key: PREFIX.into(),
+        range_end: range_end(PREFIX),
+        start_revision: revision + 1,
+        ..Default::default()
+    };
+    if let Ok(mut watch) = store.watch(request).await {
+        while let Some(response) = watch.recv().await {
+            if !response.events.is_empty() {
+                return;
+            }
+        }
+    }
+    std::future::pending::<()>().await;
+}
+
+pub async fn acknowledge(store: &dyn Kv, version: i64, member: u64) -> Result<()> {
+    commit(store, version, vec![put(format!("{STEP_PREFIX}{member}"), "")]).await.map(drop)
+}
+
+pub fn progress(checked: u64, total: u64) -> Request {
+    put(PROGRESS, serde_json::json!([checked, total]).to_string())
+}
+
+/// Stores the next step and fences the named keys. Returns false if the record is not at `version`.
+pub async fn replace(store: &dyn Kv, version: i64, record: &Record, fenced: &[String]) -> Result<bool> {
+    let step = pb::DeleteRangeRequest { key: STEP_PREFIX.into(), range_end: range_end(STEP_PREFIX), ..Default::default() };
+    let mut requests = vec![put(RECORD, serde_json::to_vec(record)?), Request::RequestDeleteRange(step)];
+    requests.extend(fenced.iter().map(|name| put(fence::marker(name), "")));
+    commit(store, version, requests).await
+}
+
+/// Applies `requests` if the record is at `version`. Returns whether they were applied.
+pub async fn commit(store: &dyn Kv, version: i64, requests: Vec<Request>) -> Result<bool> {
+    Ok(store.txn(transaction(vec![is_at(RECORD, version)], requests)).await?.succeeded)
+}
+
+pub fn transaction(compare: Vec<pb::Compare>, requests: Vec<Request>) -> pb::TxnRequest {
+    let success = requests.into_iter().map(|request| pb::RequestOp { request: Some(request) }).collect();
+    pb::TxnRequest { compare, success, failure: Vec::new() }
+}
+
+/// A comparison that succeeds if `key` was last modified at `revision`. A `revision` of 0 requires that the key does not exist.
+pub fn is_at(key: impl Into<Bytes>, revision: i64) -> pb::Compare {
+    pb::Compare {
+        result: pb::compare::CompareResult::Equal as i32,
+        target: pb::compare::CompareTarget::Mod as i32,
+        key: key.into(),
+        target_union: Some(pb::compare::TargetUnion::ModRevision(revision)),
+        ..Default::default()
+    }
+}
+
+pub fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Request {
+    Request::RequestPut(pb::PutRequest { key: key.into(), value: value.into(), ..Default::default() })
+}

@@ -1,0 +1,79 @@
+//! The keys that all servers share: four CAs, the ServiceAccount signing key and the encryption key.
+
+use std::{collections::BTreeMap, path::Path};
+
+use anyhow::{Context, Result};
+use kontiki_host::files::{PUBLIC, SECRET, remove_if_exists, write_atomically};
+use kontiki_node::files::read_text;
+use kontiki_pki::Authority;
+
+/// The CA that signs API server and user certificates. It is the only CA that clients trust.
+pub const CA: &str = "ca";
+/// Signs node certificates. A node chooses its IP SANs, so a separate CA keeps it from impersonating an API server.
+pub const NODE_CA: &str = "node-ca";
+/// Signs the store members' certificates, so that node and user certificates give no access to the store.
+pub const STORE_CA: &str = "store-ca";
+/// Signs the client certificate for aggregated API servers.
+pub const FRONT_PROXY_CA: &str = "front-proxy-ca";
+pub const SERVICE_ACCOUNT_KEY: &str = "service-account.key";
+pub const ENCRYPTION: &str = "encryption.yaml";
+
+const FILES: [&str; 10] = [
+    "ca.crt",
+    "ca.key",
+    "node-ca.crt",
+    "node-ca.key",
+    "store-ca.crt",
+    "store-ca.key",
+    "front-proxy-ca.crt",
+    "front-proxy-ca.key",
+    SERVICE_ACCOUNT_KEY,
+    ENCRYPTION,
+];
+
+/// Creates the keys that `pki` lacks.
+pub fn generate(pki: &Path) -> Result<()> {
+    for (name, common_name) in
+        [(CA, "kubernetes"), (NODE_CA, "kontiki-nodes"), (STORE_CA, "kontiki-store"), (FRONT_PROXY_CA, "front-proxy-ca")]
+    {
+        Authority::read_or_generate(pki, name, common_name)?;
+    }
+    if !pki.join(SERVICE_ACCOUNT_KEY).exists() {
+        write_atomically(&pki.join(SERVICE_ACCOUNT_KEY), kontiki_pki::service_account_key()?.0.as_bytes(), SECRET)?;
+    }
+    if !pki.join(ENCRYPTION).exists() {
+        write_atomically(&pki.join(ENCRYPTION), kontiki_pki::encryption_configuration()?.as_bytes(), SECRET)?;
+    }
+    Ok(())
+}
+
+/// Replaces the store's CA, so that former members cannot connect to this server's store.
+pub fn replace_store_ca(pki: &Path) -> Result<()> {
+    remove_if_exists(&pki.join("store-ca.key"))?;
+    Authority::read_or_generate(pki, STORE_CA, "kontiki-store").map(drop)
+}
+
+/// The keys as one JSON object, from file name to contents.
+pub fn export(pki: &Path) -> Result<Vec<u8>> {
+    export_with(pki, &[])
+}
+
+/// Like [`export`], but reads each file named in `replaced` from the given path instead of from `pki`.
+pub fn export_with(pki: &Path, replaced: &[(&str, &Path)]) -> Result<Vec<u8>> {
+    let read = |name: &str| match replaced.iter().find(|(replaced, _)| *replaced == name) {
+        Some((_, path)) => read_text(path),
+        None => read_text(&pki.join(name)),
+    };
+    let files = FILES.iter().map(|name| Ok((name, read(name)?))).collect::<Result<BTreeMap<_, _>>>()?;
+    Ok(serde_json::to_vec(&files)?)
+}
+
+/// Writes a bundle from [`export`] to `pki`.
+pub fn import(pki: &Path, bundle: &[u8]) -> Result<()> {
+    let files: BTreeMap<String, String> = serde_json::from_slice(bundle).context("decode the cluster's keys")?;
+    for name in FILES {
+        let contents = files.get(name).with_context(|| format!("the cluster's keys lack {name}"))?;
+        write_atomically(&pki.join(name), contents.as_bytes(), if name.ends_with(".crt") { PUBLIC } else { SECRET })?;
+    }
+    Ok(())
+}

@@ -1,0 +1,214 @@
+//! The paths and JSON messages below `/kontiki/v1/` on a server's API port.
+//!
+//! [`INFO`], [`JOIN`] and [`RENEW`] need no Kubernetes identity. They take their request from the [`REQUEST_HEADER`], because
+//! a server reads no body from a client that is not authorized. The other paths are authorized as non-resource URLs.
+
+use std::{
+    fmt,
+    net::{IpAddr, SocketAddr},
+    str::FromStr,
+};
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use crate::{backup, settings::Settings};
+
+/// `GET`: [`Info`].
+pub const INFO: &str = "/kontiki/v1/info";
+/// `POST`: takes a [`JoinRequest`] and returns a [`JoinResponse`].
+pub const JOIN: &str = "/kontiki/v1/join";
+/// `POST`: takes a [`NodeIdentity`] and returns an [`Issued`] certificate.
+pub const RENEW: &str = "/kontiki/v1/renew";
+/// `GET`: lists the [`Member`]s. `POST`: takes an [`AddMember`] and returns [`MemberAdded`]. `DELETE` with `/NAME` or `/ID`
+/// appended: removes that member.
+pub const MEMBERS: &str = "/kontiki/v1/members";
+/// `GET`: returns the latest [`KeyRotation`]. `POST`: starts a rotation unless one is in progress, and returns the current
+/// rotation.
+pub const KEY_ROTATION: &str = "/kontiki/v1/key-rotation";
+/// `GET`: returns a [`backup::Listing`] for each server, or only for the responding server with `?local=true`. `POST`: requests a
+/// backup on the responding server, or on `?server=NAME`, and returns a [`backup::Ticket`].
+pub const BACKUPS: &str = "/kontiki/v1/backups";
+/// `GET`: [`ServerStatus`].
+pub const STATUS: &str = "/kontiki/v1/status";
+/// Carries a request as base64-encoded JSON.
+pub const REQUEST_HEADER: &str = "kontiki-request";
+
+/// The URL of a server's API.
+#[must_use]
+pub fn url(address: IpAddr, port: u16) -> String {
+    format!("https://{}", SocketAddr::new(address, port))
+}
+
+/// A machine's role in the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Role {
+    /// A worker node.
+    Agent,
+    /// A control-plane node.
+    Server,
+}
+
+impl fmt::Display for Role {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.pad(if *self == Self::Agent { "agent" } else { "server" })
+    }
+}
+
+impl FromStr for Role {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        [Self::Agent, Self::Server].into_iter().find(|role| role.to_string() == text).ok_or("expected agent or server")
+    }
+}
+
+/// Public cluster information from one server's local state. Available without a quorum.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Info {
+    /// The CA certificate, PEM.
+    pub ca: String,
+    /// The server's clock.
+    pub time: Timestamp,
+    /// Increases with each reset and restore. A server with a lower epoch is not part of the current cluster.
+    pub epoch: u64,
+    /// Addresses of the voting members.
+    pub servers: Vec<IpAddr>,
+    /// ID of the latest certificate rotation request; absent until the server has read it.
+    pub rotation: Option<String>,
+}
+
+/// A node's claim to a name.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct NodeIdentity {
+    /// Name of the node.
+    pub name: String,
+    /// A random value that the node stores. It proves ownership of the name, even after the certificate has expired.
+    pub secret: String,
+    /// The node's addresses, the primary one first.
+    pub addresses: Vec<IpAddr>,
+    /// The key to certify, PEM; empty for a server.
+    pub public_key: String,
+}
+
+/// A request to join.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct JoinRequest {
+    /// ID of the token.
+    pub token_id: String,
+    /// Proves knowledge of the token's secret.
+    pub proof: String,
+    /// The role to join in.
+    pub role: Role,
+    /// The joining node.
+    pub node: NodeIdentity,
+    /// Cluster-wide settings that the node's flags specify; they must match the cluster's.
+    pub settings: super::settings::Requested,
+}
+
+/// An accepted [`JoinRequest`].
+#[derive(Clone, Serialize, Deserialize)]
+pub struct JoinResponse {
+    /// The cluster-wide settings.
+    pub settings: Settings,
+    /// For an agent: its node certificate.
+    pub issued: Option<Issued>,
+    /// For a server: the cluster's keys, sealed with the token.
+    pub sealed_keys: Option<String>,
+}
+
+/// A node certificate.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Issued {
+    /// The PEM-encoded certificate.
+    pub certificate: String,
+    /// ID of the rotation request ([`Info::rotation`]) that the certificate satisfies.
+    pub rotation: String,
+}
+
+/// The steps of a [`KeyRotation`], in order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum RotationStep {
+    /// The servers load the new key, and still encrypt with the old one.
+    Adding,
+    /// The servers begin to encrypt with the new key.
+    Switching,
+    /// The leader re-encrypts the Secrets.
+    Rewriting,
+    /// The servers delete the old key.
+    Removing,
+    /// No server has the old key.
+    Done,
+}
+
+/// A rotation of the encryption key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyRotation {
+    /// Name of the new key.
+    pub key: String,
+    /// The step in progress.
+    pub step: RotationStep,
+    /// When the rotation was requested.
+    pub started: Timestamp,
+    /// Whether the request that returned this value started the rotation.
+    pub is_new: bool,
+    /// Names of the servers that have not completed the step.
+    pub waiting_for: Vec<String>,
+    /// During a long rewrite: the processed and the total number of Secrets.
+    pub progress: Option<(u64, u64)>,
+    /// An error that blocks the rewrite until the operator resolves it.
+    pub obstacle: Option<String>,
+}
+
+/// A request to add a server to the store as a learner.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct AddMember {
+    /// Name of the server.
+    pub name: String,
+    /// Peer address of the server's store member.
+    pub peer: SocketAddr,
+}
+
+/// The identity of an added member.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct MemberAdded {
+    /// The store's cluster ID.
+    pub cluster_id: u64,
+    /// The new member's ID.
+    pub member_id: u64,
+}
+
+/// A member of the store.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Member {
+    /// Raft ID.
+    pub id: u64,
+    /// Name of the server; empty until the member has started.
+    pub name: String,
+    /// The member's Raft peer address.
+    pub peer: SocketAddr,
+    /// URL of the server's API.
+    pub url: String,
+    /// Whether the member is a Raft learner, which does not vote.
+    pub is_learner: bool,
+    /// Absent if the server did not respond or was not queried.
+    pub status: Option<ServerStatus>,
+}
+
+/// A server's self-reported status.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServerStatus {
+    /// Member ID of the Raft leader, if known.
+    pub leader: Option<u64>,
+    /// The server's Raft term. Older servers do not report it.
+    pub term: Option<u64>,
+    /// The store revision that the server has applied.
+    pub revision: i64,
+    pub backups: Option<backup::Status>,
+    /// A warning, if the server's disk is nearly full.
+    pub full_disk: Option<String>,
+    /// Failures of the server's background tasks, such as a manifest that cannot be applied.
+    pub problems: Vec<String>,
+}

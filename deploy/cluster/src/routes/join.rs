@@ -1,0 +1,111 @@
+//! Accepts joining machines and renews agents' certificates.
+
+use jiff::Timestamp;
+use kontiki_api::{resources::NODES, status::Status};
+use serde_json::Value;
+
+use super::{Routes, denied, of_store, unavailable};
+use crate::{
+    admission::{self, Owners},
+    certificates::{self, Validity},
+    keys, machine,
+    protocol::{Issued, JoinRequest, JoinResponse, NodeIdentity, Role},
+    records::{self, NodeRecord, TokenRecord},
+    token,
+};
+
+impl Routes {
+    pub(super) async fn join(&self, request: JoinRequest) -> Result<JoinResponse, Status> {
+        let JoinRequest { role, node, .. } = &request;
+        let (client, server, now) = (&self.running.client, &self.running.server, Timestamp::now());
+        let (mut token, token_version) = self.authenticate(&request).await?;
+        admission::check_token(&token, *role, now).map_err(denied)?;
+        let used = token.one_time.as_ref().map(|one_time| admission::use_once(one_time, node)).transpose().map_err(denied)?;
+        let settings = server.settings();
+        settings.check(&request.settings).map_err(denied)?;
+        machine::check_name(&node.name).map_err(denied)?;
+        self.check_addresses(node, *role)?;
+
+        let stored = records::get::<NodeRecord>(client, &node.name).await.map_err(unavailable)?;
+        let (node_exists, members) = (self.node_exists(&node.name).await?, of_store(&self.running));
+        let owners = Owners { record: stored.as_ref().map(|(record, _)| record), node_exists, members: &members };
+        admission::check_name(node, *role, &owners, now).map_err(denied)?;
+        let mut record = NodeRecord {
+            name: node.name.clone(),
+            role: *role,
+            address: node.addresses[0],
+            joined: now,
+            expires: None,
+            rotation: String::new(),
+            secret_hash: token::hash(&node.secret),
+        };
+        let mut response = JoinResponse { settings, issued: None, sealed_keys: None };
+        if *role == Role::Agent {
+            response.issued = Some(self.issue(node, &mut record).await?);
+        } else {
+            self.stopped_predecessor(&node.name, record.address).await?;
+            let sealed = keys::export(&server.options.pki()).and_then(|keys| token::seal(&token.seal_key, keys));
+            response.sealed_keys = Some(sealed.map_err(unavailable)?);
+        }
+        if used != token.one_time {
+            // If two machines race for a one-time token, the second fails here and is denied when it retries.
+            token.one_time = used;
+            records::put(client, &token, Some(&token_version)).await.map_err(unavailable)?;
+        }
+        // If two machines race for a name, the second fails here and is denied when it retries.
+        records::put(client, &record, stored.as_ref().map(|(_, version)| version.as_str())).await.map_err(unavailable)?;
+        tracing::info!(name = %node.name, %role, address = %record.address, token = %token.id, "accepted a joining machine");
+        Ok(response)
+    }
+
+    pub(super) async fn renew(&self, node: NodeIdentity) -> Result<Issued, Status> {
+        machine::check_name(&node.name).map_err(denied)?;
+        let stored = records::get::<NodeRecord>(&self.running.client, &node.name).await.map_err(unavailable)?;
+        let owned = stored.filter(|(record, _)| record.secret_hash == token::hash(&node.secret));
+        let (mut record, version) = owned.ok_or_else(|| denied(format!("this machine does not own the name {}", node.name)))?;
+        admission::check_renewal(&record, self.node_exists(&node.name).await?, Timestamp::now()).map_err(denied)?;
+        self.check_addresses(&node, Role::Agent)?;
+        let issued = self.issue(&node, &mut record).await?;
+        records::put(&self.running.client, &record, Some(&version)).await.map_err(unavailable)?;
+        Ok(issued)
+    }
+
+    /// Returns the token and its resourceVersion.
+    /// Hashes are compared, so the comparison's timing reveals nothing about the proof.
+    async fn authenticate(&self, request: &JoinRequest) -> Result<(TokenRecord, String), Status> {
+        let invalid = || denied("the token is wrong or was deleted; create one with `kontiki token create`");
+        if request.token_id.len() != 8 || hex::decode(&request.token_id).is_err() {
+            return Err(invalid());
+        }
+        let stored = records::get::<TokenRecord>(&self.running.client, &request.token_id).await.map_err(unavailable)?;
+        stored.filter(|(token, _)| token.proof_hash == token::hash(&request.proof)).ok_or_else(invalid)
+    }
+
+    fn check_addresses(&self, node: &NodeIdentity, role: Role) -> Result<(), Status> {
+        let mut of_servers = Vec::new();
+        // A server may have the address of the member that it replaces.
+        if role == Role::Agent {
+            of_servers = self.running.server.api_sans().map_err(unavailable)?.1;
+            of_servers.extend(of_store(&self.running).iter().map(|member| member.peer.ip()));
+        }
+        admission::check_addresses(&node.addresses, &of_servers, &self.running.server.settings()).map_err(denied)
+    }
+
+    async fn node_exists(&self, name: &str) -> Result<bool, Status> {
+        match self.running.client.get::<Value>(NODES, "", name).await {
+            Err(error) if error.is_not_found() => Ok(false),
+            node => node.map(|_| true).map_err(unavailable),
+        }
+    }
+
+    /// Signs a node's certificate and updates `record`.
+    async fn issue(&self, node: &NodeIdentity, record: &mut NodeRecord) -> Result<Issued, Status> {
+        let rotation = records::rotation(&self.running.client).await.map_err(unavailable)?;
+        let validity =
+            Validity::starting(Timestamp::now(), self.running.server.options.certificate_lifetime).map_err(unavailable)?;
+        let user = certificates::node_user(&node.name);
+        let certificate = validity.issue(&self.node_ca, &certificates::node_leaf(&user, &node.addresses), &node.public_key);
+        (record.address, record.expires, record.rotation) = (node.addresses[0], Some(validity.not_after), rotation.clone());
+        Ok(Issued { certificate: certificate.map_err(denied)?, rotation })
+    }
+}

@@ -1,0 +1,166 @@
+//! The server side of the [`protocol`].
+
+mod backups;
+mod join;
+mod members;
+mod rate_limit;
+
+use std::{net::SocketAddr, sync::Arc, time::Duration};
+
+use anyhow::Result;
+use base64::{Engine, prelude::BASE64_STANDARD};
+use futures::future::BoxFuture;
+use jiff::Timestamp;
+use kontiki_api::status::Status;
+use kontiki_apiserver::service::{Call, ExtraRoutes};
+use kontiki_pki::Authority;
+use kontiki_proto::etcdserverpb::{AlarmRequest, AlarmType};
+use kontiki_store::kv::Kv;
+use parking_lot::Mutex;
+use serde::{Serialize, de::DeserializeOwned};
+use serde_json::Value;
+
+pub(super) use self::members::of_store;
+use self::rate_limit::RateLimit;
+use crate::{
+    encryption, keys,
+    protocol::{self, Info, ServerStatus},
+    server::Running,
+    tasks,
+};
+
+/// How long another server may take to accept a connection or to report its status.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(super) struct Routes {
+    running: Arc<Running>,
+    /// The certificate that clients trust.
+    ca: String,
+    node_ca: Authority,
+    failures: Mutex<RateLimit>,
+}
+
+impl Routes {
+    pub(super) fn new(running: Arc<Running>) -> Result<Self> {
+        let (ca, node_ca) = (running.server.ca_certificate()?, Authority::read(&running.server.options.pki(), keys::NODE_CA)?);
+        Ok(Self { running, ca, node_ca, failures: Mutex::default() })
+    }
+
+    fn info(&self) -> Info {
+        let voters = of_store(&self.running).into_iter().filter(|member| !member.is_learner);
+        Info {
+            ca: self.ca.clone(),
+            time: Timestamp::now(),
+            epoch: self.running.server.state.get().epoch,
+            servers: voters.map(|member| member.peer.ip()).collect(),
+            rotation: self.running.rotation.lock().clone(),
+        }
+    }
+
+    async fn status(&self) -> ServerStatus {
+        let leadership = *self.running.store.leadership().borrow();
+        let mut problems: Vec<String> = self.running.problems.lock().values().flatten().cloned().collect();
+        problems.extend(encryption::decryption_problem(&self.running));
+        problems.extend(tasks::backups::unreported_problem(&self.running));
+        let alarms = self.running.store.alarm(AlarmRequest::default()).await.unwrap_or_default();
+        if alarms.iter().any(|alarm| alarm.alarm() == AlarmType::Nospace) {
+            // Omit `database space exceeded` errors, which are only symptoms. The member that raised the alarm reports the cause.
+            problems.retain(|problem| !problem.contains("database space exceeded"));
+        }
+        for alarm in alarms.iter().filter(|alarm| alarm.member_id == self.running.store.member_id()) {
+            problems.push(match alarm.alarm() {
+                AlarmType::Nospace => "the store is out of space and refuses writes; free some with `kontiki delete`, or raise --quota-backend-bytes".to_owned(),
+                _ => format!("its store is corrupt; run `kontiki member remove {}`, and join it again", self.running.server.name()),
+            });
+        }
+        let options = &self.running.server.options;
+        ServerStatus {
+            full_disk: [options.store_directory(), options.directory()]
+                .iter()
+                .find_map(|directory| kontiki_node::disk::shortage(directory)),
+            leader: leadership.leader_id,
+            term: Some(leadership.term),
+            revision: self.running.store.revision(),
+            backups: Some(self.running.backups.status()),
+            problems,
+        }
+    }
+
+    async fn route(&self, call: &Call) -> Result<Value, Status> {
+        let path = call.info.path.as_str();
+        let member = path.strip_prefix(protocol::MEMBERS).and_then(|rest| rest.strip_prefix('/'));
+        match (call.info.method.as_str(), path, member) {
+            ("GET", protocol::INFO, _) => encode(self.info()),
+            ("POST", protocol::JOIN, _) => encode(self.rate_limited(call, self.join(from_header(call)?)).await?),
+            ("POST", protocol::RENEW, _) => encode(self.rate_limited(call, self.renew(from_header(call)?)).await?),
+            ("GET", protocol::STATUS, _) => encode(self.status().await),
+            ("GET", protocol::KEY_ROTATION, _) => {
+                let rotation = encryption::status(&self.running).await.map_err(unavailable)?;
+                encode(rotation.ok_or_else(|| Status::failure(404, "NotFound", "the encryption key was never rotated"))?)
+            }
+            ("POST", protocol::KEY_ROTATION, _) => {
+                let started = encryption::start(&self.running).await.map_err(unavailable)?;
+                encode(started.map_err(|refusal| Status::failure(409, "Conflict", format!("{refusal:#}")))?)
+            }
+            ("GET", protocol::BACKUPS, _) => encode(self.list_backups(call.info.flag("local")).await),
+            ("POST", protocol::BACKUPS, _) => encode(self.request_backup_on(call.info.every("server").next()).await?),
+            ("GET", protocol::MEMBERS, _) => encode(self.list_members(call.info.flag("consistent")).await?),
+            ("POST", protocol::MEMBERS, _) => encode(self.add_member(&decode(&call.body)?).await?),
+            ("DELETE", _, Some(member)) => encode(self.remove_member(member).await?),
+            _ => Err(Status::no_such_path()),
+        }
+    }
+
+    /// Runs `attempt` under the rate limit of the client's address. Only attempts that are denied with 403 count towards the
+    /// limit.
+    async fn rate_limited<T>(&self, call: &Call, attempt: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+        let Some(peer) = call.peer else { return attempt.await };
+        if !self.failures.lock().take(peer, std::time::Instant::now()) {
+            return Err(Status::too_many_requests(&format!("too many failed attempts from {peer}"), 5));
+        }
+        let result = attempt.await;
+        match &result {
+            Err(status) if status.code == 403 => tracing::warn!(%peer, path = %call.info.path, "denied: {}", status.message),
+            _ => self.failures.lock().refund(peer),
+        }
+        result
+    }
+}
+
+impl ExtraRoutes for Routes {
+    fn is_public(&self, path: &str) -> bool {
+        matches!(path, protocol::INFO | protocol::JOIN | protocol::RENEW)
+    }
+
+    fn respond<'a>(&'a self, call: &'a Call) -> BoxFuture<'a, Result<Value, Status>> {
+        Box::pin(self.route(call))
+    }
+}
+
+/// Whether something accepts TCP connections at `address`.
+pub(super) async fn is_listening(address: SocketAddr) -> bool {
+    matches!(tokio::time::timeout(PROBE_TIMEOUT, tokio::net::TcpStream::connect(address)).await, Ok(Ok(_)))
+}
+
+fn from_header<T: DeserializeOwned>(call: &Call) -> Result<T, Status> {
+    let json = call.headers.get(protocol::REQUEST_HEADER).and_then(|value| BASE64_STANDARD.decode(value).ok());
+    decode(&json.ok_or_else(|| Status::bad_request(format!("the {} header is missing or invalid", protocol::REQUEST_HEADER)))?)
+}
+
+fn decode<T: DeserializeOwned>(json: &[u8]) -> Result<T, Status> {
+    serde_json::from_slice(json).map_err(|error| Status::bad_request(format!("invalid request: {error}")))
+}
+
+fn encode(response: impl Serialize) -> Result<Value, Status> {
+    serde_json::to_value(response).map_err(|error| Status::internal_error(error.to_string()))
+}
+
+/// A denial, which the client does not retry.
+fn denied(reason: impl std::fmt::Display) -> Status {
+    Status::failure(403, "Forbidden", format!("{reason:#}"))
+}
+
+/// A failure that the client retries.
+fn unavailable(error: impl std::fmt::Display) -> Status {
+    Status::service_unavailable(format!("{error:#}"))
+}

@@ -1,0 +1,142 @@
+//! A server's own certificates, which it signs itself, and the admin kubeconfig.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use anyhow::Result;
+use jiff::Timestamp;
+use kontiki_client::{Client, https::HttpsConfig};
+use kontiki_host::files::{PUBLIC, SECRET, write_atomically};
+use kontiki_node::{
+    client,
+    files::{self, read_text},
+    server::Credentials,
+};
+use kontiki_pki::{Authority, Leaf};
+use kontiki_store::TlsFiles;
+
+use super::Enrolled;
+use crate::{
+    agent,
+    certificates::{self, Validity},
+    keys, operator,
+};
+
+const API_SERVER: &str = "apiserver";
+const KUBELET_CLIENT: &str = "apiserver-kubelet-client";
+const FRONT_PROXY_CLIENT: &str = "front-proxy-client";
+const STORE: &str = "store";
+/// Bundle of the cluster CA and node CA certificates.
+const CLIENT_CAS: &str = "client-ca.crt";
+const ADMIN: &str = "admin";
+/// Maximum number of Raft learners, which allows several servers to join at once.
+const LEARNERS_MAX: usize = 8;
+
+impl Enrolled {
+    /// The files for [`kontiki_node::server::Options`].
+    #[must_use]
+    pub fn credentials(&self) -> Credentials {
+        let pki = self.options.pki();
+        Credentials {
+            root_ca: pki.join("ca.crt"),
+            client_ca: pki.join(CLIENT_CAS),
+            kubelet_ca: pki.join("node-ca.crt"),
+            serving: certificates::paths(&pki, API_SERVER),
+            service_account_key: self.options.service_account_key.clone().unwrap_or_else(|| pki.join(keys::SERVICE_ACCOUNT_KEY)),
+            kubelet_client: certificates::paths(&pki, KUBELET_CLIENT),
+            proxy_client: Some(certificates::paths(&pki, FRONT_PROXY_CLIENT)),
+            front_proxy_ca: Some(pki.join("front-proxy-ca.crt")),
+            signing_ca: Some((pki.join("ca.crt"), pki.join("ca.key"))),
+            encryption: Some(self.options.encryption.clone().unwrap_or_else(|| (pki.join(keys::ENCRYPTION), true))),
+        }
+    }
+
+    /// The options of the server's store member.
+    #[must_use]
+    pub fn store_options(&self) -> kontiki_store::Options {
+        let (name, pki) = (self.name(), self.options.pki());
+        let client = std::net::SocketAddr::new(self.address(), self.options.store_client_port);
+        let mut options = kontiki_store::Options::new(&name, self.options.store_directory(), client, self.peer_address());
+        options.advertise_client_urls = vec![format!("https://{client}")];
+        // Used only by the first server's first start. A member that joins has its identity before it starts.
+        options.initial_cluster = vec![(name, format!("https://{}", self.peer_address()))];
+        options.learners_max = LEARNERS_MAX;
+        let (certificate, key) = certificates::paths(&pki, STORE);
+        let tls = TlsFiles::mutual(certificate, key, pki.join("store-ca.crt"));
+        options.with_client_tls(tls.clone()).with_peer_tls(tls)
+    }
+
+    /// A client of the server's own store member, for snapshots.
+    pub(crate) fn store_client(&self) -> kontiki_store::backup::Client {
+        let (pki, address) = (self.options.pki(), std::net::SocketAddr::new(self.address(), self.options.store_client_port));
+        kontiki_store::backup::Client {
+            endpoint: format!("https://{address}"),
+            cacert: Some(pki.join("store-ca.crt")),
+            identity: Some(certificates::paths(&pki, STORE)),
+        }
+    }
+
+    pub(super) fn peer_address(&self) -> std::net::SocketAddr {
+        (self.address(), self.options.store_peer_port).into()
+    }
+
+    /// The names and addresses in the API's certificate.
+    pub(crate) fn api_sans(&self) -> Result<(Vec<String>, Vec<IpAddr>)> {
+        let state = self.state.get();
+        let qualified = format!("kubernetes.default.svc.{}", state.settings.cluster_domain);
+        let names = ["kubernetes", "kubernetes.default", "kubernetes.default.svc", &qualified, "localhost", &state.name];
+        let mut names = names.map(str::to_owned).to_vec();
+        let fixed = [Ipv4Addr::LOCALHOST, state.settings.kubernetes_service()?].into_iter().chain(state.settings.vip);
+        let mut addresses: Vec<IpAddr> = state.addresses.iter().copied().chain(fixed.map(IpAddr::V4)).collect();
+        for san in &self.options.tls_sans {
+            match san.parse() {
+                Ok(address) => addresses.push(address),
+                Err(_) => names.push(san.clone()),
+            }
+        }
+        Ok((names, addresses))
+    }
+
+    /// Reissues all of the server's certificates and the admin kubeconfig. Components reload the certificate files automatically.
+    pub(crate) fn sign_certificates(&self) -> Result<()> {
+        let (state, pki) = (self.state.get(), self.options.pki());
+        let validity = Validity::starting(Timestamp::now(), self.options.certificate_lifetime)?;
+        let (ca, node_ca) = (Authority::read(&pki, keys::CA)?, Authority::read(&pki, keys::NODE_CA)?);
+        write_atomically(&pki.join(CLIENT_CAS), [ca.certificate(), node_ca.certificate()].concat().as_bytes(), PUBLIC)?;
+        let (store_ca, front_proxy_ca) = (Authority::read(&pki, keys::STORE_CA)?, Authority::read(&pki, keys::FRONT_PROXY_CA)?);
+        let (dns_names, addresses) = self.api_sans()?;
+        let master = |common_name| Leaf { common_name, organizations: &["system:masters"], ..Leaf::default() };
+        let node_user = certificates::node_user(&state.name);
+        let leaves = [
+            (
+                API_SERVER,
+                &ca,
+                Leaf { common_name: "kube-apiserver", organizations: &[], dns_names: &dns_names, addresses: &addresses },
+            ),
+            (KUBELET_CLIENT, &ca, master("kube-apiserver-kubelet-client")),
+            (FRONT_PROXY_CLIENT, &front_proxy_ca, Leaf { common_name: "front-proxy-client", ..Leaf::default() }),
+            (STORE, &store_ca, Leaf { common_name: &state.name, addresses: &state.addresses, ..Leaf::default() }),
+            (agent::CERTIFICATE, &node_ca, certificates::node_leaf(&node_user, &state.addresses)),
+        ];
+        for (name, ca, leaf) in leaves {
+            certificates::write(&pki, name, &validity.sign(ca, &leaf)?)?;
+        }
+        let admin = validity.sign(&ca, &master("kubernetes-admin"))?;
+        certificates::write(&pki, ADMIN, &admin)?;
+        let kubeconfig =
+            operator::kubeconfig_text("kubernetes-admin", &self.url(), &self.server_urls(), ca.certificate(), &admin)?;
+        write_atomically(&self.options.kubeconfig, kubeconfig.as_bytes(), SECRET)?;
+        *self.validity.lock() = validity;
+        Ok(())
+    }
+
+    pub(crate) fn ca_certificate(&self) -> Result<String> {
+        read_text(&self.options.pki().join("ca.crt"))
+    }
+
+    /// An admin client that connects to the given servers.
+    pub(crate) fn admin_client(&self, servers: Vec<String>) -> Result<Client> {
+        let identity = files::reloading_certificate(&certificates::paths(&self.options.pki(), ADMIN))?;
+        let config = HttpsConfig { servers, authority_pem: self.ca_certificate()?, identity: Some(identity), token_file: None };
+        Ok(Client::https(config, &client::user_agent("kontiki"))?)
+    }
+}

@@ -1,0 +1,146 @@
+//! A server's first step: create the cluster's keys, fetch them with a token, or load them from an earlier start.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use anyhow::{Context, Result, bail, ensure};
+use jiff::Timestamp;
+use kontiki_host::files::create_directory;
+use kontiki_node::{
+    files::read_text,
+    server::{CONTROLLERS_PORT, SCHEDULER_PORT},
+};
+use parking_lot::Mutex;
+
+use super::{Enrolled, Options, exclusion};
+use crate::{
+    admission,
+    certificates::Validity,
+    join_client::Join,
+    keys, machine,
+    protocol::{NodeIdentity, Role},
+    settings::Settings,
+    state::{self, Phase, State, StateFile},
+    token, vip_holder,
+};
+
+const ADDRESS_FLAG: &str = "--advertise-address";
+
+/// Obtains the cluster's keys and signs the server's certificates. Only the first start with a [`Join`] contacts another server,
+/// so a cluster can restart even if its certificates expired while it was off.
+pub async fn enroll(options: Options) -> Result<Enrolled> {
+    if options.kubelet_port.is_some() {
+        machine::check_can_run_pods()?;
+    }
+    let directory = options.directory();
+    let lock = machine::lock_directory(&directory)?;
+    exclusion::check(&directory)?;
+    let state = match (State::read(&directory)?, &options.join) {
+        (Some(state), _) => restart(&options, state)?,
+        // Reject only a store directory that has data: an empty directory may be the mount point of a new disk.
+        (None, _) if std::fs::read_dir(options.store_directory()).is_ok_and(has_data) => bail!(
+            "{} holds a store, but {} has no node.json; restore that file, or delete both directories",
+            options.store_directory().display(),
+            directory.display()
+        ),
+        (None, None) => create(&options).await?,
+        (None, Some(cluster)) => join(&options, cluster).await?,
+    };
+    create_directory(&directory.join("manifests"))?;
+    finish(options, state, lock)
+}
+
+fn has_data(entries: std::fs::ReadDir) -> bool {
+    entries.flatten().any(|entry| entry.file_name() != "lost+found")
+}
+
+/// Applies the changeable settings, saves the state and signs the certificates.
+pub(super) fn finish(options: Options, mut state: State, lock: std::fs::File) -> Result<Enrolled> {
+    let lifetime = options.certificate_lifetime;
+    state.settings.vip = options.vip.unwrap_or(state.settings.vip);
+    state.settings.load_balancer = options.load_balancer.unwrap_or(state.settings.load_balancer);
+    if let Some(vip) = state.settings.vip {
+        ensure!(
+            !state.servers.contains(&vip.into()) && state.address() != vip,
+            "--control-plane-vip {vip} is a server's address"
+        );
+        state.settings.check_address(vip.into()).context("--control-plane-vip")?;
+    }
+    let validity = Mutex::new(Validity::starting(Timestamp::now(), lifetime)?);
+    let enrolled = Enrolled { state: StateFile::save(&options.directory(), state)?, options, validity, _lock: lock };
+    enrolled.sign_certificates()?;
+    Ok(enrolled)
+}
+
+fn restart(options: &Options, mut state: State) -> Result<State> {
+    state.check_name(options.name.as_deref())?;
+    state.settings.check(&options.requested)?;
+    if let Some(join) = &options.join {
+        join.check_same_cluster(&read_text(&options.pki().join("ca.crt"))?, &options.directory())?;
+    }
+    if let Some(address) = options.addresses.first() {
+        ensure!(
+            *address == state.address(),
+            "this server's address is {}, not {address}; to move it, remove it from the cluster and join again, or if it is \
+             the only server, run `kontiki server --cluster-reset {ADDRESS_FLAG} {address}`",
+            state.address()
+        );
+        state.addresses.clone_from(&options.addresses);
+    }
+    check_ports(options, state.address(), state.settings.api_port)?;
+    Ok(state)
+}
+
+async fn create(options: &Options) -> Result<State> {
+    let (name, addresses) = (machine::name(options.name.as_deref())?, addresses(options, None)?);
+    let settings = &options.initial;
+    settings.cluster_dns()?;
+    admission::check_addresses(&addresses, &[], &Settings { vip: None, ..settings.clone() })?;
+    check_ports(options, addresses[0], settings.api_port)?;
+    if let Some(vip) = settings.vip {
+        ensure!(
+            !vip_holder::is_taken(vip, settings.api_port).await,
+            "--control-plane-vip {vip} is in use by another machine; to add this server to that cluster, use --join instead of \
+             --cluster-init"
+        );
+    }
+    keys::generate(&options.pki())?;
+    let mut state = State::new(name, addresses, settings.clone(), Phase::Creating);
+    state.servers = vec![state.address()];
+    Ok(state)
+}
+
+async fn join(options: &Options, join: &Join) -> Result<State> {
+    let (name, addresses) = (machine::name(options.name.as_deref())?, addresses(options, join.server.resolve().await)?);
+    let secret = state::node_secret(&options.directory())?;
+    let node = NodeIdentity { name: name.clone(), secret, addresses: addresses.clone(), public_key: String::new() };
+    let (token, info, response) = join.send(Role::Server, node, options.requested.clone()).await?;
+    check_ports(options, addresses[0], response.settings.api_port)?;
+    let sealed = response.sealed_keys.context("the server sent no keys")?;
+    keys::import(&options.pki(), &token::open(&token.seal_key(), &sealed)?)?;
+    let mut state = State::new(name, addresses, response.settings, Phase::Joining);
+    state.pod_network = options.pod_network;
+    (state.servers, state.epoch, state.rotation) = (info.servers, info.epoch, info.rotation.unwrap_or_default());
+    Ok(state)
+}
+
+fn addresses(options: &Options, peer: Option<IpAddr>) -> Result<Vec<IpAddr>> {
+    if options.addresses.is_empty() {
+        Ok(vec![machine::default_address(peer, ADDRESS_FLAG)?])
+    } else {
+        Ok(options.addresses.clone())
+    }
+}
+
+fn check_ports(options: &Options, address: IpAddr, api_port: u16) -> Result<()> {
+    ensure!(machine::local_addresses()?.contains(&address), "this machine does not have the server's address, {address}");
+    let any = Ipv4Addr::UNSPECIFIED.into();
+    let mut ports = vec![
+        (any, api_port, "API"),
+        (address, options.store_client_port, "store clients"),
+        (address, options.store_peer_port, "store peers"),
+    ];
+    ports.extend(options.has_controllers.then_some((address, CONTROLLERS_PORT, "controller metrics")));
+    ports.extend(options.has_scheduler.then_some((address, SCHEDULER_PORT, "scheduler metrics")));
+    ports.extend(options.kubelet_port.map(|port| (any, port, "kubelet")));
+    machine::check_ports(&ports)
+}

@@ -1,0 +1,127 @@
+//! Turns observations into problems with remedies. No I/O.
+//!
+//! Each root cause is reported once. Causes are checked before their symptoms, and later checks skip machines that are known to
+//! be down.
+
+mod nodes;
+mod servers;
+#[cfg(test)]
+mod tests;
+mod workloads;
+
+use std::collections::BTreeSet;
+
+use jiff::Timestamp;
+
+use super::{
+    objects::Object,
+    observe::Observed,
+    report::{Backup, Expiry, Pods, Problem, Ready, Report, Verdict},
+};
+use crate::{
+    operator::{NodeRecord, members},
+    status::Processes,
+};
+
+/// Maximum number of names listed in one message; the rest are only counted.
+const NAMES_MAX: usize = 3;
+
+struct Diagnosis<'a> {
+    observed: &'a Observed,
+    problems: Vec<Problem>,
+    /// The machines whose failure has been reported.
+    down: BTreeSet<&'a str>,
+}
+
+pub fn diagnose(observed: &Observed, now: Timestamp) -> Report {
+    let mut diagnosis = Diagnosis { observed, problems: Vec::new(), down: BTreeSet::new() };
+    if let Some(Processes { name, .. }) = observed.host.as_ref().filter(|host| host.is_stopped()) {
+        diagnosis.add("Stopped", format!("cluster {name} is stopped"), format!("`kontiki up --name {name}` starts it"));
+        return summarize(observed, Verdict::Stopped, diagnosis.problems, now);
+    }
+    diagnosis.check_servers();
+    diagnosis.check_nodes(now);
+    diagnosis.check_workloads(now);
+    let health = match (diagnosis.problems.is_empty(), observed.unknown.is_empty()) {
+        (true, true) => Verdict::Healthy,
+        (true, false) => Verdict::Unknown,
+        (false, _) => Verdict::Unhealthy,
+    };
+    if let Some((_, error)) = observed.unknown.first() {
+        let unread: Vec<&str> = observed.unknown.iter().map(|(what, _)| *what).collect();
+        let remedy = "run `kontiki status` again, with an administrator's kubeconfig";
+        diagnosis.add("Unknown", format!("cannot read the {}: {error}", unread.join(", ")), remedy);
+    }
+    summarize(observed, health, diagnosis.problems, now)
+}
+
+impl Diagnosis<'_> {
+    fn add(&mut self, kind: &'static str, message: impl Into<String>, remedy: impl Into<String>) {
+        self.problems.push(Problem { kind, message: message.into(), remedy: remedy.into() });
+    }
+
+    /// A command that shows a machine's log.
+    fn log_command(&self, node: &str) -> String {
+        match &self.observed.host {
+            Some(host) => format!("`kontiki logs {node} --name {}`", host.name),
+            None => format!("`journalctl -u 'kontiki-*'` on {node}"),
+        }
+    }
+}
+
+impl Observed {
+    fn nodes(&self) -> &[Object] {
+        self.objects.as_ref().map_or(&[], |objects| &objects.nodes)
+    }
+
+    fn pods(&self) -> &[Object] {
+        self.objects.as_ref().and_then(|objects| objects.pods.as_deref()).unwrap_or_default()
+    }
+
+    /// The records of the machines that are members or have a Node.
+    fn records(&self) -> Option<Vec<&NodeRecord>> {
+        let nodes = self.nodes().iter().map(|node| &node.metadata.name);
+        let names: BTreeSet<_> = nodes.chain(self.members.iter().map(|member| &member.name)).collect();
+        Some(self.objects.as_ref()?.records.as_ref()?.iter().filter(|record| names.contains(&record.name)).collect())
+    }
+}
+
+fn abbreviate<T: std::borrow::Borrow<str>>(names: &[T]) -> String {
+    match names.split_at_checked(NAMES_MAX).filter(|(_, rest)| !rest.is_empty()) {
+        Some((first, rest)) => format!("{} and {} more", first.join(", "), rest.len()),
+        None => names.join(", "),
+    }
+}
+
+fn summarize(observed: &Observed, health: Verdict, problems: Vec<Problem>, now: Timestamp) -> Report {
+    let (host, objects, members) = (observed.host.as_ref(), observed.objects.as_ref(), members::summarize(&observed.members));
+    let servers: Ready = match host {
+        Some(host) => host.servers().map(|server| server.api_ready).collect(),
+        None => members.iter().map(|member| matches!(member.state, "leader" | "follower")).collect(),
+    };
+    let mut nodes: Ready = observed.nodes().iter().map(Object::is_ready).collect();
+    nodes.total = nodes.total.max(host.map_or(0, |host| host.nodes.len()));
+    let backups = || observed.members.iter().filter_map(|member| member.status.as_ref()?.backups.as_ref());
+    let taken = backups().filter_map(|status| {
+        let name = &status.last.as_ref()?.name;
+        Some(Backup { time: name.time, server: name.server.clone(), location: status.location.clone() })
+    });
+    let expiry = |record: &NodeRecord| Some(Expiry { time: record.expires?, node: record.name.clone() });
+    Report {
+        cluster: host.map_or(&observed.url, |host| &host.name).clone(),
+        health,
+        problems,
+        servers: (servers.total > 0).then_some(servers),
+        members,
+        nodes: objects.map(|_| nodes),
+        pods: objects.and_then(|objects| objects.pods.as_ref()).map(|pods| Pods {
+            running: pods.iter().filter(|pod| pod.status.phase == "Running").count(),
+            failing: pods.iter().filter_map(|pod| pod.pod_failure(now)).count(),
+        }),
+        node_groups: objects.map(|objects| objects.autoscaler.0.clone()).unwrap_or_default(),
+        first_expiry: observed.records().into_iter().flatten().filter_map(expiry).min(),
+        last_backup: taken.max(),
+        backups_scheduled: backups().any(|status| status.is_scheduled),
+        processes: host.iter().flat_map(|host| &host.nodes).map(|one| (one.name.clone(), one.process)).collect(),
+    }
+}

@@ -1,0 +1,17 @@
+//! The diagnosis behind `kontiki status` and the dashboard, for every kind of cluster.
+//!
+//! `observe` reads the servers and the API's `objects`, and a local cluster adds its [`Processes`]. `diagnosis` is a
+//! pure function from those observations to a [`Report`].
+
+mod diagnosis;
+mod host;
+mod objects;
+mod observe;
+mod report;
+
+pub use self::{
+    diagnosis::diagnose,
+    host::{ObservedNode, Process, Processes},
+    observe::{ApiState, Observed, Target, observe, report, sample},
+    report::{Problem, Ready, Report, Verdict},
+};

@@ -1,0 +1,102 @@
+//! The result of a diagnosis. Its JSON is the output of `kontiki status -o json`, so fields are only ever added.
+
+use std::{collections::BTreeMap, fmt};
+
+use jiff::Timestamp;
+use serde::Serialize;
+
+use crate::{operator::members::Summary, status::Process};
+
+/// The state of a cluster. A field that is `None` could not be observed.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Report {
+    /// The name of a local cluster, or else the URL of the API.
+    pub cluster: String,
+    /// The overall result.
+    pub health: Verdict,
+    /// Most severe first.
+    pub problems: Vec<Problem>,
+    /// The servers that are part of a quorum.
+    pub servers: Option<Ready>,
+    /// The store's members. Empty for a cluster that was configured with explicit certificate flags instead of `--cluster-init`.
+    pub members: Vec<Summary>,
+    pub nodes: Option<Ready>,
+    /// The pods of all namespaces.
+    pub pods: Option<Pods>,
+    /// A line for each of the autoscaler's groups.
+    pub node_groups: Vec<String>,
+    /// The certificate that expires first.
+    pub first_expiry: Option<Expiry>,
+    /// The newest backup of a responding server.
+    pub last_backup: Option<Backup>,
+    /// Whether any responding server takes scheduled backups.
+    pub backups_scheduled: bool,
+    /// The process state of each node of a local cluster, by node name. Empty for other clusters.
+    pub processes: BTreeMap<String, Process>,
+}
+
+/// The overall result.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Verdict {
+    /// Every check passed.
+    Healthy,
+    /// A check failed.
+    Unhealthy,
+    /// No check failed, but some could not be made.
+    Unknown,
+    /// A local cluster that is not running.
+    Stopped,
+}
+
+/// One root cause, which may affect several objects.
+#[derive(Debug, PartialEq, Eq, Serialize)]
+pub struct Problem {
+    /// A stable identifier for scripts, such as `VolumeLost`.
+    pub kind: &'static str,
+    /// Human-readable description.
+    pub message: String,
+    /// The suggested fix, with commands in backticks.
+    pub remedy: String,
+}
+
+impl fmt::Display for Problem {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let separator = if self.message.contains(": ") { ';' } else { ':' };
+        write!(formatter, "{}{separator} {}", self.message, self.remedy)
+    }
+}
+
+/// Ready and total counts of a set of machines.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub struct Ready {
+    pub ready: usize,
+    pub total: usize,
+}
+
+impl FromIterator<bool> for Ready {
+    fn from_iter<I: IntoIterator<Item = bool>>(machines: I) -> Self {
+        let add = |sum: Self, is_ready| Self { ready: sum.ready + usize::from(is_ready), total: sum.total + 1 };
+        machines.into_iter().fold(Self { ready: 0, total: 0 }, add)
+    }
+}
+
+#[derive(Debug, Serialize)]
+pub struct Pods {
+    pub running: usize,
+    pub failing: usize,
+}
+
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub struct Expiry {
+    pub time: Timestamp,
+    pub node: String,
+}
+
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub struct Backup {
+    pub time: Timestamp,
+    pub server: String,
+    pub location: String,
+}

@@ -1,0 +1,336 @@
+//! The cgroups of a local cluster, used to place its processes and to find all of them later.
+//!
+//! A cluster's cgroup is its systemd scope ([`systemd`]), or `kontiki/CLUSTER` on a host without systemd. Each node has a child
+//! cgroup, which contains `system` for the node's own processes and sibling cgroups for its pods. Killing every process in a
+//! node's cgroup kills the whole node, even if some processes have been reparented.
+
+use std::{
+    collections::BTreeSet,
+    fs, io,
+    path::{Path, PathBuf},
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result, bail};
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
+
+use crate::{paths::Paths, systemd};
+
+/// How long killed processes may take to exit.
+const KILL_DEADLINE: Duration = Duration::from_secs(15);
+
+/// `cpu.shares` of the cgroup v1 parent of all clusters. It competes with every thread in the root cgroup, each with a weight
+/// of 1024. At the default of 1024, store members get too little CPU time to elect a leader while the host is busy, for example
+/// with a build.
+const CPU_SHARES: &str = "16384";
+
+/// The cgroup v2 controllers that nodes use.
+const CONTROLLERS: [&str; 6] = ["cpu", "cpuset", "memory", "pids", "io", "hugetlb"];
+
+/// The mount points of the cgroup hierarchies.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Hierarchies {
+    v1: Vec<PathBuf>,
+    v2: Option<PathBuf>,
+}
+
+impl Hierarchies {
+    /// Reads the mount table.
+    pub fn mounted() -> Result<Self> {
+        let table = "/proc/thread-self/mounts";
+        Ok(Self::parse(&fs::read_to_string(table).with_context(|| format!("read {table}"))?))
+    }
+
+    fn parse(mounts: &str) -> Self {
+        let mut found = Self::default();
+        for line in mounts.lines() {
+            let mut fields = line.split(' ').skip(1);
+            match (fields.next(), fields.next()) {
+                (Some(path), Some("cgroup")) => found.v1.push(path.into()),
+                (Some(path), Some("cgroup2")) if found.v2.is_none() => found.v2 = Some(path.into()),
+                _ => {}
+            }
+        }
+        found
+    }
+
+    /// The cgroup v2 mount point on a pure v2 host. `None` on a hybrid host, where the v2 hierarchy has no controllers.
+    #[must_use]
+    pub fn unified(&self) -> Option<&Path> {
+        self.v2.as_deref().filter(|_| self.v1.is_empty())
+    }
+
+    /// All mount points, including the v2 hierarchy of a hybrid host, in which runc also creates cgroups.
+    fn all(&self) -> impl Iterator<Item = &Path> {
+        self.v1.iter().chain(&self.v2).map(PathBuf::as_path)
+    }
+
+    /// The hierarchies that have the controllers.
+    pub fn roots(&self) -> impl Iterator<Item = &Path> {
+        self.v1.iter().map(PathBuf::as_path).chain(self.unified())
+    }
+}
+
+/// A cgroup of a cluster, in every hierarchy.
+#[derive(Clone, Debug)]
+pub struct Cgroup {
+    /// The cluster's systemd scope, relative to a hierarchy's root.
+    scope: Option<PathBuf>,
+    /// The cluster's cgroup on a host without systemd. Version 0.1.0 starts nodes in this cgroup even on systemd hosts.
+    unmanaged: PathBuf,
+    /// The path of this cgroup relative to the cluster's cgroup.
+    below: PathBuf,
+}
+
+impl Cgroup {
+    /// The cgroup of a whole cluster.
+    #[must_use]
+    pub fn cluster(paths: &Paths) -> Self {
+        let scope = systemd::is_booted().then(|| systemd::scope_cgroup(paths.name()));
+        Self { scope, unmanaged: paths.cgroup().into(), below: PathBuf::new() }
+    }
+
+    /// The cgroup of a node and its pods.
+    #[must_use]
+    pub fn node(paths: &Paths, node: &str) -> Self {
+        Self::cluster(paths).child(node)
+    }
+
+    /// The cgroup of a node's own processes.
+    #[must_use]
+    pub fn system(paths: &Paths, node: &str) -> Self {
+        Self::node(paths, node).child("system")
+    }
+
+    fn child(mut self, name: &str) -> Self {
+        self.below.push(name);
+        self
+    }
+
+    /// Path relative to a hierarchy's root.
+    #[must_use]
+    pub fn path(&self) -> PathBuf {
+        self.scope.as_ref().unwrap_or(&self.unmanaged).join(&self.below)
+    }
+
+    /// Moves this process into the cgroup, creating it if necessary.
+    pub fn enter(&self) -> Result<()> {
+        let hierarchies = Hierarchies::mounted()?;
+        hierarchies.v1.iter().try_for_each(|root| self.enter_v1(root))?;
+        hierarchies.unified().map_or(Ok(()), |root| self.enter_v2(root))
+    }
+
+    fn enter_v1(&self, root: &Path) -> Result<()> {
+        let mut cgroup = root.to_owned();
+        for (depth, name) in self.path().iter().enumerate() {
+            let parent = cgroup.clone();
+            cgroup.push(name);
+            create(&cgroup)?;
+            if depth == 0 && self.scope.is_none() && cgroup.join("cpu.shares").exists() {
+                write(&cgroup.join("cpu.shares"), CPU_SHARES)?;
+            }
+            // A v1 cpuset accepts no process until it has CPUs and memory nodes.
+            for file in ["cpuset.cpus", "cpuset.mems"] {
+                if fs::read_to_string(cgroup.join(file)).is_ok_and(|own| own.trim().is_empty()) {
+                    let source = parent.join(file);
+                    let inherited = fs::read_to_string(&source).with_context(|| format!("read {}", source.display()))?;
+                    write(&cgroup.join(file), &inherited)?;
+                }
+            }
+        }
+        join(&cgroup)
+    }
+
+    fn enter_v2(&self, root: &Path) -> Result<()> {
+        let cgroup = root.join(self.path());
+        create(&cgroup)?;
+        // Join the leaf cgroup first, because an ancestor that still contains this process cannot enable controllers for its
+        // children.
+        join(&cgroup)?;
+        // Everything above a delegated scope belongs to systemd.
+        let top = self.scope.as_ref().map_or_else(|| root.to_owned(), |scope| root.join(scope));
+        let ancestors: Vec<&Path> = cgroup.ancestors().skip(1).take_while(|ancestor| ancestor.starts_with(&top)).collect();
+        for ancestor in ancestors.into_iter().rev() {
+            for controller in CONTROLLERS {
+                // Ignore errors, because not every host has every controller. The kubelet reports any limit that it then cannot
+                // set.
+                let _ = fs::write(ancestor.join("cgroup.subtree_control"), format!("+{controller}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// The cgroup's candidate directories: its systemd and non-systemd locations in every hierarchy.
+    fn directories(&self) -> Result<Vec<PathBuf>> {
+        let hierarchies = Hierarchies::mounted()?;
+        let clusters = || self.scope.iter().chain([&self.unmanaged]);
+        Ok(hierarchies.all().flat_map(|root| clusters().map(|cluster| root.join(cluster).join(&self.below))).collect())
+    }
+
+    /// The processes in the cgroup and its descendants.
+    pub fn processes(&self) -> Result<BTreeSet<i32>> {
+        Ok(processes(&self.directories()?))
+    }
+
+    /// Kills every process in the cgroup and its descendants, and removes those cgroups.
+    pub fn destroy(&self) -> Result<()> {
+        let (directories, deadline) = (self.directories()?, Instant::now() + KILL_DEADLINE);
+        loop {
+            let left = processes(&directories);
+            if left.is_empty() {
+                break;
+            }
+            if Instant::now() > deadline {
+                bail!("processes {left:?} of cgroup {} did not exit", self.path().display());
+            }
+            for pid in left {
+                // The process may have exited since it was listed.
+                let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
+            }
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        let mut cgroups = Vec::new();
+        for directory in &directories {
+            walk(directory, &mut |cgroup| cgroups.push(cgroup.to_owned()));
+        }
+        cgroups.iter().rev().try_for_each(|cgroup| remove_cgroup(cgroup, deadline))
+    }
+}
+
+/// Moves the supervisor into its cgroup in the cluster's scope, so that it outlives the login session that started it.
+pub(super) fn enter_as_supervisor(paths: &Paths) -> Result<()> {
+    let cgroup = Cgroup::cluster(paths).child("supervisor");
+    let Some(scope) = &cgroup.scope else { return Ok(()) };
+    let hierarchies = Hierarchies::mounted()?;
+    // On a hybrid host systemd tracks processes in the v2 hierarchy.
+    if let Some(tracking) = hierarchies.v2.as_ref().filter(|_| hierarchies.unified().is_none()) {
+        let scope = tracking.join(scope);
+        if scope.exists() {
+            join(&scope)?;
+        }
+    }
+    cgroup.enter()
+}
+
+/// Whether the cluster's systemd scope has processes, and therefore exists.
+pub(super) fn is_scope_populated(paths: &Paths) -> Result<bool> {
+    let scope = systemd::scope_cgroup(paths.name());
+    let directories: Vec<PathBuf> = Hierarchies::mounted()?.roots().map(|root| root.join(&scope)).collect();
+    Ok(!processes(&directories).is_empty())
+}
+
+/// Kills every process of a cluster and removes its cgroups and its scope. The caller must not run in that cluster.
+pub(super) fn remove_cluster(paths: &Paths) -> Result<()> {
+    let cluster = Cgroup::cluster(paths);
+    cluster.destroy()?;
+    if cluster.scope.is_some() {
+        systemd::stop_scope(paths.name())?;
+    }
+    for root in Hierarchies::mounted()?.all() {
+        // Remove the parent cgroup of all clusters. This fails harmlessly while another cluster uses it.
+        let _ = root.join(&cluster.unmanaged).parent().map(fs::remove_dir);
+    }
+    Ok(())
+}
+
+fn create(cgroup: &Path) -> Result<()> {
+    fs::create_dir_all(cgroup).with_context(|| format!("create cgroup {}", cgroup.display()))
+}
+
+fn join(cgroup: &Path) -> Result<()> {
+    write(&cgroup.join("cgroup.procs"), &std::process::id().to_string())
+}
+
+fn write(file: &Path, value: &str) -> Result<()> {
+    fs::write(file, value).with_context(|| format!("write {}", file.display()))
+}
+
+fn processes(directories: &[PathBuf]) -> BTreeSet<i32> {
+    let mut found = BTreeSet::new();
+    for directory in directories {
+        walk(directory, &mut |cgroup| {
+            let text = fs::read_to_string(cgroup.join("cgroup.procs")).unwrap_or_default();
+            // A process outside this PID namespace is listed as 0, which `kill` would interpret as the caller's process group.
+            found.extend(text.lines().filter_map(|line| line.parse::<i32>().ok()).filter(|pid| *pid > 0));
+        });
+    }
+    found
+}
+
+/// Removes a cgroup, retrying until `deadline` because a cgroup stays busy briefly after its last process has exited.
+fn remove_cgroup(group: &Path, deadline: Instant) -> Result<()> {
+    loop {
+        match fs::remove_dir(group) {
+            Ok(()) => return Ok(()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            Err(error) if Instant::now() > deadline => {
+                return Err(error).with_context(|| format!("remove cgroup {}", group.display()));
+            }
+            Err(_) => std::thread::sleep(Duration::from_millis(5)),
+        }
+    }
+}
+
+/// Visits a cgroup and its descendants, parents first. Skips a cgroup that does not exist.
+fn walk(group: &Path, visit: &mut dyn FnMut(&Path)) {
+    if !group.is_dir() {
+        return;
+    }
+    visit(group);
+    for entry in fs::read_dir(group).into_iter().flatten().flatten() {
+        if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+            walk(&entry.path(), visit);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    fn system(scope: Option<&str>) -> Cgroup {
+        Cgroup { scope: scope.map(PathBuf::from), unmanaged: "kontiki/dev".into(), below: "server-1/system".into() }
+    }
+
+    #[test]
+    fn v1_parent_cgroup_gets_increased_cpu_shares() {
+        let root = tempfile::tempdir().unwrap();
+        let all = root.path().join("kontiki");
+        fs::create_dir(&all).unwrap();
+        fs::write(all.join("cpu.shares"), "1024").unwrap();
+        system(None).enter_v1(root.path()).unwrap();
+        assert_eq!(fs::read_to_string(all.join("cpu.shares")).unwrap(), CPU_SHARES);
+    }
+
+    #[test]
+    fn entering_v2_cgroup_succeeds_with_empty_cpuset() {
+        let root = tempfile::tempdir().unwrap();
+        fs::create_dir(root.path().join("kontiki")).unwrap();
+        fs::write(root.path().join("kontiki/cpuset.cpus"), "\n").unwrap();
+        system(None).enter_v2(root.path()).unwrap();
+        assert!(root.path().join("kontiki/dev/server-1/system/cgroup.procs").exists());
+    }
+
+    #[test]
+    fn nothing_is_written_above_a_delegated_scope() {
+        let root = tempfile::tempdir().unwrap();
+        system(Some("system.slice/dev.scope")).enter_v2(root.path()).unwrap();
+        let is_written = |cgroup: &str| root.path().join(cgroup).join("cgroup.subtree_control").exists();
+        let cgroups = ["", "system.slice", "system.slice/dev.scope", "system.slice/dev.scope/server-1"];
+        assert_eq!(cgroups.map(is_written), [false, false, true, true]);
+    }
+
+    #[test]
+    fn hybrid_host_uses_cgroup_v1() {
+        let hybrid =
+            Hierarchies::parse("cgroup /sys/fs/cgroup/cpu cgroup rw,cpu 0 0\ncgroup2 /sys/fs/cgroup/unified cgroup2 rw 0 0\n");
+        assert_eq!(hybrid.roots().collect::<Vec<_>>(), [Path::new("/sys/fs/cgroup/cpu")]);
+        assert_eq!(hybrid.unified(), None);
+        let unified = Hierarchies::parse("cgroup2 /sys/fs/cgroup cgroup2 rw 0 0\ncgroup2 /run/cilium/cgroupv2 cgroup2 rw 0 0\n");
+        assert_eq!(unified.roots().collect::<Vec<_>>(), [Path::new("/sys/fs/cgroup")]);
+    }
+}

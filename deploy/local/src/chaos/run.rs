@@ -1,0 +1,265 @@
+//! Runs a scenario against a healthy cluster and prints the timeline as it happens.
+
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result, bail, ensure};
+use http::Uri;
+use kontiki_api::resources::{CONFIG_MAPS, NAMESPACES};
+use kontiki_client::{
+    Client, DeleteOptions, ListParams,
+    https::{self, HttpsConfig},
+};
+use kontiki_pki::Pair;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::runtime::Handle;
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    load::Load,
+    scenario::{SCENARIOS, Scenario, Step, schedule},
+    timeline::{self, Observed},
+};
+use crate::{
+    faults::{self, Action},
+    paths::Paths,
+    provision,
+    spec::ClusterSpec,
+};
+
+/// Namespace of the written objects. It is created before a run and deleted afterwards.
+const NAMESPACE: &str = "kontiki-chaos";
+/// Interval between observations of the cluster.
+const POLL: Duration = Duration::from_millis(250);
+/// How long the cluster must stay recovered, because nodes report terminated containers with a delay.
+const STEADY: Duration = Duration::from_secs(3);
+/// Timeout for recovery from a fault.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(180);
+/// A longer gap between acknowledged writes is reported in the timeline.
+const WRITE_GAP_THRESHOLD: Duration = Duration::from_secs(1);
+/// Timeout for deleting the namespace.
+const NAMESPACE_DELETION_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The parameters of a run.
+pub struct Options {
+    /// Samples the state of the named cluster.
+    pub observe: fn(&str) -> Result<Observed>,
+    /// Whether `kontiki status` finds no problem in the named cluster.
+    pub is_healthy: fn(&str) -> Result<bool>,
+    /// Name of the cluster.
+    pub cluster: String,
+    /// Name of the scenario.
+    pub scenario: String,
+    /// Determines the order and targets of the faults. The same seed reproduces them.
+    pub seed: u64,
+    /// URLs to probe in addition to the API writes.
+    pub addresses: Vec<Uri>,
+}
+
+/// The state of a running scenario.
+struct Run<'a> {
+    cluster: &'a str,
+    load: Load,
+    observe: fn(&str) -> Result<Observed>,
+    before: Observed,
+    last: Observed,
+    is_silent: bool,
+    passed: bool,
+    cancel: &'a CancellationToken,
+}
+
+/// Runs a scenario. On cancellation, the current fault is reverted first. Returns whether the cluster recovered from every fault
+/// and lost no acknowledged write.
+pub fn run(runtime: &Handle, options: &Options, cancel: &CancellationToken) -> Result<bool> {
+    let Some(scenario) = SCENARIOS.iter().find(|scenario| scenario.name == options.scenario) else {
+        bail!("unknown scenario {}; `kontiki chaos list` shows the scenarios", options.scenario);
+    };
+    let paths = Paths::new(&options.cluster)?;
+    let before = (options.observe)(&options.cluster)?;
+    let spec = provision::read_spec(&paths)?;
+    ensure!(
+        (options.is_healthy)(&options.cluster)?,
+        "cluster {} is not healthy, so the results would be meaningless: see `kontiki status --name {}`",
+        options.cluster,
+        options.cluster
+    );
+    let client = client(&paths, &spec)?;
+    runtime.block_on(create_namespace(&client))?;
+    let load = Load::start(runtime, client.clone(), NAMESPACE, &options.addresses);
+    let last = before.clone();
+    let mut run =
+        Run { cluster: &options.cluster, observe: options.observe, load, before, last, is_silent: false, passed: true, cancel };
+    run.note(&format!("cluster {}, scenario {}, seed {}", options.cluster, scenario.name, options.seed));
+    let done = run.steps(scenario, &spec, options.seed).and_then(|()| run.verify(runtime, &client));
+    let passed = run.passed;
+    drop(run);
+    let cleaned = runtime.block_on(remove_namespace(&client));
+    done.and(cleaned).map(|()| passed)
+}
+
+/// An admin client that connects through the host port, as users do.
+fn client(paths: &Paths, spec: &ClusterSpec) -> Result<Client> {
+    let administrator = Pair::read(&paths.pki(), "admin")?;
+    let authority_pem = std::fs::read_to_string(paths.pki().join("ca.crt")).context("read the cluster's CA certificate")?;
+    let identity = Some(https::identity(&administrator.certificate, &administrator.key)?);
+    let servers = vec![format!("https://127.0.0.1:{}", spec.port)];
+    let config = HttpsConfig { servers, authority_pem, identity, token_file: None };
+    Client::https(config, "kontiki-chaos").context("create an API client")
+}
+
+async fn create_namespace(client: &Client) -> Result<()> {
+    // An interrupted run may have left the namespace behind.
+    remove_namespace(client).await?;
+    let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}});
+    client.create::<Value>(NAMESPACES, "", &namespace).await.with_context(|| format!("create namespace {NAMESPACE}")).map(drop)
+}
+
+async fn remove_namespace(client: &Client) -> Result<()> {
+    let end = Instant::now() + NAMESPACE_DELETION_TIMEOUT;
+    loop {
+        let deleted = client.delete(NAMESPACES, "", NAMESPACE, &DeleteOptions::default()).await;
+        match deleted {
+            Err(error) if error.status().is_some_and(|status| status.code == 404) => return Ok(()),
+            _ if Instant::now() < end => tokio::time::sleep(POLL).await,
+            Ok(()) => bail!(
+                "namespace {NAMESPACE} still exists after {NAMESPACE_DELETION_TIMEOUT:?}: see `kubectl describe namespace {NAMESPACE}`"
+            ),
+            Err(error) => return Err(error).with_context(|| format!("delete namespace {NAMESPACE}")),
+        }
+    }
+}
+
+impl Run<'_> {
+    fn note(&self, what: &str) {
+        // Ignore a closed stdout: the run must finish so that it reverts its faults.
+        drop(kontiki_host::output::line(format_args!("{:7.1} s  {what}", self.load.now().as_secs_f64())));
+    }
+
+    fn fail(&mut self, what: &str) {
+        self.passed = false;
+        self.note(&format!("FAILED: {what}"));
+    }
+
+    fn act(&self, step: &Step, action: Action) -> Result<()> {
+        step.nodes.iter().try_for_each(|node| faults::act(self.cluster, node, action))
+    }
+
+    fn steps(&mut self, scenario: &Scenario, spec: &ClusterSpec, seed: u64) -> Result<()> {
+        for step in schedule(scenario, spec, seed) {
+            let until = Instant::now() + step.calm;
+            while Instant::now() < until && !self.cancel.is_cancelled() {
+                std::thread::sleep(POLL.min(until.saturating_duration_since(Instant::now())));
+            }
+            if self.cancel.is_cancelled() {
+                bail!("interrupted");
+            }
+            self.step(&step)?;
+        }
+        Ok(())
+    }
+
+    fn step(&mut self, step: &Step) -> Result<()> {
+        self.note(&format!("{}: {}", step.nodes.join(", "), step.fault.description()));
+        let (began, failed) = (self.load.now(), self.failed());
+        let begun = self.act(step, step.fault.beginning());
+        if let Some((after, end)) = step.fault.end() {
+            if begun.is_ok() {
+                self.poll_until(began + after);
+            }
+            // Revert the fault even if its injection failed or the run was cancelled.
+            let ended = step.nodes.iter().map(|node| faults::act(self.cluster, node, end)).collect::<Result<Vec<()>>>();
+            begun.and(ended.map(drop))?;
+        } else {
+            begun?;
+        }
+        let over = self.load.now();
+        let Some(well) = self.wait_for_recovery()? else {
+            self.fail(&format!("the cluster did not recover within {} s of the fault", RECOVERY_TIMEOUT.as_secs()));
+            return Ok(());
+        };
+        let silence = timeline::longest_write_gap(&self.load.record().writes, began, self.load.now());
+        let failed = self.failed() - failed;
+        self.note(&format!(
+            "recovered {:.1} s after the fault; longest gap between writes {:.1} s; {failed} requests failed",
+            well.saturating_sub(over).as_secs_f64(),
+            silence.as_secs_f64()
+        ));
+        Ok(())
+    }
+
+    fn failed(&self) -> usize {
+        self.load.record().probes.iter().map(|probe| probe.failures.len()).sum()
+    }
+
+    /// Observes the cluster once and prints the changes. Returns whether it has recovered.
+    fn poll(&mut self) -> bool {
+        // Observation can fail while a node is starting; the next poll retries.
+        let Ok(now) = (self.observe)(self.cluster) else { return false };
+        for line in timeline::changes(&self.last, &now) {
+            self.note(&format!("  {line}"));
+        }
+        let is_silent = self.load.now().saturating_sub(self.load.last_write()) > WRITE_GAP_THRESHOLD;
+        if is_silent != self.is_silent {
+            self.note(if is_silent { "  writes are not acknowledged" } else { "  writes are acknowledged again" });
+            self.is_silent = is_silent;
+        }
+        self.last = now;
+        !is_silent && timeline::has_recovered(&self.before, &self.last)
+    }
+
+    fn poll_until(&mut self, end: Duration) {
+        while self.load.now() < end && !self.cancel.is_cancelled() {
+            self.poll();
+            std::thread::sleep(POLL);
+        }
+    }
+
+    /// Waits until the cluster has stayed recovered for `STEADY`. Returns the time at which it recovered, or `None` on timeout.
+    fn wait_for_recovery(&mut self) -> Result<Option<Duration>> {
+        let end = self.load.now() + RECOVERY_TIMEOUT;
+        let mut since = None;
+        while self.load.now() < end {
+            if self.cancel.is_cancelled() {
+                bail!("interrupted");
+            }
+            let is_well = self.poll();
+            since = is_well.then(|| since.unwrap_or_else(|| self.load.now()));
+            match since {
+                Some(since) if self.load.now() >= since + STEADY => return Ok(Some(since)),
+                _ => std::thread::sleep(POLL),
+            }
+        }
+        Ok(None)
+    }
+
+    fn verify(&mut self, runtime: &Handle, client: &Client) -> Result<()> {
+        let record = self.load.record();
+        let list = runtime.block_on(client.list::<Named>(CONFIG_MAPS, NAMESPACE, &ListParams::default()));
+        let there: BTreeSet<String> =
+            list.context("list the written objects")?.items.into_iter().map(|one| one.metadata.name).collect();
+        let lost = timeline::lost(&record.writes, &there);
+        let silence = timeline::longest_write_gap(&record.writes, Duration::ZERO, self.load.now()).as_secs_f64();
+        if let Some(first) = lost.first() {
+            self.fail(&format!("{} acknowledged writes were lost, starting with {first}", lost.len()));
+        }
+        let (count, left) = (record.writes.len(), record.writes.len() - lost.len());
+        self.note(&format!("{count} writes acknowledged, {left} of them found; longest gap between writes {silence:.1} s"));
+        for probe in &record.probes {
+            self.note(&timeline::probe_summary(probe));
+        }
+        Ok(())
+    }
+}
+
+#[derive(Deserialize)]
+struct Named {
+    metadata: Metadata,
+}
+
+#[derive(Deserialize)]
+struct Metadata {
+    name: String,
+}

@@ -1,0 +1,220 @@
+//! The built-in scenarios, and the schedule of faults that a scenario, a cluster's spec and a seed determine. Does no I/O.
+
+use std::time::Duration;
+
+use rand::{Rng, SeedableRng, rngs::StdRng, seq::SliceRandom};
+
+use crate::{
+    faults::Action,
+    spec::{ClusterSpec, Role},
+};
+
+/// Range of the random delay before a fault, in milliseconds.
+const DELAY_MS: std::ops::Range<u64> = 1_000..4_000;
+/// How long a node is paused.
+const PAUSE: Duration = Duration::from_secs(10);
+/// How long a network partition lasts.
+const CUT: Duration = Duration::from_secs(10);
+/// How long a node stays down after a graceful shutdown.
+const DOWN: Duration = Duration::from_secs(5);
+
+/// A fault that is injected into a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fault {
+    /// Kills Kontiki's own processes; containers keep running.
+    Crash,
+    /// Simulates a brief power cut.
+    Kill,
+    /// Suspends all of the node's processes for `PAUSE`.
+    Pause,
+    /// Drops all packets to and from the node for `CUT`.
+    Isolate,
+    /// Shuts the node down gracefully and restarts it after `DOWN`.
+    Stop,
+}
+
+impl Fault {
+    /// The action that injects the fault.
+    #[must_use]
+    pub const fn beginning(self) -> Action {
+        match self {
+            Self::Crash => Action::Crash,
+            Self::Kill => Action::Kill,
+            Self::Pause => Action::Pause,
+            Self::Isolate => Action::Isolate,
+            Self::Stop => Action::Stop,
+        }
+    }
+
+    /// The fault's duration and the action that reverts it; `None` if the node recovers by itself.
+    #[must_use]
+    pub const fn end(self) -> Option<(Duration, Action)> {
+        match self {
+            Self::Crash | Self::Kill => None,
+            Self::Pause => Some((PAUSE, Action::Resume)),
+            Self::Isolate => Some((CUT, Action::Rejoin)),
+            Self::Stop => Some((DOWN, Action::Start)),
+        }
+    }
+
+    /// The text for the timeline.
+    #[must_use]
+    pub const fn description(self) -> &'static str {
+        match self {
+            Self::Crash => "Kontiki's processes are killed with SIGKILL, containers keep running",
+            Self::Kill => "power cut",
+            Self::Pause => "all processes are paused for 10 s",
+            Self::Isolate => "network partition for 10 s",
+            Self::Stop => "graceful shutdown, down for 5 s",
+        }
+    }
+}
+
+/// The nodes that a fault applies to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Target {
+    /// One server, chosen by the seed.
+    AServer,
+    /// One agent, chosen by the seed.
+    AnAgent,
+    /// Each server in turn.
+    EachServer,
+    /// Each agent in turn.
+    EachAgent,
+    /// All servers at once.
+    AllServers,
+    /// All nodes at once.
+    AllNodes,
+}
+
+/// A named set of faults.
+#[derive(Clone, Copy, Debug)]
+pub struct Scenario {
+    pub name: &'static str,
+    /// A one-line description.
+    pub about: &'static str,
+    /// The faults to inject, in an order that the seed determines.
+    pub faults: &'static [(Fault, Target)],
+}
+
+/// The built-in scenarios.
+pub const SCENARIOS: [Scenario; 7] = [
+    Scenario {
+        name: "short",
+        about: "a crash, a power cut and a network partition of a server and of an agent, and a pause of a server",
+        faults: &[
+            (Fault::Crash, Target::AServer),
+            (Fault::Crash, Target::AnAgent),
+            (Fault::Kill, Target::AServer),
+            (Fault::Kill, Target::AnAgent),
+            (Fault::Pause, Target::AServer),
+            (Fault::Isolate, Target::AServer),
+            (Fault::Isolate, Target::AnAgent),
+        ],
+    },
+    Scenario {
+        name: "crashes",
+        about: "kill Kontiki's processes on each node in turn, including the leader",
+        faults: &[(Fault::Crash, Target::EachServer), (Fault::Crash, Target::EachAgent)],
+    },
+    Scenario {
+        name: "power-cuts",
+        about: "cut the power of each node in turn",
+        faults: &[(Fault::Kill, Target::EachServer), (Fault::Kill, Target::EachAgent)],
+    },
+    Scenario {
+        name: "pauses",
+        about: "pause each node in turn",
+        faults: &[(Fault::Pause, Target::EachServer), (Fault::Pause, Target::EachAgent)],
+    },
+    Scenario {
+        name: "cuts",
+        about: "isolate each node from the network in turn",
+        faults: &[(Fault::Isolate, Target::EachServer), (Fault::Isolate, Target::EachAgent)],
+    },
+    Scenario {
+        name: "restarts",
+        about: "shut down gracefully and restart each node in turn, as in maintenance",
+        faults: &[(Fault::Stop, Target::EachServer), (Fault::Stop, Target::EachAgent)],
+    },
+    Scenario {
+        name: "blackout",
+        about: "kill Kontiki's processes on all servers at once, and cut the power of all nodes at once",
+        faults: &[(Fault::Crash, Target::AllServers), (Fault::Kill, Target::AllNodes)],
+    },
+];
+
+/// One scheduled fault.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Step {
+    /// Delay before the fault.
+    pub calm: Duration,
+    pub fault: Fault,
+    /// The nodes that are affected together.
+    pub nodes: Vec<String>,
+}
+
+fn targets(at: Target, spec: &ClusterSpec, rng: &mut StdRng) -> Vec<Vec<String>> {
+    let names = |role: Option<Role>| -> Vec<String> {
+        let nodes = spec.nodes().into_iter().filter(|node| role.is_none_or(|role| node.role == role));
+        nodes.map(|node| node.name).collect()
+    };
+    let one = |nodes: Vec<String>, rng: &mut StdRng| {
+        let chosen = rng.random_range(0..nodes.len().max(1));
+        nodes.into_iter().skip(chosen).take(1).map(|node| vec![node]).collect()
+    };
+    let each = |nodes: Vec<String>| nodes.into_iter().map(|node| vec![node]).collect();
+    match at {
+        Target::AServer => one(names(Some(Role::Server)), rng),
+        Target::AnAgent => one(names(Some(Role::Agent)), rng),
+        Target::EachServer => each(names(Some(Role::Server))),
+        Target::EachAgent => each(names(Some(Role::Agent))),
+        Target::AllServers => vec![names(Some(Role::Server))],
+        Target::AllNodes => vec![names(None)],
+    }
+}
+
+/// The steps of a scenario, deterministic for a given seed. Skips faults that have no target node in this cluster.
+#[must_use]
+pub fn schedule(scenario: &Scenario, spec: &ClusterSpec, seed: u64) -> Vec<Step> {
+    let mut rng = StdRng::seed_from_u64(seed);
+    let mut faults: Vec<(Fault, Vec<String>)> = Vec::new();
+    for (fault, at) in scenario.faults {
+        faults.extend(targets(*at, spec, &mut rng).into_iter().map(|nodes| (*fault, nodes)));
+    }
+    faults.shuffle(&mut rng);
+    let calm = |rng: &mut StdRng| Duration::from_millis(rng.random_range(DELAY_MS));
+    faults.into_iter().map(|(fault, nodes)| Step { calm: calm(&mut rng), fault, nodes }).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn spec(servers: u8, agents: u8) -> ClusterSpec {
+        ClusterSpec::new("dev", servers, agents, 6443)
+    }
+
+    #[test]
+    fn schedule_is_deterministic_and_covers_each_target() {
+        let count = |at: &Target| match at {
+            Target::EachServer => 3,
+            Target::EachAgent => 2,
+            _ => 1,
+        };
+        for scenario in SCENARIOS {
+            let steps = schedule(&scenario, &spec(3, 2), 7);
+            assert_eq!(steps, schedule(&scenario, &spec(3, 2), 7), "{}", scenario.name);
+            assert_eq!(steps.len(), scenario.faults.iter().map(|(_, at)| count(at)).sum::<usize>(), "{}", scenario.name);
+        }
+        let orders: Vec<_> = (0..5).map(|seed| schedule(&SCENARIOS[0], &spec(3, 2), seed)).collect();
+        assert!(orders.iter().any(|order| *order != orders[0]), "all seeds produced the same schedule");
+    }
+
+    #[test]
+    fn faults_without_a_target_node_are_skipped() {
+        let steps = schedule(&SCENARIOS[0], &spec(1, 0), 1);
+        assert_eq!(steps.len(), 4);
+        assert!(steps.iter().all(|step| step.nodes == ["server-1"]), "{steps:?}");
+    }
+}

@@ -1,0 +1,162 @@
+//! Turns observations of a cluster into timeline entries, and checks for recovery and lost writes. Does no I/O.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use kontiki_cluster::status::{ApiState, Process};
+
+use super::load::{ProbeResults, Write};
+use crate::processes::Processes;
+
+/// The state of a cluster at one moment.
+#[derive(Clone, Debug)]
+pub struct Observed {
+    /// The nodes' processes.
+    pub host: Processes,
+    /// Absent if no server responds.
+    pub api: Option<ApiState>,
+}
+
+const fn describe(process: Process) -> &'static str {
+    match process {
+        Process::Running => "is running again",
+        Process::Stopped => "is stopped",
+        Process::Paused => "is paused",
+        Process::Down => "is not running",
+    }
+}
+
+/// One line for each difference between two observations.
+#[must_use]
+pub fn changes(before: &Observed, now: &Observed) -> Vec<String> {
+    let mut lines = Vec::new();
+    for one in &now.host.nodes {
+        let Some(old) = before.host.nodes.iter().find(|old| old.name == one.name) else { continue };
+        let name = &one.name;
+        if one.process != old.process {
+            lines.push(format!("{name} {}", describe(one.process)));
+        }
+        if one.api_ready != old.api_ready && one.api.is_some() {
+            lines.push(format!("{name}: the API server is {}", if one.api_ready { "ready again" } else { "not ready" }));
+        }
+    }
+    if now.api.is_none() != before.api.is_none() {
+        lines.push(if now.api.is_none() { "the API is unavailable" } else { "the API is available again" }.to_owned());
+    }
+    if let (Some(before), Some(now)) = (&before.api, &now.api) {
+        lines.extend(api_changes(before, now));
+    }
+    lines
+}
+
+fn api_changes(before: &ApiState, now: &ApiState) -> Vec<String> {
+    let mut lines = Vec::new();
+    for (name, is_ready) in &now.nodes {
+        let was_ready = before.nodes.contains(&(name.clone(), true));
+        if *is_ready != was_ready {
+            lines.push(format!("{name} is {}", if *is_ready { "Ready again" } else { "NotReady" }));
+        }
+    }
+    if now.unready != before.unready {
+        lines.push(if now.unready == 0 {
+            "all pods are ready again".to_owned()
+        } else {
+            format!("{} pods are not ready", now.unready)
+        });
+    }
+    lines
+}
+
+/// Whether the cluster, including its pods, is as healthy as before the fault.
+#[must_use]
+pub fn has_recovered(before: &Observed, now: &Observed) -> bool {
+    let runs = now.host.nodes.iter().all(|one| one.process == Process::Running && (one.api_ready || one.api.is_none()));
+    let (Some(was), Some(api)) = (&before.api, &now.api) else { return false };
+    let all_ready = was.nodes.iter().all(|(name, _)| api.nodes.contains(&(name.clone(), true)));
+    runs && now.host.supervised && all_ready && api.unready <= was.unready && api.failing <= was.failing
+}
+
+/// The longest time between two acknowledgements from `began` to `ended`.
+#[must_use]
+pub fn longest_write_gap(writes: &[Write], began: Duration, ended: Duration) -> Duration {
+    let within = writes.iter().map(|write| write.at).filter(|at| (began..=ended).contains(at));
+    let mut times: Vec<Duration> = within.chain([began, ended]).collect();
+    times.sort_unstable();
+    times.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
+}
+
+/// Objects whose creation was acknowledged but that are missing from `there`.
+#[must_use]
+pub fn lost<'a>(writes: &'a [Write], there: &BTreeSet<String>) -> Vec<&'a str> {
+    writes.iter().map(|write| write.name.as_str()).filter(|name| !there.contains(*name)).collect()
+}
+
+/// A one-line summary of the requests to one URL.
+#[must_use]
+pub fn probe_summary(probe: &ProbeResults) -> String {
+    let (Some(first), Some(last)) = (probe.failures.first(), probe.failures.last()) else {
+        return format!("{}: all {} requests succeeded", probe.address, probe.requests);
+    };
+    let (from, to) = (first.0.as_secs_f64(), last.0.as_secs_f64());
+    let (failed, of) = (probe.failures.len(), probe.requests);
+    format!("{}: {failed} of {of} requests failed, from {from:.1} s to {to:.1} s; last error: {}", probe.address, last.1)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use super::*;
+    use crate::{processes::ObservedNode, spec::Role};
+
+    fn healthy() -> Observed {
+        let seen = |name: &str, role| ObservedNode {
+            name: name.into(),
+            api: (role == Role::Server).then_some((Ipv4Addr::LOCALHOST, 6443).into()),
+            process: Process::Running,
+            api_ready: role == Role::Server,
+            cannot_decrypt: false,
+        };
+        let nodes = vec![seen("server-1", Role::Server), seen("agent-1", Role::Agent)];
+        let ready = |name: &str| (name.to_owned(), true);
+        let api = ApiState { nodes: vec![ready("server-1"), ready("agent-1")], unready: 0, failing: 0 };
+        Observed { host: Processes { name: "dev".into(), supervised: true, nodes }, api: Some(api) }
+    }
+
+    fn check(spoil: impl Fn(&mut Observed), lines: &[&str]) {
+        let (before, mut now) = (healthy(), healthy());
+        spoil(&mut now);
+        assert!(!has_recovered(&before, &now), "{now:?}");
+        assert_eq!(changes(&before, &now), lines);
+    }
+
+    #[test]
+    fn degraded_state_is_reported_and_does_not_count_as_recovered() {
+        assert!(has_recovered(&healthy(), &healthy()) && changes(&healthy(), &healthy()).is_empty());
+        check(|now| now.host.nodes[1].process = Process::Paused, &["agent-1 is paused"]);
+        check(|now| now.host.nodes[0].api_ready = false, &["server-1: the API server is not ready"]);
+        check(|now| now.api = None, &["the API is unavailable"]);
+        check(|now| now.host.supervised = false, &[]);
+        let api = |change: fn(&mut ApiState)| move |now: &mut Observed| now.api.iter_mut().for_each(change);
+        check(api(|api| api.nodes[1].1 = false), &["agent-1 is NotReady"]);
+        check(api(|api| api.unready = 2), &["2 pods are not ready"]);
+        check(api(|api| api.failing = 1), &[]);
+    }
+
+    #[test]
+    fn lost_writes_and_write_gaps_are_detected() {
+        let write = |second: u64, name: &str| Write { at: Duration::from_secs(second), name: name.into() };
+        let writes = [write(1, "a"), write(2, "b"), write(7, "c")];
+        assert_eq!(lost(&writes, &["a", "c", "unanswered"].map(str::to_owned).into()), ["b"]);
+        let second = Duration::from_secs;
+        assert_eq!(longest_write_gap(&writes, second(0), second(8)), second(5));
+        assert_eq!(longest_write_gap(&writes, second(3), second(4)), second(1));
+    }
+
+    #[test]
+    fn probe_summary_reports_failure_count_and_time_range() {
+        let mut probe = ProbeResults { address: "http://a/".into(), requests: 9, failures: vec![] };
+        assert_eq!(probe_summary(&probe), "http://a/: all 9 requests succeeded");
+        probe.failures = vec![(Duration::from_secs(2), "refused".into()), (Duration::from_secs(3), "timed out".into())];
+        assert_eq!(probe_summary(&probe), "http://a/: 2 of 9 requests failed, from 2.0 s to 3.0 s; last error: timed out");
+    }
+}

@@ -1,0 +1,288 @@
+//! Faults that users inject into the nodes of a local cluster to test their own workloads.
+//!
+//! A fault is a signal to the node's processes, a marker file that the supervisor reads, or nftables rules in the node's network
+//! namespace. The host's configuration does not change.
+
+use std::{
+    fmt,
+    fs::{self, File},
+    path::PathBuf,
+    str::FromStr,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result, bail};
+use kontiki_host::files::remove_if_exists;
+use kontiki_kubelet::network::{host_ports, namespace::on_thread};
+use kontiki_node::agent::AVOIDED_FILE;
+use nix::{
+    errno::Errno,
+    sched::{CloneFlags, setns},
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
+
+use crate::{
+    cgroup::Cgroup,
+    grace_period,
+    link::{self, INTERFACE},
+    name_conflict,
+    paths::Paths,
+    provision,
+    spec::Node,
+};
+
+/// Timeout for a graceful node shutdown, in addition to the pods' grace period. The node is then killed.
+const STOP_DEADLINE: Duration = Duration::from_secs(10);
+const POLL: Duration = Duration::from_millis(20);
+/// Name of the nftables table for network faults.
+const TABLE: &str = "kontiki-isolated";
+
+/// A percentage from 0% to 100%, stored in basis points (0.01%).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Percent(u16);
+
+impl Percent {
+    const WHOLE: u16 = 10_000;
+
+    /// Whether `part / total` is at most this percentage.
+    #[must_use]
+    pub fn covers(self, part: usize, total: usize) -> bool {
+        part * usize::from(Self::WHOLE) <= total * usize::from(self.0)
+    }
+}
+
+impl FromStr for Percent {
+    type Err = String;
+
+    /// The percent sign is required, because `0.05` is ambiguous.
+    fn from_str(text: &str) -> Result<Self, String> {
+        let number = text.strip_suffix('%').and_then(|number| number.parse::<f64>().ok());
+        let number = number.filter(|number| *number == 0.0 || (0.01..=100.0).contains(number));
+        number
+            .map(|number| Self((number * 100.0).round() as u16))
+            .ok_or_else(|| format!("{text:?} is not 0% or a percentage from 0.01% to 100%"))
+    }
+}
+
+impl fmt::Display for Percent {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{}%", f64::from(self.0) / 100.0)
+    }
+}
+
+/// The packets that a one-way partition drops.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, serde::Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Direction {
+    /// Packets to the node
+    Inbound,
+    /// Packets from the node
+    Outbound,
+}
+
+/// A fault to inject into a node, or its recovery.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Action {
+    /// Graceful shutdown. The node stays down.
+    Stop,
+    /// Starts a stopped node.
+    Start,
+    /// A power cut, followed by an immediate restart.
+    Kill,
+    /// A power cut that sends no FIN, RST or ARP reply. The node stays down until [`Self::Start`].
+    PowerCut,
+    /// The agent exits on SIGTERM and is restarted; containers keep running.
+    RestartAgent,
+    /// Kontiki's processes receive SIGKILL and are restarted immediately; containers keep running.
+    Crash,
+    /// Suspends every process with SIGSTOP, including containers.
+    Pause,
+    /// Resumes a paused node.
+    Resume,
+    /// All packets are dropped in both directions.
+    Isolate,
+    /// All packets of one direction are dropped.
+    OneWay(Direction),
+    /// This percentage of inbound packets is dropped at random.
+    Loss(Percent),
+    /// Ends the node's network fault. A node has at most one network fault, because each new fault replaces the previous one.
+    Rejoin,
+}
+
+/// Applies `action` to a node.
+pub fn act(cluster: &str, node: &str, action: Action) -> Result<()> {
+    let paths = Paths::new(cluster)?;
+    let spec = provision::read_spec(&paths)?;
+    let node = spec.find_node(node)?;
+    name_conflict::check(&paths)?;
+    match action {
+        Action::Stop => stop(&paths, &node),
+        Action::Start => start(&paths, &node),
+        Action::Kill => send(init(&paths, &node)?, Signal::SIGKILL),
+        Action::PowerCut => cut_power(&paths, &node),
+        Action::RestartAgent => send_to(&paths, &node, &["agent"], Signal::SIGTERM),
+        Action::Crash => send_to(&paths, &node, node.role.processes(), Signal::SIGKILL),
+        Action::Pause => send_all(&paths, &node, Signal::SIGSTOP),
+        Action::Resume => send_all(&paths, &node, Signal::SIGCONT),
+        Action::Isolate => in_network(&paths, &node, rules("drop", "drop")),
+        Action::OneWay(Direction::Inbound) => in_network(&paths, &node, rules("drop", "accept")),
+        Action::OneWay(Direction::Outbound) => in_network(&paths, &node, rules("accept", "drop")),
+        // Drop only inbound packets: an outbound drop returns an error to the sending process, unlike real packet loss.
+        Action::Loss(share) => in_network(&paths, &node, rules(&random_drop(share), "accept")),
+        Action::Rejoin => in_network(&paths, &node, without_rules()),
+    }
+}
+
+/// PID of a node's init, if the node is running.
+pub fn running(paths: &Paths, node: &Node) -> Option<i32> {
+    let init = fs::read_to_string(paths.init_pid(&node.name)).ok()?.trim().parse().ok()?;
+    // PIDs are reused, so check that the process is in the node's cgroup.
+    Cgroup::system(paths, &node.name).processes().ok()?.contains(&init).then_some(init)
+}
+
+/// Whether a process was paused.
+#[must_use]
+pub fn is_paused(pid: i32) -> bool {
+    // The state follows the command name, which is in parentheses and may contain any character.
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+    stat.rsplit_once(')').is_some_and(|(_, after)| after.trim_start().starts_with('T'))
+}
+
+/// Whether a node is marked as stopped, so that the supervisor does not restart it.
+pub fn is_stopped(paths: &Paths, node: &Node) -> bool {
+    paths.stopped(&node.name).exists()
+}
+
+/// Removes the stop marker, so that the supervisor starts the node.
+pub fn start(paths: &Paths, node: &Node) -> Result<()> {
+    remove_if_exists(&paths.stopped(&node.name))
+}
+
+/// Shuts a node down gracefully and marks it as stopped.
+pub(super) fn stop(paths: &Paths, node: &Node) -> Result<()> {
+    let file = paths.stopped(&node.name);
+    File::create(&file).with_context(|| format!("create {}", file.display()))?;
+    let end = Instant::now() + grace_period::shutdown_grace(paths, &node.name) + STOP_DEADLINE;
+    while let Some(init) = running(paths, node) {
+        let late = Instant::now().saturating_duration_since(end);
+        if late > STOP_DEADLINE {
+            bail!("{} did not stop in time", node.name);
+        }
+        // Repeat the signal: a newly started init does not handle it yet.
+        send(init, if late.is_zero() { Signal::SIGTERM } else { Signal::SIGKILL })?;
+        std::thread::sleep(POLL);
+    }
+    Ok(())
+}
+
+fn cut_power(paths: &Paths, node: &Node) -> Result<()> {
+    let init = init(paths, node)?;
+    let file = paths.stopped(&node.name);
+    File::create(&file).with_context(|| format!("create {}", file.display()))?;
+    // Detach the link first, because the kernel closes the connections of a killed process.
+    if let Err(error) = link::detach(&paths.link(), &node.name) {
+        return start(paths, node).and(Err(error));
+    }
+    send(init, Signal::SIGKILL)?;
+    Cgroup::node(paths, &node.name).destroy()
+}
+
+/// The network namespace of a running node.
+pub(super) fn network_namespace(paths: &Paths, node: &Node) -> Result<PathBuf> {
+    Ok(format!("/proc/{}/ns/net", init(paths, node)?).into())
+}
+
+/// Whether `node` currently avoids `peer` for new connections, for example during flap damping after earlier faults.
+pub(super) fn avoids(paths: &Paths, node: &Node, peer: &str) -> Result<bool> {
+    let text = fs::read(format!("/proc/{}/root/run/kontiki/{AVOIDED_FILE}", init(paths, node)?)).unwrap_or_default();
+    Ok(serde_json::from_slice::<serde_json::Value>(&text)
+        .is_ok_and(|avoided| avoided["names"].as_array().is_some_and(|names| names.contains(&peer.into()))))
+}
+
+fn init(paths: &Paths, node: &Node) -> Result<i32> {
+    running(paths, node).with_context(|| format!("{} is not running", node.name))
+}
+
+/// Signals a process. Succeeds if it has already exited.
+pub(super) fn send(pid: i32, signal: Signal) -> Result<()> {
+    match kill(Pid::from_raw(pid), signal) {
+        Ok(()) | Err(Errno::ESRCH) => Ok(()),
+        Err(error) => Err(error).with_context(|| format!("send {signal} to process {pid}")),
+    }
+}
+
+/// Signals the node's Kontiki processes that run one of `subcommands`.
+fn send_to(paths: &Paths, node: &Node, subcommands: &[&str], signal: Signal) -> Result<()> {
+    let is_ours = |pid: &i32| {
+        let line = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+        line.split('\0').nth(1).is_some_and(|word| subcommands.contains(&word))
+    };
+    let processes: Vec<i32> = Cgroup::system(paths, &node.name).processes()?.into_iter().filter(is_ours).collect();
+    if processes.is_empty() {
+        bail!("no Kontiki process is running on {}", node.name);
+    }
+    processes.into_iter().try_for_each(|pid| send(pid, signal))
+}
+
+fn send_all(paths: &Paths, node: &Node, signal: Signal) -> Result<()> {
+    let processes = Cgroup::node(paths, &node.name).processes()?;
+    if processes.is_empty() {
+        bail!("{} is not running", node.name);
+    }
+    processes.into_iter().try_for_each(|pid| send(pid, signal))
+}
+
+/// An nftables script that deletes the table if it exists.
+fn without_rules() -> String {
+    format!("table inet {TABLE} {{}}\ndelete table inet {TABLE}\n")
+}
+
+/// An nftables statement that drops packets at random. It uses `numgen` because many kernels lack netem. 100% is a special case,
+/// because nft rejects a bound that equals the modulus.
+fn random_drop(share: Percent) -> String {
+    match share.0 {
+        Percent::WHOLE => "drop".to_owned(),
+        bound => format!("numgen random mod {} < {bound} drop", Percent::WHOLE),
+    }
+}
+
+/// An nftables script that applies the `inbound` and `outbound` statements to the node's link interface.
+fn rules(inbound: &str, outbound: &str) -> String {
+    let chain = |name: &str, hook: &str, priority: i32, interface: &str, statement: &str| {
+        format!("chain {name} {{ type filter hook {hook} priority {priority}; {interface} \"{INTERFACE}\" {statement}; }}\n")
+    };
+    let inbound = chain("inbound", "prerouting", -400, "iifname", inbound);
+    let outbound = chain("outbound", "postrouting", 400, "oifname", outbound);
+    format!("{}table inet {TABLE} {{\n{inbound}{outbound}}}\n", without_rules())
+}
+
+fn in_network(paths: &Paths, node: &Node, rules: String) -> Result<()> {
+    let namespace = network_namespace(paths, node)?;
+    on_thread(move || {
+        let namespace = File::open(&namespace).with_context(|| format!("open {}", namespace.display()))?;
+        setns(&namespace, CloneFlags::CLONE_NEWNET).context("enter the node's network namespace")?;
+        host_ports::apply(&rules)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn loss_accepts_only_percentages() {
+        assert_eq!(random_drop("0.29%".parse().unwrap()), "numgen random mod 10000 < 29 drop");
+        assert_eq!(random_drop("100%".parse().unwrap()), "drop");
+        for invalid in ["", "0.05", "-1%", "101%", "NaN%", "0.001%"] {
+            assert!(invalid.parse::<Percent>().is_err(), "{invalid}");
+        }
+    }
+
+    #[test]
+    fn isolation_drops_inbound_and_outbound_packets() {
+        let rules = rules("drop", "drop");
+        assert!(rules.contains("hook prerouting") && rules.contains("iifname \"eth0\" drop"), "{rules}");
+        assert!(rules.contains("hook postrouting") && rules.contains("oifname \"eth0\" drop"), "{rules}");
+    }
+}

@@ -1,0 +1,426 @@
+//! Forwards host ports into the cluster: the API port to a server whose `/readyz` returns 200, and Service ports to a node.
+//!
+//! The listeners are in the host's network namespace, while connections into the cluster are opened on one thread that has
+//! entered the link namespace. A socket stays in the namespace in which it was created, so accepted connections are passed
+//! to that thread as they are. API connections are passed on from there to the server's own process.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, Ipv4Addr, Shutdown, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
+
+use anyhow::{Context, Result};
+use futures::{StreamExt, stream::FuturesUnordered};
+use kontiki_client::Client;
+use tokio::{
+    net::{TcpListener, TcpSocket, TcpStream},
+    sync::{mpsc, watch},
+    task::JoinHandle,
+};
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    forwarder::{
+        backends::{Backends, CurrentBackends},
+        datagrams::UdpListener,
+        handover::Handover,
+        load_balancer::Range,
+        probe::Probe,
+        services::{ForwardedPort, ForwardedPorts, Protocol},
+    },
+    link,
+    paths::Paths,
+    spec::{API_PORT, ClusterSpec},
+};
+
+mod backends;
+mod datagrams;
+mod handover;
+pub(super) mod load_balancer;
+pub mod probe;
+pub mod services;
+
+/// Interval between readiness probes of each server.
+const PROBE_PERIOD: Duration = Duration::from_millis(250);
+/// Timeout for connecting to a server or node.
+const CONNECT_DEADLINE: Duration = Duration::from_secs(1);
+/// Delay before the next backend is tried in parallel.
+const HEAD_START: Duration = Duration::from_millis(20);
+/// How long a client waits while no server is ready before its connection is closed.
+const READY_DEADLINE: Duration = Duration::from_secs(10);
+/// How long a server may be unready, while another is ready, before its connections are closed. Its clients then reconnect to a
+/// ready server instead of hanging on a paused or partitioned one.
+const LOST_AFTER: Duration = Duration::from_secs(2);
+/// Retry interval for binding a port that is in use.
+const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Capacity of the channels that pass accepted connections and UDP listeners to the link thread.
+const PENDING_MAX: usize = 256;
+/// Listen backlog; the default of `net.core.somaxconn`.
+const BACKLOG: u32 = 4096;
+
+/// The destination of a forwarded connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Target {
+    Api,
+    NodePort(u16),
+    /// A port of one node.
+    Node(SocketAddr),
+}
+
+/// A connection accepted on the host, to be forwarded into the cluster.
+struct Accepted {
+    stream: std::net::TcpStream,
+    target: Target,
+}
+
+/// Handles of the forwarder's tasks.
+pub struct Forwarder {
+    tasks: Vec<JoinHandle<()>>,
+}
+
+impl Forwarder {
+    /// Waits until all tasks have finished.
+    pub async fn join(self) {
+        for task in self.tasks {
+            if let Err(error) = task.await {
+                tracing::error!("forwarder: {error}");
+            }
+        }
+    }
+}
+
+/// Listens with a large backlog. Rust's default of 128 overflows when a few hundred clients connect at once.
+fn listen_at(address: SocketAddr) -> std::io::Result<TcpListener> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(BACKLOG)
+}
+
+/// Bound host sockets and their targets.
+pub struct Listeners {
+    tcp: Vec<(TcpListener, Target)>,
+    udp: Vec<(std::net::UdpSocket, SocketAddr)>,
+}
+
+/// Binds the API's port and the ports that are mapped to single nodes. Fails if one is in use.
+pub fn listen(spec: &ClusterSpec) -> Result<Listeners> {
+    let address = SocketAddr::from((spec.settings.api_address, spec.port));
+    let api = listen_at(address).with_context(|| format!("listen on {address}: choose another port with --port"))?;
+    let mut listeners = Listeners { tcp: vec![(api, Target::Api)], udp: Vec::new() };
+    // Only the initial nodes have port mappings. A node that is removed and added again keeps them.
+    for node in spec.initial_nodes() {
+        for port in spec.extras(&node.name).ports {
+            let address = SocketAddr::from((port.listen, port.host));
+            let target = SocketAddr::from((node.address, port.node));
+            let context = || format!("listen on {address}{} for {}", if port.udp { " (UDP)" } else { "" }, node.name);
+            if port.udp {
+                listeners.udp.push((datagrams::bind(address).with_context(context)?, target));
+            } else {
+                listeners.tcp.push((listen_at(address).with_context(context)?, Target::Node(target)));
+            }
+        }
+    }
+    Ok(listeners)
+}
+
+/// Starts forwarding.
+pub fn start(listeners: Listeners, paths: &Paths, specs: watch::Receiver<ClusterSpec>, cancel: &CancellationToken) -> Forwarder {
+    let (sender, receiver) = mpsc::channel(PENDING_MAX);
+    let (doors_sender, doors) = mpsc::channel(PENDING_MAX);
+    let mapped = listeners.udp.into_iter().map(|(socket, node)| UdpListener::to_node(socket, node, cancel.clone())).collect();
+    let (entrances_sender, entrances) = watch::channel(ForwardedPorts::default());
+    let (path, spec, paths, stop) = (paths.link(), specs.borrow().clone(), paths.clone(), cancel.clone());
+    let (known, (places_sender, places)) = (entrances.clone(), watch::channel(Arc::new(Backends::of(&paths, &spec))));
+    let link = tokio::task::spawn_blocking(move || {
+        let result = link::inside(&path, async move |_| {
+            let transport = services::transport(&paths, spec.api_servers())?;
+            let client = Client::new(transport.clone(), services::USER_AGENT);
+            let members = backends::follow(&paths, specs, places_sender, &transport);
+            let members = async { stop.run_until_cancelled(members).await.unwrap_or(Ok(())) };
+            let follow = services::watch_services(client, Range { api_port: spec.port }, entrances_sender, stop.clone());
+            let follow = async {
+                follow.await;
+                anyhow::Ok(())
+            };
+            let datagrams = datagrams::serve(mapped, doors, places.clone(), known.clone(), stop.clone());
+            let connections = connect_all(&paths, &places, receiver, known, stop.clone());
+            tokio::try_join!(connections, datagrams, follow, members).map(|_| ())
+        });
+        if let Err(error) = result {
+            tracing::error!("forwarder: {error:#}");
+        }
+    });
+    let begin = |(listener, target)| tokio::spawn(accept(listener, target, sender.clone(), cancel.clone()));
+    let mut tasks: Vec<_> = listeners.tcp.into_iter().map(begin).collect();
+    tasks.extend([
+        link,
+        tokio::spawn(listen_for_services(
+            entrances,
+            LinkChannels { connections: sender, udp_listeners: doors_sender },
+            cancel.clone(),
+        )),
+    ]);
+    Forwarder { tasks }
+}
+
+/// Channels to the link thread.
+struct LinkChannels {
+    connections: mpsc::Sender<Accepted>,
+    udp_listeners: mpsc::Sender<UdpListener>,
+}
+
+impl LinkChannels {
+    /// Listens on a Service port until `stop` is cancelled.
+    fn open(&self, entrance: ForwardedPort, stop: CancellationToken) -> std::io::Result<()> {
+        let ForwardedPort { protocol, address, node_port } = entrance;
+        match protocol {
+            Protocol::Tcp => {
+                let listener = listen_at(address)?;
+                tokio::spawn(accept(listener, Target::NodePort(node_port), self.connections.clone(), stop));
+                Ok(())
+            }
+            Protocol::Udp => {
+                let door = UdpListener::open(address, node_port, stop)?;
+                self.udp_listeners
+                    .try_send(door)
+                    .map_err(|_| std::io::Error::other("too many UDP ports are being opened at once"))
+            }
+        }
+    }
+}
+
+/// Maintains a listener for each Service port. Retries ports that are in use until they are free.
+async fn listen_for_services(mut entrances: watch::Receiver<ForwardedPorts>, inward: LinkChannels, cancel: CancellationToken) {
+    let mut listening: BTreeMap<ForwardedPort, CancellationToken> = BTreeMap::new();
+    let mut taken: BTreeSet<ForwardedPort> = BTreeSet::new();
+    loop {
+        let wanted = entrances.borrow_and_update().all.clone();
+        listening.retain(|entrance, stop| {
+            let keep = wanted.contains(entrance);
+            if !keep {
+                stop.cancel();
+            }
+            keep
+        });
+        taken.retain(|entrance| wanted.contains(entrance));
+        for entrance in wanted {
+            if listening.contains_key(&entrance) {
+                continue;
+            }
+            let stop = cancel.child_token();
+            match inward.open(entrance, stop.clone()) {
+                Ok(()) => {
+                    listening.insert(entrance, stop);
+                    taken.remove(&entrance);
+                }
+                Err(error) => {
+                    if taken.insert(entrance) {
+                        tracing::warn!(address = %entrance.address, %error, "cannot listen on a Service port; retrying");
+                    }
+                }
+            }
+        }
+        tokio::select! {
+            changed = entrances.changed() => if changed.is_err() { return },
+            () = tokio::time::sleep(BIND_RETRY_INTERVAL), if !taken.is_empty() => {}
+            () = cancel.cancelled() => return,
+        }
+    }
+}
+
+/// Accepts connections in the host's network namespace.
+async fn accept(listener: TcpListener, target: Target, sender: mpsc::Sender<Accepted>, cancel: CancellationToken) {
+    loop {
+        let accepted = tokio::select! {
+            () = cancel.cancelled() => return,
+            accepted = listener.accept() => accepted,
+        };
+        let stream = match accepted.and_then(|(stream, _)| stream.into_std()) {
+            Ok(stream) => stream,
+            Err(error) => {
+                tracing::warn!("cannot accept a connection: {error}");
+                tokio::time::sleep(Duration::from_millis(50)).await;
+                continue;
+            }
+        };
+        if sender.send(Accepted { stream, target }).await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Servers that are ready, in the order in which connections are spread over them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct Ready(Vec<Ipv4Addr>);
+
+async fn connect_all(
+    paths: &Paths,
+    places: &CurrentBackends,
+    mut receiver: mpsc::Receiver<Accepted>,
+    entrances: watch::Receiver<ForwardedPorts>,
+    cancel: CancellationToken,
+) -> Result<()> {
+    let authority = std::fs::read_to_string(paths.pki().join("ca.crt")).context("read the cluster's CA certificate")?;
+    let (ready_sender, ready) = watch::channel(Ready::default());
+    let probes = probe_all(Probe::new(&authority)?, places, ready_sender, cancel.clone());
+    let connections = async {
+        let mut turn = 0_usize;
+        while let Some(accepted) = tokio::select! { next = receiver.recv() => next, () = cancel.cancelled() => None } {
+            turn = turn.wrapping_add(1);
+            let is_spread = match accepted.target {
+                Target::NodePort(port) => entrances.borrow().spread.contains(&port),
+                Target::Api | Target::Node(_) => true,
+            };
+            let turn = if is_spread { turn } else { 0 };
+            tokio::spawn(forward(accepted, ready.clone(), Arc::clone(&places.borrow()), turn));
+        }
+    };
+    tokio::join!(probes, connections);
+    Ok(())
+}
+
+/// Probes all servers periodically. The probes run concurrently, so that their timeouts do not add up.
+async fn probe_all(probe: Probe, places: &CurrentBackends, ready: watch::Sender<Ready>, cancel: CancellationToken) {
+    loop {
+        let servers = places.borrow().servers.clone();
+        let answers = servers.iter().map(|server| probe.is_ready(SocketAddr::from((*server, API_PORT))));
+        let answers = futures::future::join_all(answers).await;
+        let now: Vec<_> = servers.iter().zip(answers).filter(|(_, is_ready)| *is_ready).map(|(server, _)| *server).collect();
+        ready.send_if_modified(|before| {
+            let changed = before.0 != now;
+            if changed {
+                tracing::info!(servers = ?now, "ready servers changed");
+                before.0.clone_from(&now);
+            }
+            changed
+        });
+        tokio::select! {
+            () = cancel.cancelled() => return,
+            () = tokio::time::sleep(PROBE_PERIOD) => {}
+        }
+    }
+}
+
+async fn forward(accepted: Accepted, ready: watch::Receiver<Ready>, places: Arc<Backends>, turn: usize) {
+    let Accepted { stream, target } = accepted;
+    let candidates = match target {
+        Target::Api => return forward_to_server(stream, ready, &places, turn).await,
+        Target::Node(address) => vec![address],
+        Target::NodePort(port) => places.at(port, turn),
+    };
+    if let Some(far) = connect_first(candidates).await {
+        proxy(stream, far).await;
+    }
+}
+
+/// Hands an API connection over to a ready server, and closes it if that server is lost.
+async fn forward_to_server(client: std::net::TcpStream, mut ready: watch::Receiver<Ready>, places: &Backends, turn: usize) {
+    let wait = ready.wait_for(|ready| !ready.0.is_empty());
+    let mut servers = match tokio::time::timeout(READY_DEADLINE, wait).await {
+        Ok(Ok(ready)) => ready.0.clone(),
+        _ => return,
+    };
+    let first = turn % servers.len();
+    servers.rotate_left(first);
+    for server in &servers {
+        let Some(socket) = places.handover.get(server) else { continue };
+        if let Ok(Ok(given)) = tokio::time::timeout(CONNECT_DEADLINE, Handover::send(&client, socket)).await {
+            tokio::select! {
+                () = given.closed() => {}
+                () = lost(Some(IpAddr::from(*server)), ready) => {
+                    // The connection may already be closed.
+                    let _ = client.shutdown(Shutdown::Both);
+                }
+            }
+            return;
+        }
+    }
+    // No server accepted the handover; fall back to proxying over TCP.
+    let Some(far) = connect_first(servers.into_iter().map(|server| SocketAddr::from((server, API_PORT))).collect()).await else {
+        return;
+    };
+    let server = far.peer_addr().map(|address| address.ip());
+    tokio::select! {
+        () = proxy(client, far) => {}
+        () = lost(server.ok(), ready) => {}
+    }
+}
+
+/// Returns the first successful connection. Attempts overlap, because with `externalTrafficPolicy: Local` a node without an
+/// endpoint silently drops packets.
+async fn connect_first(candidates: Vec<SocketAddr>) -> Option<TcpStream> {
+    let tries = candidates.into_iter().zip(0_u32..).map(|(candidate, number)| async move {
+        tokio::time::sleep(HEAD_START * number).await;
+        tokio::time::timeout(CONNECT_DEADLINE, TcpStream::connect(candidate)).await.ok()?.ok()
+    });
+    let mut tries: FuturesUnordered<_> = tries.collect();
+    while let Some(tried) = tries.next().await {
+        if tried.is_some() {
+            return tried;
+        }
+    }
+    None
+}
+
+/// Copies data in both directions until both are closed.
+async fn proxy(client: std::net::TcpStream, mut far: TcpStream) {
+    let Ok(mut near) = TcpStream::from_std(client) else { return };
+    // Best effort: `TCP_NODELAY` only affects latency.
+    let _ = (near.set_nodelay(true), far.set_nodelay(true));
+    // Either side may reset the connection; the error is not worth reporting.
+    let _ = tokio::io::copy_bidirectional(&mut near, &mut far).await;
+}
+
+/// Completes once `server` has been unready for [`LOST_AFTER`] while another server is ready.
+async fn lost(server: Option<IpAddr>, mut ready: watch::Receiver<Ready>) {
+    let is_elsewhere = |ready: &Ready| !ready.0.is_empty() && !ready.0.iter().any(|one| Some(IpAddr::from(*one)) == server);
+    while ready.wait_for(is_elsewhere).await.is_ok() {
+        let back = ready.wait_for(|ready| !is_elsewhere(ready));
+        match tokio::time::timeout(LOST_AFTER, back).await {
+            Ok(Ok(_)) => {}
+            Ok(Err(_)) => break,
+            Err(_) => return,
+        }
+    }
+    // Probing has stopped.
+    std::future::pending::<()>().await;
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    const SERVERS: [Ipv4Addr; 2] = [Ipv4Addr::new(10, 89, 0, 11), Ipv4Addr::new(10, 89, 0, 12)];
+
+    #[tokio::test]
+    async fn connect_first_skips_backends_that_refuse() {
+        let (closed, open) =
+            (listen_at((Ipv4Addr::LOCALHOST, 0).into()).unwrap(), listen_at((Ipv4Addr::LOCALHOST, 0).into()).unwrap());
+        let candidates = [&closed, &open].map(|listener| listener.local_addr().unwrap());
+        drop(closed);
+        assert_eq!(connect_first(candidates.to_vec()).await.unwrap().peer_addr().unwrap(), candidates[1]);
+        drop(open);
+        assert!(connect_first(candidates.to_vec()).await.is_none());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn server_is_lost_only_if_it_stays_unready_while_another_is_ready() {
+        let (sender, ready) = watch::channel(Ready(SERVERS.to_vec()));
+        let mut ending = tokio::spawn(lost(Some(SERVERS[0].into()), ready));
+        let still = async |ending: &mut JoinHandle<()>| tokio::time::timeout(LOST_AFTER * 3 / 4, ending).await.is_err();
+        assert!(still(&mut ending).await && still(&mut ending).await);
+        sender.send_replace(Ready(vec![]));
+        assert!(still(&mut ending).await && still(&mut ending).await, "no other server is ready");
+        sender.send_replace(Ready(vec![SERVERS[1]]));
+        assert!(still(&mut ending).await);
+        sender.send_replace(Ready(SERVERS.to_vec()));
+        assert!(still(&mut ending).await, "the server became ready again");
+        sender.send_replace(Ready(vec![SERVERS[1]]));
+        assert!(still(&mut ending).await);
+        tokio::time::timeout(LOST_AFTER, ending).await.unwrap().unwrap();
+    }
+}

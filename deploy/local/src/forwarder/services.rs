@@ -1,0 +1,226 @@
+//! Watches Services to determine which host addresses and ports to forward.
+//!
+//! Publishes the current set of their TCP and UDP ports, and writes the addresses of LoadBalancer Services to their status.
+
+use std::{
+    collections::BTreeSet,
+    net::{Ipv4Addr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
+
+use anyhow::{Context, Result};
+use kontiki_api::resources::SERVICES;
+use kontiki_client::{
+    Client, Error, Patch,
+    https::{self, HttpsConfig, HttpsTransport},
+    reflector::{ObjectKey, Reflector, ReflectorOptions},
+};
+use kontiki_pki::Pair;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::sync::{Notify, watch};
+use tokio_util::sync::CancellationToken;
+
+use super::load_balancer::Range;
+use crate::{paths::Paths, spec::ClusterSpec};
+
+pub(super) const USER_AGENT: &str = "kontiki-up";
+/// Retry delay after a failed status update.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The fields of a Service that the forwarder uses.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct Service {
+    pub spec: Spec,
+    pub status: Status,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Spec {
+    pub r#type: String,
+    pub ports: Vec<Port>,
+    /// If set, another load balancer implementation handles the Service.
+    pub load_balancer_class: Option<String>,
+    external_traffic_policy: String,
+    session_affinity: String,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Port {
+    protocol: String,
+    port: u16,
+    node_port: u16,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Status {
+    pub load_balancer: LoadBalancer,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct LoadBalancer {
+    pub ingress: Vec<Ingress>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct Ingress {
+    pub ip: String,
+}
+
+/// The protocols that the forwarder supports.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Protocol {
+    Tcp,
+    Udp,
+}
+
+impl Spec {
+    /// Protocol, Service port and node port of each TCP or UDP port that has a node port.
+    pub fn node_ports(&self) -> impl Iterator<Item = (Protocol, u16, u16)> {
+        self.ports.iter().filter(|port| port.node_port != 0).filter_map(|port| {
+            let protocol = match port.protocol.as_str() {
+                "TCP" => Protocol::Tcp,
+                "UDP" => Protocol::Udp,
+                _ => return None,
+            };
+            Some((protocol, port.port, port.node_port))
+        })
+    }
+
+    /// Whether clients must be spread over the nodes: each node routes only to its local pods, and there is no session affinity.
+    fn is_spread(&self) -> bool {
+        self.external_traffic_policy == "Local" && self.session_affinity != "ClientIP"
+    }
+}
+
+/// A listen address on the host, and the node port that it forwards to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ForwardedPort {
+    pub protocol: Protocol,
+    pub address: SocketAddr,
+    pub node_port: u16,
+}
+
+/// The Service ports that are forwarded from the host.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ForwardedPorts {
+    pub all: BTreeSet<ForwardedPort>,
+    /// Node ports whose clients are spread over the nodes.
+    pub spread: BTreeSet<u16>,
+}
+
+/// A client with the administrator's certificate, for use on the link's thread.
+pub fn client(paths: &Paths, spec: &ClusterSpec) -> Result<Client> {
+    client_of(paths, spec.api_servers())
+}
+
+/// Like [`client`], but connects only to `servers`.
+pub fn client_of(paths: &Paths, servers: Vec<String>) -> Result<Client> {
+    Ok(Client::new(transport(paths, servers)?, USER_AGENT))
+}
+
+pub(super) fn transport(paths: &Paths, servers: Vec<String>) -> Result<Arc<HttpsTransport>> {
+    let administrator = Pair::read(&paths.pki(), "admin")?;
+    let authority_pem = std::fs::read_to_string(paths.pki().join("ca.crt")).context("read the cluster's CA certificate")?;
+    let identity = Some(https::identity(&administrator.certificate, &administrator.key)?);
+    let config = HttpsConfig { servers, authority_pem, identity, token_file: None };
+    HttpsTransport::new(config).map(Arc::new).context("create an API client")
+}
+
+/// Watches the Services until `cancel`.
+pub async fn watch_services(client: Client, range: Range, entrances: watch::Sender<ForwardedPorts>, cancel: CancellationToken) {
+    let changed = Arc::new(Notify::new());
+    let notify = Arc::clone(&changed);
+    let options = ReflectorOptions::default();
+    let services: Reflector<Service> =
+        Reflector::start(client.clone(), SERVICES, options, move |_| notify.notify_one(), cancel.clone());
+    let mut is_done = true;
+    loop {
+        tokio::select! {
+            () = changed.notified() => {}
+            () = tokio::time::sleep(RETRY_DELAY), if !is_done => {}
+            () = cancel.cancelled() => return,
+        }
+        let services = services.entries();
+        let now = forwarded_ports(services.iter().map(|(_, service)| &**service), range);
+        entrances.send_if_modified(|before| std::mem::replace(before, now.clone()) != now);
+        is_done = true;
+        for (key, address) in range.plan(&services) {
+            if let Err(error) = publish(&client, &key, address).await {
+                tracing::warn!(%key, %error, "cannot update the LoadBalancer address of a Service");
+                is_done = false;
+            }
+        }
+    }
+}
+
+/// Sets or clears a Service's `status.loadBalancer.ingress`.
+async fn publish(client: &Client, key: &ObjectKey, address: Option<Ipv4Addr>) -> Result<(), Error> {
+    // The forwarder proxies to node ports, so packets from the host never arrive with this destination.
+    let ingress: Vec<Value> = address.iter().map(|address| json!({ "ip": address, "ipMode": "Proxy" })).collect();
+    let patch = Patch::Merge(json!({ "status": { "loadBalancer": { "ingress": ingress } } }));
+    match client.patch::<Value>(SERVICES, &key.namespace, &key.name, Some("status"), patch).await {
+        Err(error) if !error.is_not_found() => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// Lists node ports on 127.0.0.1, and Service ports on their LoadBalancer addresses.
+fn forwarded_ports<'a>(services: impl Iterator<Item = &'a Service>, range: Range) -> ForwardedPorts {
+    let mut entrances = ForwardedPorts::default();
+    for service in services {
+        let addresses: Vec<Ipv4Addr> = range.own(service).collect();
+        for (protocol, port, node_port) in service.spec.node_ports() {
+            let at = |address: Ipv4Addr, port| ForwardedPort { protocol, address: SocketAddr::from((address, port)), node_port };
+            entrances.all.insert(at(Ipv4Addr::LOCALHOST, node_port));
+            entrances.all.extend(addresses.iter().map(|address| at(*address, port)));
+            if service.spec.is_spread() {
+                entrances.spread.insert(node_port);
+            }
+        }
+    }
+    entrances
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn only_tcp_and_udp_ports_with_a_node_port_are_forwarded() {
+        let ports = json!([
+            {"protocol": "TCP", "port": 80, "nodePort": 30080}, {"protocol": "UDP", "port": 53, "nodePort": 30053},
+            {"protocol": "TCP", "port": 81}, {"protocol": "SCTP", "port": 82, "nodePort": 30082},
+        ]);
+        let status = json!({"loadBalancer": {"ingress": [{"ip": "127.25.43.7"}, {"ip": "192.0.2.1"}]}});
+        let service: Service = serde_json::from_value(json!({"spec": {"ports": ports}, "status": status})).unwrap();
+        let entrances = forwarded_ports([service].iter(), Range { api_port: 6443 });
+        let shown: Vec<String> =
+            entrances.all.iter().map(|one| format!("{:?} {} {}", one.protocol, one.address, one.node_port)).collect();
+        let wanted =
+            ["Tcp 127.0.0.1:30080 30080", "Tcp 127.25.43.7:80 30080", "Udp 127.0.0.1:30053 30053", "Udp 127.25.43.7:53 30053"];
+        assert_eq!(shown, wanted);
+    }
+
+    #[test]
+    fn clients_are_spread_only_for_local_policy_without_affinity() {
+        let check = |policy: &str, affinity: &str, wanted: bool| {
+            let ports = json!([{"protocol": "TCP", "port": 80, "nodePort": 30080}]);
+            let spec = json!({"ports": ports, "externalTrafficPolicy": policy, "sessionAffinity": affinity});
+            let service: Service = serde_json::from_value(json!({ "spec": spec })).unwrap();
+            let entrances = forwarded_ports([service].iter(), Range { api_port: 6443 });
+            assert_eq!(entrances.spread.contains(&30080), wanted, "{policy} {affinity}");
+        };
+        check("Local", "None", true);
+        check("Local", "ClientIP", false);
+        check("Cluster", "None", false);
+    }
+}

@@ -1,0 +1,196 @@
+//! Adds a node to a running local cluster, or removes one. The supervisor picks up the changed spec.
+
+use std::{
+    fs,
+    io::ErrorKind,
+    net::IpAddr,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use kontiki_host::files::{SECRET, write_atomically};
+
+use crate::{
+    addons,
+    cgroup::Cgroup,
+    faults, images, join,
+    lock::{self, Lock},
+    name_conflict,
+    paths::Paths,
+    provision,
+    readiness::Waiter,
+    salvage,
+    spec::{ClusterSpec, Node, Role},
+    supervisor,
+};
+
+/// Timeout for the agents to discover the remaining servers. They poll every five seconds.
+const LEARN_DEADLINE: Duration = Duration::from_secs(15);
+const POLL: Duration = Duration::from_millis(50);
+
+/// A running cluster that is locked for a membership change.
+struct Change {
+    paths: Paths,
+    spec: ClusterSpec,
+    lock: Lock,
+}
+
+/// Policy for removing a node whose local volumes have data.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Volumes {
+    /// Fail the removal. Used for removals that the user did not request explicitly.
+    Refuse,
+    Salvage,
+}
+
+/// Adds a node and returns it once it is Ready. A node that does not become Ready is removed again.
+pub fn add(cluster: &str, role: Role) -> Result<Node> {
+    let change = Change::begin(cluster)?;
+    let (spec, node) = change.spec.with_node(role)?;
+    add_node(change, spec, node, None)
+}
+
+/// Like [`add`], but for an agent that the cluster autoscaler requested. The agent joins with `token`.
+pub(super) fn add_autoscaled(cluster: &str, name: &str, token: &str) -> Result<()> {
+    let change = Change::begin(cluster)?;
+    let (spec, node) = change.spec.with_autoscaled_agent(name)?;
+    add_node(change, spec, node, Some(token)).map(drop)
+}
+
+/// Removes an agent if it exists and the cluster autoscaler added it.
+pub(super) fn remove_autoscaled(cluster: &str, name: &str) -> Result<()> {
+    let change = Change::begin(cluster)?;
+    change
+        .spec
+        .node(name)
+        .filter(|_| change.spec.autoscaled.contains(name))
+        .map_or(Ok(()), |node| change.remove(&node, Volumes::Refuse).map(drop))
+}
+
+fn add_node(mut change: Change, spec: ClusterSpec, node: Node, token: Option<&str>) -> Result<Node> {
+    let server = change.ready_server(&node)?;
+    change.remove_files(&node)?;
+    images::copy_imported(&change.paths, &change.spec, &node)?;
+    provision::add_node(&change.paths, &spec, &node, &server, &change.lock)?;
+    change.spec = spec;
+    let Err(error) = change.admit(&node, &server, token) else { return Ok(node) };
+    Err(match change.remove(&node, Volumes::Refuse) {
+        Ok(_) => error.context(format!("{} was not added", node.name)),
+        Err(cleanup) => {
+            anyhow!("{error:#}\n{0} could not be removed again: {cleanup:#}; run `kontiki node remove {0}`", node.name)
+        }
+    })
+}
+
+/// Shuts a node down and deletes it with its files. An interrupted removal can be completed by running it again. Returns messages
+/// that report where the node's volumes and backups were preserved.
+pub fn remove(cluster: &str, node: &str) -> Result<Vec<String>> {
+    let change = Change::begin(cluster)?;
+    change.remove(&change.spec.find_node(node)?, Volumes::Salvage)
+}
+
+/// Gives a node a token if its state was deleted, so that it can join again.
+pub fn readmit(cluster: &str, node: &str) -> Result<()> {
+    let paths = Paths::new(cluster)?;
+    let spec = provision::read_spec(&paths)?;
+    let node = spec.find_node(node)?;
+    if !join::without_token(&paths, &spec, node.role).contains(&node) {
+        return Ok(());
+    }
+    let change = Change::begin(cluster)?;
+    let server = change.ready_server(&node)?;
+    join::assign_names(&paths, &spec, &server)?;
+    join::issue_token(&paths, &server, vec![node])
+}
+
+impl Change {
+    fn begin(cluster: &str) -> Result<Self> {
+        let paths = Paths::new(cluster)?;
+        // Check that the cluster exists first, because taking the lock would create the state directory.
+        provision::read_spec(&paths)?;
+        let lock = lock::take(&paths)?;
+        name_conflict::check(&paths)?;
+        let is_running = supervisor::running(&paths)?.is_some();
+        ensure!(is_running, "cluster {cluster} is not running; `kontiki up --name {cluster}` starts it");
+        Ok(Self { spec: provision::read_spec(&paths)?, paths, lock })
+    }
+
+    /// A ready server other than `node`.
+    fn ready_server(&self, node: &Node) -> Result<Node> {
+        let others: Vec<Node> = self.spec.server_nodes().into_iter().filter(|server| server != node).collect();
+        let ready = Waiter::new(&self.paths, &self.spec, Vec::new())?.ready_server(&others)?;
+        ready.with_context(|| format!("no other server is ready; `kontiki status --name {}` shows why", self.spec.name))
+    }
+
+    fn admit(&self, node: &Node, server: &Node, token: Option<&str>) -> Result<()> {
+        let nodes = vec![node.clone()];
+        match token {
+            Some(token) => write_atomically(&self.paths.token(&node.name), token.as_bytes(), SECRET)?,
+            None => join::issue_token(&self.paths, server, nodes.clone())?,
+        }
+        let waiter = Waiter::new(&self.paths, &self.spec, nodes.clone())?;
+        if node.role == Role::Server {
+            waiter.servers(&nodes)?;
+        }
+        waiter.nodes(&nodes)?;
+        join::delete_tokens(&self.paths, server, &nodes)?;
+        addons::label_nodes(&self.paths, &self.spec)
+    }
+
+    fn remove(&self, node: &Node, policy: Volumes) -> Result<Vec<String>> {
+        let Self { paths, lock, .. } = self;
+        let remaining = self.spec.without_node(node)?;
+        let (server, name, address) = (self.ready_server(node)?, node.name.clone(), node.address.into());
+        let volumes = join::operate(paths, &server, async move |cluster| cluster.volumes_on(&name).await)?;
+        if policy == Volumes::Refuse
+            && let Some(volume) = volumes.iter().find(|volume| salvage::has_volume(paths, &node.name, volume))
+        {
+            bail!("it holds {volume}");
+        }
+        if node.role == Role::Server {
+            self.wait_for_server_discovery(&remaining)?;
+            join::operate(paths, &server, async move |cluster| cluster.remove_member_at(address).await)?;
+        }
+        fs::create_dir_all(paths.node(&node.name)).with_context(|| format!("create the directory of {}", node.name))?;
+        faults::stop(paths, node)?;
+        Cgroup::node(paths, &node.name).destroy()?;
+        let name = node.name.clone();
+        let released = join::operate(paths, &server, async move |cluster| cluster.release_name(&name).await);
+        released.with_context(|| format!("{} is stopped, but its Node was not deleted; run the command again", node.name))?;
+        let mut report = salvage::volumes(paths, &node.name, &volumes)?;
+        report.extend(salvage::backups(paths, &node.name)?.map(|kept| format!("its backups are kept in {}", kept.display())));
+        provision::remove_node(paths, &remaining, lock)?;
+        self.remove_files(node).map(|()| report)
+    }
+
+    /// Waits until every running agent has discovered at least one remaining server. Otherwise the agent would be disconnected
+    /// until its next start.
+    fn wait_for_server_discovery(&self, remaining: &ClusterSpec) -> Result<()> {
+        let servers: Vec<IpAddr> = remaining.server_nodes().iter().map(|server| server.address.into()).collect();
+        let end = Instant::now() + LEARN_DEADLINE;
+        for agent in remaining.nodes().iter().filter(|node| node.role == Role::Agent) {
+            while faults::running(&self.paths, agent).is_some() {
+                let known = kontiki_cluster::operator::nodes::known_servers(&join::state_directory(&self.paths, agent))?;
+                if known.iter().any(|server| servers.contains(server)) {
+                    break;
+                }
+                ensure!(Instant::now() < end, "{} knows none of the other servers; stop it, or repair it first", agent.name);
+                std::thread::sleep(POLL);
+            }
+        }
+        Ok(())
+    }
+
+    fn remove_files(&self, node: &Node) -> Result<()> {
+        let directory = self.paths.node(&node.name);
+        if directory.exists() {
+            images::release(&self.paths, node)?;
+        }
+        match fs::remove_dir_all(&directory) {
+            Err(error) if error.kind() != ErrorKind::NotFound => {
+                Err(error).with_context(|| format!("remove {}", directory.display()))
+            }
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,279 @@
+//! The paths of a local cluster's files, link namespace and cgroups.
+
+use std::{
+    ffi::OsString,
+    path::{Path, PathBuf},
+};
+
+use anyhow::{Context, Result, bail};
+
+use crate::spec::check_name;
+
+/// The kernel's limit on the length of a Unix socket path.
+const SOCKET_PATH_BYTES_MAX: usize = 107;
+
+/// Environment variable that overrides the state directory.
+pub const STATE: &str = "KONTIKI_STATE";
+
+/// Directory of all local clusters unless [`STATE`] is set.
+pub const DEFAULT_STATE: &str = "/var/lib/kontiki/clusters";
+
+/// The directory of all local clusters; [`STATE`] overrides it.
+pub fn state_root() -> Result<PathBuf> {
+    state_root_of(std::env::var_os(STATE))
+}
+
+/// Returns an absolute path, because the supervisor and the nodes have a different working directory than the user.
+fn state_root_of(variable: Option<OsString>) -> Result<PathBuf> {
+    match variable.filter(|path| !path.is_empty()) {
+        Some(path) => std::path::absolute(&path).with_context(|| format!("{STATE} {}", path.display())),
+        None => Ok(DEFAULT_STATE.into()),
+    }
+}
+
+/// The directories and files of one cluster.
+#[derive(Clone, Debug)]
+pub struct Paths {
+    root: PathBuf,
+    name: String,
+}
+
+impl Paths {
+    /// Fails for an invalid cluster name. An empty name or `..` would resolve to unrelated files, which `kontiki down` would
+    /// delete.
+    pub fn new(name: &str) -> Result<Self> {
+        Self::below(&state_root()?, name)
+    }
+
+    /// Like [`Self::new`], in the given state directory.
+    pub fn below(directory: &Path, name: &str) -> Result<Self> {
+        match check_name(name) {
+            Ok(()) => Ok(Self { root: directory.join(name), name: name.to_owned() }),
+            Err(error) => bail!(error),
+        }
+    }
+
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// The cluster's directory.
+    #[must_use]
+    pub fn root(&self) -> &Path {
+        &self.root
+    }
+
+    /// The entries of the cluster's directory in deletion order: derived files before their sources.
+    #[must_use]
+    pub fn parts(&self) -> [PathBuf; 9] {
+        [
+            self.nodes(),
+            self.kept(),
+            self.synced_encryption(),
+            self.layers(),
+            self.pki(),
+            self.created_mount_points(),
+            self.supervisor_log(),
+            self.supervisor_lock(),
+            self.spec(),
+        ]
+    }
+
+    /// The volumes of removed nodes, and the servers' data from before a restore.
+    #[must_use]
+    pub fn kept(&self) -> PathBuf {
+        self.root.join("kept")
+    }
+
+    /// The backups of removed servers. It is outside the cluster's directory, under a name that no cluster can have.
+    #[must_use]
+    pub fn kept_backups(&self) -> PathBuf {
+        self.root.with_file_name(format!("{}_backups", self.name))
+    }
+
+    /// A copy of the encryption configuration as of the last sync between `pki` and the servers.
+    #[must_use]
+    pub fn synced_encryption(&self) -> PathBuf {
+        self.root.join("synced-encryption.yaml")
+    }
+
+    /// File that is locked while the cluster is started or removed.
+    #[must_use]
+    pub fn lock(&self) -> PathBuf {
+        self.root.with_file_name(format!(".{}.lock", self.name))
+    }
+
+    /// The cluster's spec, JSON.
+    #[must_use]
+    pub fn spec(&self) -> PathBuf {
+        self.root.join("cluster.json")
+    }
+
+    /// Directory of the CAs' and the administrator's keys.
+    #[must_use]
+    pub fn pki(&self) -> PathBuf {
+        self.root.join("pki")
+    }
+
+    /// The supervisor's PID file, which it keeps locked while it runs.
+    #[must_use]
+    pub fn supervisor_lock(&self) -> PathBuf {
+        self.root.join("supervisor.pid")
+    }
+
+    #[must_use]
+    pub fn supervisor_log(&self) -> PathBuf {
+        self.root.join("supervisor.log")
+    }
+
+    /// Image layers that all nodes share. Each node sees the directory at this same path.
+    #[must_use]
+    pub fn layers(&self) -> PathBuf {
+        self.root.join("layers")
+    }
+
+    /// Parent of the node directories.
+    #[must_use]
+    pub fn nodes(&self) -> PathBuf {
+        self.root.join("nodes")
+    }
+
+    /// A node's directory, which contains its data, `etc`, `log` and `init.pid`.
+    #[must_use]
+    pub fn node(&self, node: &str) -> PathBuf {
+        self.nodes().join(node)
+    }
+
+    /// Directory of a node's settings and keys.
+    #[must_use]
+    pub fn node_etc(&self, node: &str) -> PathBuf {
+        self.node(node).join("etc")
+    }
+
+    /// A node's KubeletConfiguration, which the user may edit.
+    #[must_use]
+    pub fn kubelet_config(&self, node: &str) -> PathBuf {
+        self.node_etc(node).join("kubelet.yaml")
+    }
+
+    /// Directory of a server's store.
+    #[must_use]
+    pub fn store(&self, node: &str) -> PathBuf {
+        self.node(node).join("store")
+    }
+
+    /// The token with which a node joins.
+    #[must_use]
+    pub fn token(&self, node: &str) -> PathBuf {
+        self.node_etc(node).join("token")
+    }
+
+    /// The admin kubeconfig that a server writes. Its address is reachable only in the link namespace.
+    #[must_use]
+    pub fn admin_kubeconfig(&self, server: &str) -> PathBuf {
+        self.node_etc(server).join("admin.kubeconfig")
+    }
+
+    /// Root directory of a node's kubelet.
+    #[must_use]
+    pub fn kubelet(&self, node: &str) -> PathBuf {
+        self.node(node).join("agent/kubelet")
+    }
+
+    /// Logs of a node's pods; seen as `/var/log` by the node.
+    #[must_use]
+    pub fn pod_logs(&self, node: &str) -> PathBuf {
+        self.node(node).join("log")
+    }
+
+    /// File with the PID of a node's init in the host's PID namespace.
+    #[must_use]
+    pub fn init_pid(&self, node: &str) -> PathBuf {
+        self.node(node).join("init.pid")
+    }
+
+    /// File that lists the mount points created on the host.
+    #[must_use]
+    pub fn created_mount_points(&self) -> PathBuf {
+        self.root.join("made-places")
+    }
+
+    /// Log of one of a node's processes: `server` or `agent`.
+    #[must_use]
+    pub fn node_log(&self, node: &str, part: &str) -> PathBuf {
+        self.node(node).join(format!("{part}.log"))
+    }
+
+    /// Unix socket on which a server receives connections accepted on the host; `None` if the path would be too long.
+    #[must_use]
+    pub fn handover(&self, node: &str) -> Option<PathBuf> {
+        Some(self.node(node).join("api.sock")).filter(|path| path.as_os_str().len() <= SOCKET_PATH_BYTES_MAX)
+    }
+
+    /// Socket on which the supervisor serves a server's cluster autoscaler.
+    #[must_use]
+    pub fn autoscaler_socket(&self, server: &str) -> PathBuf {
+        self.node(server).join("autoscaler/provider.sock")
+    }
+
+    /// The node's root file system (`root`) and the writable layers of its overlays.
+    #[must_use]
+    pub fn node_file_system(&self, node: &str) -> PathBuf {
+        self.node(node).join("fs")
+    }
+
+    /// File with the error of a node's process that keeps exiting.
+    #[must_use]
+    pub fn crash_loop(&self, node: &str) -> PathBuf {
+        self.node(node).join("crash-loop")
+    }
+
+    /// File that keeps a node from being started.
+    #[must_use]
+    pub fn stopped(&self, node: &str) -> PathBuf {
+        self.node(node).join("stopped")
+    }
+
+    /// The link namespace, pinned where `ip netns` looks for it.
+    #[must_use]
+    pub fn link(&self) -> PathBuf {
+        Path::new("/run/netns").join(format!("kontiki-{}", self.name))
+    }
+
+    /// cgroup of the cluster on a host without systemd, relative to a hierarchy's root.
+    #[must_use]
+    pub fn cgroup(&self) -> String {
+        format!("kontiki/{}", self.name)
+    }
+
+    /// cgroup of a node on a host without systemd, relative to a hierarchy's root.
+    #[must_use]
+    pub fn node_cgroup(&self, node: &str) -> String {
+        format!("kontiki/{}/{node}", self.name)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn invalid_cluster_names_are_rejected() {
+        for name in ["", ".", "..", "a/b", "/", "../c", "-a", "A"] {
+            let refused = Paths::below(Path::new("/state"), name).unwrap_err().to_string();
+            assert!(refused.contains("--name"), "{name:?}: {refused}");
+        }
+        let paths = Paths::below(Path::new("/state"), "c").unwrap();
+        assert_eq!((paths.root(), paths.cgroup().as_str()), (Path::new("/state/c"), "kontiki/c"));
+    }
+
+    #[test]
+    fn state_root_is_absolute() {
+        let here = std::env::current_dir().unwrap();
+        assert_eq!(state_root_of(Some("./state".into())).unwrap(), here.join("state"));
+        assert_eq!(state_root_of(Some("/state".into())).unwrap(), Path::new("/state"));
+        assert_eq!(state_root_of(Some("".into())).unwrap(), state_root_of(None).unwrap());
+    }
+}

@@ -1,0 +1,65 @@
+//! The state of a local cluster as observed from the host: the nodes' processes, and the servers' readiness.
+
+use std::net::SocketAddr;
+
+use anyhow::{Context, Result};
+use kontiki_client::Client;
+use kontiki_cluster::status::Process;
+pub use kontiki_cluster::status::{ObservedNode, Processes};
+
+use crate::{
+    faults,
+    forwarder::{probe::Probe, services},
+    link,
+    paths::Paths,
+    provision,
+    spec::{API_PORT, Node, Role},
+    supervisor,
+};
+
+/// Inspects the nodes' processes and probes the servers. Blocks.
+pub fn observe(cluster: &str) -> Result<Processes> {
+    let paths = Paths::new(cluster)?;
+    let observe = |node: Node| ObservedNode {
+        process: process(&paths, &node),
+        api: (node.role == Role::Server).then_some(SocketAddr::from((node.address, API_PORT))),
+        name: node.name,
+        api_ready: false,
+        cannot_decrypt: false,
+    };
+    let mut nodes: Vec<_> = provision::read_spec(&paths)?.nodes().into_iter().map(observe).collect();
+    if link::is_pinned(&paths.link()) {
+        let ca = paths.pki().join("ca.crt");
+        let probe = Probe::new(&std::fs::read_to_string(&ca).with_context(|| format!("read {}", ca.display()))?)?;
+        nodes = link::inside(&paths.link(), async move |_| {
+            let servers = nodes.iter_mut().filter(|one| one.process == Process::Running);
+            let probes = servers.map(async |server| {
+                let Some(address) = server.api else { return };
+                server.api_ready = probe.is_ready(address).await;
+                server.cannot_decrypt = !server.api_ready && probe.fails_only_to_decrypt(address).await;
+            });
+            futures::future::join_all(probes).await;
+            Ok(nodes)
+        })?;
+    }
+    Ok(Processes { name: cluster.to_owned(), supervised: supervisor::running(&paths)?.is_some(), nodes })
+}
+
+/// Runs `read` with an admin client that connects to the ready servers. Blocks.
+pub fn query<T: Send + 'static>(host: &Processes, read: impl AsyncFnOnce(Client) -> Result<T> + Send + 'static) -> Result<T> {
+    let paths = Paths::new(&host.name)?;
+    let ready: Vec<_> =
+        host.servers().filter(|server| server.api_ready).filter_map(|server| Some(format!("https://{}", server.api?))).collect();
+    anyhow::ensure!(!ready.is_empty(), "no API server responds");
+    let client = services::client_of(&paths, ready)?;
+    link::inside(&paths.link(), async move |_| read(client).await)
+}
+
+fn process(paths: &Paths, node: &Node) -> Process {
+    match faults::running(paths, node) {
+        _ if faults::is_stopped(paths, node) => Process::Stopped,
+        None => Process::Down,
+        Some(init) if faults::is_paused(init) => Process::Paused,
+        Some(_) => Process::Running,
+    }
+}

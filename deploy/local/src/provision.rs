@@ -1,0 +1,175 @@
+//! Writes a cluster's spec, keys and settings to its directory, reusing those that already exist.
+
+pub(super) mod encryption;
+mod explicit;
+pub mod inputs;
+mod joined;
+mod keys;
+mod registries;
+mod settings;
+
+use std::{fs, io::ErrorKind, path::Path};
+
+use anyhow::{Context, Result, bail, ensure};
+use kontiki_host::files::{PUBLIC, SECRET, write_atomically};
+use kontiki_pki::Pair;
+use serde_json::Value;
+
+use self::keys::Keys;
+pub(super) use self::registries::FILE as REGISTRIES_FILE;
+pub use self::registries::RegistrySources;
+use crate::{
+    egress, join,
+    lock::Lock,
+    paths::Paths,
+    spec::{ClusterSpec, Formation, Node, kubelet},
+};
+
+/// Reads the spec that [`provision`] wrote.
+pub fn read_spec(paths: &Paths) -> Result<ClusterSpec> {
+    let path = paths.spec();
+    let text = match fs::read(&path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            bail!("there is no cluster {0}: `kontiki up --name {0}` starts it", paths.name())
+        }
+        text => text.with_context(|| format!("read {}", path.display()))?,
+    };
+    serde_json::from_slice(&text).with_context(|| format!("{} is corrupt", path.display()))
+}
+
+/// Writes everything that the nodes of `spec` need. Returns the administrator's certificate and key, and the CA certificate. If
+/// `registries` is `None`, the nodes keep their registry settings. Existing keys are reused, and the lock prevents concurrent
+/// callers from generating a mismatched set of keys.
+pub fn provision(paths: &Paths, spec: &ClusterSpec, registries: Option<&RegistrySources>, held: &Lock) -> Result<(Pair, String)> {
+    if let Some(stored) = inputs::stored_spec(paths)? {
+        inputs::check_existing(paths, &stored, spec)?;
+        ensure!(stored.nodes() == spec.nodes(), "a node was added or removed meanwhile; run `kontiki up` again");
+    } else {
+        remove_leftovers(paths, spec)?;
+    }
+    let keys = sync_keys(paths, spec, held)?;
+    for node in spec.nodes() {
+        provision_node(paths, spec, &node, join::entry_server(paths, spec, &node).as_ref(), &keys)?;
+        registries::provision(paths, &node.name, registries)?;
+    }
+    write_spec(paths, spec)?;
+    Ok((keys.administrator, keys.cluster.certificate().to_owned()))
+}
+
+fn sync_keys(paths: &Paths, spec: &ClusterSpec, held: &Lock) -> Result<Keys> {
+    encryption::recover(paths)?;
+    let keys = Keys::read_or_generate(&paths.pki())?;
+    encryption::distribute(paths, spec, &keys.encryption, held)?;
+    Ok(keys)
+}
+
+/// Writes the files of a new `node` that joins through `server`, then updates the other nodes' files and the spec.
+pub(super) fn add_node(paths: &Paths, spec: &ClusterSpec, node: &Node, server: &Node, held: &Lock) -> Result<()> {
+    let keys = sync_keys(paths, spec, held)?;
+    provision_node(paths, spec, node, Some(server), &keys)?;
+    let sibling = spec.nodes().into_iter().find(|other| other.role == node.role && other != node);
+    registries::copy(&paths.node_etc(&sibling.as_ref().unwrap_or(server).name), &paths.node_etc(&node.name))?;
+    update_nodes(paths, spec, Some(node), held)
+}
+
+/// Writes the spec and updates the remaining nodes' files after a node is removed.
+pub(super) fn remove_node(paths: &Paths, spec: &ClusterSpec, held: &Lock) -> Result<()> {
+    update_nodes(paths, spec, None, held)
+}
+
+/// Rewrites each node's files that list other nodes, then writes the spec. A node picks up the changes at its next start.
+fn update_nodes(paths: &Paths, spec: &ClusterSpec, except: Option<&Node>, held: &Lock) -> Result<()> {
+    let keys = sync_keys(paths, spec, held)?;
+    for node in spec.nodes().iter().filter(|node| Some(*node) != except) {
+        provision_node(paths, spec, node, join::entry_server(paths, spec, node).as_ref(), &keys)?;
+    }
+    write_spec(paths, spec)
+}
+
+/// Removes the write-once files of a cluster that never started: they may be derived from another configuration.
+fn remove_leftovers(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
+    for node in spec.nodes() {
+        let etc = paths.node_etc(&node.name);
+        for path in [paths.kubelet_config(&node.name), etc.join("apiserver.key")].into_iter().chain(registries::files(&etc)) {
+            if path.exists() {
+                fs::remove_file(&path).with_context(|| format!("remove {}", path.display()))?;
+            }
+        }
+    }
+    Ok(())
+}
+
+fn provision_node(paths: &Paths, spec: &ClusterSpec, node: &Node, entry: Option<&Node>, keys: &Keys) -> Result<()> {
+    let etc = paths.node_etc(&node.name);
+    write_atomically(&etc.join("ca.crt"), keys.cluster.certificate().as_bytes(), PUBLIC)?;
+    write_atomically(&etc.join("hosts"), hosts(spec).as_bytes(), PUBLIC)?;
+    let resolv_conf = spec.settings.with_dns_search(egress::resolv_conf(spec));
+    write_atomically(&etc.join("resolv.conf"), resolv_conf.as_bytes(), PUBLIC)?;
+    let (kubelet_config, manifests) = (paths.kubelet_config(&node.name), etc.join("manifests"));
+    fs::create_dir_all(&manifests).with_context(|| format!("create {}", manifests.display()))?;
+    if !kubelet_config.exists() {
+        let settings = kubelet::render(&spec.extras(&node.name).kubelet, &manifests)?;
+        write_atomically(&kubelet_config, settings.as_bytes(), PUBLIC)?;
+    }
+    let identity = match spec.formation {
+        Formation::Explicit => explicit::provision(paths, spec, node, keys)?,
+        Formation::Join => joined::provision(paths, spec, node, entry, keys)?,
+    };
+    write_yaml(&etc.join("agent.yaml"), &settings::agent(paths, spec, node, identity.agent))?;
+    let Some(server) = identity.server else { return Ok(()) };
+    create_audit_directory(paths, spec, node)?;
+    if spec.formation == Formation::Explicit {
+        write_atomically(&encryption::file(paths, spec, node), keys.encryption.as_bytes(), SECRET)?;
+    }
+    write_yaml(&etc.join("server.yaml"), &settings::server(paths, spec, node, server))
+}
+
+/// Creates the directory of an audit log below the node's `/var/log`, which the API server does not create.
+fn create_audit_directory(paths: &Paths, spec: &ClusterSpec, node: &Node) -> Result<()> {
+    let log = spec.settings.server_flags.get("audit-log-path").map(Path::new);
+    let Some(below) = log.and_then(|log| log.parent()?.strip_prefix("/var/log").ok()) else { return Ok(()) };
+    let directory = paths.pod_logs(&node.name).join(below);
+    fs::create_dir_all(&directory).with_context(|| format!("create {}", directory.display()))
+}
+
+fn hosts(spec: &ClusterSpec) -> String {
+    let lines = spec.nodes().into_iter().map(|node| format!("{} {}\n", node.address, node.name));
+    format!("127.0.0.1 localhost\n{}{}", lines.collect::<String>(), egress::hosts_entries(spec))
+}
+
+fn write_spec(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
+    write_atomically(&paths.spec(), serde_json::to_string_pretty(&serde_json::to_value(spec)?)?.as_bytes(), PUBLIC)
+}
+
+fn write_yaml(path: &Path, value: &Value) -> Result<()> {
+    write_atomically(path, serde_norway::to_string(value)?.as_bytes(), PUBLIC)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::lock;
+
+    #[test]
+    fn missing_cluster_error_names_the_cluster() {
+        let directory = tempfile::tempdir().unwrap();
+        let refused = read_spec(&Paths::below(directory.path(), "mine").unwrap()).unwrap_err().to_string();
+        assert!(refused.contains("there is no cluster mine"), "{refused}");
+    }
+
+    #[test]
+    fn concurrent_provisioning_yields_the_same_keys() {
+        let spec = ClusterSpec::new("c", 1, 0, 1);
+        for _ in 0..5 {
+            let directory = tempfile::tempdir().unwrap();
+            let paths = Paths::below(directory.path(), "c").unwrap();
+            let start = || provision(&paths, &spec, None, &lock::take(&paths).unwrap()).unwrap();
+            let (one, other) = std::thread::scope(|scope| {
+                let other = scope.spawn(start);
+                (start(), other.join().unwrap())
+            });
+            assert_eq!((one.0.key, one.1), (other.0.key, other.1));
+        }
+    }
+}

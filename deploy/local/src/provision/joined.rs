@@ -1,0 +1,64 @@
+//! The identity settings of a node that creates or joins its cluster, as a real machine does.
+
+use anyhow::Result;
+use kontiki_host::files::{PUBLIC, SECRET, write_atomically};
+use serde_json::json;
+
+use super::{
+    keys::{ENCRYPTION, Keys},
+    settings::{self, Identity},
+};
+use crate::{
+    join,
+    paths::Paths,
+    spec::{ClusterSpec, Node, Role},
+};
+
+/// Returns the identity settings of a node that joins through the server `entry`, or that creates the cluster if `entry` is
+/// `None`.
+pub fn provision(paths: &Paths, spec: &ClusterSpec, node: &Node, entry: Option<&Node>, keys: &Keys) -> Result<Identity> {
+    let mut membership = match entry {
+        Some(server) => json!({ "join": server.api_server(), "token-file": paths.token(&node.name) }),
+        None => json!({ "cluster-init": true }),
+    };
+    if node.role == Role::Agent {
+        return Ok(Identity { agent: membership, server: None });
+    }
+    if entry.is_none() && !join::has_joined(paths, node) {
+        seed_keys(paths, node, keys)?;
+        // The nodes share a bridge, so a tunnel would only add overhead.
+        membership["pod-network"] = "direct".into();
+    }
+    let server = json!({
+        "data-dir": paths.node(&node.name),
+        "store-dir": paths.store(&node.name),
+        "write-kubeconfig": paths.admin_kubeconfig(&node.name),
+        "tls-san": settings::extra_sans(spec).join(","),
+        // The agent is a separate process, so that faults can target the server or the agent alone.
+        "disable-agent": true,
+        // The supervisor gives LoadBalancer Services addresses on the host.
+        "disable-load-balancer": true,
+        // Disable automatic backups: they outlive `kontiki down`, and a disposable cluster should not leave files that the user
+        // did not request.
+        "backup-interval": "off",
+    });
+    let certificate = join::kubelet_certificate(paths, node);
+    let agent = settings::explicit_agent(paths, spec, node, &certificate, &certificate);
+    Ok(Identity { agent, server: Some(settings::merged(server, membership)) })
+}
+
+/// Gives the first server the keys of the cluster's `pki` directory, which it uses instead of creating its own.
+fn seed_keys(paths: &Paths, server: &Node, keys: &Keys) -> Result<()> {
+    let pki = join::state_directory(paths, server).join("pki");
+    write_atomically(&pki.join("service-account.key"), keys.service_account.0.as_bytes(), SECRET)?;
+    write_atomically(&pki.join(ENCRYPTION), keys.encryption.as_bytes(), SECRET)?;
+    // The cluster CA also serves as the node CA, so that a metrics scraper can verify kubelet certificates with its
+    // ServiceAccount's `ca.crt`.
+    for (name, ca) in
+        [("store-ca", &keys.store), ("front-proxy-ca", &keys.front_proxy), ("node-ca", &keys.cluster), ("ca", &keys.cluster)]
+    {
+        write_atomically(&pki.join(format!("{name}.crt")), ca.certificate().as_bytes(), PUBLIC)?;
+        write_atomically(&pki.join(format!("{name}.key")), ca.key().as_bytes(), SECRET)?;
+    }
+    Ok(())
+}

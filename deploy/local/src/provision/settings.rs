@@ -1,0 +1,132 @@
+//! The contents of a node's `server.yaml` and `agent.yaml`. Does no I/O.
+
+use std::{net::IpAddr, path::Path};
+
+use serde_json::{Value, json};
+
+use super::{encryption, registries};
+use crate::{
+    addons, containerd, egress,
+    forwarder::load_balancer::Range,
+    paths::Paths,
+    spec::{
+        API_PORT, CNI_BIN_DIRS, CNI_CONF_DIR, ClusterSpec, KUBELET_PORT, LINK_ADDRESS, Node, Runtime, STORE_CLIENT_PORT,
+        STORE_PEER_PORT,
+    },
+};
+
+/// The settings that depend on how a node becomes a member.
+pub struct Identity {
+    pub agent: Value,
+    /// Absent on an agent node.
+    pub server: Option<Value>,
+}
+
+/// Shallow merge of two JSON objects; `more` takes precedence.
+pub fn merged(mut settings: Value, more: Value) -> Value {
+    if let (Some(settings), Value::Object(more)) = (settings.as_object_mut(), more) {
+        settings.extend(more);
+    }
+    settings
+}
+
+/// Extra SANs of the API server's certificate, for access from the host.
+pub fn extra_sans(spec: &ClusterSpec) -> Vec<String> {
+    let addresses = [LINK_ADDRESS.to_string(), spec.api_endpoint().ip().to_string()];
+    addresses.into_iter().chain(spec.settings.cert_sans.iter().cloned()).collect()
+}
+
+/// The identity settings of an agent with an explicit server list and certificate instead of a join token.
+pub fn explicit_agent(paths: &Paths, spec: &ClusterSpec, node: &Node, certificate: &Path, key: &Path) -> Value {
+    let ca = paths.node_etc(&node.name).join("ca.crt");
+    json!({ "servers": spec.api_servers().join(","), "ca-file": ca, "cert-file": certificate, "key-file": key })
+}
+
+pub fn server(paths: &Paths, spec: &ClusterSpec, node: &Node, identity: Value) -> Value {
+    let mut settings = json!({
+        "name": node.name,
+        "advertise-address": node.address,
+        "secure-port": API_PORT,
+        "store-client-port": STORE_CLIENT_PORT,
+        "store-peer-port": STORE_PEER_PORT,
+        "encryption-provider-config": encryption::file(paths, spec, node),
+        "encryption-provider-config-automatic-reload": true,
+        "service-cluster-ip-range": spec.service_cidrs(),
+        "cluster-cidr": spec.pod_cidrs(),
+        "cluster-domain": spec.settings.dns_domain,
+    });
+    if let Some(socket) = paths.handover(&node.name) {
+        settings["handover-socket"] = json!(socket);
+    }
+    if let Some(delay) = &spec.failover_after {
+        settings["failover-after"] = json!(delay);
+    }
+    if spec.max_agents.is_some() {
+        settings["autoscaler-socket"] = json!(paths.autoscaler_socket(&node.name));
+    }
+    merged(merged(settings, identity), json!(spec.settings.server_flags))
+}
+
+pub fn agent(paths: &Paths, spec: &ClusterSpec, node: &Node, identity: Value) -> Value {
+    let etc = paths.node_etc(&node.name);
+    let addresses: Vec<String> = spec.ip_family.on_link(node.address).iter().map(IpAddr::to_string).collect();
+    let labels = spec.labels(node).into_iter().filter(|(key, _)| !addons::needs_administrator(key));
+    let labels: Vec<String> = labels.map(|(key, value)| format!("{key}={value}")).collect();
+    let settings = json!({
+        "node-name": node.name,
+        "node-ip": addresses.join(","),
+        "data-dir": paths.node(&node.name).join("agent"),
+        "log-dir": "/var/log/pods",
+        "cgroup-root": paths.node_cgroup(&node.name),
+        "node-labels": labels.join(","),
+        "register-with-taints": spec.taints(node).join(","),
+        "cluster-dns": spec.cluster_dns(),
+        "cluster-cidr": spec.pod_cidrs(),
+        "loopback-load-balancer-cidr": Range { api_port: spec.port }.cidr(),
+        "cluster-domain": spec.settings.dns_domain,
+        "port": KUBELET_PORT,
+        "resolv-conf": etc.join("resolv.conf"),
+        "kubelet-config": paths.kubelet_config(&node.name),
+    });
+    let runtime = match spec.runtime {
+        Runtime::Embedded => json!({ "registries-file": etc.join(registries::FILE), "image-proxy": egress::image_proxy() }),
+        Runtime::Containerd => json!({ "container-runtime-endpoint": format!("unix://{}", containerd::SOCKET) }),
+    };
+    let settings = merged(merged(settings, runtime), network(spec));
+    merged(merged(settings, process_runtime(paths, spec)), identity)
+}
+
+/// The agent's process runtime flags. The cluster's directory is hidden from process pods, because it holds the server's keys and
+/// the other nodes' files.
+fn process_runtime(paths: &Paths, spec: &ClusterSpec) -> Value {
+    match spec.process_runtime {
+        Some(true) => json!({ "enable-process-runtime": true, "process-hidden-paths": paths.root() }),
+        Some(false) => json!({ "enable-process-runtime": false }),
+        None => json!({}),
+    }
+}
+
+/// The agent's flags for the network components that the cluster's configuration replaces or disables. Other flags are omitted,
+/// so that environment variables can set them.
+fn network(spec: &ClusterSpec) -> Value {
+    let settings = &spec.settings;
+    let mut flags = match (spec.runtime, settings.disable_default_cni) {
+        (Runtime::Embedded, true) => json!({ "cni-conf-dir": CNI_CONF_DIR, "cni-bin-dir": CNI_BIN_DIRS.join(",") }),
+        // containerd's default network only connects a pod to its node.
+        (Runtime::Containerd, false) => json!({ "pod-routes": "always" }),
+        _ => json!({}),
+    };
+    for (flag, is_set) in [
+        ("disable-network-policy", settings.disable_default_cni),
+        ("disable-service-proxy", settings.disable_service_proxy),
+        ("disable-cluster-dns", settings.disable_cluster_dns),
+    ] {
+        if is_set {
+            flags[flag] = json!(true);
+        }
+    }
+    if let Some(is_disabled) = spec.disable_failure_detection {
+        flags["disable-failure-detection"] = json!(is_disabled);
+    }
+    flags
+}

@@ -1,0 +1,154 @@
+//! Installs a restored backup as the first server of a stopped or new local cluster. The other servers join it at the next
+//! `kontiki up`.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+use anyhow::{Context, Result, ensure};
+use kontiki_cluster::backup::{Location, RestoreOptions, Restored, restore_isolated};
+use kontiki_host::files::{PUBLIC, SECRET, remove_if_exists, write_atomically};
+
+use crate::{
+    faults, join,
+    lock::{self, Lock},
+    name_conflict,
+    paths::Paths,
+    provision, salvage,
+    spec::{API_PORT, ClusterSpec, Formation, Node, STORE_PEER_PORT},
+    supervisor,
+};
+
+/// Path of a marker file that exists while the servers' directories are being replaced.
+fn marker(paths: &Paths) -> PathBuf {
+    paths.kept().join("restore-in-progress")
+}
+
+/// Fails if a restore was interrupted, because starting in that state could create an empty cluster.
+pub(super) fn check_finished(paths: &Paths) -> Result<()> {
+    ensure!(!marker(paths).exists(), "a restore of cluster {} was interrupted; run `kontiki backup restore` again", paths.name());
+    Ok(())
+}
+
+/// Restores a backup into a stopped or new local cluster. Also returns the directory with its servers' previous data.
+pub async fn run(
+    cluster: &str,
+    backup: Location,
+    secret_file: PathBuf,
+    on_step: impl Fn(&str),
+) -> Result<(Restored, Option<PathBuf>)> {
+    let target = Target::open(cluster)?;
+    let options = RestoreOptions {
+        backup,
+        secret_file,
+        data_dir: target.staging(),
+        store_dir: Some(target.staging().join("store")),
+        name: Some(target.server().name.clone()),
+        address: None,
+        store_peer_port: STORE_PEER_PORT,
+    };
+    let restored = restore_isolated(&options, target.server().address.into(), on_step).await?;
+    Ok((restored, target.install()?))
+}
+
+/// A local cluster that is locked for a restore.
+struct Target {
+    paths: Paths,
+    servers: Vec<Node>,
+    _lock: Lock,
+}
+
+impl Target {
+    /// Fails if the cluster is running.
+    pub fn open(name: &str) -> Result<Self> {
+        let paths = Paths::new(name)?;
+        let lock = lock::take(&paths)?;
+        name_conflict::check(&paths)?;
+        let spec = if paths.spec().exists() { provision::read_spec(&paths)? } else { ClusterSpec::new(name, 1, 0, API_PORT) };
+        ensure!(
+            spec.formation == Formation::Join,
+            "cluster {name} has fixed members; restore into a new cluster, or use a snapshot"
+        );
+        let is_stopped =
+            supervisor::running(&paths)?.is_none() && spec.nodes().iter().all(|node| faults::running(&paths, node).is_none());
+        ensure!(is_stopped, "cluster {name} is running; stop it with `kontiki down --keep-data --name {name}`");
+        let target = Self { paths, servers: spec.server_nodes(), _lock: lock };
+        target.remove_staging();
+        Ok(target)
+    }
+
+    /// The cluster's first server. The backup must be restored with this server's name and address.
+    #[must_use]
+    pub fn server(&self) -> &Node {
+        &self.servers[0]
+    }
+
+    /// Where the caller restores the server's `server` and `store` directories.
+    #[must_use]
+    pub fn staging(&self) -> PathBuf {
+        self.paths.kept().join("restore.tmp")
+    }
+
+    /// Moves the staged server into place. Returns the directory with the servers' previous data, if they had any.
+    pub fn install(&self) -> Result<Option<PathBuf>> {
+        let (paths, staging) = (&self.paths, self.staging());
+        let keys = staging.join("server/pki");
+        let ca = read(&keys.join("ca.crt"))?;
+        ensure!(ca == read(&keys.join("node-ca.crt"))?, "this is not the backup of a local cluster; restore it without --local");
+        ensure!(
+            read(&paths.pki().join("ca.crt")).ok().is_none_or(|own| own == ca),
+            "this is the backup of another cluster than {}; restore it under a new name",
+            paths.name()
+        );
+        write_atomically(&marker(paths), b"", PUBLIC)?;
+        let previous = salvage::new_directory(paths, "before-restore");
+        for server in &self.servers {
+            let (state, kept) = (join::state_directory(paths, server), previous.join(&server.name));
+            let secret = fs::read(state.join("backup-secret"));
+            salvage::move_into(&state, &kept)?;
+            salvage::move_into(&paths.store(&server.name), &kept)?;
+            remove_if_exists(&paths.token(&server.name))?;
+            if server == self.server() {
+                for name in ["store", "server"] {
+                    salvage::move_into(&staging.join(name), &paths.node(&server.name))?;
+                }
+            }
+            // The server's existing backups stay in place and need this secret.
+            secret.map_or(Ok(()), |secret| write_atomically(&state.join("backup-secret"), &secret, SECRET))?;
+        }
+        salvage::move_into(&paths.pki(), &previous)?;
+        copy_keys(&join::state_directory(paths, self.server()).join("pki"), &paths.pki())?;
+        remove_if_exists(&marker(paths))?;
+        Ok(previous.exists().then_some(previous))
+    }
+
+    /// Removes the staging directory, and the cluster's directory if that leaves it empty. Errors are ignored; the next restore
+    /// reports any leftover path.
+    fn remove_staging(&self) {
+        drop(fs::remove_dir_all(self.staging()));
+        drop(fs::remove_dir(self.paths.kept()).and_then(|()| fs::remove_dir(self.paths.root())));
+    }
+}
+
+impl Drop for Target {
+    fn drop(&mut self) {
+        self.remove_staging();
+    }
+}
+
+fn read(path: &Path) -> Result<String> {
+    fs::read_to_string(path).with_context(|| format!("read {}", path.display()))
+}
+
+fn copy_keys(from: &Path, to: &Path) -> Result<()> {
+    let copy = |name: &str, mode| write_atomically(&to.join(name), read(&from.join(name))?.as_bytes(), mode);
+    for ca in ["ca", "store-ca", "front-proxy-ca"] {
+        copy(&format!("{ca}.crt"), PUBLIC)?;
+        copy(&format!("{ca}.key"), SECRET)?;
+    }
+    let key = rcgen::KeyPair::from_pem(&read(&from.join("service-account.key"))?).context("parse the ServiceAccount key")?;
+    write_atomically(&to.join("service-account.pub"), key.public_key_pem().as_bytes(), PUBLIC)?;
+    copy("service-account.key", SECRET)?;
+    copy("encryption.yaml", SECRET)
+}

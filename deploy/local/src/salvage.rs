@@ -1,0 +1,88 @@
+//! Preserves a stopped node's volumes and backups before the node's directory is deleted.
+
+use std::{
+    fs::{self, DirBuilder},
+    io::ErrorKind,
+    os::unix::fs::DirBuilderExt,
+    path::{Path, PathBuf},
+};
+
+use anyhow::{Context, Result};
+use jiff::Timestamp;
+use kontiki_api::node_volume::NodeVolume;
+use kontiki_host::files::{SECRET, write_atomically};
+
+use crate::paths::Paths;
+
+/// The entries of a directory; none if it does not exist.
+pub(super) fn entries(directory: &Path) -> Result<Vec<fs::DirEntry>> {
+    match fs::read_dir(directory).and_then(Iterator::collect) {
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(Vec::new()),
+        entries => entries.with_context(|| format!("read {}", directory.display())),
+    }
+}
+
+fn create_private(directory: &Path) -> Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(directory).with_context(|| format!("create {}", directory.display()))
+}
+
+/// Returns a timestamped directory path for the files that one command preserves.
+pub(super) fn new_directory(paths: &Paths, label: &str) -> PathBuf {
+    paths.kept().join(format!("{label}-{}", Timestamp::now().strftime("%Y%m%dT%H%M%S%.3fZ")))
+}
+
+/// Moves `path` into `directory`. Does nothing if `path` does not exist.
+pub(super) fn move_into(path: &Path, directory: &Path) -> Result<()> {
+    let Some(name) = path.file_name().filter(|_| path.exists()) else { return Ok(()) };
+    create_private(directory)?;
+    fs::rename(path, directory.join(name)).with_context(|| format!("move {} to {}", path.display(), directory.display()))
+}
+
+fn volume_directory(paths: &Paths, node: &str) -> PathBuf {
+    paths.kubelet(node).join(kontiki_kubelet::LOCAL_VOLUMES)
+}
+
+/// Whether the built-in provisioner has the volume's directory on this node.
+pub(super) fn has_volume(paths: &Paths, node: &str, volume: &NodeVolume) -> bool {
+    volume_directory(paths, node).join(&volume.name).exists()
+}
+
+/// Moves all of a node's volume directories to `kept`, even if they have no PersistentVolume. Returns messages that report the
+/// new location of each of `volumes`.
+pub(super) fn volumes(paths: &Paths, node: &str, volumes: &[NodeVolume]) -> Result<Vec<String>> {
+    let (kept, directories) = (new_directory(paths, node), entries(&volume_directory(paths, node))?);
+    directories.iter().try_for_each(|entry| move_into(&entry.path(), &kept))?;
+    let mut lines = Vec::new();
+    for volume in volumes {
+        let directory = kept.join(&volume.name);
+        if directory.exists() {
+            lines.push(format!("{volume} has lost its node; its files are kept in {}", directory.display()));
+        } else {
+            // Another provisioner's data may be anywhere in the node's file system.
+            move_into(&paths.node_file_system(node), &kept)?;
+            lines.push(format!("{volume} has lost its node, whose file system is kept in {}", kept.display()));
+        }
+    }
+    if volumes.is_empty() && !directories.is_empty() {
+        lines.push(format!("the files of its former volumes are kept in {}", kept.display()));
+    }
+    Ok(lines)
+}
+
+/// Copies a server's backups, each with its secret, to a directory that outlives the cluster. Returns that directory, or `None`
+/// if there were no backups.
+pub(super) fn backups(paths: &Paths, node: &str) -> Result<Option<PathBuf>> {
+    let (kept, mut backups) = (paths.kept_backups(), entries(&paths.node(node).join("backups"))?);
+    backups.retain(|entry| entry.path().extension().is_some_and(|extension| extension == "backup"));
+    for backup in &backups {
+        create_private(&kept)?;
+        let copy = kept.join(backup.file_name());
+        // The secret file does not exist if the server uses `--backup-secret-file`.
+        if let Ok(secret) = fs::read(paths.node(node).join("server/backup-secret")) {
+            write_atomically(&copy.with_extension("secret"), &secret, SECRET)?;
+        }
+        let copied = fs::copy(backup.path(), &copy).and_then(|_| fs::File::open(&copy)?.sync_all());
+        copied.with_context(|| format!("write {}", copy.display()))?;
+    }
+    Ok((!backups.is_empty()).then_some(kept))
+}

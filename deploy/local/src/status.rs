@@ -1,0 +1,36 @@
+//! Observes a local cluster from its link namespace, with the administrator's certificate. Every function blocks.
+
+use anyhow::Result;
+use jiff::Timestamp;
+use kontiki_cluster::status::{self, Observed, Process, Report, Target, observe};
+
+use crate::{chaos::timeline, forwarder::services, link, paths::Paths, processes};
+
+/// Observes and diagnoses the cluster.
+pub fn report(name: &str) -> Result<Report> {
+    let (host, paths) = (processes::observe(name)?, Paths::new(name)?);
+    let mut running: Vec<_> = host.servers().filter(|server| server.process == Process::Running).collect();
+    running.sort_by_key(|server| !server.api_ready);
+    let servers: Vec<String> = running.iter().filter_map(|server| Some(format!("https://{}", server.api?))).collect();
+    let mut observed = match servers.first().cloned().filter(|_| link::is_pinned(&paths.link())) {
+        None => Observed::default(),
+        Some(url) => link::inside(&paths.link(), async move |_| {
+            let connect = |url: &str| services::client_of(&paths, vec![url.to_owned()]);
+            Box::pin(observe(&Target { url, servers, connect: &connect })).await
+        })?,
+    };
+    observed.host = Some(host);
+    Ok(status::diagnose(&observed, Timestamp::now()))
+}
+
+/// The server that leads the Raft cluster, if there is one.
+pub fn leader(name: &str) -> Result<Option<String>> {
+    Ok(report(name)?.members.into_iter().find(|member| member.state == "leader").map(|member| member.name))
+}
+
+/// Samples the state for the timeline of `kontiki chaos run`. Does not wait for unresponsive members.
+pub fn sample(name: &str) -> Result<timeline::Observed> {
+    let host = processes::observe(name)?;
+    let api = processes::query(&host, async |client| status::sample(&client).await);
+    Ok(timeline::Observed { host, api: api.ok() })
+}

@@ -1,0 +1,291 @@
+//! The only process of a local cluster that runs outside its nodes. It creates the link namespace, starts and restarts the
+//! nodes, and forwards ports of 127.0.0.1 to them.
+//!
+//! Nodes outlive it: if it is killed, the next supervisor adopts the running nodes.
+
+use std::{
+    collections::BTreeMap,
+    fs::{File, OpenOptions},
+    io::{BufRead, BufReader, Read, Seek, Write},
+    os::fd::AsFd,
+    process::{Command, Stdio},
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result, bail};
+use futures::future::BoxFuture;
+use kontiki_host::files::{create_directory, open_log};
+use kontiki_kubelet::open_files;
+use kontiki_node::preflight;
+use nix::{
+    fcntl::{Flock, FlockArg},
+    poll::{PollFd, PollFlags, PollTimeout, poll},
+    unistd::{dup2_stdout, setsid},
+};
+use tokio::{sync::watch, task::JoinHandle};
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    autoscaling,
+    cgroup::{self, Cgroup},
+    crash_loop::{self, Backoff},
+    egress, faults, forwarder,
+    launch::this_program,
+    link,
+    paths::{Paths, STATE, state_root},
+    provision,
+    spec::{ClusterSpec, Node},
+    systemd,
+};
+
+/// Poll interval while waiting for a supervisor to exit.
+const POLL: Duration = Duration::from_millis(10);
+/// Poll interval for the spec, and for adopted or stopped nodes.
+const NODE_POLL: Duration = Duration::from_millis(200);
+
+/// The supervisor's startup timeout in milliseconds.
+const START_DEADLINE: u16 = 30_000;
+/// The line that the supervisor prints when it is ready.
+const READY: &str = "ready";
+
+/// Starts a supervisor that outlives this process, and waits until it is ready. On failure, returns the error from its log.
+pub fn start(paths: &Paths, name: &str) -> Result<()> {
+    let log_path = paths.supervisor_log();
+    let (log, log_start) = (open_log(&log_path)?, crash_loop::log_end(&log_path));
+    let mut command = if systemd::is_booted() && !cgroup::is_scope_populated(paths)? {
+        systemd::stop_scope(name)?;
+        systemd::run_in_scope(name, &this_program())
+    } else {
+        Command::new(this_program())
+    };
+    let program = command.get_program().to_owned();
+    let mut child = command
+        .args(["supervise", "--cluster", name])
+        .env(STATE, state_root()?)
+        .env("PATH", preflight::search_path())
+        .current_dir("/")
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(log)
+        .spawn()
+        .with_context(|| format!("start the supervisor with {}", program.display()))?;
+    let output = child.stdout.take().context("the supervisor's standard output is not piped")?;
+    let received = poll(&mut [PollFd::new(output.as_fd(), PollFlags::POLLIN)], PollTimeout::from(START_DEADLINE));
+    let mut printed = String::new();
+    if received.context("wait for the supervisor")? > 0 {
+        BufReader::new(output).read_line(&mut printed).context("read the supervisor's output")?;
+    }
+    if printed.trim() == READY {
+        return Ok(());
+    }
+    // The process may have exited already.
+    let _ = child.kill();
+    let status = child.wait().context("wait for the supervisor to exit")?;
+    bail!(crash_loop::logged_error(&log_path, log_start, status))
+}
+
+/// Reports readiness to the parent process, which may have exited, then redirects stdout to the log.
+fn announce() -> Result<()> {
+    let _ = writeln!(std::io::stdout(), "{READY}");
+    dup2_stdout(std::io::stderr()).context("redirect standard output to the log")
+}
+
+/// PID of a cluster's supervisor, if it is running.
+pub fn running(paths: &Paths) -> Result<Option<i32>> {
+    let Ok(mut file) = File::open(paths.supervisor_lock()) else {
+        return Ok(None);
+    };
+    let mut text = String::new();
+    file.read_to_string(&mut text).with_context(|| format!("read {}", paths.supervisor_lock().display()))?;
+    // Test with a shared lock. An exclusive lock would make a concurrent check conclude that the supervisor is running and return
+    // a stale, possibly reused PID.
+    match Flock::lock(file, FlockArg::LockSharedNonblock) {
+        Ok(_) => Ok(None),
+        Err(_) => Ok(text.trim().parse().ok()),
+    }
+}
+
+/// Waits until no supervisor runs, at most `deadline`.
+pub fn wait_until_gone(paths: &Paths, deadline: Duration) {
+    let end = Instant::now() + deadline;
+    while Instant::now() < end && matches!(running(paths), Ok(Some(_))) {
+        std::thread::sleep(POLL);
+    }
+}
+
+fn take_lock(paths: &Paths) -> Result<Flock<File>> {
+    let path = paths.supervisor_lock();
+    let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path);
+    let file = file.with_context(|| format!("open {}", path.display()))?;
+    let Ok(mut lock) = Flock::lock(file, FlockArg::LockExclusiveNonblock) else {
+        bail!("another supervisor of this cluster is running");
+    };
+    let written = lock.set_len(0).and_then(|()| lock.rewind()).and_then(|()| write!(lock, "{}", std::process::id()));
+    written.with_context(|| format!("write {}", path.display()))?;
+    Ok(lock)
+}
+
+/// Runs a cluster until `cancel`.
+pub fn run<'a>(name: &'a str, cancel: CancellationToken) -> BoxFuture<'a, Result<()>> {
+    Box::pin(supervise(name, cancel))
+}
+
+async fn supervise(name: &str, cancel: CancellationToken) -> Result<()> {
+    let paths = Paths::new(name)?;
+    let _lock = take_lock(&paths)?;
+    // Detach from the terminal of `kontiki up`. Fails only if this process is already a process group leader.
+    let _ = setsid();
+    cgroup::enter_as_supervisor(&paths)?;
+    let spec = provision::read_spec(&paths)?;
+    // A port in use is the most common failure, so bind before creating anything.
+    let listeners = forwarder::listen(&spec)?;
+    let (link, ip_family) = (paths.link(), spec.ip_family);
+    tokio::task::spawn_blocking(move || link::create(&link, ip_family)).await.context("create the link namespace")??;
+    let current = watch::Sender::new(spec.clone());
+    let forwarder = forwarder::start(listeners, &paths, current.subscribe(), &cancel);
+    let egress = egress::start(&paths, &spec, &cancel).await?;
+    tokio::spawn(cancel.clone().run_until_cancelled_owned(autoscaling::serve(paths.clone(), current.subscribe())));
+    announce()?;
+    run_nodes(&paths, &current, &cancel).await;
+    let spec = current.borrow().clone();
+    forwarder.join().await;
+    egress.await.context("stop the egress services")?;
+    tokio::task::spawn_blocking(move || {
+        spec.nodes().iter().try_for_each(|node| Cgroup::node(&paths, &node.name).destroy())?;
+        link::remove(&paths.link())
+    })
+    .await
+    .context("remove the link namespace")?
+}
+
+/// Runs the spec's nodes until `cancel` fires. Polls the spec for changes made by `kontiki node add|remove` and publishes them on
+/// `current`.
+async fn run_nodes(paths: &Paths, current: &watch::Sender<ClusterSpec>, cancel: &CancellationToken) {
+    let mut tasks: BTreeMap<String, JoinHandle<()>> = BTreeMap::new();
+    let mut has_failed = false;
+    loop {
+        tasks.retain(|_, task| !task.is_finished());
+        let nodes = current.borrow().nodes();
+        for node in nodes {
+            tasks.entry(node.name.clone()).or_insert_with(|| tokio::spawn(run_node(paths.clone(), node, cancel.clone())));
+        }
+        if cancel.run_until_cancelled(tokio::time::sleep(NODE_POLL)).await.is_none() {
+            break;
+        }
+        if let Ok(spec) = provision::read_spec(paths) {
+            let failure = provision::encryption::collect(paths, &spec).err();
+            if !std::mem::replace(&mut has_failed, failure.is_some())
+                && let Some(error) = failure
+            {
+                tracing::error!("cannot copy the rotated encryption key: {error:#}");
+            }
+            current.send_if_modified(|before| std::mem::replace(before, spec) != *before);
+        }
+    }
+    futures::future::join_all(tasks.into_values()).await;
+}
+
+/// Runs and restarts a node until `cancel` is triggered or the node is removed from the spec.
+async fn run_node(paths: Paths, node: Node, cancel: CancellationToken) {
+    adopt_running_node(&paths, &node, &cancel).await;
+    let mut backoff = Backoff::default();
+    while !cancel.is_cancelled() {
+        if faults::is_stopped(&paths, &node) {
+            backoff = Backoff::default();
+            cancel.run_until_cancelled(tokio::time::sleep(NODE_POLL)).await;
+            continue;
+        }
+        // Read the spec after checking the stop marker. Node removal updates the spec before it deletes the marker, so this order
+        // never restarts a removed node.
+        if provision::read_spec(&paths).is_ok_and(|spec| spec.node(&node.name).is_none()) {
+            return;
+        }
+        let started = Instant::now();
+        let ran = run_node_once(&paths, paths.name(), &node, &cancel).await;
+        let delay = backoff.exited(started.elapsed(), ran.is_err());
+        if let Err(error) = ran {
+            tracing::error!(node = %node.name, "{error:#}");
+            if backoff.is_crash_loop()
+                && let Err(error) = crash_loop::report(&paths, &node.name, "the init", &format!("{error:#}"))
+            {
+                tracing::error!(node = %node.name, "{error:#}");
+            }
+        }
+        cancel.run_until_cancelled(tokio::time::sleep(delay)).await;
+    }
+}
+
+/// If a previous supervisor left the node running, waits until it exits.
+async fn adopt_running_node(paths: &Paths, node: &Node, cancel: &CancellationToken) {
+    let mut is_found = false;
+    while !cancel.is_cancelled() && faults::running(paths, node).is_some() {
+        if !is_found {
+            tracing::info!(node = %node.name, "adopted a running node");
+            is_found = true;
+        }
+        tokio::select! {
+            () = cancel.cancelled() => {}
+            () = tokio::time::sleep(NODE_POLL) => {}
+        }
+    }
+    if is_found && !cancel.is_cancelled() {
+        tracing::warn!(node = %node.name, "node exited; restarting it");
+    }
+}
+
+async fn run_node_once(paths: &Paths, cluster: &str, node: &Node, cancel: &CancellationToken) -> Result<()> {
+    let cgroup = Cgroup::node(paths, &node.name);
+    // Remove the containers and cgroups that a dead node may have left, as a reboot would.
+    tokio::task::spawn_blocking(move || cgroup.destroy()).await.context("clean up the node")??;
+    create_directory(&paths.node(&node.name))?;
+    let log_path = paths.node_log(&node.name, "init");
+    let (log, log_start) = (open_log(&log_path)?, crash_loop::log_end(&log_path));
+    // The supervisor has raised its open file limit; nodes get the original one.
+    let open_files = open_files::before().map(|files| format!("--open-files={files}"));
+    let mut child = tokio::process::Command::new(this_program())
+        .args(["node-launch", "--cluster", cluster, "--node", &node.name])
+        .args(open_files)
+        .stdin(Stdio::null())
+        .stdout(log.try_clone().context("duplicate the log's file descriptor")?)
+        .stderr(log)
+        .spawn()
+        .context("start the node")?;
+    tracing::info!(node = %node.name, "node started");
+    tokio::select! {
+        status = child.wait() => {
+            let status = status.context("wait for the node")?;
+            if crash_loop::is_failure(status) {
+                bail!(crash_loop::logged_error(&log_path, log_start, status));
+            }
+            tracing::warn!(node = %node.name, %status, "node exited; restarting it");
+            Ok(())
+        }
+        () = cancel.cancelled() => stop_node(paths, node, &mut child).await,
+    }
+}
+
+/// Kills a node. Pods need no graceful termination when the whole cluster is stopping.
+async fn stop_node(paths: &Paths, node: &Node, child: &mut tokio::process::Child) -> Result<()> {
+    let cgroup = Cgroup::node(paths, &node.name);
+    tokio::task::spawn_blocking(move || cgroup.destroy()).await.context("stop the node")??;
+    child.wait().await.context("wait for the node")?;
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn shared_lock_holder_is_not_reported_as_supervisor() {
+        let directory = tempfile::tempdir().unwrap();
+        let paths = Paths::below(directory.path(), "c").unwrap();
+        std::fs::create_dir(paths.root()).unwrap();
+        let held = take_lock(&paths).unwrap();
+        assert_eq!(running(&paths).unwrap(), i32::try_from(std::process::id()).ok());
+        drop(held);
+        let _looks = Flock::lock(File::open(paths.supervisor_lock()).unwrap(), FlockArg::LockSharedNonblock).unwrap();
+        assert_eq!(running(&paths).unwrap(), None);
+    }
+}

@@ -1,0 +1,118 @@
+//! Starts a local cluster and waits until it is ready for use.
+
+use std::{fs, time::Instant};
+
+use anyhow::{Context, Result, anyhow};
+use kontiki_host::output;
+use kontiki_pki::Pair;
+
+use crate::{
+    addons, containerd, crash_loop, down, egress, faults, join,
+    kubeconfig::{self, Access},
+    link, lock, name_conflict, node_root,
+    paths::Paths,
+    provision::{self, RegistrySources},
+    readiness::Waiter,
+    spec::{ClusterSpec, Role},
+    supervisor, upgrade,
+};
+
+/// Starts the cluster unless it is running. Returns when all servers and nodes are ready and run this version.
+pub fn run(spec: &ClusterSpec, registries: Option<&RegistrySources>) -> Result<()> {
+    spec.validate()?;
+    node_root::check(spec)?;
+    link::check(spec.ip_family)?;
+    egress::check_environment()?;
+    let config = kubeconfig::default_path()?;
+    kubeconfig::check(&config)?;
+    let paths = Paths::new(&spec.name)?;
+    let is_new = !paths.root().exists();
+    let began = Instant::now();
+    let (administrator, authority) = start(&paths, spec, registries)?;
+    let summary = match wait(&paths, spec, began, is_new) {
+        Ok(summary) => summary,
+        // Remove the new cluster: it holds no data yet, and its supervisor would keep the settings that made it fail.
+        Err(error) if is_new && crash_loop::check(&paths, &spec.nodes()).is_err() => {
+            return Err(match down::run(&spec.name, false) {
+                Ok(_) => error,
+                Err(cleanup) => anyhow!("{error:#}\nthe cluster could not be removed: {cleanup:#}"),
+            });
+        }
+        Err(error) => return Err(error),
+    };
+    let context = spec.context();
+    let server = format!("https://{}", spec.api_endpoint());
+    kubeconfig::merge_into(&config, &Access { context: &context, server: &server, authority: &authority, user: &administrator })?;
+    for line in summary {
+        output::line(format_args!("cluster {}: {line}", spec.name))?;
+    }
+    output::line(format_args!("kubectl's current context is {context} in {}", config.display()))?;
+    Ok(())
+}
+
+/// Waits until the cluster is usable and runs this version; returns the lines of a summary.
+fn wait(paths: &Paths, spec: &ClusterSpec, began: Instant, is_new: bool) -> Result<Vec<String>> {
+    let (nodes, servers) = (spec.nodes(), spec.server_nodes());
+    let waiter = Waiter::new(paths, spec, nodes.clone())?;
+    let admit = |role| {
+        let joining = join::without_token(paths, spec, role);
+        if joining.is_empty() { Ok(()) } else { join::issue_token(paths, &waiter.any_server(&servers)?, joining) }
+    };
+    admit(Role::Server)?;
+    waiter.servers(&servers)?;
+    let servers_after = began.elapsed();
+    if !is_new {
+        // Take the lock, because a concurrent `kontiki up` may also be assigning names.
+        let _lock = lock::take(paths)?;
+        join::assign_names(paths, spec, &waiter.any_server(&servers)?).context("record the agents' names")?;
+    }
+    // Agents join last, so that they receive the full server list.
+    admit(Role::Agent)?;
+    waiter.nodes(&nodes)?;
+    let replaced = upgrade::replace_other_nodes(paths, spec, |node| {
+        waiter.announce(format!("upgrading {}:", node.name));
+        waiter.servers(&servers)?;
+        waiter.nodes(&nodes)
+    })?;
+    addons::apply(paths, spec)?;
+    if nodes.iter().all(|node| join::has_joined(paths, node)) {
+        join::delete_tokens(paths, &waiter.any_server(&servers)?, &nodes)?;
+    }
+    let state = if spec.settings.disable_default_cni { "registered" } else { "Ready" };
+    let mut summary = vec![
+        format!("{} servers ready after {:.1} s", servers.len(), servers_after.as_secs_f32()),
+        format!("{} nodes {state} after {:.1} s", nodes.len(), began.elapsed().as_secs_f32()),
+    ];
+    if spec.settings.disable_default_cni {
+        summary.push("disableDefaultCNI is set, so a node is NotReady until it has a CNI network".to_owned());
+    }
+    if replaced > 0 {
+        summary.push(format!("{replaced} nodes ran another version and were restarted with this one"));
+    }
+    Ok(summary)
+}
+
+/// Provisions the nodes and starts the supervisor. Returns the administrator's key pair and the CA certificate.
+fn start(paths: &Paths, spec: &ClusterSpec, registries: Option<&RegistrySources>) -> Result<(Pair, String)> {
+    let lock = lock::take(paths)?;
+    name_conflict::check(paths)?;
+    let is_new = !paths.spec().exists();
+    let keys = provision::provision(paths, spec, registries, &lock)?;
+    super::images::share_layers(paths, spec)?;
+    containerd::provision(paths, spec)?;
+    for node in spec.nodes() {
+        faults::start(paths, &node)?;
+    }
+    crash_loop::clear(paths, spec)?;
+    upgrade::kill_other_supervisor(paths)?;
+    if supervisor::running(paths)?.is_none()
+        && let Err(error) = supervisor::start(paths, &spec.name)
+    {
+        if is_new {
+            // The cluster never ran, so let the next attempt use a different port or different nodes.
+            fs::remove_file(paths.spec()).with_context(|| format!("remove {}", paths.spec().display()))?;
+        }
+        return Err(error);
+    }
+    Ok(keys)
+}

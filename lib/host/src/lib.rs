@@ -1,0 +1,5 @@
+//! Helpers for what a process finds on its machine: files, standard output and the environment.
+
+pub mod files;
+pub mod no_proxy;
+pub mod output;
